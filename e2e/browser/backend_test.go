@@ -138,7 +138,7 @@ func (b *backend) members() status.Cluster {
 }
 
 func (b *backend) covers() (all []monitor.Cover) {
-	for _, rule := range []string{"REV", "LEASE", "MEMBERSHIP"} {
+	for _, rule := range []monitor.Rule{"REV", "LEASE", "MEMBERSHIP"} {
 		for i, id := range memberIDs {
 			all = append(all, monitor.Cover{Rule: rule, ID: id, Name: fmt.Sprintf("etcd-%d", i)})
 		}

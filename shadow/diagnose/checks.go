@@ -21,55 +21,58 @@ const (
 
 // Part of what members have beside keys.
 type Part struct {
-	What  string   // Revisions, Leases or MemberLists
+	What  string   // as its rule calls it
 	Found []Found  // on which they differ, proved
 	Why   []string // they were not found equal; nil: they were, or differ
 	Old   bool     // … and it is that a member's etcd is too old to tell
 }
 
-// What members have beside keys.
-const (
-	Revisions   = "revisions"
-	Leases      = "leases"
-	MemberLists = "member lists"
-)
+// Revisions is the part of REV.
+var Revisions = monitor.RuleREV.Definition().Compares
 
-// Beside keys, there are these.
-func (f *Facts) Beside() []Part {
-	parts := []Part{
-		{What: Revisions, Why: f.rev()},
-		{What: Leases, Why: f.lease()},
-		{What: MemberLists, Why: f.membership()},
-	}
-	rules := [][]monitor.Rule{{monitor.RuleREV}, {monitor.RuleLEASE}, {monitor.RuleMEMBERSHIP}}
-	for i, rules := range rules {
-		p := &parts[i]
-		p.Old = slices.ContainsFunc(f.Members, func(m Member) bool {
-			return slices.Contains(m.Refused, string(rules[0])+": "+monitor.Unsupported)
-		})
+// Beside keys, there are these: one for each background rule.
+func (f *Facts) Beside() (parts []Part) {
+	for _, d := range monitor.Background {
+		p := Part{What: d.Compares, Why: f.notEqual(d.Rule)}
 		for _, m := range f.Members {
 			for _, refused := range m.Refused {
-				if text, of := strings.CutPrefix(refused, string(rules[0])+": "); of && p.Why != nil {
+				text, of := strings.CutPrefix(refused, string(d.Rule)+": ")
+				p.Old = p.Old || of && text == monitor.Unsupported
+				if of && p.Why != nil {
 					p.Why = append(p.Why, f.names(m.ID)+": "+text)
 				}
 			}
 		}
 		for _, x := range f.Found {
-			if slices.Contains(rules, monitor.Rule(x.Rule)) {
+			if x.Rule == d.Rule {
 				p.Found, p.Why = append(p.Found, x), nil
 			}
 		}
+		parts = append(parts, p)
 	}
 	return parts
 }
 
 func (f *Facts) proved(rule monitor.Rule) bool {
-	return slices.ContainsFunc(f.Found, func(x Found) bool { return x.Rule == string(rule) })
+	return slices.ContainsFunc(f.Found, func(x Found) bool { return x.Rule == rule })
 }
 
 func (f *Facts) alone() bool { return len(f.asked()) < 2 }
 
-// The rules, and why each could not find the members equal; nil where it could.
+// notEqual is why a rule could not find the members equal; nil where it could.
+func (f *Facts) notEqual(rule monitor.Rule) []string {
+	switch rule {
+	case monitor.RuleREV:
+		return f.rev()
+	case monitor.RulePIN:
+		return f.pin()
+	case monitor.RuleLEASE:
+		return f.lease()
+	case monitor.RuleMEMBERSHIP:
+		return f.membership()
+	}
+	return []string{"not looked at"} // GUARANTEE G5
+}
 
 // rev: members are equal when they are at one revision after one and the same entry of the log.
 func (f *Facts) rev() (why []string) {
@@ -176,12 +179,10 @@ func (f *Facts) missing() (missing []string) {
 
 // unknown is what was not looked at, or could not be.
 func (f *Facts) unknown() (unknown []string) {
-	for _, of := range []struct {
-		rule monitor.Rule
-		why  []string
-	}{{"REV", f.rev()}, {"PIN", f.pin()}, {"LEASE", f.lease()}, {"MEMBERSHIP", f.membership()}} {
-		if of.why != nil && !f.proved(of.rule) && !f.alone() { // which is the reason for all of them, and stands above
-			unknown = append(unknown, string(of.rule)+": "+strings.Join(of.why, "; "))
+	for _, d := range monitor.Rules {
+		// Who is alone has that as the reason for all rules, and it stands above.
+		if why := f.notEqual(d.Rule); why != nil && !f.proved(d.Rule) && !f.alone() {
+			unknown = append(unknown, string(d.Rule)+": "+strings.Join(why, "; "))
 		}
 	}
 	for _, m := range f.asked() {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
@@ -49,29 +50,20 @@ func (f *Facts) divergent(c *Conclusion) {
 		}
 		c.Because = append(c.Because, f.tell(x))
 	}
-	revisions, why := Apply, "members have applied the same log differently: an entry was skipped, or applied twice"
-	if from := f.otherData(); from != "" {
-		revisions, why = Restore, from
-	}
-	for _, l := range []struct { // in the order in which they are mended: first what grows
-		layer   Layer
-		rules   []string
-		summary string
-	}{
-		{revisions, []string{"REV"}, why},
-		{Storage, []string{"PIN"}, "members answer differently at one revision, and no drift of their revisions was " +
-			"found: the index or the backend of one is off"},
-		{Lease, []string{"LEASE"}, "a lease exists on some members only: its keys will differ when it ends"},
-		{Membership, []string{"MEMBERSHIP"}, "members disagree on who the members are"},
-	} {
+	for _, d := range monitor.Rules {
+		layer, summary, proved := Layer(d.Layer), d.Summary, f.proved(d.Rule)
+		if d.Rule == monitor.RuleREV {
+			proved = proved || slices.ContainsFunc(f.Found, func(x Found) bool { return x.Shifted })
+			if from := f.otherData(); from != "" {
+				layer, summary = Restore, from
+			}
+		}
 		switch {
-		case !slices.ContainsFunc(f.Found, func(x Found) bool {
-			return slices.Contains(l.rules, x.Rule) || l.layer == revisions && x.Shifted
-		}):
+		case !proved:
 		case c.Layer == "":
-			c.Layer, c.Summary = l.layer, l.summary
-		case l.layer != Storage: // keys that differ are what apply left behind
-			c.Because = append(c.Because, "also "+string(l.layer)+": "+l.summary)
+			c.Layer, c.Summary = layer, summary
+		case layer != Storage: // keys that differ are what apply left behind
+			c.Because = append(c.Because, "also "+string(layer)+": "+summary)
 		}
 	}
 	c.Because = append(c.Because, f.copied()...)
@@ -141,7 +133,7 @@ func (f *Facts) tell(x Found) string {
 	for _, g := range x.Groups {
 		groups = append(groups, f.names(g.Members...)+": "+g.Shows)
 	}
-	line := x.Rule
+	line := string(x.Rule)
 	if x.Subject != "" {
 		line += " " + x.Subject
 	}
@@ -219,14 +211,14 @@ func (f *Facts) undecided(c *Conclusion) {
 	if c.Because = f.missing(); c.Because != nil {
 		c.Summary = "nothing was found, and not enough could be compared"
 	} else {
-		compared := "revisions"
-		if f.lease() == nil {
-			compared += ", leases"
+		var compared []string
+		for _, part := range f.Beside() {
+			if part.Why == nil {
+				compared = append(compared, part.What)
+			}
 		}
-		if f.membership() == nil {
-			compared += ", member lists"
-		}
-		c.Verdict, c.Summary = Consistent, fmt.Sprintf("no difference in %s and %d keys", compared, f.Keys.Compared)
+		c.Verdict = Consistent
+		c.Summary = fmt.Sprintf("no difference in %s and %d keys", strings.Join(compared, ", "), f.Keys.Compared)
 	}
 }
 

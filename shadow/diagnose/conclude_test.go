@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 var commands = Commands{Check: "parallax check", Evidence: "parallax evidence DIR",
@@ -308,6 +309,23 @@ func TestG3OnlyProofIsDivergent(t *testing.T) {
 			if c := Conclude(f); c.Verdict == Divergent || len(c.Differs) > 0 {
 				t.Fatalf("accused: %+v", c)
 			}
+		}
+	}
+}
+
+// Each rule can find members equal, and what it proves leads to its own chapter of the runbook.
+func TestEveryRuleIsDiagnosed(t *testing.T) {
+	for _, d := range monitor.Rules {
+		f := three("3.7.3")
+		if why := f.notEqual(d.Rule); why != nil {
+			t.Errorf("checks.go: notEqual does not find healthy members equal by %s: %q", d.Rule, why)
+		}
+		f.Found = []Found{{Rule: d.Rule, Groups: []Group{{Members: []ID{1, 2}}, {Members: []ID{3}}}}}
+		if c := Conclude(f); string(c.Layer) != d.Layer || c.Summary != d.Summary {
+			t.Errorf("%s is diagnosed as %s: %s", d.Rule, c.Layer, c.Summary)
+		}
+		if !strings.Contains(docs.Runbook, "\n## "+d.Layer+"\n") {
+			t.Errorf("docs/runbook.md lacks the chapter %q of %s", d.Layer, d.Rule)
 		}
 	}
 }

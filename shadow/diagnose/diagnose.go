@@ -145,7 +145,7 @@ func (r *run) saw(ctx context.Context, found []Found, m *monitor.Monitor) {
 		}
 		for _, c := range covers {
 			if c.ID == member.FormatID(at.ID) && c.Why != "" && !at.Learner {
-				m.Refused = append(m.Refused, c.Rule+": "+c.Why)
+				m.Refused = append(m.Refused, string(c.Rule)+": "+c.Why)
 			}
 		}
 	}

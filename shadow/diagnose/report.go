@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // Schema names the form of a report in JSON.
@@ -138,9 +139,9 @@ type Hash struct {
 
 // Found is one proved difference.
 type Found struct {
-	Rule    string  `json:"rule"`              // PIN, REV, LEASE, MEMBERSHIP
-	Subject string  `json:"subject,omitempty"` // a key, a lease, a member
-	Groups  []Group `json:"groups"`
+	Rule    monitor.Rule `json:"rule"`
+	Subject string       `json:"subject,omitempty"` // a key, a lease, a member
+	Groups  []Group      `json:"groups"`
 	// PIN: the key is the same but for its revisions, as all are that were written after a skipped entry
 	Shifted bool  `json:"shifted,omitempty"`
 	Gap     int64 `json:"gap,omitempty"` // REV: revisions between the first and the last group

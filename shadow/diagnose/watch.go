@@ -72,12 +72,12 @@ func (f *Facts) Drift() (sides []Group, differs []ID) {
 }
 
 func ofRevisions(f Found) bool {
-	return f.Rule == string(monitor.RuleREV)
+	return f.Rule == monitor.RuleREV
 }
 
 // Proved keeps each subject once, as it was found with most members. What grows comes first: revisions.
 func (w *watched) Proved(e monitor.Finding, _ time.Time) {
-	x := Found{Rule: string(e.Rule), Subject: e.Subject, Gap: e.Gap}
+	x := Found{Rule: e.Rule, Subject: e.Subject, Gap: e.Gap}
 	for _, g := range e.Groups {
 		x.Groups = append(x.Groups, Group{Members: as[ID](g.Members), Shows: g.Shows, Revision: g.Revision})
 	}

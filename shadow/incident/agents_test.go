@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
+	"reflect"
 	"regexp"
 	"strings"
 	"testing"
@@ -18,17 +20,20 @@ import (
 )
 
 // fields of a line, and the type that each keeps: Elasticsearch takes no line in which one has another.
-var fields = map[string]string{
-	"schema": "string", "seq": "number", "time": "time", "synced": "bool", "level": "string", "event": "string",
-	"reason": "string", "message": "string",
-	"cluster_id": "string", "cluster_name": "string", "opened": "time", "next": "string",
-	"members[].name": "string", "members[].id": "string", "members[].missing": "number", "members[].extra": "number",
-	"members[].different": "number",
-	"members[].revisions": "number", "members[].revision_gap": "number", "members[].leases": "number",
-	"members[].member_list": "number",
-	"keys[].key":            "string", "keys[].key_base64": "string", "keys[].differs": "string", "keys[].members[]": "string",
-	"timeline[].time": "time", "timeline[].message": "string",
-}
+var fields = func() map[string]string {
+	all := map[string]string{
+		"schema": "string", "seq": "number", "time": "time", "synced": "bool", "level": "string", "event": "string",
+		"reason": "string", "message": "string",
+		"cluster_id": "string", "cluster_name": "string", "opened": "time", "next": "string",
+		"members[].name": "string", "members[].id": "string",
+		"keys[].key": "string", "keys[].key_base64": "string", "keys[].differs": "string", "keys[].members[]": "string",
+		"timeline[].time": "time", "timeline[].message": "string",
+	}
+	for w := range whats {
+		all["members[]."+w.String()] = "number"
+	}
+	return all
+}()
 
 var (
 	exactTime = regexp.MustCompile(`^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$`) // such times compare as strings
@@ -88,7 +93,7 @@ func agentsTake(t interface{ Fatalf(string, ...any) }, text []byte) {
 	look("", line)
 }
 
-func TestFieldsAreDocumented(t *testing.T) {
+func TestFieldsOfEveryRuleAreDocumented(t *testing.T) {
 	document, err := os.ReadFile("../../docs/divergence-log.md")
 	if err != nil {
 		t.Fatal(err)
@@ -96,6 +101,32 @@ func TestFieldsAreDocumented(t *testing.T) {
 	for field := range fields {
 		if !bytes.Contains(document, []byte("\n| `"+strings.TrimSuffix(field, "[]")+"` |")) {
 			t.Errorf("docs/divergence-log.md lacks %s", field)
+		}
+	}
+}
+
+// What a rule proves is counted under its own name, and under no other.
+func TestEveryRuleHasItsNumber(t *testing.T) {
+	if fields := reflect.TypeFor[Numbers]().NumField(); fields != int(whats) {
+		t.Fatalf("numbers.go: Numbers has %d fields for %d numbers: each rule needs one, there and in Of", fields, whats)
+	}
+	for _, d := range monitor.Background {
+		i, now := New(Config{}), time.Now()
+		i.Members(1, []Member{{ID: 1, Voter: true}, {ID: 2, Voter: true}, {ID: 3, Voter: true}}, true, true, now)
+		i.Proved(monitor.Finding{Rule: d.Rule, Groups: []monitor.Group{
+			{Members: []uint64{1}, Shows: "a"}, {Members: []uint64{2, 3}, Shows: "b"},
+		}}, now)
+		line := i.Now(now)
+		var got map[string]int
+		if err := json.Unmarshal(encode(line.Members[0].Numbers), &got); err != nil {
+			t.Fatal(err)
+		}
+		maps.DeleteFunc(got, func(_ string, n int) bool { return n == 0 })
+		if !maps.Equal(got, map[string]int{d.Number.Name: 1}) {
+			t.Errorf("numbers.go: %s is counted as %v, and not as %s", d.Rule, got, d.Number.Name)
+		}
+		if want := fmt.Sprintf(d.Number.Named, "1 "+d.Number.Unit); !strings.Contains(line.Message, want) {
+			t.Errorf("%s: %q lacks %q", d.Rule, line.Message, want)
 		}
 	}
 }
@@ -142,7 +173,7 @@ func TestPropertyAgentsTakeEachLine(t *testing.T) {
 			i.Compared(v, now, now)
 			look()
 		}
-		rule := rapid.SampledFrom([]monitor.Rule{monitor.RuleREV, monitor.RuleLEASE, monitor.RuleMEMBERSHIP}).Draw(r, "rule")
+		rule := rapid.SampledFrom(monitor.Background).Draw(r, "rule").Rule
 		i.Proved(monitor.Finding{Rule: rule, Subject: text.Draw(r, "subject"),
 			Gap: rapid.Int64Range(0, 1<<62).Draw(r, "gap"), Groups: []monitor.Group{
 				{Members: []uint64{all[0].ID}, Revision: 1, Shows: "a"},

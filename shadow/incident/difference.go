@@ -153,7 +153,7 @@ func (d *difference) what(ofKey What) What {
 	if d.rule == "" {
 		return ofKey
 	}
-	return whatOf(d.rule)
+	return WhatOf(d.rule)
 }
 
 // join what was proved before: who is silent now keeps the side on which it was proved last (rule 2).

@@ -371,7 +371,7 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 		}
 	}
 	for p, u := range i.unnamed {
-		if name == "" && p.what == whatOf(rule) && at.After(u.at) &&
+		if name == "" && p.what == WhatOf(rule) && at.After(u.at) &&
 			containsAll(members, i.concerned(p.member)) && again(&u.equal) {
 			delete(i.unnamed, p)
 			i.awaited = later(i.awaited, at)
@@ -382,7 +382,7 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 }
 
 func (i *Incident) driftEnded(rule monitor.Rule, at time.Time) {
-	if rule == monitor.RuleREV || rule == monitor.RuleLEASE {
+	if rule.Definition().Spreads {
 		i.driftOver = later(i.driftOver, at)
 	}
 }
@@ -435,7 +435,7 @@ func (i *Incident) Subjects(rule monitor.Rule) map[string][]uint64 {
 	defer i.mu.Unlock()
 	waiting := map[string][]uint64{}
 	for p := range i.unnamed {
-		if p.what == whatOf(rule) {
+		if p.what == WhatOf(rule) {
 			waiting[""] = append(waiting[""], i.concerned(p.member)...)
 		}
 	}

@@ -1,6 +1,10 @@
 package incident
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"strings"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
 
 var (
 	openDesc = prometheus.NewDesc("parallax_incident_open",
@@ -8,9 +12,17 @@ var (
 	differencesDesc = prometheus.NewDesc("parallax_incident_differences",
 		"What differs on a member that stands outside of a quorum: keys that are `missing`, `extra` or `different` "+
 			"there, or differ in `revisions` alone; "+
-			"its `revision_gap` (negative: it is behind); `leases`, `member_list`. Without a member: no "+
+			"its `revision_gap` (negative: it is behind); "+namesFrom(RevisionGap+1)+". Without a member: no "+
 			"quorum agrees, and nobody can be named.", []string{"member", "name", "what"}, nil)
 )
+
+func namesFrom(first What) string {
+	var names []string
+	for _, number := range words[first:] {
+		names = append(names, "`"+number.Name+"`")
+	}
+	return strings.Join(names, ", ")
+}
 
 // Describe and Collect make the numbers of the lines metrics: alerts are made of them (rule 4). The labels are few: no
 // key is one.

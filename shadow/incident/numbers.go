@@ -12,19 +12,19 @@ import (
 // What differs.
 type What uint8
 
-// The eight words of the lines, the worst first.
+// What differs of keys, the worst first. Then comes one for each of [monitor.Background], REV first.
 const (
 	Missing     What = iota // keys that a member lacks
 	Different               // … whose value, version or lease is another
 	Extra                   // … that it has, and the quorum has not
 	Revisions               // keys that differ in revisions alone
 	RevisionGap             // its revision minus the quorum's, after the same log index
-	Leases
-	MemberList
-	whats
 )
 
-// Numbers of a member.
+// whats is how many there are.
+var whats = What(len(words))
+
+// Numbers of a member: one field for each What.
 type Numbers struct {
 	Missing     int64 `json:"missing"`
 	Extra       int64 `json:"extra"`
@@ -41,14 +41,15 @@ func (n *Numbers) Of(w What) *int64 {
 		&n.MemberList}[w]
 }
 
-func whatOf(r monitor.Rule) What {
-	switch r {
-	case monitor.RuleLEASE:
-		return Leases
-	case monitor.RuleMEMBERSHIP:
-		return MemberList
+// WhatOf a background rule.
+func WhatOf(r monitor.Rule) What { return What(slices.Index(words, r.Definition().Number)) }
+
+// rule that proves it.
+func (w What) rule() monitor.Definition {
+	if w <= Revisions {
+		return monitor.RulePIN.Definition()
 	}
-	return RevisionGap
+	return monitor.Background[w-RevisionGap]
 }
 
 // place in the numbers; member 0 is nobody in particular.
@@ -261,20 +262,26 @@ func (i *Incident) named() []uint64 {
 	return slices.DeleteFunc(ids(i.members), func(id uint64) bool { return !i.differed[id] })
 }
 
-// readOtherwise tells whether clients read other keys or revisions. Revisions count, as a transaction that compares one
-// which was read there ends otherwise on the others: so damage spreads. Leases, member lists and users do not: an entry
+// readOtherwise tells whether clients read other keys or revisions. Leases and member lists do not count: an entry
 // that is left over may stay for months, and when it comes to matter keys or revisions differ, too.
 func (n Numbers) readOtherwise() bool {
-	return n.Missing|n.Different|n.Extra|n.Revisions|n.RevisionGap != 0
+	for w := range whats {
+		if *n.Of(w) != 0 && w.rule().Visible {
+			return true
+		}
+	}
+	return false
 }
 
-// drifts tells whether a gap between revisions or a lease is open: what such members write differs, too.
+// drifts tells whether something is open that spreads, as a gap between revisions or a lease does.
 func (i *Incident) drifts() bool {
-	if i.perGroup[string(monitor.RuleREV)]+i.perGroup[string(monitor.RuleLEASE)] > 0 {
-		return true
+	for _, d := range monitor.Background {
+		if d.Spreads && i.perGroup[string(d.Rule)] > 0 {
+			return true
+		}
 	}
 	for p := range i.unnamed {
-		if p.what == RevisionGap || p.what == Leases {
+		if p.what.rule().Spreads {
 			return true
 		}
 	}

@@ -10,25 +10,28 @@ import (
 	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // String is the word of the lines and of the metric's label.
-func (w What) String() string {
-	return [...]string{"missing", "different", "extra", "revisions", "revision_gap", "leases",
-		"member_list", ""}[w]
-}
+func (w What) String() string { return words[w].Name }
 
-// said of a member whose number it is, and of members of whom none can be named. To stand outside of the quorum is no
-// verdict on who is wrong: in etcd #18667 it is the one that told its client the truth.
-var said = [whats]struct{ one, none, unit string }{
-	Missing:     {"lacks %s", "%s that some lack", "key"}, // of one: who lacks it
-	Different:   {"has other content in %s", "the content of %s", "key"},
-	Extra:       {"has %s that others do not have", "%s that some have", "key"},
-	Revisions:   {"has %s with other revisions", "the revisions of %s", "key"},
-	RevisionGap: {"stays %s ahead", "the newest revision (%s apart)", "revision"},
-	Leases:      {"differs in %s", "%s", "lease"},
-	MemberList:  {"lists %s otherwise", "how they list %s", "member"},
-}
+// words for each What. To stand outside of the quorum is no verdict on who is wrong: in etcd #18667 it is the one that
+// told its client the truth.
+var words = func() []monitor.Number {
+	all := []monitor.Number{
+		Missing:   {Name: "missing", Unit: "key", Named: "lacks %s", Unnamed: "%s that some lack"},
+		Different: {Name: "different", Unit: "key", Named: "has other content in %s", Unnamed: "the content of %s"},
+		Extra:     {Name: "extra", Unit: "key", Named: "has %s that others do not have", Unnamed: "%s that some have"},
+		Revisions: {Name: "revisions", Unit: "key", Named: "has %s with other revisions",
+			Unnamed: "the revisions of %s"},
+	}
+	for _, d := range monitor.Background {
+		all = append(all, d.Number)
+	}
+	return all
+}()
 
 func counted(n int64, what string) string {
 	if n != 1 {
@@ -77,9 +80,9 @@ func (i *Incident) message(event, reason string, members []Outsider) string {
 func (i *Incident) sentence(o Outsider) string {
 	var does []string
 	for w := range whats {
-		n, text := *o.Of(w), said[w].one
+		n, text := *o.Of(w), words[w].Named
 		if o.id == 0 {
-			text = said[w].none
+			text = words[w].Unnamed
 		} else if n < 0 {
 			text = "stays %s behind" // it has applied the same entries of the log: that is no lag
 		}
@@ -89,7 +92,7 @@ func (i *Incident) sentence(o Outsider) string {
 			}
 		}
 		if n != 0 {
-			does = append(does, fmt.Sprintf(text, counted(abs(n), said[w].unit)+i.example(o.id, w, n)))
+			does = append(does, fmt.Sprintf(text, counted(abs(n), words[w].Unit)+i.example(o.id, w, n)))
 		}
 	}
 	if o.id == 0 {

@@ -38,9 +38,6 @@ const (
 	refusedFor = 5 * time.Minute
 )
 
-// rules in the order in which they are listed.
-var rules = [...]Rule{RuleREV, RuleLEASE, RuleMEMBERSHIP}
-
 // members that a rule asks now: no learners, who answer nothing but Status, and
 // nobody who is left alone.
 func (p *Monitor) members(snap *member.Snapshot, rule Rule) []*member.Member {
@@ -90,7 +87,7 @@ func (p *Monitor) answered(rule Rule, m *member.Member, err error, took time.Dur
 		if r.logged != refusal {
 			p.Logger.Warn("a rule does not cover a member; the others go on without it",
 				"rule", string(rule), "member", member.FormatID(m.ID), "url", m.URL, "reason", refusal,
-				"needs", needs(rule))
+				"needs", rule.Definition().Needs)
 		}
 		r.logged = refusal
 	}
@@ -117,13 +114,6 @@ func refusalOf(err error) string {
 	return ""
 }
 
-func needs(rule Rule) string {
-	if rule == RuleLEASE {
-		return "READ on the whole key space"
-	}
-	return "a user; the root role in etcd 3.4.42 to 45, 3.5.28 to 31, 3.6.0 to 11"
-}
-
 // keepReach forgets those that left, and says that learners are not covered.
 // With the lock held.
 func (p *Monitor) keepReach(members []*member.Member, left func(id uint64) bool) {
@@ -134,11 +124,11 @@ func (p *Monitor) keepReach(members []*member.Member, left func(id uint64) bool)
 		return left(r.member)
 	})
 	for _, m := range members {
-		for _, rule := range rules {
-			if m.Learner && rule != RuleREV {
-				p.reach[ruleMember{rule, m.ID}] = reach{name: m.Name,
+		for _, d := range Background {
+			if m.Learner && d.Rule != RuleREV {
+				p.reach[ruleMember{d.Rule, m.ID}] = reach{name: m.Name,
 					why: "a learner, which answers nothing but Status"}
-				p.Metrics.covers(rule, m.ID, false)
+				p.Metrics.covers(d.Rule, m.ID, false)
 			}
 		}
 	}
@@ -146,7 +136,7 @@ func (p *Monitor) keepReach(members []*member.Member, left func(id uint64) bool)
 
 // Cover says whether a rule reaches a member.
 type Cover struct {
-	Rule string `json:"rule"`
+	Rule Rule   `json:"rule"`
 	ID   string `json:"id"` // of the member
 	Name string `json:"name"`
 	Why  string `json:"why,omitempty"` // not; empty: it does
@@ -157,13 +147,12 @@ func (p *Monitor) Covers() []Cover {
 	p.prepare()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	place := func(at ruleMember) int { return slices.Index(rules[:], at.rule) }
 	var all []Cover
 	for _, at := range slices.SortedFunc(maps.Keys(p.reach), func(a, b ruleMember) int {
-		return cmp.Or(cmp.Compare(place(a), place(b)), cmp.Compare(a.member, b.member))
+		return cmp.Or(cmp.Compare(a.rule.index(), b.rule.index()), cmp.Compare(a.member, b.member))
 	}) {
 		r := p.reach[at]
-		all = append(all, Cover{string(at.rule), member.FormatID(at.member), r.name, r.why})
+		all = append(all, Cover{at.rule, member.FormatID(at.member), r.name, r.why})
 	}
 	return all
 }

@@ -1,6 +1,8 @@
 package monitor
 
 import (
+	"strings"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
@@ -34,6 +36,10 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
 		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, labels)
 	}
+	var rules []string
+	for _, d := range Background {
+		rules = append(rules, "`"+string(d.Rule)+"`")
+	}
 	m := &Metrics{
 		looks: prometheus.NewCounter(prometheus.CounterOpts{Name: "parallax_probe_looks_total",
 			Help: "Looks at the revisions of all members."}),
@@ -43,7 +49,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			"member", "result"),
 		bytes: counter("bytes_total", "Bytes of members' answers to the background rules.", "rule", "member"),
 		coverage: gauge("parallax_coverage",
-			"1 where a background rule reaches a member: `REV`, `LEASE`, `MEMBERSHIP`. 0 where it does not: "+
+			"1 where a background rule reaches a member: "+strings.Join(rules, ", ")+". 0 where it does not: "+
 				"no permission, an old version, a learner, no answer.", "rule", "member"),
 		alarms: gauge("parallax_alarm", "1 while etcd has an alarm raised for a member: `CORRUPT` or `NOSPACE`.",
 			"member", "alarm"),

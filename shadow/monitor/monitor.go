@@ -3,8 +3,8 @@
 // differ (LEASE, MEMBERSHIP). It runs in the background of
 // serve, and looks for as long as it is told for check and diagnose.
 //
-// The rules and their proofs are those of docs/design/detection.md, one file each: REV,
-// LEASE, MEMBERSHIP. First comes the rule, which is pure (no clock, network
+// The rules and their proofs are those of docs/design/detection.md. [Rules] lists them, and each has
+// its file. First comes the rule, which is pure (no clock, network
 // or logging; it keeps what earlier answers showed, bounded, and nothing else); then
 // the round in which members are asked for it. What all of them rest on:
 //
@@ -220,8 +220,7 @@ func (p *Monitor) look(ctx context.Context) {
 	p.tellAlarms()
 	p.agreeRevisions(snap)
 	if p.cameBack(snap) { // and so it is another one
-		delete(p.due, RuleLEASE)
-		delete(p.due, RuleMEMBERSHIP)
+		clear(p.due)
 	}
 	if p.isDue(RuleLEASE, p.LeaseInterval) {
 		p.compareLeases(ctx, snap)

@@ -5,81 +5,94 @@ import "slices"
 // Rule that proves a difference, by its name in docs/design/detection.md.
 type Rule string
 
-// The rules. A new one needs a round in [Monitor] and a place in coverage.go; in package incident a number with its
-// words (What, Numbers, whatOf, said: what whatOf does not know counts as a revision gap); in package diagnose a line
-// in checks.go and a layer; a word in package status; a chapter in docs/runbook.md; and its proof in
-// docs/design/detection.md.
+// The rules. Each has its entry in [Rules].
 const (
 	RuleREV        Rule = "REV"
+	RulePIN        Rule = "PIN" // of package compare
 	RuleLEASE      Rule = "LEASE"
 	RuleMEMBERSHIP Rule = "MEMBERSHIP"
 )
 
-// Status is what a member said of itself.
-type Status struct {
-	Member, Epoch      uint64
-	Revision           int64
-	RaftIndex, Applied uint64
-	RaftTerm, Leader   uint64
-	Learner            bool
+// Definition of a rule: all that the incident, check, diagnose and the page say of it.
+type Definition struct {
+	Rule     Rule
+	Proof    string // its heading in docs/design/detection.md
+	Compares string // in the plural, as check and the page say it
+	Needs    string // of the shadow's user, with authentication on
+
+	Layer   string // the chapter of docs/runbook.md that diagnose sends people to …
+	Summary string // … and what it says
+
+	Number Number // none of PIN: package incident has four for keys
+	// Visible: clients read other keys or revisions from a member that differs so, and are moved off it.
+	Visible bool
+	// Spreads: while this lasts, more keys come to differ. Keys that were found equal before it ended count for nothing.
+	Spreads bool
 }
 
-// heard tells whether this can be an answer of an etcd: the revision of an empty
-// store is 1.
-func (s Status) heard() bool { return s.Epoch != 0 && s.Revision > 0 }
-
-// follows tells whether s can be a later answer of the same incarnation as
-// earlier. The raft term is left out: a member that applies a backlog shows the
-// terms of its entries.
-func (s Status) follows(earlier Status) bool {
-	return s.heard() && s.Member == earlier.Member && s.Epoch == earlier.Epoch &&
-		s.Revision >= earlier.Revision && s.RaftIndex >= earlier.RaftIndex && s.Applied >= earlier.Applied
+// Number that each member has in the incident.
+type Number struct {
+	Name string // of its field in the divergence log, and the label `what` of its metric
+	Unit string // in the singular
+	// Named is said of the member, Unnamed after "no majority agrees on". %s is the number with its unit.
+	Named, Unnamed string
 }
 
-// Finding is proved: the states of the members of different groups differ. Who
-// of them is off is another question (package quorum).
-type Finding struct {
-	Rule    Rule
-	Subject string  // LEASE: the lease, MEMBERSHIP: the listed member, in hex; otherwise empty
-	Groups  []Group // two or more; the first is the one that is ahead, or has what the others lack
-	Gap     int64   // REV: how many revisions the groups are apart at least
-}
+// Rules in the order in which their findings are mended: first what grows. For a new one, write its entry here and
+// run `go test ./shadow/monitor ./shadow/incident ./shadow/diagnose -run EveryRule`: it names what is missing.
+var Rules = []Definition{{
+	Rule:     RuleREV,
+	Proof:    "REV — a member whose revision is stuck, or runs ahead",
+	Compares: "revisions",
+	Needs:    needsUser,
+	Layer:    "apply",
+	Summary:  "members have applied the same log differently: an entry was skipped, or applied twice",
+	Number:   Number{"revision_gap", "revision", "stays %s ahead", "the newest revision (%s apart)"},
+	Visible:  true, // a transaction that compares a revision which was read there ends otherwise on the others
+	Spreads:  true,
+}, {
+	Rule:     RulePIN,
+	Proof:    "PIN — the per-key rule",
+	Compares: "keys that clients use",
+	Needs:    needsRead,
+	Layer:    "storage",
+	Summary: "members answer differently at one revision, and no drift of their revisions was found: " +
+		"the index or the backend of one is off",
+	Visible: true,
+}, {
+	Rule:     RuleLEASE,
+	Proof:    "LEASE — a lease that some members lack",
+	Compares: "leases",
+	Needs:    needsRead,
+	Layer:    "lease",
+	Summary:  "a lease exists on some members only: its keys will differ when it ends",
+	Number:   Number{"leases", "lease", "differs in %s", "%s"},
+	Spreads:  true,
+}, {
+	Rule:     RuleMEMBERSHIP,
+	Proof:    "MEMBERSHIP — member lists that differ",
+	Compares: "member lists",
+	Needs:    needsUser,
+	Layer:    "membership",
+	Summary:  "members disagree on who the members are",
+	Number:   Number{"member_list", "member", "lists %s otherwise", "how they list %s"},
+}}
 
-// Group of members that showed the same.
-type Group struct {
-	Members  []uint64 // ascending
-	Shows    string   // in a few words, such as "has the lease"
-	Revision int64    // REV: the store's; otherwise 0
-}
+const (
+	needsUser = "a user; the root role in etcd 3.4.42 to 45, 3.5.28 to 31, 3.6.0 to 11"
+	needsRead = "READ on the whole key space"
+)
 
-// groups puts members under what they show, in the order in which it is added.
-type groups []Group
+// Background are the rules that a [Monitor] runs: all but PIN.
+var Background = slices.DeleteFunc(slices.Clone(Rules), func(d Definition) bool { return d.Rule == RulePIN })
 
-func (g *groups) add(member uint64, shows string) {
-	i := slices.IndexFunc(*g, func(x Group) bool { return x.Shows == shows })
+// Definition of the rule. It panics if [Rules] has none: no rule may pass for another one.
+func (r Rule) Definition() Definition { return Rules[r.index()] }
+
+func (r Rule) index() int {
+	i := slices.IndexFunc(Rules, func(d Definition) bool { return d.Rule == r })
 	if i < 0 {
-		*g = append(*g, Group{Shows: shows})
-		i = len(*g) - 1
+		panic("monitor: rule " + string(r) + " is not in Rules")
 	}
-	if at, found := slices.BinarySearch((*g)[i].Members, member); !found {
-		(*g)[i].Members = slices.Insert((*g)[i].Members, at, member)
-	}
-}
-
-// onlyWrites tells whether each log entry after index low and up to index high
-// made a revision. Then none of them granted a lease or changed the membership:
-// such an entry makes none. An entry makes at most one.
-//
-// lowRevision was read of the member after its applied index low, so it is at
-// least f(low). highRevision was read of a live member just before its raftIndex
-// high, so it is at most f(high). With high-low revisions between them, there is
-// one for each entry.
-func onlyWrites(low uint64, lowRevision int64, high uint64, highRevision int64) bool {
-	if high <= low {
-		return true
-	}
-	if lowRevision <= 0 || highRevision <= lowRevision {
-		return false
-	}
-	return uint64(highRevision-lowRevision) >= high-low
+	return i
 }

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // planting is a difference that is planted in the middle of trouble, and what came of it.
@@ -113,8 +114,8 @@ func (p *planting) compare() {
 		a, b := p.well.at(p.compared), p.off.at(p.compared)
 		for what, differs := range map[incident.What]bool{
 			incident.Revisions: a.revision != b.revision, incident.RevisionGap: a.revision != b.revision,
-			incident.Leases:     !slices.Equal(a.leases, b.leases),
-			incident.MemberList: len(a.members) != len(b.members),
+			incident.WhatOf(monitor.RuleLEASE):      !slices.Equal(a.leases, b.leases),
+			incident.WhatOf(monitor.RuleMEMBERSHIP): len(a.members) != len(b.members),
 		} {
 			p.differed[what] = p.differed[what] || differs
 		}
@@ -144,7 +145,7 @@ func (p *planting) check(f finding, keys []incident.Key) {
 		if o.Name != "" {
 			named = append(named, []string{o.Name})
 		}
-		for what := incident.Revisions; what <= incident.MemberList; what++ {
+		for what := incident.Revisions; what <= incident.Revisions+incident.What(len(monitor.Background)); what++ {
 			if *o.Of(what) != 0 && !p.differed[what] {
 				p.wrong = append(p.wrong, fmt.Sprintf("no %v differ: %s", what, f.line))
 			}

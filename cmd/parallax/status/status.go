@@ -119,23 +119,12 @@ type Rates struct {
 	Dropped   int64 `json:"dropped"`
 }
 
-// rulePIN compares what members answer for keys, at one revision.
-const rulePIN = "PIN"
-
-// words for what the rules compare.
-var words = map[string]string{
-	rulePIN:                        "keys that clients use",
-	string(monitor.RuleREV):        "revisions",
-	string(monitor.RuleLEASE):      "leases",
-	string(monitor.RuleMEMBERSHIP): "member lists",
-}
-
 // compared is what the rules reach: first what is compared everywhere, and then what is not, with the reason.
 func compared(rules []monitor.Cover) []Compared {
 	var everywhere, reasons []string
 	not := map[string][]string{} // by member and reason
 	for _, r := range rules {
-		word := words[r.Rule]
+		word := r.Rule.Definition().Compares
 		if !slices.ContainsFunc(rules, func(other monitor.Cover) bool {
 			return other.Rule == r.Rule && other.Why != ""
 		}) {
@@ -176,7 +165,7 @@ func (s *Server) rules(c Cluster) []monitor.Cover {
 		if why == "" && s.Paused() {
 			why = "the shadow is paused"
 		}
-		rules = append(rules, monitor.Cover{Rule: rulePIN, ID: m.ID, Name: m.Name, Why: why})
+		rules = append(rules, monitor.Cover{Rule: monitor.RulePIN, ID: m.ID, Name: m.Name, Why: why})
 	}
 	for _, r := range s.Covers() {
 		if r.Why == "" { // what a rule has seen of a member that is gone says nothing of now
@@ -262,8 +251,8 @@ func (s *Server) doubts(now time.Time, c Cluster, rules []monitor.Cover) (doubts
 		}
 	}
 	for _, r := range rules {
-		if r.Why != "" && !silent[r.ID] && r.Rule != rulePIN {
-			doubt("%s of %s are not compared: %s", words[r.Rule], cmp.Or(r.Name, r.ID), r.Why)
+		if r.Why != "" && !silent[r.ID] && r.Rule != monitor.RulePIN {
+			doubt("%s of %s are not compared: %s", r.Rule.Definition().Compares, cmp.Or(r.Name, r.ID), r.Why)
 		}
 	}
 	// a member that came back is another one

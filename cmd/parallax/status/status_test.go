@@ -44,7 +44,7 @@ func newWorld() *world {
 			Numbers: &Numbers{Version: "3.6.16", Revision: 5}, LastVerified: at, Alarms: []string{},
 		})
 	}
-	for _, rule := range []string{"REV", "LEASE"} {
+	for _, rule := range []monitor.Rule{"REV", "LEASE"} {
 		for i, name := range []string{"m0", "m1", "m2"} {
 			w.covers = append(w.covers, monitor.Cover{Rule: rule, ID: string(rune('a' + i)), Name: name})
 		}

@@ -1,0 +1,69 @@
+package monitor
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func read(t *testing.T, path string) string {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}
+
+func TestEveryRuleIsListed(t *testing.T) {
+	files, err := filepath.Glob("*.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var declared, listed []string
+	for _, file := range files {
+		for _, name := range regexp.MustCompile(`\sRule += "(\w+)"`).FindAllStringSubmatch(read(t, file), -1) {
+			declared = append(declared, name[1])
+		}
+	}
+	for _, d := range Rules {
+		listed = append(listed, string(d.Rule))
+	}
+	slices.Sort(declared)
+	if slices.Sort(listed); !slices.Equal(declared, listed) {
+		t.Errorf("rules.go: there are the rules %v, and Rules has %v", declared, listed)
+	}
+}
+
+func TestEveryRuleHasWordsAndProof(t *testing.T) {
+	proofs := read(t, "../../docs/design/detection.md")
+	for _, d := range Rules {
+		if !strings.HasPrefix(d.Proof, string(d.Rule)+" ") || !strings.Contains(proofs, "\n## "+d.Proof+"\n") {
+			t.Errorf("docs/design/detection.md lacks the proof of %s, under the heading %q", d.Rule, d.Proof)
+		}
+		words := map[string]string{"Compares": d.Compares, "Needs": d.Needs, "Layer": d.Layer, "Summary": d.Summary}
+		if n := d.Number; d.Rule != RulePIN {
+			words["Number.Name"], words["Number.Unit"] = n.Name, n.Unit
+			if strings.Count(n.Named, "%s") != 1 || strings.Count(n.Unnamed, "%s") != 1 {
+				t.Errorf("rules.go: each sentence in the Number of %s needs one %%s", d.Rule)
+			}
+		}
+		for field, text := range words {
+			if text == "" {
+				t.Errorf("rules.go: %s lacks %s", d.Rule, field)
+			}
+		}
+	}
+}
+
+func TestEveryRuleHasItsRound(t *testing.T) {
+	w := newWorld(t, 3, nil)
+	w.live()
+	for _, d := range Background {
+		until(t, "monitor.go: look to run a round of "+string(d.Rule)+" that finds healthy members equal", func() bool {
+			return w.rounds(string(d.Rule), consistent) > 0
+		})
+	}
+}
