@@ -120,6 +120,10 @@ simulate: ## a cluster in simulated time, without etcd: in trouble and never acc
 simulate-week: ## a week of simulated time in which nobody is accused, and 1,000 differences that are planted: some twenty minutes of one core (SEED=7)
 	GOMAXPROCS=1 GOGC=400 nice -n 19 $(SIMULATE) -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$' -args -week -seed=$(or $(SEED),1)
 
+.PHONY: simulate-repairs
+simulate-repairs: ## 500 damaged clusters in simulated time, led home by all of parallax diagnose, while machines err (ten minutes)
+	$(GO) test ./cmd/parallax/inspect -count=1 -timeout=1h -run='^TestRepairs$$' -args -repairs=500
+
 .PHONY: simulate-mutants
 simulate-mutants: ## the simulation has to notice it once a rule lacks one sentence of its proof, or a repair one of its steps (DURATION=5m at most for each)
 	$(SIMULATE) -run='^TestMutants$$' -args -mutants=$(or $(DURATION),5m)

@@ -29,6 +29,8 @@ var notRun = map[string]string{
 	"cd e2e && go test -run '^$' -bench Check": "the same",
 	"bin/parallax check    #":                  "there is no control-plane node; TestEtcdOfTheNodeIsFound has six",
 	"crictl ps":                                "there is no kubelet",
+	"mv -b /etc/kubernetes/":                   "the same; TestControllersStayStopped moves such files",
+	"mv -n /etc/kubernetes/":                   "the same",
 }
 
 // followedBy are documents that another test follows.

@@ -40,6 +40,10 @@ type list struct {
 			Stopped string
 		}
 	}
+	Later []struct {
+		PeerURL string `json:"peer_url"`
+		Command string // of a start that ends a pause of writes
+	}
 }
 
 // operator knows nothing but what is printed.
@@ -174,6 +178,11 @@ func (p *operator) repair(ends ending) {
 			line := printed{l.Next.Command, l.Next.PeerURL}
 			p.printed = append(p.printed, line)
 			said = p.paste(ctx, line, line.seat)
+		}
+		if len(l.Later) > 0 && l.Later[0].Command != "" && strings.Contains("\n"+said, "\nDONE: ") {
+			line := printed{l.Later[0].Command, l.Later[0].PeerURL}
+			p.printed, p.steps = append(p.printed, line), p.steps+1
+			p.paste(ctx, line, line.seat)
 		}
 		for _, c := range l.Next.Choices {
 			if l.Next.Kind == "start" {

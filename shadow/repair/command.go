@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
+	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -23,6 +24,49 @@ type Shell struct {
 	Root     string                                  // where the files of a machine lie; "" but for tests
 }
 
+// Fill in the commands of a list: of its next step, and of the one that ends a pause of writes.
+func (f *Facts) Fill(l *List, sh Shell) {
+	next := &l.Next
+	next.Command, next.Controllers = f.Command(*next, sh), f.controllers(next.Kind, sh)
+	if sh.Own == Talos { // which has no shell
+		return
+	}
+	next.On = next.Host()
+	if start := l.ahead(); start != nil && sh.Own == "" {
+		if stopped := refuses(next.PeerURL); stopped != "" {
+			lines := append([]string{stopped}, sh.start(*start, f.starts(start.Member)+1)...)
+			start.On, start.Command = start.Host(), sh.script(start.Member, lines)
+		}
+	}
+}
+
+// refuses is a line that ends a script unless the member at this address was stopped: who starts beside it may copy it.
+// "": the address cannot be tried.
+func refuses(peerURL string) string {
+	first, _, _ := strings.Cut(peerURL, ",")
+	at, err := url.Parse(first)
+	if err != nil || !strings.HasPrefix(at.Scheme, "http") || at.Port() == "" || !initial.MatchString(at.Host) {
+		return ""
+	}
+	return fmt.Sprintf(`LC_ALL=C timeout 3 bash -c ': </dev/tcp/%s/%s' 2>&1 | grep -q refused ||
+  no "etcd may still run at %s. If that machine said DONE, run parallax diagnose again"`,
+		at.Hostname(), at.Port(), at.Host)
+}
+
+// controllers of Kubernetes are stopped beside the snapshot, and started in the end. A process that is only ended comes
+// back, so their manifests are moved. "": only kubeadm's are known.
+func (f *Facts) controllers(step Kind, sh Shell) string {
+	const both = "%[1]s/kube-controller-manager.yaml %[1]s/kube-scheduler.yaml %[2]s"
+	rests, runs := sh.Root+kubernetes, sh.Root+kubernetes+"/manifests"
+	switch {
+	case sh.Static && step == Save:
+		return fmt.Sprintf("mv -b "+both, runs, rests)
+	case sh.Static && step == Whole && len(f.Memory.Out) > 0:
+		return fmt.Sprintf("mv -n "+both, rests, runs)
+	}
+	return ""
+}
+
 // Command of a step, which can be pasted as it stands: on the machine of the member, or anywhere. It does nothing on
 // another machine, and deletes no data but a copy that broke off. "" where people have to decide.
 func (f *Facts) Command(s Step, sh Shell) string {
@@ -30,6 +74,11 @@ func (f *Facts) Command(s Step, sh Shell) string {
 	for _, m := range f.Listed {
 		if f.stays(m) && m.Answers {
 			urls = append(urls, m.URL)
+		}
+	}
+	if sh.Own == Talos {
+		if text := f.talos(s, sh, urls); text != "" {
+			return text
 		}
 	}
 	if sh.Own != "" && slices.Contains([]Kind{Prepare, Stop, Start, Join}, s.Kind) {
@@ -61,8 +110,9 @@ command -v parallax >/dev/null || no "parallax is not in the PATH of this machin
 		return sh.Etcdctl(urls, "alarm disarm")
 	case Remove:
 		return sh.Etcdctl(urls, "member remove "+s.Member.String())
-	case Add:
-		return sh.Etcdctl(urls, "member add "+sh.Quote(cmp.Or(plain(s.Name), "new"))+" --learner --peer-urls="+sh.Quote(s.PeerURL))
+	case Add: // etcdctl goes on with variables for the new member, which look like work. The next step sets them
+		return sh.Etcdctl(urls, "member add "+sh.Quote(cmp.Or(plain(s.Name), "new"))+" --learner --peer-urls="+
+			sh.Quote(s.PeerURL)) + " | grep ^Member"
 	case Vote:
 		return script("", []string{
 			"if " + sh.Check(urls, "--wait=10m") + "; then",
@@ -257,8 +307,8 @@ func (f *Facts) joins(s Step, sh Shell) string {
 		if m.ID == s.Member { // by its id, if it never told its name
 			name = cmp.Or(s.Name, name)
 		}
-		for _, url := range strings.Split(m.PeerURL, ",") {
-			all = append(all, name+"="+url)
+		for at := range strings.SplitSeq(m.PeerURL, ",") {
+			all = append(all, name+"="+at)
 		}
 	}
 	cluster := strings.Join(all, ",")

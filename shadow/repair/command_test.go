@@ -3,6 +3,7 @@ package repair
 import (
 	"cmp"
 	"errors"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -911,6 +912,100 @@ func TestAnInstallerStartsItsOwnEtcd(t *testing.T) {
 		}
 		if stop := f.Command(Step{Kind: Stop, Member: 1}, sh); strings.Contains(stop, "option server") {
 			t.Error(stop)
+		}
+	}
+}
+
+// The script that ends a pause of writes is there before the pause begins, and does nothing too early.
+func TestAStartThatIsPrintedAhead(t *testing.T) {
+	const id = 0x21ce5b35182b011e
+	damaged := httptest.NewServer(nil)
+	defer damaged.Close()
+	h := newHost(t, false, id)
+	l := List{
+		Next:  Step{Kind: Stop, Member: 1, PeerURL: damaged.URL, Pauses: true},
+		Later: []Step{{Kind: Start, Member: id, PeerURL: "https://10.0.0.3:2380"}},
+	}
+	new(Facts).Fill(&l, h.Shell)
+	start := l.Later[0].Command
+	text := l.Text("")
+	if !strings.Contains(text, "Only once 127.0.0.1 has said DONE") || !strings.Contains(text, start) {
+		t.Error(text)
+	}
+	if said, done := h.paste(start); done || !strings.Contains(said, "NOT DONE: etcd may still run at 127.0.0.1:") {
+		t.Error("it starts beside the member whose damage it may copy")
+	}
+	h.has("member")
+	damaged.Close()
+	if _, done := h.paste(start); !done || !strings.HasSuffix(h.read("told"), "start --no-block etcd\n") {
+		t.Error("it does not start")
+	}
+	for _, peerURL := range []string{"unix://etcd:2380", "https://$(reboot):2380", "https://a'b:2380"} {
+		if line := refuses(peerURL); line != "" {
+			t.Error(line)
+		}
+	}
+}
+
+// The kubelet starts a controller again that was only ended.
+func TestControllersStayStopped(t *testing.T) {
+	h, f := newHost(t, true, 1), &Facts{Memory: Memory{Out: []ID{1}}}
+	h.write(kubernetes+"/manifests/kube-controller-manager.yaml", "")
+	h.write(kubernetes+"/manifests/kube-scheduler.yaml", "")
+	before := h.files()
+	do := func(kind Kind) {
+		l := List{Next: Step{Kind: kind}}
+		f.Fill(&l, h.Shell)
+		_, command, _ := strings.Cut(l.Text(""), "on each control-plane machine:\n")
+		h.paste(command)
+	}
+	do(Save)
+	h.has("member /etc/kubernetes/kube-controller-manager.yaml /etc/kubernetes/kube-scheduler.yaml " + manifest)
+	do(Whole)
+	h.has(before)
+	h.write(kubernetes+"/kube-scheduler.yaml", "of last year")
+	if do(Whole); h.read(kubernetes+"/manifests/kube-scheduler.yaml") != "" {
+		t.Error("a manifest that runs is overwritten")
+	}
+}
+
+func TestAddingAMemberSaysOneLine(t *testing.T) {
+	const added = "Member 8211f1d0f64f3269 added as learner to cluster ef37ad9dc622a7c4\n"
+	h := newHost(t, false, 1)
+	add := new(Facts).Command(Step{Kind: Add, Name: "e1", PeerURL: "https://10.0.0.1:2380"}, h.Shell)
+	h.write("bin/etcdctl", "#!/bin/sh\necho '"+added+"\nETCD_NAME=\"e1\"'\n")
+	if said, done := h.paste(add); said != added || !done {
+		t.Error(said)
+	}
+	h.write("bin/etcdctl", "#!/bin/sh\necho 'Error: unhealthy cluster' >&2; exit 1\n")
+	if said, done := h.paste(add); said != "Error: unhealthy cluster\n" || done {
+		t.Error(said)
+	}
+}
+
+// Pasted as it stands, a step of Talos only reads. Its traps stand beside what people take out of the comments.
+func TestTalosIsToldItsOwnProcedure(t *testing.T) {
+	for kind, want := range map[Kind][]string{
+		Ask:     {"starts etcd at each boot", "parallax check file.a1/snap/db"},
+		Prepare: {"copy /var/lib/etcd/member copy.a1"},
+		Stop:    {"member a1 of https://10.0.0.1:2380", "--nodes 10.0.0.1 shutdown", "Not talosctl reset or etcd leave"},
+		Start:   {"Copy the data first"},
+		Add:     {"type init begins an empty cluster", "deletes all of /var", "--nodes 10.0.0.1 reset --graceful=false"},
+		Join:    {"logs etcd"},
+	} {
+		h := newHost(t, false, 1)
+		h.Own, h.DataDir = Talos, "/var/lib/etcd"
+		h.write("bin/talosctl", "#!/bin/sh\ncase $3 in copy|logs) ;; *) echo $3 >>"+h.root+"/told;; esac\n")
+		h.write("bin/parallax", "#!/bin/sh\n")
+		l := List{Next: Step{Kind: kind, Member: 0xa1, PeerURL: "https://10.0.0.1:2380"}}
+		new(Facts).Fill(&l, h.Shell)
+		for _, words := range want {
+			if !strings.Contains(l.Next.Command, words) {
+				t.Errorf("%s lacks %q:\n%s", kind, words, l.Next.Command)
+			}
+		}
+		if _, done := h.paste(l.Next.Command); !done || h.read("told") != "" || l.Next.On != "" {
+			t.Errorf("%s fails, changes something (%s), or is for a shell on %q", kind, h.read("told"), l.Next.On)
 		}
 	}
 }

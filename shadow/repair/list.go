@@ -48,6 +48,9 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 	if done && (due.Kind != l.Next.Kind || due.Member != l.Next.Member) {
 		f.Memory.Done = append(slices.Clone(f.Memory.Done), *due)
 	}
+	if start := f.Memory.Ahead; start != nil && f.did(*start) {
+		f.Memory.Done = append(slices.Clone(f.Memory.Done), *start)
+	}
 	if l.Next.Kind == Join && l.Next.Member != f.Memory.Joins {
 		f.Memory.Joins, f.Memory.Since = l.Next.Member, f.Now
 	}
@@ -86,7 +89,10 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 	}
 	next := l.Next
 	next.Why, next.Also, next.Back, next.Choices = "", "", "", nil // which may name a key
-	f.Memory.Due = &next
+	f.Memory.Due, f.Memory.Ahead = &next, nil
+	if start := l.ahead(); start != nil {
+		f.Memory.Ahead = &Step{Kind: Start, Member: start.Member, Name: start.Name, PeerURL: start.PeerURL}
+	}
 	for _, m := range f.Listed {
 		switch {
 		case f.stays(m):
@@ -96,6 +102,15 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 		}
 	}
 	return l, f.Memory, nil
+}
+
+// ahead is the start that ends a pause of writes, which the next step begins; nil: there is none. It is printed with
+// that step, so that writes do not wait for another look.
+func (l *List) ahead() *Step {
+	if l.Next.Kind != Stop || !l.Next.Pauses || len(l.Later) == 0 || l.Later[0].Kind != Start || l.Later[0].Unchecked {
+		return nil
+	}
+	return &l.Later[0]
 }
 
 // back is how a step is undone, and how much room on a disk it takes.

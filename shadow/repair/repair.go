@@ -105,6 +105,7 @@ type Memory struct {
 	// whose data was to be copied. That saves time, and is made up for
 	Copied []ID      `json:"copied,omitempty"`
 	Due    *Step     `json:"due,omitempty"`   // the step that was printed last
+	Ahead  *Step     `json:"ahead,omitempty"` // … and the one that was printed with it
 	Joins  ID        `json:"joins,omitempty"` // the learner that was to start last
 	Since  time.Time `json:"since,omitzero"`  // … and when that was first printed
 	Done   []Step    `json:"done,omitempty"`
@@ -171,6 +172,9 @@ type Step struct {
 	On      string   `json:"on,omitempty"`         // the host on which the command is to run; none: any
 	Command string   `json:"command,omitempty"`    // as a shell takes it
 	Choices []Choice `json:"choices,omitempty"`    // what to say with --keep
+
+	// Controllers stops or starts those of Kubernetes, on each control-plane machine.
+	Controllers string `json:"controllers,omitempty"`
 }
 
 // Choice of what to say the next time, by what was found out.

@@ -161,6 +161,7 @@ func (o *operator) repair() (wrong string) {
 		}
 		if o.IntN(4) > 0 {
 			o.follow(f, l.Next)
+			o.followAhead(f, l)
 		}
 		if o.IntN(4) == 0 {
 			o.err()
@@ -221,6 +222,19 @@ func (o *operator) follow(f Facts, s Step) {
 		}
 	case s.Kind == Stop && o.stopped(l):
 		o.say(f, s.Choices[0])
+	}
+}
+
+// followAhead pastes the start that is printed with a stop, once that said DONE.
+func (o *operator) followAhead(f Facts, l List) {
+	start := l.ahead()
+	if start == nil || o.IntN(4) == 0 {
+		return
+	}
+	if stop := o.lines[len(o.lines)-1]; o.stopped(stop) && !o.machines[stop.seat].runs {
+		o.tell("ahead: %s", start.Text())
+		o.warned = o.warned || strings.Contains(start.Also, onlyThere)
+		o.follow(f, *start)
 	}
 }
 

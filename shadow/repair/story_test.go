@@ -30,7 +30,7 @@ import (
 //	plan [keep=(m1,m2)] [stopped=(m3)]  the list
 //	wait 7m
 //	did [n]         the next step did what it is for, n times; and the list
-//	end             all steps, in short, until nothing is left to do
+//	both            … and so did the one that was printed with it, before anybody looked again
 //
 // `go test -rewrite` writes the expectations.
 func TestStories(t *testing.T) {
@@ -134,6 +134,10 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 			s.list()
 		}
 		s.happen()
+		return s.list()
+	case "both":
+		s.happen()
+		s.assume(*s.Memory.Ahead)
 		return s.list()
 	default:
 		t.Fatalf("what is %s?", d.Cmd)

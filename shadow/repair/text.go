@@ -12,10 +12,15 @@ import (
 func (s Step) Host() string {
 	switch s.Kind {
 	case Ask, Prepare, Stop, Start, Join:
-		first, _, _ := strings.Cut(s.PeerURL, ",")
-		if at, err := url.Parse(first); err == nil {
-			return at.Hostname()
-		}
+		return hostOf(s.PeerURL)
+	}
+	return ""
+}
+
+func hostOf(peerURL string) string {
+	first, _, _ := strings.Cut(peerURL, ",")
+	if at, err := url.Parse(first); err == nil {
+		return at.Hostname()
 	}
 	return ""
 }
@@ -88,7 +93,8 @@ func (l *List) Text(again string) string {
 	if len(l.Lost) > 0 {
 		b.WriteString("At least these are only on members that are replaced, or newer there. " +
 			"For all that differ: parallax check --output=ndjson.\n" +
-			"They are lost to the others, or were deleted there: that cannot be told any more, and their owners know.\n" +
+			"They are lost to the others, or were deleted there. parallax check, with the folder of the snapshots,\n" +
+			"says which were deleted, as far as history shows it. Of the rest only their owners know.\n" +
 			"Note them: once their member is stopped, they are only on the disk that is set aside.\n")
 		for _, key := range l.Lost {
 			fmt.Fprintf(&b, "  - %s\n", plain(key))
@@ -124,6 +130,9 @@ func (l *List) Text(again string) string {
 	if l.Next.Command != "" {
 		fmt.Fprintf(&b, "\n%s\n\n", l.Next.Command)
 	}
+	if l.Next.Controllers != "" {
+		fmt.Fprintf(&b, "         For the controllers, on each control-plane machine:\n\n%s\n\n", l.Next.Controllers)
+	}
 	for _, c := range l.Next.Choices {
 		says := "--keep=" + strings.Join(c.Keep, ",")
 		if c.Stopped != "" {
@@ -132,7 +141,13 @@ func (l *List) Text(again string) string {
 		fmt.Fprintf(&b, "         If %s: %s %s\n", c.If, again, says)
 	}
 	for _, s := range l.Later {
-		line("", s)
+		if s.Command == "" {
+			line("", s)
+			continue
+		}
+		line("THEN", s)
+		fmt.Fprintf(&b, "         Only once %s has said DONE, and then at once.\n         Also: %s.\n\n%s\n\n",
+			plain(l.Next.On), s.Also, s.Command)
 	}
 	return b.String()
 }

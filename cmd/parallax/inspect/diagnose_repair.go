@@ -432,7 +432,10 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 	switch {
 	case len(d.keep) > 0 || len(f.Alone) > 0 || differ:
 	case underWay && r.Conclusion.Verdict == diagnose.Consistent && f.Healed():
-		i.Ended = true
+		if i.Ended = true; i.Memory.Saved != "" || i.Memory.Due != nil && i.Memory.Due.Kind == repair.Save {
+			r.Conclusion.Next = append(r.Conclusion.Next,
+				"the repair has ended. In Kubernetes, start the controllers again: parallax runbook kubernetes")
+		}
 		return nil, i.save()
 	case !underWay:
 		return nil, nil
@@ -485,7 +488,7 @@ func (d *diagnosis) plan(c *connection, i *repairFile, f repair.Facts) (_ *way, 
 	}
 	i.path = cmp.Or(i.path, filepath.Join(d.dir, i.Began.Format(repairName)))
 	f.Memory, i.Memory, i.Ended = memory, memory, l.Next.Kind == repair.Whole
-	l.Next.On, l.Next.Command = l.Next.Host(), f.Command(l.Next, d.commands(c, i, evidence))
+	f.Fill(&l, d.commands(c, i, evidence))
 	if err := i.save(); err != nil {
 		return nil, fmt.Errorf("what is done cannot be kept, and the next step rests on it: name a folder with --dir: %w", err)
 	}
@@ -606,7 +609,7 @@ func (c *connection) firstKeys(ctx context.Context) (kvs []compare.KV, read bool
 
 // commands reach the members as this one does.
 func (d *diagnosis) commands(c *connection, i *repairFile, evidence string) repair.Shell {
-	if now := config.LocalMember(c.root, c.named()); i.Local.DataDir == "" {
+	if now := c.local(); i.Local.DataDir == "" {
 		i.Local = now
 	}
 	local := i.Local
@@ -670,9 +673,14 @@ func (w *way) text(again string) string {
 		return b.String()
 	}
 	b.WriteString("\n")
-	if host := w.Next.Host(); host != "" { // its name has scrolled away above the script
+	if host := w.Next.On; host != "" { // its name has scrolled away above the script
 		if w.Next.Kind == repair.Join && w.Next.Also != "" {
 			b.WriteString("Did you do this already? Then only wait: it is copying. If not: ")
+		}
+		if len(w.Later) > 0 && w.Later[0].Command != "" {
+			fmt.Fprintf(&b, "Paste the first script on %s. Once it says DONE, paste the second on %s. "+
+				"Then run this again: %s --stopped=%s\n", Plain(host), Plain(w.Later[0].On), again, w.Next.Member)
+			return b.String()
 		}
 		b.WriteString("Paste that on " + Plain(host) + ". ")
 	}

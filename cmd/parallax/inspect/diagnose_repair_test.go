@@ -232,3 +232,30 @@ func TestARepairOfWhoCannotBeRead(t *testing.T) {
 		}
 	})
 }
+
+// Clients have written anew what differed. The controllers were stopped beside the snapshot, and still are.
+func TestARepairThatIsNotNeededAnyMore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster, dir := simulation.New(1, 3), t.TempDir()
+		put := func() {
+			if err := cluster.Client(cluster.URLs()[0]).Invoke(t.Context(), pb.KV_Put_FullMethodName,
+				&pb.PutRequest{Key: []byte("/k"), Value: []byte("v")}, &pb.PutResponse{}); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+		}
+		put()
+		if recordChanged := simulation.Damages()[3]; !cluster.Plant(recordChanged, cluster.Members()[2]) {
+			t.Fatal("nothing is damaged")
+		}
+		if list, out := diagnoseSimulated(t, cluster, dir); list == nil || list.Next.Kind != repair.Save {
+			t.Fatal(out)
+		}
+		put()
+		list, out := diagnoseSimulated(t, cluster, dir)
+		if list != nil || !strings.Contains(out, "start the controllers") {
+			t.Error(out)
+		}
+	})
+}

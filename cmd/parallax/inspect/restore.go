@@ -2,6 +2,7 @@ package inspect
 
 import (
 	"cmp"
+	"crypto/tls"
 	"fmt"
 	"math"
 	"path/filepath"
@@ -11,15 +12,17 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/shadow/repair"
 )
 
 // resets are the commands of installers that restore etcd themselves, and read nothing that etcdutl wrote; "": it takes
 // more than one command and the file.
 var resets = map[string]string{
-	"RKE2":      "rke2 server --cluster-reset --cluster-reset-restore-path=",
-	"k3s":       "k3s server --cluster-reset --cluster-reset-restore-path=",
-	"OpenShift": "",
-	"kOps":      "",
+	"RKE2":       "rke2 server --cluster-reset --cluster-reset-restore-path=",
+	"k3s":        "k3s server --cluster-reset --cluster-reset-restore-path=",
+	"OpenShift":  "",
+	"kOps":       "",
+	repair.Talos: "",
 }
 
 // tellRestore says what a restore of the file would undo, and how to do it.
@@ -31,7 +34,7 @@ func (b *backup) tellRestore(v *verdict, c *connection) {
 	if v.Part != "" || v.GapCount > 0 { // a restore changes all keys
 		least = "at least "
 	}
-	how, lines := b.restore(c.Snapshot().List(), config.LocalMember(c.root, c.named()), time.Now())
+	how, lines := b.restore(c.Snapshot().List(), c.local(), time.Now())
 	undone := least + count(b.Undone, "change") + list
 	v.Notes = append(v.Notes, fmt.Sprintf("Restoring %s now would undo %s. %s", Plain(b.File), undone, how))
 	v.Notes = append(v.Notes, lines...)
@@ -103,6 +106,15 @@ func (b *backup) etcdutl(list []*pb.Member, local config.Local, bump int64, now 
 			pasted(strings.Join(m.GetPeerURLs(), ",")), pasted(cmp.Or(local.DataDir, "DATA_DIR")), bump, more))
 	}
 	return lines
+}
+
+// local is how the members are installed, as far as this machine tells. Nothing runs on a node of Talos: it is known by
+// the certificate that it makes for its own use, admin.crt.
+func (c *connection) local() config.Local {
+	if pair, err := tls.LoadX509KeyPair(c.tls.Cert, c.tls.Key); err == nil && pair.Leaf.Subject.CommonName == "talos" {
+		return config.Local{Installer: repair.Talos, DataDir: "/var/lib/etcd"}
+	}
+	return config.LocalMember(c.root, c.named())
 }
 
 // named are all addresses of members, as they were given or are listed.
