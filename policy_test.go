@@ -31,8 +31,8 @@ var arrows = map[string][]string{
 	},
 	"cmd/parallax/inspect": {
 		"cmd/parallax/status", "config", "config/endpoint", "config/secretfile", "config/smallfile", "docs",
-		"proxy/certs", "shadow/compare", "shadow/diagnose", "shadow/incident", "shadow/member", "shadow/quorum", "shadow/redact",
-		"shadow/repair", "shadow/scrub", "shadow/snapshot",
+		"proxy/certs", "shadow/compare", "shadow/diagnose", "shadow/incident", "shadow/member", "shadow/monitor",
+		"shadow/quorum", "shadow/redact", "shadow/repair", "shadow/scrub", "shadow/snapshot",
 	},
 	"cmd/parallax/admin":  {"config/endpoint", "proxy/limit", "proxy/listen"},
 	"cmd/parallax/page":   nil,

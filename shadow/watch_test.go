@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/traffic"
@@ -86,7 +87,8 @@ func TestADriftVoidsWhatWasVerified(t *testing.T) {
 	snap := r.Members.Snapshot()
 	var groups []monitor.Group
 	for i, m := range snap.Members[:2] {
-		groups = append(groups, monitor.Group{Members: []uint64{m.ID}, Shows: "a revision", Revision: int64(9 - i)})
+		groups = append(groups, monitor.Group{Members: []member.ID{member.ID(m.ID)},
+			Shows: "a revision", Revision: int64(9 - i)})
 	}
 	r.Incident.Proved(monitor.Finding{Rule: monitor.RuleREV, Groups: groups, Gap: 1}, time.Now())
 	r.until("the key to be looked at again", func() bool {

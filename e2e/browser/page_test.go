@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -139,8 +140,8 @@ func whatPeopleAreWokenBy(t *testing.T, c *Tab, b *backend) {
 		}, "etcd-1 differs: node worker-007 is missing there"},
 		"one-revision": {func(i *incident.Incident, at time.Time) {
 			i.Proved(monitor.Finding{Rule: monitor.RuleREV, Gap: 1, Groups: []monitor.Group{
-				{Members: []uint64{memberID(0), memberID(2)}, Revision: 120_417},
-				{Members: []uint64{memberID(1)}, Revision: 120_416},
+				{Members: []member.ID{member.ID(memberID(0)), member.ID(memberID(2))}, Revision: 120_417},
+				{Members: []member.ID{member.ID(memberID(1))}, Revision: 120_416},
 			}}, at)
 		}, "etcd-1 differs: it stays 1 revision behind"},
 		"many-keys": {func(i *incident.Incident, at time.Time) {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -21,10 +22,10 @@ const (
 
 // Part of what members have beside keys.
 type Part struct {
-	What  string   // as its rule calls it
-	Found []Found  // on which they differ, proved
-	Why   []string // they were not found equal; nil: they were, or differ
-	Old   bool     // … and it is that a member's etcd is too old to tell
+	What  string            // as its rule calls it
+	Found []monitor.Finding // on which they differ, proved
+	Why   []string          // they were not found equal; nil: they were, or differ
+	Old   bool              // … and it is that a member's etcd is too old to tell
 }
 
 // Revisions is the part of REV.
@@ -54,7 +55,7 @@ func (f *Facts) Beside() (parts []Part) {
 }
 
 func (f *Facts) proved(rule monitor.Rule) bool {
-	return slices.ContainsFunc(f.Found, func(x Found) bool { return x.Rule == rule })
+	return slices.ContainsFunc(f.Found, func(x monitor.Finding) bool { return x.Rule == rule })
 }
 
 func (f *Facts) alone() bool { return len(f.asked()) < 2 }
@@ -77,7 +78,7 @@ func (f *Facts) notEqual(rule monitor.Rule) []string {
 // rev: members are equal when they are at one revision after one and the same entry of the log.
 func (f *Facts) rev() (why []string) {
 	var pairs []string
-	unsure := slices.DeleteFunc(slices.Clone(f.Unsure), func(id ID) bool {
+	unsure := slices.DeleteFunc(slices.Clone(f.Unsure), func(id member.ID) bool {
 		m := f.member(id)
 		return m == nil || m.Learner
 	})
@@ -137,7 +138,7 @@ func gaveList(m Member) bool   { return len(m.Lists) > 0 }
 
 // local is why nothing can be said of what members have by themselves. Learners tell nobody.
 func (f *Facts) local(what string, gave func(Member) bool) []string {
-	var silent []ID
+	var silent []member.ID
 	for _, m := range f.asked() {
 		if !gave(m) && !m.Learner {
 			silent = append(silent, m.ID)

@@ -13,13 +13,13 @@ import (
 
 // Conclusion of a report.
 type Conclusion struct {
-	Verdict Verdict  `json:"verdict"`
-	Layer   Layer    `json:"layer,omitempty"`
-	Summary string   `json:"summary"`
-	Differs []ID     `json:"differs,omitempty"` // from a quorum that agrees; nobody has said who is wrong
-	Because []string `json:"because,omitempty"`
-	Unknown []string `json:"unknown,omitempty"` // what was not looked at, or could not be
-	Next    []string `json:"next,omitempty"`
+	Verdict Verdict     `json:"verdict"`
+	Layer   Layer       `json:"layer,omitempty"`
+	Summary string      `json:"summary"`
+	Differs []member.ID `json:"differs,omitempty"` // from a quorum that agrees; nobody has said who is wrong
+	Because []string    `json:"because,omitempty"`
+	Unknown []string    `json:"unknown,omitempty"` // what was not looked at, or could not be
+	Next    []string    `json:"next,omitempty"`
 }
 
 // Conclude judges the facts: which of the five guesses of docs/design/detection.md holds. It is pure.
@@ -53,7 +53,7 @@ func (f *Facts) divergent(c *Conclusion) {
 	for _, d := range monitor.Rules {
 		layer, summary, proved := Layer(d.Layer), d.Summary, f.proved(d.Rule)
 		if d.Rule == monitor.RuleREV {
-			proved = proved || slices.ContainsFunc(f.Found, func(x Found) bool { return x.Shifted })
+			proved = proved || slices.ContainsFunc(f.Found, func(x monitor.Finding) bool { return x.Shifted })
 			if from := f.otherData(); from != "" {
 				layer, summary = Restore, from
 			}
@@ -99,8 +99,8 @@ func (f *Facts) name(c *Conclusion) {
 }
 
 // Differs names who differs from a quorum that agrees in one thing.
-func (f *Facts) Differs(x Found) []ID {
-	return as[ID](f.votes().Differ(x.votes()...))
+func (f *Facts) Differs(x monitor.Finding) []member.ID {
+	return as[member.ID](f.votes().Differ(sidesOf(x)...))
 }
 
 func (f *Facts) votes() quorum.Voters {
@@ -111,9 +111,9 @@ func (f *Facts) votes() quorum.Voters {
 	return v
 }
 
-func (x *Found) votes() (sides []quorum.Side) {
+func sidesOf(x monitor.Finding) (sides []quorum.Side) {
 	for _, g := range x.Groups {
-		sides = append(sides, quorum.Side{Members: as[uint64](g.Members)})
+		sides = append(sides, quorum.Side{Members: g.IDs()})
 	}
 	return sides
 }
@@ -128,7 +128,7 @@ func as[To, From ~uint64](ids []From) []To {
 }
 
 // tell one difference in a line.
-func (f *Facts) tell(x Found) string {
+func (f *Facts) tell(x monitor.Finding) string {
 	var groups []string
 	for _, g := range x.Groups {
 		groups = append(groups, f.names(g.Members...)+": "+g.Shows)
@@ -158,7 +158,7 @@ const leaderJudges = "etcd lets its leader judge, right or wrong"
 
 // tellAlarm says what etcd's alarm CORRUPT is worth.
 func (f *Facts) tellAlarm(c *Conclusion) string {
-	var wrong []ID
+	var wrong []member.ID
 	for _, m := range f.stays(c) {
 		if slices.Contains(f.Corrupt, m.ID) {
 			wrong = append(wrong, m.ID)
@@ -177,7 +177,7 @@ func (f *Facts) tellLost() string {
 }
 
 // names of members, as a person knows them.
-func (f *Facts) names(ids ...ID) string {
+func (f *Facts) names(ids ...member.ID) string {
 	var names []string
 	for _, id := range ids {
 		name := id.String()
@@ -190,7 +190,7 @@ func (f *Facts) names(ids ...ID) string {
 	return strings.Join(names, ", ")
 }
 
-func (f *Facts) member(id ID) *Member {
+func (f *Facts) member(id member.ID) *Member {
 	i := slices.IndexFunc(f.Members, func(m Member) bool { return m.ID == id })
 	if i < 0 {
 		return nil
@@ -234,7 +234,7 @@ func (f *Facts) anotherCluster() (_ Layer, _ string, because []string) {
 }
 
 func (f *Facts) leaders() (_ Layer, _ string, because []string) {
-	leaders := map[ID]bool{}
+	leaders := map[member.ID]bool{}
 	for _, m := range f.asked() {
 		leaders[m.Leader] = true
 		does := "follows " + f.names(m.Leader)
@@ -299,8 +299,8 @@ func (f *Facts) listsDiffer() (_ Layer, _ string, because []string) {
 }
 
 // lists that members have, and who has each.
-func (f *Facts) lists() map[string][]ID {
-	lists := map[string][]ID{}
+func (f *Facts) lists() map[string][]member.ID {
+	lists := map[string][]member.ID{}
 	for _, m := range f.asked() {
 		if len(m.Lists) > 0 {
 			text := list(m.Lists)
@@ -310,7 +310,7 @@ func (f *Facts) lists() map[string][]ID {
 	return lists
 }
 
-func list(members []Listed) string {
+func list(members []monitor.Listed) string {
 	var texts []string
 	for _, l := range members {
 		text := l.ID.String()

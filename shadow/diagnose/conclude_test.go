@@ -11,20 +11,31 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
+type ids = []member.ID
+
+// sides on which members stand.
+func sides(members ...ids) (groups []monitor.Group) {
+	for _, m := range members {
+		groups = append(groups, monitor.Group{Members: m})
+	}
+	return groups
+}
+
 var commands = Commands{Check: "parallax check", Evidence: "parallax evidence DIR",
 	Shell: func(all []string, keep string) string { return "ALL=" + strings.Join(all, ",") + " KEEP=" + keep }}
 
 // three healthy members of a version, with writes.
 func three(version string) Facts {
-	f := Facts{ClusterID: 0xc, Voters: []ID{1, 2, 3}, LeasesEqual: true, Keys: Keys{Compared: 100, All: true}}
+	f := Facts{ClusterID: 0xc, Voters: ids{1, 2, 3}, LeasesEqual: true, Keys: Keys{Compared: 100, All: true}}
 	f.Commands = commands
 	for i := range 3 {
 		leases := 2
 		f.Members = append(f.Members, Member{
-			ID: ID(i + 1), Name: "m" + ID(i+1).String(), URL: "http://10.0.0." + ID(i+1).String() + ":2379",
+			ID: member.ID(i + 1), Name: "m" + member.ID(i+1).String(),
+			URL:     "http://10.0.0." + member.ID(i+1).String() + ":2379",
 			Version: version, Leader: 1, RaftTerm: 2,
 			Committed: 200, Applied: 200, AppliedBefore: 120, Revision: 100, Leases: &leases,
-			Lists: []Listed{{ID: 1, Name: "m1"}, {ID: 2, Name: "m2"}, {ID: 3, Name: "m3"}},
+			Lists: []monitor.Listed{{ID: 1, Name: "m1"}, {ID: 2, Name: "m2"}, {ID: 3, Name: "m3"}},
 		})
 	}
 	return f
@@ -36,9 +47,10 @@ func (f *Facts) each(change func(*Member)) {
 	}
 }
 
-func revisions(behind, ahead []ID, gap int64) Found {
-	return Found{Rule: "REV", Gap: gap, Groups: []Group{{Members: ahead, Shows: "ahead", Revision: 100},
-		{Members: behind, Shows: "behind", Revision: 100 - gap}}}
+func revisions(behind, ahead []member.ID, gap int64) monitor.Finding {
+	return monitor.Finding{Rule: "REV", Gap: gap,
+		Groups: []monitor.Group{{Members: ahead, Shows: "ahead", Revision: 100},
+			{Members: behind, Shows: "behind", Revision: 100 - gap}}}
 }
 
 var conclusions = []struct {
@@ -47,7 +59,7 @@ var conclusions = []struct {
 	change  func(*Facts)
 	verdict Verdict
 	layer   Layer
-	differs []ID
+	differs []member.ID
 	because string // is among the reasons
 	next    string // is among the steps
 	fits    []int
@@ -58,128 +70,130 @@ var conclusions = []struct {
 		f.each(func(m *Member) { m.Revision = 1 })
 		f.Keys = Keys{All: true}
 	}},
-	{name: "13766: one skipped entries", version: "3.5.1", verdict: Divergent, layer: Apply, differs: []ID{3},
+	{name: "13766: one skipped entries", version: "3.5.1", verdict: Divergent, layer: Apply, differs: ids{3},
 		because: "REV: m1, m2: ahead",
 		fits:    []int{12535, 13766, 14685, 17780, 18667, 18799},
-		change:  func(f *Facts) { f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 7)} }},
+		change:  func(f *Facts) { f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 7)} }},
 	{name: "14685: the one that applied twice leads", version: "3.5.5", verdict: Divergent,
-		layer: Apply, differs: []ID{1},
+		layer: Apply, differs: ids{1},
 		fits:   []int{14571, 14685, 17780, 18667, 18799},
-		change: func(f *Facts) { f.Found = []Found{revisions([]ID{2, 3}, []ID{1}, 4)} }},
+		change: func(f *Facts) { f.Found = []monitor.Finding{revisions(ids{2, 3}, ids{1}, 4)} }},
 	{name: "each was restored from a backup of its own", version: "3.6.16", verdict: Divergent, layer: Restore,
 		change: func(f *Facts) {
 			f.each(func(m *Member) { m.Applied, m.AppliedBefore = 7, 7 })
-			f.Found = []Found{{Rule: "REV", Gap: 1000,
-				Groups: []Group{{Members: []ID{1}, Revision: 2004}, {Members: []ID{2}, Revision: 1004},
-					{Members: []ID{3}, Revision: 4}}}}
+			f.Found = []monitor.Finding{{Rule: "REV", Gap: 1000,
+				Groups: []monitor.Group{{Members: ids{1}, Revision: 2004}, {Members: ids{2}, Revision: 1004},
+					{Members: ids{3}, Revision: 4}}}}
 		}},
 	{name: "one skipped entries, and a learner has just begun", version: "3.7.3", verdict: Divergent,
-		layer: Apply, differs: []ID{3},
+		layer: Apply, differs: ids{3},
 		change: func(f *Facts) {
 			f.Members = append(f.Members, Member{ID: 4, Learner: true, Leader: 1, Applied: 2})
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 7)}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 7)}
 		}},
 	{name: "one differs from a quorum, whose members differ in something else", version: "3.7.3", verdict: Divergent,
-		layer: Storage, differs: []ID{3},
+		layer: Storage, differs: ids{3},
 		change: func(f *Facts) {
-			f.Found = []Found{
-				{Rule: "PIN", Subject: "a", Groups: []Group{{Members: []ID{1, 2}}, {Members: []ID{3}}}},
+			f.Found = []monitor.Finding{
+				{Rule: "PIN", Subject: "a", Groups: sides(ids{1, 2}, ids{3})},
 				{Rule: "PIN", Subject: "b",
-					Groups: []Group{{Members: []ID{1}}, {Members: []ID{2}}, {Members: []ID{3}}}},
+					Groups: sides(ids{1}, ids{2}, ids{3})},
 			}
 		}},
 	{name: "the one that leads is named by a key, and its revision was compared with one other", version: "3.7.3",
 		verdict: Divergent, layer: Apply,
-		differs: []ID{1},
+		differs: ids{1},
 		change: func(f *Facts) {
-			f.Found = []Found{revisions([]ID{1}, []ID{3}, 1),
-				{Rule: "PIN", Subject: "a", Groups: []Group{{Members: []ID{2, 3}}, {Members: []ID{1}}}}}
+			f.Found = []monitor.Finding{revisions(ids{1}, ids{3}, 1),
+				{Rule: "PIN", Subject: "a", Groups: sides(ids{2, 3}, ids{1})}}
 		}},
-	{name: "18667 on an idle cluster", version: "3.6.16", verdict: Divergent, layer: Apply, differs: []ID{2},
+	{name: "18667 on an idle cluster", version: "3.6.16", verdict: Divergent, layer: Apply, differs: ids{2},
 		because: "REV:", fits: []int{18667},
-		change: func(f *Facts) { f.Found = []Found{revisions([]ID{2}, []ID{1, 3}, 1)} }},
+		change: func(f *Facts) { f.Found = []monitor.Finding{revisions(ids{2}, ids{1, 3}, 1)} }},
 	{name: "17780, and only one pair is known to differ", version: "3.5.13", verdict: Divergent, layer: Apply,
 		fits:   []int{17780, 18667, 18799},
-		change: func(f *Facts) { f.Found = []Found{revisions([]ID{3}, []ID{1}, 2)} }},
+		change: func(f *Facts) { f.Found = []monitor.Finding{revisions(ids{3}, ids{1}, 2)} }},
 	{name: "11651: before 3.5 nobody knows the voters", version: "3.4.3", verdict: Divergent, layer: Apply,
 		fits: []int{11651, 12535, 17780, 18667},
 		change: func(f *Facts) {
 			f.Voters = nil
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 9),
-				{Rule: "PIN", Subject: `"a" (value)`, Groups: []Group{{Members: []ID{1, 2}}, {Members: []ID{3}}}}}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 9),
+				{Rule: "PIN", Subject: `"a" (value)`, Groups: sides(ids{1, 2}, ids{3})}}
 		}},
 	{name: "11651, masked: revisions equal, keys not", version: "3.4.7", verdict: Divergent, layer: Storage,
-		differs: []ID{3}, because: `PIN "a" (value)`, fits: []int{11651, 12535, 17780, 18667},
+		differs: ids{3}, because: `PIN "a" (value)`, fits: []int{11651, 12535, 17780, 18667},
 		change: func(f *Facts) {
-			f.Found = []Found{{Rule: "PIN", Subject: `"a" (value)`,
-				Groups: []Group{{Members: []ID{1, 2}, Shows: "mod_revision 5"}, {Members: []ID{3}, Shows: "absent"}}}}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: `"a" (value)`,
+				Groups: []monitor.Group{{Members: ids{1, 2}, Shows: "mod_revision 5"},
+					{Members: ids{3}, Shows: "absent"}}}}
 		}},
-	{name: "12535: a lease is lost", version: "3.5.2", verdict: Divergent, layer: Lease, differs: []ID{2},
+	{name: "12535: a lease is lost", version: "3.5.2", verdict: Divergent, layer: Lease, differs: ids{2},
 		because: "LEASE ffffffffffffffff", fits: []int{12535},
 		change: func(f *Facts) {
-			f.Found = []Found{{Rule: "LEASE", Subject: "ffffffffffffffff",
-				Groups: []Group{{Members: []ID{1, 3}, Shows: "has the lease"}, {Members: []ID{2}, Shows: "lacks it"}}}}
+			f.Found = []monitor.Finding{{Rule: "LEASE", Subject: "ffffffffffffffff",
+				Groups: []monitor.Group{{Members: ids{1, 3}, Shows: "has the lease"},
+					{Members: ids{2}, Shows: "lacks it"}}}}
 		}},
-	{name: "20967: a zombie", version: "3.5.9", verdict: Divergent, layer: Membership, differs: []ID{1},
+	{name: "20967: a zombie", version: "3.5.9", verdict: Divergent, layer: Membership, differs: ids{1},
 		fits: []int{19557, 20967},
 		change: func(f *Facts) {
-			f.Found = []Found{{Rule: "MEMBERSHIP", Subject: "9",
-				Groups: []Group{{Members: []ID{1}, Shows: "lists it"}, {Members: []ID{2, 3}, Shows: "does not"}}}}
+			f.Found = []monitor.Finding{{Rule: "MEMBERSHIP", Subject: "9",
+				Groups: []monitor.Group{{Members: ids{1}, Shows: "lists it"}, {Members: ids{2, 3}, Shows: "does not"}}}}
 		}},
 	{name: "without a quorum nobody proves revisions, and keys have others", version: "3.7.3", verdict: Divergent,
 		layer: Apply, because: `PIN "a" (mod_revision)`,
 		change: func(f *Facts) {
 			f.each(func(m *Member) { m.Leader = 0 })
-			f.Found = []Found{{Rule: "PIN", Subject: `"a" (mod_revision)`, Shifted: true,
-				Groups: []Group{{Members: []ID{1}, Shows: "mod_revision 8"},
-					{Members: []ID{2}, Shows: "mod_revision 7"}}}}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: `"a" (mod_revision)`, Shifted: true,
+				Groups: []monitor.Group{{Members: ids{1}, Shows: "mod_revision 8"},
+					{Members: ids{2}, Shows: "mod_revision 7"}}}}
 		}},
 	{name: "the damage was copied to a majority: nobody calls the last good copy the one to replace", version: "3.6.16",
 		verdict: Divergent, layer: Storage,
 		fits: []int{18667}, because: "m1, m3 count as one",
 		change: func(f *Facts) {
 			f.Copies = []Copy{{From: 1, To: 3}}
-			f.Found = []Found{{Rule: "PIN", Subject: "k", Groups: []Group{{Members: []ID{1, 3}}, {Members: []ID{2}}}}}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: "k", Groups: sides(ids{1, 3}, ids{2})}}
 		}},
-	{name: "two of five differ", version: "3.7.3", verdict: Divergent, layer: Storage, differs: []ID{4, 5},
+	{name: "two of five differ", version: "3.7.3", verdict: Divergent, layer: Storage, differs: ids{4, 5},
 		change: func(f *Facts) {
-			f.Voters = []ID{1, 2, 3, 4, 5}
+			f.Voters = ids{1, 2, 3, 4, 5}
 			f.Members = append(f.Members, Member{ID: 4, Leader: 1, Applied: 200},
 				Member{ID: 5, Leader: 1, Applied: 200})
-			f.Found = []Found{{Rule: "PIN", Subject: "k",
-				Groups: []Group{{Members: []ID{1, 2, 3}}, {Members: []ID{4}}, {Members: []ID{5}}}}}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: "k",
+				Groups: sides(ids{1, 2, 3}, ids{4}, ids{5})}}
 		}},
 	{name: "one of two", version: "3.7.3", verdict: Divergent, layer: Apply,
 		change: func(f *Facts) {
 			f.Voters, f.Members = f.Voters[:2], f.Members[:2]
-			f.Found = []Found{revisions([]ID{2}, []ID{1}, 1)}
+			f.Found = []monitor.Finding{revisions(ids{2}, ids{1}, 1)}
 		}},
 	{name: "one of five differs, and two are down", version: "3.7.3", verdict: Divergent,
-		layer: Apply, differs: []ID{3},
+		layer: Apply, differs: ids{3},
 		change: func(f *Facts) {
-			f.Voters = []ID{1, 2, 3, 4, 5}
+			f.Voters = ids{1, 2, 3, 4, 5}
 			f.Members = append(f.Members, Member{ID: 4, NotAsked: "unreachable"},
 				Member{ID: 5, NotAsked: "unreachable"})
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2, 4}, 1)}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2, 4}, 1)}
 		}},
 	{name: "one of three differs, and beside it only a learner answers", version: "3.7.3", verdict: Divergent,
-		layer: Apply, differs: []ID{3},
+		layer: Apply, differs: ids{3},
 		change: func(f *Facts) {
 			f.Members[1].NotAsked = "it stopped answering"
 			f.Members = append(f.Members, Member{ID: 4, Learner: true, Leader: 1, Applied: 200})
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 1)}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 1)}
 		}},
 	{name: "the one that differs is down, and all others are there", version: "3.7.3", verdict: Divergent,
-		layer: Apply, differs: []ID{3},
+		layer: Apply, differs: ids{3},
 		change: func(f *Facts) {
 			f.Members[2].NotAsked = "it stopped answering"
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 1)}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 1)}
 		}},
-	{name: "the one that stays answers", version: "3.7.3", verdict: Divergent, layer: Apply, differs: []ID{3},
+	{name: "the one that stays answers", version: "3.7.3", verdict: Divergent, layer: Apply, differs: ids{3},
 		next: "KEEP=http://10.0.0.2:2379",
 		change: func(f *Facts) {
 			f.Members[0].NotAsked = "it stopped answering"
-			f.Found = []Found{revisions([]ID{3}, []ID{1, 2}, 1)}
+			f.Found = []monitor.Finding{revisions(ids{3}, ids{1, 2}, 1)}
 		}},
 	{name: "another cluster answers", version: "3.7.3", verdict: Inconclusive, layer: Membership,
 		because: "belongs to cluster d",
@@ -199,39 +213,39 @@ var conclusions = []struct {
 		change:  func(f *Facts) { f.Members[1].Applied, f.Members[1].AppliedBefore = 110, 20 }},
 	{name: "CORRUPT", version: "3.7.3", verdict: Inconclusive, layer: Alarm,
 		because: "it names m3, which proves nothing", next: "parallax runbook alarm",
-		change: func(f *Facts) { f.Corrupt = []ID{3} }},
+		change: func(f *Facts) { f.Corrupt = ids{3} }},
 	{name: "the leader is damaged, and etcd's alarm names both others", version: "3.7.3", verdict: Divergent,
-		layer: Storage, differs: []ID{1},
+		layer: Storage, differs: ids{1},
 		because: "The alarm is wrong: the quorum that agrees has m2, m3 in it",
 		change: func(f *Facts) {
-			f.Corrupt = []ID{2, 3}
-			f.Found = []Found{{Rule: "PIN", Subject: "k", Groups: []Group{{Members: []ID{2, 3}}, {Members: []ID{1}}}}}
+			f.Corrupt = ids{2, 3}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: "k", Groups: sides(ids{2, 3}, ids{1})}}
 		}},
 	{name: "the alarm names one of two, and the third is down", version: "3.7.3", verdict: Divergent, layer: Storage,
 		because: "names m2; etcd lets its leader judge",
 		change: func(f *Facts) {
 			f.Members[2].NotAsked = "it does not answer"
-			f.Corrupt = []ID{2}
-			f.Found = []Found{{Rule: "PIN", Subject: "k", Groups: []Group{{Members: []ID{2}}, {Members: []ID{1}}}}}
+			f.Corrupt = ids{2}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: "k", Groups: sides(ids{2}, ids{1})}}
 		}},
 	{name: "leadership goes to none that was not compared", version: "3.7.3", verdict: Divergent,
-		layer: Storage, differs: []ID{1},
+		layer: Storage, differs: ids{1},
 		change: func(f *Facts) {
-			f.Voters = []ID{1, 2, 3, 4, 5}
+			f.Voters = ids{1, 2, 3, 4, 5}
 			f.Members = append(f.Members, Member{ID: 4, Leader: 1, Applied: 200},
 				Member{ID: 5, Leader: 1, Applied: 200})
-			f.Found = []Found{{Rule: "PIN", Subject: "k",
-				Groups: []Group{{Members: []ID{3, 4, 5}}, {Members: []ID{1}}}}}
+			f.Found = []monitor.Finding{{Rule: "PIN", Subject: "k",
+				Groups: sides(ids{3, 4, 5}, ids{1})}}
 		}},
 	{name: "NOSPACE is no reason to doubt", version: "3.7.3", verdict: Consistent,
 		change: func(f *Facts) { f.Members[1].Alarms = []string{"memberID:3 alarm:NOSPACE "} }},
 	{name: "a member was lost", version: "3.7.3", verdict: Inconclusive, layer: MemberLost, because: "m2",
 		next:   "parallax runbook member-lost",
-		change: func(f *Facts) { f.Keys.LostOver, f.Keys.LostWhom = `"a" to "b"`, []ID{2} }},
+		change: func(f *Facts) { f.Keys.LostOver, f.Keys.LostWhom = `"a" to "b"`, ids{2} }},
 	{name: "lists differ, unproved", version: "3.7.3", verdict: Inconclusive, layer: Membership,
 		because: "m3 lists 1, 2, 3, 9 (learner)",
 		change: func(f *Facts) {
-			f.Members[2].Lists = append(slices.Clone(f.Members[2].Lists), Listed{ID: 9, Learner: true})
+			f.Members[2].Lists = append(slices.Clone(f.Members[2].Lists), monitor.Listed{ID: 9, Learner: true})
 		}},
 	{name: "a member cannot be asked", version: "3.7.3", verdict: Inconclusive,
 		because: "m3 could not be asked: unreachable",
@@ -242,12 +256,12 @@ var conclusions = []struct {
 		change: func(f *Facts) { f.Keys = Keys{Why: []string{"permission-denied"}} }},
 	{name: "idle, and a linearizable read was refused", version: "3.7.3", verdict: Inconclusive,
 		because: "no write was seen at m1, m2, and no linearizable read",
-		change:  func(f *Facts) { f.Unsure = []ID{1, 2} }},
+		change:  func(f *Facts) { f.Unsure = ids{1, 2} }},
 	{name: "too many writes to see them equal", version: "3.7.3", verdict: Inconclusive,
 		because: "never seen at the same revision after the same entry of the log: m1 with m2",
-		change:  func(f *Facts) { f.Unequal = []Pair{{1, 2}} }},
+		change:  func(f *Facts) { f.Unequal = []monitor.Pair{{A: 1, B: 2}} }},
 	{name: "an idle learner", version: "3.7.3", verdict: Consistent,
-		change: func(f *Facts) { f.Members[2].Learner, f.Unsure = true, []ID{3} }},
+		change: func(f *Facts) { f.Members[2].Learner, f.Unsure = true, ids{3} }},
 	{name: "one votes, and learners tell no leases", version: "3.7.3", verdict: Consistent, change: func(f *Facts) {
 		f.Voters, f.LeasesEqual = f.Voters[:1], false
 		for i := range f.Members[1:] {
@@ -320,7 +334,7 @@ func TestEveryRuleIsDiagnosed(t *testing.T) {
 		if why := f.notEqual(d.Rule); why != nil {
 			t.Errorf("checks.go: notEqual does not find healthy members equal by %s: %q", d.Rule, why)
 		}
-		f.Found = []Found{{Rule: d.Rule, Groups: []Group{{Members: []ID{1, 2}}, {Members: []ID{3}}}}}
+		f.Found = []monitor.Finding{{Rule: d.Rule, Groups: sides(ids{1, 2}, ids{3})}}
 		if c := Conclude(f); string(c.Layer) != d.Layer || c.Summary != d.Summary {
 			t.Errorf("%s is diagnosed as %s: %s", d.Rule, c.Layer, c.Summary)
 		}

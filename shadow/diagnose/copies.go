@@ -13,7 +13,7 @@ func (f *Facts) learnCopies(members *member.Set) {
 	f.Copies = nil
 	copies, _ := members.SnapshotsSent()
 	for _, c := range copies {
-		f.Copies = append(f.Copies, Copy{ID(c.From), ID(c.To)})
+		f.Copies = append(f.Copies, Copy{member.ID(c.From), member.ID(c.To)})
 	}
 	for i := range f.Members {
 		if at := members.Started(uint64(f.Members[i].ID)); !at.IsZero() {
@@ -51,8 +51,8 @@ func NotKnown(agree string, started []time.Time) string {
 // copied are those lines of all that was found.
 func (f *Facts) copied() (lines []string) {
 	for _, x := range f.Found {
-		lines = append(lines, OneWitness(f.votes(), x.votes(), func(ids []uint64) string {
-			return f.names(as[ID](ids)...)
+		lines = append(lines, OneWitness(f.votes(), sidesOf(x), func(ids []uint64) string {
+			return f.names(as[member.ID](ids)...)
 		})...)
 	}
 	slices.Sort(lines)
@@ -62,7 +62,7 @@ func (f *Facts) copied() (lines []string) {
 // NotCopied is what is not known of those who agree against somebody; "" where nobody is named.
 func (f *Facts) NotCopied() string {
 	for _, x := range f.Found {
-		won, _ := f.votes().Vote(x.votes()...)
+		won, _ := f.votes().Vote(sidesOf(x)...)
 		if won < 0 {
 			continue
 		}

@@ -76,9 +76,9 @@ func NewReport(f Facts, began time.Time, took time.Duration) Report {
 // meet notes who is listed, and what each said of itself last.
 func (r *run) meet() {
 	p := r.Members.Snapshot()
-	r.facts.ClusterID, r.facts.Voters = ID(p.Cluster), as[ID](p.Voters)
+	r.facts.ClusterID, r.facts.Voters = member.ID(p.Cluster), as[member.ID](p.Voters)
 	for _, id := range p.Listed {
-		m := Member{ID: ID(id), NotAsked: "it never started"}
+		m := Member{ID: member.ID(id), NotAsked: "it never started"}
 		if at := p.Member(id); at != nil {
 			m.Name, m.URL, m.Learner, m.NotAsked = at.Name, at.URL, at.Learner, "it does not answer"
 			if seen := at.Seen(); seen.Reachable && seen.Status != nil {
@@ -96,13 +96,13 @@ func (r *run) meet() {
 // able are the members that can be asked, by id.
 func (r *run) able() []*member.Member {
 	return slices.DeleteFunc(slices.Clone(r.Members.Snapshot().Members), func(m *member.Member) bool {
-		known := r.facts.member(ID(m.ID))
+		known := r.facts.member(member.ID(m.ID))
 		return known == nil || known.NotAsked != "" // or it was added meanwhile
 	})
 }
 
 func (m *Member) learn(s *pb.StatusResponse) {
-	m.NotAsked, m.Version, m.Leader, m.RaftTerm = "", s.GetVersion(), ID(s.GetLeader()), s.GetRaftTerm()
+	m.NotAsked, m.Version, m.Leader, m.RaftTerm = "", s.GetVersion(), member.ID(s.GetLeader()), s.GetRaftTerm()
 	m.Committed, m.Applied, m.Revision = s.GetRaftIndex(), s.GetRaftAppliedIndex(), s.GetHeader().GetRevision()
 	m.DBSize, m.DBInUse, m.Alarms, m.Learner = s.GetDbSize(), s.GetDbSizeInUse(), s.GetErrors(), s.GetIsLearner()
 }
@@ -114,35 +114,33 @@ func (r *run) watch(ctx context.Context) {
 }
 
 // saw is what a monitor was told, and has proved.
-func (r *run) saw(ctx context.Context, found []Found, m *monitor.Monitor) {
+func (r *run) saw(ctx context.Context, found []monitor.Finding, m *monitor.Monitor) {
 	seen, covers := m.Seen(), m.Covers()
 	r.facts.Found = append(found, r.facts.Found...)
-	r.facts.LeasesEqual, r.facts.Unsure = seen.LeasesEqual, as[ID](seen.Unsure)
-	r.facts.Unequal = pairs(seen.Unequal)
+	r.facts.LeasesEqual, r.facts.Unsure = seen.LeasesEqual, as[member.ID](seen.Unsure)
+	r.facts.Unequal = seen.Unequal
 	r.facts.learnCopies(r.Members)
 	for id, kinds := range m.Alarms() {
 		if slices.Contains(kinds, "CORRUPT") {
-			r.facts.Corrupt = append(r.facts.Corrupt, ID(id))
+			r.facts.Corrupt = append(r.facts.Corrupt, member.ID(id))
 		}
 	}
 	slices.Sort(r.facts.Corrupt)
 	for _, at := range r.able() {
-		m := r.facts.member(ID(at.ID))
+		m := r.facts.member(member.ID(at.ID))
 		if s := at.Seen().Status; s != nil {
 			m.learn(s)
 		}
 		if s, ok := seen.Latest[at.ID]; !ok && ctx.Err() == nil {
 			m.NotAsked = "it stopped answering"
 		} else if ok {
-			m.Leader, m.RaftTerm, m.Committed, m.Applied, m.Revision = ID(s.Leader), s.RaftTerm, s.RaftIndex,
+			m.Leader, m.RaftTerm, m.Committed, m.Applied, m.Revision = member.ID(s.Leader), s.RaftTerm, s.RaftIndex,
 				s.Applied, s.Revision
 		}
 		if n, ok := seen.Leases[at.ID]; ok {
 			m.Leases = &n
 		}
-		for _, l := range seen.Lists[at.ID] {
-			m.Lists = append(m.Lists, Listed{ID: ID(l.ID), Name: l.Name, Learner: l.Learner, PeerURLs: l.PeerURLs})
-		}
+		m.Lists = seen.Lists[at.ID]
 		for _, c := range covers {
 			if c.ID == member.FormatID(at.ID) && c.Why != "" && !at.Learner {
 				m.Refused = append(m.Refused, string(c.Rule)+": "+c.Why)
@@ -151,24 +149,17 @@ func (r *run) saw(ctx context.Context, found []Found, m *monitor.Monitor) {
 	}
 }
 
-func pairs(of []monitor.Pair) (all []Pair) {
-	for _, p := range of {
-		all = append(all, Pair{ID(p.A), ID(p.B)})
-	}
-	return all
-}
-
 // hashes asks one member after the other, at one revision.
 func (r *run) hashes(ctx context.Context) {
 	members := r.able()
 	var revision int64
 	for _, m := range members {
-		if now := r.facts.member(ID(m.ID)).Revision; revision == 0 || now < revision {
+		if now := r.facts.member(member.ID(m.ID)).Revision; revision == 0 || now < revision {
 			revision = now
 		}
 	}
 	for _, m := range members {
-		h := Hash{Member: ID(m.ID), Revision: revision}
+		h := Hash{Member: member.ID(m.ID), Revision: revision}
 		if a, err := hash(ctx, m, revision); err != nil {
 			h.Why = status.Convert(err).Message()
 		} else {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
@@ -27,7 +28,7 @@ func (r *run) keys(ctx context.Context) { r.compareKeys(ctx, nil) }
 // keysApart compares them anew where revisions run apart. At one revision for all, those who are ahead lack what was
 // written last: they would look like a quorum against who is behind, though no two members agree.
 func (r *run) keysApart(ctx context.Context) {
-	found := slices.DeleteFunc(r.facts.Found, func(x Found) bool { return x.Rule == "PIN" })
+	found := slices.DeleteFunc(r.facts.Found, func(x monitor.Finding) bool { return x.Rule == "PIN" })
 	r.facts.Found, r.facts.Keys = nil, Keys{}
 	r.compareKeys(ctx, patient(Places(r.Members)))
 	r.facts.Found = append(found, r.facts.Found...)
@@ -71,7 +72,7 @@ func (r *run) compareKeys(ctx context.Context, places placesOf) {
 		}
 		lost.Lock()
 		defer lost.Unlock()
-		r.facts.Keys.LostWhom = append(r.facts.Keys.LostWhom, ID(id))
+		r.facts.Keys.LostWhom = append(r.facts.Keys.LostWhom, member.ID(id))
 		stop() // nobody is asked for keys any more
 	}
 	s := &scrub.Scrub{Members: r.Members, Comparer: ask, Patience: time.Second, Places: places,
@@ -92,14 +93,14 @@ func (r *run) compareKeys(ctx context.Context, places placesOf) {
 	k.Older = round.Behind()
 	for _, m := range round.Missing {
 		if !m.Older {
-			k.Without = append(k.Without, ID(m.ID))
+			k.Without = append(k.Without, member.ID(m.ID))
 		}
 		if m.Reason != compare.FutureRev.Reason() { // of which REV tells more
 			why := m.Reason.Text()
 			if p := r.Members.Problem(m.ID); p.Lasts() { // as a login that is refused
 				why = p.Text
 			}
-			k.Why = append(k.Why, r.facts.names(ID(m.ID))+" "+why)
+			k.Why = append(k.Why, r.facts.names(member.ID(m.ID))+" "+why)
 		}
 	}
 	for _, g := range round.Gaps {
@@ -114,7 +115,7 @@ func (r *run) compareKeys(ctx context.Context, places placesOf) {
 // differs tells of a key. GUARANTEE G8: sizes, and no values.
 func (r *run) differs(d compare.Difference) {
 	subject := r.Shown(d.Key, d.Created()) + " (" + d.Fields.String() + ")"
-	x := Found{Rule: "PIN", Subject: subject, Shifted: d.RevisionsOnly()}
+	x := monitor.Finding{Rule: "PIN", Subject: subject, Shifted: d.RevisionsOnly()}
 	written := func(s compare.Side) (revision int64) {
 		if s.KV != nil {
 			revision = s.KV.ModRevision
@@ -126,15 +127,16 @@ func (r *run) differs(d compare.Difference) {
 		last = max(last, written(side))
 	}
 	for _, side := range d.Sides {
-		one := Group{Members: as[ID](side.Members), Shows: Absent, Newer: written(side) == last && !x.Shifted}
+		one := monitor.Group{Members: as[member.ID](side.Members), Shows: Absent}
+		one.Newer = written(side) == last && !x.Shifted
 		if side.KV != nil {
 			kv := side.KV
 			one.Shows = fmt.Sprintf("mod_revision %d, version %d, %d bytes", kv.ModRevision, kv.Version, len(kv.Value))
 		}
 		x.Groups = append(x.Groups, one)
 	}
-	alike := func(f Found) bool {
-		return f.Shifted == x.Shifted && slices.EqualFunc(f.Groups, x.Groups, func(a, b Group) bool {
+	alike := func(f monitor.Finding) bool {
+		return f.Shifted == x.Shifted && slices.EqualFunc(f.Groups, x.Groups, func(a, b monitor.Group) bool {
 			return a.Newer == b.Newer && slices.Equal(a.Members, b.Members)
 		})
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // What one member was written last is lost to the others once it is replaced, also where they have the key.
@@ -25,17 +26,17 @@ func TestWhoHoldsWhatWasWrittenLast(t *testing.T) {
 	for name, c := range map[string]struct {
 		fields compare.Fields
 		sides  []compare.Side
-		newer  []ID
+		newer  []member.ID
 	}{
-		"a key is missing":      {compare.Present, []compare.Side{side(1, 0), side(2, 5)}, []ID{2}},
-		"an update is missing":  {compare.Value | compare.ModRevision, []compare.Side{side(1, 5), side(2, 9)}, []ID{2}},
-		"deleted, and updated":  {compare.Present, []compare.Side{side(1, 0), side(2, 5), side(3, 9)}, []ID{3}},
-		"the same, and damaged": {compare.Value, []compare.Side{side(1, 5), side(2, 5)}, []ID{1, 2}},
+		"a key is missing":      {compare.Present, []compare.Side{side(1, 0), side(2, 5)}, ids{2}},
+		"an update is missing":  {compare.Value | compare.ModRevision, []compare.Side{side(1, 5), side(2, 9)}, ids{2}},
+		"deleted, and updated":  {compare.Present, []compare.Side{side(1, 0), side(2, 5), side(3, 9)}, ids{3}},
+		"the same, and damaged": {compare.Value, []compare.Side{side(1, 5), side(2, 5)}, ids{1, 2}},
 		"only revisions differ": {compare.ModRevision, []compare.Side{side(1, 5), side(2, 6)}, nil},
 	} {
 		r := &run{Options: Options{Shown: func(key []byte, _ int64) string { return string(key) }}, facts: Facts{}}
 		r.differs(compare.Difference{Key: []byte("/a"), Fields: c.fields, Sides: c.sides})
-		var newer []ID
+		var newer []member.ID
 		for _, g := range r.facts.Found[0].Groups {
 			if g.Newer {
 				newer = append(newer, g.Members...)
@@ -60,7 +61,8 @@ func TestAKeyThatOneAloneHasIsNotHiddenByThoseThatItLacks(t *testing.T) {
 	differs("/other", &compare.KV{ModRevision: 5, Value: []byte("a")}, &compare.KV{ModRevision: 5, Value: []byte("b")})
 	differs("/only", nil, &compare.KV{ModRevision: 5})
 	for _, key := range []string{"/other", "/only"} {
-		if !slices.ContainsFunc(r.facts.Found, func(f Found) bool { return strings.HasPrefix(f.Subject, key+" ") }) {
+		ofKey := func(f monitor.Finding) bool { return strings.HasPrefix(f.Subject, key+" ") }
+		if !slices.ContainsFunc(r.facts.Found, ofKey) {
 			t.Errorf("nobody is told of %s", key)
 		}
 	}

@@ -146,7 +146,7 @@ func TestLookFindsAStuckRevision(t *testing.T) {
 		if slices.Contains(c.Differs, 1) || slices.Contains(c.Differs, 2) || c.Verdict == Consistent {
 			t.Fatalf("got %+v", c)
 		}
-		return c.Verdict == Divergent && c.Layer == Apply && slices.Equal(c.Differs, []ID{3})
+		return c.Verdict == Divergent && c.Layer == Apply && slices.Equal(c.Differs, []member.ID{3})
 	})
 }
 
@@ -161,7 +161,7 @@ func TestLookFindsAGhostKey(t *testing.T) {
 	})
 	look(t, set, func(_ Facts, c Conclusion) bool {
 		because := strings.Join(c.Because, "\n")
-		return c.Verdict == Divergent && c.Layer == Storage && slices.Equal(c.Differs, []ID{2}) &&
+		return c.Verdict == Divergent && c.Layer == Storage && slices.Equal(c.Differs, []member.ID{2}) &&
 			strings.Contains(because, `aaa" (present)`)
 	})
 }
@@ -193,7 +193,7 @@ func TestLookNamesAllWhoDiffer(t *testing.T) {
 	}
 	set := follow(t, c)
 	f := Look(t.Context(), options(set, time.Millisecond))
-	if got := Conclude(f); !slices.Equal(got.Differs, []ID{4, 5}) {
+	if got := Conclude(f); !slices.Equal(got.Differs, []member.ID{4, 5}) {
 		t.Errorf("got %+v", got)
 	}
 }
@@ -271,7 +271,7 @@ func TestLookLosesAMember(t *testing.T) {
 		if c.Verdict == Divergent || f.Keys.Compared != 0 {
 			t.Fatalf("got %+v, facts %+v", c, f.Keys)
 		}
-		if f.Keys.LostOver != "" && slices.Equal(f.Keys.LostWhom, []ID{2}) {
+		if f.Keys.LostOver != "" && slices.Equal(f.Keys.LostWhom, []member.ID{2}) {
 			return
 		}
 	}

@@ -3,6 +3,9 @@ package diagnose
 import (
 	"fmt"
 	"slices"
+
+	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // Layer in which the damage lies, or what else the runbook has a chapter for.
@@ -23,13 +26,13 @@ const (
 
 // Bug of etcd after which members differ.
 type Bug struct {
-	Issue   int      `json:"issue"` // of github.com/etcd-io/etcd
-	What    string   `json:"what"`
-	Upgrade string   `json:"upgrade"` // to which versions
-	Members []ID     `json:"members"` // whose version has it
-	Fits    bool     `json:"fits"`    // to what was found
-	Layers  []Layer  `json:"layers"`
-	has     []within // versions
+	Issue   int         `json:"issue"` // of github.com/etcd-io/etcd
+	What    string      `json:"what"`
+	Upgrade string      `json:"upgrade"` // to which versions
+	Members []member.ID `json:"members"` // whose version has it
+	Fits    bool        `json:"fits"`    // to what was found
+	Layers  []Layer     `json:"layers"`
+	has     []within    // versions
 }
 
 // within is a range of versions, both ends included.
@@ -142,7 +145,7 @@ func (f *Facts) stays(c *Conclusion) (stays []Member) {
 		return nil
 	}
 	for _, x := range f.Found {
-		won, _ := f.votes().Vote(x.votes()...)
+		won, _ := f.votes().Vote(sidesOf(x)...)
 		if won < 0 {
 			continue
 		}
@@ -159,10 +162,10 @@ func (f *Facts) stays(c *Conclusion) (stays []Member) {
 // othersDiffer tells that members which are not named differ from each other in something. Once the one that is named
 // is gone, nobody can tell which of them is right.
 func (f *Facts) othersDiffer(c *Conclusion) bool {
-	return slices.ContainsFunc(f.Found, func(x Found) bool {
+	return slices.ContainsFunc(f.Found, func(x monitor.Finding) bool {
 		sides := 0
 		for _, g := range x.Groups {
-			if slices.ContainsFunc(g.Members, func(id ID) bool { return !slices.Contains(c.Differs, id) }) {
+			if slices.ContainsFunc(g.Members, func(id member.ID) bool { return !slices.Contains(c.Differs, id) }) {
 				sides++
 			}
 		}

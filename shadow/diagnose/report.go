@@ -1,7 +1,6 @@
 package diagnose
 
 import (
-	"strconv"
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
@@ -10,14 +9,6 @@ import (
 
 // Schema names the form of a report in JSON.
 const Schema = "parallax.diagnose/v1"
-
-// ID of a cluster, member or lease; JSON has it in hex, as etcdctl prints it.
-type ID uint64
-
-func (i ID) String() string { return strconv.FormatUint(uint64(i), 16) }
-
-// MarshalText writes hex.
-func (i ID) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
 
 // Report of one look at a cluster.
 type Report struct {
@@ -31,8 +22,8 @@ type Report struct {
 
 // Facts are what was seen. Conclude draws from them, and from nothing else.
 type Facts struct {
-	ClusterID ID   `json:"cluster_id"`
-	Voters    []ID `json:"voters,omitempty"` // none where nobody can tell (etcd before 3.5)
+	ClusterID member.ID   `json:"cluster_id"`
+	Voters    []member.ID `json:"voters,omitempty"` // none where nobody can tell (etcd before 3.5)
 	// databases that were sent, as far as the members' processes remember
 	Copies  []Copy   `json:"copies,omitempty"`
 	Members []Member `json:"members"`         // by name
@@ -42,14 +33,14 @@ type Facts struct {
 	Interrupted bool     `json:"interrupted"`
 
 	// they showed no write, and answered no linearizable read: nobody can tell what their revision stands for
-	Unsure []ID `json:"unsure,omitempty"`
+	Unsure []member.ID `json:"unsure,omitempty"`
 	// never seen at one revision after one entry of the log. That proves no difference
-	Unequal     []Pair  `json:"unequal,omitempty"`
-	LeasesEqual bool    `json:"leases_equal"` // each that was there at first was since met on all members, or on none
-	Keys        Keys    `json:"keys"`
-	Hashes      []Hash  `json:"hashes,omitempty"` // none unless they were asked for
-	Found       []Found `json:"found,omitempty"`
-	Corrupt     []ID    `json:"corrupt,omitempty"` // whom etcd's alarm CORRUPT names, right or wrong
+	Unequal     []monitor.Pair    `json:"unequal,omitempty"`
+	LeasesEqual bool              `json:"leases_equal"` // see [monitor.Seen]
+	Keys        Keys              `json:"keys"`
+	Hashes      []Hash            `json:"hashes,omitempty"` // none unless they were asked for
+	Found       []monitor.Finding `json:"found,omitempty"`
+	Corrupt     []member.ID       `json:"corrupt,omitempty"` // whom etcd's alarm CORRUPT names, right or wrong
 
 	Commands Commands `json:"-"`
 }
@@ -63,37 +54,29 @@ type Commands struct {
 
 // Member as it was seen last.
 type Member struct {
-	ID       ID     `json:"id"`
-	Name     string `json:"name"`
-	URL      string `json:"url"`
-	Learner  bool   `json:"learner"`
-	NotAsked string `json:"not_asked,omitempty"` // why it told nothing of itself
+	ID       member.ID `json:"id"`
+	Name     string    `json:"name"`
+	URL      string    `json:"url"`
+	Learner  bool      `json:"learner"`
+	NotAsked string    `json:"not_asked,omitempty"` // why it told nothing of itself
 
-	Version   string   `json:"version"`
-	Leader    ID       `json:"leader"`
-	RaftTerm  uint64   `json:"raft_term"`
-	Committed uint64   `json:"raft_index"`
-	Applied   uint64   `json:"raft_applied_index"`
-	Revision  int64    `json:"revision"`
-	DBSize    int64    `json:"db_size"`
-	DBInUse   int64    `json:"db_size_in_use"`
-	Alarms    []string `json:"errors,omitempty"`
+	Version   string    `json:"version"`
+	Leader    member.ID `json:"leader"`
+	RaftTerm  uint64    `json:"raft_term"`
+	Committed uint64    `json:"raft_index"`
+	Applied   uint64    `json:"raft_applied_index"`
+	Revision  int64     `json:"revision"`
+	DBSize    int64     `json:"db_size"`
+	DBInUse   int64     `json:"db_size_in_use"`
+	Alarms    []string  `json:"errors,omitempty"`
 
 	Started *time.Time `json:"started,omitempty"` // its process; none where it does not tell
 
 	AppliedBefore uint64 `json:"raft_applied_index_before"` // at the beginning
 
-	Leases  *int     `json:"leases,omitempty"`  // none: a learner refuses it
-	Lists   []Listed `json:"lists,omitempty"`   // its own member list
-	Refused []string `json:"refused,omitempty"` // what it was asked in vain, and why
-}
-
-// Listed is a member as another one lists it.
-type Listed struct {
-	ID       ID       `json:"id"`
-	Name     string   `json:"name"`
-	Learner  bool     `json:"learner"`
-	PeerURLs []string `json:"peer_urls"`
+	Leases  *int             `json:"leases,omitempty"`  // none: a learner refuses it
+	Lists   []monitor.Listed `json:"lists,omitempty"`   // its own member list
+	Refused []string         `json:"refused,omitempty"` // what it was asked in vain, and why
 }
 
 // Apart is a URL at which nothing can be compared.
@@ -105,55 +88,31 @@ type Apart struct {
 
 // Copy is a member that was sent the database of another one: these are one witness.
 type Copy struct {
-	From ID `json:"from"`
-	To   ID `json:"to"`
-}
-
-// Pair of members.
-type Pair struct {
-	A ID `json:"a"`
-	B ID `json:"b"`
+	From member.ID `json:"from"`
+	To   member.ID `json:"to"`
 }
 
 // Keys that were compared, in their order.
 type Keys struct {
-	Compared int64    `json:"compared"`
-	All      bool     `json:"all"`
-	UpTo     string   `json:"up_to,omitempty"`        // the last one, where there are more
-	Why      []string `json:"not_compared,omitempty"` // what stood in the way
-	LostOver string   `json:"lost_over,omitempty"`    // the range over which a member was lost
-	LostWhom []ID     `json:"lost_whom,omitempty"`
+	Compared int64       `json:"compared"`
+	All      bool        `json:"all"`
+	UpTo     string      `json:"up_to,omitempty"`        // the last one, where there are more
+	Why      []string    `json:"not_compared,omitempty"` // what stood in the way
+	LostOver string      `json:"lost_over,omitempty"`    // the range over which a member was lost
+	LostWhom []member.ID `json:"lost_whom,omitempty"`
 
-	Without []ID `json:"-"` // who was left out, of some keys at least
-	Older   bool `json:"-"` // they were compared as they were some time ago: a member has a lower revision than others
+	Without []member.ID `json:"-"` // who was left out, of some keys at least
+	Older   bool        `json:"-"` // they were compared as they were some time ago: a member has a lower revision
 }
 
 // Hash that a member gave. Never evidence by itself.
 type Hash struct {
-	Member   ID     `json:"member"`
-	Hash     uint32 `json:"hash"`
-	Revision int64  `json:"hash_revision"`
-	Compact  int64  `json:"compact_revision"`
-	Why      string `json:"not_given,omitempty"`
-}
-
-// Found is one proved difference.
-type Found struct {
-	Rule    monitor.Rule `json:"rule"`
-	Subject string       `json:"subject,omitempty"` // a key, a lease, a member
-	Groups  []Group      `json:"groups"`
-	// PIN: the key is the same but for its revisions, as all are that were written after a skipped entry
-	Shifted bool  `json:"shifted,omitempty"`
-	Gap     int64 `json:"gap,omitempty"` // REV: revisions between the first and the last group
+	Member   member.ID `json:"member"`
+	Hash     uint32    `json:"hash"`
+	Revision int64     `json:"hash_revision"`
+	Compact  int64     `json:"compact_revision"`
+	Why      string    `json:"not_given,omitempty"`
 }
 
 // Absent is what a group shows that lacks a key.
 const Absent = "absent"
-
-// Group of members that agree with one another.
-type Group struct {
-	Members  []ID   `json:"members"`
-	Newer    bool   `json:"-"` // PIN: they hold what was written last, and others lack it
-	Shows    string `json:"shows"`
-	Revision int64  `json:"revision,omitempty"`
-}

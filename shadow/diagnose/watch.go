@@ -10,10 +10,10 @@ import (
 )
 
 // watched is what a monitor proved while somebody waited.
-type watched []Found
+type watched []monitor.Finding
 
 // watch revisions, leases and member lists for a while.
-func watch(ctx context.Context, members *member.Set, d time.Duration) ([]Found, *monitor.Monitor) {
+func watch(ctx context.Context, members *member.Set, d time.Duration) ([]monitor.Finding, *monitor.Monitor) {
 	w, m := newMonitor(members, 2*time.Second)
 	m.For(ctx, d)
 	return *w, m
@@ -63,7 +63,7 @@ func Places(members *member.Set) func(context.Context, []*member.Member) member.
 
 // Drift is which members are at other revisions after the same log: their sides, and who stands outside of a quorum.
 // There are no sides where nothing is proved.
-func (f *Facts) Drift() (sides []Group, differs []ID) {
+func (f *Facts) Drift() (sides []monitor.Group, differs []member.ID) {
 	i := slices.IndexFunc(f.Found, ofRevisions)
 	if i < 0 {
 		return nil, nil
@@ -71,23 +71,19 @@ func (f *Facts) Drift() (sides []Group, differs []ID) {
 	return f.Found[i].Groups, f.Differs(f.Found[i])
 }
 
-func ofRevisions(f Found) bool {
+func ofRevisions(f monitor.Finding) bool {
 	return f.Rule == monitor.RuleREV
 }
 
 // Proved keeps each subject once, as it was found with most members. What grows comes first: revisions.
-func (w *watched) Proved(e monitor.Finding, _ time.Time) {
-	x := Found{Rule: e.Rule, Subject: e.Subject, Gap: e.Gap}
-	for _, g := range e.Groups {
-		x.Groups = append(x.Groups, Group{Members: as[ID](g.Members), Shows: g.Shows, Revision: g.Revision})
-	}
-	placed := func(f Found) (n int) {
+func (w *watched) Proved(x monitor.Finding, _ time.Time) {
+	placed := func(f monitor.Finding) (n int) {
 		for _, g := range f.Groups {
 			n += len(g.Members)
 		}
 		return n
 	}
-	i := slices.IndexFunc(*w, func(f Found) bool {
+	i := slices.IndexFunc(*w, func(f monitor.Finding) bool {
 		return f.Subject == x.Subject && f.Rule == x.Rule
 	})
 	switch {

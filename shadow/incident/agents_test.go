@@ -16,6 +16,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -114,7 +115,7 @@ func TestEveryRuleHasItsNumber(t *testing.T) {
 		i, now := New(Config{}), time.Now()
 		i.Members(1, []Member{{ID: 1, Voter: true}, {ID: 2, Voter: true}, {ID: 3, Voter: true}}, true, true, now)
 		i.Proved(monitor.Finding{Rule: d.Rule, Groups: []monitor.Group{
-			{Members: []uint64{1}, Shows: "a"}, {Members: []uint64{2, 3}, Shows: "b"},
+			{Members: []member.ID{1}, Shows: "a"}, {Members: []member.ID{2, 3}, Shows: "b"},
 		}}, now)
 		line := i.Now(now)
 		var got map[string]int
@@ -173,11 +174,15 @@ func TestPropertyAgentsTakeEachLine(t *testing.T) {
 			i.Compared(v, now, now)
 			look()
 		}
+		others := monitor.Group{Revision: 2, Shows: "b"}
+		for _, m := range all[1:] {
+			others.Members = append(others.Members, member.ID(m.ID))
+		}
 		rule := rapid.SampledFrom(monitor.Background).Draw(r, "rule").Rule
 		i.Proved(monitor.Finding{Rule: rule, Subject: text.Draw(r, "subject"),
 			Gap: rapid.Int64Range(0, 1<<62).Draw(r, "gap"), Groups: []monitor.Group{
-				{Members: []uint64{all[0].ID}, Revision: 1, Shows: "a"},
-				{Members: ids(all[1:]), Revision: 2, Shows: "b"},
+				{Members: []member.ID{member.ID(all[0].ID)}, Revision: 1, Shows: "a"},
+				others,
 			}}, now)
 		now = now.Add(time.Hour)
 		look()

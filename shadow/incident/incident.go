@@ -339,7 +339,7 @@ func (i *Incident) Revision(member uint64, revision int64, asked time.Time) {
 func (i *Incident) Proved(f monitor.Finding, at time.Time) {
 	d := &difference{subject: subject{rule: f.Rule, name: f.Subject}, at: at}
 	for _, g := range f.Groups {
-		d.sides = append(d.sides, side{members: slices.Clone(g.Members), has: content{shows: g.Shows},
+		d.sides = append(d.sides, side{members: g.IDs(), has: content{shows: g.Shows},
 			revision: g.Revision})
 	}
 	i.askForCopies(d)

@@ -14,6 +14,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
@@ -272,7 +273,7 @@ func drifted(d *datadriven.TestData, rule monitor.Rule, name string, gap int64) 
 		words := strings.Fields(line)
 		var g monitor.Group
 		for name := range strings.SplitSeq(words[0], ",") {
-			g.Members = append(g.Members, id(name))
+			g.Members = append(g.Members, member.ID(id(name)))
 		}
 		g.Revision, _ = strconv.ParseInt(words[1], 10, 64)
 		g.Shows = strings.Join(words[2:], " ")

@@ -125,6 +125,14 @@ func (p *Snapshot) Member(id uint64) *Member {
 // FormatID writes a cluster or member id as etcd does, in hex.
 func FormatID(id uint64) string { return strconv.FormatUint(id, 16) }
 
+// ID of a cluster or member where it is reported: JSON has it in hex, as etcdctl prints it.
+type ID uint64
+
+func (i ID) String() string { return FormatID(uint64(i)) }
+
+// MarshalText writes hex.
+func (i ID) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
+
 // Run probes and discovers until ctx ends. It is independent of the shadow's
 // queues and budgets (GUARANTEE G2): the proxy orders its endpoints by it.
 func (s *Set) Run(ctx context.Context) error {

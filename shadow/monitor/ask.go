@@ -150,7 +150,7 @@ func (p *Monitor) see(s Status, alarms []alarm, asked time.Time) (doubted bool) 
 		p.Findings.Doubt(true)
 	}
 	for _, x := range p.rev.See(s) {
-		p.doubts[Pair{x.Ahead, x.Behind}] = x
+		p.doubts[pairOf(x.Ahead, x.Behind)] = x
 		p.Findings.Doubt(true)
 		doubted = true
 	}

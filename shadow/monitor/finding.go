@@ -1,6 +1,10 @@
 package monitor
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/shadow/member"
+)
 
 // Status is what a member said of itself.
 type Status struct {
@@ -23,33 +27,45 @@ func (s Status) follows(earlier Status) bool {
 		s.Revision >= earlier.Revision && s.RaftIndex >= earlier.RaftIndex && s.Applied >= earlier.Applied
 }
 
-// Finding is proved: the states of the members of different groups differ. Who
-// of them is off is another question (package quorum).
+// Finding is proved: the states of the members of different groups differ. Who of them is off is another question
+// (package quorum). Its JSON is part of what diagnose prints.
 type Finding struct {
-	Rule    Rule
-	Subject string  // LEASE: the lease, MEMBERSHIP: the listed member, in hex; otherwise empty
-	Groups  []Group // two or more; the first is the one that is ahead, or has what the others lack
-	Gap     int64   // REV: how many revisions the groups are apart at least
+	Rule    Rule    `json:"rule"`
+	Subject string  `json:"subject,omitempty"` // PIN: the key; LEASE: the lease, MEMBERSHIP: the listed member, in hex
+	Groups  []Group `json:"groups"`            // two or more; but for PIN, the first is ahead or has what others lack
+	// PIN: the key is the same but for its revisions, as all are that were written after a skipped entry
+	Shifted bool  `json:"shifted,omitempty"`
+	Gap     int64 `json:"gap,omitempty"` // REV: how many revisions the groups are apart at least
 }
 
 // Group of members that showed the same.
 type Group struct {
-	Members  []uint64 // ascending
-	Shows    string   // in a few words, such as "has the lease"
-	Revision int64    // REV: the store's; otherwise 0
+	Members  []member.ID `json:"members"`            // ascending
+	Shows    string      `json:"shows"`              // in a few words, such as "has the lease"
+	Revision int64       `json:"revision,omitempty"` // REV: the store's
+	Newer    bool        `json:"-"`                  // PIN: they hold what was written last, and others lack it
+}
+
+// IDs of its members.
+func (g Group) IDs() []uint64 {
+	ids := make([]uint64, len(g.Members))
+	for i, id := range g.Members {
+		ids[i] = uint64(id)
+	}
+	return ids
 }
 
 // groups puts members under what they show, in the order in which it is added.
 type groups []Group
 
-func (g *groups) add(member uint64, shows string) {
+func (g *groups) add(id uint64, shows string) {
 	i := slices.IndexFunc(*g, func(x Group) bool { return x.Shows == shows })
 	if i < 0 {
 		*g = append(*g, Group{Shows: shows})
 		i = len(*g) - 1
 	}
-	if at, found := slices.BinarySearch((*g)[i].Members, member); !found {
-		(*g)[i].Members = slices.Insert((*g)[i].Members, at, member)
+	if at, found := slices.BinarySearch((*g)[i].Members, member.ID(id)); !found {
+		(*g)[i].Members = slices.Insert((*g)[i].Members, at, member.ID(id))
 	}
 }
 

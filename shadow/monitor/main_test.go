@@ -180,7 +180,7 @@ func (l *findings) Subjects(rule Rule) map[string][]uint64 {
 	for key, f := range l.open {
 		if key == subjectIn(rule, f.Subject) {
 			for _, g := range f.Groups {
-				waiting[f.Subject] = append(waiting[f.Subject], g.Members...)
+				waiting[f.Subject] = append(waiting[f.Subject], g.IDs()...)
 			}
 		}
 	}
@@ -217,7 +217,7 @@ func (e event) differs(ids ...uint64) bool {
 		if len(g.Members) > 1 {
 			quorum = true
 		} else {
-			outside = append(outside, g.Members...)
+			outside = append(outside, g.IDs()...)
 		}
 	}
 	return quorum && slices.Equal(outside, ids)

@@ -59,10 +59,10 @@ type ListReading struct {
 
 // Listed is a member as another one lists it.
 type Listed struct {
-	ID       uint64
-	Name     string
-	Learner  bool
-	PeerURLs []string
+	ID       member.ID `json:"id"`
+	Name     string    `json:"name"`
+	Learner  bool      `json:"learner"`
+	PeerURLs []string  `json:"peer_urls"`
 }
 
 // listSuspect is a listed member, and two that do not list it alike; a < b.
@@ -191,14 +191,14 @@ func sameState(a, b ListReading) bool {
 func listedIDs(a, b ListReading) []uint64 {
 	var ids []uint64
 	for _, l := range slices.Concat(a.List, b.List) {
-		ids = append(ids, l.ID)
+		ids = append(ids, uint64(l.ID))
 	}
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
 
 func (r ListReading) find(id uint64) *Listed {
-	i := slices.IndexFunc(r.List, func(l Listed) bool { return l.ID == id })
+	i := slices.IndexFunc(r.List, func(l Listed) bool { return l.ID == member.ID(id) })
 	if i < 0 {
 		return nil
 	}
@@ -310,7 +310,7 @@ func (p *Monitor) listReading(ctx context.Context, m *member.Member, beside func
 	take := func(list *pb.MemberListResponse) {
 		for _, m := range list.GetMembers() {
 			all = append(all, Listed{
-				ID: m.GetID(), Name: m.GetName(), Learner: m.GetIsLearner(),
+				ID: member.ID(m.GetID()), Name: m.GetName(), Learner: m.GetIsLearner(),
 				PeerURLs: slices.Sorted(slices.Values(m.GetPeerURLs())),
 			})
 		}
@@ -337,7 +337,7 @@ func alike(a, b Listed) bool {
 func equalListed(subject string, members []uint64, round []ListReading, top uint64) bool {
 	of := func(r ListReading) []Listed {
 		return slices.DeleteFunc(slices.Clone(r.List), func(m Listed) bool {
-			return subject != "" && member.FormatID(m.ID) != subject
+			return subject != "" && m.ID.String() != subject
 		})
 	}
 	var first []Listed

@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
 // The model of what etcd replicates: a log of entries, and a state that is a
@@ -161,7 +162,7 @@ func (l *list) apply(e entry) {
 func (l list) listed() (out []Listed) {
 	for i, way := range l.way {
 		if way == learner || way == voter {
-			out = append(out, Listed{ID: uint64(i + 1), Learner: way == learner,
+			out = append(out, Listed{ID: member.ID(i + 1), Learner: way == learner,
 				PeerURLs: []string{strconv.Itoa(int(l.urls[i]))}})
 		}
 	}

@@ -98,7 +98,12 @@ type Findings interface {
 }
 
 // Pair of members: where one is ahead, or may be, it is A.
-type Pair struct{ A, B uint64 }
+type Pair struct {
+	A member.ID `json:"a"`
+	B member.ID `json:"b"`
+}
+
+func pairOf(a, b uint64) Pair { return Pair{member.ID(a), member.ID(b)} }
 
 const (
 	callTimeout  = time.Second
@@ -271,7 +276,7 @@ func (p *Monitor) keep(snap *member.Snapshot) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.rev.Keep(ids)
-	maps.DeleteFunc(p.doubts, func(q Pair, _ Suspicion) bool { return left(q.A) || left(q.B) })
+	maps.DeleteFunc(p.doubts, func(_ Pair, x Suspicion) bool { return left(x.Ahead) || left(x.Behind) })
 	maps.DeleteFunc(p.points, func(id uint64, _ *track) bool { return left(id) })
 	p.keepReach(snap.Members, left)
 }

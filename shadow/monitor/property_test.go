@@ -144,7 +144,7 @@ func (p *prober) nobodyElse(t *rapid.T) {
 	for _, f := range p.found {
 		clean := 0
 		for _, g := range f.Groups {
-			if !tainted(g.Members) {
+			if !tainted(g.IDs()) {
 				clean++
 			}
 		}
@@ -199,7 +199,7 @@ func (p *prober) checkREV(t *rapid.T, a, b *replica) {
 	}
 	for _, x := range found {
 		f, ok := rev.Confirm(x, a.now(), b.now())
-		if !ok || f.Gap != gap-meanwhile || f.Groups[0].Members[0] != a.id || f.Groups[1].Members[0] != b.id {
+		if !ok || f.Gap != gap-meanwhile || f.Groups[0].IDs()[0] != a.id || f.Groups[1].IDs()[0] != b.id {
 			t.Fatalf("confirmed: %v, %+v", ok, f)
 		}
 	}

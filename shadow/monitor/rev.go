@@ -206,10 +206,10 @@ func (r *Rev) Confirm(x Suspicion, a, b Status) (Finding, bool) {
 	return Finding{
 		Rule: RuleREV,
 		Groups: []Group{{
-			Members: []uint64{x.Ahead}, Revision: x.bound.revision,
+			Members: []member.ID{member.ID(x.Ahead)}, Revision: x.bound.revision,
 			Shows: fmt.Sprintf("revision %d within raft index %d", x.bound.revision, x.bound.index),
 		}, {
-			Members: []uint64{x.Behind}, Revision: x.behind.Revision,
+			Members: []member.ID{member.ID(x.Behind)}, Revision: x.behind.Revision,
 			Shows: fmt.Sprintf("revision %d with raft index %d applied", x.behind.Revision, x.behindApplied),
 		}},
 		Gap: x.Gap,
@@ -328,7 +328,7 @@ func (p *Monitor) Places(ctx context.Context, members []*member.Member) member.P
 		if groups, seen := p.groups(snap, voters, began); seen == len(voters) {
 			places := member.Places{}
 			for _, g := range groups {
-				for _, id := range g.Members {
+				for _, id := range g.IDs() {
 					places[id] = member.Place{Epoch: snap.Member(id).Epoch(), Revision: g.Revision}
 				}
 			}
@@ -412,8 +412,8 @@ func (p *Monitor) confirm(ctx context.Context, snap *member.Snapshot) (found []F
 	p.doubts = map[Pair]Suspicion{}
 	p.mu.Unlock()
 	var involved []*member.Member
-	for q := range doubts {
-		for _, id := range []uint64{q.A, q.B} {
+	for _, x := range doubts {
+		for _, id := range []uint64{x.Ahead, x.Behind} {
 			if m := snap.Member(id); m != nil && !slices.Contains(involved, m) {
 				involved = append(involved, m)
 			}
@@ -428,11 +428,11 @@ func (p *Monitor) confirm(ctx context.Context, snap *member.Snapshot) (found []F
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for q, x := range doubts {
-		f, ok := p.rev.Confirm(x, of[q.A], of[q.B])
+		f, ok := p.rev.Confirm(x, of[x.Ahead], of[x.Behind])
 		switch _, newer := p.doubts[q]; {
 		case ok:
 			found = append(found, f)
-		case !newer && (of[q.A].Member == 0 || of[q.B].Member == 0) && x.connected(snap):
+		case !newer && (of[x.Ahead].Member == 0 || of[x.Behind].Member == 0) && x.connected(snap):
 			p.doubts[q] = x
 		}
 		doubted = doubted || !ok

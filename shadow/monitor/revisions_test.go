@@ -235,7 +235,7 @@ func TestGroups(t *testing.T) {
 			groups, _ := p.groups([]uint64{5, 4, 3, 2, 1}, now)
 			var got []string
 			for _, g := range groups {
-				got = append(got, fmt.Sprint(g.Revision, " ", g.Members))
+				got = append(got, fmt.Sprint(g.Revision, " ", g.IDs()))
 			}
 			if text := strings.Join(got, ", "); text != one.want {
 				t.Errorf("%s, want %s", text, one.want)

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/datadriven"
+
+	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
 // The transcripts in testdata read as stories, one for each directive; its name is
@@ -149,7 +151,7 @@ func parseListed(word string) Listed {
 	if urls == "" {
 		urls = who
 	}
-	return Listed{ID: memberID(who), Learner: learner, PeerURLs: strings.Split(urls, ",")}
+	return Listed{ID: member.ID(memberID(who)), Learner: learner, PeerURLs: strings.Split(urls, ",")}
 }
 
 func tellFinding(line int, f Finding) []string {
@@ -163,7 +165,7 @@ func tellFinding(line int, f Finding) []string {
 	out := []string{head}
 	for _, g := range f.Groups {
 		var who strings.Builder
-		for _, m := range g.Members {
+		for _, m := range g.IDs() {
 			who.WriteString(name(m))
 		}
 		out = append(out, fmt.Sprintf("     %s %s", who.String(), g.Shows))

@@ -62,7 +62,7 @@ func (p *Monitor) Seen() Seen {
 		}
 		for _, b := range all[:i] {
 			if p.rev.Live(b.Member, b.Epoch) && !p.wereEqual(a, b) {
-				s.Unequal = append(s.Unequal, Pair{b.Member, a.Member})
+				s.Unequal = append(s.Unequal, pairOf(b.Member, a.Member))
 			}
 		}
 	}

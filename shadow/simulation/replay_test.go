@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -86,7 +87,7 @@ type sandwiched struct {
 func (r *replayed) tell(f monitor.Finding) {
 	text := string(f.Rule) + " " + f.Subject
 	for _, g := range f.Groups {
-		text += fmt.Sprintf(" %x", g.Members)
+		text += fmt.Sprintf(" %x", g.IDs())
 	}
 	r.found[text] = true
 }
@@ -151,7 +152,8 @@ func (r *replayed) sandwich(b sandwiched, after monitor.Status) {
 			Revision: after.Revision, CommittedAfter: after.RaftIndex}
 		for _, m := range resp.GetMembers() {
 			reading.List = append(reading.List,
-				monitor.Listed{ID: m.GetID(), Name: m.GetName(), Learner: m.GetIsLearner(), PeerURLs: m.GetPeerURLs()})
+				monitor.Listed{ID: member.ID(m.GetID()), Name: m.GetName(),
+					Learner: m.GetIsLearner(), PeerURLs: m.GetPeerURLs()})
 		}
 		if slices.ContainsFunc(r.round, func(other monitor.ListReading) bool {
 			return other.Member == reading.Member

@@ -336,7 +336,7 @@ func (o *comparison) compareBehind(
 	for _, g := range sides {
 		v.Revisions = append(v.Revisions, standing{named(snap, g.Members), g.Revision})
 		round.Missing = slices.DeleteFunc(round.Missing, func(m scrub.LeftOut) bool {
-			return m.Reason == compare.FutureRev.Reason() && slices.Contains(g.Members, diagnose.ID(m.ID))
+			return m.Reason == compare.FutureRev.Reason() && slices.Contains(g.Members, member.ID(m.ID))
 		})
 	}
 	return newest

@@ -192,7 +192,7 @@ func list(b *strings.Builder, title string, lines []string) {
 	}
 }
 
-func idsOf(members []diagnose.Member, ids ...diagnose.ID) string {
+func idsOf(members []diagnose.Member, ids ...member.ID) string {
 	var names []string
 	for _, id := range ids {
 		name := id.String()

@@ -134,9 +134,9 @@ func (d *diagnosis) mendSilent(ctx context.Context, stdout io.Writer, past *repa
 	r := diagnose.Report{Schema: diagnose.Schema, Began: f.Now.UTC(), Conclusion: diagnose.Conclusion{
 		Verdict: diagnose.Inconclusive, Summary: "no member answers", Because: strings.Split(string(why), "\n  "),
 	}}
-	r.Facts.ClusterID = diagnose.ID(past.ClusterID)
+	r.Facts.ClusterID = member.ID(past.ClusterID)
 	for i, m := range f.Listed {
-		known := diagnose.Member{ID: diagnose.ID(m.ID), Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
+		known := diagnose.Member{ID: member.ID(m.ID), Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
 		if f.Listed[i].Waits = d.listens(ctx, m.URL); f.Listed[i].Waits {
 			known.NotAsked = "etcd runs there, and answers once a member leads"
 		}
@@ -365,7 +365,7 @@ func (c *connection) seen(r *diagnose.Report) repair.Facts {
 			}
 			m.Leads = m.Leads || known.NotAsked == "" && repair.ID(known.Leader) == m.ID
 		}
-		keys, id := r.Facts.Keys, diagnose.ID(m.ID)
+		keys, id := r.Facts.Keys, member.ID(m.ID)
 		if slices.Contains(keys.LostWhom, id) || m.Answers && slices.Contains(keys.Without, id) {
 			f.All, f.Unread = false, append(f.Unread, m.ID)
 		}
@@ -400,7 +400,7 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 	if r.Facts.Interrupted {
 		return nil, errors.New("the look was interrupted, and a step rests on a whole one")
 	}
-	if now := c.Snapshot().Cluster; diagnose.ID(now) != r.Facts.ClusterID { // a wiped member had answered first
+	if now := c.Snapshot().Cluster; member.ID(now) != r.Facts.ClusterID { // a wiped member had answered first
 		return nil, fmt.Errorf("the members that were asked first are of cluster %s, and the others of %x: run this again",
 			r.Facts.ClusterID, now)
 	}

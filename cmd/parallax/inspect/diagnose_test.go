@@ -13,12 +13,14 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/etcd-parallax/parallax/shadow/diagnose"
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // someFacts of three members, the third of which could not be asked when down.
 func someFacts(down bool) diagnose.Facts {
-	f := diagnose.Facts{ClusterID: 0x5c6e5a5cfbe981f6, Voters: []diagnose.ID{0x1a, 0x2b, 0x3c}, LeasesEqual: true,
+	f := diagnose.Facts{ClusterID: 0x5c6e5a5cfbe981f6, Voters: []member.ID{0x1a, 0x2b, 0x3c}, LeasesEqual: true,
 		Keys: diagnose.Keys{Compared: 48210, UpTo: "/registry/pods/default/web-0"}, Commands: diagnose.Commands{
 			Check:    "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
 			Evidence: "parallax evidence --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
@@ -31,7 +33,7 @@ func someFacts(down bool) diagnose.Facts {
 			Version: "3.6.16", Leader: 0x1a, RaftTerm: 4,
 			Committed: 72, Applied: 72, AppliedBefore: 70, Revision: 62, DBSize: 3 << 20, DBInUse: 36 << 10,
 			Leases: &leases, Started: &started,
-			Lists: []diagnose.Listed{{ID: 0x1a}, {ID: 0x2b}, {ID: 0x3c}},
+			Lists: []monitor.Listed{{ID: 0x1a}, {ID: 0x2b}, {ID: 0x3c}},
 		})
 	}
 	f.Members[1].Alarms = []string{"memberID:43 alarm:NOSPACE "}
@@ -46,9 +48,9 @@ func someFacts(down bool) diagnose.Facts {
 func TestPage(t *testing.T) {
 	found := someFacts(false)
 	found.Members[1].Revision = 61
-	found.Found = []diagnose.Found{{Rule: "REV", Gap: 1, Groups: []diagnose.Group{
-		{Members: []diagnose.ID{0x1a, 0x3c}, Shows: "revision 62", Revision: 62},
-		{Members: []diagnose.ID{0x2b}, Shows: "revision 61", Revision: 61},
+	found.Found = []monitor.Finding{{Rule: "REV", Gap: 1, Groups: []monitor.Group{
+		{Members: []member.ID{0x1a, 0x3c}, Shows: "revision 62", Revision: 62},
+		{Members: []member.ID{0x2b}, Shows: "revision 61", Revision: 61},
 	}}}
 	found.Hashes = []diagnose.Hash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, Compact: 12},
 		{Member: 0x2b, Why: "permission denied"}}

@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/diagnose"
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 	"github.com/etcd-parallax/parallax/shadow/redact"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -134,7 +135,7 @@ func (v *verdict) beside(p *member.Snapshot, f *diagnose.Facts, limit int) {
 	}
 }
 
-func newApart(p *member.Snapshot, f *diagnose.Facts, x diagnose.Found) apart {
+func newApart(p *member.Snapshot, f *diagnose.Facts, x monitor.Finding) apart {
 	a := apart{ID: x.Subject, Differs: named(p, f.Differs(x))}
 	for _, m := range f.Members {
 		for _, l := range m.Lists {
