@@ -68,7 +68,7 @@ type Answer struct {
 
 // kindOf tells what an answer is worth. FutureRev and Compacted share a code:
 // they are told apart by their text.
-func kindOf[T any](r member.Answer[T]) Kind {
+func kindOf[T any](r member.Response[T]) Kind {
 	switch {
 	case r.Changed:
 		return EpochChanged

@@ -255,7 +255,7 @@ func (c *Comparer) Revisions(ctx context.Context, members []*member.Member, insi
 				return Impossible
 			}
 			revisions[i] = revision
-			return kindOf(member.Answer[any]{Err: a.Err}) // of whatever epoch: it only chooses what is asked
+			return kindOf(member.Response[any]{Err: a.Err}) // of whatever epoch: it only chooses what is asked
 		})
 	})
 	return revisions

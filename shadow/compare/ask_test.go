@@ -99,27 +99,28 @@ func TestASlowMemberRestsLongerEachTime(t *testing.T) {
 
 func TestKindOfAnswer(t *testing.T) {
 	for _, c := range []struct {
-		reply member.Answer[any]
+		reply member.Response[any]
 		want  Kind
 	}{
-		{member.Answer[any]{}, OK},
-		{member.Answer[any]{Changed: true}, EpochChanged},
-		{member.Answer[any]{Changed: true, Err: membertest.ErrFutureRev}, EpochChanged},
-		{member.Answer[any]{Foreign: true}, Foreign},
-		{member.Answer[any]{Err: membertest.ErrFutureRev}, FutureRev},
-		{member.Answer[any]{Err: membertest.ErrCompacted}, Compacted},
-		{member.Answer[any]{Err: status.Error(codes.OutOfRange, "something else")}, Refused},
-		{member.Answer[any]{Err: status.Error(codes.PermissionDenied, "etcdserver: permission denied")}, Denied},
-		{member.Answer[any]{Err: status.Error(codes.Unauthenticated, "etcdserver: invalid auth token")}, Denied},
-		{member.Answer[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: user name is empty")}, Denied},
-		{member.Answer[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: revision of auth store is old")},
+		{member.Response[any]{}, OK},
+		{member.Response[any]{Changed: true}, EpochChanged},
+		{member.Response[any]{Changed: true, Err: membertest.ErrFutureRev}, EpochChanged},
+		{member.Response[any]{Foreign: true}, Foreign},
+		{member.Response[any]{Err: membertest.ErrFutureRev}, FutureRev},
+		{member.Response[any]{Err: membertest.ErrCompacted}, Compacted},
+		{member.Response[any]{Err: status.Error(codes.OutOfRange, "something else")}, Refused},
+		{member.Response[any]{Err: status.Error(codes.PermissionDenied, "etcdserver: permission denied")}, Denied},
+		{member.Response[any]{Err: status.Error(codes.Unauthenticated, "etcdserver: invalid auth token")}, Denied},
+		{member.Response[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: user name is empty")}, Denied},
+		{member.Response[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: revision of auth store is old")},
 			Denied},
-		{member.Answer[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: something else")}, Refused},
-		{member.Answer[any]{Err: status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner")},
+		{member.Response[any]{Err: status.Error(codes.InvalidArgument, "etcdserver: something else")}, Refused},
+		{member.Response[any]{Err: status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner")},
 			Unreachable},
-		{member.Answer[any]{Err: status.Error(codes.DeadlineExceeded, "")}, Timeout},
-		{member.Answer[any]{Err: status.Error(codes.ResourceExhausted, "received message larger than max")}, Exhausted},
-		{member.Answer[any]{Err: errors.New("anything")}, Refused},
+		{member.Response[any]{Err: status.Error(codes.DeadlineExceeded, "")}, Timeout},
+		{member.Response[any]{Err: status.Error(codes.ResourceExhausted, "received message larger than max")},
+			Exhausted},
+		{member.Response[any]{Err: errors.New("anything")}, Refused},
 	} {
 		if got := kindOf(c.reply); got != c.want {
 			t.Errorf("%+v is %s, want %s", c.reply, got.Reason(), c.want.Reason())

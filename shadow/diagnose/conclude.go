@@ -41,14 +41,14 @@ func (f *Facts) divergent(c *Conclusion) {
 	c.Verdict = Divergent
 	f.name(c)
 	if f.Corrupt != nil {
-		c.Because = append(c.Because, f.tellAlarm(c))
+		c.Because = append(c.Because, f.describeAlarm(c))
 	}
 	for i, x := range f.Found {
 		if i == becauseAtMost {
 			c.Because = append(c.Because, "… and more: parallax check names all keys")
 			break
 		}
-		c.Because = append(c.Because, f.tell(x))
+		c.Because = append(c.Because, f.describe(x))
 	}
 	for _, d := range monitor.Rules {
 		layer, summary, proved := Layer(d.Layer), d.Summary, f.proved(d.Rule)
@@ -68,7 +68,7 @@ func (f *Facts) divergent(c *Conclusion) {
 	}
 	c.Because = append(c.Because, f.copied()...)
 	if f.Keys.LostOver != "" {
-		c.Because = append(c.Because, f.tellLost())
+		c.Because = append(c.Because, f.describeLost())
 	}
 }
 
@@ -127,8 +127,8 @@ func as[To, From ~uint64](ids []From) []To {
 	return out
 }
 
-// tell one difference in a line.
-func (f *Facts) tell(x monitor.Finding) string {
+// describe one difference in a line.
+func (f *Facts) describe(x monitor.Finding) string {
 	var groups []string
 	for _, g := range x.Groups {
 		groups = append(groups, f.names(g.Members...)+": "+g.Shows)
@@ -156,8 +156,8 @@ func (f *Facts) named() string {
 // members.
 const leaderJudges = "etcd lets its leader judge, right or wrong"
 
-// tellAlarm says what etcd's alarm CORRUPT is worth.
-func (f *Facts) tellAlarm(c *Conclusion) string {
+// describeAlarm says what etcd's alarm CORRUPT is worth.
+func (f *Facts) describeAlarm(c *Conclusion) string {
 	var wrong []member.ID
 	for _, m := range f.stays(c) {
 		if slices.Contains(f.Corrupt, m.ID) {
@@ -171,7 +171,7 @@ func (f *Facts) tellAlarm(c *Conclusion) string {
 	return says + ". The alarm is wrong: the quorum that agrees has " + f.names(wrong...) + " in it. " + leaderJudges
 }
 
-func (f *Facts) tellLost() string {
+func (f *Facts) describeLost() string {
 	return fmt.Sprintf("the connection of %s broke while it read %s: by chance, or because the read ended it",
 		f.names(f.Keys.LostWhom...), f.Keys.LostOver)
 }
@@ -255,7 +255,7 @@ func (f *Facts) leaders() (_ Layer, _ string, because []string) {
 
 func (f *Facts) lost() (_ Layer, _ string, because []string) {
 	if f.Keys.LostOver != "" {
-		because = []string{f.tellLost()}
+		because = []string{f.describeLost()}
 	}
 	return MemberLost, "a member was lost while it read keys for this command", because
 }

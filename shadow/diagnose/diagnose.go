@@ -36,15 +36,15 @@ type Options struct {
 // hashPatience is for a scan of all keys.
 const hashPatience = time.Minute
 
-// run is one look, by one goroutine.
-type run struct {
+// recorder gathers the facts of one look, in one goroutine.
+type recorder struct {
 	Options
 	facts Facts
 }
 
 // Look at the cluster. It ends early with ctx, with what it has seen until then.
 func Look(ctx context.Context, o Options) Facts {
-	r := &run{Options: o, facts: Facts{Commands: o.Commands}}
+	r := &recorder{Options: o, facts: Facts{Commands: o.Commands}}
 	r.meet()
 	step := func(doing string, do func(context.Context)) {
 		if ctx.Err() == nil {
@@ -74,7 +74,7 @@ func NewReport(f Facts, began time.Time, took time.Duration) Report {
 }
 
 // meet notes who is listed, and what each said of itself last.
-func (r *run) meet() {
+func (r *recorder) meet() {
 	p := r.Members.Snapshot()
 	r.facts.ClusterID, r.facts.Voters = member.ID(p.Cluster), as[member.ID](p.Voters)
 	for _, id := range p.Listed {
@@ -94,7 +94,7 @@ func (r *run) meet() {
 }
 
 // able are the members that can be asked, by id.
-func (r *run) able() []*member.Member {
+func (r *recorder) able() []*member.Member {
 	return slices.DeleteFunc(slices.Clone(r.Members.Snapshot().Members), func(m *member.Member) bool {
 		known := r.facts.member(member.ID(m.ID))
 		return known == nil || known.NotAsked != "" // or it was added meanwhile
@@ -108,13 +108,13 @@ func (m *Member) learn(s *pb.StatusResponse) {
 }
 
 // watch what members say of themselves.
-func (r *run) watch(ctx context.Context) {
+func (r *recorder) watch(ctx context.Context) {
 	found, m := watch(ctx, r.Members, r.Duration)
 	r.saw(ctx, found, m)
 }
 
 // saw is what a monitor was told, and has proved.
-func (r *run) saw(ctx context.Context, found []monitor.Finding, m *monitor.Monitor) {
+func (r *recorder) saw(ctx context.Context, found []monitor.Finding, m *monitor.Monitor) {
 	seen, covers := m.Seen(), m.Covers()
 	r.facts.Found = append(found, r.facts.Found...)
 	r.facts.LeasesEqual, r.facts.Unsure = seen.LeasesEqual, as[member.ID](seen.Unsure)
@@ -150,7 +150,7 @@ func (r *run) saw(ctx context.Context, found []monitor.Finding, m *monitor.Monit
 }
 
 // hashes asks one member after the other, at one revision.
-func (r *run) hashes(ctx context.Context) {
+func (r *recorder) hashes(ctx context.Context) {
 	members := r.able()
 	var revision int64
 	for _, m := range members {

@@ -23,11 +23,11 @@ const (
 )
 
 // keys are compared in their order for some seconds (PIN): all of a small cluster. `parallax check` goes to the end.
-func (r *run) keys(ctx context.Context) { r.compareKeys(ctx, nil) }
+func (r *recorder) keys(ctx context.Context) { r.compareKeys(ctx, nil) }
 
 // keysApart compares them anew where revisions run apart. At one revision for all, those who are ahead lack what was
 // written last: they would look like a quorum against who is behind, though no two members agree.
-func (r *run) keysApart(ctx context.Context) {
+func (r *recorder) keysApart(ctx context.Context) {
 	found := slices.DeleteFunc(r.facts.Found, func(x monitor.Finding) bool { return x.Rule == "PIN" })
 	r.facts.Found, r.facts.Keys = nil, Keys{}
 	r.compareKeys(ctx, patient(Places(r.Members)))
@@ -57,7 +57,7 @@ func patient(places placesOf) placesOf {
 	}
 }
 
-func (r *run) compareKeys(ctx context.Context, places placesOf) {
+func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	if !r.AllKeys {
@@ -113,7 +113,7 @@ func (r *run) compareKeys(ctx context.Context, places placesOf) {
 }
 
 // differs tells of a key. GUARANTEE G8: sizes, and no values.
-func (r *run) differs(d compare.Difference) {
+func (r *recorder) differs(d compare.Difference) {
 	subject := r.Shown(d.Key, d.Created()) + " (" + d.Fields.String() + ")"
 	x := monitor.Finding{Rule: "PIN", Subject: subject, Shifted: d.RevisionsOnly()}
 	written := func(s compare.Side) (revision int64) {

@@ -34,7 +34,7 @@ func TestWhoHoldsWhatWasWrittenLast(t *testing.T) {
 		"the same, and damaged": {compare.Value, []compare.Side{side(1, 5), side(2, 5)}, ids{1, 2}},
 		"only revisions differ": {compare.ModRevision, []compare.Side{side(1, 5), side(2, 6)}, nil},
 	} {
-		r := &run{Options: Options{Shown: func(key []byte, _ int64) string { return string(key) }}, facts: Facts{}}
+		r := &recorder{Options: Options{Shown: func(key []byte, _ int64) string { return string(key) }}, facts: Facts{}}
 		r.differs(compare.Difference{Key: []byte("/a"), Fields: c.fields, Sides: c.sides})
 		var newer []member.ID
 		for _, g := range r.facts.Found[0].Groups {
@@ -50,7 +50,7 @@ func TestWhoHoldsWhatWasWrittenLast(t *testing.T) {
 
 // One member lacks many keys, and has one that the others lack: whoever replaces it is told of that.
 func TestAKeyThatOneAloneHasIsNotHiddenByThoseThatItLacks(t *testing.T) {
-	r := &run{Options: Options{Shown: func(key []byte, _ int64) string { return string(key) }}}
+	r := &recorder{Options: Options{Shown: func(key []byte, _ int64) string { return string(key) }}}
 	differs := func(key string, first, alone *compare.KV) {
 		r.differs(compare.Difference{Key: []byte(key), Fields: compare.Present,
 			Sides: []compare.Side{{Members: []uint64{1, 2}, KV: first}, {Members: []uint64{3}, KV: alone}}})

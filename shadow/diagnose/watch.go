@@ -40,7 +40,7 @@ func Beside(ctx context.Context, members *member.Set, behind bool) Facts {
 	began := time.Now()
 	w, m := newMonitor(members, 500*time.Millisecond)
 	m.Until(ctx, func(s monitor.Seen) bool {
-		r := &run{Options: Options{Members: members}}
+		r := &recorder{Options: Options{Members: members}}
 		r.meet()
 		r.saw(ctx, *w, m)
 		f = r.facts
@@ -77,7 +77,7 @@ func ofRevisions(f monitor.Finding) bool {
 
 // Proved keeps each subject once, as it was found with most members. What grows comes first: revisions.
 func (w *watched) Proved(x monitor.Finding, _ time.Time) {
-	placed := func(f monitor.Finding) (n int) {
+	grouped := func(f monitor.Finding) (n int) {
 		for _, g := range f.Groups {
 			n += len(g.Members)
 		}
@@ -87,7 +87,7 @@ func (w *watched) Proved(x monitor.Finding, _ time.Time) {
 		return f.Subject == x.Subject && f.Rule == x.Rule
 	})
 	switch {
-	case i >= 0 && placed(x) >= placed((*w)[i]):
+	case i >= 0 && grouped(x) >= grouped((*w)[i]):
 		(*w)[i] = x
 	case i >= 0:
 	case ofRevisions(x):

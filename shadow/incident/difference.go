@@ -241,13 +241,13 @@ func without(some, others []uint64) []uint64 {
 // What is held. These are called with Incident.mu held.
 
 // GUARANTEE G7: Memory, connections and files are bounded (rule 6).
-type limits struct {
+type capacity struct {
 	keys     int // and as many leases and others
 	ofPrefix int
 	bytes    int // of names
 }
 
-var ruleSix = limits{keys: 10_000, ofPrefix: 1_000, bytes: 1 << 20}
+var ruleSix = capacity{keys: 10_000, ofPrefix: 1_000, bytes: 1 << 20}
 
 func (i *Incident) find(s subject) *difference {
 	if n, found := slices.BinarySearchFunc(i.held, s, (*difference).compare); found {
@@ -294,10 +294,10 @@ func (s subject) group() string {
 
 func (i *Incident) fits(d *difference) bool {
 	if d.rule != "" {
-		return len(i.held)-len(i.keys()) < i.limits.keys
+		return len(i.held)-len(i.keys()) < i.capacity.keys
 	}
-	return len(i.keys()) < i.limits.keys && i.perGroup[d.group()] < i.limits.ofPrefix &&
-		i.bytes+len(d.name) <= i.limits.bytes
+	return len(i.keys()) < i.capacity.keys && i.perGroup[d.group()] < i.capacity.ofPrefix &&
+		i.bytes+len(d.name) <= i.capacity.bytes
 }
 
 func (i *Incident) hold(d *difference) {

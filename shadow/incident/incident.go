@@ -67,9 +67,9 @@ type Config struct {
 
 // Incident of a cluster, open or not. Its methods are safe for concurrent use.
 type Incident struct {
-	cfg    Config
-	limits limits
-	news   chan struct{} // has one when a line may be due
+	cfg      Config
+	capacity capacity
+	news     chan struct{} // has one when a line may be due
 
 	mu      sync.Mutex
 	cluster uint64
@@ -137,7 +137,7 @@ func New(c Config) *Incident {
 		rand.Read(c.HashKey) // never fails, see crypto/rand
 	}
 	c.ClusterName = printableName(c.ClusterName)
-	i := &Incident{cfg: c, limits: ruleSix, news: make(chan struct{}, 1)}
+	i := &Incident{cfg: c, capacity: ruleSix, news: make(chan struct{}, 1)}
 	i.reset()
 	return i
 }

@@ -37,7 +37,7 @@ func (w *world) list() {
 	for m := range w.holds {
 		all = append(all, Member{ID: m, Name: fmt.Sprint("m", m), Voter: true})
 	}
-	w.limits = limits{keys: 4, ofPrefix: 2, bytes: 1000}
+	w.capacity = capacity{keys: 4, ofPrefix: 2, bytes: 1000}
 	w.Members(1, all, true, true, w.now)
 }
 

@@ -15,8 +15,8 @@ import (
 )
 
 // answers to all that is not about keys, without their bodies.
-func answers(ctx context.Context, m *member.Member) map[string]member.Answer[any] {
-	return map[string]member.Answer[any]{
+func answers(ctx context.Context, m *member.Member) map[string]member.Response[any] {
+	return map[string]member.Response[any]{
 		"Status":      anybody(m.Status(ctx)),
 		"ReadIndex":   anybody(m.ReadIndex(ctx)),
 		"LeaseLeases": anybody(m.LeaseLeases(ctx)),
@@ -24,8 +24,8 @@ func answers(ctx context.Context, m *member.Member) map[string]member.Answer[any
 	}
 }
 
-func anybody[T any](a member.Answer[T]) member.Answer[any] {
-	return member.Answer[any]{Err: a.Err, Epoch: a.Epoch, Changed: a.Changed, Foreign: a.Foreign, Bytes: a.Bytes}
+func anybody[T any](a member.Response[T]) member.Response[any] {
+	return member.Response[any]{Err: a.Err, Epoch: a.Epoch, Changed: a.Changed, Foreign: a.Foreign, Bytes: a.Bytes}
 }
 
 // GUARANTEE G4: nothing that could change a cluster is ever sent, and
@@ -159,7 +159,7 @@ func TestAnAnswerThatIsLowerBeginsAnEpoch(t *testing.T) {
 	}
 	// Answers overlap: what was answered first may arrive last.
 	answered, arrives, late := make(chan struct{}), make(chan struct{}),
-		make(chan member.Answer[*pb.LeaseLeasesResponse])
+		make(chan member.Response[*pb.LeaseLeasesResponse])
 	c.Members[0].Change(func(m *membertest.Member) {
 		m.Lie = func(answer any) {
 			if _, ok := answer.(*pb.LeaseLeasesResponse); ok {

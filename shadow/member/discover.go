@@ -104,13 +104,13 @@ func quorumList(answers, lists []*pb.MemberListResponse) (list []*pb.Member, vot
 			continue
 		}
 		voters := votersOf(a)
-		var heard, agree []uint64
+		var answered, agree []uint64
 		for _, other := range slices.Concat(answers, lists) {
 			id := other.GetHeader().GetMemberId()
-			if other == nil || !slices.Contains(voters, id) || slices.Contains(heard, id) {
+			if other == nil || !slices.Contains(voters, id) || slices.Contains(answered, id) {
 				continue
 			}
-			heard = append(heard, id)
+			answered = append(answered, id)
 			if slices.Equal(voters, votersOf(other)) {
 				agree = append(agree, id)
 			}

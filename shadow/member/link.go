@@ -52,12 +52,12 @@ type link struct {
 
 	compared compared // of the goroutine of Set.Run
 
-	epoch atomic.Uint64             // of the TCP connection that was opened last; 0 before the first
-	began atomic.Pointer[time.Time] // when
-	next  *atomic.Uint64            // epochs given out: no two connections of ours ever share one
-	told  *atomic.Pointer[listener] // see Tell
-	lost  atomic.Uint64             // connections that broke while in use
-	ended atomic.Uint64             // the last epoch whose connection did
+	epoch    atomic.Uint64             // of the TCP connection that was opened last; 0 before the first
+	began    atomic.Pointer[time.Time] // when
+	next     *atomic.Uint64            // epochs given out: no two connections of ours ever share one
+	listener *atomic.Pointer[listener] // see OnStatus
+	lost     atomic.Uint64             // connections that broke while in use
+	ended    atomic.Uint64             // the last epoch whose connection did
 
 	mu      sync.Mutex // guards highest, and the beginning of an epoch
 	highest progress   // that an answer of this epoch showed
@@ -75,8 +75,8 @@ type Conn interface {
 }
 
 func (s *Set) newLink(e endpoint.Endpoint, dialTimeout time.Duration, user *session) (*link, error) {
-	l := &link{endpoint: e, url: e.String(), user: user, turn: make(chan struct{}, 1), next: &s.epochs, told: &s.told,
-		mark: newMark(), reach: s.Dial, changed: func() {}}
+	l := &link{endpoint: e, url: e.String(), user: user, turn: make(chan struct{}, 1), next: &s.epochs,
+		listener: &s.listener, mark: newMark(), reach: s.Dial, changed: func() {}}
 	if l.reach == nil {
 		l.reach = new(net.Dialer).DialContext
 	}

@@ -96,8 +96,8 @@ type verified struct {
 	at     time.Time
 }
 
-// Answer of a member.
-type Answer[T any] struct {
+// Response of a member to one call.
+type Response[T any] struct {
 	Body  T      // nil when Err is set
 	Err   error  // as the member or gRPC gave it
 	Epoch uint64 // of the connection that carried the answer
@@ -125,7 +125,7 @@ func (m *Member) Turn(ctx context.Context) (release func(), err error) {
 }
 
 // PinnedRange asks the member for one pinned read; of a range that has an end for at most limit keys, 0 is all.
-func (m *Member) PinnedRange(ctx context.Context, key, end []byte, revision, limit int64) Answer[*pb.RangeResponse] {
+func (m *Member) PinnedRange(ctx context.Context, key, end []byte, revision, limit int64) Response[*pb.RangeResponse] {
 	// One form only: full key-values, ascending by key, no sort, no filter. A sort
 	// with ties differs between Go versions. A limit does not limit the walk of
 	// the index: the end does.
@@ -135,25 +135,25 @@ func (m *Member) PinnedRange(ctx context.Context, key, end []byte, revision, lim
 
 // PinnedKeys is PinnedRange without values, for what is too large to be read. It leaves out the leases, too, on etcd
 // 3.7 and later (etcd #22209).
-func (m *Member) PinnedKeys(ctx context.Context, key, end []byte, revision, limit int64) Answer[*pb.RangeResponse] {
+func (m *Member) PinnedKeys(ctx context.Context, key, end []byte, revision, limit int64) Response[*pb.RangeResponse] {
 	return ask(ctx, m, pb.NewKVClient(m.link.conn).Range,
 		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Limit: limit, Serializable: true, KeysOnly: true})
 }
 
 // Status of the member. It reads the revision first, then the committed and then
 // the applied index; a learner answers it, too.
-func (m *Member) Status(ctx context.Context) Answer[*pb.StatusResponse] {
+func (m *Member) Status(ctx context.Context) Response[*pb.StatusResponse] {
 	asked := time.Now()
 	a := ask(ctx, m, pb.NewMaintenanceClient(m.link.conn).Status, &pb.StatusRequest{})
 	if a.Err == nil && !a.Foreign {
-		m.link.tell(a, asked)
+		m.link.notify(a, asked)
 	}
 	return a
 }
 
-// tell who listens.
-func (l *link) tell(a Answer[*pb.StatusResponse], asked time.Time) {
-	if each := l.told.Load(); each != nil {
+// notify the listener.
+func (l *link) notify(a Response[*pb.StatusResponse], asked time.Time) {
+	if each := l.listener.Load(); each != nil {
 		(*each)(a, asked)
 	}
 }
@@ -166,17 +166,17 @@ const absent = "\x00parallax\x00absent"
 // that the cluster had committed: the header of a linearizable count of one absent
 // key. It costs no log entry. A learner refuses it; a member without a leader
 // waits for one.
-func (m *Member) ReadIndex(ctx context.Context) Answer[*pb.RangeResponse] {
+func (m *Member) ReadIndex(ctx context.Context) Response[*pb.RangeResponse] {
 	return ask(ctx, m, pb.NewKVClient(m.link.conn).Range, &pb.RangeRequest{Key: []byte(absent), CountOnly: true})
 }
 
 // LeaseLeases asks which leases the member itself has. A learner refuses it.
-func (m *Member) LeaseLeases(ctx context.Context) Answer[*pb.LeaseLeasesResponse] {
+func (m *Member) LeaseLeases(ctx context.Context) Response[*pb.LeaseLeasesResponse] {
 	return ask(ctx, m, pb.NewLeaseClient(m.link.conn).LeaseLeases, &pb.LeaseLeasesRequest{})
 }
 
 // MemberList asks for the member's own list. A learner refuses it. One that no cluster can have is an error.
-func (m *Member) MemberList(ctx context.Context) Answer[*pb.MemberListResponse] {
+func (m *Member) MemberList(ctx context.Context) Response[*pb.MemberListResponse] {
 	a := ask(ctx, m, pb.NewClusterClient(m.link.conn).MemberList, &pb.MemberListRequest{})
 	if why := invalidList(a.Body); why != "" {
 		a.Body, a.Err = nil, errors.New(why)
@@ -187,7 +187,7 @@ func (m *Member) MemberList(ctx context.Context) Answer[*pb.MemberListResponse] 
 // HashKV asks for a hash of what the member holds up to a revision. It holds the
 // member's locks for a scan of all keys, wants the root role, and proves nothing
 // by itself: only an operator asks for it.
-func (m *Member) HashKV(ctx context.Context, revision int64) Answer[*pb.HashKVResponse] {
+func (m *Member) HashKV(ctx context.Context, revision int64) Response[*pb.HashKVResponse] {
 	return ask(ctx, m, pb.NewMaintenanceClient(m.link.conn).HashKV, &pb.HashKVRequest{Revision: revision})
 }
 
@@ -205,10 +205,10 @@ type answer interface {
 }
 
 func ask[Q any, T answer](ctx context.Context, m *Member, call func(context.Context, Q, ...grpc.CallOption) (T, error),
-	question Q) Answer[T] {
+	question Q) Response[T] {
 	epoch, lost := m.link.epoch.Load(), m.link.lost.Load()
 	resp, err := call(ctx, question)
-	a := Answer[T]{Err: err, Epoch: epoch, Changed: m.link.epoch.Load() != epoch}
+	a := Response[T]{Err: err, Epoch: epoch, Changed: m.link.epoch.Load() != epoch}
 	if err != nil {
 		a.Lost = status.Code(err) == codes.Unavailable && m.link.lost.Load() != lost
 		return a

@@ -66,7 +66,7 @@ func (s *Set) probe(ctx context.Context, l *link, timeout time.Duration) {
 		}
 		return
 	}
-	answer := Answer[*pb.StatusResponse]{Body: resp, Epoch: epoch, Changed: l.epoch.Load() != epoch}
+	answer := Response[*pb.StatusResponse]{Body: resp, Epoch: epoch, Changed: l.epoch.Load() != epoch}
 	next.errs, next.asked = 0, began
 	next.learn(resp)
 	if epoch := l.epoch.Load(); (next.listedIn != epoch || l.stranger.Load()) && !resp.GetIsLearner() {
@@ -84,7 +84,7 @@ func (s *Set) probe(ctx context.Context, l *link, timeout time.Duration) {
 		next.balancer = next.refused != ""
 	}
 	l.state.Store(&next)
-	l.tell(answer, began)
+	l.notify(answer, began)
 	if c := l.open.Load(); c != nil && l.led.Load() != nil && l.stranger.Load() &&
 		time.Since(*l.began.Load()) > 10*s.aSecond() {
 		_ = (*c).Close() // a balancer that has led clients astray may lead a new connection back

@@ -84,7 +84,7 @@ func (l *link) markRestored(why string) {
 // first endpoint. When it is gone (switched off, as we advised) the other one is what there is to compare.
 func (s *Set) keepToOne(links []*link, cluster uint64) {
 	p := s.Snapshot()
-	place := func(l *link) int {
+	rank := func(l *link) int {
 		i, n := slices.Index(s.Endpoints, l.endpoint), len(s.Endpoints)
 		if i < 0 {
 			i = n
@@ -94,7 +94,7 @@ func (s *Set) keepToOne(links []*link, cluster uint64) {
 		}
 		return i
 	}
-	slices.SortFunc(links, func(a, b *link) int { return cmp.Or(place(a)-place(b), strings.Compare(a.url, b.url)) })
+	slices.SortFunc(links, func(a, b *link) int { return cmp.Or(rank(a)-rank(b), strings.Compare(a.url, b.url)) })
 	if !slices.ContainsFunc(links, func(l *link) bool {
 		st := l.state.Load()
 		return l.of(cluster) && st.misses < 2

@@ -29,11 +29,11 @@ import (
 // is too far behind for the log, and counts it in /metrics: who sends and who receives, each since its process
 // started. What was seen once is kept.
 type sent struct {
-	mu    sync.Mutex
-	asked time.Time         // when members were, last …
-	ended time.Time         // … and when that was over
-	told  map[uint64]counts // by each of them, last
-	found []quorum.Copy     // one for each pair
+	mu       sync.Mutex
+	asked    time.Time         // when members were, last …
+	ended    time.Time         // … and when that was over
+	byMember map[uint64]counts // the last that each showed
+	found    []quorum.Copy     // one for each pair
 }
 
 // counts of a member's process.
@@ -73,7 +73,7 @@ func (s *Set) SnapshotsSent() (all []quorum.Copy, unsure []uint64) {
 	defer c.mu.Unlock()
 	since, until := s.inStep()
 	current := func(id uint64) bool { // who is in step is sent nothing
-		return !until.IsZero() && c.told[id].at.After(since)
+		return !until.IsZero() && c.byMember[id].at.After(since)
 	}
 	if slices.ContainsFunc(s.answering(), func(id uint64) bool { return !current(id) }) &&
 		time.Since(c.ended) > s.aSecond()/10 { // otherwise many ask at once
@@ -82,10 +82,10 @@ func (s *Set) SnapshotsSent() (all []quorum.Copy, unsure []uint64) {
 	members := slices.Concat(s.answering(), s.Snapshot().Listed) // who has not answered yet may soon
 	slices.Sort(members)
 	for _, id := range slices.Compact(members) {
-		if told := c.told[id]; current(id) {
-			told.at = later(told.at, until)
-			c.told[id] = told
-		} else if told.at.IsZero() || told.at.Before(c.asked) {
+		if last := c.byMember[id]; current(id) {
+			last.at = later(last.at, until)
+			c.byMember[id] = last
+		} else if last.at.IsZero() || last.at.Before(c.asked) {
 			unsure = append(unsure, id)
 		}
 	}
@@ -104,7 +104,7 @@ func (s *Set) FollowSnapshots() {
 func (s *Set) Started(member uint64) time.Time {
 	s.sent.mu.Lock()
 	defer s.sent.mu.Unlock()
-	return s.sent.told[member].started
+	return s.sent.byMember[member].started
 }
 
 // answering are the members to which links lead.
@@ -191,7 +191,7 @@ func (s *Set) count(current func(id uint64) bool) {
 		if st.member == 0 || st.refused != "" {
 			continue
 		}
-		now := c.told[st.member]
+		now := c.byMember[st.member]
 		g.Go(func() error {
 			s.guard(func() {
 				if !current(st.member) {
@@ -215,23 +215,23 @@ func (s *Set) count(current func(id uint64) bool) {
 	for _, a := range answers {
 		revision = max(revision, a.revision)
 	}
-	if c.told == nil {
-		c.told = map[uint64]counts{}
+	if c.byMember == nil {
+		c.byMember = map[uint64]counts{}
 	}
 	for _, a := range answers {
 		if a.member == 0 {
 			continue
 		}
-		before := c.told[a.member]
+		before := c.byMember[a.member]
 		for pair, n := range a.counts.snapshots {
 			if n > 0 && (!a.counts.sameProcess(before) || n != before.snapshots[pair]) {
 				c.find(quorum.Copy{From: pair[0], To: pair[1], Revision: revision, After: before.at, Seen: c.asked})
 			}
 		}
-		c.told[a.member] = a.counts
+		c.byMember[a.member] = a.counts
 	}
-	if listed := s.Snapshot().Listed; len(c.told) > mostMembers { // GUARANTEE G7
-		maps.DeleteFunc(c.told, func(id uint64, _ counts) bool { return !slices.Contains(listed, id) })
+	if listed := s.Snapshot().Listed; len(c.byMember) > mostMembers { // GUARANTEE G7
+		maps.DeleteFunc(c.byMember, func(id uint64, _ counts) bool { return !slices.Contains(listed, id) })
 	}
 }
 

@@ -65,19 +65,19 @@ type Set struct {
 	denied sync.Once     // said that a read was refused
 	second time.Duration // what the times of this package are counted in; 0 is 1 s, tests hasten
 
-	told  atomic.Pointer[listener] // see Tell
-	snap  atomic.Pointer[Snapshot]
-	once  sync.Once
-	known chan struct{} // closed with the first snapshot
+	listener atomic.Pointer[listener] // see OnStatus
+	snap     atomic.Pointer[Snapshot]
+	once     sync.Once
+	known    chan struct{} // closed with the first snapshot
 }
 
 // listener is told of each Status that a member answers, whoever asked for it, and when that was.
-type listener func(a Answer[*pb.StatusResponse], asked time.Time)
+type listener func(a Response[*pb.StatusResponse], asked time.Time)
 
-// Tell somebody of each Status from now on. It must not block.
-func (s *Set) Tell(each func(a Answer[*pb.StatusResponse], asked time.Time)) {
+// OnStatus has a function called with each Status from now on. It must not block.
+func (s *Set) OnStatus(each func(a Response[*pb.StatusResponse], asked time.Time)) {
 	l := listener(each)
-	s.told.Store(&l)
+	s.listener.Store(&l)
 }
 
 // Known is closed when the members are known for the first time.

@@ -30,9 +30,9 @@ func alarmsIn(errors []string) (all []alarm) {
 	return all
 }
 
-// tellAlarms says which alarms have been raised, and which are over: no member that
+// reportAlarms says which alarms have been raised, and which are over: no member that
 // answers tells of them any more. What a silent one said last may be long over.
-func (p *Monitor) tellAlarms() {
+func (p *Monitor) reportAlarms() {
 	raised, answers := map[alarm]bool{}, false
 	p.mu.Lock()
 	for id, t := range p.points {

@@ -60,7 +60,7 @@ func one[T any](ctx context.Context, p *Monitor, m *member.Member, rule Rule,
 // epoch. own is the rule whose call it is, and that does not reach the member if it refuses; "":
 // none does without. A Status is always one of REV.
 func call[T any](ctx context.Context, p *Monitor, m *member.Member, rule, own Rule,
-	do func(*member.Member, context.Context) member.Answer[T]) (a member.Answer[T], ok bool) {
+	do func(*member.Member, context.Context) member.Response[T]) (a member.Response[T], ok bool) {
 	if p.Paused() || ctx.Err() != nil {
 		return a, false
 	}
@@ -90,9 +90,9 @@ func (p *Monitor) status(ctx context.Context, m *member.Member, rule Rule) (Stat
 	return s, true
 }
 
-// told takes in what a member said to somebody else, such as the probes: the page shows it, and may not call well what
-// it contradicts.
-func (p *Monitor) told(a member.Answer[*pb.StatusResponse], asked time.Time) {
+// observe takes in what a member said to somebody else, such as the probes: the page shows it, and may not call well
+// what it contradicts.
+func (p *Monitor) observe(a member.Response[*pb.StatusResponse], asked time.Time) {
 	m := p.Members.Snapshot().Member(a.Body.GetHeader().GetMemberId())
 	if m == nil || a.Changed || m.Epoch() != a.Epoch {
 		return
@@ -102,9 +102,9 @@ func (p *Monitor) told(a member.Answer[*pb.StatusResponse], asked time.Time) {
 	}
 }
 
-// heard is a Status that a member gave to somebody else.
-type heard struct {
-	member.Answer[*pb.StatusResponse]
+// observation is a Status that a member gave to somebody else.
+type observation struct {
+	member.Response[*pb.StatusResponse]
 	asked time.Time
 }
 
@@ -112,10 +112,10 @@ type heard struct {
 // is dropped.
 func (p *Monitor) listen(ctx context.Context) {
 	const waiting = 64
-	all := make(chan heard, waiting)
-	p.Members.Tell(func(a member.Answer[*pb.StatusResponse], asked time.Time) {
+	all := make(chan observation, waiting)
+	p.Members.OnStatus(func(a member.Response[*pb.StatusResponse], asked time.Time) {
 		select {
-		case all <- heard{a, asked}:
+		case all <- observation{a, asked}:
 		default:
 		}
 	})
@@ -124,12 +124,12 @@ func (p *Monitor) listen(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case h := <-all:
-			p.Guard(func() { p.told(h.Answer, h.asked) })
+			p.Guard(func() { p.observe(h.Response, h.asked) })
 		}
 	}
 }
 
-func statusOf(id uint64, a member.Answer[*pb.StatusResponse]) Status {
+func statusOf(id uint64, a member.Response[*pb.StatusResponse]) Status {
 	return Status{
 		Member: id, Epoch: a.Epoch, Revision: a.Body.GetHeader().GetRevision(),
 		RaftIndex: a.Body.GetRaftIndex(), Applied: a.Body.GetRaftAppliedIndex(),
@@ -155,7 +155,7 @@ func (p *Monitor) see(s Status, alarms []alarm, asked time.Time) (doubted bool) 
 		doubted = true
 	}
 	if t := p.points[s.Member]; t != nil && t.last.Revision != s.Revision {
-		p.moved = now
+		p.lastWrite = now
 	}
 	p.points.see(s, p.rev.Live(s.Member, s.Epoch), now)
 	p.points[s.Member].alarms = alarms
@@ -202,7 +202,7 @@ func (p *Monitor) live(id, epoch uint64) bool {
 // Status behind it may need its time.
 func between[T any](
 	ctx context.Context, p *Monitor, m *member.Member, rule Rule,
-	ask func(*member.Member, context.Context) member.Answer[T], take func(T),
+	ask func(*member.Member, context.Context) member.Response[T], take func(T),
 ) (before, after Status, ok bool) {
 	before, ok = p.status(ctx, m, rule)
 	if !ok {

@@ -15,15 +15,15 @@ type Status struct {
 	Learner            bool
 }
 
-// heard tells whether this can be an answer of an etcd: the revision of an empty
+// valid tells whether this can be an answer of an etcd: the revision of an empty
 // store is 1.
-func (s Status) heard() bool { return s.Epoch != 0 && s.Revision > 0 }
+func (s Status) valid() bool { return s.Epoch != 0 && s.Revision > 0 }
 
 // follows tells whether s can be a later answer of the same incarnation as
 // earlier. The raft term is left out: a member that applies a backlog shows the
 // terms of its entries.
 func (s Status) follows(earlier Status) bool {
-	return s.heard() && s.Member == earlier.Member && s.Epoch == earlier.Epoch &&
+	return s.valid() && s.Member == earlier.Member && s.Epoch == earlier.Epoch &&
 		s.Revision >= earlier.Revision && s.RaftIndex >= earlier.RaftIndex && s.Applied >= earlier.Applied
 }
 

@@ -34,7 +34,7 @@ func FuzzStatus(f *testing.F) {
 			p := &Monitor{}
 			p.prepare()
 			see := func(id uint64, s *pb.StatusResponse) {
-				p.see(statusOf(id, member.Answer[*pb.StatusResponse]{Body: s, Epoch: 1}), nil, time.Now())
+				p.see(statusOf(id, member.Response[*pb.StatusResponse]{Body: s, Epoch: 1}), nil, time.Now())
 			}
 			for i := range 3 * len(course) {
 				n := i % len(course)

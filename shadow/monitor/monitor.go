@@ -77,13 +77,13 @@ type Monitor struct {
 	due        map[Rule]time.Time
 	epochs     map[uint64]uint64 // of each member at the last look
 
-	mu     sync.Mutex // guards what follows: members are asked at once
-	rev    Rev
-	doubts map[Pair]Suspicion // of REV, not confirmed yet
-	moved  time.Time          // a revision was seen to change
-	points points
-	reach  map[ruleMember]reach
-	alarms map[alarm]bool // that are raised
+	mu        sync.Mutex // guards what follows: members are asked at once
+	rev       Rev
+	doubts    map[Pair]Suspicion // of REV, not confirmed yet
+	lastWrite time.Time          // when a revision was last seen to change
+	points    points
+	reach     map[ruleMember]reach
+	alarms    map[alarm]bool // that are raised
 }
 
 // Findings is told what is proved, and says what waits to be found equal, on which members: an incident, or somebody
@@ -161,10 +161,10 @@ func (p *Monitor) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	listening.Go(func() { p.listen(ctx) })
-	return p.run(ctx)
+	return p.loop(ctx)
 }
 
-func (p *Monitor) run(ctx context.Context) error {
+func (p *Monitor) loop(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return nil
@@ -207,7 +207,7 @@ func (p *Monitor) interval() time.Duration {
 func (p *Monitor) idle() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return time.Since(p.moved) > idleAfter
+	return time.Since(p.lastWrite) > idleAfter
 }
 
 // look at all members once, by every rule that is due.
@@ -222,7 +222,7 @@ func (p *Monitor) look(ctx context.Context) {
 	}
 	p.Metrics.looks.Inc()
 	doubted := p.compareRevisions(ctx, snap)
-	p.tellAlarms()
+	p.reportAlarms()
 	p.agreeRevisions(snap)
 	if p.cameBack(snap) { // and so it is another one
 		clear(p.due)

@@ -83,7 +83,7 @@ func (r *Rev) Read(member, epoch uint64) {
 // See returns what this Status shows together with the earlier ones. It is not
 // proved yet: ask both sides once more, and give the answers to Confirm.
 func (r *Rev) See(s Status) []Suspicion {
-	if !s.heard() {
+	if !s.valid() {
 		return nil
 	}
 	c := r.courses[s.Member]
@@ -271,16 +271,16 @@ func (p *Monitor) compareRevisions(ctx context.Context, snap *member.Snapshot) (
 // apart may meet again.
 func (p *Monitor) sides(ctx context.Context, snap *member.Snapshot, found []Finding) Finding {
 	f := found[0]
-	placed := 0
+	seen := 0
 	began := time.Now()
-	for n := 0; n == 0 || n < burstMost && time.Since(began) < burstTime && placed < len(snap.Members); n += burstStep {
+	for n := 0; n == 0 || n < burstMost && time.Since(began) < burstTime && seen < len(snap.Members); n += burstStep {
 		p.askStatus(ctx, snap.Members, burstStep)
 		groups, members := p.groups(snap, snap.Listed, began)
-		if len(groups) > 1 && members >= placed {
+		if len(groups) > 1 && members >= seen {
 			f = Finding{Rule: RuleREV, Groups: groups, Gap: groups[0].Revision - groups[len(groups)-1].Revision}
-			placed = members
+			seen = members
 		}
-		if placed == 0 && len(groups) == 1 && members == len(snap.Voters) {
+		if seen == 0 && len(groups) == 1 && members == len(snap.Voters) {
 			f = found[0].withAllOf(groups[0])
 		}
 	}
@@ -379,7 +379,7 @@ func (p *Monitor) burst(snap *member.Snapshot, since time.Time) int {
 	switch {
 	case equal || len(all) < 2 || len(p.doubts) > 0:
 		return 0
-	case !p.moved.Before(since):
+	case !p.lastWrite.Before(since):
 		return burstMost
 	case slices.ContainsFunc(all, func(s Status) bool { return s.Revision != all[0].Revision }):
 		return burstStep

@@ -33,7 +33,7 @@ func (p *Monitor) For(ctx context.Context, d time.Duration) {
 	ctx, stop := context.WithTimeout(ctx, d)
 	defer stop()
 	p.prepare()
-	_ = p.run(ctx) // ends only with its context
+	_ = p.loop(ctx) // ends only with its context
 }
 
 // Until something is so, or ctx ends. It looks once at least, and may be called again.
@@ -81,5 +81,5 @@ func (p *Monitor) Seen() Seen {
 // (Who was given a snapshot shows no applied index then.) With the lock held.
 func (p *Monitor) wereEqual(a, b Status) bool {
 	_, same := p.points.same(a.Member, b.Member, time.Time{})
-	return same || p.moved.IsZero() && a.Revision == b.Revision
+	return same || p.lastWrite.IsZero() && a.Revision == b.Revision
 }

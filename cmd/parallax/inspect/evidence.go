@@ -239,7 +239,7 @@ func (c *connection) facts(list []*pb.Member) (files []*kept) {
 }
 
 // written is an answer as etcdctl writes it with -w json.
-func written[T any](w io.Writer, a member.Answer[T]) error {
+func written[T any](w io.Writer, a member.Response[T]) error {
 	switch {
 	case a.Err != nil:
 		return errors.New(status.Convert(a.Err).Message())
@@ -336,7 +336,7 @@ type connected map[string]before
 
 type before struct {
 	*member.Member
-	status member.Answer[*pb.StatusResponse]
+	status member.Response[*pb.StatusResponse]
 }
 
 func (c connected) note(ctx context.Context, path string, m *member.Member) {
@@ -360,7 +360,7 @@ func (f *folder) together(ctx context.Context, taken connected) error {
 		ctx, stop := context.WithTimeout(ctx, silence)
 		again := b.Status(ctx)
 		stop()
-		sound := func(a member.Answer[*pb.StatusResponse]) bool { return a.Err == nil && !a.Changed && !a.Foreign }
+		sound := func(a member.Response[*pb.StatusResponse]) bool { return a.Err == nil && !a.Changed && !a.Foreign }
 		if sound(b.status) && sound(again) && b.status.Epoch == again.Epoch {
 			k.together = together{Applied: b.status.Body.GetRaftAppliedIndex(), Together: run}
 		}
