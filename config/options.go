@@ -88,7 +88,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 		"least level of the operational log on stderr")
 	add("log-format", Choice(&c.LogFormat, "text|json", "text", "json"), "format of the operational log on stderr")
 	add("divergence-log", text(&c.DivergenceLog, "file"),
-		"file of the divergence log, lines of JSON; at 64 MiB it becomes FILE.1; none or - writes them to stdout")
+		"file of the divergence log, lines of JSON; opened anew at SIGHUP; none or - writes them to stdout")
 	add("redact-keys", keyPrefixes(&c.RedactKeys),
 		"prefixes of keys: what follows one is hidden wherever Parallax shows a key, and the revision at which the "+
 			"key was created stands for it; besides, the names of Kubernetes' Secrets and of OpenShift's OAuth tokens always are")

@@ -34,9 +34,6 @@ type records struct {
 	ends []func() error // in this order
 }
 
-// The file of --divergence-log becomes FILE.1 at this size.
-const logSize = 64 << 20
-
 // newRecords goes on where the log in --data-dir ended. GUARANTEE G2: a data
 // directory that is unusable stops nothing.
 func (s *server) newRecords(guard func(func())) *records {
@@ -53,10 +50,7 @@ func (s *server) newRecords(guard func(func())) *records {
 				"stdout or in the file",
 			"the divergence log is kept in --data-dir again")})
 	if s.cfg.DivergenceLog != "" {
-		r.file = &eventlog.File{Path: s.cfg.DivergenceLog, Size: logSize, Report: s.reporter(
-			"divergence log cannot be rotated and grows on: let Parallax rename files in its folder, or rotate it "+
-				"with logrotate and SIGHUP",
-			"divergence log is rotated again")}
+		r.file = &eventlog.File{Path: s.cfg.DivergenceLog}
 		r.out = r.file
 	}
 	s.metrics.MustRegister(r.metrics()...)
