@@ -207,8 +207,7 @@ func TestG7SixtyFourMiB(t *testing.T) {
 		t.Errorf("it took %.0f MiB from the system, want at most %d", n, most)
 	}
 	waitFor(t, "what was not looked at to be counted", func() bool {
-		_, skipped, _ := strings.Cut(p.metrics(t), "\nparallax_shadow_skipped_total{reason=\"truncated\"")
-		_, skipped, _ = strings.Cut(skipped, "} ")
-		return skipped != "" && skipped[0] != '0' // most of them: in a piece of so large values hardly a key begins
+		return regexp.MustCompile(`\nparallax_shadow_checks_total\{.*verdict="inconclusive".*\} [1-9]`).
+			MatchString(p.metrics(t))
 	})
 }

@@ -26,8 +26,7 @@ import (
 type tapObserver struct{ *shadow.Shadow }
 
 func (o tapObserver) Response(method string, request []byte) tap.Limits {
-	var l tap.Limits
-	l.Bytes, l.Piece = o.Answer(method, request)
+	l := tap.Limits{Bytes: o.Answer(method, request)}
 	if o.Watch(method) {
 		l.Each, l.Wanted = true, o.Event
 	}
@@ -37,7 +36,7 @@ func (o tapObserver) Response(method string, request []byte) tap.Limits {
 func (o tapObserver) Observe(c tap.Call) {
 	o.Shadow.Observe(traffic.Call{
 		Method: c.Method, Endpoint: c.Endpoint, Request: c.Request, Responses: c.Responses, Truncated: c.Truncated,
-		Piece: c.Piece, Code: c.Code,
+		Code: c.Code,
 	})
 }
 

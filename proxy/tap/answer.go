@@ -35,15 +35,6 @@ func (t *Tap) beginAnswer(c *call) string {
 		return ""
 	}
 	n, most := m.size(), int64(c.limits.Bytes-c.copied)
-	if c.limits.Piece > 0 && !c.limits.Each {
-		c.size += n
-		if n > min(most, int64(c.limits.Piece)) || c.truncated {
-			most = min(most, pieceHead)
-			if !t.choosePiece(c) {
-				return SkippedMemory
-			}
-		}
-	}
 	if m.cut = n > most; m.cut {
 		n = most
 	}
@@ -61,32 +52,10 @@ func (t *Tap) beginAnswer(c *call) string {
 	return ""
 }
 
-// choosePiece decides whether the piece of a long answer is taken from the message that begins, and where. A piece
-// may reach over either end of it, and is shorter then: otherwise what stands there would be in fewer pieces than the
-// rest.
-func (t *Tap) choosePiece(c *call) bool {
-	size, piece := c.out.size(), int64(c.limits.Piece)
-	if size == 0 || t.below(c.size) >= size {
-		return true // the messages before it have their turn
-	}
-	from := t.below(size+piece-1) - piece + 1
-	to := min(from+piece, size)
-	from = max(from, 0)
-	if !t.charge(c, int(to-from)) {
-		return false
-	}
-	c.out.before, c.out.piece = from, make([]byte, 0, to-from)
-	return true
-}
-
 // endAnswer takes the message that is whole.
 func (t *Tap) endAnswer(c *call) {
 	m := c.out
 	c.out = message{}
-	if m.piece != nil {
-		t.refund(c, cap(c.piece))
-		c.piece = m.piece
-	}
 	switch {
 	case c.limits.Each && m.keep:
 		one := t.result(c)

@@ -13,16 +13,14 @@ const (
 	maxFields = 256 << 10 // bytes of a header block when decoded, 32 added per field (RFC 9113, 6.5.2)
 	// bytes of the client's HPACK table: no member allows more (etcd's SETTINGS do not speak of it), and adding to a
 	// large one is work
-	defaultTable = 4 << 10
-	maxTable     = 64 << 10 // … of the member's, whatever the client's SETTINGS say: size updates in the stream tell
-	maxStreams   = 16 << 10 // streams that the client has open
-	// bytes copied of the beginning of a message of which a piece is wanted: it says what the message is
-	pieceHead     = 4 << 10
-	maxSpare      = 64      // stream records kept for reuse
-	maxSpareCalls = 16      // call records kept for reuse, each with
-	maxScratch    = 1 << 10 // bytes at most of an old request
-	callOverhead  = 512     // a call's record, counted as held
-	messageRecord = 32      // an answer message's slice, counted as held: empty messages must not be free
+	defaultTable  = 4 << 10
+	maxTable      = 64 << 10 // … of the member's, whatever the client's SETTINGS say: size updates in the stream tell
+	maxStreams    = 16 << 10 // streams that the client has open
+	maxSpare      = 64       // stream records kept for reuse
+	maxSpareCalls = 16       // call records kept for reuse, each with
+	maxScratch    = 1 << 10  // bytes at most of an old request
+	callOverhead  = 512      // a call's record, counted as held
+	messageRecord = 32       // an answer message's slice, counted as held: empty messages must not be free
 )
 
 // A Budget bounds the bytes that the taps of all connections hold together: copies for calls that have not been

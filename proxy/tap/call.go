@@ -12,8 +12,6 @@ type call struct {
 	out       message
 	responses [][]byte // until they are handed over
 	copied    int      // bytes of responses
-	size      int64    // of the answer's messages so far, where a piece is wanted
-	piece     []byte
 	truncated bool
 	code      int
 
@@ -66,8 +64,7 @@ func (t *Tap) request(s *stream, p []byte) {
 	}
 	c.request, c.in, c.requestDone = m.buf, message{}, true
 	c.limits = t.cfg.Observer.Response(c.method, c.request)
-	// more would not be charged
-	c.limits.Bytes, c.limits.Piece = min(c.limits.Bytes, MaxBytes), min(c.limits.Piece, MaxBytes)
+	c.limits.Bytes = min(c.limits.Bytes, MaxBytes) // more would not be charged
 	if c.limits.Bytes <= 0 {
 		t.forget(s)
 		return
@@ -79,7 +76,7 @@ func (t *Tap) result(c *call) Call {
 	c.handedOver = true
 	return Call{
 		Method: c.method, Endpoint: t.cfg.Endpoint, Request: c.request, Responses: c.responses,
-		Truncated: c.truncated, Piece: c.piece, Code: c.code,
+		Truncated: c.truncated, Code: c.code,
 	}
 }
 

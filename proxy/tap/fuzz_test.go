@@ -83,12 +83,11 @@ func fuzzed(t *testing.T, steps []step, seed uint64) ([]string, Reason) {
 	budget := NewBudget([]int64{0, 3000, 100000}[seed/4%3])
 	l := &listener{limits: func(_ string, request []byte) Limits {
 		n := uint64(len(request)) + seed
-		return Limits{Bytes: []int{1 << 30, 10, 3000, 0}[n%4], Each: n%5 == 0, Piece: []int{0, 7, 2000}[n/4%3]}
+		return Limits{Bytes: []int{1 << 30, 10, 3000, 0}[n%4], Each: n%5 == 0}
 	}}
 	tap := New(Config{Observer: l, Budget: budget,
 		Skipped: func(why string) { l.passed = append(l.passed, why) }})
 	tap.letPanic = true
-	tap.below = rand.New(rand.NewPCG(seed, 0)).Int64N
 	var end Reason
 	for _, s := range steps {
 		tap.Feed(s.d, s.b)

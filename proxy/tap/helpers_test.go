@@ -168,9 +168,6 @@ func (l *listener) lines() (lines []string) {
 		if c.Truncated {
 			s += " truncated"
 		}
-		if c.Piece != nil {
-			s += fmt.Sprintf(" piece %q", c.Piece)
-		}
 		lines = append(lines, s)
 	}
 	for _, why := range l.passed {

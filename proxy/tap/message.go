@@ -13,8 +13,6 @@ type message struct {
 	keep   bool   // it is wanted
 	cut    bool   // only its first bytes are wanted
 	buf    []byte // the copy; its capacity is what is wanted
-	before int64  // bytes still to come before the piece
-	piece  []byte // a copy of what stands there; its capacity is what is wanted
 }
 
 func (m *message) begun() bool { return m.n == messagePrefix }
@@ -39,11 +37,6 @@ func (m *message) read(p []byte) []byte {
 	m.left -= int64(n)
 	if m.keep {
 		m.buf = append(m.buf, p[:min(n, cap(m.buf)-len(m.buf))]...)
-	}
-	if room := cap(m.piece) - len(m.piece); room > 0 {
-		from := int(min(m.before, int64(n)))
-		m.before -= int64(from)
-		m.piece = append(m.piece, p[from:min(n, from+room)]...)
 	}
 	return p[n:]
 }

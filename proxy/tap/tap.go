@@ -14,7 +14,6 @@
 package tap
 
 import (
-	"math/rand/v2"
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
@@ -40,10 +39,8 @@ type Call struct {
 	Request []byte
 	// the answer's messages in order: one of a unary call, several of a server stream. With Limits.Each exactly one
 	Responses [][]byte
-	Truncated bool // Responses are only the first bytes of the answer: Limits.Bytes or Limits.Piece cut it
-	// … and these stand somewhere in one of its messages (Limits.Piece); nil: it is the turn of the first bytes
-	Piece []byte
-	Code  int // grpc-status; -1 while it is unknown, or never came (RST_STREAM, no gRPC server)
+	Truncated bool // Responses are only the first bytes of the answer: Limits.Bytes cut it
+	Code      int  // grpc-status; -1 while it is unknown, or never came (RST_STREAM, no gRPC server)
 }
 
 // Limits says what of an answer is to be copied.
@@ -51,11 +48,6 @@ type Limits struct {
 	// at most so many bytes of the whole answer, of each message with Each; 0: nobody wants it, the call is forgotten
 	Bytes int
 	Each  bool // hand over every message as its own Call when it is whole, and nothing at the end of the stream
-
-	// Piece is for long answers, not with Each. Of a message that is longer than this only the head is copied, and so
-	// many bytes from a random place: each byte of the answer has the same chance. 0: the first bytes, as many as
-	// there may be.
-	Piece int
 
 	// Wanted is asked at each message, with Each, whether it is to be copied. If nil, all are. It is called as the
 	// Observer's methods are.
@@ -130,8 +122,7 @@ type Tap struct {
 	closed     bool
 	stack      []byte // of a panic
 
-	letPanic bool              // tests only: a panic must not hide
-	below    func(int64) int64 // a random number; tests may have their own
+	letPanic bool // tests only: a panic must not hide
 }
 
 // New returns the tap of a new connection.
@@ -142,7 +133,7 @@ func New(cfg Config) *Tap {
 	if cfg.Skipped == nil {
 		cfg.Skipped = func(string) {}
 	}
-	t := &Tap{cfg: cfg, streams: make(map[uint32]*stream), last: maxStreamID, below: rand.Int64N}
+	t := &Tap{cfg: cfg, streams: make(map[uint32]*stream), last: maxStreamID}
 	t.halves[Up].headers.init()
 	t.halves[Up].headers.decoder.SetAllowedMaxDynamicTableSize(defaultTable)
 	t.halves[Down].headers.init()

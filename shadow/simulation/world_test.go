@@ -230,7 +230,7 @@ func (c *client) call(m *Member, method string, req, resp proto.Message) error {
 	if most > 0 {
 		request = marshal(req)
 		request = request[:min(len(request), most)]
-		answer, _ = c.shadow.Answer(method, request)
+		answer = c.shadow.Answer(method, request)
 	}
 	ctx, cancel := context.WithTimeout(c.ctx, 5*time.Second)
 	defer cancel()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -131,7 +132,7 @@ func ofRead(c Call, pick func(n int) int) ([]*Check, Skipped) {
 	var req pb.RangeRequest
 	err := proto.Unmarshal(c.Request, &req)
 	asked := compare.Range{Key: req.GetKey(), End: req.GetRangeEnd(), Revision: req.GetRevision()}
-	header, kvs, unread := answered(c, asked)
+	header, kvs, unread := answered(c)
 	if err != nil || unread != nil {
 		return nil, skipUndecodable
 	}
@@ -169,6 +170,31 @@ func ofRead(c Call, pick func(n int) int) ([]*Check, Skipped) {
 		check.saw(kv.Key, now*kv.ModRevision)
 	}
 	return []*Check{check}, ""
+}
+
+// answered reads what a Range returned, in one message or in several (RangeStream, of which the last has the header).
+// Of a long answer there is only the beginning.
+func answered(c Call) (*pb.ResponseHeader, []compare.KV, error) {
+	const rangeResponse, kvs = 1, 2
+	all := &pb.RangeResponse{}
+	for _, b := range c.Responses {
+		if c.Method == methodRangeStream {
+			b = startOf(b, rangeResponse)
+		}
+		whole := b
+		if c.Truncated {
+			whole = wholeFields(b)
+		}
+		if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(whole, all); err != nil {
+			return nil, nil, err
+		}
+		// Key and revisions stand before the value, so a key-value that is cut off may still be known.
+		last := &mvccpb.KeyValue{}
+		if proto.Unmarshal(wholeFields(startOf(b[len(whole):], kvs)), last) == nil && last.GetVersion() != 0 {
+			all.Kvs = append(all.Kvs, last)
+		}
+	}
+	return all.Header, compare.KVs(all.Kvs), nil
 }
 
 // filtered tells whether a Range may have left out keys inside its range. A field that is not known may be a filter of

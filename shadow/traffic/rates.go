@@ -127,17 +127,15 @@ func (t *Traffic) Request(method string) int {
 }
 
 // Answer decides, when the request is known, how many bytes of the answer to copy, or of each message to a watcher; 0
-// is none. Of a list that is longer than piece, a piece from anywhere is enough; 0 where it is not.
-func (t *Traffic) Answer(method string, request []byte) (most, piece int) {
+// is none. Of a long list that is its beginning: the scrub compares the rest.
+func (t *Traffic) Answer(method string, request []byte) int {
 	switch k := kindOf(method); {
 	case k == "":
-		return 0, 0
-	case k != Read:
-		return messageBytes, 0
-	case len(bytesOf(request, 2)) == 0: // no range_end
-		return keyBytes, 0
+		return 0
+	case k == Read && len(bytesOf(request, 2)) == 0: // no range_end
+		return keyBytes
 	}
-	return messageBytes, messageBytes
+	return messageBytes
 }
 
 // Watch tells whether the answers of a method are events, which are followed one by one.

@@ -4,7 +4,7 @@
 //
 //	rates.go   is a call copied? Decided before it is, so that a busy cluster costs the proxy no more than was agreed
 //	traffic.go what was copied → what is worth comparing now, and was not compared a moment ago
-//	ranges.go  … which ranges a call names; pure. Lists are read in list.go, writes in writes.go, and messages that are not whole in wire.go
+//	ranges.go  … which ranges a call names; pure. Writes are read in writes.go, and messages that are not whole in wire.go
 //	queue.go   what waits to be compared: the newest goes first, the oldest is dropped
 package traffic
 
@@ -30,15 +30,14 @@ type Call struct {
 	Endpoint  endpoint.Endpoint
 	Request   []byte
 	Responses [][]byte
-	Truncated bool   // Responses are only the first bytes of the answer
-	Piece     []byte // … and these stand somewhere in it; nil where there is no such piece
+	Truncated bool // Responses are only the first bytes of the answer
 	Code      int
 
 	at time.Time
 }
 
 func (c *Call) size() int {
-	n := len(c.Request) + len(c.Piece)
+	n := len(c.Request)
 	for _, r := range c.Responses {
 		n += len(r)
 	}

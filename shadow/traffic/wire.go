@@ -13,7 +13,6 @@ type field struct {
 	number protowire.Number // 0: it holds none
 	value  []byte
 	whole  bool // not cut off
-	end    int  // where it ends in the message
 }
 
 // fields of a message that hold bytes, as they stand on the wire. Of one that was cut off, there is what is there.
@@ -23,7 +22,6 @@ func fields(message []byte) iter.Seq[field] {
 		for at := 0; at < len(message); {
 			f, n := consume(message[at:])
 			at += n
-			f.end = at
 			switch {
 			case errors.Is(protowire.ParseError(n), io.ErrUnexpectedEOF): // cut off before it said what it is
 				return
@@ -67,6 +65,16 @@ const malformed = -2 // any but that of what is cut off
 func bytesOf(message []byte, number protowire.Number) []byte {
 	for f := range fields(message) {
 		if f.number == number && f.whole {
+			return f.value
+		}
+	}
+	return nil
+}
+
+// startOf is bytesOf for a field that may be cut off.
+func startOf(message []byte, number protowire.Number) []byte {
+	for f := range fields(message) {
+		if f.number == number {
 			return f.value
 		}
 	}
