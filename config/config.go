@@ -53,7 +53,6 @@ type Config struct {
 
 	ListenAdminURLs   []endpoint.Endpoint // on loopback or a unix socket
 	ListenMetricsURLs []endpoint.Endpoint
-	EnablePprof       bool
 
 	LogLevel      slog.Level
 	LogFormat     string
@@ -66,8 +65,6 @@ type Config struct {
 	ShadowCert, ShadowKey          string
 	ShadowUser, ShadowPasswordFile string
 	ShadowMaxReadsPerSecond        float64 // of each member
-	ShadowMaxBytesPerSecond        int64   // of each member
-	SampleReads, SampleWrites      float64 // 0 to 1
 	ScrubInterval                  time.Duration
 	ScrubMaxBytesPerSecond         int64 // of each member
 
@@ -92,9 +89,6 @@ func Default() *Config {
 		Shadow:                  true,
 		DiscoverMembers:         true,
 		ShadowMaxReadsPerSecond: 50,
-		ShadowMaxBytesPerSecond: 1 << 20,
-		SampleReads:             0.1,
-		SampleWrites:            1,
 		ScrubInterval:           24 * time.Hour,
 		ScrubMaxBytesPerSecond:  4 << 20,
 	}

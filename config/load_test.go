@@ -109,8 +109,8 @@ scrub-interval:
 config: other.yaml
 `)
 	_, err := load(t,
-		[]string{"--config", path, "--sample-reads", "NaN", "--listen-client-urls=https://127.0.0.1:1",
-			"--shutdown-timeout=0s", "--log-level=info"},
+		[]string{"--config", path, "--shadow-max-reads-per-second", "NaN",
+			"--listen-client-urls=https://127.0.0.1:1", "--shutdown-timeout=0s", "--log-level=info"},
 		[]string{"PARALLAX_LOG_FORMAT=xml", "HOME=/root"})
 	wantProblems(t, err, path,
 		`FILE:1: "endpoint" is no option: did you mean endpoints?`,
@@ -123,7 +123,7 @@ config: other.yaml
 		`FILE:11: config cannot stand in the file: remove it`,
 		`PARALLAX_LOG_FORMAT: "xml" is unknown: use one of text, json`,
 		`--shutdown-timeout: "0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`,
-		`--sample-reads: "NaN" is not a number of 0 to 1: write it as 50 or 0.1`,
+		`--shadow-max-reads-per-second: "NaN" is not a number of 0 to 1000000: write it as 50 or 0.1`,
 		`--listen-client-urls: an https listener has no certificate: give --cert-file and --key-file`,
 	)
 	if s := err.Error(); !strings.HasPrefix(s, "12 problems in the configuration:\n  FILE:1: ") ||
@@ -155,15 +155,13 @@ func TestBadFlags(t *testing.T) {
 		{"--redact-keys=/app/*", `"/app/*" is not the beginning of a key: write it as /app/, without a *`},
 		{"--cluster-name=Z\xfcrich", `the value is not UTF-8: write it in plain text`},
 		{"--log-level=INFO", `"INFO" is unknown: use one of debug, info, warn, error`},
-		{"--enable-pprof=maybe", `"maybe" is neither true nor false`},
+		{"--reuse-port=maybe", `"maybe" is neither true nor false`},
 		{"--shadow-max-reads-per-second=-1", `"-1" is not a number of 0 to 1000000: write it as 50 or 0.1`},
 		{"--shadow-max-reads-per-second=Inf", `"Inf" is not a number of 0 to 1000000: write it as 50 or 0.1`},
-		{"--shadow-max-bytes-per-second=1MB", `"1MB" is not a size of 0 to 1TiB: write it as 4MiB, or in bytes`},
-		{"--shadow-max-bytes-per-second=9223372036854775807GiB",
-			`"9223372036854775807GiB" is not a size of 0 to 1TiB: write it as 4MiB, or in bytes`},
-		{"--shadow-max-bytes-per-second=-1", `"-1" is not a size of 0 to 1TiB: write it as 4MiB, or in bytes`},
-		{"--sample-writes=1.1", `"1.1" is not a number of 0 to 1: write it as 50 or 0.1`},
-		{"--sample-reads=NaN", `"NaN" is not a number of 0 to 1: write it as 50 or 0.1`},
+		{"--scrub-max-bytes-per-second=1MB", `"1MB" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
+		{"--scrub-max-bytes-per-second=9223372036854775807GiB",
+			`"9223372036854775807GiB" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
+		{"--scrub-max-bytes-per-second=-1", `"-1" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
 		{"--shutdown-timeout=2", `"2" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
 		{"--shutdown-timeout=0s", `"0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
 		{"--scrub-max-bytes-per-second=0", `"0" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
@@ -226,7 +224,7 @@ func TestFilesThatAreNone(t *testing.T) {
 		{"merge key", "<<: {log-level: info}\n", `FILE:1: "<<" is no option: see parallax serve --help`},
 		{"alias", "redact-keys: &a [a]\nclient-cert-allowed-cn: *a\n",
 			`FILE:2: client-cert-allowed-cn: has no value of the kind names: write one, or leave the option out`},
-		{"syntax", "shadow: true\nlog-level: \"info\nsample-reads: 1\n",
+		{"syntax", "shadow: true\nlog-level: \"info\nmax-connections: 1\n",
 			`FILE: yaml: line 4: found unexpected end of stream`},
 		{"two documents", "shadow: true\n---\nshadow: false\n", `FILE: holds more than one YAML document: keep one`},
 		{"tab", "endpoints:\n\t- a:1\n", `FILE: yaml: line 2: found character that cannot start any token`},
@@ -310,8 +308,8 @@ func TestReloaded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	path := writeFile(t, "sample-reads: 0.5\nlog-level: debug\nshadow-max-reads-per-second: "+
-		"0\nshadow-max-bytes-per-second: 2MiB\nsample-writes: 0\nshutdown-timeout: 3s\nendpoints: a:1\n")
+	path := writeFile(t, "log-level: debug\nshadow-max-reads-per-second: "+
+		"0\nscrub-max-bytes-per-second: 2MiB\nshutdown-timeout: 3s\nendpoints: a:1\n")
 	next, err := load(t, []string{"--config", path}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -319,8 +317,8 @@ func TestReloaded(t *testing.T) {
 	before := *old
 	got, restart := old.Reloaded(next)
 	want := *old
-	want.SampleReads, want.SampleWrites, want.LogLevel = 0.5, 0, slog.LevelDebug
-	want.ShadowMaxReadsPerSecond, want.ShadowMaxBytesPerSecond = 0, 2<<20
+	want.LogLevel = slog.LevelDebug
+	want.ShadowMaxReadsPerSecond, want.ScrubMaxBytesPerSecond = 0, 2<<20
 	if diff := cmp.Diff(&want, got); diff != "" {
 		t.Errorf("after the reload (-want +got):\n%s", diff)
 	}

@@ -80,12 +80,11 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 			"http://127.0.0.1:PORT or unix:///PATH; \"\" turns it off")
 	add("listen-metrics-urls", urls(&c.ListenMetricsURLs, endpoint.MetricsListener),
 		"where /metrics, /livez and /readyz alone are served, to everybody and without any key: http://IP:PORT")
-	add("enable-pprof", boolean(&c.EnablePprof), "serve /debug/pprof/ on the admin addresses")
 
 	section("Logs")
 	add("log-level", Choice(&c.LogLevel, "debug|info|warn|error", slog.LevelDebug, slog.LevelInfo,
 		slog.LevelWarn, slog.LevelError),
-		"least level of the operational log on stderr")
+		"least level of the operational log on stderr; with debug the admin addresses serve /debug/pprof/, as with etcd")
 	add("log-format", Choice(&c.LogFormat, "text|json", "text", "json"), "format of the operational log on stderr")
 	add("divergence-log", text(&c.DivergenceLog, "file"),
 		"file of the divergence log, lines of JSON; opened anew at SIGHUP; none or - writes them to stdout")
@@ -97,7 +96,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 	add("shadow", boolean(&c.Shadow), "check what the members hold; false: only relay")
 	add("discover-members", boolean(&c.DiscoverMembers),
 		"check every member that the endpoints list, not only the endpoints")
-	add("shadow-pause-file", text(&c.ShadowPauseFile, "file"), "no shadow reads while this file exists")
+	add("shadow-pause-file", text(&c.ShadowPauseFile, "file"), "all reads of keys stop while this file exists")
 	add("shadow-cert", text(&c.ShadowCert, "file"),
 		"PEM file with a client certificate of the shadow's own; none: --cert")
 	add("shadow-key", text(&c.ShadowKey, "file"), "PEM file with the key of --shadow-cert")
@@ -106,13 +105,8 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 	add("shadow-password-file", text(&c.ShadowPasswordFile, "file"),
 		"file with the password of --shadow-user, in one line")
 	add("shadow-max-reads-per-second", number(&c.ShadowMaxReadsPerSecond, 1_000_000),
-		"budget of shadow requests for each member; 0 stops them")
-	add("shadow-max-bytes-per-second", Size(&c.ShadowMaxBytesPerSecond, 0),
-		"budget of shadow traffic for each member; 0 stops it")
-	add("sample-reads", number(&c.SampleReads, 1),
-		"share of the read calls that are checked when more than a second of work waits, 0 to 1; 0 means never")
-	add("sample-writes", number(&c.SampleWrites, 1),
-		"share of the write calls that are checked when more than a second of work waits, 0 to 1; 0 means never")
+		"how often each member is read for what clients do; bytes follow it, 1 MiB for 50 reads; 0: only the scrub "+
+			"reads keys")
 	add("scrub-interval", duration(&c.ScrubInterval, 0, 366*24*time.Hour),
 		"time within which the scrub compares every key, also those that nobody touches; small clusters take a "+
 			"minute. 0: it goes round only where an incident cannot close without")
@@ -132,6 +126,5 @@ func (c *Config) options() *pflag.FlagSet {
 
 // Reloadable are the options that take effect with SIGHUP; all others need a restart.
 func Reloadable() []string {
-	return []string{"log-level", "shadow-max-reads-per-second", "shadow-max-bytes-per-second", "sample-reads",
-		"sample-writes", "scrub-max-bytes-per-second"}
+	return []string{"log-level", "shadow-max-reads-per-second", "scrub-max-bytes-per-second"}
 }

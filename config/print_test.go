@@ -118,8 +118,8 @@ func FuzzFile(f *testing.F) {
 	for _, seed := range []string{
 		"", "{}", "endpoints: [a:1, 'http://b:2']\nshutdown-timeout: 3s\n", "a: &a [*a]\n", "? [a]\n: b\n",
 		"shadow: yes\n", "--- !!map {}\n...\n",
-		"shadow-max-bytes-per-second: 0x10\n", "log-level: |\n  info\n", "\ufeffshadow: true\n",
-		"%YAML 1.1\n---\nshadow: true\n", "[[[[[[[[[[[[[[[[[[[[[[[[[", "sample-reads: .inf\n",
+		"scrub-max-bytes-per-second: 0x10\n", "log-level: |\n  info\n", "\ufeffshadow: true\n",
+		"%YAML 1.1\n---\nshadow: true\n", "[[[[[[[[[[[[[[[[[[[[[[[[[", "shadow-max-reads-per-second: .inf\n",
 		"divergence-log: \"\\x00\"\n",
 		"listen-client-urls: [unix:///run/p.sock, 'https://[::1]:1']\nunix-socket-mode: 0660\n",
 		"tls-min-version: TLS1.3\n",

@@ -104,7 +104,7 @@ var rangeHeaders = func() []byte {
 func TestG7HostileClients(t *testing.T) {
 	const most = 96 << 20 // in all, after every attack; it has 25 MiB before
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--sample-reads=1"}})
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	harness.AllMembers(t, p, 3)
 	const clients = 3
 	honest := harness.StartCheckers(t, p.ClientURL, "/honest", clients)

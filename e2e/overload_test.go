@@ -37,7 +37,7 @@ func TestG2EverythingAtOnce(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{Version: etcd.Etcd36})
 	fill(t, c, "/large/", keys, 1<<20)
 	p := parallax.StartT(t, parallax.Options{
-		Endpoints: c.Endpoints(), Flags: []string{"--sample-reads=1", "--scrub-interval=1s"},
+		Endpoints: c.Endpoints(), Flags: []string{"--scrub-interval=1s"},
 	})
 	honest := harness.StartCheckers(t, p.ClientURL, "/honest", 3)
 	var crowd []*http2.Framer

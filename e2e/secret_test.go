@@ -47,7 +47,7 @@ func TestG8NoSecretIsShown(t *testing.T) {
 	}
 	data := t.TempDir()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-		"--log-level=debug", "--data-dir=" + data, "--enable-pprof", "--shadow-user=root",
+		"--log-level=debug", "--data-dir=" + data, "--shadow-user=root",
 		"--shadow-password-file=" + password,
 	}})
 	s := subscribe(t, p.AdminURL)

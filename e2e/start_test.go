@@ -66,7 +66,7 @@ func TestReloadAndPause(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	write(file, "sample-writes: 0\n")
+	write(file, "shadow-max-reads-per-second: 0\n")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, PauseFile: pause,
 		Flags: []string{"--config=" + file, "--scrub-interval=0"}})
 	harness.AllMembers(t, p, 3)
@@ -95,10 +95,10 @@ func TestReloadAndPause(t *testing.T) {
 		}
 		logs(t, p, says)
 	}
-	puts("share")
-	hangup("sample-writes: 1\n", "configuration reloaded")
+	puts("paused")
+	hangup("shadow-max-reads-per-second: 50\n", "configuration reloaded")
 	puts("sampled")
-	hangup("sample-writes: 2\n", "configuration not reloaded")
+	hangup("shadow-max-reads-per-second: -1\n", "configuration not reloaded")
 	hangup("no-such-option: 1\n", "no-such-option")
 	puts("sampled")
 	if err := p.PauseShadow(t.Context(), true); err != nil {
@@ -109,7 +109,8 @@ func TestReloadAndPause(t *testing.T) {
 		t.Fatal(err)
 	}
 	puts("sampled")
-	hangup("sample-writes: 0\nmax-connections: 7\n", "max-connections") // reloaded, and said to need a restart
-	puts("share")
+	// reloaded, and said to need a restart
+	hangup("shadow-max-reads-per-second: 0\nmax-connections: 7\n", "max-connections")
+	puts("paused")
 	harness.Silent(t, p)
 }

@@ -50,7 +50,7 @@ func (r *rig) keys() (all []incident.Key) {
 	return all
 }
 
-var generous = traffic.Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9, Reads: 1, Writes: 1}
+var generous = traffic.Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 func newRig(t *testing.T, configure ...func(*Shadow)) *rig {
 	r := newRigOf(t, membertest.Start(t, 3, 10), configure...)

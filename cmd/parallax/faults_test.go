@@ -187,7 +187,7 @@ func TestG7SixtyFourMiB(t *testing.T) {
 			}
 		})
 	}
-	p := startChild(t, "export GOMEMLIMIT=64MiB", "--endpoints="+strings.Join(c.URLs(), ","), "--sample-reads=1")
+	p := startChild(t, "export GOMEMLIMIT=64MiB", "--endpoints="+strings.Join(c.URLs(), ","))
 	waitFor(t, "all members", func() bool { return membersUp(p.metrics(t)) == 3 })
 	ended := make(chan error)
 	for range readers {

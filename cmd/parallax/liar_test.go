@@ -99,7 +99,7 @@ func TestG3AMemberThatLies(t *testing.T) {
 	liar := c.Members[2]
 	noise := startNoise(t, liar.Addr())
 	p := startChild(t, "true", "--endpoints="+strings.Join(append(c.URLs()[:2], noise.url), ","),
-		"--discover-members=false", "--shadow-max-bytes-per-second=1GiB")
+		"--discover-members=false", "--shadow-max-reads-per-second=50000") // a GiB of answers
 	readOn(t, p.clients)
 	compared := func() {
 		liar.Change(func(m *membertest.Member) { m.Lie = nil })

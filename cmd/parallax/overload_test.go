@@ -62,8 +62,7 @@ func TestG2SlowMembersAndAFullQueue(t *testing.T) {
 	}
 	endpoints := "--endpoints=" + strings.Join(c.URLs(), ",")
 	off := startChild(t, "true", endpoints, "--shadow=false")
-	saturated := startChild(t, "true", endpoints, "--sample-reads=1", "--scrub-interval=1s",
-		"--shadow-max-reads-per-second=1000000")
+	saturated := startChild(t, "true", endpoints, "--scrub-interval=1s", "--shadow-max-reads-per-second=1000000")
 	clients := []pb.KVClient{client(t, off.clients), client(t, saturated.clients)}
 	n := 0
 	ask := func(client pb.KVClient) {

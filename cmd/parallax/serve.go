@@ -133,7 +133,7 @@ func (s *server) newAdmin() {
 	s.admin = &admin.Server{
 		URLs: cfg.ListenAdminURLs, MetricsURLs: cfg.ListenMetricsURLs,
 		SocketMode: cfg.UnixSocketMode, MaxConnections: adminConnections(openFiles()),
-		Gatherer: prometheus.GathererFunc(s.gather), Version: readVersion(), Pprof: cfg.EnablePprof, Logger: s.log,
+		Gatherer: prometheus.GathererFunc(s.gather), Version: readVersion(), Logger: s.log,
 		Metrics: admin.NewMetrics(s.metrics),
 		// Divergence is no reason not to be ready: taking Parallax out of service would not mend it.
 		Checks: []admin.Check{{Name: "listening", Ready: s.listening},

@@ -179,11 +179,12 @@ func (s *server) memberReachable() error {
 	return nil
 }
 
+// bytesPerRead is what a member may answer in the mean: 1 MiB for 50 reads.
+const bytesPerRead = (1 << 20) / 50.0
+
 func rates(c *config.Config) traffic.Rates {
-	return traffic.Rates{
-		ReadsPerSecond: c.ShadowMaxReadsPerSecond, BytesPerSecond: float64(c.ShadowMaxBytesPerSecond),
-		Reads: c.SampleReads, Writes: c.SampleWrites,
-	}
+	reads := c.ShadowMaxReadsPerSecond
+	return traffic.Rates{ReadsPerSecond: reads, BytesPerSecond: reads * bytesPerRead}
 }
 
 // buildInfo is a metric that is always 1, with the build as its labels.

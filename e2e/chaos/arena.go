@@ -59,10 +59,7 @@ const (
 )
 
 // everything that could accuse anybody, as fast as it goes.
-var everything = []string{
-	"--sample-reads=1", "--shadow-max-reads-per-second=1000", "--shadow-max-bytes-per-second=64MiB",
-	"--scrub-interval=10s",
-}
+var everything = []string{"--shadow-max-reads-per-second=1000", "--scrub-interval=10s"}
 
 // newArena starts everything. close ends it, also when newArena failed.
 func newArena(ctx context.Context, s settings) (*arena, error) {

@@ -69,7 +69,7 @@ func place(t *testing.T) (ip string) {
 // it in this order.
 func through(t *testing.T, c *cluster.Cluster, ip string, schemes []string) (ways []*plumbing) {
 	t.Helper()
-	all := []string{"--sample-reads=1"}
+	var all []string
 	ca := c.PKI
 	if c.PKI != nil {
 		own := ca.Issue("parallax", testkit.CommonName(parallaxName))

@@ -47,8 +47,7 @@ func TestG1LinearizableThroughParallax(t *testing.T) {
 			}
 			s := &storm{t: t, c: c, options: parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				IP: ip, Flags: []string{
-					"--sample-reads=1", "--shadow-max-reads-per-second=1000", "--shadow-max-bytes-per-second=64MiB",
-					"--scrub-interval=10s",
+					"--shadow-max-reads-per-second=1000", "--scrub-interval=10s",
 				}}}
 			s.begin()
 			begun := time.Now()

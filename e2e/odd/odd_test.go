@@ -43,8 +43,7 @@ func TestOddRequestsAccuseNobody(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version})
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-				"--sample-reads=1", "--shadow-max-reads-per-second=1000", "--shadow-max-bytes-per-second=64MiB",
-				"--scrub-interval=10s",
+				"--shadow-max-reads-per-second=1000", "--scrub-interval=10s",
 			}})
 			history(t, c)
 			ctx, cancel := context.WithTimeout(t.Context(), oddFor(t))

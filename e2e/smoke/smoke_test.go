@@ -29,7 +29,7 @@ func TestAHealthyClusterIsSilent(t *testing.T) {
 	s := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: version}})
 	full := parallax.StartT(t, parallax.Options{
 		Endpoints: s.Cluster.Endpoints(), Race: true,
-		Flags: []string{"--shadow-max-reads-per-second=1", "--sample-reads=1"},
+		Flags: []string{"--shadow-max-reads-per-second=1"},
 	})
 	for _, p := range []*parallax.Process{s.Parallax, full} {
 		clients := harness.StartCheckers(t, p.ClientURL, "/healthy/"+fmt.Sprint(p.PID()), 3)
@@ -68,7 +68,7 @@ func TestARefusedWriteIsNamed(t *testing.T) {
 // is ready; and Parallax, killed and started again, knows of it.
 func TestALostKeyIsNamedAndRemembered(t *testing.T) {
 	t.Parallel()
-	flags := []string{"--data-dir=" + t.TempDir(), "--sample-reads=1", "--scrub-interval=0"}
+	flags := []string{"--data-dir=" + t.TempDir(), "--scrub-interval=0"}
 	s := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: version},
 		Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, s.Parallax.ClientURL)

@@ -61,7 +61,7 @@ func healthy(t *testing.T, seed uint64) (said []finding, w *world) {
 		r := rates
 		r.ReadsPerSecond = life.budget
 		if pace == busy {
-			r.Reads, pace = 1, 2.4*life.budget
+			pace = 2.4 * life.budget
 		}
 		w.budget = life.budget
 		w.shadow.SetRates(r)

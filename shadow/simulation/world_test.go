@@ -58,7 +58,7 @@ type world struct {
 }
 
 // rates are the defaults of the configuration.
-var rates = traffic.Rates{ReadsPerSecond: 50, BytesPerSecond: 1 << 20, Reads: 0.1, Writes: 1}
+var rates = traffic.Rates{ReadsPerSecond: 50, BytesPerSecond: 1 << 20}
 
 // simulate a world from a seed, in simulated time.
 func simulate(t *testing.T, seed uint64, members int, play func(w *world), configure ...func(w *world)) {

@@ -37,7 +37,7 @@ func lock(t *testing.T, mine, owner string, succeeded bool) Call {
 // However many transactions there are, and whatever they read: clients' reads keep their part.
 func TestTransactionsLeaveReadsTheirPart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tr := newTraffic(Rates{ReadsPerSecond: 50, BytesPerSecond: 1e9, Reads: 0.1, Writes: 1})
+		tr := newTraffic(Rates{ReadsPerSecond: 50, BytesPerSecond: 1e9})
 		for i := range 400 * 60 {
 			if tr.Request(methodTxn) > 0 {
 				tr.take(lock(t, fmt.Sprint("lock/", i, "/mine"), fmt.Sprint("lock/", i, "/0"), true))

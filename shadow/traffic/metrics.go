@@ -21,7 +21,7 @@ type Dropped string
 // The reasons.
 const (
 	DropPaused   Dropped = "paused"
-	DropShare    Dropped = "share"    // sampled out by its share
+	DropShare    Dropped = "share"    // a read beyond readShare
 	DropBusy     Dropped = "busy"     // more calls than are copied in a second
 	DropQueue    Dropped = "queue"    // the queue was full
 	DropMemory   Dropped = "memory"   // calls held too many bytes
@@ -37,7 +37,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		return c
 	}
 	calls := counter("calls_total", "Calls of clients that could be looked at, and messages to their watchers. "+
-		"`sampled`: they were. `share`: --sample-reads or --sample-writes left them out. "+
+		"`sampled`: they were. `share`: nine reads in ten, while more than a second of work waits. "+
 		"`busy`: more calls than are copied in a second. `paused`: by the pause file, or a budget of 0.",
 		"kind", "outcome")
 	m := &Metrics{

@@ -11,26 +11,16 @@ import (
 
 // Rates say how much is looked at. They can change while running.
 //
-// The budget is the first knob: as long as it lasts, every call is looked at. When more than a second of work waits,
-// the shares decide (a share of 0 always means never), so that a quiet cluster is checked whole, and a busy one never
-// pays more than was agreed.
+// As long as the budget lasts, every call is looked at. So a quiet cluster is checked whole, and a busy one never pays
+// more than was agreed.
 type Rates struct {
 	ReadsPerSecond float64 // of one member; every RPC counts
 	BytesPerSecond float64 // of one member's answers
-	Reads, Writes  float64 // shares, 0 to 1
-}
-
-func (r *Rates) share(k Kind) float64 {
-	switch k {
-	case Read:
-		return r.Reads
-	case Write:
-		return r.Writes
-	}
-	return 1
 }
 
 const (
+	// readShare of the clients' reads is copied while more than a second of work waits. Writes go on as before.
+	readShare = 0.1
 	// copiesPerRead bounds the calls that are copied in a second, as a multiple of the reads that may follow: many
 	// calls touch keys that were compared a moment ago. A message to a watcher tells of a write that has most often
 	// been seen itself, and each watcher is told of it.
@@ -102,11 +92,11 @@ func (t *Traffic) admit(k Kind) bool {
 
 func (t *Traffic) refusal(k Kind) Dropped {
 	l := t.limits.Load()
-	share, busy := l.share(k), float64(t.queue.len()) >= l.ReadsPerSecond
+	busy := float64(t.queue.len()) >= l.ReadsPerSecond
 	switch {
 	case t.off():
 		return DropPaused
-	case share <= 0 || busy && rand.Float64() >= share:
+	case busy && k == Read && rand.Float64() >= readShare:
 		return DropShare
 	case busy && k == Watch || rand.Float64() >= l.room(k):
 		return DropBusy

@@ -28,7 +28,7 @@ func taken(t *testing.T, r Rates, waits int, method string, n int, apart time.Du
 }
 
 func TestQuietClusterIsSampledWhole(t *testing.T) {
-	r := Rates{ReadsPerSecond: 50, BytesPerSecond: 1, Reads: 0.1, Writes: 1}
+	r := Rates{ReadsPerSecond: 50, BytesPerSecond: 1}
 	if got := taken(t, r, 0, methodRange, 1000, 20*time.Millisecond); got != 1 {
 		t.Errorf("%v of the reads of a quiet cluster are sampled", got)
 	}
@@ -37,8 +37,8 @@ func TestQuietClusterIsSampledWhole(t *testing.T) {
 	}
 }
 
-func TestSharesDecideWhenMoreThanASecondOfWorkWaits(t *testing.T) {
-	r := Rates{ReadsPerSecond: 50, BytesPerSecond: 1, Reads: 0.1, Writes: 1}
+func TestATenthOfTheReadsIsSampledWhenMoreThanASecondOfWorkWaits(t *testing.T) {
+	r := Rates{ReadsPerSecond: 50, BytesPerSecond: 1}
 	if got := taken(t, r, 50, methodRange, 20000, 20*time.Millisecond); got < 0.08 || got > 0.12 {
 		t.Errorf("%v of the reads are sampled, want 0.1", got)
 	}
@@ -47,11 +47,10 @@ func TestSharesDecideWhenMoreThanASecondOfWorkWaits(t *testing.T) {
 	}
 }
 
-func TestShareOfZeroAndBudgetOfZeroMeanNever(t *testing.T) {
+func TestABudgetOfZeroMeansNever(t *testing.T) {
 	for name, r := range map[string]Rates{
-		"share": {ReadsPerSecond: 50, BytesPerSecond: 1, Reads: 0, Writes: 1},
-		"reads": {ReadsPerSecond: 0, BytesPerSecond: 1, Reads: 1, Writes: 1},
-		"bytes": {ReadsPerSecond: 50, BytesPerSecond: 0, Reads: 1, Writes: 1},
+		"reads": {ReadsPerSecond: 0, BytesPerSecond: 1},
+		"bytes": {ReadsPerSecond: 50, BytesPerSecond: 0},
 	} {
 		if got := taken(t, r, 0, methodRange, 100, time.Second); got != 0 {
 			t.Errorf("%s: %v of the reads are sampled", name, got)
@@ -63,7 +62,7 @@ func TestShareOfZeroAndBudgetOfZeroMeanNever(t *testing.T) {
 func TestCallsAreThinnedOutEvenly(t *testing.T) {
 	const perSecond, seconds, reads = 10000, 60, 50
 	synctest.Test(t, func(t *testing.T) {
-		tr := newTraffic(Rates{ReadsPerSecond: reads, BytesPerSecond: 1, Reads: 1, Writes: 1})
+		tr := newTraffic(Rates{ReadsPerSecond: reads, BytesPerSecond: 1})
 		var byTenth [10]int
 		took := 0
 		for i := range perSecond * seconds {
@@ -104,7 +103,7 @@ func overloaded(t *testing.T, writes int, fresh float64) map[Kind]int {
 	const budget, reads, seconds = 50, 5000, 60
 	looked := map[Kind]int{}
 	synctest.Test(t, func(*testing.T) {
-		tr := newTraffic(Rates{ReadsPerSecond: budget, BytesPerSecond: 1, Reads: 1, Writes: 1})
+		tr := newTraffic(Rates{ReadsPerSecond: budget, BytesPerSecond: 1})
 		for range tr.queue.max {
 			tr.push(waiting(Write, "w"))
 		}
@@ -125,17 +124,17 @@ func overloaded(t *testing.T, writes int, fresh float64) map[Kind]int {
 }
 
 // What comes in a burst is looked at when it gets quiet again.
-func TestABurstOfReadsWaitsInTheQueue(t *testing.T) {
-	const reads, seconds = 240, 10
+func TestABurstOfWritesWaitsInTheQueue(t *testing.T) {
+	const writes, seconds = 240, 10
 	synctest.Test(t, func(t *testing.T) {
-		tr := newTraffic(Rates{ReadsPerSecond: 50, BytesPerSecond: 1, Reads: 1})
-		for i := range reads * seconds {
-			if tr.Request(methodRange) == 0 {
-				t.Fatalf("read %d of a burst was dropped, and %d wait in a queue for %d", i,
+		tr := newTraffic(Rates{ReadsPerSecond: 50, BytesPerSecond: 1})
+		for i := range writes * seconds {
+			if tr.Request(methodPut) == 0 {
+				t.Fatalf("write %d of a burst was dropped, and %d wait in a queue for %d", i,
 					tr.queue.len(), tr.queue.max)
 			}
-			tr.push(waiting(Read, "r"))
-			time.Sleep(time.Second / reads)
+			tr.push(waiting(Write, "w"))
+			time.Sleep(time.Second / writes)
 		}
 	})
 }

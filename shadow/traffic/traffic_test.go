@@ -16,7 +16,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var generous = Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9, Reads: 1, Writes: 1}
+var generous = Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 func newTraffic(r Rates, configure ...func(*Config)) *Traffic {
 	cfg := Config{

@@ -35,9 +35,8 @@ type Server struct {
 	Checks         []Check              // of /readyz
 	Coverage       func() []string      // what is looked at, for /readyz?verbose
 	Version        any                  // of /version, as JSON
-	Pprof          bool                 // serve /debug/pprof/
 	Handlers       func(*http.ServeMux) // adds what else the admin listeners serve
-	Logger         *slog.Logger         // must be there
+	Logger         *slog.Logger         // must be there; while its level is debug, /debug/pprof/ is served
 	Metrics        *Metrics             // must be there
 
 	retryFirst time.Duration // wait before a busy port is tried again, doubled each time; if 0, 500 ms

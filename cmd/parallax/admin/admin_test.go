@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"log/slog"
 	"net"
 	"net/http"
 	"path/filepath"
@@ -56,7 +57,6 @@ func TestAdminPages(t *testing.T) {
 	unreachable.Store(true)
 	expect("/readyz", 503, "[+]listening ok\n[-]member failed: no member is reachable\nnot ready\n")
 	expect("/livez", 200, "ok\n")
-	expect("/debug/pprof/", 404, "404 page not found\n")
 	expect("/mine", 418, "mine")
 	if _, body := get(t, url+"/metrics"); !strings.Contains(body, "parallax_test_total 1\n") {
 		t.Errorf("/metrics: %s", body)
@@ -67,11 +67,23 @@ func TestAdminPages(t *testing.T) {
 	}
 }
 
-func TestPprofOnlyWhenAskedFor(t *testing.T) {
-	w := start(t, func(s *Server) { s.Pprof = true })
-	for _, page := range []string{"/debug/pprof/", "/debug/pprof/goroutine?debug=1", "/debug/pprof/cmdline"} {
-		if status, _ := get(t, "http://"+w.admin+page); status != 200 {
-			t.Errorf("%s: %d, want 200", page, status)
+// atLevel is a log whose level changes.
+type atLevel struct {
+	slog.Handler
+	level *slog.LevelVar
+}
+
+func (h atLevel) Enabled(_ context.Context, l slog.Level) bool { return l >= h.level.Level() }
+
+func TestPprofIsServedWhileTheLevelIsDebug(t *testing.T) {
+	var level slog.LevelVar
+	w := start(t, func(s *Server) { s.Logger = slog.New(atLevel{s.Logger.Handler(), &level}) })
+	for at, want := range map[slog.Level]int{slog.LevelInfo: 404, slog.LevelDebug: 200, slog.LevelError: 404} {
+		level.Set(at)
+		for _, page := range []string{"/debug/pprof/", "/debug/pprof/goroutine?debug=1", "/debug/pprof/cmdline"} {
+			if status, _ := get(t, "http://"+w.admin+page); status != want {
+				t.Errorf("%s at level %s: %d, want %d", page, at, status, want)
+			}
 		}
 	}
 }

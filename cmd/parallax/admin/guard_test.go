@@ -104,7 +104,7 @@ func TestOtherOriginsAreRefused(t *testing.T) {
 
 func TestNothingCanBeChanged(t *testing.T) {
 	w := start(t, func(s *Server) {
-		s.Pprof, s.MetricsURLs = true, at("http://127.0.0.1:0")
+		s.MetricsURLs = at("http://127.0.0.1:0")
 		s.Handlers = func(mux *http.ServeMux) {
 			mux.HandleFunc("/", func(http.ResponseWriter, *http.Request) { t.Error("a handler was reached") })
 		}
@@ -138,7 +138,6 @@ func TestMetricsListenerIsKeyFree(t *testing.T) {
 	w := start(t, func(s *Server) {
 		counted(t, s)
 		s.MetricsURLs = at("http://127.0.0.1:0")
-		s.Pprof = true
 		s.Version = key
 		s.Checks = []Check{{"listening", func() error { return nil }},
 			{"log", func() error { return fmt.Errorf("key %s cannot be written", key) }}}

@@ -191,8 +191,8 @@ spec:
           annotations:
             summary: The read budget of {{ $labels.instance }} is spent.
             description: >-
-              {{ $value | humanizePercentage }} of the checks of {{ $labels.instance }} were given up because --shadow-max-reads-per-second or
-              --shadow-max-bytes-per-second allow no more reads. Raise them if the members have room, or sample less.
+              {{ $value | humanizePercentage }} of the checks of {{ $labels.instance }} were given up because --shadow-max-reads-per-second
+              allows no more reads. Raise it if the members have room.
             runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#overload
 
     - name: parallax-log
