@@ -21,6 +21,7 @@ func (l *loader) check() {
 	}
 	l.openAdminHere()
 	l.dropIdle()
+	l.warnOfPassthrough()
 	l.checkPairs()
 	l.checkAddresses()
 	l.checkWhoActs()
@@ -165,7 +166,7 @@ func (l *loader) checkWhoActs() {
 	if len(open) > 0 {
 		refuse("--listen-client-urls: whoever reaches %s acts with the certificate of Parallax (--cert=%s), and "+
 			"shows none: ask for one (https with --trusted-ca-file), "+
-			"listen on unix:///PATH or passthrough://IP:PORT, or allow it with --allow-unauthenticated-clients",
+			"listen on unix:///PATH, or allow it with --allow-unauthenticated-clients",
 			strings.Join(open, ", "), cert)
 	}
 	if has(c.ListenClientURLs, "unix") && c.UnixSocketMode&0o007 != 0 {

@@ -28,7 +28,7 @@ const (
 func TestOptionsThatCannotStandTogether(t *testing.T) {
 	const (
 		acts = " acts with the certificate of Parallax (--cert=p.crt), and shows none: ask for one (https with " +
-			"--trusted-ca-file), listen on unix:///PATH or passthrough://IP:PORT, " +
+			"--trusted-ca-file), listen on unix:///PATH, " +
 			"or allow it with --allow-unauthenticated-clients"
 	)
 	for _, c := range []struct {
@@ -70,7 +70,6 @@ func TestOptionsThatCannotStandTogether(t *testing.T) {
 			"--endpoints: http://localhost:5 is an address of --listen-client-urls, so that is Parallax itself: give " +
 				"one of them another port"},
 		{"etcd on another address", "--listen-client-urls=http://10.0.0.1:5 --endpoints=127.0.0.1:5", ""},
-		{"passthrough to TLS", blind + " " + member, ""},
 		{"passthrough to no TLS", blind + " --endpoints=http://a:1",
 			"--listen-client-urls: a passthrough listener relays the TLS of its clients, but none of --endpoints is " +
 				"https: write https://HOST:PORT"},
@@ -89,7 +88,6 @@ func TestOptionsThatCannotStandTogether(t *testing.T) {
 		{"a socket for all, allowed", sockets + " " + member + " " + withID + " --unix-socket-mode=0666 " + allowed,
 			""},
 		{"a socket for all, without certificate", sockets + " " + member + " --unix-socket-mode=0666", ""},
-		{"untouched", blind + " " + member + " " + withID, ""},
 		{"the shadow's own does not reach clients", plain + " " + member + " --shadow-cert=a --shadow-key=b", ""},
 		{"an observer", member + " " + withID, ""},
 
@@ -176,7 +174,7 @@ func TestWhatWasNotUnderstoodIsToldOnce(t *testing.T) {
 // What the texts become.
 func TestValuesOfTLS(t *testing.T) {
 	path := writeFile(t, `
-listen-client-urls: ["HTTPS://[0::1]:5", "unix:///run/parallax//../p@1.sock", passthrough://localhost:0]
+listen-client-urls: ["HTTPS://[0::1]:5", "unix:///run/parallax//../p@1.sock", http://localhost:0]
 cert-file: a
 key-file: b
 trusted-ca-file: c
@@ -192,7 +190,7 @@ max-connections: 100
 	want := Default()
 	want.ConfigFile, want.CertFile, want.KeyFile, want.TrustedCAFile = path, "a", "b", "c"
 	want.ListenClientURLs = []endpoint.Endpoint{{Scheme: "https", Address: "[::1]:5"},
-		{Scheme: "unix", Address: "/run/p@1.sock"}, {Scheme: "passthrough", Address: "localhost:0"}}
+		{Scheme: "unix", Address: "/run/p@1.sock"}, {Scheme: "http", Address: "localhost:0"}}
 	want.ClientCertAllowedCNs = []string{"Doe, Jane", "system:apiserver"}
 	want.UnixSocketMode = 0o640
 	want.Endpoints = []endpoint.Endpoint{{Scheme: "https", Address: "a.example:1"}, {Scheme: "http", Address: "b:2"}}

@@ -141,7 +141,7 @@ func TestBadFlags(t *testing.T) {
 		{"--listen-metrics-urls=unix:///run/p.sock",
 			`"unix:///run/p.sock" has a scheme that is not possible here: use http://IP:PORT`},
 		{"--listen-client-urls=127.0.0.1:1",
-			`"127.0.0.1:1" is not a URL: use http://IP:PORT, https://IP:PORT, passthrough://IP:PORT or unix:///PATH`},
+			`"127.0.0.1:1" is not a URL: use http://IP:PORT, https://IP:PORT or unix:///PATH`},
 		{"--client-cert-allowed-cn=a,,b", `an entry is empty: remove it`},
 		{"--tls-min-version=1.2", `"1.2" is unknown: use one of TLS1.2, TLS1.3`},
 		{"--tls-min-version=TLS1.1", `"TLS1.1" is unknown: use one of TLS1.2, TLS1.3`},

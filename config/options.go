@@ -25,8 +25,8 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 	section("General")
 	add(fileOption, text(&c.ConfigFile, "file"), "YAML file with further options; its keys are the names of the flags")
 	add("listen-client-urls", urls(&c.ListenClientURLs, endpoint.ClientListener),
-		"where clients connect: http://IP:PORT, https://IP:PORT, unix:///PATH or passthrough://IP:PORT (TLS relayed "+
-			"untouched, unseen by the shadow); port 0 takes a free one; none: an observer without clients")
+		"where clients connect: http://IP:PORT, https://IP:PORT or unix:///PATH; port 0 takes a free one; none: an "+
+			"observer without clients")
 	add("endpoints", urls(&c.Endpoints, endpoint.Server),
 		"client addresses of all etcd members, of which clients get the one on this machine first: http://HOST:PORT, "+
 			"https://HOST:PORT, unix:///PATH or HOST:PORT (https where an option of TLS is given, else http); an "+

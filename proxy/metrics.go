@@ -77,7 +77,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		memberConnections: f.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "parallax_proxy_member_connections",
 			Help: "Client connections that have a member. `tapped`: Parallax listens. `blind`: bytes are only " +
-				"relayed (passthrough, HTTP/1.1, --shadow=false, or a tap that ended).",
+				"relayed (HTTP/1.1, --shadow=false, or a tap that ended).",
 		}, []string{"endpoint", "tap"}),
 		up:   bytes.WithLabelValues("up"),
 		down: bytes.WithLabelValues("down"),

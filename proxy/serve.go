@@ -18,7 +18,8 @@ type Listener struct {
 	// none.
 	TLS func() *tls.Config
 
-	// Passthrough relays what is said as it is: TLS between client and member, that Parallax cannot hear.
+	// Passthrough relays what is said as it is: TLS between client and member, that Parallax cannot hear. It goes
+	// with the next release: see docs/design/decisions.md.
 	Passthrough bool
 
 	// HandOver closes the listener so that no connection that waits in it is lost, and says whether a successor

@@ -20,7 +20,7 @@ import (
 // Endpoint is an address in its one form: two that mean the same are ==.
 type Endpoint struct {
 	// Scheme is "http", "https" or "unix" (without TLS), and for a listener of clients also "passthrough" (TLS that is
-	// relayed untouched). It is empty for HOST:PORT alone, until [WithSchemes].
+	// relayed untouched; deprecated). It is empty for HOST:PORT alone, until [WithSchemes].
 	Scheme string
 	// Address is host:port, as net.Listen and net.Dial take it, or the absolute path of a unix socket.
 	Address string
@@ -97,7 +97,7 @@ var (
 	// Server is what we connect to: a member, or the admin address of a Parallax.
 	Server = Use{"http://HOST:PORT, https://HOST:PORT or unix:///PATH", []string{"http", "https", "unix"}, false, true}
 	// ClientListener is where clients of etcd connect.
-	ClientListener = Use{"http://IP:PORT, https://IP:PORT, passthrough://IP:PORT or unix:///PATH",
+	ClientListener = Use{"http://IP:PORT, https://IP:PORT or unix:///PATH",
 		[]string{"http", "https", "passthrough", "unix"}, true, false}
 	// AdminListener is where everything is shown. Package config opens it on loopback, whatever the address.
 	AdminListener = Use{"http://127.0.0.1:PORT or unix:///PATH", []string{"http", "https", "unix"}, true, true}

@@ -33,11 +33,7 @@ func TestContract(t *testing.T) {
 		for name, secure := range map[string]bool{"plain": false, "TLS": true} {
 			t.Run(version+"/"+name, func(t *testing.T) {
 				t.Parallel()
-				schemes := []string{"http", "https", "unix"}
-				if secure {
-					schemes = append(schemes, "passthrough")
-				}
-				compare(t, version, secure, schemes...)
+				compare(t, version, secure, "http", "https", "unix")
 			})
 		}
 	}
