@@ -92,10 +92,6 @@ repair: ## damaged clusters of real members, led home by nothing but what parall
 # PICKED are the choices that healthy chaos and storms take. RESUME=1 goes on with the latest run, which was interrupted, and its choices.
 PICKED := $(if $(ETCD),-etcd $(ETCD)) $(if $(SEED),-seed $(SEED)) $(if $(RESUME),-resume)
 
-.PHONY: capacity
-capacity: ## what Parallax costs beside the traffic of many Kubernetes nodes, and would at 10,000 (some minutes; leave the machine alone)
-	cd e2e && $(GO) build -o bin/capacity ./capacity && exec bin/capacity $(if $(NODES),-nodes $(NODES))
-
 .PHONY: chaos
 chaos: ## healthy clusters in trouble, never accused (DURATION=5m, ETCD=3.5.35,3.6.16,3.7.3,mixed, SEED=7; RESUME=1 after an interruption)
 	cd e2e && $(GO) build -o bin/chaos ./chaos && exec bin/chaos healthy $(if $(DURATION),-duration $(DURATION)) $(PICKED)

@@ -109,7 +109,7 @@ func (b *bench) start(ctx context.Context, r row) (p *proxy, err error) {
 	})
 	if err == nil {
 		const connections = 4
-		p.clients, err = load.Connect(ctx, "http://"+p.listen, nil, connections)
+		p.clients, err = load.Connect(ctx, "http://"+p.listen, connections)
 	}
 	if err != nil {
 		return nil, errors.Join(err, p.died(), p.Kill())

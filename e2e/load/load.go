@@ -3,7 +3,6 @@ package load
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"math/rand/v2"
 	"slices"
@@ -23,14 +22,14 @@ type Clients []*clientv3.Client
 
 // Connect n clients to one address. Each has had a first answer when it returns: no connection is made while something
 // is measured.
-func Connect(ctx context.Context, url string, secure *tls.Config, n int) (Clients, error) {
+func Connect(ctx context.Context, url string, n int) (Clients, error) {
 	all := make(Clients, n)
 	var group errgroup.Group
 	group.SetLimit(16)
 	for i := range all {
 		group.Go(func() (err error) {
-			if all[i], err = clientv3.New(clientv3.Config{Endpoints: []string{url}, TLS: secure.Clone(),
-				Logger: zap.NewNop()}); err != nil {
+			all[i], err = clientv3.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+			if err != nil {
 				return err
 			}
 			ctx, cancel := context.WithTimeout(ctx, AnswerTimeout)
