@@ -15,18 +15,16 @@ import (
 // root of the repository.
 const root = "../.."
 
-// documents are all that a reader may copy commands from, in the order in which they are followed here.
+// documents are all that an operator may copy commands from, in the order in which they are followed here.
 func documents(t *testing.T) []string {
 	t.Helper()
 	found := []string{"README.md", "SECURITY.md"}
-	for _, folder := range []string{"docs", "docs/design"} {
-		pages, err := filepath.Glob(filepath.Join(root, folder, "*.md"))
-		if err != nil || len(pages) == 0 {
-			t.Fatalf("no pages in %s: %v", folder, err)
-		}
-		for _, page := range pages {
-			found = append(found, folder+"/"+filepath.Base(page))
-		}
+	pages, err := filepath.Glob(filepath.Join(root, "docs", "*.md"))
+	if err != nil || len(pages) == 0 {
+		t.Fatalf("no pages in docs: %v", err)
+	}
+	for _, page := range pages {
+		found = append(found, "docs/"+filepath.Base(page))
 	}
 	return found
 }

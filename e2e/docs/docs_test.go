@@ -25,12 +25,10 @@ func TestMain(m *testing.M) {
 // notRun are commands, by how they begin, that are not run here, and why. `make` is there only to be asked whether it
 // knows the target and the variables (make -n): CI runs the targets themselves.
 var notRun = map[string]string{
-	"cd e2e && go run ./bench":                 "some minutes on a machine with nothing else to do",
-	"cd e2e && go test -run '^$' -bench Check": "the same",
-	"bin/parallax check    #":                  "there is no control-plane node; TestEtcdOfTheNodeIsFound has six",
-	"crictl ps":                                "there is no kubelet",
-	"mv -b /etc/kubernetes/":                   "the same; TestControllersStayStopped moves such files",
-	"mv -n /etc/kubernetes/":                   "the same",
+	"bin/parallax check    #": "there is no control-plane node; TestEtcdOfTheNodeIsFound has six",
+	"crictl ps":               "there is no kubelet",
+	"mv -b /etc/kubernetes/":  "the same; TestControllersStayStopped moves such files",
+	"mv -n /etc/kubernetes/":  "the same",
 }
 
 // followedBy are documents that another test follows.
