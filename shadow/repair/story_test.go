@@ -14,7 +14,7 @@ import (
 
 // The stories are a file each, and a command shows the list that is printed after it.
 //
-//	members         as they are listed, one a line: NAME [leads] [down] [waits] [learner] [unstarted] [for=NAME]
+//	members         as they are listed, one a line: NAME [leads] [down] [waits] [learner] [unstarted] [large] [for=NAME]
 //	silent          nobody answers, so the members are those that were listed last
 //	alone           who was wiped, and began a cluster of its own
 //	differ what=/a  and who holds the same, a line each side; with has=(e3), the others lack the key
@@ -57,7 +57,9 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 			is := func(word string) bool { return strings.Contains(line, " "+word) }
 			m.Started = time.Unix(1, 0)
 			m.Answers, m.Leads, m.Learner = !is("down") && !is("waits") && !is("unstarted"), is("leads"), is("learner")
-			m.Waits = is("waits")
+			if m.Waits = is("waits"); is("large") {
+				m.Size = 1 << 30
+			}
 			if _, old, replaces := strings.Cut(strings.TrimSpace(line), " for="); replaces {
 				m.PeerURL = memberCalled(old).PeerURL
 			}
