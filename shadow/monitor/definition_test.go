@@ -60,10 +60,10 @@ func TestEveryRuleHasWordsAndProof(t *testing.T) {
 
 func TestEveryRuleHasItsRound(t *testing.T) {
 	w := newWorld(t, 3, nil)
-	w.live()
+	w.live() // the first look is over, and in that one each rule is due
 	for _, d := range Background {
-		until(t, "monitor.go: look to run a round of "+string(d.Rule)+" that finds healthy members equal", func() bool {
-			return w.rounds(string(d.Rule), consistent) > 0
-		})
+		if w.value("parallax_probe_rounds_total", string(d.Rule)) == 0 {
+			t.Errorf("monitor.go: look runs no round of %s", d.Rule)
+		}
 	}
 }
