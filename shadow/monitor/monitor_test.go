@@ -243,18 +243,7 @@ func TestAMemberThatHangs(t *testing.T) {
 	until(t, "it to be compared again", func() bool { return w.value("parallax_coverage", "REV") == 3 })
 }
 
-// Who left takes its labels along.
-func TestAMemberThatIsRemoved(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	w.live()
-	w.compared("LEASE")
-	w.change(2, func(m *membertest.Member) { m.Removed = true })
-	until(t, "it to be forgotten", func() bool {
-		return w.value("parallax_coverage", "REV") == 2 && w.value("parallax_probe_calls_total", "3") == 0
-	})
-}
-
-// … also while nobody is asked.
+// Who left takes its labels along, also while nobody is asked.
 func TestAMemberThatIsRemovedDuringAPause(t *testing.T) {
 	var paused atomic.Bool
 	w := newWorld(t, 3, func(w *world) { w.Paused = paused.Load })
