@@ -47,7 +47,7 @@ func TestTransactionsLeaveReadsTheirPart(t *testing.T) {
 			}
 			time.Sleep(time.Second / 400)
 		}
-		if left := tr.limits.Load().copies[Read].Tokens(); left < 0 {
+		if left := tr.limiters.Load().copies[Read].Tokens(); left < 0 {
 			t.Errorf("the reads owe %.0f copies", -left)
 		}
 	})

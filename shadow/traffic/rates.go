@@ -38,8 +38,8 @@ const (
 	keyBytes     = 4 << 10   // of the answer to a read of one
 )
 
-// limits are Rates, and what follows from them.
-type limits struct {
+// limiters of calls that are copied, and the Rates that they follow from.
+type limiters struct {
 	Rates
 	copies map[Kind]*rate.Limiter
 }
@@ -47,7 +47,7 @@ type limits struct {
 // SetRates changes rates and budgets from the next call on.
 func (t *Traffic) SetRates(r Rates) {
 	perSecond := func(n float64) *rate.Limiter { return rate.NewLimiter(rate.Limit(n), max(1, int(n))) }
-	t.limits.Store(&limits{r, map[Kind]*rate.Limiter{
+	t.limiters.Store(&limiters{r, map[Kind]*rate.Limiter{
 		Read: perSecond(copiesPerRead * r.ReadsPerSecond), Write: perSecond(copiesPerRead * r.ReadsPerSecond),
 		Watch: perSecond(r.ReadsPerSecond),
 	}})
@@ -55,13 +55,13 @@ func (t *Traffic) SetRates(r Rates) {
 
 // room is the chance of a call to be copied: 1 while less than half of what a second allows is used up, and then so
 // much that all calls of a moment have the same.
-func (l *limits) room(k Kind) float64 {
+func (l *limiters) room(k Kind) float64 {
 	c := l.copies[k]
 	return 2 * c.Tokens() / float64(c.Burst())
 }
 
 // charge for so many calls.
-func (l *limits) charge(k Kind, calls int) {
+func (l *limiters) charge(k Kind, calls int) {
 	if c := l.copies[k]; c != nil {
 		c.ReserveN(time.Now(), min(calls, c.Burst()))
 	}
@@ -69,7 +69,7 @@ func (l *limits) charge(k Kind, calls int) {
 
 // Budget of each member that the rates allow.
 func (t *Traffic) Budget() compare.Budget {
-	l := t.limits.Load()
+	l := t.limiters.Load()
 	return compare.Budget{Reads: l.ReadsPerSecond, Bytes: l.BytesPerSecond}
 }
 
@@ -79,7 +79,7 @@ func (t *Traffic) Pause(paused bool) (was bool) { return t.paused.Swap(paused) }
 // Paused tells whether Pause is in force.
 func (t *Traffic) Paused() bool { return t.paused.Load() }
 
-func (t *Traffic) off() bool { return t.Paused() || t.limits.Load().none() }
+func (t *Traffic) off() bool { return t.Paused() || t.limiters.Load().none() }
 
 func (r *Rates) none() bool { return r.ReadsPerSecond <= 0 || r.BytesPerSecond <= 0 }
 
@@ -91,7 +91,7 @@ func (t *Traffic) admit(k Kind) bool {
 }
 
 func (t *Traffic) refusal(k Kind) Dropped {
-	l := t.limits.Load()
+	l := t.limiters.Load()
 	busy := float64(t.queue.len()) >= l.ReadsPerSecond
 	switch {
 	case t.off():
@@ -108,7 +108,7 @@ func (t *Traffic) refusal(k Kind) Dropped {
 // Request tells how many bytes of a request to copy at most; 0 where nobody wants the call.
 func (t *Traffic) Request(method string) int {
 	switch k := kindOf(method); {
-	case k == "", k == Watch && t.limits.Load().none(), k != Watch && !t.admit(k):
+	case k == "", k == Watch && t.limiters.Load().none(), k != Watch && !t.admit(k):
 		return 0
 	case method == methodTxn:
 		return txnBytes

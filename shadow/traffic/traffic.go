@@ -70,15 +70,15 @@ type Config struct {
 // Traffic of the clients. The tap asks Request, Answer and Event what to copy, and hands it to Observe; whoever
 // compares takes it from Next.
 type Traffic struct {
-	cfg     Config
-	limits  atomic.Pointer[limits]
-	paused  atomic.Bool
-	reads   chan Call    // that go before writes: these are left alone for a moment
-	writes  chan Call    // and messages to watchers
-	held    atomic.Int64 // bytes in both
-	queue   *queue
-	delayed atomic.Int64                // checks that are not in the queue yet
-	known   *lru.Cache[version, memory] // what was compared a moment ago, or is about to be
+	cfg      Config
+	limiters atomic.Pointer[limiters]
+	paused   atomic.Bool
+	reads    chan Call    // that go before writes: these are left alone for a moment
+	writes   chan Call    // and messages to watchers
+	held     atomic.Int64 // bytes in both
+	queue    *queue
+	delayed  atomic.Int64                // checks that are not in the queue yet
+	known    *lru.Cache[version, memory] // what was compared a moment ago, or is about to be
 }
 
 // memory of a version of a key.
@@ -104,7 +104,7 @@ func New(cfg Config) *Traffic {
 func (t *Traffic) Observe(c Call) {
 	c.at = time.Now()
 	size := int64(c.size())
-	t.limits.Load().charge(kindOf(c.Method), c.size()/copyBytes)
+	t.limiters.Load().charge(kindOf(c.Method), c.size()/copyBytes)
 	if t.held.Add(size) > callBytes {
 		t.held.Add(-size)
 		t.cfg.Metrics.Dropped(DropMemory)
@@ -210,7 +210,7 @@ func (t *Traffic) push(c *Check) {
 			t.known.Remove(v) // it was not compared
 		}
 		if kindOf(c.Method) == Read {
-			t.limits.Load().charge(Read, uselessRead)
+			t.limiters.Load().charge(Read, uselessRead)
 		}
 		t.cfg.Metrics.Dropped(DropQueue)
 	}
@@ -219,7 +219,7 @@ func (t *Traffic) push(c *Check) {
 // Next is what to compare now. It waits for it, and returns nil when ctx has ended.
 func (t *Traffic) Next(ctx context.Context) *Check {
 	for ctx.Err() == nil { // what still waits then is for nobody
-		c := t.queue.pop(int(t.limits.Load().ReadsPerSecond))
+		c := t.queue.pop(int(t.limiters.Load().ReadsPerSecond))
 		switch {
 		case c == nil:
 			select {
