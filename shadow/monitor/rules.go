@@ -26,7 +26,7 @@ type Definition struct {
 	Number Number // none of PIN: package incident has four for keys
 	// Visible: clients read other keys or revisions from a member that differs so, and are moved off it.
 	Visible bool
-	// Spreads: while this lasts, more keys come to differ. Keys that were found equal before it ended count for nothing.
+	// Spreads: while this lasts, more keys come to differ. What was found equal before its end does not count.
 	Spreads bool
 }
 
