@@ -57,7 +57,7 @@ var arrows = map[string][]string{
 	"shadow/eventlog":          {"config/smallfile"},
 	"shadow/monitor":           {"shadow/member"},
 	"shadow/redact":            {"config/secretfile"},
-	"shadow/scrub":             {"shadow/compare", "shadow/member"},
+	"shadow/scrub":             {"shadow/compare", "shadow/member", "shadow/quorum"},
 	"shadow/compare":           {"shadow/member", "shadow/quorum"},
 	"shadow/incident":          {"shadow/compare", "shadow/monitor", "shadow/quorum"},
 	"shadow/member":            {"config/endpoint", "config/secretfile", "shadow/choice", "shadow/quorum"},

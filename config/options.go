@@ -36,7 +36,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 		"what people call the etcd cluster: it stands in the divergence log, in the page and, as the label "+
 			"etcd_cluster, in all metrics; none: the id of the cluster, in hex")
 	add("data-dir", text(&c.DataDir, "folder"),
-		"folder in which the divergence log, the position of the scrub and what is known of the clients' cluster "+
+		"folder in which the divergence log and what is known of the clients' cluster "+
 			"outlive a restart; none: they are in memory only")
 
 	section("Clients")
@@ -109,7 +109,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 			"reads keys")
 	add("scrub-interval", duration(&c.ScrubInterval, 0, 366*24*time.Hour),
 		"time within which the scrub compares every key, also those that nobody touches; small clusters take a "+
-			"minute. 0: it goes round only where an incident cannot close without")
+			"minute. 0: it reads only where an incident cannot close without")
 	add("scrub-max-bytes-per-second", Size(&c.ScrubMaxBytesPerSecond, 1), "budget of the scrub for each member")
 	return all
 }

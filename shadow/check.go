@@ -8,7 +8,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/traffic"
 )
 
@@ -202,18 +201,6 @@ func (s *Shadow) equal(c *traffic.Check, p *member.Snapshot, v compare.Result) {
 	for _, a := range v.Answers {
 		p.Member(a.Member).Verify(now)
 	}
-}
-
-// EndRound takes in that the scrub came by all keys.
-func (s *Shadow) EndRound(p *member.Snapshot, r scrub.Round) {
-	var compared []uint64
-	for _, id := range p.Listed {
-		// who never started holds nothing
-		if p.Member(id) == nil || !slices.ContainsFunc(r.Missing, func(m scrub.LeftOut) bool { return m.ID == id }) {
-			compared = append(compared, id)
-		}
-	}
-	s.Incident.EndRound(r.Began, compared, slices.ContainsFunc(r.Gaps, scrub.Gap.Passes))
 }
 
 // Scrubbed takes in a page of the scrub, of which the members were asked since then: what differs in it, and what does

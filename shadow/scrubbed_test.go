@@ -7,10 +7,9 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
-// After a repair all keys that the scrub found differing are over with the round that finds them equal: also what was
+// After a repair all keys that the scrub found differing are over when it finds them equal: also what was
 // deleted meanwhile, and what lies beside a key that still differs. What was read before a difference was seen ends
 // nothing, nor what a member did not answer.
 func TestTheScrubEndsWhatItFindsEqual(t *testing.T) {
@@ -54,11 +53,14 @@ func TestTheScrubEndsWhatItFindsEqual(t *testing.T) {
 		}
 		return n
 	}
-	round := func(page compare.Result) {
+	scrub := func(page compare.Result) {
 		began := time.Now()
-		r.Incident.BeginRound(began)
 		r.Scrubbed(p, page, began)
-		r.EndRound(p, scrub.Round{Began: began})
+		since := map[uint64]time.Time{}
+		for _, m := range p.Members {
+			since[m.ID] = began
+		}
+		r.Incident.Covered(since, false)
 	}
 	began := time.Now()
 	r.Scrubbed(p, page(5, none, all), began)
@@ -73,11 +75,11 @@ func TestTheScrubEndsWhatItFindsEqual(t *testing.T) {
 	if n := open(); n != keys {
 		t.Errorf("%d keys are open, and nothing was proved of any", n)
 	}
-	round(page(6, func(i int) bool { return i%10 == 0 }, func(i int) bool { return i == still }))
+	scrub(page(6, func(i int) bool { return i%10 == 0 }, func(i int) bool { return i == still }))
 	if n := open(); n != 1 {
 		t.Errorf("%d keys are open, and one differs", n)
 	}
-	round(page(7, all, none))
+	scrub(page(7, all, none))
 	if open() != 0 || r.differing() {
 		t.Error("it is not over")
 	}

@@ -6,7 +6,7 @@
 // traffic (what is worth comparing) → compare (ask all members, twice before
 // anything is said) → incident. Who the members are goes there from members.go.
 //
-// This package follows clients. Beside it in its folder: scrub (all keys, round and round), monitor (revisions, leases,
+// This package follows clients. Beside it in its folder: scrub (all keys, again and again), monitor (revisions, leases,
 // lists), member (who they are, and the connection to each), compare (the verdict on keys), incident (what differs
 // now), eventlog (its lines, kept), diagnose and snapshot (for commands), redact, and simulation (tests).
 package shadow

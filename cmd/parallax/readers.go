@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -24,7 +23,7 @@ type readers struct {
 	shadow  *shadow.Shadow
 	monitor *monitor.Monitor
 	scrub   *scrub.Scrub
-	rarely  bool // the scrub goes round only while an incident cannot end without: --scrub-interval=0 …
+	rarely  bool // the scrub reads only while an incident cannot end without: --scrub-interval=0 …
 	rests   bool // … and there is none
 
 	scrubBytes atomic.Int64 // a second, of each member
@@ -67,14 +66,10 @@ func (s *server) openReaders(registry prometheus.Registerer) {
 		Members: s.members,
 		Comparer: r.shadow.Comparer(func() compare.Budget { return scrub.Budget(r.scrubBytes.Load()) }, scrubbed.Asked,
 			scrubbed.Answered),
-		Compared: r.shadow.Scrubbed, Began: s.records.BeginRound, Ended: r.shadow.EndRound, Awaited: s.records.Awaited,
-		Doubted: s.records.Doubted,
-		Free:    r.free, Places: r.shadow.Apart, Interval: s.cfg.ScrubInterval, Metrics: scrubbed, Logger: s.log,
+		Compared: r.shadow.Scrubbed, Incident: s.records.Incident,
+		Free: r.free, Places: r.shadow.Apart, Interval: s.cfg.ScrubInterval, Metrics: scrubbed,
 	}
 	r.scrub.Comparer.Timeout = scrub.Timeout
-	if s.cfg.DataDir != "" {
-		r.scrub.StateFile = filepath.Join(s.cfg.DataDir, "scrub.json")
-	}
 }
 
 // alarm is told of those that etcd raises. What one of its own checks calls corrupt is worth a look at all keys, now,
@@ -91,7 +86,7 @@ func (r *readers) alarm(_ uint64, kind string) {
 func (r *readers) free(ctx context.Context) compare.Reason {
 	r.shadow.Yield(ctx)
 	if rested := r.rests; r.rarely {
-		if r.rests = !r.shadow.Incident.NeedsRound(); r.rests {
+		if r.rests = !r.shadow.Incident.NeedsScrub(); r.rests {
 			return "nothing is open, and --scrub-interval is 0"
 		} else if rested {
 			r.scrub.Mark("an incident is open")

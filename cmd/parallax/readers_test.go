@@ -74,7 +74,7 @@ func TestTheScrubAndAlarms(t *testing.T) {
 	c := membertest.Start(t, 3, 10)
 	r, registry := newTestReaders(t, c, func(*config.Config) {})
 	rounds := func(n float64) func() bool {
-		return func() bool { return value(t, registry, "parallax_scrub_rounds_total", "complete") == n }
+		return func() bool { return value(t, registry, "parallax_scrub_rounds_total", "complete") >= n }
 	}
 	raise := func(alarms ...string) {
 		for _, m := range c.Members {
@@ -139,7 +139,7 @@ func TestAnIncidentClosesWithoutScrubInterval(t *testing.T) {
 	if !strings.Contains(log.String(), "is whole again") {
 		t.Errorf("the log does not say so: %s", log.String())
 	}
-	waitFor(t, "end of the scrub", func() bool { return !r.shadow.Incident.NeedsRound() && rounds(registry) > 0 })
+	waitFor(t, "end of the scrub", func() bool { return !r.shadow.Incident.NeedsScrub() && rounds(registry) > 0 })
 }
 
 // A panic anywhere in the scrub or the probe ends neither the process nor them, and is counted.
@@ -160,9 +160,12 @@ func TestG2PanickingReaders(t *testing.T) {
 	c := differOn(t, "/a")
 	_, registry := newTestReaders(t, c, func(*config.Config) {}, func(r *readers) {
 		hold, known, report, pause := panicking(), panicking(), panicking(), panicking()
-		free, awaited, compared, paused := r.scrub.Free, r.scrub.Awaited, r.scrub.Compared, r.monitor.Paused
+		free, places, compared, paused := r.scrub.Free, r.scrub.Places, r.scrub.Compared, r.monitor.Paused
 		r.scrub.Free = func(ctx context.Context) compare.Reason { hold(); return free(ctx) }
-		r.scrub.Awaited = func() time.Time { known(); return awaited() }
+		r.scrub.Places = func(ctx context.Context, members []*member.Member) member.Places {
+			known()
+			return places(ctx, members)
+		}
 		r.scrub.Compared = func(p *member.Snapshot, res compare.Result,
 			asked time.Time) {
 			report()

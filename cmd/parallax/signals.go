@@ -63,7 +63,6 @@ func (s *server) pause() {
 	if paused {
 		s.log.Warn("shadow paused: members are read no more, clients are served on", "file", s.cfg.ShadowPauseFile)
 	} else {
-		s.readers.scrub.Mark("the shadow was paused")
 		s.log.Info("shadow goes on: the pause file is gone", "file", s.cfg.ShadowPauseFile)
 	}
 }

@@ -121,7 +121,7 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
       - alert: ParallaxScrubStale
-        # A round that is complete every 24 h leaves keys that are up to 48 h old. With a longer --scrub-interval, take three times that.
+        # A scrub that takes 24 h leaves keys that are up to 48 h old. With a longer --scrub-interval, take three times that.
         expr: min by (etcd_cluster, job) (time() - parallax_scrub_oldest_comparison_timestamp_seconds) > 3 * 24 * 3600
         for: 15m
         labels:
@@ -129,7 +129,7 @@ groups:
         annotations:
           summary: Some keys of the etcd cluster {{ $labels.etcd_cluster }} were not compared for {{ $value | humanizeDuration }}.
           description: >-
-            The scrub, which compares every key on all members, did not come round all of them for {{ $value | humanizeDuration }}. Keys that clients do not touch
+            The scrub, which compares every key on all members, did not compare all of them for {{ $value | humanizeDuration }}. Keys that clients do not touch
             are compared by nothing else.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 

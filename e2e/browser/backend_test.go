@@ -70,7 +70,7 @@ func newBackend(t *testing.T) *backend {
 			if len(b.keys) == 0 {
 				return &scrub.State{Answer: scrub.Equal, Compared: 0.6, Oldest: time.Now().Add(-time.Minute)}
 			}
-			return &scrub.State{Answer: scrub.Comparing, Compared: 0.42, Round: scrub.Round{Since: "etcd-2 came back"}}
+			return &scrub.State{Answer: scrub.Comparing, Compared: 0.42, Since: "etcd-2 came back"}
 		},
 	}
 	mux := http.NewServeMux()

@@ -75,14 +75,11 @@ func (l *limits) took(d time.Duration, k Kind, now time.Time) {
 	}
 }
 
-// Rest is how long members are to be left alone between two pages of somebody who reads on and on, see
-// [Options.Insist]: as long as the slowest took for its last answer. 0: all were quick.
-func (c *Comparer) Rest(members []*member.Member) (rest time.Duration) {
-	for _, m := range members {
-		l := c.limitsOf(m.ID)
-		l.mu.Lock()
-		rest = max(rest, l.slow)
-		l.mu.Unlock()
-	}
-	return rest
+// Rest is how long a member is to be left alone between two pages of somebody who reads on and on, see
+// [Options.Insist]: as long as it took for its last answer. 0: it was quick.
+func (c *Comparer) Rest(m *member.Member) time.Duration {
+	l := c.limitsOf(m.ID)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.slow
 }

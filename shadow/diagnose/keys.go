@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/maphash"
 	"slices"
 	"sync"
 	"time"
@@ -75,23 +76,27 @@ func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
 		r.facts.Keys.LostWhom = append(r.facts.Keys.LostWhom, member.ID(id))
 		stop() // nobody is asked for keys any more
 	}
+	seed, told := maphash.MakeSeed(), map[uint64]bool{}
 	s := &scrub.Scrub{Members: r.Members, Comparer: ask, Patience: time.Second, Places: places,
 		Compared: func(_ *member.Snapshot, res compare.Result, _ time.Time) {
 			for _, d := range res.Differences {
-				r.differs(d)
+				if hash := maphash.Bytes(seed, d.Key); !told[hash] { // the first time has the most members
+					told[hash] = true
+					r.differs(d)
+				}
 			}
 		}}
-	round, next, err := s.Once(ctx, nil, nil)
+	report, next, err := s.Once(ctx, nil, nil)
 	k := &r.facts.Keys
-	k.Compared, k.All = round.Keys, err == nil && round.GapCount == 0
+	k.Compared, k.All = report.Keys, err == nil && report.GapCount == 0
 	if next != nil && k.Compared > 0 {
 		k.UpTo = r.Shown(next, 0)
 	}
 	if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 		k.Why = append(k.Why, err.Error())
 	}
-	k.Older = round.Behind()
-	for _, m := range round.Missing {
+	k.Older = report.Behind()
+	for _, m := range report.Missing {
 		if !m.Older {
 			k.Without = append(k.Without, member.ID(m.ID))
 		}
@@ -103,7 +108,7 @@ func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
 			k.Why = append(k.Why, r.facts.names(member.ID(m.ID))+" "+why)
 		}
 	}
-	for _, g := range round.Gaps {
+	for _, g := range report.Gaps {
 		k.Why = append(k.Why, "from "+r.Shown(g.From, 0)+" on: "+g.Reason.Text())
 	}
 	if from, to, found := ask.Quarantine.Ahead(compare.Range{Key: []byte{0}, End: []byte{0}}); found &&

@@ -52,7 +52,6 @@ func start(t *testing.T, dir string) *parallax {
 // round of the scrub over one key, which etcd-1 has, or not.
 func (p *parallax) round(present bool) {
 	began := time.Now()
-	p.BeginRound(began)
 	<-time.After(time.Second)
 	key := []byte("/registry/pods/shop/cart-9")
 	kvs := []compare.KV{{Key: key, Value: []byte("planted-secret"), Version: 1}}
@@ -65,7 +64,7 @@ func (p *parallax) round(present bool) {
 	v := compare.PIN(r, answers, answers)
 	v.Range, v.Answers = r, answers
 	p.Scrubbed(v, time.Now(), time.Now())
-	p.EndRound(began, []uint64{1, 2, 3}, false)
+	p.Covered(map[uint64]time.Time{1: began, 2: began, 3: began}, false)
 }
 
 // GUARANTEE G9: one incident over any number of restarts, closed on proof; nobody is told of it twice. GUARANTEE G8: no

@@ -13,28 +13,28 @@
 //     never called corrupt.
 //  5. Content is presence, value, version and lease. Keys that differ in revisions alone are a number without names: one skipped entry
 //     makes thousands of them.
-//  6. Up to 10,000 keys and 1 MiB of names are held, of one prefix at most 1,000. What is beyond is a number: what the last full round of
-//     the scrub found.
+//  6. Up to 10,000 keys and 1 MiB of names are held, of one prefix at most 1,000. What is beyond is a number: what the scrub found when it
+//     last came by.
 //  7. A key is equal again when those members that stood outside of a quorum, and a quorum with them, answer alike at a revision not below the
 //     one of rule 3, or at any after all of its sides went back behind it (a restore). Without a quorum, all members of its sides have to.
 //  8. A gap between revisions ends when its members show one revision after one log index; equal numbers are no proof. Leases and lists end
 //     when found equal twice.
-//  9. What has no name ends with a full round that began after the last proof of it, and after all gaps and leases had ended.
+//  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases ended.
 //  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was itself proved to differ.
 //  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more, and ends by that.
 //     With fewer than two members, or another cluster's id shown by a quorum, the incident ends as left. One member's word ends nothing.
-//  12. It closes when nothing is left in it, a minute has passed since the last proof, and a round that began after that found all equal who had
-//     differed, and a quorum. Who else was not compared is said. Where nobody could be named, all have to be.
+//  12. It closes when nothing is left in it, a minute has passed since the last proof, and all keys were found equal since then on all who had
+//     differed, and on a quorum. Who else was not compared is said. Where nobody could be named, all have to be.
 //     What differs within the hour after that opens it again. Nor does it close while answers differ, and nothing is proved yet.
 //  13. Each of its lines has the whole state, and is under 8,000 bytes. A line comes at once when it opens or closes, and when a
 //     number leaves 0; otherwise after 1, 10, 60 seconds. This pace outlives the closing.
-//  14. After a start the newest line is the state, and a round starts at once to find the names anew. A run that begins without memory says
-//     that the cluster is whole once its first full round found all equal.
+//  14. After a start the newest line is the state, and the scrub starts at once to find the names anew. A run that begins without memory says
+//     that the cluster is whole once all keys were found equal.
 //  15. Its sentence begins with the worst. Its timeline is what people ask for first: last found equal, member came back, first found
 //     different.
 //
 // Who feeds it: every comparison of keys goes to [Incident.Compared], those of the scrub to [Incident.Scrubbed],
-// between [Incident.BeginRound] and [Incident.EndRound]; what the rules of package monitor find, to [Incident.Proved]
+// and how far that has come to [Incident.Covered]; what the rules of package monitor find, to [Incident.Proved]
 // and [Incident.Agreed]; who the members are, to [Incident.Members], and the revision that each shows, to
 // [Incident.Revision]. [Incident.Recheck] and [Incident.Subjects] say what is to be looked at again. A time is when the
 // answers were there; of a comparison it is also when they were asked for, as what was read before a difference was
@@ -91,19 +91,18 @@ type Incident struct {
 
 	proved    time.Time // last proof of anything
 	driftOver time.Time // a gap or a lease ended last
-	awaited   time.Time // a round of the scrub that begins later
+	awaited   time.Time // that all keys are compared since
 	returns   map[uint64]time.Time
-	round     time.Time // when the scrub's round began
-	whole     time.Time // when the last full round began that found all equal
-	mended    time.Time // … or one that found all equal who differed, and a quorum
-	absent    []uint64  // who was not compared in that one
+	whole     time.Time // since when all keys of all members were found equal
+	mended    time.Time // … or of all who differed, and of a quorum
+	absent    []uint64  // who was not compared then
 	doubted   bool      // see Doubt
 	suspects  []suspect // see Suspect
 
 	life
 }
 
-// Member of a cluster, as its members list it. Any change of it starts a round of the scrub while the incident is open:
+// Member of a cluster, as its members list it. Any change of it has all keys compared anew while the incident is open:
 // nothing that changes by itself belongs here.
 type Member struct {
 	ID        uint64
@@ -145,8 +144,7 @@ func New(c Config) *Incident {
 func (i *Incident) reset() {
 	i.held, i.perGroup, i.bytes, i.unnamed = nil, map[string]int{}, 0, map[place]*unnamed{}
 	i.returns = map[uint64]time.Time{}
-	i.revision, i.whole, i.round, i.life = map[uint64]memberRevision{}, time.Time{}, time.Time{},
-		life{farewells: i.farewells}
+	i.revision, i.whole, i.life = map[uint64]memberRevision{}, time.Time{}, life{farewells: i.farewells}
 	i.outside, i.differed, i.mended, i.absent = map[uint64]time.Time{}, map[uint64]bool{}, time.Time{}, nil
 	i.suspects = nil
 }
@@ -160,12 +158,14 @@ func (i *Incident) tell() {
 }
 
 // Compared takes in what a comparison of keys found.
-func (i *Incident) Compared(r compare.Result, asked, at time.Time) { i.compared(r, asked, at, false) }
+func (i *Incident) Compared(r compare.Result, asked, at time.Time) { i.compared(r, asked, at, nil) }
 
-// Scrubbed is Compared for the scrub, which comes by each key once in a round.
-func (i *Incident) Scrubbed(r compare.Result, asked, at time.Time) { i.compared(r, asked, at, true) }
+// Scrubbed is Compared for the scrub, which also counts the keys that get no name.
+func (i *Incident) Scrubbed(r compare.Result, asked, at time.Time) {
+	i.compared(r, asked, at, &r.Range)
+}
 
-func (i *Incident) compared(r compare.Result, asked, at time.Time, scrub bool) {
+func (i *Incident) compared(r compare.Result, asked, at time.Time, scrubbed *compare.Range) {
 	found := make([]*difference, len(r.Differences))
 	for n, d := range r.Differences {
 		found[n] = i.ofKey(d, at) // hashes values: before the lock
@@ -184,8 +184,11 @@ func (i *Incident) compared(r compare.Result, asked, at time.Time, scrub bool) {
 			i.equalKey(d, answered(r), agreed, r.Range.Revision, asked, d.endedBy(r.Answers[0].KVs, i.voters))
 		}
 	}
+	if scrubbed != nil {
+		i.countAnew(r, asked)
+	}
 	for _, d := range found {
-		i.keyDiffers(d, scrub)
+		i.keyDiffers(d, scrubbed)
 	}
 	i.clear(func(s suspect) bool {
 		proved := slices.ContainsFunc(found, func(d *difference) bool { return d.name == s.key })
@@ -261,7 +264,7 @@ func (i *Incident) ofKey(k compare.Difference, at time.Time) *difference {
 }
 
 // keyDiffers takes in a key that was proved to differ.
-func (i *Incident) keyDiffers(d *difference, scrub bool) {
+func (i *Incident) keyDiffers(d *difference, scrubbed *compare.Range) {
 	if !i.listedOnly(d) {
 		return
 	}
@@ -270,18 +273,18 @@ func (i *Incident) keyDiffers(d *difference, scrub bool) {
 	d, shifted := d.split()
 	for n, s := range shifted { // of others it is not known what their revisions should be
 		if len(shifted) == 1 || &d.sides[n] == d.quorum(i.voters) {
-			i.countUnnamed(s, Revisions, scrub)
+			i.countUnnamed(s, Revisions, scrubbed)
 		}
 	}
 	if len(d.sides) > 1 {
-		i.take(d, scrub)
+		i.take(d, scrubbed)
 	} else if known := i.find(d.subject); known != nil {
 		i.equalKey(known, d.members(), false, d.seen, d.at, "")
 	}
 }
 
 // take in what is proved: by name where there is room.
-func (i *Incident) take(d *difference, scrub bool) {
+func (i *Incident) take(d *difference, scrubbed *compare.Range) {
 	if d.quorum(i.voters) != nil {
 		d.agreed = d.at
 	}
@@ -291,7 +294,7 @@ func (i *Incident) take(d *difference, scrub bool) {
 	case i.fits(d):
 		i.hold(d)
 	default:
-		i.countUnnamed(d, whats, scrub)
+		i.countUnnamed(d, whats, scrubbed)
 	}
 }
 
@@ -350,7 +353,7 @@ func (i *Incident) Proved(f monitor.Finding, at time.Time) {
 	}
 	d.votersUnknown = d.votersUnknown || !i.listed
 	i.proved = later(i.proved, at)
-	i.take(d, false)
+	i.take(d, nil)
 }
 
 // Agreed takes in that these members were found alike in a subject of a rule; with "", in all that the rule compares.
@@ -458,7 +461,7 @@ func (i *Incident) concerned(member uint64) (all []uint64) {
 }
 
 // Awaited is when something was found to differ that was not known, as there may be more of it, or when all that has a
-// name was found equal, as there may be more without. A round of the scrub that begins later tells.
+// name was found equal, as there may be more without. A comparison of all keys since then tells.
 func (i *Incident) Awaited() time.Time {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -486,6 +489,13 @@ func (i *Incident) Recheck(n int) (keys [][]byte) {
 
 func later(a, b time.Time) time.Time {
 	if a.After(b) {
+		return a
+	}
+	return b
+}
+
+func earlier(a, b time.Time) time.Time {
+	if a.Before(b) {
 		return a
 	}
 	return b

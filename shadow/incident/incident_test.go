@@ -53,13 +53,12 @@ func TestG7FiftyThousandKeys(t *testing.T) {
 	before := used()
 	for round := range 2 {
 		began := time.Now()
-		i.BeginRound(now)
 		for n, page := range pages {
 			if i.Scrubbed(page, now.Add(time.Second), now.Add(time.Second)); n%10 == 0 {
 				i.Line(now.Add(time.Second))
 			}
 		}
-		i.EndRound(now, []uint64{1, 2, 3}, false)
+		i.Covered(since(now, 1, 2, 3), false)
 		t.Logf("round %d took %v", round, time.Since(began))
 		now = now.Add(time.Hour)
 		if l := i.Now(now); l.Members[0].Missing != 50_000 {
@@ -237,7 +236,7 @@ func TestWhatIsEqualAsksForNoCopies(t *testing.T) {
 	}
 	i.Members(1, three(), true, true, now)
 	i.Compared(equal, now, now)
-	i.EndRound(now, []uint64{1, 2}, false)
+	i.Covered(since(now, 1, 2), false)
 	if asked > 0 {
 		t.Errorf("asked %d times", asked)
 	}

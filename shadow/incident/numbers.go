@@ -1,10 +1,12 @@
 package incident
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
@@ -61,15 +63,49 @@ type place struct {
 // unnamed is a number of things that have no name: keys that differ in revisions alone, what found no room, and what
 // the line of an earlier run tells of.
 type unnamed struct {
-	n     int64     // as of the last full round, or of that line
-	round int64     // found so far in the scrub's round
+	n     int64     // at least, until the scrub has come by all keys
+	pages []page    // of the scrub in which there are some, ascending
 	at    time.Time // of the last proof
 	equal time.Time // found so since; not of keys
 }
 
-// countUnnamed counts what gets no name. Only the scrub knows how many there are: others come by the same key again and
-// again. w is of what; whats: as the sides say.
-func (i *Incident) countUnnamed(d *difference, w What, scrub bool) {
+// page of the scrub, and how many of its keys have no name.
+type page struct {
+	from string
+	n    int64
+	seen int64 // revision
+	at   time.Time
+}
+
+// startOf a range, as much of it as tells pages apart. GUARANTEE G7.
+func startOf(r compare.Range) string { return string(r.Key[:min(len(r.Key), 1<<10)]) }
+
+func (u *unnamed) find(from string) int {
+	n, _ := slices.BinarySearchFunc(u.pages, from, func(p page, from string) int { return cmp.Compare(p.from, from) })
+	return n
+}
+
+// countAnew forgets what the scrub had counted in a range before it was asked for.
+func (i *Incident) countAnew(r compare.Result, asked time.Time) {
+	for p, u := range i.unnamed {
+		if r.Outcome == compare.Inconclusive || p.member != 0 && !slices.Contains(answered(r), p.member) {
+			continue
+		}
+		from := u.find(startOf(r.Range))
+		to := from
+		for to < len(u.pages) && (u.pages[to].from == startOf(r.Range) || r.Range.Covers([]byte(u.pages[to].from))) {
+			to++
+		}
+		newer := slices.DeleteFunc(slices.Clone(u.pages[from:to]), func(p page) bool {
+			return p.seen <= r.Range.Revision && !asked.Before(p.at)
+		})
+		u.pages = slices.Replace(u.pages, from, to, newer...)
+	}
+}
+
+// countUnnamed counts what gets no name. Only the scrub knows how many there are, by the page in which it found one:
+// others come by the same key again and again. w is of what; whats: as the sides say.
+func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) {
 	d.outside(i.voters, func(member uint64, side What, _ int64) {
 		if w != whats {
 			side = w
@@ -81,11 +117,19 @@ func (i *Incident) countUnnamed(d *difference, w What, scrub bool) {
 			i.unnamed[p] = u
 			i.awaited = later(i.awaited, d.at)
 		}
-		if u.at = later(u.at, d.at); scrub {
-			u.round++
-		} else if u.n+u.round == 0 {
-			u.n = 1
+		if u.at = later(u.at, d.at); scrubbed == nil {
+			u.n = cmp.Or(u.n, 1)
+			return
 		}
+		from := startOf(*scrubbed)
+		n := u.find(from)
+		if n == len(u.pages) || u.pages[n].from != from {
+			u.pages = slices.Insert(u.pages, n, page{})
+		}
+		if !u.pages[n].at.Equal(d.at) { // the first of this comparison
+			u.pages[n] = page{from: from, seen: scrubbed.Revision, at: d.at}
+		}
+		u.pages[n].n++
 	})
 	i.tell()
 }
@@ -133,7 +177,7 @@ func (i *Incident) total() map[uint64]Numbers {
 }
 
 // OutsideQuorum are the members from which clients read other keys or revisions than from a quorum, until the incident
-// closes or a full round that began later found them equal: there may be more than is known. (After a restart of
+// closes or all their keys were found equal since: there may be more than is known. (After a restart of
 // Parallax that is forgotten of those who are mended.) There are none where those who are left are no quorum: nobody
 // can tell who agrees with one in all. But who was named stays so when voters go, as while another member is replaced:
 // its clients would come back for a moment.
@@ -149,7 +193,7 @@ func (i *Incident) OutsideQuorum(now time.Time) []uint64 {
 		}
 	}
 	for _, last := range i.outside {
-		if last.Before(now) { // only a full round tells
+		if last.Before(now) { // only the scrub tells
 			i.awaited = later(i.awaited, last)
 		}
 	}
@@ -165,82 +209,78 @@ func (u *unnamed) shown() int64 {
 	if u.n < 0 { // a gap
 		return u.n
 	}
-	return max(u.n, u.round)
-}
-
-// BeginRound takes in that the scrub comes by all keys from now on, once round.
-func (i *Incident) BeginRound(at time.Time) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	i.round = at
-	for _, u := range i.unnamed {
-		u.n, u.round = u.shown(), 0 // until this round has counted them
+	counted := int64(0)
+	for _, p := range u.pages {
+		counted += p.n
 	}
+	return max(u.n, counted)
 }
 
-// EndRound takes in that since a time all keys were compared on these members, or with unread all but some that will be
-// when a reason is over. That may be when a round began in the middle of the one of BeginRound: then what was found is
-// not counted by it.
-func (i *Incident) EndRound(began time.Time, members []uint64, unread bool) {
-	i.mu.Lock()
-	full, open := containsAll(members, ids(i.members)), i.open
-	i.mu.Unlock()
-	agreed := open && !full && i.isQuorum(members)
+// Holds tells whether a key of a range is known to differ, or suspected to.
+func (i *Incident) Holds(r compare.Range) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if began.Before(i.since) || len(i.members) < 2 {
+	return len(i.heldIn(r)) > 0 ||
+		slices.ContainsFunc(i.suspects, func(s suspect) bool { return r.Covers([]byte(s.key)) })
+}
+
+// Covered takes in since when all keys of each member were compared, or with unread all but some that will be when a
+// reason is over.
+func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
+	began := i.enoughSince(since)
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if began.IsZero() || began.Before(i.since) || len(i.members) < 2 {
 		return
 	}
-	enough := full || agreed && !i.differed[0] && containsAll(members, i.named()) // rule 12
 	over := i.driftOver.Before(began) && !i.drifts()
 	for p, u := range i.unnamed {
+		if p.what > Revisions || unread { // what has no name may lie in what is unread
+			continue
+		}
+		u.pages = slices.DeleteFunc(u.pages, func(p page) bool { return p.at.Before(began) })
 		switch {
-		case p.what > Revisions || !enough || unread: // what has no name may lie in what is unread
 		case over && u.at.Before(began): // rule 9
 			delete(i.unnamed, p)
-		case began.Equal(i.round) && (u.round > 0 || u.at.Before(began)):
-			u.n, u.round = u.round, 0
-		case began.Equal(i.round): // a client came by one behind the scrub
+		case len(u.pages) > 0 || u.at.Before(began):
+			u.n = 0
+		default: // a client came by one behind the scrub
 			u.n = min(u.n, 1)
 		}
 	}
-	maps.DeleteFunc(i.outside, func(_ uint64, last time.Time) bool { return enough && last.Before(began) })
-	if enough && over && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
-		if i.mended, i.absent = began, without(ids(i.members), members); full {
-			i.whole = began
+	maps.DeleteFunc(i.outside, func(_ uint64, last time.Time) bool { return last.Before(began) })
+	if over && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
+		i.mended, i.absent = began, nil
+		whole := began
+		for _, m := range i.members {
+			if whole = earlier(whole, since[m.ID]); !since[m.ID].After(later(i.proved, i.driftOver)) {
+				i.absent = append(i.absent, m.ID)
+			}
+		}
+		if i.absent == nil {
+			i.whole = later(i.whole, whole)
 		}
 	}
 	i.tell()
 }
 
-// Covered takes in since when all keys of each member were compared, or with unread all but some. Those that were since
-// the last proof have come to the end of a round.
-func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
-	var began, latest time.Time
-	var members []uint64
+// enoughSince is the latest time since which enough members were compared (rule 12); zero: there is none.
+func (i *Incident) enoughSince(since map[uint64]time.Time) time.Time {
 	i.mu.Lock()
-	for id, at := range since {
-		latest = later(latest, at)
-		if !at.After(i.proved) || !at.After(i.driftOver) {
-			continue
-		}
-		if members = append(members, id); began.IsZero() || at.Before(began) {
-			began = at
-		}
-	}
-	next := began.After(i.round)
+	all, named, some := ids(i.members), i.named(), i.open && !i.differed[0]
 	i.mu.Unlock()
-	if len(members) > 0 {
-		i.EndRound(began, members, unread)
+	slices.SortFunc(all, func(a, b uint64) int { return since[b].Compare(since[a]) })
+	for n, id := range all {
+		if n == len(all)-1 || some && containsAll(all[:n+1], named) && i.isQuorum(all[:n+1]) {
+			return since[id]
+		}
 	}
-	if next {
-		i.BeginRound(latest)
-	}
+	return time.Time{}
 }
 
-// NeedsRound tells whether nothing but a full round of the scrub can end what is left: numbers of keys without names,
+// NeedsScrub tells whether nothing but a comparison of all keys can end what is left: numbers of keys without names,
 // whom clients avoid, or the incident itself.
-func (i *Incident) NeedsRound() bool {
+func (i *Incident) NeedsScrub() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	for p := range i.unnamed {

@@ -97,12 +97,11 @@ func (w *world) truth() map[uint64]Numbers {
 func (w *world) round() {
 	w.now = w.now.Add(time.Second)
 	began := w.now
-	w.BeginRound(began)
 	w.now = w.now.Add(time.Second)
 	for _, key := range []string{"/a/1", "/a/2", "/a/3", "/b/1", "/b/2", "/c", "/d"} {
 		w.Scrubbed(w.compared(key, []uint64{1, 2, 3, 4, 5}), w.now, w.now)
 	}
-	w.EndRound(began, []uint64{1, 2, 3, 4, 5}, false)
+	w.Covered(since(began, 1, 2, 3, 4, 5), false)
 }
 
 // Whatever a minority holds, and whoever is silent: nobody who holds what the log says is ever named, after a quiet

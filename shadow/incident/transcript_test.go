@@ -31,8 +31,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //	drift rule=REV [name=…] [gap=1] [n=5]          and what members show: "m1 5 a few words"
 //	agree rule=REV [name=…] of=(m1,m2)
 //	revision of=(m1,m2) is=5
-//	begin-round, end-round of=(m1,m2,m3) [unread] [mark]  unread: but for some keys; mark: of the one that something began a second later
-//	round of=(m1,m2,m3)                            both, a second later, where nothing is found
+//	scrub-begins, scrub-ends of=(m1,m2,m3)         all keys were compared in between …
+//	        … [unread] [later]                     but for some; from a second later on
+//	all-compared of=(m1,m2,m3)                     both, a second later, where nothing is found
 //	came-back of=m1
 //	copied of=(m1,m3) [rev=7]                      etcd sent m3 the database of m1, which held no later revision
 //	tick 1m                                        passes
@@ -50,7 +51,7 @@ func TestRules(t *testing.T) {
 type story struct {
 	*Incident
 	began, now time.Time
-	round      time.Time // when it began
+	scrubbing  time.Time // since then
 	copies     []quorum.Copy
 	last       Line
 	lines      []Line // all
@@ -101,6 +102,15 @@ func (s *story) due(t *testing.T) string {
 	}
 	t.Fatal("there is always one more line")
 	return ""
+}
+
+// since a time all keys of these members were compared.
+func since(at time.Time, members ...uint64) map[uint64]time.Time {
+	all := map[uint64]time.Time{}
+	for _, m := range members {
+		all[m] = at
+	}
+	return all
 }
 
 func id(name string) uint64 { return uint64(name[1] - '0') }
@@ -173,19 +183,17 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 		for _, m := range of {
 			s.Revision(m, is, s.now)
 		}
-	case "begin-round":
-		s.round = s.now
-		s.BeginRound(s.now)
-	case "round":
+	case "scrub-begins":
+		s.scrubbing = s.now
+	case "all-compared":
 		s.now = s.now.Add(time.Second)
-		s.BeginRound(s.now)
-		s.EndRound(s.now, of, false)
-	case "end-round":
-		began := s.round
-		if d.HasArg("mark") {
+		s.Covered(since(s.now, of...), false)
+	case "scrub-ends":
+		began := s.scrubbing
+		if d.HasArg("later") {
 			began = began.Add(time.Second)
 		}
-		s.EndRound(began, of, d.HasArg("unread"))
+		s.Covered(since(began, of...), d.HasArg("unread"))
 	case "copied":
 		s.copies = append(s.copies, quorum.Copy{From: of[0], To: of[1], Revision: rev, After: s.now,
 			Seen: s.now.Add(time.Second)})

@@ -37,3 +37,14 @@ func (p Places) Together(later Places) []uint64 {
 	}
 	return nil
 }
+
+// Apart tells whether a member is known to be at another revision than a quorum of these.
+func (p Places) Apart(id uint64) bool {
+	alike := 0
+	for _, at := range p {
+		if at.Revision == p[id].Revision {
+			alike++
+		}
+	}
+	return p[id].Revision != 0 && !quorum.Is(alike, len(p))
+}

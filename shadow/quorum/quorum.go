@@ -45,6 +45,9 @@ type Side struct {
 // Is tells whether so many of all are one.
 func Is(some, all int) bool { return 2*some > all }
 
+// Of is how many of all are one.
+func Of(all int) int { return all/2 + 1 }
+
 // Majority tells whether these members are more than half of the voters. No copy is looked for.
 func Majority(members, voters []uint64) bool {
 	n := 0

@@ -8,73 +8,94 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// column of the table, and how its member is read.
+// column of the table: a member, and the pace at which it is read.
 type column struct {
-	Column
-	member  *member.Member
-	busy    bool      // the member is read now …
-	asked   time.Time // … or was last, since then
-	rests   time.Time // until when it is left alone
-	failed  int       // reads in a row …
-	why     compare.Reason
-	slow    bool          // to answer the last one
-	most    int64         // keys that it answers in time; 0: any number
-	full    time.Duration // for which it may yet be read at its full budget …
+	reader
+	member *member.Member // nil: it has not started yet
+	epoch  uint64         // of the connection over which it is read
+	busy   bool           // it is being read …
+	asked  time.Time      // … or was last, since then
+	most   int64          // keys that it answers in time; 0: any number
+	reads  bool           // it has answered a read
+
+	failures int            // in a row …
+	failing  time.Time      // … since then; zero: its last answer was good
+	why      compare.Reason // … the last one for this reason
+	leftOut  bool           // of [Scrub.Once], for good …
+	reason   compare.Reason // … for this reason
+
+	backoff time.Time     // until then it is not asked …
+	pause   time.Time     // … and until then only if something has happened
+	credit  time.Duration // for which it may yet be read without a pause …
 	counted time.Time     // … as of then
 }
 
 const (
-	// slowRead is after how long a member rests for four times as long as it took.
-	slowRead = 500 * time.Millisecond
-	// tryAgain who had not applied a revision.
-	tryAgain = 5 * time.Second
+	day = 24 * time.Hour
+	// fullShare is for which part of a day a member may be read at its full budget, and save up as much: no day has
+	// more than a tenth.
+	fullShare = 20
+	// slowShare is for which part of the time it is read where nothing happened.
+	slowShare = 100
 )
 
-// see over which connection the member is read, and what it can answer.
-func (c *column) see(m *member.Member, now time.Time) {
-	if epoch := m.Epoch(); c.Epoch != epoch {
-		c.Column, c.failed, c.why, c.rests = Column{ID: m.ID, Epoch: epoch}, 0, "", time.Time{}
-	}
-	if c.member = m; revisionOf(m) >= c.Future || now.Sub(c.asked) > tryAgain {
-		c.Future = 0
+// reachable tells whether the member can be asked now.
+func (c *column) reachable() bool {
+	return c.member != nil && c.member.Epoch() != 0 && c.member.Seen().Reachable
+}
+
+// quick tells whether others can be asked together with the member, and not wait for it.
+func (c *column) quick() bool { return !c.slow && c.failures == 0 }
+
+// succeeded takes in that the member has answered all of a row.
+func (c *column) succeeded() {
+	c.failures, c.failing, c.why, c.reads = 0, time.Time{}, "", true
+	if c.most *= 2; c.most > mostKeys {
+		c.most = 0
 	}
 }
 
-// rest after a read that took some time. Where nothing happened a member is read for a hundredth of the time, or for as
-// much as all rows within the interval take, of which each has its part.
-func (c *column) rest(r Read, why compare.Kind, took time.Duration, now time.Time, urgent bool, part time.Duration) {
-	c.full = min(day/fullShare, c.full+now.Sub(c.counted)/fullShare)
-	c.counted, c.rests = now, now
-	if c.slow = took >= slowRead; c.slow {
-		c.rests = now.Add(4 * took)
-	}
-	switch why {
-	case compare.OK:
-		c.failed, c.why = 0, ""
-		if c.most *= 2; c.most > mostKeys {
-			c.most = 0
-		}
-		if urgent && c.full > 0 {
-			c.full -= took
-		} else {
-			c.rests = later(c.rests, now.Add(min((slowShare-1)*took, part-took)))
-		}
-	case compare.FutureRev:
-		c.Future = r.Revision
+// failed takes in how the member did not answer what it was asked then, for a revision.
+func (c *column) failed(how compare.Kind, revision int64, asked time.Time) {
+	switch how {
+	case compare.Paused: // which is not its fault
+		return
 	case compare.Compacted:
-		c.Compacted = r.Revision
-	default:
-		if why == compare.Timeout {
-			c.most = max(1, cmp.Or(c.most, mostKeys)/2)
-		}
-		c.rests = later(c.rests, now.Add(backoff(c.failed)))
-		c.failed, c.why = c.failed+1, why.Reason()
+		c.compacted = max(c.compacted, revision)
+	case compare.Timeout:
+		c.most = max(1, cmp.Or(c.most, mostKeys)/2)
+	}
+	c.backoff = later(c.backoff, time.Now().Add(backoff(c.failures)))
+	c.failures++
+	c.missing(how.Reason(), asked)
+}
+
+// missing takes in why the member is not compared.
+func (c *column) missing(why compare.Reason, since time.Time) {
+	if c.why = why; c.failing.IsZero() {
+		c.failing = since
 	}
 }
 
-func later(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
+// backoff before something is tried again.
+func backoff(tries int) time.Duration {
+	const first, longest = 50 * time.Millisecond, 5 * time.Second
+	return min(first<<min(tries, 10), longest)
 }
+
+// spend credit for a read in a hurry.
+func (c *column) spend(now time.Time, took time.Duration) {
+	if c.credit, c.counted = min(day/fullShare, c.credit+now.Sub(c.counted)/fullShare), now; c.credit > 0 {
+		c.credit -= took
+	}
+}
+
+// free is when the member may be asked again. In a hurry it needs no pause, while its credit lasts.
+func (c *column) free(hurry bool) time.Time {
+	if hurry && c.credit > 0 {
+		return c.backoff
+	}
+	return later(c.backoff, c.pause)
+}
+
+func revisionOf(m *member.Member) int64 { return m.Seen().Status.GetHeader().GetRevision() }

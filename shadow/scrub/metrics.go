@@ -29,14 +29,15 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: "parallax_scrub_" + name, Help: help}, labels)
 	}
 	m := &Metrics{
-		compared: gauge("round_ratio", "Share of all keys compared in this round, 0 to 1. An estimate."),
+		compared: gauge("round_ratio",
+			"Share of all keys compared since something last happened, 0 to 1. An estimate."),
 		oldest: gauge("oldest_comparison_timestamp_seconds",
-			"Unix time since which every key was compared on all members; before the first round, when Parallax started."),
-		differing: gauge("differing_keys", "Keys that differ, by the last round or this one."),
+			"Unix time since which every key was compared on all members; until all were, when Parallax started."),
+		differing: gauge("differing_keys", "Keys that differed when they were last compared."),
 		keys: prometheus.NewCounter(prometheus.CounterOpts{Name: "parallax_scrub_keys_total",
 			Help: "Keys that the scrub compared."}),
-		rounds: counter("rounds_total", "Rounds over all keys: `complete`, or `partial` where something could not be "+
-			"compared on all members.", "result"),
+		rounds: counter("rounds_total", "Times that all keys were compared anew: `complete`, or `partial` where "+
+			"something could not be compared on all members.", "result"),
 		pages: counter("pages_total", "Pages of keys compared: `consistent`, `divergent`, or `inconclusive` with a "+
 			"reason, as in parallax_shadow_checks_total.", "verdict", "reason"),
 		reads: counter("member_reads_total", "Reads of the scrub: `ok`, or a reason.", "member", "answer"),
@@ -110,20 +111,12 @@ func (m *Metrics) tell(s *State) {
 	}
 }
 
-func (m *Metrics) page(res compare.Result) {
+func (m *Metrics) page(verdict compare.Outcome, why compare.Reason, keys int64) {
 	if m == nil {
 		return
 	}
-	m.pages.WithLabelValues(res.Outcome.String(), string(res.Reason)).Inc()
-	m.keys.Add(float64(res.Keys()))
-}
-
-// equal counts a row in which a quorum was found so.
-func (m *Metrics) equal(keys int) {
-	if m != nil {
-		m.pages.WithLabelValues(compare.Consistent.String(), "").Inc()
-		m.keys.Add(float64(keys))
-	}
+	m.pages.WithLabelValues(verdict.String(), string(why)).Inc()
+	m.keys.Add(float64(keys))
 }
 
 func (m *Metrics) round(complete bool) {

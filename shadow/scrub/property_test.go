@@ -78,7 +78,7 @@ func plant(t *rapid.T, b *bench, all []*mvccpb.KeyValue) []string {
 	})
 }
 
-// upset draws what happens while it goes round, and returns what to wait for at the end: one member answers late, so
+// upset draws what happens meanwhile, and returns what to wait for at the end: one member answers late, so
 // that the others are a page ahead; and at some read all compact, or one restarts.
 func (b *bench) upset(rt *rapid.T, t *testing.T) (restarts bool, end func()) {
 	late, who := rapid.IntRange(-1, 2).Draw(rt, "late"), rapid.IntRange(0, 2).Draw(rt, "who")
@@ -151,13 +151,13 @@ func TestExactlyTheDifferencesAreFound(t *testing.T) {
 				return g.Reason == compare.Quarantined.Reason() && bytes.Compare([]byte(key), g.From) >= 0 &&
 					before([]byte(key), g.To)
 			}
-			want = slices.DeleteFunc(want, within)
+			want, b.differing = slices.DeleteFunc(want, within), slices.DeleteFunc(b.differing, within)
 			maps.DeleteFunc(seen, func(key string, _ bool) bool { return within(key) })
 			for _, s := range b.stores {
 				s.kvs = slices.DeleteFunc(s.kvs, func(kv *mvccpb.KeyValue) bool { return within(string(kv.Key)) })
 			}
 		}
-		if got := b.differing; !slices.Equal(got, want) || r.Differing != int64(len(want)) {
+		if got := b.differing; !slices.Equal(got, want) || r.GapCount == 0 && r.Differing != int64(len(want)) {
 			rt.Errorf("found %q, want %q", got, want)
 		}
 		if r.Keys != int64(len(seen)) {

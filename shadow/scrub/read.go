@@ -3,114 +3,175 @@ package scrub
 import (
 	"bytes"
 	"context"
+	"hash/maphash"
+	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// read what a member holds in a range, in as many pages as that takes.
-func (s *Scrubber) read(ctx context.Context, c *column, r Read) (has content, why compare.Kind) {
-	end := closed(r.End)
-	if lost, to, found := s.Comparer.Quarantine.Ahead(r.Range); found {
+const (
+	// firstKeys are asked for before anything is known of the values' size, and mostKeys at most.
+	firstKeys, mostKeys = 64, 1024
+	// rowBytes is how large a row is to be, unless that is more than this share of what may be read in a second. gRPC
+	// uses buffers of up to 1 MiB again.
+	rowBytes, rowShare = 900 << 10, 8
+	// heaviest is what a page may become, by the largest key that was seen: the member holds it in memory before
+	// anybody can refuse it.
+	heaviest = 128 << 20
+)
+
+// read what one member holds in a row, in as many pages as that takes: as a rule, one. The first reader of a row ends
+// it when it has enough keys, and so that what cannot be compared has a row of its own.
+func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (has content, how compare.Kind) {
+	end := closed(t.End)
+	if t.Revision < 2 { // nothing was ever written
+		return content{end: end, keys: 0, hash: 1}, compare.OK
+	}
+	if lost, to, found := r.Comparer.Quarantine.Ahead(t.Range); found {
 		switch {
-		case !r.First:
-			return content{end: end, why: compare.Quarantined.Reason()}, compare.OK
-		case bytes.Compare(lost, r.Key) <= 0:
-			return content{end: nearer(to, end), why: compare.Quarantined.Reason()}, compare.OK
+		case !t.first:
+			return content{end: end, gap: compare.Quarantined.Reason()}, compare.OK
+		case bytes.Compare(lost, t.Key) <= 0:
+			return content{end: nearer(to, end), gap: compare.Quarantined.Reason()}, compare.OK
 		}
 		end = lost
 	}
-	look, most := r.Keys == unknown, min(int64(2*r.Keys+firstKeys), 2*mostKeys)
-	limit, o := most, compare.Options{Insist: true}
-	has = content{end: r.Key, sum: 1}
+	has = content{end: t.Key, hash: 1}
+	o := compare.Options{Insist: true, Own: own}
+	r.locked(func() { o.Limit = r.limit(t) })
 	for {
-		page := compare.Range{Key: has.end, End: open(end), Revision: r.Revision}
-		if look {
-			s.locked(func() {
-				limit = s.pages.limit
-				page.End = open(nearer(s.pages.next(has.end, limit), end))
-			})
-		}
-		if o.Limit = limit; c.most > 0 {
-			o.Limit = min(limit, c.most)
-		}
-		a := s.Comparer.Page(ctx, c.member, page, o)
+		page, m, epoch := compare.Range{Key: has.end, End: open(end), Revision: t.Revision}, c.member, uint64(0)
+		r.locked(func() {
+			if epoch = c.epoch; c.most > 0 {
+				o.Limit = min(o.Limit, c.most)
+			}
+			if t.keys == unknown {
+				page.End = open(nearer(r.splitter.next(has.end, o.Limit), end))
+			}
+		})
+		a := r.Comparer.Page(ctx, m, page, o)
+		r.bytes.Add(int64(a.Bytes))
 		switch {
 		case a.Kind == compare.Exhausted && !o.KeysOnly:
-			if o.KeysOnly = o.Limit == 1; o.KeysOnly { // one value that is too large to be read
-				has.why = a.Kind.Reason()
-			}
-			if limit = (o.Limit + 3) / 4; look {
-				s.locked(func() { s.pages.limit = limit })
-			}
+			o = smaller(o)
 			continue
-		case a.Kind == compare.Impossible:
-			return content{end: closed(r.End), why: a.Kind.Reason()}, compare.OK
-		case a.Kind == compare.OK && a.Epoch != c.Epoch:
+		case a.Kind == compare.Impossible && !t.first:
+			return content{end: end, gap: a.Kind.Reason()}, compare.OK
+		case a.Kind == compare.OK && a.Epoch != epoch:
 			return has, compare.EpochChanged
 		case a.Kind != compare.OK:
-			if look {
-				s.narrow(ctx, c, page, o)
+			if t.keys == unknown {
+				r.narrow(ctx, m, page, o)
 			}
 			return has, a.Kind
 		}
-		o.KeysOnly = false
-		if has.add(s.seed, a); !look {
-			limit = min(4*limit, most)
-		} else {
-			s.locked(func() { s.pages.learn(page.Key, a, closed(page.End), s.Comparer.Budget().Bytes) })
+		tooLarge := o.KeysOnly && len(a.KVs) > 0
+		if tooLarge && t.first && !bytes.Equal(a.KVs[0].Key, t.Key) && len(a.KVs[0].Key) <= longestLandmark {
+			r.locked(func() { r.pageKeys = 1 })
+			has.end = a.KVs[0].Key
+			return has, compare.OK
+		}
+		if has.add(r.seed, a); tooLarge {
+			has.gap, has.bytes = compare.Exhausted.Reason(), has.bytes+member.MaxAnswer
 		}
 		has.end = page.UpTo(a).Next()
-		full := r.First && 2*int64(has.keys) >= limit && len(has.end) <= longestLandmark // which the table keeps
+		enough := tooLarge || 2*has.keys >= o.Limit || t.keys != unknown
+		r.locked(func() { o.Limit, o.KeysOnly = r.learn(t, page, a, o.Limit), false })
 		switch {
 		case has.end == nil || !before(has.end, end):
 			has.end = end
 			return has, compare.OK
-		case full, !r.First && has.keys > 2*r.Keys+2*mostKeys: // it holds far more than others
+		case t.first && enough && len(has.end) <= longestLandmark: // the table keeps that key
+			return has, compare.OK
+		case !t.first && has.keys > t.keys+mostKeys: // it holds far more than the first: the hash differs as it is
 			return has, compare.OK
 		}
 	}
 }
 
+// smaller is how to ask again when an answer was too large. Of one value that is, the rest of its record is compared.
+func smaller(o compare.Options) compare.Options {
+	o.KeysOnly, o.Limit = o.Limit == 1, (o.Limit+3)/4
+	return o
+}
+
+// size that a row is to have. GUARANTEE G7: under a small budget it grows with the table, which stays small so.
+func (r *run) size() int64 {
+	return min(rowBytes, max(int64(r.Comparer.Budget().Bytes/rowShare), 16*int64(len(r.table.rows))))
+}
+
+// limit of the keys that are asked for at once. A row that is known may have grown to twice its size.
+func (r *run) limit(t task) int64 {
+	switch t.keys {
+	case unknown:
+		return r.pageKeys
+	case 0:
+		return r.bounded(firstKeys)
+	}
+	return r.bounded(2 * r.size() * t.keys / max(1, t.bytes))
+}
+
+// bounded is a limit that no member has to be afraid of.
+func (r *run) bounded(keys int64) int64 {
+	return max(1, min(keys, 2*r.mostKeys, heaviest/max(1, r.largest)))
+}
+
+// learn from a page how far the next one is to go, and return its limit.
+func (r *run) learn(t task, page compare.Range, a compare.Answer, limit int64) int64 {
+	for _, kv := range a.KVs {
+		r.largest = max(r.largest, int64(len(kv.Key)+len(kv.Value)))
+	}
+	n := int64(len(a.KVs))
+	if n == 0 { // small pages would walk through emptiness for hours
+		limit = max(limit, min(firstKeys, 4*limit))
+	} else {
+		limit = min(4*limit, r.size()*n/max(1, int64(a.Bytes)))
+	}
+	limit = r.bounded(min(limit, r.mostKeys))
+	if t.first && (t.keys == unknown || a.Count > n) { // nobody knows what lies behind it
+		r.splitter.learn(page.Key, a.KVs, closed(page.End), a.Count-n)
+		if r.pageKeys = limit; !t.row.taken.IsZero() {
+			t.row.taken = time.Now() // it goes on: nobody has to take over
+		}
+	}
+	return limit
+}
+
 // narrow what is quarantined where a member was lost over a page whose end was guessed: it read no more than a page
 // has, and one record to tell whether there are more. Another member tells which keys those are.
-func (s *Scrubber) narrow(ctx context.Context, c *column, page compare.Range, o compare.Options) {
-	if !s.Comparer.Quarantine.Covers(page) {
+func (r *run) narrow(ctx context.Context, lost *member.Member, page compare.Range, o compare.Options) {
+	if !r.Comparer.Quarantine.Covers(page) {
 		return
 	}
 	begin, rest := page, page
 	begin.End = compare.After(page.Key)
 	rest.Key = begin.End
-	s.Comparer.Quarantine.Narrow(page, begin.End)
+	r.Comparer.Quarantine.Narrow(page, begin.End)
 	o.Limit++
-	for _, m := range s.Members.Snapshot().Members {
-		if m.ID == c.ID || m.Epoch() == 0 {
+	for _, m := range r.Members.Snapshot().Members {
+		if m.ID == lost.ID || m.Epoch() == 0 {
 			continue
 		}
-		if a := s.Comparer.Page(ctx, m, rest, o); a.Kind == compare.OK {
-			s.Comparer.Quarantine.Narrow(begin, rest.UpTo(a).End)
-			return
+		if a := r.Comparer.Page(ctx, m, rest, o); a.Kind == compare.OK {
+			rest = rest.UpTo(a)
 		}
+		break // if this one was lost as well, no third is asked
 	}
+	r.Comparer.Quarantine.Narrow(begin, rest.End)
 }
 
-// pages are how many keys are asked for, and up to which key, where nobody has looked yet.
-type pages struct {
-	splitter
-	limit   int64
-	largest int64 // bytes of a key with its value that was seen
-}
-
-func (p *pages) learn(from []byte, a compare.Answer, end []byte, budget float64) {
-	p.splitter.learn(from, a.KVs, end, a.Count-int64(len(a.KVs)))
+// add what was answered. The hash has a secret seed, so no client can write two values with the same one.
+func (c *content) add(seed maphash.Seed, a compare.Answer) {
 	for _, kv := range a.KVs {
-		p.largest = max(p.largest, int64(len(kv.Key)+len(kv.Value)))
+		c.hash += maphash.Comparable(seed, [...]uint64{
+			maphash.Bytes(seed, kv.Key), maphash.Bytes(seed, kv.Value),
+			uint64(kv.CreateRevision), uint64(kv.ModRevision), uint64(kv.Version), uint64(kv.Lease),
+		})
 	}
-	most := min(mostKeys, heaviest/max(1, p.largest))
-	n := len(a.KVs)
-	if n == 0 { // small pages would walk through emptiness for hours
-		p.limit = max(p.limit, min(firstKeys, 4*p.limit, most))
-		return
+	for _, key := range a.Unclear { // a record has rotted
+		c.hash += maphash.Bytes(seed, key)
 	}
-	target := int64(min(pageBytes, budget/pageShare))
-	p.limit = max(1, min(4*p.limit, most, target/max(1, int64(a.Bytes/n))))
+	c.keys += int64(len(a.KVs))
+	c.bytes += int64(a.Bytes)
 }

@@ -4,8 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -13,7 +12,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/prometheus/common/expfmt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -23,16 +27,63 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/simulation"
 )
 
-// world is a scrub that goes round a simulated cluster, in simulated time.
+// world is a scrub that runs beside a simulated cluster, in simulated time. It is the scrub's incident, too.
 type world struct {
 	*Scrub
 	cluster *simulation.Cluster
 	m3      *simulation.Member
 
-	mu    sync.Mutex
-	found map[string]time.Time // last time that a key was found differing
-	read  map[string]time.Time // … and that it was compared
-	busy  time.Duration        // with reading
+	mu      sync.Mutex
+	awaited time.Time
+	doubted bool
+	covered map[uint64]time.Time
+	found   map[string]time.Time            // last time that a key was found differing
+	read    map[string]map[string]time.Time // … and that it was read, by the member's URL
+	bytes   map[string]int                  // that each has answered
+}
+
+func (w *world) locked(do func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	do()
+}
+
+func (w *world) Awaited() (at time.Time)  { w.locked(func() { at = w.awaited }); return at }
+func (w *world) Doubted() (is bool)       { w.locked(func() { is = w.doubted }); return is }
+func (w *world) Holds(compare.Range) bool { return false }
+
+func (w *world) Covered(since map[uint64]time.Time, _ bool) { w.locked(func() { w.covered = since }) }
+
+// coveredSince is how many members had all their keys compared since then.
+func (w *world) coveredSince(at time.Time) (members int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, since := range w.covered {
+		if !since.Before(at) {
+			members++
+		}
+	}
+	return members
+}
+
+// noting is a connection that notes what was read.
+type noting struct {
+	member.Conn
+	*world
+	url string
+}
+
+func (c noting) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	err := c.Conn.Invoke(ctx, method, args, reply, opts...)
+	if page, ok := reply.(*pb.RangeResponse); ok && err == nil {
+		c.locked(func() {
+			c.bytes[c.url] += proto.Size(page)
+			for _, kv := range page.GetKvs() {
+				c.read[c.url][string(kv.GetKey())] = time.Now()
+			}
+		})
+	}
+	return err
 }
 
 func simulate(t *testing.T, keys int, play func(w *world)) { simulateWith(t, keys, 4<<20, 0, play) }
@@ -48,28 +99,27 @@ func simulateWith(t *testing.T, keys int, rate int64, interval time.Duration, pl
 				t.Fatal(err)
 			}
 		}
-		w := &world{cluster: c, m3: c.Members()[2], found: map[string]time.Time{}, read: map[string]time.Time{}}
+		w := &world{cluster: c, m3: c.Members()[2], found: map[string]time.Time{},
+			read: map[string]map[string]time.Time{}, bytes: map[string]int{}}
 		var endpoints []endpoint.Endpoint
 		for _, url := range c.URLs() {
+			w.read[url] = map[string]time.Time{}
 			endpoints = append(endpoints,
 				endpoint.Endpoint{Scheme: "http", Address: strings.TrimPrefix(url, "http://")})
 		}
 		set := &member.Set{Endpoints: endpoints, Discover: true, Interval: interval,
-			Connect: func(url string, opened, lost func()) member.Conn { return c.Connect(url, opened, lost) }}
+			Connect: func(url string, opened, lost func()) member.Conn {
+				return noting{c.Connect(url, opened, lost), w, url}
+			}}
 		w.Scrub = &Scrub{
 			Members:  set,
 			Comparer: Comparer(rate),
-			Compared: func(_ *member.Snapshot, res compare.Result, asked time.Time) {
+			Incident: w,
+			Compared: func(_ *member.Snapshot, res compare.Result, _ time.Time) {
 				w.mu.Lock()
 				defer w.mu.Unlock()
-				w.busy += time.Since(asked)
 				for _, d := range res.Differences {
 					w.found[string(d.Key)] = time.Now()
-				}
-				if res.Outcome != compare.Inconclusive {
-					for _, kv := range res.Answers[0].KVs {
-						w.read[string(kv.Key)] = time.Now()
-					}
 				}
 			},
 		}
@@ -196,7 +246,8 @@ func TestADifferenceInQuarantine(t *testing.T) {
 	})
 }
 
-// A range that is read no more, as a member was lost over it twice, keeps no round from its end, and is listed.
+// A range that is read no more, as a member was lost over it twice, keeps nothing else from being compared, and is
+// listed.
 func TestARangeThatIsReadNoMore(t *testing.T) {
 	simulate(t, 3000, func(w *world) {
 		w.until(t, "equal", time.Minute, equal)
@@ -228,22 +279,23 @@ func TestAQuietKeyChanges(t *testing.T) {
 	})
 }
 
-// T4: of two keys that differ somebody else finds one. The other follows at once, although a round takes a day.
-func TestADifferenceElsewhereMarks(t *testing.T) {
+// T4: of two keys that differ somebody else finds one. The other follows at once, and so does the word that all was
+// compared since.
+func TestADifferenceElsewhereHasAllCompared(t *testing.T) {
 	simulate(t, 3000, func(w *world) {
 		w.until(t, "equal", time.Minute, equal)
 		w.plant(t, "a record changed")
-		w.Mark("a key was found differing")
-		if took := w.until(t, "found", time.Minute, differs); took > 20*time.Second {
-			t.Errorf("after %v", took)
-		}
+		began := time.Now()
+		w.locked(func() { w.awaited = began })
+		w.until(t, "found", 5*time.Second, differs)
+		w.until(t, "covered", 5*time.Second, func(*State) bool { return w.coveredSince(began) == 3 })
 	})
 }
 
-// There is so much data that a round takes hours, one member flaps, and the others are restarted in turn: every key is
-// compared once a day all the same. For what happens members are read for a tenth of the day at most.
+// There is so much data that it takes hours to read, one member flaps, and the others are restarted in turn: every key
+// is read on every member once a day all the same. For what happens a member is read for a tenth of the day at most.
 func TestNoKeyStarves(t *testing.T) {
-	const keys, rate, round = 3000, 20, 2 * time.Hour // at full budget
+	const keys, rate, once = 3000, 20, 2 * time.Hour // at full budget
 	simulateWith(t, keys, rate, time.Minute/2, func(w *world) {
 		all, oldest := w.cluster.Members(), time.Duration(0)
 		for i := range 2 * 24 * 12 {
@@ -255,40 +307,95 @@ func TestNoKeyStarves(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			m.Start()
 			time.Sleep(5*time.Minute - 5*time.Second)
-			w.mu.Lock()
-			for _, at := range w.read {
-				oldest = max(oldest, time.Since(at))
-			}
-			if i == 24*12-1 && (w.busy > day/10+round || w.busy < day/10) {
-				t.Errorf("members were read for %v of a day", w.busy)
-			}
-			w.mu.Unlock()
+			w.locked(func() {
+				for url, keys := range w.read {
+					for _, at := range keys {
+						oldest = max(oldest, time.Since(at))
+					}
+					busy := time.Duration(w.bytes[url]/rate) * time.Second
+					if i == 24*12-1 && (busy > day/10+once || busy < day/20) {
+						t.Errorf("%s was read for %v of a day", url, busy)
+					}
+				}
+			})
 		}
-		if len(w.read) != keys || len(w.found) > 0 || oldest > day {
-			t.Errorf("%d keys were compared, one after %v; found %v", len(w.read), oldest, w.found)
+		for url, read := range w.read {
+			if len(read) != keys || len(w.found) > 0 || oldest > day {
+				t.Errorf("%s: %d keys were read, one after %v; found %v", url, len(read), oldest, w.found)
+			}
 		}
 	})
 }
 
-// A member that comes back for the second time within ten minutes is left alone for one.
-func TestAMemberThatFlapsIsLeftAlone(t *testing.T) {
-	simulate(t, 300, func(w *world) {
+// Where nothing happens, all is compared once a minute at most, and within the interval.
+func TestThePaceWhereNothingHappens(t *testing.T) {
+	simulate(t, 3000, func(w *world) {
 		w.until(t, "equal", time.Minute, equal)
-		for _, alone := range []bool{false, true} {
+		time.Sleep(5 * time.Second)
+		var once, later int
+		w.locked(func() { once = w.bytes[w.m3.URL] })
+		time.Sleep(10 * time.Minute)
+		if w.locked(func() { later = w.bytes[w.m3.URL] }); later < 8*once/2 || later > 12*once {
+			t.Errorf("%d bytes at the start, %d ten minutes later", once, later)
+		}
+	})
+	simulateWith(t, 3000, 20, time.Minute/2, func(w *world) { // a hundredth of the time would make a week
+		time.Sleep(day + day/2)
+		if age := time.Since(w.State().Oldest); age > day+time.Hour {
+			t.Errorf("the oldest comparison is %v old", age)
+		}
+	})
+}
+
+// T27: nobody is well who was not compared in this life, however often it comes back.
+func TestAMemberThatFlapsIsComparedEachTime(t *testing.T) {
+	simulate(t, 300, func(w *world) {
+		for range 3 {
+			w.until(t, "equal", 5*time.Second, equal)
 			w.m3.Kill()
 			time.Sleep(30 * time.Second)
 			w.m3.Start()
-			time.Sleep(20 * time.Second)
-			missing := w.State().Missing
-			if got := len(missing) == 1 && missing[0].Reason == flaps; got != alone {
-				t.Errorf("left alone: %v, want %v: %+v", got, alone, w.State())
+		}
+		w.plant(t, "a record changed")
+		w.until(t, "found", 5*time.Second, func(s *State) bool {
+			if equal(s) {
+				t.Fatalf("%+v", s)
+			}
+			return differs(s)
+		})
+	})
+}
+
+// There are three answers, and the metric has the same one.
+func TestAnswers(t *testing.T) {
+	simulateWith(t, 3000, 10_000, 0, func(w *world) {
+		metrics := NewMetrics(prometheus.NewRegistry())
+		metrics.of(w.State)
+		says := func(want string) {
+			t.Helper()
+			w.until(t, want, 2*time.Minute, func(s *State) bool {
+				return regexp.MustCompile("^" + want + "$").MatchString(s.Text(time.Now()))
+			})
+			synctest.Wait()
+			is := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", w.State().Answer)
+			text, err := testutil.CollectAndFormat(answer{metrics}, expfmt.TypeTextPlain, "parallax_scrub_state")
+			if err != nil || !strings.Contains(string(text), is) || strings.Count(string(text), "} 1") != 1 {
+				t.Errorf("%s: the metric says %s, %v", want, text, err)
 			}
 		}
-		if took := w.until(t, "equal", 2*time.Minute, func(s *State) bool {
-			return equal(s) && len(s.Missing) == 0
-		}); took < 30*time.Second {
-			t.Errorf("after %v", took)
-		}
+		says(`[1-9]\d % compared since the start`)
+		says(`all equal, the oldest comparison is \d+s old`)
+		w.locked(func() { w.doubted = true })
+		says("some answers differ: members are being compared again")
+		w.locked(func() { w.doubted = false })
+		w.m3.Kill()
+		says(`100 % compared since the start; without m3: does not answer`)
+		w.plant(t, "a record changed")
+		w.m3.Start()
+		says(`\d+ % compared since m3 came back`)
+		says("some keys differ")
+		w.cluster.Repair(w.m3)
+		says("all equal, .*")
 	})
 }
 
@@ -301,9 +408,9 @@ func TestTheNewestKeys(t *testing.T) {
 		check := &Scrub{Members: w.Members, Comparer: w.Comparer,
 			Compared: func(*member.Snapshot, compare.Result, time.Time) {}}
 		time.Sleep(5 * time.Second)
-		round, next, err := check.Once(ctx, nil, nil)
-		if err != nil || next != nil || round.Behind() || round.Keys != 300 {
-			t.Errorf("%+v, %q, %v", round, next, err)
+		report, next, err := check.Once(ctx, nil, nil)
+		if err != nil || next != nil || report.Behind() || report.Keys != 300 {
+			t.Errorf("%+v, %q, %v", report, next, err)
 		}
 		w.plant(t, "an entry skipped")
 		put := &pb.PutRequest{Key: []byte("/k/00100"), Value: []byte("newer")}
@@ -312,9 +419,9 @@ func TestTheNewestKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second)
-		round, _, err = check.Once(ctx, nil, nil)
-		if err != nil || !round.Behind() || round.Missing[0].ID != w.m3.ID || round.Differing != 0 {
-			t.Errorf("%+v, %v", round, err)
+		report, _, err = check.Once(ctx, nil, nil)
+		if err != nil || !report.Behind() || report.Missing[0].ID != w.m3.ID || report.Differing != 0 {
+			t.Errorf("%+v, %v", report, err)
 		}
 		var found []compare.Difference
 		apart := &Scrub{
@@ -328,7 +435,7 @@ func TestTheNewestKeys(t *testing.T) {
 		if _, _, err := apart.Once(ctx, nil, nil); err != nil || len(found) != 1 || string(found[0].Key) != "/k/00100" {
 			t.Errorf("%v, %v", found, err)
 		}
-		if check.CaughtUp(&round); !round.Behind() {
+		if check.CaughtUp(&report); !report.Behind() {
 			t.Error("it did not catch up")
 		}
 		time.Sleep(5 * time.Second)
@@ -344,35 +451,10 @@ func TestTheNewestKeys(t *testing.T) {
 		}
 		w.cluster.Repair(w.m3)
 		time.Sleep(5 * time.Second)
-		if check.CaughtUp(&round); round.Behind() {
+		if check.CaughtUp(&report); report.Behind() {
 			t.Error("it did catch up")
 		}
 	})
-}
-
-// A restart goes on where it was, with what was left of the time at full budget.
-func TestAfterARestart(t *testing.T) {
-	b := newBench(t)
-	b.StateFile = filepath.Join(t.TempDir(), "scrub.json")
-	if b.load().Next != nil {
-		t.Error("it was never there")
-	}
-	now := time.Now().Round(0)
-	for _, key := range []string{"", "/k/1", "\x00\xff"} {
-		r := b.newRun([]byte(key), true)
-		r.rounds.full, r.rounds.counted, r.rounds.oldest = time.Minute, now, now.Add(-time.Hour)
-		r.save()
-		if m := b.load(); string(m.Next) != string(r.walk.next) || m.Full != time.Minute || !m.Saved.Equal(now) ||
-			!m.Oldest.Equal(r.rounds.oldest) {
-			t.Errorf("%+v", m)
-		}
-	}
-	if files, err := os.ReadDir(filepath.Dir(b.StateFile)); err != nil || len(files) != 1 {
-		t.Errorf("%v, %v", files, err)
-	}
-	if err := os.WriteFile(b.StateFile, []byte("{"), 0o600); err != nil || b.load().Next != nil {
-		t.Errorf("%v, %+v", err, b.load())
-	}
 }
 
 // A follower that is cut off from the others goes on to answer, as all was when it still heard of them. What was
@@ -409,91 +491,35 @@ func TestACutOffMemberHidesNothing(t *testing.T) {
 	}
 }
 
-// A scrub that begins while a member is cut off reads at its old revision at first. Such a round is not one of all
-// members: what was written since was not compared.
-func TestARoundAtAnOldRevisionIsNotComplete(t *testing.T) {
+// A member that is cut off answers at its old revision. That covers nothing: what was written since was not compared.
+func TestAnOldRevisionCoversNothing(t *testing.T) {
 	simulate(t, 20, func(w *world) {
 		w.m3.Isolate(true)
-		ctx, end := context.WithCancel(context.Background())
-		client := w.cluster.Client(w.cluster.URLs()[0])
-		for range 5 {
-			put := &pb.PutRequest{Key: []byte("/new"), Value: []byte("v")}
-			if err := client.Invoke(ctx, pb.KV_Put_FullMethodName, put, &pb.PutResponse{}); err != nil {
-				t.Fatal(err)
-			}
+		put := &pb.PutRequest{Key: []byte("/new"), Value: []byte("v")}
+		if err := w.cluster.Client(w.cluster.URLs()[0]).Invoke(context.Background(), pb.KV_Put_FullMethodName, put,
+			&pb.PutResponse{}); err != nil {
+			t.Fatal(err)
 		}
 		time.Sleep(2 * time.Second)
-		var without, with atomic.Int64
-		after := &Scrub{Members: w.Members, Comparer: Comparer(4 << 20),
-			Compared: func(*member.Snapshot, compare.Result, time.Time) {}, Ended: func(_ *member.Snapshot, r Round) {
-				if len(r.Missing) == 0 {
-					with.Add(1)
-				} else {
-					without.Add(1)
-				}
-			}}
-		var running sync.WaitGroup
-		running.Go(func() { _ = after.Run(ctx) })
+		began := time.Now()
+		w.Mark("a test")
 		for range 300 {
-			time.Sleep(time.Second)
-			if s := after.State(); s != nil && equal(s) {
-				t.Errorf("equal without a member: %+v", s)
-				break
+			if time.Sleep(time.Second); equal(w.State()) {
+				t.Fatalf("equal without a member: %+v", w.State())
 			}
 		}
-		if with.Load() > 0 || without.Load() < 3 {
-			t.Errorf("%d rounds ended with all members, and %d without one", with.Load(), without.Load())
+		if n := w.coveredSince(began); n != 2 {
+			t.Errorf("%d members are covered", n)
 		}
 		w.m3.Isolate(false)
-		time.Sleep(3 * time.Minute)
-		if with.Load() == 0 || !equal(after.State()) {
-			t.Errorf("it is back, and %d rounds ended: %+v", with.Load(), after.State())
-		}
-		end()
-		running.Wait()
+		w.until(t, "equal", 10*time.Second, func(s *State) bool { return equal(s) && w.coveredSince(began) == 3 })
 	})
 }
 
-// Somebody waits for a round that begins from now on. It goes at once, and its end is told, although it began in the
-// middle of another one.
-func TestARoundThatIsAwaited(t *testing.T) {
-	simulate(t, 3000, func(w *world) {
-		var awaited, began atomic.Int64
-		after := &Scrub{
-			Members: w.Members, Comparer: Comparer(100_000),
-			Compared: func(*member.Snapshot, compare.Result, time.Time) {},
-			Awaited:  func() time.Time { return time.Unix(0, awaited.Load()) },
-			Ended:    func(_ *member.Snapshot, r Round) { began.Store(r.Began.UnixNano()) },
-		}
-		ctx, end := context.WithCancel(context.Background())
-		var running sync.WaitGroup
-		running.Go(func() { _ = after.Run(ctx) })
-		// the second is in the middle of a round that goes fast
-		for _, pause := range []time.Duration{10 * time.Second, time.Second, 90 * time.Second} {
-			time.Sleep(pause)
-			now := time.Now().UnixNano()
-			awaited.Store(now)
-			if pause != time.Second {
-				continue
-			}
-			time.Sleep(10 * time.Second)
-			if began.Load() <= now {
-				t.Errorf("no round began and ended since %v: %+v", time.Unix(0, now), after.State())
-			}
-		}
-		time.Sleep(10 * time.Second)
-		if began.Load() <= awaited.Load() {
-			t.Errorf("no round began and ended since %v: %+v", time.Unix(0, awaited.Load()), after.State())
-		}
-		end()
-		running.Wait()
-	})
-}
-
-// Something happens all the time, and more often than a round takes: rounds end all the same, and what was repaired is
-// found equal.
-func TestRoundsEndWhateverHappens(t *testing.T) {
-	const rate = 300 // a round takes minutes
+// Something happens all the time, and more often than all keys can be read: all are compared all the same, and what was
+// repaired is found equal.
+func TestAllIsComparedWhateverHappens(t *testing.T) {
+	const rate = 300 // all keys take minutes
 	simulateWith(t, 3000, rate, 0, func(w *world) {
 		w.plant(t, "a record changed")
 		happens := func(most time.Duration, so func(*State) bool) time.Duration {
@@ -510,7 +536,7 @@ func TestRoundsEndWhateverHappens(t *testing.T) {
 		}
 		ended := func(s *State) bool { return !s.Oldest.IsZero() }
 		if took := happens(time.Hour, func(s *State) bool { return ended(s) && differs(s) }); took < time.Minute {
-			t.Fatalf("a round takes %v: this shows nothing", took)
+			t.Fatalf("all keys take %v: this shows nothing", took)
 		}
 		w.cluster.Repair(w.m3)
 		happens(time.Hour, func(s *State) bool { return s.Differing == 0 })
@@ -544,7 +570,7 @@ func TestMembersAreAskedInTurn(t *testing.T) {
 					return nil
 				}
 			}
-			if r := b.round(t, "", ""); r.Keys != 1000 || together.Load() == c.inTurn {
+			if r := b.once(t, "", ""); r.Keys != 1000 || together.Load() == c.inTurn {
 				t.Errorf("%d keys, together: %v", r.Keys, together.Load())
 			}
 		})

@@ -1,36 +1,26 @@
-// Package scrub compares all keys of all members: round and round in the background, or once.
+// Package scrub compares all keys of all members: again and again in the background, or once.
 //
-// It goes round the key space without end, a page at a time, and nothing that happens moves it: whatever restarts how
-// often, no key is left for ever. What happens sets a mark, "from here, once round". Until it is back there the scrub
-// reads as fast as its budget allows, but for a tenth of a day at most; otherwise for a hundredth of the time, or for
-// as much as a round within its interval takes. A mark is set where
+// Both fill a table, with a row for each range of keys and a column for each member:
 //
-//   - a member is compared that was not before, or over another connection: it restarted, joined or was replaced;
-//   - more is found to differ, by whomever, or nothing any more, and no such round is under way;
-//   - a range is out of quarantine, or reads are not paused any more;
-//   - [Scrub.Mark] is called: for an alarm, or an operator.
+//	something happened: all rows are due     ┐
+//	a new connection: that column is empty   ┼▶ table ▶ the oldest cell ▶ read it ▶ equal hash ▶ compared
+//	a member that is away or slow owes cells ┘                                    └▶ else ask all twice, name the keys
 //
-// After its first round it goes on from a key that it draws among all: so several scrubs of one cluster are at
-// different places, without a word to each other.
+// Each member is read at its own pace, so one that is slow, lags or refuses holds up nobody.
 //
-// Each page is compared at one revision that all members have. A member that cannot be asked is waited for, and then
-// left out for a while; one that came back twice within ten minutes is left alone for a minute. What cannot be compared
-// for a reason of its own is listed, and passed.
-//
-// A [Table], which a [Scrubber] fills, is to take the place of all this: there no member waits for another. Only
-// simulated clusters have it so far.
+//	table.go    which cell is next, and what follows from it
+//	column.go   the pace of a member
+//	read.go     one member is read; split.go: where a page ends, if nobody has looked there yet
+//	together.go members are asked together, and keys are named
+//	once.go     until all cells are full
+//	state.go    what the table can say
 package scrub
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
-	"fmt"
-	"io/fs"
-	"log/slog"
-	"os"
+	"hash/maphash"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -38,46 +28,49 @@ import (
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
 // Scrub of one cluster. Its fields are set before Run or Once, and not changed after.
 type Scrub struct {
 	Members  *member.Set
 	Comparer *compare.Comparer // its own; the Quarantine is shared with all who read
-	// Compared is told of every page that was passed, and since when it was asked for: which keys differ in it and, by
-	// its range, which do not. It is called by one goroutine.
+	// Compared is told of every page on which members were asked together, and since when: which keys differ in it
+	// and, by its range, which do not. It is called by one goroutine at a time, and may hear of a key more than once.
 	Compared func(p *member.Snapshot, res compare.Result, asked time.Time)
-	// Began is told when a round begins, and Ended when one has come by all keys. That may be another one, which began
-	// in between because something happened. An incident closes by Ended. nil: nobody is told.
-	Began func(at time.Time)
-	Ended func(p *member.Snapshot, r Round)
-	// Awaited is when something was last found to differ, by whomever, or equal again: a round that begins later is due
-	// soon. nil: none ever is.
-	Awaited func() time.Time
-	// Doubted tells whether answers differ that members gave to anybody. Then nothing is called equal. nil: they never
-	// do.
-	Doubted func() bool
+	// Places of members whose revisions run apart: each is compared at its own. nil, or where there are none: members
+	// have revisions in common.
+	Places func(context.Context, []*member.Member) member.Places
+
+	// These are for Run.
+	Incident Incident
 	// Free returns when nothing more urgent is to be asked, or says why nothing is to be read now. nil: at once.
-	Free func(context.Context) compare.Reason
-	// Places of members whose revisions run apart: each is compared at its own. Where there are none, all are compared
-	// at one revision. nil: always.
-	Places    func(context.Context, []*member.Member) member.Places
-	Interval  time.Duration // that a round may take; 0 is a day
-	StateFile string        // file that keeps where it is, so that a restart goes on from there; "": none
-	Metrics   *Metrics      // nil: none
-	Logger    *slog.Logger  // nil: silent
-	Patience  time.Duration // with a member that does not answer; 0 is ten seconds
-	// Alone goes on also where one member alone is left: who is told of its pages compares them with something else.
+	Free     func(context.Context) compare.Reason
+	Interval time.Duration // in which all is to be compared; 0 is a day
+	Metrics  *Metrics      // nil: none
+
+	// These are for Once.
+	Patience time.Duration   // with a member that does not answer; 0 is ten seconds
+	Only     []compare.Range // that ascend: nothing else is compared. nil: all that is asked for
+	// Alone tells Compared of all pages, each once and in their order, and goes on where one member alone is left:
+	// the pages are compared with something else.
 	Alone bool
-	// Only are ranges that ascend: Once compares nothing else. nil: all that they are asked for.
-	Only []compare.Range
 
-	most int64 // keys of a page; 0 is mostKeys
+	most   int64 // keys of a page; 0 is mostKeys
+	marked atomic.Pointer[string]
+	run    atomic.Pointer[run]
+}
 
-	disk  sync.Mutex // held while StateFile is read or written
-	once  sync.Once
-	marks chan string
-	state atomic.Pointer[State]
+// Incident knows what differs, whoever found it.
+type Incident interface {
+	// Awaited is when something was last found to differ, or equal again: all is to be compared once more since.
+	Awaited() time.Time
+	// Doubted tells whether answers of members differ. Then nothing is called equal.
+	Doubted() bool
+	// Holds tells whether a key of the range is known to differ.
+	Holds(compare.Range) bool
+	// Covered takes in since when all keys of each member were compared; with unread, all but some.
+	Covered(since map[uint64]time.Time, unread bool)
 }
 
 // Timeout of one read, where nobody knows how many keys a member passes for it.
@@ -106,253 +99,204 @@ func Comparer(rate int64) *compare.Comparer {
 	}
 }
 
-func (s *Scrub) init() { s.once.Do(func() { s.marks = make(chan string, 1) }) }
+// Mark has all keys compared anew, as fast as they may be, because something happened: "an alarm was raised". The scrub
+// sees by itself that a member came back or joined, that something differs, and that a quarantine or a pause is over.
+func (s *Scrub) Mark(since string) { s.marked.Store(&since) }
 
-// Mark sends the scrub once round from where it is, as fast as it may, because something happened: "an alarm was
-// raised". It never blocks.
-func (s *Scrub) Mark(since string) {
-	s.init()
-	select {
-	case s.marks <- since:
-	default: // one is on its way
-	}
-}
-
-// State of now; nil before the first page.
-func (s *Scrub) State() *State {
-	return s.state.Load().with(s.Doubted)
-}
-
-// with what is known now of answers that differ.
-func (s *State) with(doubted func() bool) *State {
-	if s == nil || s.Answer != Equal || doubted == nil || !doubted() {
-		return s
-	}
-	now := *s
-	now.Answer, now.Doubted = Comparing, true
-	return &now
-}
-
-// run is a walk, with the members that it compares.
+// run of a scrub: its table, and the members.
 type run struct {
 	*Scrub
-	endless  bool
-	compared func(*member.Snapshot, compare.Result, time.Time)
-	walk     *walk
-	rounds   rounds
-	members  map[uint64]*presence
+	once     bool
+	seed     maphash.Seed
+	mostKeys int64
+	reading  sync.WaitGroup
+	news     chan struct{} // has one when a member was read
+	telling  sync.Mutex    // held while Compared is told
+	bytes    atomic.Int64  // of all answers
+	coverage coverage
 
-	snap    *member.Snapshot // of the last look …
-	asked   []*member.Member // … the members to be compared …
-	missing []LeftOut        // … and the others
-
-	quarantined int       // ranges
-	paused      bool      // as of the last look
-	front       [2]place  // the farthest that a member's log had reached, one to two minutes ago and up to one …
-	noted       time.Time // … as of then
-	begun       place     // … and when the latest round began; zero: not looked for yet
-	late        []LeftOut // members that are not there yet …
-	waited      time.Time // … since then
-
-	tries int       // at the same page …
-	tried time.Time // … since then
-	stuck bool      // and there are no others who could be compared
+	mu       sync.Mutex // guards all below, and the columns
+	table    *table
+	columns  map[uint64]*column // of all listed members
+	splitter splitter
+	pageKeys int64     // that are asked for where nobody has looked
+	largest  int64     // bytes of a key with its value that was seen
+	closed   int       // ranges that nobody may read now
+	urgent   time.Time // what was compared before is to be again, without pauses …
+	since    string    // … because this happened
+	waits    compare.Reason
 }
 
-func (s *Scrub) newRun(from []byte, endless bool) *run {
-	s.init()
-	r := &run{Scrub: s, endless: endless, compared: s.Compared, walk: newWalk(s.Comparer, from),
-		members: map[uint64]*presence{}}
-	r.walk.inTurn, r.walk.most = s.Comparer.Budget().Bytes < unlimited, cmp.Or(s.most, mostKeys)
-	r.walk.limit = min(r.walk.limit, r.walk.most)
-	now := time.Now()
-	r.rounds = rounds{full: day / fullShare, counted: now}
-	r.rounds.begin(r.walk.next, "the start", now)
-	r.began(now)
+func (s *Scrub) newRun(once bool, ranges ...compare.Range) *run {
+	r := &run{Scrub: s, once: once, seed: maphash.MakeSeed(), mostKeys: cmp.Or(s.most, mostKeys),
+		news: make(chan struct{}, 1), table: newTable(ranges...), columns: map[uint64]*column{}}
+	r.pageKeys = min(firstKeys, r.mostKeys)
+	r.look(time.Now())
+	if !once {
+		r.happened("the start", time.Now())
+	}
+	s.run.Store(r)
 	return r
 }
 
-func (r *run) began(now time.Time) {
-	if r.Began != nil {
-		r.Began(now)
-	}
+func (r *run) locked(do func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	do()
 }
 
-// Run goes round until ctx ends.
+// shortest time after which a row is due where nothing happened, unless the interval is shorter.
+const shortest = time.Minute
+
+// Run until ctx ends.
 func (s *Scrub) Run(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return nil
 	case <-s.Members.Known():
 	}
-	var before savedState
-	loaded := make(chan savedState, 1)
-	s.inTime(func() { loaded <- s.load() })
-	select {
-	case before = <-loaded:
-	default:
-	}
+	r := s.newRun(false, compare.Range{Key: firstKey, End: open(nil)})
+	defer r.reading.Wait()
 	s.Metrics.of(s.State)
-	r := s.newRun(before.Next, true)
-	if !before.Saved.IsZero() {
-		r.rounds.full, r.rounds.counted, r.rounds.oldest = before.Full, before.Saved, before.Oldest
+	for ctx.Err() == nil {
+		wait := time.Second
+		s.Comparer.Guard(func() {
+			var why compare.Reason
+			if s.Free != nil {
+				why = s.Free(ctx)
+			}
+			awaited := s.Incident.Awaited()
+			r.locked(func() {
+				now := time.Now()
+				r.look(now)
+				if r.notice(awaited, why, now); r.waits == "" {
+					wait = r.start(ctx, later(r.urgent, now.Add(-min(shortest, cmp.Or(s.Interval, day)))))
+				}
+			})
+			r.cover()
+		})
+		r.wait(ctx, wait)
 	}
-	defer r.save()
-	saved, due, waited := time.Now(), time.Now(), 0
-	var why compare.Reason
-	for {
-		since := s.wait(ctx, min(time.Until(due), time.Second))
-		began := time.Now()
-		if ctx.Err() != nil {
-			return nil
-		}
-		if since = cmp.Or(r.look(began), since); since != "" {
-			r.rounds.begin(r.walk.next, since, began)
-			r.begun = place{}
-			r.tell(why) // the next page may wait for a member
-		} else if began.Before(due) {
-			r.tell(why)
-			continue
-		}
-		why = r.step(ctx, r.rounds.stop(r.walk.next))
-		if ctx.Err() != nil {
-			return nil
-		}
-		now, pause := time.Now(), backoff(waited)
-		if why != "" {
-			waited++
-		} else {
-			r.round(now)
-			pause, waited = r.rounds.pause(now, now.Sub(began), cmp.Or(s.Interval, day)), 0
-		}
-		due = now.Add(max(pause, r.Comparer.Rest(r.asked)))
-		r.tell(why)
-		if now.Sub(saved) > time.Minute {
-			saved = now
-			r.save()
-		}
-	}
+	return nil
 }
 
-// wait for a while, or until something happens.
-func (s *Scrub) wait(ctx context.Context, d time.Duration) (since string) {
-	timer := time.NewTimer(max(0, d))
+// wait for a while, or until a member was read.
+func (r *run) wait(ctx context.Context, d time.Duration) {
+	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
 	case <-ctx.Done():
-	case since = <-s.marks:
+	case <-r.news:
 	case <-timer.C:
 	}
-	return since
 }
 
-// backoff before a page is tried again.
-func backoff(tries int) time.Duration {
-	const first, longest = 50 * time.Millisecond, 5 * time.Second
-	return min(first<<min(tries, 10), longest)
-}
-
-// round the key space: behind its end is its beginning.
-func (r *run) round(now time.Time) {
-	if r.walk.next == nil {
-		r.walk.next = firstKey
+func (r *run) happened(what string, at time.Time) {
+	if !r.once && !at.Before(r.urgent) {
+		r.urgent, r.since = at, what
 	}
-	next, ended := r.rounds.end(r.walk.next, now)
-	if r.walk.next = next; !ended {
+}
+
+// notice what has happened, and why nothing is to be read.
+func (r *run) notice(awaited time.Time, waits compare.Reason, now time.Time) {
+	if awaited.After(r.urgent) {
+		r.happened("members were found to differ", awaited)
+	}
+	if since := r.marked.Swap(nil); since != nil {
+		r.happened(*since, now)
+	}
+	quarantined := r.Comparer.Quarantine.Len()
+	if quarantined < r.closed {
+		r.happened("a range may be read again over which a member was lost", now)
+	}
+	if r.Comparer.Paused() {
+		waits = compare.Paused.Reason()
+	} else if r.waits == compare.Paused.Reason() {
+		r.happened("the shadow was paused", now)
+	}
+	r.closed, r.waits = quarantined, waits
+}
+
+// look who the members are, and over which connections.
+func (r *run) look(now time.Time) {
+	snap := r.Members.Snapshot()
+	for id := range r.columns {
+		if !slices.Contains(snap.Listed, id) {
+			delete(r.columns, id)
+			r.table.drop(id)
+		}
+	}
+	r.table.quorum = max(2, quorum.Of(len(snap.Listed)))
+	for _, id := range snap.Listed {
+		c := r.columns[id]
+		if c == nil {
+			c = &column{reader: reader{id: id}, credit: day / fullShare, counted: now}
+			r.columns[id] = c
+		}
+		if m := snap.Member(id); !c.busy {
+			c.member = m
+		}
+		if !c.reachable() {
+			c.missing(compare.Unreachable.Reason(), now)
+			continue
+		}
+		if c.failures == 0 {
+			c.failing, c.why = time.Time{}, ""
+		}
+		if epoch := c.member.Epoch(); epoch != c.epoch && epoch != 0 && !c.busy {
+			r.connected(c, epoch, now)
+		}
+	}
+}
+
+// connected takes in another connection to a member. Nobody is well who was not compared in this life, and in what was
+// written last. Once has compared each key on each member at some time, and ends however often one restarts.
+func (r *run) connected(c *column, epoch uint64, now time.Time) {
+	what := " came back"
+	if c.epoch == 0 {
+		what = " joined"
+	}
+	if c.epoch, c.compacted, c.backoff = epoch, 0, (time.Time{}); r.once {
 		return
 	}
-	r.begun = place{}
-	r.Metrics.round(r.rounds.last.complete())
-	if r.Ended != nil {
-		r.Ended(r.snap, r.rounds.last)
-	}
-	r.began(now)
+	c.connected, c.slow, c.failures, c.failing, c.why = now, false, 0, time.Time{}, ""
+	r.table.void(c.id)
+	r.happened(c.member.Name+what, now)
 }
 
-func (r *run) tell(waits compare.Reason) {
-	state := r.rounds.state(waits, r.missing)
-	r.state.Store(&state)
-	r.Metrics.tell(&state)
+// inOrder are the columns by their ids.
+func (r *run) inOrder() []*column {
+	return slices.SortedFunc(maps.Values(r.columns), func(a, b *column) int { return cmp.Compare(a.id, b.id) })
 }
 
-// step compares the next page, which ends before stop, and passes it; or it says why that has to wait.
-//
-// GUARANTEE G5: whatever the answers, the page is compared, or tried again, or said to be a gap.
-func (r *run) step(ctx context.Context, stop []byte) (why compare.Reason) {
-	if r.Free != nil {
-		if why = r.Free(ctx); why != "" {
-			return why
+// newest revision for rows that begin now, and since when members have told of it; 0: too few answer. It is the newest
+// that a quorum has. For Once it is the newest that all have, as long as nobody has compacted that.
+func (r *run) newest() (revision int64, known time.Time) {
+	var revisions []int64
+	var asked []time.Time
+	gone := int64(1) // the revision of an empty store
+	for _, c := range r.columns {
+		if c.member == nil || c.leftOut {
+			continue
+		}
+		if seen := c.member.Seen(); seen.Reachable && seen.Status != nil {
+			revisions, asked = append(revisions, revisionOf(c.member)), append(asked, seen.Asked)
+			gone = max(gone, c.compacted)
 		}
 	}
-	asked := time.Now()
-	low, high := revisions(r.asked)
-	switch {
-	case len(r.asked) < r.fewest():
-		return r.again(compare.Result{Reason: compare.TooFew}, asked)
-	case high == 1: // nothing was ever written
-		if r.walk.next = nil; r.endless {
-			r.walk.next = r.rounds.now.from
-		}
-		return ""
-	case low < 2:
-		return r.again(compare.Result{Reason: compare.Unpinned}, asked)
-	case r.endless && r.waitForLate(time.Now()):
-		return compare.FutureRev.Reason()
+	if len(revisions) < r.fewest() {
+		return 0, known
 	}
-	if r.apart(ctx) {
-		low = r.walk.own.Newest()
+	slices.Sort(revisions)
+	slices.SortFunc(asked, time.Time.Compare)
+	i := max(0, len(revisions)-r.table.quorum)
+	if known = asked[i]; r.once {
+		i = 0
 	}
-	why = "panic"
-	r.Comparer.Guard(func() {
-		res := r.walk.compare(ctx, r.asked, stop, low)
-		switch {
-		case r.Alone && res.Reason == compare.TooFew:
-			res.Reason = ""
-		case r.walk.own != nil && res.Outcome == compare.Divergent && !r.together(ctx):
-			res = compare.Result{Reason: compare.FutureRev.Reason(), Range: res.Range}
-		}
-		if why = r.again(res, asked); why == "" && ctx.Err() == nil { // or answers were cut short by our own stop
-			r.pass(res, asked)
-		}
-	})
-	return why
-}
-
-// apart has members whose revisions run apart asked at their own. Those of whom nobody knows which these are, are left
-// out of the page.
-func (r *run) apart(ctx context.Context) bool {
-	r.walk.own = nil
-	if r.Places == nil {
-		return false
+	for i < len(revisions)-r.fewest() && revisions[i] <= gone {
+		i++
 	}
-	if r.walk.own = r.Places(ctx, r.asked); r.walk.own == nil {
-		return false
-	}
-	r.asked = slices.DeleteFunc(r.asked, func(m *member.Member) bool {
-		unknown := r.walk.own[m.ID].Revision == 0
-		if unknown {
-			r.missing = append(r.missing, LeftOut{ID: m.ID, Name: m.Name, Reason: compare.FutureRev.Reason()})
-		}
-		return unknown
-	})
-	return true
-}
-
-// together tells whether the members went on alike since they were asked at their own revisions. Those that did not, as
-// they refuse what clients write, are left out for a while: the others are to be compared.
-func (r *run) together(ctx context.Context) bool {
-	ids := r.walk.own.Together(r.Places(ctx, r.asked))
-	if len(ids) == 0 || len(ids) == len(r.asked) {
-		return len(ids) > 0
-	}
-	var others []uint64
-	for _, m := range r.asked {
-		if !slices.Contains(ids, m.ID) {
-			others = append(others, m.ID)
-		}
-	}
-	r.leaveOut(others, compare.FutureRev.Reason(), time.Now())
-	return false
+	return revisions[i], known
 }
 
 // fewest members that are compared.
@@ -363,235 +307,157 @@ func (s *Scrub) fewest() int {
 	return 2
 }
 
-func (r *run) pass(res compare.Result, asked time.Time) {
-	r.tries = 0
-	r.walk.pass(res.Range)
-	r.rounds.passed(res, slices.Concat(r.missing, r.late), r.walk.splitter.left)
-	r.Metrics.page(res)
-	if res.Outcome == compare.Consistent {
-		for _, m := range r.asked {
+// start to read those members that may be read now; rows of before due begin anew. It returns when to look again, if no
+// member has answered before.
+func (r *run) start(ctx context.Context, due time.Time) (wait time.Duration) {
+	now := moment{Time: time.Now(), size: r.size()}
+	if now.newest, now.known = r.newest(); now.newest == 0 {
+		return time.Second
+	}
+	now.due, wait = earlier(due, now.known), time.Second
+	columns := r.inOrder()
+	slices.SortStableFunc(columns, func(a, b *column) int { return a.asked.Compare(b.asked) })
+	for _, c := range columns {
+		if c.busy || c.leftOut || !c.reachable() {
+			continue
+		}
+		hurry := r.once || r.table.since(c.id).Before(r.urgent)
+		if free := later(c.free(hurry), r.turn(c)); now.Before(free) {
+			wait = min(wait, free.Sub(now.Time))
+			continue
+		}
+		t, found := r.table.next(c.reader, now)
+		if !found {
+			continue
+		}
+		c.busy, c.asked = true, now.Time
+		r.reading.Go(func() {
+			defer r.done(c, t, hurry)
+			r.Comparer.Guard(func() { r.fill(ctx, c, t) })
+		})
+	}
+	return wait
+}
+
+// turn is when others leave room for a member. Within a budget a quorum is never read at the same moment, or clients'
+// writes would wait. A member that is slow, fails, or takes long over one read is no part of the quorum that writes
+// wait for: it takes turns with its like.
+func (r *run) turn(c *column) time.Time {
+	var others []time.Time
+	for _, other := range r.columns {
+		switch {
+		case !other.busy:
+		case r.pageByPage():
+			return other.asked.Add(day)
+		case other.quick() == c.quick():
+			others = append(others, other.asked.Add(longRead))
+		}
+	}
+	room := max(1, r.table.quorum-1)
+	if len(others) < room || r.Comparer.Budget().Bytes >= unlimited {
+		return time.Time{}
+	}
+	slices.SortFunc(others, time.Time.Compare)
+	return others[len(others)-room]
+}
+
+// pageByPage tells whether members are asked together for each row, one row after the other.
+func (r *run) pageByPage() bool { return r.Alone || r.once && r.Places != nil }
+
+// fill a member's cell, and say what differs in its row.
+func (r *run) fill(ctx context.Context, c *column, t task) {
+	var own member.Places
+	if r.Places != nil {
+		var members []*member.Member
+		r.locked(func() { members = r.partners(c) })
+		own = r.Places(ctx, members)
+	}
+	// A hash of one that runs apart from the quorum would differ from theirs at every revision.
+	together := t.Revision > 1 && (r.pageByPage() || own.Apart(c.id))
+	has, how, ownRead := content{end: closed(t.End), keys: t.keys, bytes: t.bytes}, compare.OK, member.Places(nil)
+	if together {
+		ownRead = own
+	}
+	if !together || t.keys == unknown {
+		has, how = r.read(ctx, c, t, ownRead)
+	}
+	differed := !r.once && r.Incident.Holds(t.Range)
+	var equal []uint64
+	r.locked(func() {
+		if c.slow = r.Comparer.Rest(c.member) > 0; how != compare.OK {
+			r.failed(c, t, how)
+			return
+		}
+		if t.first {
+			r.table.begin(&t, has, time.Now())
+		}
+		if !together {
+			if equal, together = r.table.fill(c.id, t, has, differed); !together {
+				c.succeeded()
+			}
+		}
+		if together && t.current() {
+			t.row.taken = time.Now()
+		}
+	})
+	switch {
+	case how != compare.OK:
+	case together:
+		r.together(ctx, c, t, own != nil)
+	case has.hash == 0:
+		r.Metrics.page(compare.Inconclusive, has.gap, 0)
+	case len(equal) > 1 && t.Revision > 1:
+		r.verify(equal, has)
+	}
+}
+
+// failed takes in how a member did not answer a row.
+func (r *run) failed(c *column, t task, how compare.Kind) {
+	c.failed(how, t.Revision, c.asked)
+	switch how {
+	case compare.Timeout, compare.Refused, compare.Exhausted, compare.Impossible: // the row may be the reason
+		t.postpone(c.id)
+	case compare.Unreachable:
+		if t.keys != unknown && r.Comparer.Quarantine.Covers(t.Range) {
+			t.row.gap = compare.Quarantined.Reason()
+		}
+	}
+}
+
+// verify notes of members that they hold the same in a row.
+func (r *run) verify(ids []uint64, has content) {
+	if len(ids) == 2 { // once for each row
+		r.Metrics.page(compare.Consistent, "", has.keys)
+	}
+	snap := r.Members.Snapshot()
+	for _, id := range ids {
+		if m := snap.Member(id); m != nil {
 			m.Verify(time.Now())
 		}
 	}
-	r.compared(r.snap, res, asked)
 }
 
-// again says why a page is to be tried once more, if it is. Members because of whom it cannot be compared are left out
-// at last, where there are others.
-func (r *run) again(res compare.Result, asked time.Time) compare.Reason {
-	// attempts at a page that is not answered alike, before it is passed.
-	const attempts = 5
-	now := time.Now()
-	if r.tries++; r.tries == 1 {
-		r.tried = now
-	}
-	blocking, why := blocked(r.asked, res)
-	ids := slices.DeleteFunc(slices.Clone(blocking), func(id uint64) bool {
-		return r.members[id].waited(now) < r.patienceWith(id, why)
-	})
-	r.stalled(blocking, res, asked, now)
-	switch {
-	case why != "":
-		if len(blocking) > 0 && len(ids) == 0 || len(blocking) == 0 && now.Sub(r.tried) < r.patienceWith(0, why) {
-			return why
+// done frees a member for its next read, also after a panic. Where nothing happened it is read for a hundredth of the
+// time, or for more where a row would take longer than its part of the interval.
+func (r *run) done(c *column, t task, hurry bool) {
+	const reserve = 0.95
+	r.locked(func() {
+		now := time.Now()
+		if c.busy = false; !t.row.taken.Before(c.asked) {
+			t.row.taken = time.Time{}
 		}
-		if r.stuck = len(ids) == 0 || len(r.asked)-len(ids) < r.fewest(); r.stuck && r.endless {
-			return why
-		}
-		if why == compare.Denied.Reason() &&
-			slices.ContainsFunc(r.asked, func(m *member.Member) bool { return r.members[m.ID].reads }) {
-			why = deniedAlone
-		}
-		r.leaveOut(ids, why, now)
-		r.tries = 0
-		if r.stuck && len(ids) > 0 {
-			return compare.TooFew
-		}
-		return why
-	case res.Reason == "" || final(res):
-		return ""
-	case r.tries < attempts:
-		return res.Reason
-	}
-	return ""
-}
-
-// final tells whether a page is answered alike the next time. What was quarantined while differences were confirmed is
-// left out of the page then.
-func final(res compare.Result) bool {
-	switch res.Reason {
-	case compare.Quarantined.Reason():
-		return len(res.Answers) == 0
-	case compare.Exhausted.Reason():
-		return len(res.Range.End) == 0 // one value that is too large
-	}
-	return res.Reason == compare.Impossible.Reason() // a record has rotted
-}
-
-// Once compares the keys that begin with a prefix, from a key on. Members that cannot be asked are left out in the end,
-// and are listed as missing. The error says why it ended before the end; next is the last key that was compared, to go
-// on from.
-func (s *Scrub) Once(ctx context.Context, from, prefix []byte) (round Round, next []byte, err error) {
-	if bytes.Compare(from, prefix) < 0 {
-		from = prefix
-	}
-	r := s.newRun(from, false)
-	if err := r.over(ctx, Successor(prefix)); err != nil {
-		r.look(time.Now())
-		for _, m := range r.missing {
-			r.rounds.now.miss(m)
-		}
-		if next = r.rounds.now.last; next == nil {
-			next = r.walk.next
-		}
-		return r.rounds.now.Round, next, err
-	}
-	r.behind(ctx)
-	return r.rounds.now.Round, nil, nil
-}
-
-// over all that is to be compared, up to a key.
-func (r *run) over(ctx context.Context, stop []byte) error {
-	if r.Only == nil {
-		return r.through(ctx, stop)
-	}
-	for _, one := range r.Only {
-		r.walk.next = one.Key
-		if err := r.through(ctx, closed(one.End)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// through the key space, up to a key.
-func (r *run) through(ctx context.Context, stop []byte) error {
-	defer func() { r.walk.settle(ctx, r.asked) }()
-	for r.walk.next != nil && (stop == nil || before(r.walk.next, stop)) {
-		r.look(time.Now())
-		why := r.step(ctx, stop)
-		r.tell(why)
-		switch {
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		case r.stuck:
-			return errors.New(why.Text())
-		case why != "":
-			r.wait(ctx, backoff(r.tries))
-		}
-	}
-	return nil
-}
-
-// behind notes members that do not catch up with what others have by now: only what they have was compared.
-func (r *run) behind(ctx context.Context) {
-	const longest = 3 * time.Second
-	lag := min(cmp.Or(r.Patience, longest), longest)
-	began := time.Now()
-	_, r.rounds.now.highest = revisions(r.asked)
-	for ctx.Err() == nil {
-		behind := slices.DeleteFunc(slices.Clone(r.asked), func(m *member.Member) bool {
-			return revisionOf(m) >= r.rounds.now.highest
-		})
-		if len(behind) == 0 {
+		if r.once {
 			return
 		}
-		if time.Since(began) > lag {
-			for _, m := range behind {
-				r.rounds.now.miss(LeftOut{ID: m.ID, Name: m.Name, Reason: compare.FutureRev.Reason(), Older: true})
-			}
-			return
+		took, part := now.Sub(c.asked), reserve*float64(cmp.Or(r.Interval, day))/float64(len(r.table.rows))
+		c.pause = now.Add(min((slowShare-1)*took, time.Duration(part)-took))
+		if paid := float64(t.row.bytes) / r.Comparer.Budget().Bytes; hurry { // the budget may have been saved up
+			c.spend(now, max(took, time.Duration(paid*float64(time.Second))))
 		}
-		r.wait(ctx, backoff(0))
-	}
-}
-
-// CaughtUp takes back that members are missing because they are behind, of those who are not any more.
-func (s *Scrub) CaughtUp(round *Round) {
-	snap := s.Members.Snapshot()
-	round.Missing = slices.DeleteFunc(round.Missing, func(missing LeftOut) bool {
-		m := snap.Member(missing.ID)
-		return missing.Reason == compare.FutureRev.Reason() && m != nil && revisionOf(m) >= round.highest
+		c.backoff = later(c.backoff, now.Add(r.Comparer.Rest(c.member)))
 	})
-}
-
-// Successor is the first key behind all that begin with a prefix; nil where there is none.
-func Successor(prefix []byte) []byte {
-	for n := len(prefix); n > 0; n-- {
-		if prefix[n-1] < 0xff {
-			end := bytes.Clone(prefix[:n])
-			end[n-1]++
-			return end
-		}
-	}
-	return nil
-}
-
-// savedState is what a restart needs to know.
-type savedState struct {
-	Next   []byte // key to go on from
-	Oldest time.Time
-	Full   time.Duration // for which it may go at its full budget …
-	Saved  time.Time     // … as of then
-}
-
-// inTime gives the disk a second for something. Where it hangs the scrub goes on, and nothing more is asked of the disk
-// before it answers.
-func (s *Scrub) inTime(do func()) {
-	if !s.disk.TryLock() {
-		return
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		defer s.disk.Unlock()
-		s.Comparer.Guard(do)
-	}()
 	select {
-	case <-done:
-	case <-time.After(time.Second):
-	}
-}
-
-func (s *Scrub) load() (m savedState) {
-	if s.StateFile == "" {
-		return m
-	}
-	b, err := os.ReadFile(s.StateFile)
-	if err == nil {
-		err = json.Unmarshal(b, &m)
-	}
-	if err != nil {
-		if !errors.Is(err, fs.ErrNotExist) {
-			s.warn(fmt.Errorf("where the scrub was cannot be read, it begins with the first key: %w", err))
-		}
-		return savedState{}
-	}
-	return m
-}
-
-// save in one piece.
-func (r *run) save() {
-	if r.StateFile == "" {
-		return
-	}
-	next := r.StateFile + ".next"
-	b, err := json.Marshal(savedState{r.walk.next, r.rounds.oldest, r.rounds.full, r.rounds.counted})
-	r.inTime(func() {
-		if err == nil {
-			err = os.WriteFile(next, b, 0o600)
-		}
-		if err == nil {
-			err = os.Rename(next, r.StateFile)
-		}
-		if err != nil {
-			r.warn(fmt.Errorf("where the scrub is cannot be kept, a restart begins with the first key: %w", err))
-		}
-	})
-}
-
-func (s *Scrub) warn(err error) {
-	if s.Logger != nil {
-		s.Logger.Warn(err.Error())
+	case r.news <- struct{}{}:
+	default:
 	}
 }

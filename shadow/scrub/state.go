@@ -1,84 +1,252 @@
 package scrub
 
 import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// State of now; nil before all was looked at for the first time.
-func (s *Scrubber) State() *State {
-	return s.state.Load().with(func() bool { return s.suspects.Load() > 0 || s.Doubted != nil && s.Doubted() })
+// Answer is the one of three things that the scrub can say.
+type Answer string
+
+// The answers. Whether members are healthy does not hang on them.
+const (
+	Differs Answer = "differs" // some keys did, when they were last compared
+	// nothing was found, and something happened since which not all was compared, or a member is away
+	Comparing Answer = "comparing"
+	Equal     Answer = "equal" // all that can be compared
+)
+
+// State of the scrub.
+type State struct {
+	Answer      Answer
+	Doubted     bool      // all was equal, and answers differ that came since
+	Differing   int64     // keys
+	Since       string    // what happened last: "etcd-3 came back"
+	Compared    float64   // share of all keys on all members since then; an estimate
+	Keys, Bytes int64     // that were compared since then; that were read in all
+	Oldest      time.Time // since when every key was compared on all members; zero: not yet
+	Gaps        []Gap     // the first hundred
+	Missing     []LeftOut // members that are not compared now
+	Waits       compare.Reason
 }
 
-// tell what the table can say.
-func (s *Scrubber) tell(snap *member.Snapshot, now time.Time) {
-	state := &State{Answer: Equal}
-	s.locked(func() {
-		state.Round.Since, state.Waits, state.Oldest = s.since, s.waits, now
-		var there []Column
-		for _, id := range snap.Listed {
-			if c := s.columns[id]; c != nil {
-				there = append(there, c.Column)
-			}
-			if since := s.covered[id]; since.Before(state.Oldest) {
-				state.Oldest = since
-			}
-			if why := s.columns[id].missing(); why != "" {
-				out := LeftOut{ID: id, Reason: why}
-				if m := snap.Member(id); m != nil {
-					out.Name = m.Name
-				}
-				state.Missing = append(state.Missing, out)
+// Gap is a part of the key space that could not be compared.
+type Gap struct {
+	From, To []byte // To nil: the end of the key space
+	Reason   compare.Reason
+}
+
+// passes tells whether a gap is compared once its reason is over. A value that is too large never is, and never was.
+func passes(gap compare.Reason) bool { return gap != "" && gap != compare.Exhausted.Reason() }
+
+func gaps(rows []*row) (first []Gap, all int64) {
+	const shown, longest = 100, 4 << 10 // a key can have 1.5 MiB
+	start := func(key []byte) []byte { return bytes.Clone(key[:min(len(key), longest)]) }
+	for _, row := range rows {
+		if row.gap == "" {
+			continue
+		}
+		if all++; all <= shown {
+			first = append(first, Gap{From: start(row.from), To: start(row.to), Reason: row.gap})
+		}
+	}
+	return first, all
+}
+
+// LeftOut is a member that is not compared, in some rows or all.
+type LeftOut struct {
+	ID     uint64
+	Name   string // "" where nobody knows
+	Reason compare.Reason
+	Older  bool // it was compared all the same, as it was at the revision that it has
+}
+
+// deniedAlone is why a member is left out that refuses a read, where others allow it to the same user. Users and roles
+// are in the log, as keys are.
+const deniedAlone compare.Reason = "refuses the read that others allow to the same user: it holds other users or " +
+	"roles, see parallax runbook auth"
+
+func (r *run) leftOut(c *column, why compare.Reason) LeftOut {
+	out := LeftOut{ID: c.id, Reason: why}
+	if c.member != nil {
+		out.Name = c.member.Name
+	}
+	allows := func(other *column) bool { return other.reads && other.why != why }
+	if why == compare.Denied.Reason() && slices.ContainsFunc(r.inOrder(), allows) {
+		out.Reason = deniedAlone
+	}
+	return out
+}
+
+// State of now; nil before the members are known.
+func (s *Scrub) State() *State {
+	r := s.run.Load()
+	if r == nil {
+		return nil
+	}
+	var state *State
+	r.locked(func() { state = r.state(time.Now()) })
+	if state.Answer == Equal && !r.once && s.Incident.Doubted() {
+		state.Answer, state.Doubted = Comparing, true
+	}
+	return state
+}
+
+// lasting is after how long a member that fails is missing: a healthy one may be a moment late with a revision.
+const lasting = 3 * time.Second
+
+func (r *run) state(now time.Time) *State {
+	s := &State{Answer: Equal, Since: r.since, Waits: r.waits, Bytes: r.bytes.Load()}
+	s.Gaps, _ = gaps(r.table.rows)
+	since, unread := r.covered()
+	var there []uint64
+	for _, c := range r.inOrder() {
+		switch {
+		case !c.reachable():
+			s.Missing = append(s.Missing, r.leftOut(c, compare.Unreachable.Reason()))
+		case c.leftOut || c.failures > 0 && now.Sub(c.failing) > lasting:
+			s.Missing = append(s.Missing, r.leftOut(c, c.why))
+		default:
+			there = append(there, c.id)
+		}
+	}
+	all, done := int64(0), int64(0)
+	for _, row := range r.table.rows {
+		s.Differing += row.differing
+		n := int64(0)
+		for _, id := range there {
+			if own := row.cell(id); r.once && own.state != empty || !r.once && !own.compared.Before(r.urgent) {
+				n++
 			}
 		}
-		state.Differing, state.Compared, state.Gaps = s.table.state(there, s.urgent)
+		keys := row.keys
+		if keys == unknown {
+			keys = r.splitter.left
+		}
+		if all, done = all+(keys+1)*int64(len(there)), done+(keys+1)*n; n >= int64(r.fewest()) {
+			s.Keys += keys
+		}
+	}
+	s.Compared = float64(done) / float64(max(1, all))
+	oldest := oldestOf(since, slices.Collect(maps.Keys(r.columns)))
+	if !unread {
+		s.Oldest = oldest
+	}
+	switch {
+	case s.Differing > 0:
+		s.Answer = Differs
+	case len(s.Missing) > 0 || oldest.Before(r.urgent):
+		s.Answer = Comparing
+	}
+	return s
+}
+
+// covered is since when all keys of each member were compared over its connection of now; with unread, all but some
+// that will be when a reason is over.
+func (r *run) covered() (since map[uint64]time.Time, unread bool) {
+	since = map[uint64]time.Time{}
+	for id, c := range r.columns {
+		if at := r.table.since(id); !at.IsZero() && c.member != nil && c.member.Epoch() == c.epoch {
+			since[id] = at
+		}
+	}
+	return since, slices.ContainsFunc(r.table.rows, func(row *row) bool { return passes(row.gap) })
+}
+
+func oldestOf(since map[uint64]time.Time, members []uint64) (oldest time.Time) {
+	for i, id := range members {
+		if i == 0 || since[id].Before(oldest) {
+			oldest = since[id]
+		}
+	}
+	return oldest
+}
+
+// coverage that the incident and the metrics were told of.
+type coverage struct {
+	looked  time.Time
+	next    map[uint64]time.Time // is told at the next look, if it still holds then
+	unread  bool                 // … but for some keys
+	told    map[uint64]time.Time
+	counted time.Time // when all keys had last been compared anew
+}
+
+// cover tells the incident since when all keys of each member were compared. It does so a second late: a member that is
+// ahead of the rows' revisions shows in its Status by then.
+func (r *run) cover() {
+	c, now := &r.coverage, time.Now()
+	if now.Sub(c.looked) < time.Second {
+		return
+	}
+	var since map[uint64]time.Time
+	var unread bool
+	var state *State
+	var unborn []uint64
+	var listed int
+	r.locked(func() {
+		since, unread = r.covered()
+		state, listed = r.state(now), len(r.columns)
+		for id, c := range r.columns {
+			if c.member == nil {
+				unborn = append(unborn, id)
+			}
+		}
 	})
-	switch {
-	case state.Differing > 0:
-		state.Answer = Differs
-	case len(state.Missing) > 0 || state.Compared < 1 || state.Oldest.IsZero():
-		state.Answer = Comparing
+	there := slices.DeleteFunc(slices.Collect(maps.Keys(since)), func(id uint64) bool {
+		return slices.ContainsFunc(state.Missing, func(m LeftOut) bool { return m.ID == id })
+	})
+	if len(there)+len(state.Missing) == listed && oldestOf(since, there).After(c.counted) {
+		r.Metrics.round(len(state.Missing)+len(state.Gaps) == 0)
+		c.counted = now
 	}
-	s.state.Store(state)
-	s.Metrics.tell(state)
-	if state.Oldest.After(s.round) {
-		s.Metrics.round(true)
-		s.round = now
+	r.Metrics.tell(state)
+	for _, id := range unborn { // a member that never started holds nothing
+		since[id] = oldestOf(since, there)
 	}
+	tell := c.next
+	maps.DeleteFunc(tell, func(id uint64, at time.Time) bool { return since[id].Before(at) })
+	if c.looked, c.next = now, since; !maps.Equal(tell, c.told) {
+		r.Incident.Covered(tell, unread || c.unread)
+		c.told = tell
+	}
+	c.unread = unread
 }
 
-// missing says why a member is not compared now.
-func (c *column) missing() compare.Reason {
-	switch {
-	case c == nil || c.Epoch == 0:
-		return compare.Unreachable.Reason()
-	case c.Future > 0:
-		return compare.FutureRev.Reason()
+// Text says it to a person.
+func (s *State) Text(now time.Time) string {
+	if s == nil {
+		return "did not begin yet"
 	}
-	return c.why
-}
-
-// state has how many keys differ, what share of the cells was compared since then, and what could not be.
-func (t *Table) state(there []Column, urgent time.Time) (differ int64, compared float64, gaps []Gap) {
-	const shown = 100
-	all, done := 0, 0
-	for i, row := range t.rows {
-		differ += int64(row.differ)
-		gap := compare.Reason("")
-		for _, c := range there {
-			own := row.cell(c)
-			if own.gap() {
-				gap = own.why
-			}
-			if own.gap() || !own.compared.Before(urgent) {
-				done++
-			}
+	var text string
+	switch s.Answer {
+	case Differs:
+		text = "some keys differ" // the incident counts them
+	case Comparing:
+		if text = "some answers differ: members are being compared again"; s.Doubted {
+			break
 		}
-		if all += t.Members; gap != "" && len(gaps) < shown {
-			gaps = append(gaps, Gap{From: start(row.from), To: start(t.end(i)), Reason: gap})
+		text = fmt.Sprintf("%d %% compared since %s", int(100*s.Compared), s.Since)
+	case Equal:
+		text = "all equal"
+		if !s.Oldest.IsZero() {
+			text += fmt.Sprintf(", the oldest comparison is %s old", now.Sub(s.Oldest).Round(time.Second))
 		}
 	}
-	return differ, float64(done) / float64(max(1, all)), gaps
+	if n := len(s.Gaps); n > 0 {
+		text += fmt.Sprintf("; ranges not compared: %d", n)
+	}
+	for _, m := range s.Missing {
+		text += fmt.Sprintf("; without %s: %s", cmp.Or(m.Name, member.FormatID(m.ID)), m.Reason.Text())
+	}
+	if s.Waits != "" {
+		text += "; waits: " + s.Waits.Text()
+	}
+	return text
 }

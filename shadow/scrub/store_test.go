@@ -95,7 +95,7 @@ type bench struct {
 	*Scrub
 	cluster   *membertest.Cluster
 	stores    [3]*store
-	differing []string // keys
+	differing []string // keys, ascending
 	pages     []compare.Result
 }
 
@@ -123,7 +123,8 @@ func newBench(t testing.TB) *bench {
 			for _, d := range res.Differences {
 				b.differing = append(b.differing, string(d.Key))
 			}
-			b.pages = append(b.pages, res)
+			slices.Sort(b.differing)
+			b.differing, b.pages = slices.Compact(b.differing), append(b.pages, res)
 		},
 	}
 	return b
@@ -137,7 +138,7 @@ func (b *bench) hold(kvs []*mvccpb.KeyValue) {
 	}
 }
 
-func (b *bench) round(t testing.TB, from, prefix string) Round {
+func (b *bench) once(t testing.TB, from, prefix string) Report {
 	t.Helper()
 	r, next, err := b.Once(t.Context(), []byte(from), []byte(prefix))
 	if err != nil || next != nil {

@@ -63,7 +63,7 @@ func kill(t *testing.T, m *membertest.Member) (done chan struct{}) {
 
 func spoil(kv *mvccpb.KeyValue) { kv.Value = []byte("spoiled") }
 
-func (b *bench) wants(t *testing.T, r Round, keys int, differing ...string) {
+func (b *bench) wants(t *testing.T, r Report, keys int, differing ...string) {
 	t.Helper()
 	if r.Keys != int64(keys) || r.GapCount != 0 || len(r.Missing) != 0 || !slices.Equal(b.differing, differing) ||
 		r.Differing != int64(len(differing)) {
@@ -73,26 +73,11 @@ func (b *bench) wants(t *testing.T, r Round, keys int, differing ...string) {
 
 func TestAnEmptyStoreIsConsistent(t *testing.T) {
 	b := newBench(t)
-	b.wants(t, b.round(t, "", ""), 0)
+	b.wants(t, b.once(t, "", ""), 0)
 	for _, m := range b.cluster.Members {
 		m.Change(func(m *membertest.Member) { m.Revision = 1 }) // nothing was ever written
 	}
-	b.wants(t, b.round(t, "", ""), 0)
-}
-
-// All go back to before the first write, while the scrub is at some key: the round ends, and does not go on for ever.
-func TestARoundOfNothingEnds(t *testing.T) {
-	b := newBench(t)
-	for i, m := range b.cluster.Members {
-		m.Change(func(m *membertest.Member) { m.Revision = 1 })
-		b.probed(t, uint64(i+1), 1)
-	}
-	r := b.newRun([]byte("/k"), true)
-	r.look(time.Now())
-	why := r.step(t.Context(), nil)
-	if r.round(time.Now()); why != "" || r.rounds.last.Began.IsZero() {
-		t.Errorf("%q, and goes on from %q", why, r.walk.next)
-	}
+	b.wants(t, b.once(t, "", ""), 0)
 }
 
 func TestFromAKeyAndWithinAPrefix(t *testing.T) {
@@ -101,13 +86,13 @@ func TestFromAKeyAndWithinAPrefix(t *testing.T) {
 	for _, k := range []string{"/a", "/b/1", "/b/3", "/c"} {
 		b.stores[1].change(k, spoil)
 	}
-	b.wants(t, b.round(t, "", "/b/"), 4, "/b/1", "/b/3")
+	b.wants(t, b.once(t, "", "/b/"), 4, "/b/1", "/b/3")
 	b.differing = nil
-	b.wants(t, b.round(t, "/b/2", "/b/"), 3, "/b/3")
+	b.wants(t, b.once(t, "/b/2", "/b/"), 3, "/b/3")
 	b.differing = nil
-	b.wants(t, b.round(t, "/b/2", ""), 4, "/b/3", "/c")
+	b.wants(t, b.once(t, "/b/2", ""), 4, "/b/3", "/c")
 	b.differing = nil
-	b.wants(t, b.round(t, "/d", "/b/"), 0)
+	b.wants(t, b.once(t, "/d", "/b/"), 0)
 }
 
 // A compaction in the middle costs a new revision, and nothing else.
@@ -123,7 +108,7 @@ func TestCompactedUnderneath(t *testing.T) {
 			s.mu.Unlock()
 		}
 	})
-	b.wants(t, b.round(t, "", ""), 3000, "/k/02500")
+	b.wants(t, b.once(t, "", ""), 3000, "/k/02500")
 }
 
 // What is written meanwhile is no difference, wherever it arrives first.
@@ -142,17 +127,9 @@ func TestWritesUnderneath(t *testing.T) {
 			return nil
 		}
 	}
-	compared := b.Compared
-	b.Compared = func(snap *member.Snapshot, res compare.Result, asked time.Time) {
-		if compared(snap, res, asked); res.Range.Next() == nil { // what was written arrives everywhere at last
-			for _, m := range b.cluster.Members {
-				m.Change(func(m *membertest.Member) { m.Revision = 300 })
-			}
-		}
-	}
-	r := b.round(t, "", "")
-	if len(b.differing) > 1 || r.GapCount != 0 || len(r.Missing) != 0 || len(b.differing) == 1 &&
-		b.differing[0] != "/k/02900" {
+	b.Patience = time.Millisecond // what was written never arrives everywhere
+	r := b.once(t, "", "")
+	if len(b.differing) > 1 || r.GapCount != 0 || len(b.differing) == 1 && b.differing[0] != "/k/02900" {
 		t.Errorf("%+v, %q", r, b.differing)
 	}
 }
@@ -163,7 +140,7 @@ func TestAMemberRestarts(t *testing.T) {
 	b.hold(kvs(numbered(6000), 10))
 	b.stores[1].change("/k/05900", spoil)
 	b.stores[1].at("/k/01500", func() { kill(t, b.cluster.Members[2]) })
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if r.GapCount > 1 { // a page that was being read when the connection broke
 		t.Errorf("%+v", r.Gaps)
 	}
@@ -179,7 +156,7 @@ func TestAMemberStaysAway(t *testing.T) {
 	b.hold(kvs(numbered(1000), 10))
 	b.stores[0].change("/k/00900", spoil)
 	b.cluster.Members[2].Stop()
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if len(r.Missing) != 1 || r.Missing[0].ID != 3 || !slices.Equal(b.differing, []string{"/k/00900"}) {
 		t.Errorf("%+v, %q", r, b.differing)
 	}
@@ -189,17 +166,21 @@ func TestAMemberStaysAway(t *testing.T) {
 	}
 }
 
-// A member whose revision stands still agrees with all at the revisions that it has. That is no proof of health.
+// A member whose revision stands still agrees with all at the revisions that it has. That is no proof of health, and
+// hides nothing that the others have written since (T21).
 func TestAMemberStaysBehind(t *testing.T) {
 	b := newBench(t)
 	b.Patience = 200 * time.Millisecond
-	b.hold(kvs(numbered(100), 10))
+	all := kvs(numbered(100), 10)
+	all[60].ModRevision = 95
+	b.hold(all)
 	b.stores[0].change("/k/00050", spoil)
+	b.stores[0].change("/k/00060", spoil)
 	b.cluster.Members[1].Change(func(m *membertest.Member) { m.Revision = 90 })
 	b.probed(t, 2, 90)
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if len(r.Missing) != 1 || r.Missing[0].ID != 2 || r.Missing[0].Reason != compare.FutureRev.Reason() ||
-		b.pages[0].Range.Revision != 90 || len(b.differing) != 1 {
+		r.Oldest != 90 || !slices.Equal(b.differing, []string{"/k/00050", "/k/00060"}) {
 		t.Errorf("%+v, %q", r, b.differing)
 	}
 }
@@ -214,7 +195,7 @@ func TestAnUnstableAnswerIsAGap(t *testing.T) {
 		b.stores[2].change("/k/00050", func(kv *mvccpb.KeyValue) { kv.Value = []byte{n} })
 		return nil
 	}
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if r.GapCount != 1 || r.Gaps[0].Reason != compare.Unstable || len(b.differing) != 0 || r.Keys != 100 {
 		t.Errorf("%+v, %d found", r, len(b.differing))
 	}
@@ -227,7 +208,7 @@ func TestAQuarantinedRangeIsPassed(t *testing.T) {
 	b.stores[0].change("/k/00700", spoil)
 	b.stores[0].change("/k/01999", spoil)
 	b.stores[1].at("/k/00700", func() { <-kill(t, b.cluster.Members[1]) }) // in the middle of the read
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if r.GapCount != 1 || r.Gaps[0].Reason != compare.Quarantined.Reason() ||
 		!slices.Equal(b.differing, []string{"/k/01999"}) {
 		t.Errorf("%+v, %q", r, b.differing)
@@ -238,11 +219,6 @@ func TestAQuarantinedRangeIsPassed(t *testing.T) {
 	g := r.Gaps[0]
 	if r.Keys < 900 {
 		t.Errorf("only %d keys were compared, the gap is [%q, %q)", r.Keys, g.From, g.To)
-	}
-	stop := compare.After(g.From) // as a mark that lies within: the round must not go past it
-	if res := newWalk(b.Comparer, g.From).compare(t.Context(), b.Members.Snapshot().Members, stop,
-		100); !bytes.Equal(res.Range.End, stop) {
-		t.Errorf("it ends at %q, not %q", res.Range.End, stop)
 	}
 }
 
@@ -261,7 +237,7 @@ func TestAMemberIsLostOverAFarEnd(t *testing.T) {
 			return nil
 		}
 	}
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if r.GapCount != 1 || r.Gaps[0].Reason != compare.Quarantined.Reason() || r.Keys < 4900 ||
 		!slices.Equal(b.differing, []string{"/k/04000"}) {
 		t.Errorf("%+v, %q", r, b.differing)
@@ -298,7 +274,17 @@ func TestSizes(t *testing.T) {
 	b.stores[1].change("/k/00295", spoil)
 	large := string(all[len(all)-2].Key)
 	b.stores[2].change(large, spoil)
-	b.wants(t, b.round(t, "", ""), 303, "/k/00295", large)
+	b.wants(t, b.once(t, "", ""), 303, "/k/00295", large)
+}
+
+// A member that holds far more than the others, wherever the rows end.
+func TestAMemberHoldsFarMore(t *testing.T) {
+	b := newBench(t)
+	for _, s := range b.stores {
+		b.hold(kvs(numbered(100), 10))
+		s.set(kvs(numbered(6000), 10))
+		b.wants(t, b.once(t, "", ""), 6000, numbered(6000)[100:]...)
+	}
 }
 
 // A key that rots in its record, while the index of the member still has it: it is named where it is missing, and the
@@ -312,13 +298,13 @@ func TestRottedKeys(t *testing.T) {
 	} {
 		b.hold(kvs(numbered(1000), 10))
 		b.cluster.Members[2].Change(func(m *membertest.Member) { m.Range = b.stores[2].rotted("/k/00500", c.becomes) })
-		b.wants(t, b.round(t, "", "/k/"), 1000, c.differing)
+		b.wants(t, b.once(t, "", "/k/"), 1000, c.differing)
 	}
 	// It stands where no other member has a key: the two answers are alike but for that.
 	b.hold(kvs(numbered(1000), 10))
 	b.stores[2].set(kvs(append(numbered(1000), "/k/00500-ghost"), 10))
 	b.cluster.Members[2].Change(func(m *membertest.Member) { m.Range = b.stores[2].rotted("/k/00500-ghost", "/z") })
-	if r := b.round(t, "", "/k/"); r.GapCount != 1 || r.Gaps[0].Reason != compare.Impossible.Reason() ||
+	if r := b.once(t, "", "/k/"); r.GapCount != 1 || r.Gaps[0].Reason != compare.Impossible.Reason() ||
 		len(b.differing) != 0 {
 		t.Errorf("%+v; differing %q, want one gap", r, b.differing)
 	}
@@ -352,7 +338,7 @@ func TestValuesThatAreTooLargeToBeRead(t *testing.T) {
 	b.stores[2].change("/k/00900", func(kv *mvccpb.KeyValue) { kv.ModRevision++ })
 	b.stores[2].change("/k/01997", spoil)
 	b.stores[0].set(all[:1998]) // lacks a key that is too large, and all behind it
-	r := b.round(t, "", "")
+	r := b.once(t, "", "")
 	if r.Keys != 2000 || len(r.Missing) != 0 ||
 		!slices.Equal(b.differing, []string{"/k/00302", "/k/00900", "/k/01997", "/k/01998", "/k/01999"}) {
 		t.Errorf("%d keys; differing %q, away %v", r.Keys, b.differing, r.Missing)

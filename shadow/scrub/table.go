@@ -2,295 +2,339 @@ package scrub
 
 import (
 	"bytes"
-	"hash/maphash"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
-// Table of what members hold: a row for each range of keys, without gaps, and a column for each member.
+// table of what members hold: a row for each range of keys, and in it a cell for each member.
 //
 // A row has a revision, at which each member is read as soon as it may be. What a member holds there never changes, so
-// no member waits for another: two cells of a row are compared when the second one is there. Sums that differ are a
-// reason to ask both members again, and never evidence.
+// no member waits for another: a cell is compared with those that are there already. Hashes that differ are a reason to
+// ask the members again, and never evidence.
 //
 // The table has no clock, no network and no log. GUARANTEE G7: of each range it holds a key and some numbers, and no
 // answer.
-type Table struct {
-	// Members that there are. A quorum of them has to be read at one revision: two that are equal tell nothing of two
-	// others.
-	Members int
-
-	rows []*row // ascending; each ends where the next one begins, and the last one with all keys
+type table struct {
+	rows []*row // ascending
+	// quorum of members has to be read at one revision: two that are equal tell nothing of two others.
+	quorum int
 }
 
 type row struct {
-	from     []byte
-	keys     int       // that were there last; unknown: nobody has looked
-	revision int64     // at which members are read …
-	begun    time.Time // … since then; what was read before is old
-	known    time.Time // when it was the newest revision
-	ending   bool      // the first member is read at this revision, and the row may end earlier then
-	differ   int       // keys that did when members were compared last, if not all were found equal since
-	cells    map[uint64]cell
+	from, to    []byte // to nil: the end of all keys
+	keys, bytes int64  // that were there last; keys is unknown where nobody has looked
+	cells       []cell
+
+	revision int64     // at which members are read; 0: the row has to begin anew
+	known    time.Time // when that was the newest revision
+	begun    time.Time // when the first member had been read there
+	taken    time.Time // since when a member is read to begin the row anew, or all are asked again; zero: nobody is
+
+	differing int64          // keys, when members were last asked again
+	gap       compare.Reason // why not all of the row could be compared
 }
 
-// unknown is how many keys a range has in which nobody has looked.
+// unknown is how many keys a row has in which nobody has looked.
 const unknown = -1
 
 type cell struct {
-	epoch    uint64         // of the connection over which the member was read
-	sum      uint64         // 0: the row was compared otherwise, or not read
-	why      compare.Reason // not all of it was read
-	read     time.Time      // when the member was asked last
-	compared time.Time      // since when all that it showed was compared with what a quorum did
+	member   uint64
+	state    cellState
+	hash     uint64    // of what the member holds at the row's revision
+	read     time.Time // when the member was last read there, or failed to answer this row
+	compared time.Time // since when all of the row was compared with what a quorum holds
 }
 
-// gap tells whether nothing is known of the cell.
-func (c cell) gap() bool { return c.sum == 0 && c.why != "" }
+type cellState uint8
 
-// Column is a member that can be read, over one connection.
-type Column struct {
-	ID, Epoch uint64
-	Compacted int64 // the highest revision that the member refused as compacted; 0: none
-	Future    int64 // the lowest revision that it had not applied; 0: none
-}
+const (
+	empty   cellState = iota // the member owes it
+	hashed                   // the member was read alone
+	asked                    // … together with others, key by key
+	skipped                  // … or cannot be, see row.gap
+)
 
-func (c Column) answers(revision int64) bool {
-	return revision > c.Compacted && (c.Future == 0 || revision < c.Future)
-}
-
-// Read is a cell that is to be read.
-type Read struct {
-	compare.Range
-	Keys  int       // that are expected, or unknown
-	Known time.Time // when the revision was the newest
-	First bool      // nobody has been read there at this revision: the row ends where the answer does
-	Last  time.Time // when the member was read there before
-
-	begun, before time.Time // of the row, and of its last revision …
-	revision      int64     // … which was this
-}
-
-// content of a range at one member.
+// content of a row at one member.
 type content struct {
-	end  []byte // nil: that of all keys
-	keys int
-	sum  uint64         // of its records; 0: it was not read
-	why  compare.Reason // … or some of it
+	end         []byte // nil: that of all keys
+	keys, bytes int64
+	hash        uint64         // of its records; 0: they were not read
+	gap         compare.Reason // why some or all of them were not
 }
 
-// NewTable has all keys.
-func NewTable() *Table {
-	t := &Table{Members: 2}
-	for _, from := range [][]byte{firstKey, lastKeys} {
-		t.rows = append(t.rows, &row{from: from, keys: unknown, cells: map[uint64]cell{}})
+// task of a member: to read a row.
+type task struct {
+	compare.Range
+	row         *row
+	first       bool      // the row begins anew with this read, and ends where the answer does
+	keys, bytes int64     // that are expected
+	known       time.Time // when the revision was the newest
+	given       time.Time // when the task was …
+	begun       time.Time // … and when the row had begun then
+	hash        uint64    // that another member has shown at this revision; 0: none has
+}
+
+// reader is a member, as far as the table has to know it.
+type reader struct {
+	id        uint64
+	connected time.Time // rows that were begun earlier tell nothing of this life of the member
+	compacted int64     // the highest revision that it refused as compacted
+	slow      bool      // its last read was
+}
+
+// moment at which a member is to be read.
+type moment struct {
+	time.Time
+	newest int64     // revision for rows that begin now …
+	known  time.Time // … which it was then
+	due    time.Time // rows of before are to begin anew
+	size   int64     // bytes that a row is to have
+}
+
+// longRead is after how long others do not wait for a member that is being read.
+const longRead = time.Second
+
+var (
+	// firstKey that there can be.
+	firstKey = []byte{0}
+	// lastKeys begin so, where there are any. They have a row of their own, as etcd walks its index to the end of a
+	// range: so all other rows have an end.
+	lastKeys = []byte{0xff}
+)
+
+// newTable of some ranges, which ascend.
+func newTable(ranges ...compare.Range) *table {
+	t := &table{}
+	for _, r := range ranges {
+		if to := closed(r.End); before(r.Key, to) {
+			row := &row{from: r.Key, to: to, keys: unknown}
+			t.rows = append(t.rows, row)
+			if before(r.Key, lastKeys) {
+				t.cut(row, lastKeys)
+			}
+		}
 	}
 	return t
 }
 
-// lastKeys begin so, where there are any. They have a row of their own, as etcd walks its index to the end of a range:
-// all other rows have one.
-var lastKeys = []byte{0xff}
-
-// cell of a member; empty where it was read over another connection.
-func (r *row) cell(c Column) cell {
-	if own := r.cells[c.ID]; own.epoch == c.Epoch {
-		return own
+// cell of a member. It is good until that of another member is asked for.
+func (r *row) cell(member uint64) *cell {
+	for i := range r.cells {
+		if r.cells[i].member == member {
+			return &r.cells[i]
+		}
 	}
-	return cell{}
+	r.cells = append(r.cells, cell{member: member})
+	return &r.cells[len(r.cells)-1]
 }
 
-// Moment at which somebody is to be read.
-type Moment struct {
-	time.Time
-	Newest int64     // revision of the members …
-	Known  time.Time // … as of then
-	Due    time.Time // what was read before is to be read again
-}
-
-// Next is what a member is to be read for. First come the rows that were begun without it, at a revision that it can
-// answer; then those for which it was last read before it is due. Such a row begins anew, at the newest revision. Of
-// several that row is next for which it was not read for longest.
-func (t *Table) Next(c Column, now Moment) (r Read, found bool) {
-	owed, old := -1, -1
+// next is what a member is to read. First come the rows that it owes, and of these those in which others differ. Then
+// rows begin anew: those that are due, and those whose revision is of no use to the member. Among equals that row is
+// next for which the member was not asked for longest. So no key starves, however often something happens.
+func (t *table) next(m reader, now moment) (_ task, found bool) {
+	const differs, owed, old, none = 0, 1, 2, 3
+	best, bestRank, bestRead := 0, none, time.Time{}
 	for i, row := range t.rows {
-		read := row.cell(c).read
-		longer := func(than int) bool { return than < 0 || read.Before(t.rows[than].cell(c).read) }
+		if !row.taken.IsZero() && (m.slow || now.Sub(row.taken) < longRead) {
+			continue
+		}
+		own, rank := row.cell(m.id), none
+		usable := row.revision > m.compacted && row.revision <= now.newest && !row.begun.Before(m.connected)
 		switch {
-		case row.ending:
-		case read.Before(row.begun) && c.answers(row.revision):
-			if longer(owed) {
-				owed = i
-			}
-		case read.Before(now.Due) && c.answers(now.Newest) && longer(old):
-			old = i
+		case own.state == empty && usable && row.differing > 0 && own.read.Before(row.begun):
+			rank = differs
+		case own.state == empty && usable:
+			rank = owed
+		case (own.state == empty || row.known.Before(now.due)) && now.newest > m.compacted:
+			rank = old
+		}
+		if rank < bestRank || rank == bestRank && own.read.Before(bestRead) {
+			best, bestRank, bestRead = i, rank, own.read
 		}
 	}
+	if bestRank == none {
+		return task{}, false
+	}
+	row := t.rows[best]
+	next := task{row: row, given: now.Time, first: bestRank == old, known: row.known, begun: row.begun}
+	if next.Revision = row.revision; next.first {
+		t.join(best, now)
+		row.taken, next.Revision, next.known = now.Time, now.newest, now.known
+	} else if i := slices.IndexFunc(row.cells, func(c cell) bool { return c.state == hashed }); i >= 0 {
+		next.hash = row.cells[i].hash
+	}
+	next.Key, next.End, next.keys, next.bytes = row.from, open(row.to), row.keys, row.bytes
+	return next, true
+}
+
+// begin a row anew with what its first reader found, unless another one was quicker.
+func (t *table) begin(r *task, has content, now time.Time) {
+	row := r.row
+	if row.begun.Equal(r.begun) && bytes.Equal(row.to, closed(r.End)) && slices.Contains(t.rows, row) {
+		t.cut(row, has.end)
+		if passes(row.gap) && has.gap == "" { // what was called compared had a hole
+			row.doubt()
+		}
+		row.empty()
+		row.revision, row.known, row.begun, row.taken = r.Revision, r.known, now, time.Time{}
+		row.keys, row.bytes, row.gap = has.keys, has.bytes, ""
+	}
+	r.End, r.keys, r.bytes = open(has.end), has.keys, has.bytes
+}
+
+// current tells whether the row still is what the task has of it.
+func (r task) current() bool {
+	return r.row.revision == r.Revision && bytes.Equal(r.row.to, closed(r.End))
+}
+
+// fill a member's cell, and return who holds the same there, with this member. If another one holds something else,
+// the cell stays empty, and all are to be asked again. So they are where keys differed before, or elsewhere they are
+// known to: which of them are equal now, only answers can tell.
+func (t *table) fill(member uint64, r task, has content, differed bool) (equal []uint64, askAgain bool) {
+	row := r.row
+	row.cell(member).read = r.given
 	switch {
-	case owed >= 0:
-		return t.read(owed, c), true
-	case old < 0:
-		return Read{}, false
+	case !r.current():
+		return nil, has.hash != 0 && r.hash != 0 && has.hash != r.hash
+	case row.cell(member).state != empty:
+		return nil, false
+	case has.gap != "":
+		row.gap = has.gap
 	}
-	t.join(old)
-	row := t.rows[old]
-	before, revision := row.begun, row.revision
-	row.revision, row.begun, row.known, row.ending = now.Newest, now.Time, now.Known, true
-	r = t.read(old, c)
-	r.First, r.before, r.revision = true, before, revision
-	return r, true
-}
-
-func (t *Table) read(i int, c Column) Read {
-	row := t.rows[i]
-	return Read{
-		Range: compare.Range{Key: row.from, End: open(t.end(i)), Revision: row.revision},
-		Keys:  row.keys, Known: row.known, Last: row.cell(c).read, begun: row.begun,
+	if own := row.cell(member); has.hash == 0 {
+		own.state, own.compared = skipped, row.known
+		return nil, false
 	}
-}
-
-// end of a row; nil is that of all keys.
-func (t *Table) end(i int) []byte {
-	if i+1 < len(t.rows) {
-		return t.rows[i+1].from
-	}
-	return nil
-}
-
-// of finds the row for which a member was read; nil: it has begun anew since.
-func (t *Table) of(r Read) (i int, row *row) {
-	i, found := t.find(r.Key)
-	if !found || !t.rows[i].begun.Equal(r.begun) {
-		return 0, nil
-	}
-	return i, t.rows[i]
-}
-
-func (t *Table) find(key []byte) (i int, found bool) {
-	return slices.BinarySearchFunc(t.rows, key, func(r *row, key []byte) int { return bytes.Compare(r.from, key) })
-}
-
-// Take in what a member holds, that was asked then. It tells how many hold the same, with this one, and
-// whether all are to be compared at once: one holds something else, or did.
-func (t *Table) Take(c Column, r Read, has content, asked time.Time) (equal int, again bool) {
-	i, row := t.of(r)
-	if row == nil {
-		return 0, false
-	}
-	if r.First {
-		row.ending = false
-		t.cut(i, has.end)
-	}
-	row.keys = has.keys
-	differs := !bytes.Equal(has.end, t.end(i)) // it holds far more
-	own := cell{c.Epoch, has.sum, has.why, asked, row.cell(c).compared}
-	row.cells[c.ID] = own
-	if own.gap() {
-		return 0, false
-	}
-	var read []uint64 // who was, at this revision
-	for id, other := range row.cells {
-		if !other.read.Before(row.begun) && !other.gap() {
-			read = append(read, id)
-			differs = differs || other.sum != own.sum
+	for _, other := range row.cells {
+		switch {
+		case other.state == hashed && other.hash == has.hash:
+			equal = append(equal, other.member)
+		case other.state == hashed:
+			row.doubt()
+			return nil, true
+		case other.state == asked:
+			return nil, true
 		}
 	}
-	if differs {
-		return 0, true
+	if len(equal) > 0 && (differed || row.differing > 0) {
+		return nil, true
 	}
-	if t.quorum(len(read)) {
-		for _, id := range read {
-			other := row.cells[id]
-			other.compared = later(other.compared, row.known)
-			row.cells[id] = other
-		}
-	}
-	return len(read), len(read) > 1 && row.differ > 0 // which keys are equal again only they can tell
+	own := row.cell(member)
+	own.state, own.hash, equal = hashed, has.hash, append(equal, member)
+	t.compared(row, equal)
+	return equal, false
 }
 
-// Failed takes in that a member was not read, if nothing was taken in.
-func (t *Table) Failed(r Read) {
-	if _, row := t.of(r); row != nil && r.First && row.ending {
-		row.revision, row.begun, row.ending = r.revision, r.before, false
-	}
+// postpone a row that a member failed to answer: it may answer the others.
+func (r task) postpone(member uint64) { r.row.cell(member).read = r.given }
+
+// outcome of asking members together for a row.
+type outcome struct {
+	members         []uint64          // that answered all of it …
+	epochs          map[uint64]uint64 // … over these connections
+	keys, differing int64
+	gap             compare.Reason
 }
 
-// Void has a member read again.
-func (t *Table) Void(c Column, r Read) {
-	if _, row := t.of(r); row != nil {
-		delete(row.cells, c.ID)
-	}
-}
-
-func (t *Table) quorum(members int) bool { return 2*members > t.Members }
-
-// Compared takes in that these members were asked then, and compared in a range, from the beginning of a row on, and
-// how many keys differ; known is when its revision was the newest.
-func (t *Table) Compared(r compare.Range, members []Column, differ int, asked, known time.Time) {
-	i, found := t.find(r.Key)
-	if !found || t.rows[i].ending {
+// fillTogether the cells of members that were asked together. Who was read alone before, and not now, owes the row
+// again: it may be the one that differs.
+func (t *table) fillTogether(r task, found outcome) {
+	if !r.current() {
 		return
 	}
-	row := t.rows[i]
-	if differ > 0 || len(members) == t.Members {
-		row.differ = differ
-	}
-	whole := !t.cut(i, r.Next())
-	if !whole { // nobody knows whether they differ behind it, too
-		for id, own := range t.rows[i+1].cells {
-			own.read = time.Time{}
-			t.rows[i+1].cells[id] = own
+	row := r.row
+	row.keys, row.differing, row.gap = found.keys, found.differing, found.gap
+	for i, c := range row.cells {
+		if c.state != asked {
+			row.cells[i].state = empty
 		}
 	}
-	for _, c := range members {
-		was := row.cell(c)
-		own := cell{epoch: c.Epoch, read: asked, compared: was.compared}
-		if whole && !was.read.Before(row.begun) {
-			own.sum = was.sum
-		}
-		if t.quorum(len(members)) {
-			own.compared = later(own.compared, known)
-		}
-		row.cells[c.ID] = own
+	for _, member := range found.members {
+		own := row.cell(member)
+		own.state, own.read = asked, later(r.given, row.begun)
+	}
+	t.compared(row, found.members)
+}
+
+func (t *table) compared(row *row, members []uint64) {
+	if len(members) < t.quorum {
+		return
+	}
+	for _, member := range members {
+		own := row.cell(member)
+		own.compared = later(own.compared, earlier(row.known, own.read))
 	}
 }
 
-// cut a row at a key, if that lies within. What was read and compared behind it stays so, until the new row begins
-// anew.
-func (t *Table) cut(i int, at []byte) bool {
-	if at == nil || !before(at, t.end(i)) {
-		return false
+// empty all cells.
+func (r *row) empty() {
+	for i := range r.cells {
+		r.cells[i].state = empty
 	}
-	rest := *t.rows[i]
-	rest.from, rest.keys, rest.differ, rest.begun, rest.cells = at, unknown, 0, time.Time{}, maps.Clone(rest.cells)
-	t.rows = slices.Insert(t.rows, i+1, &rest)
-	return true
 }
 
-// join the small rows behind one that begins anew: keys are deleted, too.
-func (t *Table) join(i int) {
-	row := t.rows[i]
-	for row.keys != unknown && i+1 < len(t.rows) {
+// doubt that the row was ever compared.
+func (r *row) doubt() {
+	for i := range r.cells {
+		r.cells[i].compared = time.Time{}
+	}
+}
+
+// void the cells of a member: it has another connection, and may be another life of it.
+func (t *table) void(member uint64) {
+	for _, row := range t.rows {
+		own := row.cell(member)
+		own.state, own.compared = empty, time.Time{}
+	}
+}
+
+// drop the cells of a member that has left.
+func (t *table) drop(member uint64) {
+	for _, row := range t.rows {
+		row.cells = slices.DeleteFunc(row.cells, func(c cell) bool { return c.member == member })
+	}
+}
+
+// cut a row at a key, if that lies within. What was compared behind it stays so.
+func (t *table) cut(r *row, at []byte) {
+	if at == nil || !before(at, r.to) {
+		return
+	}
+	rest := &row{from: at, to: r.to, keys: unknown, known: r.known, gap: r.gap, cells: slices.Clone(r.cells)}
+	rest.empty()
+	r.to = at
+	t.rows = slices.Insert(t.rows, slices.Index(t.rows, r)+1, rest)
+}
+
+// join the small rows that are due behind one that begins anew: keys are deleted, too.
+func (t *table) join(i int, now moment) {
+	plain := func(r *row) bool { return r.keys != unknown && r.gap == "" && r.taken.IsZero() }
+	for row := t.rows[i]; i+1 < len(t.rows); {
 		next := t.rows[i+1]
-		if bytes.Equal(next.from, lastKeys) || next.ending || next.keys == unknown || row.keys+next.keys > mostKeys/2 {
+		if !plain(row) || !plain(next) || !next.known.Before(now.due) || bytes.Equal(next.from, lastKeys) ||
+			row.keys+next.keys > mostKeys/2 || row.bytes+next.bytes > now.size/2 {
 			return
 		}
-		row.keys += next.keys
-		row.differ += next.differ
-		row.revision, row.begun = 0, time.Time{} // what members hold in each tells nothing of both
-		for id, own := range row.cells {
-			other := next.cells[id]
-			own.read, own.compared = earlier(own.read, other.read), earlier(own.compared, other.compared)
-			if own.epoch != other.epoch {
-				own = cell{}
-			}
-			row.cells[id] = own
+		row.to, row.keys, row.bytes = next.to, row.keys+next.keys, row.bytes+next.bytes
+		row.differing += next.differing
+		row.revision, next.revision = 0, 0
+		for n, own := range row.cells {
+			row.cells[n].state, row.cells[n].compared = empty, earlier(own.compared, next.cell(own.member).compared)
 		}
 		t.rows = slices.Delete(t.rows, i+1, i+2)
 	}
+}
+
+// since when all rows of a member were compared, but for their gaps; zero: some never were, in this life of it.
+func (t *table) since(member uint64) (since time.Time) {
+	for i, row := range t.rows {
+		if compared := row.cell(member).compared; i == 0 || compared.Before(since) {
+			since = compared
+		}
+	}
+	return since
 }
 
 func earlier(a, b time.Time) time.Time {
@@ -300,36 +344,33 @@ func earlier(a, b time.Time) time.Time {
 	return b
 }
 
-// Since when all keys of a member were compared, but for gaps; zero: some never were, over the connection of now.
-func (t *Table) Since(c Column) (since time.Time, gaps int) {
-	first := true
-	for _, row := range t.rows {
-		if own := row.cell(c); own.gap() {
-			gaps++
-		} else if first || own.compared.Before(since) {
-			first, since = false, own.compared
-		}
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
 	}
-	return since, gaps
+	return b
 }
 
-// Keep the columns of these members alone.
-func (t *Table) Keep(members []uint64) {
-	for _, row := range t.rows {
-		maps.DeleteFunc(row.cells, func(id uint64, _ cell) bool { return !slices.Contains(members, id) })
+// nearer of two ends; nil is that of all keys.
+func nearer(a, b []byte) []byte {
+	if a != nil && before(a, b) {
+		return a
 	}
+	return b
 }
 
-// add what was answered.
-func (c *content) add(seed maphash.Seed, a compare.Answer) {
-	for _, kv := range a.KVs {
-		c.sum += maphash.Comparable(seed, [...]uint64{
-			maphash.Bytes(seed, kv.Key), maphash.Bytes(seed, kv.Value),
-			uint64(kv.CreateRevision), uint64(kv.ModRevision), uint64(kv.Version), uint64(kv.Lease),
-		})
+// open is an end as etcd wants it: "\x00" is that of all keys.
+func open(end []byte) []byte {
+	if end == nil {
+		return []byte{0}
 	}
-	for _, key := range a.Unclear { // a record has rotted
-		c.sum += maphash.Bytes(seed, key)
+	return end
+}
+
+// closed is an end as the table has it: nil is that of all keys.
+func closed(end []byte) []byte {
+	if bytes.Equal(end, []byte{0}) {
+		return nil
 	}
-	c.keys += len(a.KVs)
+	return end
 }

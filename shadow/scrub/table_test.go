@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
 // keyspace of some members, of which one may hold a key that the others do not.
@@ -22,12 +23,12 @@ type keyspace struct {
 
 // read what a member holds, up to some keys.
 func (k *keyspace) read(member uint64, r compare.Range, most int) content {
-	has, end := content{end: closed(r.End), sum: 1}, closed(r.End)
+	has, end := content{end: closed(r.End), hash: 1}, closed(r.End)
 	for _, key := range k.keys {
 		if bytes.Compare([]byte(key), r.Key) < 0 || !before([]byte(key), end) || key == k.odd && member != k.holds {
 			continue
 		}
-		if has.keys == most {
+		if has.keys == int64(most) {
 			has.end = []byte(key)
 			break
 		}
@@ -45,81 +46,79 @@ func TestPropertyWhatIsCoveredWasCompared(t *testing.T) {
 		for i := range dice.IntN(200) {
 			k.keys = append(k.keys, fmt.Sprintf("/%03d", i))
 		}
-		table, now, revision := NewTable(), time.Unix(0, 0), int64(10)
+		table, now, revision := newTable(compare.Range{Key: firstKey, End: open(nil)}), time.Unix(0, 0), int64(10)
 		type reading struct {
-			Column
-			Read
-			asked time.Time
+			member uint64
+			task
 		}
 		var under []reading
-		members := make([]Column, 2+dice.IntN(4))
-		for i := range members {
-			members[i] = Column{ID: uint64(i + 1), Epoch: 1}
+		there := make([]reader, 2+dice.IntN(4))
+		for i := range there {
+			there[i].id = uint64(i + 1)
 		}
-		table.Members = len(members)
-		away := dice.IntN(3) * len(members) // one that is never there; 0 and more than there are: nobody
-		there := slices.Clone(members)
-		if len(members) > 2 && away > 0 {
-			there = there[1:]
+		if table.quorum = max(2, quorum.Of(len(there))); len(there) > 2 && dice.IntN(3) > 0 {
+			there = there[1:] // one is never there
 		}
 		var planted time.Time
 		var found bool
 		for step := 0; ; step++ {
-			now = now.Add(time.Second)
+			now = now.Add(300 * time.Millisecond)
 			revision += dice.Int64N(2)
 			c := &there[dice.IntN(len(there))]
-			busy := slices.ContainsFunc(under, func(r reading) bool { return r.ID == c.ID })
+			busy := slices.ContainsFunc(under, func(r reading) bool { return r.member == c.id })
 			switch n := dice.IntN(2000); {
 			case n == 0 && !busy:
-				c.Epoch++
+				c.connected = now
+				table.void(c.id)
 			case n < 40:
-				c.Compacted = revision - 5
+				c.compacted = revision - 5
 			case n < 80:
-				c.Future = revision - 2
-			case n < 120:
-				c.Future = 0
-			case n < 160 && planted.IsZero() && len(k.keys) > 0 && step > 100:
-				k.odd, k.holds, planted = k.keys[dice.IntN(len(k.keys))], there[dice.IntN(len(there))].ID, now
+				c.slow = !c.slow
+			case n < 120 && planted.IsZero() && len(k.keys) > 0 && step > 100:
+				k.odd, k.holds, planted = k.keys[dice.IntN(len(k.keys))], there[dice.IntN(len(there))].id, now
 			}
 			if !busy {
-				if r, ok := table.Next(*c, Moment{now, revision, now, now.Add(-time.Minute)}); ok {
-					if !c.answers(r.Revision) {
+				if r, ok := table.next(*c, moment{now, revision, now, now.Add(-time.Minute), rowBytes}); ok {
+					if r.Revision <= c.compacted {
 						t.Fatalf("seed %d: %+v is asked for revision %d", seed, c, r.Revision)
 					}
-					under = append(under, reading{*c, r, now})
+					under = append(under, reading{c.id, r})
 				}
 			}
 			if len(under) > 0 && dice.IntN(2) == 0 {
 				i := dice.IntN(len(under))
-				r := under[i]
-				under = slices.Delete(under, i, i+1)
-				most := len(k.keys)
-				if r.First {
+				r, most := under[i], len(k.keys)
+				if under = slices.Delete(under, i, i+1); r.first {
 					most = 1 + dice.IntN(20)
 				}
-				if dice.IntN(10) == 0 {
-					table.Failed(r.Read)
-				} else if equal, again := table.Take(r.Column, r.Read, k.read(r.ID, r.Range, most), r.asked); again &&
-					equal == 0 {
-					if planted.IsZero() {
+				if has := k.read(r.member, r.Range, most); dice.IntN(10) > 0 { // or it fails
+					if r.first {
+						table.begin(&r.task, has, now)
+					}
+					_, again := table.fill(r.member, r.task, has, false)
+					if again && planted.IsZero() {
 						t.Fatalf("seed %d: equal members are said to differ from %q on", seed, r.Key)
 					}
-					found = found || r.Covers([]byte(k.odd))
-					if dice.IntN(2) == 0 {
-						table.Compared(r.Range, there, 1, now, now)
+					if again && dice.IntN(2) == 0 { // or that fails
+						found = found || r.Covers([]byte(k.odd))
+						together := outcome{keys: has.keys}
+						for _, c := range there {
+							together.members = append(together.members, c.id)
+						}
+						table.fillTogether(r.task, together)
 					}
 				}
+				r.row.taken = time.Time{}
 			}
-			for i, row := range table.rows {
-				if i > 0 && bytes.Compare(table.rows[i-1].from, row.from) >= 0 ||
-					!bytes.Equal(table.rows[0].from, firstKey) {
-					t.Fatalf("seed %d: row %d begins at %q", seed, i, row.from)
+			from, since := firstKey, now
+			for _, row := range table.rows {
+				if !bytes.Equal(row.from, from) || !before(row.from, row.to) {
+					t.Fatalf("seed %d: behind %q comes a row from %q to %q", seed, from, row.from, row.to)
 				}
+				from = row.to
 			}
-			since := now
 			for _, c := range there {
-				at, _ := table.Since(c)
-				since = earlier(since, at)
+				since = earlier(since, table.since(c.id))
 			}
 			if since.After(planted) && !planted.IsZero() {
 				if !found {

@@ -38,8 +38,7 @@ var mutants = []struct{ sentence, file, with, without string }{
 	{"MEMBERSHIP: as new as what was seen in the round before", "monitor/membership.go",
 		`r.Live && r.Applied >= highest`, `true`},
 	{"whole: no answers differ", "incident/incident.go", `return i.doubted || len(i.suspects) > 0`, `return false`},
-	{"whole: a round compares what there was when it began", "scrub/present.go",
-		`m.Seen().Asked.Before(r.rounds.now.Began)`, `false`},
+	{"whole: cells of one revision have one hash", "scrub/table.go", ` && other.hash == has.hash`, ``},
 }
 
 // Without -mutants it tries only that each sentence still stands in its rule.

@@ -326,9 +326,6 @@ func (w *world) says() []string {
 	if w.scrub != nil {
 		s.Scrub = w.scrub.State
 	}
-	if w.scrub != nil && w.table != nil {
-		s.Scrub = w.table.State
-	}
 	return s.Lines()
 }
 

@@ -37,7 +37,7 @@ var burdens = []struct {
 	}},
 }
 
-// A member that is slow, lags, or refuses delays nothing that is found on the others. With rounds this fails.
+// A member that is slow, lags, or refuses delays nothing that is found on the others.
 func TestNobodyWaitsForAMember(t *testing.T) {
 	for _, burden := range burdens {
 		t.Run(burden.name, func(t *testing.T) {
@@ -65,7 +65,7 @@ func TestNobodyWaitsForAMember(t *testing.T) {
 					took = append(took, time.Since(began))
 					stop()
 					all[4].Pause(false)
-				}, (*world).byTable)
+				})
 			}
 			if t.Logf("named after %v", took); slices.Max(took) > 70*time.Second {
 				t.Error("that is more than a minute, and the time to ask again")
@@ -107,7 +107,7 @@ func TestNoMemberKeepsAnIncidentOpen(t *testing.T) {
 					t.Errorf("after %v: %s", time.Since(began), w.incident.Now(time.Now()).Message)
 				}
 				all[4].Pause(false)
-			}, (*world).byTable)
+			})
 		})
 	}
 }

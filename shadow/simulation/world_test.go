@@ -3,7 +3,6 @@ package simulation
 import (
 	"context"
 	"encoding/json"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -37,7 +36,6 @@ type world struct {
 	shadow   *shadow.Shadow
 	monitor  *monitor.Monitor
 	scrub    *scrub.Scrub
-	table    *scrub.Scrubber // in place of the scrub; nil: there is none
 	incident *incident.Incident
 	registry *prometheus.Registry
 	answers  *answers
@@ -100,43 +98,20 @@ func newWorld(seed uint64, members int) *world {
 		Paused: w.shadow.Paused}
 	scrubbed := scrub.NewMetrics(w.registry)
 	w.scrub = &scrub.Scrub{
-		Members: w.set, Compared: w.shadow.Scrubbed, Began: w.incident.BeginRound, Ended: w.shadow.EndRound,
-		Awaited: w.incident.Awaited, Doubted: w.incident.Doubted, Metrics: scrubbed,
+		Members: w.set, Compared: w.shadow.Scrubbed, Incident: w.incident, Metrics: scrubbed,
 		Places: w.shadow.Apart,
 		Free:   func(ctx context.Context) compare.Reason { w.shadow.Yield(ctx); return "" },
 		Comparer: w.shadow.Comparer(func() compare.Budget { return scrub.Budget(1 << 20) }, scrubbed.Asked,
 			scrubbed.Answered),
 	}
-	if *byFlag == "table" {
-		w.byTable()
-	}
 	return w
-}
-
-var byFlag = flag.String("by", "", "what compares all keys in all worlds: the table, or rounds; otherwise rounds, "+
-	"but for the tests of the table")
-
-// byTable compares keys by the table, and not by rounds.
-func (w *world) byTable() {
-	if *byFlag == "rounds" {
-		return
-	}
-	w.table = &scrub.Scrubber{
-		Members: w.set, Comparer: w.scrub.Comparer, Compared: w.shadow.Scrubbed, Awaited: w.incident.Awaited,
-		Doubted: w.incident.Doubted, Free: w.scrub.Free, Places: w.shadow.Apart,
-		Covered: w.incident.Covered,
-	}
 }
 
 func (w *world) start(ctx context.Context) {
 	w.ctx = ctx
 	w.running.Go(func() { w.observer.run(ctx) })
 	all := []func(context.Context) error{w.set.Run, w.tell, w.shadow.Run, w.monitor.Run}
-	switch {
-	case w.scrub == nil:
-	case w.table != nil:
-		all = append(all, w.table.Run)
-	default:
+	if w.scrub != nil {
 		all = append(all, w.scrub.Run)
 	}
 	for _, run := range all {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math"
 	"runtime/debug"
 	"slices"
 	"time"
@@ -52,8 +51,8 @@ func Check(environ []string, stdout, stderr io.Writer) *cobra.Command {
 		Long: `Compare every key on all members, once, and name the keys on which they differ.
 
 It asks the members directly, needs no proxy, and only reads: the keys in their order, page by page, each page at one revision from all
-members at once, one request at a time from each. A page that differs is asked once more before anything is said. It may run at any time:
---rate bounds what it reads from each member in a second. A member that answers late is waited for, and left out if it holds up the others for
+members, one request at a time from each. A page that differs is asked once more before anything is said. It may run at any time:
+--rate bounds what it reads from each member in a second. A member that answers late holds up no other, and is left out if it fails for
 long. With --user, a login appends an entry to the raft log.
 
 On a control-plane node, as root, it needs no flag: it finds the etcd that kube-apiserver uses, or else that of kubeadm, RKE2, k3s, kubespray
@@ -235,16 +234,13 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 	}
 	var (
 		s      *scrub.Scrub
-		round  scrub.Round
+		report scrub.Report
 		next   []byte
 		err    error
-		oldest int64 // revision of a page
 	)
 	s = &scrub.Scrub{
 		Members: c.Set, Comparer: scrub.Comparer(o.rate), Patience: patience, Alone: b != nil, Only: o.only,
 		Compared: func(p *member.Snapshot, res compare.Result, _ time.Time) {
-			v.Revision = res.Range.Revision
-			oldest = min(oldest, v.Revision)
 			found.add(p, res.Differences...)
 			if b != nil {
 				b.compared(ctx, s.Comparer, p, res)
@@ -252,8 +248,7 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 		},
 	}
 	all := func() {
-		oldest = math.MaxInt64
-		shown.during(func() { round, next, err = s.Once(ctx, o.from, o.prefix) }, func() {
+		shown.during(func() { report, next, err = s.Once(ctx, o.from, o.prefix) }, func() {
 			if state := s.State(); state != nil {
 				if state.Waits != "" {
 					c.awaits(shown, c.absent()...)
@@ -261,21 +256,22 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 				shown.line(progressLine(state, time.Since(shown.began)))
 			}
 		})
+		v.Revision = report.Revision
 	}
 	all()
-	newest, late, behind := true, !c.whole || round.Behind(), round.Behind()
+	newest, late, behind := true, !c.whole || report.Behind(), report.Behind()
 	if behind {
 		shown.once("a member has a lower revision than others; looking whether it lags, or differs")
 	}
 	whole := o.only == nil && len(o.prefix) == 0 && b == nil
 	if err == nil && (behind || whole) {
 		beside := diagnose.Beside(ctx, c.Set, behind)
-		if newest = o.compareBehind(ctx, c, s, &round, v, found, &beside) || !behind; whole && ctx.Err() == nil {
+		if newest = o.compareBehind(ctx, c, s, &report, v, found, &beside) || !behind; whole && ctx.Err() == nil {
 			v.beside(c.Snapshot(), &beside, o.limit)
 		}
 	}
 	// who was late is there now, and what it lacked was not compared
-	if late && newest && err == nil && v.Revisions == nil && oldest < c.goal.GetHeader().GetRevision() {
+	if late && newest && err == nil && v.Revisions == nil && report.Oldest < c.goal.GetHeader().GetRevision() {
 		if newest = b == nil; newest {
 			all()
 		}
@@ -289,18 +285,18 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 	case !slices.Equal(listed, slices.Sorted(slices.Values(c.Snapshot().Listed))):
 		v.because("the cluster's members changed meanwhile: run it again")
 	}
-	v.Keys = max(round.Keys, found.count()) // some may be gone since they were found to differ
-	v.Pages, v.Bytes = round.Pages, round.Bytes
-	v.members(c, round.Missing, true)
+	v.Keys = max(report.Keys, found.count()) // some may be gone since they were found to differ
+	v.Pages, v.Bytes = report.Rows, report.Bytes
+	v.members(c, report.Missing, true)
 	v.part(o.selection, next, found.mask)
 	if v.found(found); found.contents.count > 1 && found.contents.count == v.Keys && v.Part == "" {
 		v.because("not one key is the same on all members: are these two clusters?")
 	}
 	v.witnesses(c, found)
-	v.gaps(round, found.mask)
+	v.gaps(report, found.mask)
 	if !newest {
 		v.because("keys were compared as they were at revision %d, which all have, and what was written since is not "+
-			"among them", oldest)
+			"among them", report.Oldest)
 	}
 	return v
 }
@@ -309,14 +305,14 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 // all keys are compared once more, on each at its own revision after one log entry: that has what was written since. If
 // not, they may have caught up. newest is false where neither is so.
 func (o *comparison) compareBehind(
-	ctx context.Context, c *connection, s *scrub.Scrub, round *scrub.Round, v *verdict, found *listing,
+	ctx context.Context, c *connection, s *scrub.Scrub, report *scrub.Report, v *verdict, found *listing,
 	beside *diagnose.Facts,
 ) (newest bool) {
 	sides, differs := beside.Drift()
 	if sides == nil {
 		const probe = 2 * time.Second // after which it is known of each where it is now
-		waitFor(ctx, probe, func() bool { s.CaughtUp(round); return !round.Behind() })
-		return !round.Behind()
+		waitFor(ctx, probe, func() bool { s.CaughtUp(report); return !report.Behind() })
+		return !report.Behind()
 	}
 	if found.count() > 0 {
 		v.Notes = append(v.Notes, fmt.Sprintf(
@@ -331,11 +327,11 @@ func (o *comparison) compareBehind(
 	}
 	again, _, err := own.Once(ctx, o.from, o.prefix)
 	// most of them are the same ones
-	round.Keys, newest = max(round.Keys, again.Keys), err == nil && again.GapCount == 0
+	report.Keys, newest = max(report.Keys, again.Keys), err == nil && again.GapCount == 0
 	v.Verdict, v.Differs = compare.Divergent.String(), named(snap, differs)
 	for _, g := range sides {
 		v.Revisions = append(v.Revisions, standing{named(snap, g.Members), g.Revision})
-		round.Missing = slices.DeleteFunc(round.Missing, func(m scrub.LeftOut) bool {
+		report.Missing = slices.DeleteFunc(report.Missing, func(m scrub.LeftOut) bool {
 			return m.Reason == compare.FutureRev.Reason() && slices.Contains(g.Members, member.ID(m.ID))
 		})
 	}

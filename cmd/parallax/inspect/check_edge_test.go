@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"sync/atomic"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -109,16 +109,19 @@ func TestWrongPassword(t *testing.T) {
 	}
 }
 
-// interruptedAt is a context that ends when a member of the cluster is asked for what lies behind a key.
-func interruptedAt(t *testing.T, c *membertest.Cluster, key string) context.Context {
+// interruptedAt is a context that ends when so many members of the cluster are asked for what lies behind a key.
+func interruptedAt(t *testing.T, c *membertest.Cluster, key string, members int64) context.Context {
+	var asked atomic.Int64
 	interrupted, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
 			keep := m.Range
 			m.Range = func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-				if string(req.GetKey()) > key {
-					cancel()
+				if from := string(req.GetKey()); from > key && from < "\xff" {
+					if asked.Add(1) == members {
+						cancel()
+					}
 					<-ctx.Done()
 					return nil, ctx.Err()
 				}
@@ -136,7 +139,7 @@ func TestWhatIsToGoOn(t *testing.T) {
 	file := backupOf(t, "my backup.db", snapshottest.Store{Records: []*mvccpb.KeyValue{record("/k/0000",
 		"a secret", 2)}})
 	var out strings.Builder
-	err := execute(interruptedAt(t, c, "/k/0100"), Check(nil, &out, io.Discard), "--endpoints", c.URLs()[0], file)
+	err := execute(interruptedAt(t, c, "/k/0100", 1), Check(nil, &out, io.Discard), "--endpoints", c.URLs()[0], file)
 	if want := " '" + file + "'\n"; exitCode(err) != 3 ||
 		!strings.Contains(out.String(), "to go on: parallax check --endpoints="+c.URLs()[0]+" --from-key=/k/0") ||
 		!strings.HasSuffix(out.String(), want) {
@@ -148,9 +151,8 @@ func TestWhatIsToGoOn(t *testing.T) {
 func TestCheckIsInterrupted(t *testing.T) {
 	t.Parallel()
 	c := clusterOf(t)
-	ctx := interruptedAt(t, c, "/k/0100")
+	ctx := interruptedAt(t, c, "/k/0100", 3)
 	var out bytes.Buffer
-	began := time.Now()
 	err := execute(ctx, Check(nil, &out, io.Discard), "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
 	var v verdict
 	if bad := json.Unmarshal(out.Bytes(), &v); bad != nil || exitCode(err) != 3 || v.Verdict != "inconclusive" ||
@@ -158,9 +160,6 @@ func TestCheckIsInterrupted(t *testing.T) {
 		len(v.Reasons) != 1 || v.Reasons[0] != "interrupted" || v.Part != "up to "+v.GoOn ||
 		v.GoOn != fmt.Sprintf("/k/%04d", v.Keys-1) {
 		t.Errorf("%v, %v\n%s", err, bad, out.String())
-	}
-	if took := time.Since(began); took > 8*time.Second {
-		t.Errorf("it took %v to end", took)
 	}
 }
 

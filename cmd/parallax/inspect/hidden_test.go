@@ -76,7 +76,7 @@ func TestCheckHidesNamesInGaps(t *testing.T) {
 	const b, c = "/registry/secrets/default/token-bbbb", "/registry/secrets/default/token-cccc"
 	v := newVerdict()
 	v.Keys = 1
-	v.gaps(scrub.Round{Gaps: []scrub.Gap{{From: []byte(b), To: []byte(c)}, {From: []byte(c)}}}, m)
+	v.gaps(scrub.Report{Gaps: []scrub.Gap{{From: []byte(b), To: []byte(c)}, {From: []byte(c)}}}, m)
 	v.part(selection{prefix: []byte(b), from: []byte(c)}, []byte(c+"\x00"), m)
 	want := []status.Gap{{From: "/registry/secrets/default/", To: "/registry/secrets/default0"},
 		{From: "/registry/secrets/default/"}}

@@ -87,15 +87,14 @@ func (p *progress) clear() {
 
 // progressLine with the rate and, where the number of keys that are left is known, the time that they take.
 func progressLine(s *scrub.State, took time.Duration) string {
-	r := &s.Round
-	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", count(r.Keys, "key"), size(r.Bytes),
-		size(int64(float64(r.Bytes)/max(took.Seconds(), 0.001))))
+	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", count(s.Keys, "key"), size(s.Bytes),
+		size(int64(float64(s.Bytes)/max(took.Seconds(), 0.001))))
 	if s.Compared > 0 && s.Compared < 1 {
 		eta := time.Duration((1 - s.Compared) / s.Compared * float64(took))
 		line += fmt.Sprintf(", %d%%, %s left", int(100*s.Compared), eta.Round(time.Second))
 	}
-	if r.Differing > 0 {
-		line += fmt.Sprintf(", %s differ", thousands(r.Differing))
+	if s.Differing > 0 {
+		line += fmt.Sprintf(", %s differ", thousands(s.Differing))
 	}
 	if s.Waits != "" {
 		line += ", waits: " + s.Waits.Text()

@@ -132,8 +132,8 @@ func TestCheckEnds(t *testing.T) {
 		"it refuses":                 {nil, tooMany, others, "has too much to do", time.Minute},
 		"it gives no permission": {nil, refuses(codes.PermissionDenied, "etcdserver: permission denied"), others,
 			"holds other users or roles", time.Minute},
-		"reads hang from the tenth on": {nil, func(ctx context.Context, n int) error {
-			if n < 10 {
+		"reads hang from the third on": {nil, func(ctx context.Context, n int) error {
+			if n < 3 {
 				return nil
 			}
 			return takes(time.Hour)(ctx, n)

@@ -216,7 +216,7 @@ func (v *verdict) witnesses(c *connection, l *listing) {
 }
 
 // gaps are keys that could not be compared.
-func (v *verdict) gaps(r scrub.Round, mask *redact.Mask) {
+func (v *verdict) gaps(r scrub.Report, mask *redact.Mask) {
 	v.Gaps, v.GapCount = status.Gaps(r.Gaps, Shown(mask)), r.GapCount
 	for _, g := range v.Gaps {
 		v.because("keys from %s on were not compared: %s", pasted(g.From), g.Reason)

@@ -91,7 +91,7 @@ type Compared struct {
 type Scrub struct {
 	State    string  `json:"state"` // off, or an Answer of the scrub
 	Text     string  `json:"text"`
-	Progress float64 `json:"progress"` // of this round
+	Progress float64 `json:"progress"` // since something last happened
 	Gaps     []Gap   `json:"gaps,omitempty"`
 }
 

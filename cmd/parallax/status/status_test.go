@@ -131,7 +131,7 @@ func TestVerdict(t *testing.T) {
 			w.cluster.Members[0].LastVerified = w.now.Add(-49 * time.Hour)
 		}, Unknown, "no key of m0 was found equal to others' for 49h0m0s"},
 		{"not all compared", func(w *world) {
-			w.scrubbed = &scrub.State{Answer: scrub.Comparing, Compared: 0.4, Round: scrub.Round{Since: "m2 came back"}}
+			w.scrubbed = &scrub.State{Answer: scrub.Comparing, Compared: 0.4, Since: "m2 came back"}
 		}, Unknown, "not all keys are compared yet: 40 % compared since m2 came back"},
 		{"corrupt", func(w *world) { w.cluster.Members[0].Alarms = []string{"CORRUPT"} }, Unknown,
 			"etcd itself has raised the alarm CORRUPT for m0"},
@@ -176,7 +176,7 @@ func TestScrub(t *testing.T) {
 		want string
 	}{
 		{nil, `{"state":"comparing","text":"did not begin yet","progress":0}`},
-		{&scrub.State{Answer: scrub.Comparing, Compared: 0.62, Round: scrub.Round{Since: "etcd-3 came back"}},
+		{&scrub.State{Answer: scrub.Comparing, Compared: 0.62, Since: "etcd-3 came back"},
 			`{"state":"comparing","text":"62 % compared since etcd-3 came back","progress":0.62}`},
 		{&scrub.State{Answer: scrub.Equal, Oldest: w.now.Add(-time.Minute), Waits: compare.Paused.Reason()},
 			`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; waits: the shadow is paused","progress":0}`},

@@ -1,0 +1,229 @@
+package scrub
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/shadow/compare"
+)
+
+// Report of [Scrub.Once].
+type Report struct {
+	Keys, Bytes, Rows, Differing int64
+	Revision, Oldest             int64 // the newest and the oldest at which rows were compared; 0: none was
+	Gaps                         []Gap // that could not be compared, the first hundred …
+	GapCount                     int64 // … of so many
+	Missing                      []LeftOut
+
+	highest int64 // revision of any member at its end
+}
+
+// Behind tells whether the revision of a member stayed lower than that of others.
+func (r *Report) Behind() bool {
+	return slices.ContainsFunc(r.Missing, func(m LeftOut) bool { return m.Reason == compare.FutureRev.Reason() })
+}
+
+// Once compares the keys that begin with a prefix, from a key on: until every cell that can be filled is full. Members
+// that cannot be asked are left out in the end, and are listed as missing. The error says why it ended before the end;
+// then all was compared up to next.
+func (s *Scrub) Once(ctx context.Context, from, prefix []byte) (report Report, next []byte, err error) {
+	ranges := s.Only
+	if ranges == nil {
+		from = slices.MaxFunc([][]byte{firstKey, from, prefix}, bytes.Compare)
+		ranges = []compare.Range{{Key: from, End: open(Successor(prefix))}}
+	}
+	r := s.newRun(true, ranges...)
+	goal := r.secondHighest()
+	err = r.complete(ctx)
+	r.locked(func() { report, next = r.report() })
+	if err != nil {
+		return report, next, err
+	}
+	r.behind(ctx, &report)
+	if len(report.Missing) > 0 && !r.pageByPage() {
+		r.newer(ctx, goal, &report)
+	}
+	return report, nil, nil
+}
+
+// complete the table.
+func (r *run) complete(ctx context.Context) error {
+	reads, stop := context.WithCancel(ctx)
+	defer r.reading.Wait()
+	defer stop() // what members still read that were left out
+	for {
+		var wait time.Duration
+		var full, tooFew bool
+		r.locked(func() {
+			r.look(time.Now())
+			there := r.leaveOut(time.Now())
+			full = !slices.ContainsFunc(r.table.rows, func(row *row) bool { return !row.full(there) })
+			if tooFew = len(there) < r.fewest(); !full && !tooFew && ctx.Err() == nil {
+				wait = r.start(reads, time.Time{})
+			}
+		})
+		switch {
+		case tooFew:
+			return errors.New(compare.TooFew.Text())
+		case full:
+			return nil
+		case ctx.Err() != nil:
+			return context.Cause(ctx)
+		}
+		r.wait(ctx, min(wait, 100*time.Millisecond))
+	}
+}
+
+func (r *row) full(members []uint64) bool {
+	return !slices.ContainsFunc(members, func(id uint64) bool { return r.cell(id).state == empty })
+}
+
+// leaveOut members with which the patience is over, and return the others. One that is there may have much to do for a
+// while, and is asked at least twice.
+func (r *run) leaveOut(now time.Time) (there []uint64) {
+	const probes = 3 * time.Second // after which it is known where members are
+	r.waits = ""
+	for _, c := range r.inOrder() {
+		patience := cmp.Or(r.Patience, 10*time.Second)
+		switch {
+		case c.member == nil || r.Members.Problem(c.id).Lasts():
+			patience = 0
+		case !c.reachable():
+		case c.failures < 2:
+			patience = max(6*patience, probes)
+		case c.why != compare.Denied.Reason() && c.why != compare.Unreachable.Reason():
+			patience *= 6
+		}
+		if !c.leftOut && c.why != "" && now.Sub(c.failing) >= patience {
+			c.leftOut, c.reason = true, c.why
+		}
+		if !c.leftOut {
+			there, r.waits = append(there, c.id), cmp.Or(r.waits, c.why)
+		}
+	}
+	return there
+}
+
+// report of the rows that are full, up to the first one that is not: next is where that begins.
+func (r *run) report() (report Report, next []byte) {
+	var there []uint64
+	for _, c := range r.inOrder() {
+		if c.leftOut {
+			report.Missing = append(report.Missing, r.leftOut(c, c.reason))
+		} else {
+			there = append(there, c.id)
+		}
+	}
+	report.Bytes = r.bytes.Load()
+	for _, row := range r.table.rows {
+		filled := 0
+		for _, c := range row.cells {
+			if c.state != empty {
+				filled++
+			}
+		}
+		if !row.full(there) || filled < r.fewest() {
+			if next = row.from; len(next) > 1 { // the key before it is easier to read
+				next = bytes.TrimSuffix(next, []byte{0})
+			}
+			break
+		}
+		report.Rows++
+		report.Differing += row.differing
+		report.Revision, report.Oldest = max(report.Revision, row.revision), min(cmp.Or(report.Oldest, row.revision),
+			row.revision)
+		if row.gap != compare.Quarantined.Reason() {
+			report.Keys += row.keys
+		}
+	}
+	report.Gaps, report.GapCount = gaps(r.table.rows[:report.Rows])
+	return report, next
+}
+
+// revisions that the members showed a moment ago, ascending.
+func (r *run) revisions() (all []int64) {
+	for _, c := range r.columns {
+		if c.member != nil && !c.leftOut {
+			all = append(all, revisionOf(c.member))
+		}
+	}
+	slices.Sort(all)
+	return all
+}
+
+// secondHighest is the newest revision at which two members can be compared.
+func (r *run) secondHighest() int64 {
+	all := append([]int64{0, 0}, r.revisions()...)
+	return all[len(all)-2]
+}
+
+// behind leaves out members that do not catch up with what others have by now: only what they have was compared.
+func (r *run) behind(ctx context.Context, report *Report) {
+	const longest = 3 * time.Second
+	report.highest = slices.Max(append(r.revisions(), 0))
+	for deadline := time.Now().Add(min(cmp.Or(r.Patience, longest), longest)); ctx.Err() == nil; {
+		behind := slices.DeleteFunc(r.inOrder(), func(c *column) bool {
+			return c.leftOut || revisionOf(c.member) >= report.highest
+		})
+		if len(behind) > 0 && time.Now().Before(deadline) {
+			sleep(ctx, backoff(0))
+			continue
+		}
+		for _, c := range behind {
+			out := r.leftOut(c, compare.FutureRev.Reason())
+			out.Older = true
+			report.Missing = append(report.Missing, out)
+		}
+		return
+	}
+}
+
+// newer compares the others once more where rows had the old revision of a member that is missing: it hides nothing of
+// what they had at the start.
+func (r *run) newer(ctx context.Context, goal int64, report *Report) {
+	r.locked(func() {
+		for _, c := range r.columns {
+			c.leftOut = c.leftOut || revisionOf(c.member) < goal
+		}
+		for _, row := range r.table.rows {
+			if row.revision < goal {
+				row.revision = 0
+				row.empty()
+			}
+		}
+	})
+	if r.complete(ctx) != nil { // the report is inconclusive as it is
+		return
+	}
+	r.locked(func() {
+		again, _ := r.report()
+		report.Keys, report.Differing = max(report.Keys, again.Keys), max(report.Differing, again.Differing)
+		report.Bytes = again.Bytes
+	})
+}
+
+// CaughtUp takes back that members are missing because they are behind, of those who were compared as they were, and
+// are not behind any more.
+func (s *Scrub) CaughtUp(report *Report) {
+	snap := s.Members.Snapshot()
+	report.Missing = slices.DeleteFunc(report.Missing, func(missing LeftOut) bool {
+		m := snap.Member(missing.ID)
+		return missing.Older && m != nil && revisionOf(m) >= report.highest
+	})
+}
+
+// Successor is the first key behind all that begin with a prefix; nil where there is none.
+func Successor(prefix []byte) []byte {
+	for n := len(prefix); n > 0; n-- {
+		if prefix[n-1] < 0xff {
+			end := bytes.Clone(prefix[:n])
+			end[n-1]++
+			return end
+		}
+	}
+	return nil
+}
