@@ -30,7 +30,7 @@ func TestIdleConnectionsKeepNothingOfWhatWasSaid(t *testing.T) {
 			p := &Proxy{
 				Endpoints: []endpoint.Endpoint{member(t, deaf)}, Metrics: NewMetrics(nil),
 				Observer: observer{request: func(string) int { return 0 }}, Methods: []string{unaryMethod},
-				dialTimeout: patience, handshakeTimeout: patience, // all of them have to arrive
+				dialTimeout: patience, timeouts: patientTimeouts, // all of them have to arrive
 			}
 			address := serve(t, ready(p))
 			before := inUse()

@@ -21,7 +21,7 @@ import (
 // nothing.
 func (p *Proxy) handshakeAndPeek(c *conn) (first []byte, err error) {
 	if c.from.TLS != nil && !c.from.Passthrough {
-		ctx, cancel := context.WithTimeout(p.stopping, p.handshakeTimeout)
+		ctx, cancel := context.WithTimeout(p.stopping, p.timeouts.handshake)
 		defer cancel()
 		if c.client, err = wire.Server(ctx, &p.buffers, c.raw, c.from.TLS()); err != nil {
 			p.refused(c, refusedHandshake)
@@ -34,7 +34,7 @@ func (p *Proxy) handshakeAndPeek(c *conn) (first []byte, err error) {
 	} else {
 		c.client = wire.Plain(&p.buffers, c.raw)
 	}
-	if err := c.client.SetReadDeadline(time.Now().Add(p.handshakeTimeout)); err != nil {
+	if err := c.client.SetReadDeadline(time.Now().Add(p.timeouts.preread)); err != nil {
 		return nil, err
 	}
 	for {
@@ -84,7 +84,7 @@ func (p *Proxy) dialMember(c *conn, first []byte) (*wire.Conn, endpoint.Endpoint
 	}
 	endpoints := slices.DeleteFunc(p.order(), func(e endpoint.Endpoint) bool { return !c.canUse(e) })
 	for i, endpoint := range endpoints {
-		ctx, cancel := context.WithTimeout(dialing, p.handshakeTimeout)
+		ctx, cancel := context.WithTimeout(dialing, p.timeouts.connect)
 		member, err := p.dial(ctx, endpoint, c, first, i < len(endpoints)-1)
 		cancel()
 		if dialing.Err() != nil {
@@ -137,7 +137,7 @@ func (c *conn) canUse(e endpoint.Endpoint) bool { return !c.from.Passthrough || 
 func (p *Proxy) dial(
 	ctx context.Context, endpoint endpoint.Endpoint, c *conn, first []byte, others bool,
 ) (*wire.Conn, error) {
-	timeout := p.handshakeTimeout
+	timeout := p.timeouts.connect
 	if len(p.Endpoints) > 1 {
 		// the host may be gone: the client does better to come again, as another one may be back
 		timeout = p.dialTimeout

@@ -54,7 +54,7 @@ func TestG1HostileClients(t *testing.T) {
 			p := &Proxy{
 				Endpoints: []endpoint.Endpoint{grpcMember(t, &service{})}, Observer: observer{},
 				Metrics: NewMetrics(nil), Methods: []string{unaryMethod},
-				handshakeTimeout: time.Minute, // the machine may be busy
+				timeouts: timeouts{time.Minute, time.Minute, time.Minute, time.Minute}, // the machine may be busy
 				dialer: func(ctx context.Context, e endpoint.Endpoint) (net.Conn, error) {
 					c, err := dialEndpoint(ctx, e)
 					if err != nil {

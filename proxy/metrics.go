@@ -40,8 +40,8 @@ const (
 	refusedClosed      = "closing"              // Parallax stops
 	refusedConnections = "too-many-connections" // Proxy.MaxConnections
 	refusedPeer        = "too-many-of-one-peer" // Proxy.MaxPerPeer
-	refusedHandshake   = "tls-handshake"        // failed, or took longer than DefaultHandshakeTimeout
-	refusedSilent      = "silent"               // nothing was said within DefaultHandshakeTimeout, or ever
+	refusedHandshake   = "tls-handshake"        // failed, or took longer than timeouts.handshake
+	refusedSilent      = "silent"               // nothing was said within timeouts.preread, or ever
 	refusedLoop        = "loop"                 // it is one of our own, see Proxy.Returned
 	refusedPage        = "web-page"             // of a stranger, see refusePage
 	refusedNoMember    = "no-member"            // no endpoint could be reached

@@ -58,15 +58,20 @@ const (
 	// that goes on has more: Parallax itself may be what is slow, with those of all clients that come back at once.
 	DefaultDialTimeout = 1500 * time.Millisecond
 
-	// DefaultHandshakeTimeout bounds a client's TLS handshake, then the wait for its first bytes, the dialing of the
-	// last endpoint that is left to try, and in the end how long the client stays on a connection on which its member
-	// says no more. There is no other limit on time: whether a quiet connection lives is the matter of client and
-	// member.
-	//
-	// It is longer than clients wait for a connection (kube-apiserver and gRPC: 20 s). So nobody who still waits is
-	// refused because Parallax is busy itself, as when all clients come back at once.
-	DefaultHandshakeTimeout = 30 * time.Second
+	// defaultTimeout is that of each of the timeouts. It is longer than clients wait for a connection (kube-apiserver
+	// and gRPC: 20 s). So nobody who still waits is refused because Parallax is busy itself, as when all clients come
+	// back at once.
+	defaultTimeout = 30 * time.Second
 )
+
+// timeouts are all limits on time beside the dial timeout. Whether a quiet connection lives is the matter of client and
+// member.
+type timeouts struct {
+	handshake time.Duration // a client's TLS handshake
+	preread   time.Duration // its first bytes, by which the protocol is known
+	connect   time.Duration // one endpoint, from the dial to the end of the TLS handshake
+	clientFin time.Duration // until a client closes a connection on which its member sends no more
+}
 
 // ErrClosed is what Serve returns after Shutdown or Close.
 var ErrClosed = errors.New("proxy: closed")
@@ -115,9 +120,11 @@ type Proxy struct {
 	crowded  trouble     // a bound of conns is reached
 
 	// Tests may have their own.
-	dialTimeout, handshakeTimeout, calm time.Duration
-	dialer                              func(context.Context, endpoint.Endpoint) (net.Conn, error)
-	budget                              *tap.Budget // what the taps of all connections hold together
+	dialTimeout   time.Duration
+	timeouts      timeouts
+	recoveryDelay time.Duration
+	dialer        func(context.Context, endpoint.Endpoint) (net.Conn, error)
+	budget        *tap.Budget // what the taps of all connections hold together
 
 	stopping context.Context    // ends handshakes, dials and the accept loops' pauses
 	stop     context.CancelFunc // by Shutdown and Close
@@ -147,7 +154,10 @@ func (p *Proxy) init() {
 			p.budget = tap.NewBudget(0)
 		}
 		p.dialTimeout = cmp.Or(p.dialTimeout, DefaultDialTimeout)
-		p.handshakeTimeout = cmp.Or(p.handshakeTimeout, DefaultHandshakeTimeout)
+		t := &p.timeouts
+		for _, d := range []*time.Duration{&t.handshake, &t.preread, &t.connect, &t.clientFin} {
+			*d = cmp.Or(*d, defaultTimeout)
+		}
 		p.calm = cmp.Or(p.calm, calm)
 		if p.dialer == nil {
 			p.dialer = dialEndpoint

@@ -129,3 +129,5 @@ func hears(t testing.TB, address string) string {
 
 // eventually waits for a condition that nothing signals.
 var eventually = testkit.Eventually
+
+var patientTimeouts = timeouts{patience, patience, patience, patience}

@@ -195,7 +195,7 @@ func (c *conn) memberEnded(err error) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.state.Load() < lingering { // which has another deadline
-			_ = c.client.SetReadDeadline(time.Now().Add(c.proxy.handshakeTimeout))
+			_ = c.client.SetReadDeadline(time.Now().Add(c.proxy.timeouts.clientFin))
 		}
 	}
 }

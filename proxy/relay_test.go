@@ -68,7 +68,7 @@ func TestBytesPassUnchanged(t *testing.T) {
 			}
 
 			memberSent, memberGot := make(chan sum, 1), make(chan sum, 1)
-			p := &Proxy{dialer: dialer, handshakeTimeout: patience, Metrics: NewMetrics(nil),
+			p := &Proxy{dialer: dialer, timeouts: patientTimeouts, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
 					var sending sync.WaitGroup
 					sending.Go(func() { memberSent <- send(c, 2) })
@@ -237,7 +237,7 @@ func TestMemberDies(t *testing.T) {
 // A client that stays on a connection that its member has ended is not waited for without end: it would keep its place.
 func TestAnOrphanIsEnded(t *testing.T) {
 	const request = "GET / HTTP/1.1\r\n\r\n"
-	p := &Proxy{Metrics: NewMetrics(nil), handshakeTimeout: 200 * time.Millisecond,
+	p := &Proxy{Metrics: NewMetrics(nil), timeouts: timeouts{clientFin: 200 * time.Millisecond},
 		Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
 			if _, err := io.ReadFull(c, make([]byte, len(request))); err == nil {
 				_, _ = io.WriteString(c, "HTTP/1.1 200 OK\r\n\r\n")

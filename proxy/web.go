@@ -26,14 +26,14 @@ const misdirected = "Parallax refuses web pages of other sites, and names that t
 // Browsers that reach a member in plain have to name a host of its --host-whitelist, and with TLS they have to show a
 // certificate. A member that is reached with the TLS of Parallax asks them for neither. A browser has other connections
 // for each host, so the first request speaks for all.
-func (p *Proxy) refusePage(c *conn, first []byte) (said []byte, refused bool) {
+func (p *Proxy) refusePage(c *conn, first []byte) (head []byte, refused bool) {
 	plain := c.from.TLS == nil && !c.from.Passthrough && c.from.Addr().Network() == "tcp"
 	_, target, _ := bytes.Cut(first, []byte(" "))
 	isRequest := bytes.HasPrefix(target, []byte("/")) // browsers say so much at once
 	if !plain || !isRequest || !slices.ContainsFunc(p.Endpoints, endpoint.Endpoint.TLS) {
 		return first, false
 	}
-	_ = c.client.SetReadDeadline(time.Now().Add(p.handshakeTimeout)) // it fails on a closed connection only, as below
+	_ = c.client.SetReadDeadline(time.Now().Add(p.timeouts.preread)) // it fails on a closed connection only, as below
 	tooLong := false
 	for !tooLong && !bytes.Contains(first, []byte(endOfHead)) {
 		b, err := c.client.Next()
