@@ -31,9 +31,9 @@ type conn struct {
 	handshake handshakeFollower // in passthrough
 
 	// Of copyToClient alone.
-	served     bool // the member has said something: it took Parallax for a client
-	proved     bool // the client has shown who it is, see place.go
-	goawayDone bool // the client was sent a GOAWAY, or there is no place for one any more
+	memberSpoke bool // the member has said something: it took Parallax for a client
+	protected   bool // the client has shown who it is, see protect.go
+	goawayDone  bool // the client was sent a GOAWAY, or there is no place for one any more
 
 	untapped atomic.Bool // there is no tap, or it has ended: from then on bytes only pass
 	writing  atomic.Bool // the client is being sent what was followed already

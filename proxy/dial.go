@@ -24,12 +24,12 @@ func (p *Proxy) handshakeAndPeek(c *conn) (first []byte, err error) {
 		ctx, cancel := context.WithTimeout(p.stopping, p.timeouts.handshake)
 		defer cancel()
 		if c.client, err = wire.Server(ctx, &p.buffers, c.raw, c.from.TLS()); err != nil {
-			p.refused(c, refusedHandshake)
+			p.countRefused(c, refusedHandshake)
 			p.Logger.Debug("a client's TLS handshake failed", "client", c.raw.RemoteAddr(), "error", err)
 			return nil, err
 		}
 		if len(c.client.State().VerifiedChains) > 0 {
-			p.keepPlace(c)
+			p.protect(c)
 		}
 	} else {
 		c.client = wire.Plain(&p.buffers, c.raw)
@@ -40,7 +40,7 @@ func (p *Proxy) handshakeAndPeek(c *conn) (first []byte, err error) {
 	for {
 		b, err := c.client.Next()
 		if err != nil {
-			p.refused(c, refusedSilent)
+			p.countRefused(c, refusedSilent)
 			return nil, err
 		}
 		first = append(first, b...)
@@ -91,11 +91,11 @@ func (p *Proxy) dialMember(c *conn, first []byte) (*wire.Conn, endpoint.Endpoint
 			if err == nil {
 				_ = member.Close()
 			}
-			p.refused(c, refusedClosed)
+			p.countRefused(c, refusedClosed)
 			return nil, none
 		}
-		if p.noFiles(err) {
-			p.refused(c, refusedNoFile)
+		if p.reportOutOfFiles(err) {
+			p.countRefused(c, refusedNoFile)
 			return nil, none
 		}
 		p.Metrics.dialed(endpoint, err)
@@ -109,8 +109,8 @@ func (p *Proxy) dialMember(c *conn, first []byte) (*wire.Conn, endpoint.Endpoint
 		errs = errors.New("no endpoint is fit for this listener: passthrough needs one that is https, and those of " +
 			"another cluster, or that lead back here, get no clients (/readyz?verbose has the list)")
 	}
-	p.refused(c, refusedNoMember)
-	if c.from.unreachable.begins() {
+	p.countRefused(c, refusedNoMember)
+	if c.from.unreachable.begin() {
 		p.Logger.Error("no endpoint can be reached, client connections are closed: "+cause(errs),
 			"address", c.from.Addr(), "error", errs)
 	}

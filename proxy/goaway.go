@@ -29,9 +29,9 @@ type frameFollower struct {
 	// not as far as it is understood here.
 	closed bool
 
-	calls  map[uint32]callState // by stream id: those whose answer has not ended
-	top    uint32               // the highest stream id that the client has opened
-	served bool                 // a call had an answer; HEADERS alone may be a 100 Continue
+	calls     map[uint32]callState // by stream id: those whose answer has not ended
+	top       uint32               // the highest stream id that the client has opened
+	hasAnswer bool                 // a call had an answer; HEADERS alone may be a 100 Continue
 
 	greeted   time.Time     // when the client was sent the member's SETTINGS
 	roundTrip time.Duration // until it acknowledged them; 0: it has not
@@ -109,7 +109,7 @@ func (f *frameFollower) idle() bool {
 func (f *frameFollower) answered() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.served
+	return f.hasAnswer
 }
 
 // clientRoundTrip is how long the client takes to answer; 0 if it is not known.
@@ -198,7 +198,7 @@ func (f *frameFollower) fromMember(typ http2.FrameType, flags http2.Flags, id ui
 			f.greeted = time.Now()
 		}
 	case http2.FrameHeaders, http2.FrameData:
-		f.served = f.served || typ == http2.FrameData || flags.Has(http2.FlagDataEndStream)
+		f.hasAnswer = f.hasAnswer || typ == http2.FrameData || flags.Has(http2.FlagDataEndStream)
 		if flags.Has(http2.FlagDataEndStream) {
 			delete(f.calls, id)
 		} else if typ == http2.FrameHeaders {

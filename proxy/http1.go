@@ -12,12 +12,12 @@ import (
 // answer. Nothing can be added there that asks a client to go, as a GOAWAY does. What is left is to end the connection
 // together with an answer: no other request is on its way then.
 type http1Follower struct {
-	mu     sync.Mutex
-	asked  bool // the client has spoken last
-	answer http1Answer
-	waits  bool      // for an answer, or for the rest of it
-	wrote  time.Time // when the client was last sent something
-	served bool      // an answer has begun
+	mu        sync.Mutex
+	asked     bool // the client has spoken last
+	answer    http1Answer
+	waits     bool      // for an answer, or for the rest of it
+	wrote     time.Time // when the client was last sent something
+	hasAnswer bool      // an answer has begun
 }
 
 // asks is called before the member is sent what the client says.
@@ -36,7 +36,7 @@ func (f *http1Follower) answers(b []byte) bool {
 		f.asked, f.answer = false, http1Answer{}
 	}
 	f.answer.add(b)
-	f.served = f.served || f.answer.body || len(f.answer.head) > 0 // no more than a 100 Continue leaves neither
+	f.hasAnswer = f.hasAnswer || f.answer.body || len(f.answer.head) > 0 // no more than a 100 Continue leaves neither
 	return f.answer.whole
 }
 
@@ -51,7 +51,7 @@ func (f *http1Follower) sent() {
 func (f *http1Follower) answered() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.served
+	return f.hasAnswer
 }
 
 // idle says whether no request waits. An answer that pauses is taken for a watch, which has no end of its own.

@@ -272,7 +272,8 @@ func TestTimeLimitsBeforeAMember(t *testing.T) {
 				defer client.Close()
 				var dials atomic.Int64
 				p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}},
-					dialer: counted(&dials), Metrics: NewMetrics(nil), timeouts: timeouts{handshake: limit, preread: limit}}
+					dialer: counted(&dials), Metrics: NewMetrics(nil),
+					timeouts: timeouts{handshake: limit, preread: limit}}
 				l := newFakeListener()
 				l.accepts <- accepted{conn: ours}
 				from := &Listener{Listener: l}

@@ -17,7 +17,7 @@
 //
 //	proxy.go     the life of one connection, from accept to end: see handle
 //	serve.go     accepts connections, within limits
-//	place.go     which of them keep their places when it is full
+//	protect.go   which of them keep their places when it is full
 //	dial.go      finds a member for each: TLS, first bytes, the order of the endpoints, dial
 //	web.go       refuses web pages of strangers, where a member cannot
 //	relay.go     copies the bytes: the hot path
@@ -26,7 +26,7 @@
 //	http1.go     when a connection in HTTP/1.1 can end, where there is no GOAWAY
 //	shutdown.go  asks all clients to go
 //	move.go      asks those of endpoints that they are to leave
-//	trouble.go   what is logged once when it begins, and once when it is over
+//	outage.go    what is logged once when it begins, and once when it is over
 //
 // Below it are wire (one side of a connection, plain or TLS), tap (from bytes to gRPC calls), limit (who goes when it
 // is full), listen (sockets, and their hand-over) and certs (files that are renewed).
@@ -87,7 +87,7 @@ type Proxy struct {
 	MemberTLS func(host string, protocols ...string) *tls.Config
 
 	// MaxConnections bounds the client connections, MaxPerPeer those from one IP address: the oldest that has proved
-	// nothing goes for a newcomer (see proved). If zero, there is no bound.
+	// nothing goes for a newcomer (see protect). If zero, there is no bound.
 	MaxConnections, MaxPerPeer int
 
 	// Observer is told of the calls that pass. If nil, nothing listens and bytes are only relayed.
@@ -112,12 +112,12 @@ type Proxy struct {
 
 	initOnce sync.Once
 
-	list     atomic.Pointer[endpoint.List] // see Use
-	turn     atomic.Uint64                 // of the endpoints, see order
-	buffers  wire.Buffers
-	panicked atomic.Bool // a tap has; said once
-	files    trouble     // there are none left
-	crowded  trouble     // a bound of conns is reached
+	list       atomic.Pointer[endpoint.List] // see Use
+	turn       atomic.Uint64                 // of the endpoints, see order
+	buffers    wire.Buffers
+	panicked   atomic.Bool // a tap has; said once
+	outOfFiles outage      // no file descriptor is left
+	atLimit    outage      // a bound of conns is reached
 
 	// Tests may have their own.
 	dialTimeout   time.Duration
@@ -158,7 +158,7 @@ func (p *Proxy) init() {
 		for _, d := range []*time.Duration{&t.handshake, &t.preread, &t.connect, &t.clientFin} {
 			*d = cmp.Or(*d, defaultTimeout)
 		}
-		p.calm = cmp.Or(p.calm, calm)
+		p.recoveryDelay = cmp.Or(p.recoveryDelay, recoveryDelay)
 		if p.dialer == nil {
 			p.dialer = dialEndpoint
 		}
@@ -174,7 +174,7 @@ func (p *Proxy) handle(c *conn) {
 		return
 	}
 	if p.Returned != nil && p.Returned(first) {
-		p.refused(c, refusedLoop)
+		p.countRefused(c, refusedLoop)
 		return
 	}
 	first, refused := p.refusePage(c, first)
@@ -223,8 +223,8 @@ func (p *Proxy) newTap(c *conn, endpoint endpoint.Endpoint) *tap.Tap {
 	})
 }
 
-// refused counts a connection that ends without a member. When Parallax stops that is nobody's fault.
-func (p *Proxy) refused(c *conn, why string) {
+// countRefused counts a connection that ends without a member. When Parallax stops that is nobody's fault.
+func (p *Proxy) countRefused(c *conn, why string) {
 	switch {
 	case p.isClosing():
 		why = refusedClosed

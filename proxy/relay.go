@@ -74,9 +74,9 @@ func (c *conn) copyNext() bool {
 		c.memberEnded(err)
 		return false
 	}
-	if len(b) > 0 && !c.served {
-		c.served = true
-		c.proxy.reached(c)
+	if len(b) > 0 && !c.memberSpoke {
+		c.memberSpoke = true
+		c.proxy.reportReachable(c)
 	}
 	c.writing.Store(true)
 	err = c.writeClient(b)
@@ -127,8 +127,8 @@ func (c *conn) writeClient(b []byte) error {
 	if c.frames != nil {
 		c.frames.feed(tap.Down, b)
 	}
-	if !c.proved && c.answered() { // before the client has its answer, and counts on its place
-		c.proxy.keepPlace(c)
+	if !c.protected && c.answered() { // before the client has its answer, and counts on its place
+		c.proxy.protect(c)
 	}
 	if last {
 		c.client.Cork()
@@ -187,8 +187,8 @@ func (c *conn) memberEnded(err error) {
 		}
 		return
 	}
-	if !c.served {
-		c.proxy.rejected(c, err)
+	if !c.memberSpoke {
+		c.proxy.reportTLSAlert(c, err)
 	}
 	// a client that hangs would keep its place among MaxConnections for as long as it does
 	if c.propagateClose(err, c.client) {

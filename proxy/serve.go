@@ -26,8 +26,8 @@ type Listener struct {
 	// accepts at the same address. If nil, there is none, and the listener is just closed.
 	HandOver func(context.Context) bool
 
-	hasSuccessor bool    // what HandOver said
-	unreachable  trouble // no endpoint could be reached for a client, or one refuses us
+	hasSuccessor bool   // what HandOver said
+	unreachable  outage // no endpoint could be reached for a client, or one refuses us
 }
 
 // Serve relays the connections of l until Shutdown or Close, and then returns ErrClosed. It may be called for
@@ -41,7 +41,7 @@ func (p *Proxy) Serve(l *Listener) error {
 	defer p.removeListener(l)
 
 	var backoff time.Duration
-	var failure trouble
+	var failure outage
 	for {
 		client, err := l.Accept()
 		switch {
@@ -57,14 +57,14 @@ func (p *Proxy) Serve(l *Listener) error {
 		default:
 			// Too many open files, a client that gave up before it was accepted, no memory: these pass, and
 			// a listener that is given up would be missed until a restart.
-			if p.noFiles(err) {
+			if p.reportOutOfFiles(err) {
 				p.Metrics.refused(refusedNoFile) // it waits, and most likely gives up
 			} else {
-				if failure.begins() {
+				if failure.begin() {
 					p.Logger.Warn("client connections cannot be accepted, trying again", "address",
 						l.Addr(), "error", err)
 				}
-				failure.endsAfter(p.calm, func() {
+				failure.endAfter(p.recoveryDelay, func() {
 					p.Logger.Info("client connections are accepted again", "address", l.Addr())
 				})
 			}
@@ -126,16 +126,16 @@ func (p *Proxy) add(client net.Conn, l *Listener) *conn {
 		_ = client.Close()
 		return nil
 	}
-	gone, reached := p.conns.Add(c, limit.Address(client))
-	if gone != c {
+	evicted, exceeded := p.conns.Add(c, limit.Address(client))
+	if evicted != c {
 		p.running.Add(1)
 	}
 	p.mu.Unlock()
-	if reached != limit.None {
-		p.full(reached, client.RemoteAddr())
-		gone.close()
+	if exceeded != limit.None {
+		p.reportLimit(exceeded, client.RemoteAddr())
+		evicted.close()
 	}
-	if gone == c {
+	if evicted == c {
 		return nil
 	}
 	p.Metrics.connections.Inc()

@@ -83,7 +83,7 @@ func TestListenerSurvivesErrors(t *testing.T) {
 		if took := (<-dialed).Sub(start); took != 13275*time.Millisecond {
 			t.Errorf("accepted after %v", took)
 		}
-		time.Sleep(2 * calm)
+		time.Sleep(2 * recoveryDelay)
 		if a, b := log.Count("too many open files: "), log.Count("there are files"); a != 1 || b != 1 {
 			t.Errorf("logged %d times that it failed, %d times that it works again:\n%s", a, b, log.String())
 		}
@@ -91,7 +91,7 @@ func TestListenerSurvivesErrors(t *testing.T) {
 	})
 }
 
-// Every other connection fails, for a minute, and then none does: that is one trouble, which begins and ends once, and
+// Every other connection fails, for a minute, and then none does: that is one outage, which begins and ends once, and
 // is told with its cause.
 func TestATroubleIsSaidOnce(t *testing.T) {
 	for name, tc := range map[string]struct {

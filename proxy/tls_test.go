@@ -222,7 +222,7 @@ func TestAMemberThatRefusesParallaxIsToldOf(t *testing.T) {
 		tls.VersionTLS13: "a member refuses Parallax"} {
 		var log testkit.Log
 		var mended atomic.Bool
-		p := &Proxy{MemberTLS: ours.towardsMembers, Logger: log.Logger(), calm: time.Millisecond,
+		p := &Proxy{MemberTLS: ours.towardsMembers, Logger: log.Logger(), recoveryDelay: time.Millisecond,
 			Endpoints: []endpoint.Endpoint{secured(member(t, func(c net.Conn) {
 				config := ours.server("http/1.1")
 				config.ClientAuth, config.MaxVersion = tls.RequireAndVerifyClientCert, version

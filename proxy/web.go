@@ -49,7 +49,7 @@ func (p *Proxy) refusePage(c *conn, first []byte) (head []byte, refused bool) {
 	if !tooLong && (err != nil || !fromPage(r)) {
 		return first, false
 	}
-	p.refused(c, refusedPage)
+	p.countRefused(c, refusedPage)
 	answer := http.Response{
 		StatusCode: http.StatusMisdirectedRequest, ProtoMajor: 1, ProtoMinor: 1, Close: true,
 		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}}, ContentLength: int64(len(misdirected)),

@@ -7,7 +7,7 @@ import (
 	"net/netip"
 )
 
-// Conns are open connections. When there is no room, the oldest that has proved nothing goes for a newcomer: who
+// Conns are open connections. When there is no room, the oldest that is not protected is evicted for a newcomer: who
 // opens many and says nothing displaces their own kind, and not those who are served. It has no lock: its user has
 // one.
 //
@@ -16,20 +16,20 @@ import (
 type Conns[C comparable] struct {
 	Max, MaxPerPeer int // in all, and of one address; if zero, there is no bound
 
-	conns    map[C]*entry
-	peers    map[netip.Addr]*peer // the zero address is of those that have none
-	unproved list.List            // connections, the oldest first
+	conns     map[C]*entry
+	peers     map[netip.Addr]*peer // the zero address is of those that have none
+	evictable list.List            // connections, the oldest first
 }
 
 type peer struct {
-	conns    int
-	unproved list.List // as in Conns
+	conns     int
+	evictable list.List // as in Conns
 }
 
 type entry struct {
-	address     netip.Addr
-	peer        *peer
-	inAll, ofIt *list.Element // in unproved, and in that of the peer; nil: it proved itself
+	address         netip.Addr
+	peer            *peer
+	inTotal, inPeer *list.Element // in evictable, and in that of the peer; nil: it is protected
 }
 
 // Bound says whether there was room.
@@ -38,26 +38,26 @@ type Bound int
 // The bounds of Conns.
 const (
 	None    Bound = iota
-	InAll         // Max was reached
+	Total         // Max was reached
 	PerPeer       // MaxPerPeer was
 )
 
-// Add takes c in. When a bound was reached, gone is to be closed: the connection that went for c, or c itself where all
-// others have proved themselves.
-func (s *Conns[C]) Add(c C, address netip.Addr) (gone C, reached Bound) {
+// Add takes c in. When a bound was reached, evicted is to be closed: the connection that went for c, or c itself where
+// all others are protected.
+func (s *Conns[C]) Add(c C, address netip.Addr) (evicted C, exceeded Bound) {
 	var oldest *list.Element
 	switch p := s.peers[address]; {
 	case s.MaxPerPeer > 0 && address.IsValid() && p != nil && p.conns >= s.MaxPerPeer:
-		reached, oldest = PerPeer, p.unproved.Front()
+		exceeded, oldest = PerPeer, p.evictable.Front()
 	case s.Max > 0 && len(s.conns) >= s.Max:
-		reached, oldest = InAll, s.unproved.Front()
+		exceeded, oldest = Total, s.evictable.Front()
 	}
-	if reached != None {
+	if exceeded != None {
 		if oldest == nil {
-			return c, reached
+			return c, exceeded
 		}
-		gone = oldest.Value.(C)
-		s.Remove(gone)
+		evicted = oldest.Value.(C)
+		s.Remove(evicted)
 	}
 	if s.conns == nil {
 		s.conns, s.peers = make(map[C]*entry), make(map[netip.Addr]*peer)
@@ -67,23 +67,23 @@ func (s *Conns[C]) Add(c C, address netip.Addr) (gone C, reached Bound) {
 	}
 	s.peers[address].conns++
 	s.conns[c] = &entry{address: address, peer: s.peers[address]}
-	s.Unproved(c)
-	return gone, reached
+	s.Unprotect(c)
+	return evicted, exceeded
 }
 
-// Proved says that c keeps its place, until it is removed.
-func (s *Conns[C]) Proved(c C) {
-	if e := s.conns[c]; e != nil && e.inAll != nil {
-		s.unproved.Remove(e.inAll)
-		e.peer.unproved.Remove(e.ofIt)
-		e.inAll, e.ofIt = nil, nil
+// Protect says that c keeps its place, until it is removed.
+func (s *Conns[C]) Protect(c C) {
+	if e := s.conns[c]; e != nil && e.inTotal != nil {
+		s.evictable.Remove(e.inTotal)
+		e.peer.evictable.Remove(e.inPeer)
+		e.inTotal, e.inPeer = nil, nil
 	}
 }
 
-// Unproved says that c may go for a newcomer, after those that are so already. New ones are.
-func (s *Conns[C]) Unproved(c C) {
-	if e := s.conns[c]; e != nil && e.inAll == nil {
-		e.inAll, e.ofIt = s.unproved.PushBack(c), e.peer.unproved.PushBack(c)
+// Unprotect says that c may go for a newcomer, after those that are so already. New ones are.
+func (s *Conns[C]) Unprotect(c C) {
+	if e := s.conns[c]; e != nil && e.inTotal == nil {
+		e.inTotal, e.inPeer = s.evictable.PushBack(c), e.peer.evictable.PushBack(c)
 	}
 }
 
@@ -93,7 +93,7 @@ func (s *Conns[C]) Remove(c C) {
 	if e == nil {
 		return
 	}
-	s.Proved(c)
+	s.Protect(c)
 	delete(s.conns, c)
 	if e.peer.conns--; e.peer.conns == 0 {
 		delete(s.peers, e.address)

@@ -13,10 +13,10 @@ var a, b = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
 
 func TestTheOldestThatProvedNothingGoes(t *testing.T) {
 	s := Conns[int]{Max: 4, MaxPerPeer: 3}
-	add := func(c int, peer netip.Addr, gone int, reached Bound) {
+	add := func(c int, peer netip.Addr, evicted int, exceeded Bound) {
 		t.Helper()
-		if g, r := s.Add(c, peer); g != gone || r != reached {
-			t.Errorf("%d: %d goes for bound %d, want %d for %d", c, g, r, gone, reached)
+		if g, r := s.Add(c, peer); g != evicted || r != exceeded {
+			t.Errorf("%d: %d goes for bound %d, want %d for %d", c, g, r, evicted, exceeded)
 		}
 	}
 	add(1, b, 0, None)
@@ -24,23 +24,23 @@ func TestTheOldestThatProvedNothingGoes(t *testing.T) {
 	add(3, a, 0, None)
 	add(4, a, 0, None)
 	add(5, a, 2, PerPeer) // and not 1, which is older, but another's
-	add(6, b, 1, InAll)
-	s.Proved(3)
-	add(7, b, 4, InAll)
-	s.Proved(5)
-	s.Proved(6)
-	s.Proved(7)
-	add(8, b, 8, InAll) // all others proved themselves
-	s.Unproved(5)
-	s.Unproved(3)
-	add(9, a, 5, InAll) // the first that is idle
+	add(6, b, 1, Total)
+	s.Protect(3)
+	add(7, b, 4, Total)
+	s.Protect(5)
+	s.Protect(6)
+	s.Protect(7)
+	add(8, b, 8, Total) // all others proved themselves
+	s.Unprotect(5)
+	s.Unprotect(3)
+	add(9, a, 5, Total) // the first that is idle
 	if got := slices.Sorted(slices.Values(s.All())); !slices.Equal(got, []int{3, 6, 7, 9}) {
 		t.Errorf("%v are there", got)
 	}
 	for _, c := range s.All() {
 		s.Remove(c)
 	}
-	if len(s.conns)+len(s.peers)+s.unproved.Len() != 0 {
+	if len(s.conns)+len(s.peers)+s.evictable.Len() != 0 {
 		t.Errorf("something is remembered: %+v", s)
 	}
 }
@@ -50,16 +50,16 @@ func TestPropertyWhoProvedThemselvesStay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := Conns[int]{Max: rapid.IntRange(0, 5).Draw(t, "max"),
 			MaxPerPeer: rapid.IntRange(0, 3).Draw(t, "max per peer")}
-		peers, proved := map[int]netip.Addr{}, map[int]bool{}
+		peers, protected := map[int]netip.Addr{}, map[int]bool{}
 		for c := range rapid.IntRange(1, 50).Draw(t, "connections") {
 			peer := rapid.SampledFrom([]netip.Addr{a, b, {}}).Draw(t, "peer")
-			gone, reached := s.Add(c, peer)
-			if reached != None && proved[gone] {
-				t.Fatalf("%d proved itself, and goes", gone)
+			evicted, exceeded := s.Add(c, peer)
+			if exceeded != None && protected[evicted] {
+				t.Fatalf("%d proved itself, and goes", evicted)
 			}
 			peers[c] = peer
-			if reached != None {
-				delete(peers, gone)
+			if exceeded != None {
+				delete(peers, evicted)
 			}
 			if len(peers) != len(s.All()) || s.Max > 0 && len(peers) > s.Max {
 				t.Fatalf("%d are there, want %d of at most %d", len(s.All()), len(peers), s.Max)
@@ -80,11 +80,11 @@ func TestPropertyWhoProvedThemselvesStay(t *testing.T) {
 				switch one := rapid.SampledFrom(all).Draw(t, "one of them"); rapid.IntRange(0, 3).Draw(t,
 					"what happens to it") {
 				case 0:
-					s.Proved(one)
-					proved[one] = true
+					s.Protect(one)
+					protected[one] = true
 				case 1:
-					s.Unproved(one)
-					proved[one] = false
+					s.Unprotect(one)
+					protected[one] = false
 				case 2:
 					s.Remove(one)
 					delete(peers, one)
@@ -118,8 +118,8 @@ func TestAddress(t *testing.T) {
 	}
 	s := Conns[int]{MaxPerPeer: 1}
 	for i := range 5 { // who comes over a socket has no address, and is not bounded by it
-		if _, reached := s.Add(i, Address(comesFrom{address: &net.UnixAddr{}})); reached != None {
-			t.Errorf("bound %d", reached)
+		if _, exceeded := s.Add(i, Address(comesFrom{address: &net.UnixAddr{}})); exceeded != None {
+			t.Errorf("bound %d", exceeded)
 		}
 	}
 }

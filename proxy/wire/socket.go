@@ -136,7 +136,7 @@ func (s *socket) tryRead(fd uintptr) bool {
 	}
 	read := readNow
 	if s.streak++; s.streak%longStreak == 0 {
-		read = readTelling
+		read = readSyscall
 	}
 	for {
 		n, errno := read(fd, s.buf[s.from:min(s.to, len(s.buf))])
@@ -166,8 +166,8 @@ func (s *socket) tryRead(fd uintptr) bool {
 // one read in so many of a streak is an ordinary one, which does.
 const longStreak = 16
 
-// readTelling is readNow with the warning to the scheduler that readNow leaves out.
-func readTelling(fd uintptr, b []byte) (int, syscall.Errno) { return errnoOf(syscall.Read(int(fd), b)) }
+// readSyscall is readNow with the warning to the scheduler that readNow leaves out.
+func readSyscall(fd uintptr, b []byte) (int, syscall.Errno) { return errnoOf(syscall.Read(int(fd), b)) }
 
 func errnoOf(n int, err error) (int, syscall.Errno) {
 	errno, _ := errors.AsType[syscall.Errno](err)

@@ -31,16 +31,16 @@ func (c *connLimiter) state(conn net.Conn, state http.ConnState) {
 	defer c.mu.Unlock()
 	switch state {
 	case http.StateNew:
-		gone, reached := c.conns.Add(conn, limit.Address(conn))
-		if reached == limit.None {
+		evicted, exceeded := c.conns.Add(conn, limit.Address(conn))
+		if exceeded == limit.None {
 			return
 		}
 		c.metrics.refused.WithLabelValues(reasonTooMany).Inc()
-		_ = gone.Close() // the server notices, and says so
+		_ = evicted.Close() // the server notices, and says so
 	case http.StateActive:
-		c.conns.Proved(conn)
+		c.conns.Protect(conn)
 	case http.StateIdle:
-		c.conns.Unproved(conn)
+		c.conns.Unprotect(conn)
 	case http.StateClosed, http.StateHijacked:
 		c.conns.Remove(conn)
 	}

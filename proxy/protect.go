@@ -5,14 +5,14 @@ import (
 	"sync/atomic"
 )
 
-// keepPlace of a client that has shown who it is, by its certificate, or by a call that a member answered: it stays
-// when it is full. What a member says without being asked proves nothing: it greets whoever connects with its SETTINGS,
-// or with its own certificate.
-func (p *Proxy) keepPlace(c *conn) {
-	c.proved = true
+// protect a client from eviction when it has shown who it is, by its certificate, or by a call that a member
+// answered. What a member says without being asked proves nothing: it greets whoever connects with its SETTINGS, or
+// with its own certificate.
+func (p *Proxy) protect(c *conn) {
+	c.protected = true
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.conns.Proved(c)
+	p.conns.Protect(c)
 }
 
 // answered says whether a call of the client was answered. In ciphertext no call is seen: there the member goes on to
