@@ -19,17 +19,17 @@ func (l *loader) check() {
 	if c.DivergenceLog == "-" {
 		c.DivergenceLog = ""
 	}
-	l.openAdminHere()
-	l.dropIdle()
+	l.bindAdminToLoopback()
+	l.dropUnused()
 	l.warnOfPassthrough()
 	l.checkPairs()
 	l.checkAddresses()
-	l.checkWhoActs()
+	l.checkClientAuth()
 }
 
-// openAdminHere opens the admin port on loopback, whatever its address. It shows which keys differ, and asks nobody who
-// they are. An address of yesterday is no mistake: clients are served.
-func (l *loader) openAdminHere() {
+// bindAdminToLoopback opens the admin port on loopback, whatever its address. It shows which keys differ, and asks
+// nobody who they are. An address of yesterday is no mistake: clients are served.
+func (l *loader) bindAdminToLoopback() {
 	c := l.Config
 	for i, u := range c.ListenMetricsURLs {
 		if u.Scheme == "https" {
@@ -65,11 +65,11 @@ func OnLoopback(u endpoint.Endpoint) endpoint.Endpoint {
 	return endpoint.Endpoint{Scheme: "http", Address: u.Address}
 }
 
-// dropIdle sets options that do nothing back to their defaults, and warns of them. They are no reason to leave clients
-// without etcd, and neither is a file of theirs that cannot be read.
-func (l *loader) dropIdle() {
+// dropUnused sets options that do nothing back to their defaults, and warns of them. They are no reason to leave
+// clients without etcd, and neither is a file of theirs that cannot be read.
+func (l *loader) dropUnused() {
 	c := l.Config
-	for _, idle := range []struct {
+	for _, unused := range []struct {
 		is             bool
 		names, because string
 	}{
@@ -79,20 +79,20 @@ func (l *loader) dropIdle() {
 		{!has(c.ListenClientURLs, "unix") && !has(c.ListenAdminURLs, "unix"), "unix-socket-mode",
 			"no listener is a unix socket"},
 	} {
-		said := l.said(idle.names)
-		if !idle.is || len(said) == 0 {
+		set := l.nonDefault(unused.names)
+		if !unused.is || len(set) == 0 {
 			continue
 		}
-		for _, name := range said {
+		for _, name := range set {
 			o := l.options.Lookup(name)
 			_ = o.Value.Set(o.DefValue) // which is no mistake
 		}
-		l.warn("--%s: without effect, as %s", strings.Join(said, ", --"), idle.because)
+		l.warn("--%s: without effect, as %s", strings.Join(set, ", --"), unused.because)
 	}
 	// Members that are found may well be https.
-	said := l.said("cacert cert key insecure-skip-tls-verify tls-server-name shadow-cert shadow-key")
-	if len(said) > 0 && !has(c.Endpoints, "https") && (!c.Shadow || !c.DiscoverMembers) {
-		l.warn("--%s: without effect, as no endpoint is https", strings.Join(said, ", --"))
+	set := l.nonDefault("cacert cert key insecure-skip-tls-verify tls-server-name shadow-cert shadow-key")
+	if len(set) > 0 && !has(c.Endpoints, "https") && (!c.Shadow || !c.DiscoverMembers) {
+		l.warn("--%s: without effect, as no endpoint is https", strings.Join(set, ", --"))
 	}
 }
 
@@ -105,7 +105,7 @@ func (l *loader) checkPairs() {
 		"shadow-password-file shadow-user",
 	} {
 		one, other, _ := strings.Cut(pair, " ")
-		if len(l.said(one)) > 0 && len(l.said(other)) == 0 {
+		if len(l.nonDefault(one)) > 0 && len(l.nonDefault(other)) == 0 {
 			l.conflict("--%s is set without --%s: give both", one, other)
 		}
 	}
@@ -120,10 +120,10 @@ func (l *loader) checkAddresses() {
 	if len(c.Endpoints) == 0 {
 		l.conflict("--endpoints is empty: give at least one %s", endpoint.Server)
 	}
-	if has(c.ListenClientURLs, "https") && len(l.said("cert-file key-file")) == 0 {
+	if has(c.ListenClientURLs, "https") && len(l.nonDefault("cert-file key-file")) == 0 {
 		l.conflict("--listen-client-urls: an https listener has no certificate: give --cert-file and --key-file")
 	}
-	if who := l.said("trusted-ca-file client-crl-file client-cert-allowed-cn"); len(who) > 0 &&
+	if who := l.nonDefault("trusted-ca-file client-crl-file client-cert-allowed-cn"); len(who) > 0 &&
 		!has(c.ListenClientURLs, "https") {
 		l.conflict("--%s: no client would be asked for a certificate, as no listener of --listen-client-urls is "+
 			"https: write https://IP:PORT, or remove it", who[0])
@@ -143,15 +143,16 @@ func (l *loader) checkAddresses() {
 	}
 }
 
-// checkWhoActs wants it in plain words when clients act with a certificate that is not theirs: members only see that of
-// Parallax.
-func (l *loader) checkWhoActs() {
+// checkClientAuth wants it in plain words when clients act with a certificate that is not theirs: members only see
+// that of Parallax.
+func (l *loader) checkClientAuth() {
 	c := l.Config
 	if c.AllowUnauthenticatedClients || c.Cert == "" || !has(c.Endpoints, "https") {
 		return
 	}
 	refuse, cert := l.conflict, c.Cert
-	if l.unwritten { // whoever exported it meant a client, and not us: that is no reason to leave clients without etcd
+	if l.certFromEtcdctl {
+		// whoever exported it meant a client, and not us: that is no reason to leave clients without etcd
 		refuse = func(format string, args ...any) {
 			l.warn("ETCDCTL_CERT is not used: "+format, args...)
 			c.Cert, c.Key = "", ""
@@ -176,14 +177,14 @@ func (l *loader) checkWhoActs() {
 	}
 }
 
-// said are those of the names, separated by blanks, that have another value than the default.
-func (l *loader) said(names string) (said []string) {
+// nonDefault are those of the names, separated by blanks, that have another value than the default.
+func (l *loader) nonDefault(names string) (set []string) {
 	for name := range strings.FieldsSeq(names) {
 		if o := l.options.Lookup(name); o.Value.String() != o.DefValue {
-			said = append(said, name)
+			set = append(set, name)
 		}
 	}
-	return said
+	return set
 }
 
 // conflict is a problem of several options, unless one that it names was not understood: nothing is known of it then.

@@ -289,7 +289,7 @@ func (i *installed) elsewhere() (says []string) {
 // that is, and what else is to be known, in a line each. Where anything is given that says how members are reached, it
 // leaves all as it is, and says nothing. root is where the files of the machine lie, "" but for tests.
 func TakeInstalled(root string, flags *pflag.FlagSet, given func(flag string) bool) ([]string, error) {
-	if slices.ContainsFunc(reaching, given) {
+	if slices.ContainsFunc(connectionOptions, given) {
 		return nil, nil
 	}
 	found, says, err := find(root)

@@ -32,13 +32,13 @@ func (p Problems) Error() string {
 func Flags(fs *pflag.FlagSet) {
 	fs.SortFlags = false
 	Default().options().VisitAll(func(o *pflag.Flag) {
-		flag := fs.VarPF(&written{Value: o.Value}, o.Name, "", o.Usage)
+		flag := fs.VarPF(&rawFlag{Value: o.Value}, o.Name, "", o.Usage)
 		if o.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"
 		}
 	})
 	for _, r := range removed {
-		flag := fs.VarPF(&written{Value: text(new(string), "")}, r.name, "", "")
+		flag := fs.VarPF(&rawFlag{Value: text(new(string), "")}, r.name, "", "")
 		flag.Hidden = true
 		if r.byDefault == "true" || r.byDefault == "false" {
 			flag.NoOptDefVal = "true"
@@ -46,13 +46,13 @@ func Flags(fs *pflag.FlagSet) {
 	}
 }
 
-// written is what stands behind a flag, each time that it is given. Its Value is that of the default, for the help.
-type written struct {
+// rawFlag is what stands behind a flag, each time that it is given. Its Value is that of the default, for the help.
+type rawFlag struct {
 	pflag.Value
 	texts []string
 }
 
-func (w *written) Set(s string) error { w.texts = append(w.texts, s); return nil }
+func (w *rawFlag) Set(s string) error { w.texts = append(w.texts, s); return nil }
 
 // loader reads one source after the other, the one that goes before the others last.
 type loader struct {
@@ -62,7 +62,7 @@ type loader struct {
 	problems Problems
 	silent   error // the file does not answer
 
-	unwritten bool // --cert is of etcdctl's variables
+	certFromEtcdctl bool // --cert is of etcdctl's variables
 }
 
 // Load makes the configuration out of the flags in fs (see [Flags]), the environment (as os.Environ gives it) and the
@@ -104,7 +104,7 @@ func loadOn(root string, fs *pflag.FlagSet, environ []string) (*Config, error) {
 // configFile is the one that a flag names, or else a variable.
 func configFile(fs *pflag.FlagSet, environ []string) string {
 	if o := fs.Lookup(fileOption); o != nil { // not of other commands
-		if given, ok := o.Value.(*written); ok && len(given.texts) > 0 {
+		if given, ok := o.Value.(*rawFlag); ok && len(given.texts) > 0 {
 			return given.texts[len(given.texts)-1]
 		}
 	}
@@ -114,7 +114,7 @@ func configFile(fs *pflag.FlagSet, environ []string) string {
 
 func (l *loader) readFlags(fs *pflag.FlagSet) {
 	l.options.VisitAll(func(o *pflag.Flag) {
-		given, ok := fs.Lookup(o.Name).Value.(*written)
+		given, ok := fs.Lookup(o.Name).Value.(*rawFlag)
 		if !ok || len(given.texts) == 0 {
 			return
 		}
@@ -125,7 +125,7 @@ func (l *loader) readFlags(fs *pflag.FlagSet) {
 		l.set("--"+o.Name, o, o.Value.Set(text))
 	})
 	for _, r := range removed {
-		if given, ok := fs.Lookup(r.name).Value.(*written); ok && len(given.texts) > 0 {
+		if given, ok := fs.Lookup(r.name).Value.(*rawFlag); ok && len(given.texts) > 0 {
 			l.isRemoved("--"+r.name, r.name, given.texts[len(given.texts)-1])
 		}
 	}
@@ -162,10 +162,10 @@ func (l *loader) readEnvironment(environ []string) {
 			l.set(name, o, o.Value.Set(text))
 		case l.isRemoved(name, option, text):
 		case kubernetesVariable.MatchString(name):
-		case Nearest(option, l.options) != "": // a slip, and it may have been to keep somebody out
-			l.slip(name, option, errors.New("is the variable of no option"+l.meant(option, variable)))
+		case Nearest(option, l.options) != "": // a typo, and it may have been to keep somebody out
+			l.typo(name, option, errors.New("is the variable of no option"+l.suggestion(option, variable)))
 		default:
-			l.warn("%s is the variable of no option%s", name, l.meant(option, variable))
+			l.warn("%s is the variable of no option%s", name, l.suggestion(option, variable))
 		}
 	}
 }
@@ -202,8 +202,8 @@ func (l *loader) readFile(path string) {
 		switch {
 		case l.isRemoved(place+": "+key.Value, key.Value, textOf(value)):
 		case o == nil:
-			l.slip(place, key.Value, fmt.Errorf("%s is no option%s", endpoint.Quote(key.Value),
-				l.meant(key.Value, strings.Clone)))
+			l.typo(place, key.Value, fmt.Errorf("%s is no option%s", endpoint.Quote(key.Value),
+				l.suggestion(key.Value, strings.Clone)))
 		case o.Name == fileOption:
 			l.problem(place, errors.New(fileOption+" cannot stand in the file: remove it"))
 		case seen[o.Name]:
@@ -278,8 +278,8 @@ func (l *loader) set(place string, o *pflag.Flag, err error) {
 	}
 }
 
-// slip is a name that is no option's: nothing is known of the option that was meant.
-func (l *loader) slip(place, name string, err error) {
+// typo is a name that is no option's: nothing is known of the option that was meant.
+func (l *loader) typo(place, name string, err error) {
 	if option := Nearest(name, l.options); option != "" {
 		l.bad[option] = fmt.Errorf("%s: %w", place, err)
 	}
@@ -297,10 +297,10 @@ func (l *loader) warn(format string, args ...any) {
 	l.Warnings = append(l.Warnings, fmt.Sprintf(format, args...))
 }
 
-// meant ends a message about an unknown name: with the nearest option, as it is written there.
-func (l *loader) meant(name string, written func(option string) string) string {
+// suggestion ends a message about an unknown name: with the nearest option, as it is written there.
+func (l *loader) suggestion(name string, spell func(option string) string) string {
 	if option := Nearest(name, l.options); option != "" {
-		return ": did you mean " + written(option) + "?"
+		return ": did you mean " + spell(option) + "?"
 	}
 	return ": see parallax serve --help"
 }

@@ -11,14 +11,15 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// reaching are the options that say where members are, and how they are reached.
-var reaching = []string{"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name"}
+// connectionOptions are the options that say where members are, and how they are reached.
+var connectionOptions = []string{"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name"}
 
-// unread are variables with which people say where etcd is, and which are not read here. etcdctl looks at the first one
-// before ETCDCTL_ENDPOINTS.
-var unread = []string{"ETCDCTL_DISCOVERY_SRV", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS", "ETCD_ENDPOINTS"}
+// unsupportedVariables are variables with which people say where etcd is, and which are not read here. etcdctl looks
+// at the first one before ETCDCTL_ENDPOINTS.
+var unsupportedVariables = []string{"ETCDCTL_DISCOVERY_SRV", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS", "ETCD_ENDPOINTS"}
 
-var errUnread = errors.New("says where etcd is, but is not read here: give --endpoints with the address of a member")
+var errUnsupported = errors.New(
+	"says where etcd is, but is not read here: give --endpoints with the address of a member")
 
 // etcdctl is a variable of etcdctl. Like etcdctl, it takes an empty one for none.
 func etcdctl(environ []string, flag string) (name, value string) {
@@ -33,23 +34,23 @@ func etcdctl(environ []string, flag string) (name, value string) {
 func (l *loader) readEtcdctl(environ []string) {
 	where := l.options.Lookup("endpoints")
 	_, endpoints := etcdctl(environ, where.Name)
-	for i, name := range unread {
+	for i, name := range unsupportedVariables {
 		if value, _ := Variable(environ, name); value != "" && !where.Changed && (endpoints == "" || i == 0) {
-			l.set(name, where, errUnread)
+			l.set(name, where, errUnsupported)
 		}
 	}
 	var taken []string
 	for _, option := range []string{"endpoints", "insecure-skip-tls-verify", "cacert", "cert", "key"} {
 		o := l.options.Lookup(option)
 		name, value := etcdctl(environ, option)
-		said := o.Changed
+		isSet := o.Changed
 		switch option { // both say whom to trust
 		case "cacert":
-			said = said || l.InsecureSkipTLSVerify
+			isSet = isSet || l.InsecureSkipTLSVerify
 		case "insecure-skip-tls-verify":
-			said = said || l.options.Lookup("cacert").Changed
+			isSet = isSet || l.options.Lookup("cacert").Changed
 		}
-		if value == "" || said {
+		if value == "" || isSet {
 			continue
 		}
 		l.set(name, o, o.Value.Set(value))
@@ -57,7 +58,7 @@ func (l *loader) readEtcdctl(environ []string) {
 			l.Endpoints = endpoint.WithSchemes(l.Endpoints, true)
 		}
 		taken = append(taken, name+"="+o.Value.String())
-		l.unwritten = l.unwritten || option == "cert"
+		l.certFromEtcdctl = l.certFromEtcdctl || option == "cert"
 	}
 	if !l.options.Lookup("shadow-user").Changed {
 		if user, password := EtcdctlUser(environ); user != "" && password != "" {
@@ -78,8 +79,8 @@ func EtcdctlUser(environ []string) (user, password string) {
 	return user, cmp.Or(other, password)
 }
 
-// meaning are the options that mean the same as a flag of another command; the first that is set goes before.
-func meaning(flag string) []string {
+// equivalents are the options that mean the same as a flag of another command; the first that is set goes before.
+func equivalents(flag string) []string {
 	switch flag {
 	case "user", "password-file":
 		return []string{"shadow-" + flag}
@@ -90,17 +91,17 @@ func meaning(flag string) []string {
 	case "redact-keys":
 		return []string{flag}
 	}
-	if slices.Contains(reaching, flag) {
+	if slices.Contains(connectionOptions, flag) {
 		return []string{flag}
 	}
 	return nil
 }
 
 // TakeVariables gives flags of another command what [Load] takes for the options that mean the same: out of our
-// variables, the file that one of them names, and the variables of etcdctl. The command line goes before all. said
+// variables, the file that one of them names, and the variables of etcdctl. The command line goes before all. isSet
 // tells whether anything says what a flag is. It is for all flags, or for these only; mistakes in what means another
 // flag are nothing to this command.
-func TakeVariables(flags *pflag.FlagSet, environ []string, only ...string) (said func(flag string) bool, err error) {
+func TakeVariables(flags *pflag.FlagSet, environ []string, only ...string) (isSet func(flag string) bool, err error) {
 	l := newLoader()
 	l.readFile(configFile(flags, environ))
 	broken := l.problems
@@ -114,7 +115,7 @@ func TakeVariables(flags *pflag.FlagSet, environ []string, only ...string) (said
 		l.bad[where.Name], where.Changed = broken, true
 	}
 	flags.Visit(func(f *pflag.Flag) {
-		for _, option := range meaning(f.Name) {
+		for _, option := range equivalents(f.Name) {
 			o := l.options.Lookup(option)
 			_, o.Changed = o.Value.Set(f.Value.String()), true // whoever has the flag finds what is wrong with it
 		}
@@ -126,7 +127,7 @@ func TakeVariables(flags *pflag.FlagSet, environ []string, only ...string) (said
 		if f.Changed || len(only) > 0 && !slices.Contains(only, f.Name) {
 			return
 		}
-		for _, option := range meaning(f.Name) {
+		for _, option := range equivalents(f.Name) {
 			o := l.options.Lookup(option)
 			if l.bad[option] != nil {
 				err = cmp.Or(err, l.bad[option])

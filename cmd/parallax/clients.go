@@ -32,15 +32,15 @@ type clusterFile struct {
 	now  atomic.Pointer[choice.Memory]
 }
 
-// recall what an earlier run knew.
-func (s *server) recall() {
+// loadClusterFile reads what an earlier run knew.
+func (s *server) loadClusterFile() {
 	s.members.Recall(choice.Memory{})
 	if s.cfg.DataDir == "" {
 		return
 	}
 	s.cluster.path = filepath.Join(s.cfg.DataDir, "cluster.json")
 	found := make(chan choice.Memory, 1)
-	s.inTime("cluster.json in --data-dir", func() {
+	s.withDiskTimeout("cluster.json in --data-dir", func() {
 		var m choice.Memory
 		text, err := os.ReadFile(s.cluster.path)
 		if err == nil {

@@ -25,14 +25,14 @@ import (
 func TestG7ConnectionsFollowTheOpenFiles(t *testing.T) {
 	cfg := &config.Config{MaxConnections: 10_000, ListenAdminURLs: make([]endpoint.Endpoint, 1),
 		ListenMetricsURLs: make([]endpoint.Endpoint, 1)}
-	for files, want := range map[int][2]int{1 << 20: {10_000, 9_000}, 65_536: {10_000, 9_000}, 4096: {1742, 1567},
+	for limit, want := range map[int][2]int{1 << 20: {10_000, 9_000}, 65_536: {10_000, 9_000}, 4096: {1742, 1567},
 		100: {25, 22}, 2: {1, 1}} {
-		most := clientConnections(cfg, files)
-		if got := [2]int{most, ofOnePeer(most)}; got != want {
-			t.Errorf("%d files: %v, want %v", files, got, want)
+		most := clientConnections(cfg, limit)
+		if got := [2]int{most, perPeerLimit(most)}; got != want {
+			t.Errorf("%d files: %v, want %v", limit, got, want)
 		}
-		if all := filesPerConnection*most + 2*adminConnections(files) + ownFiles; files > 1000 && all > files {
-			t.Errorf("%d files may be opened, there are %d", all, files)
+		if all := filesPerConnection*most + 2*adminConnections(limit) + ownFiles; limit > 1000 && all > limit {
+			t.Errorf("%d files may be opened, there are %d", all, limit)
 		}
 	}
 }

@@ -66,7 +66,8 @@ func (s *server) hashKey() []byte {
 		return key
 	}
 	found := make(chan []byte, 1)
-	s.inTime("hash.key in --data-dir; restart Parallax then, as hashes cannot be compared with those of other runs",
+	s.withDiskTimeout("hash.key in --data-dir; restart Parallax then, as hashes cannot be compared with those of "+
+		"other runs",
 		func() {
 			kept, err := redact.Key(s.cfg.DataDir)
 			if err != nil {

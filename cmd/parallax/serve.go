@@ -132,7 +132,7 @@ func (s *server) newAdmin() {
 	cfg := s.cfg
 	s.admin = &admin.Server{
 		URLs: cfg.ListenAdminURLs, MetricsURLs: cfg.ListenMetricsURLs,
-		SocketMode: cfg.UnixSocketMode, MaxConnections: adminConnections(openFiles()),
+		SocketMode: cfg.UnixSocketMode, MaxConnections: adminConnections(openFileLimit()),
 		Gatherer: prometheus.GathererFunc(s.gather), Version: readVersion(), Logger: s.log,
 		Metrics: admin.NewMetrics(s.metrics),
 		// Divergence is no reason not to be ready: taking Parallax out of service would not mend it.
@@ -163,16 +163,16 @@ func (s *server) newProxy(ctx context.Context) error {
 	if len(s.listeners) == 0 {
 		return nil
 	}
-	files := openFiles()
-	most := clientConnections(s.cfg, files)
+	fileLimit := openFileLimit()
+	most := clientConnections(s.cfg, fileLimit)
 	if most < s.cfg.MaxConnections {
 		s.log.Warn("the limit of open files leaves room for fewer client connections than --max-connections: raise "+
 			"it (LimitNOFILE), or lower --max-connections",
-			"limit", files, "connections", most)
+			"limit", fileLimit, "connections", most)
 	}
 	s.proxy = &proxy.Proxy{
 		Endpoints: s.cfg.Endpoints, Moved: s.moved.left,
-		MemberTLS: s.certs.member.Config, MaxConnections: most, MaxPerPeer: ofOnePeer(most),
+		MemberTLS: s.certs.member.Config, MaxConnections: most, MaxPerPeer: perPeerLimit(most),
 		Methods: methods(), Returned: s.members.Returned, Logger: s.log, Metrics: proxy.NewMetrics(s.metrics),
 	}
 	s.members.Chosen = s.proxy.Use
@@ -208,9 +208,9 @@ func (s *server) run(ctx context.Context, load func() (*config.Config, error), h
 	s.notifySystemd(daemon.SdNotifyReady) // clients are served; members may come later
 
 	if !s.certs.shadow.Loaded() { // what cannot be read is reported by the watcher, and tried again
-		s.inTime("the certificate of the shadow", func() { _, _ = s.certs.shadow.Reload() })
+		s.withDiskTimeout("the certificate of the shadow", func() { _, _ = s.certs.shadow.Reload() })
 	}
-	s.recall()
+	s.loadClusterFile()
 	rest.Go(func() { _ = s.members.Run(background) }) // ends only with its context
 	rest.Go(func() { s.certs.watcher.Run(background) })
 	if s.cluster.path != "" {
@@ -227,7 +227,7 @@ func (s *server) run(ctx context.Context, load func() (*config.Config, error), h
 	rest.Go(func() { s.reloadOnHangup(background, load, hangup) })
 	if s.readers != nil {
 		s.records.start(ctx)
-		if !s.inTime("--shadow-pause-file", s.pause) {
+		if !s.withDiskTimeout("--shadow-pause-file", s.pause) {
 			s.readers.shadow.Pause(true) // as with one that cannot be looked for
 		}
 		rest.Go(func() { s.watchPauseFile(background) })
@@ -263,8 +263,8 @@ func (s *server) run(ctx context.Context, load func() (*config.Config, error), h
 // gone; what waits for the divergence log is written in it.
 const stopTimeout = 3 * time.Second
 
-// inTime gives a disk that no client needs a second to do it. What takes longer is done when the disk answers.
-func (s *server) inTime(what string, do func()) bool {
+// withDiskTimeout gives a disk that no client needs a second to do it. What takes longer is done when the disk answers.
+func (s *server) withDiskTimeout(what string, do func()) bool {
 	done := within(time.Second, do)
 	if !done {
 		s.log.Error("a disk does not answer; clients are served without it: look at the disk", "with", what)

@@ -139,8 +139,8 @@ const (
 	ownFiles           = 100 // for members and logs
 )
 
-// openFiles is how many this process may have.
-func openFiles() int {
+// openFileLimit is how many files this process may have.
+func openFileLimit() int {
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return math.MaxInt32
@@ -149,21 +149,21 @@ func openFiles() int {
 }
 
 // adminConnections is how many each admin and metrics listener may have.
-func adminConnections(files int) int {
+func adminConnections(fileLimit int) int {
 	const most, least, share = 1024, 32, 16
-	return min(max(files/share, least), most)
+	return min(max(fileLimit/share, least), most)
 }
 
 // clientConnections are --max-connections or, where the files do not suffice for these, as many as there is room for.
 // Without a file nobody could connect, proved or not, and logs could not be opened.
-func clientConnections(cfg *config.Config, files int) int {
-	others := ownFiles + (len(cfg.ListenAdminURLs)+len(cfg.ListenMetricsURLs))*adminConnections(files)
-	return min(cfg.MaxConnections, max((files-min(others, files/2))/filesPerConnection, 1))
+func clientConnections(cfg *config.Config, fileLimit int) int {
+	others := ownFiles + (len(cfg.ListenAdminURLs)+len(cfg.ListenMetricsURLs))*adminConnections(fileLimit)
+	return min(cfg.MaxConnections, max((fileLimit-min(others, fileLimit/2))/filesPerConnection, 1))
 }
 
-// ofOnePeer is how many of these one client address may have: no client alone keeps the others out, and most clusters
-// have one that is large.
-func ofOnePeer(connections int) int { return max(connections*9/10, 1) }
+// perPeerLimit is how many of these one client address may have: no client alone keeps the others out, and most
+// clusters have one that is large.
+func perPeerLimit(connections int) int { return max(connections*9/10, 1) }
 
 func (s *server) listening() error {
 	if s.stopping.Load() {
