@@ -4,6 +4,8 @@ TOOLS   := $(CURDIR)/tools/go.mod
 LINT    := $(GO) tool -modfile=$(TOOLS) golangci-lint
 # The race detector needs a C compiler; without one the tests run without it, and say so.
 RACE    := $(shell command -v gcc >/dev/null 2>&1 && echo -race)
+# Nothing else does. So tests run what is shipped, and share compiled packages with the Parallax and etcd of e2e.
+export CGO_ENABLED := 0
 # The packages of both modules: the product, and e2e with its real etcd members.
 MODULES := . e2e
 
@@ -17,7 +19,7 @@ help: ## show this help
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Without symbols for debuggers (a stack trace and pprof need none), a third smaller.
-BUILD   := CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=$(VCS) -ldflags=-s
+BUILD   := $(GO) build -trimpath -buildvcs=$(VCS) -ldflags=-s
 
 .PHONY: build
 build: ## build bin/parallax, static
@@ -46,7 +48,7 @@ image-check: ## the image of the Dockerfile is that of make release, and runs (a
 .PHONY: demo
 demo: ## three real etcd members, one ordinary transaction, and the key named (KEEP=1 leaves it running)
 	@echo "Building the demo, which builds the rest ..."
-	@cd e2e && CGO_ENABLED=0 $(GO) build -o bin/demo ./demo && exec bin/demo $(if $(KEEP),--keep)
+	@cd e2e && $(GO) build -o bin/demo ./demo && exec bin/demo $(if $(KEEP),--keep)
 
 # Many of the product's tests wait most of the time, for members that hang or restart: more of them run at once than there are cores.
 WAITING := -p 4 -parallel 8
@@ -57,10 +59,24 @@ test: ## before each commit: the product's tests, and one of each thing with rea
 	cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
 
 .PHONY: test-full
-test-full: ## everything, with the race detector and etcd 3.4 to 3.7 (half an hour; E2E_ETCD=ends takes 3.5 and 3.7 alone)
-	@$(if $(RACE),true,echo "no C compiler: the tests run without the race detector")
-	$(GO) test $(RACE) ./...
-	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -p 2 -timeout 40m ./...
+test-full: test test-race test-e2e ## all tests: these three (half an hour)
+
+# The race detector finds nothing where no two goroutines meet, and takes ten times as long there.
+SEQUENTIAL := docs|deploy|config|config/endpoint|config/secretfile|cmd/parallax/page|proxy/limit|shadow/(choice|quorum|repair|snapshot)
+
+# Of the simulation it gets the two tests that play all troubles, and end after some seconds however slow it is.
+.PHONY: test-race
+test-race: ## the product's tests with the race detector, where goroutines meet
+ifdef RACE
+	CGO_ENABLED=1 $(GO) test -race ./shadow/simulation -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$'
+	CGO_ENABLED=1 $(GO) test -race $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL)|shadow/simulation))?$$')
+else
+	@echo "no C compiler: the tests with the race detector are SKIPPED"
+endif
+
+.PHONY: test-e2e
+test-e2e: ## the tests with real members that make test leaves out, of a Parallax with the race detector (etcd 3.4 to 3.7; E2E_ETCD=ends takes 3.5 and 3.7)
+	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
 
 # What tests use where it is, and cannot be had from the module proxy.
 INSTALL = command -v $(1) || { apt-get -q update && DEBIAN_FRONTEND=noninteractive apt-get -qy install --no-install-recommends $(1); }
@@ -138,7 +154,7 @@ alerts-check: ## the alerts fire and keep silent as they should, by promtool (th
 	$(GO) build -C tools/prometheus -tags remove_all_sd -o $(PROMTOOL) github.com/prometheus/prometheus/cmd/promtool
 	$(PROMTOOL) check rules deploy/prometheus/parallax.rules.yaml
 	$(PROMTOOL) test rules deploy/prometheus/*_test.yaml
-	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy
+	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run='^TestPromtool'
 
 # The operator has no way to read a file of rules, and Kustomize none to make an object of one.
 .PHONY: rules
@@ -157,8 +173,8 @@ pictures: ## the pictures of the page to which README.md leads (with Chromium: m
 	for name in well divergent; do cp $$dir/page-$$name-1280-light.png docs/page-$$name.png; done
 
 .PHONY: lint
-lint: ## tidy, vet and golangci-lint, both modules
-	@for m in $(MODULES); do echo "lint $$m"; (cd $$m && $(GO) mod tidy -diff && $(GO) vet ./... && $(LINT) run --config $(CURDIR)/.golangci.yml ./...) || exit 1; done
+lint: ## tidy and golangci-lint, which has vet in it, in both modules
+	@for m in $(MODULES); do echo "lint $$m"; (cd $$m && $(GO) mod tidy -diff && $(LINT) run --config $(CURDIR)/.golangci.yml ./...) || exit 1; done
 
 .PHONY: fmt
 fmt: ## format all Go files

@@ -1,6 +1,6 @@
 //go:build !race
 
-// A million keys take minutes with the race detector: make test plays this, and make test-full does not.
+// A million keys take minutes with the race detector: make test plays this, and make test-race does not.
 
 package scrub
 

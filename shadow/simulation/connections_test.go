@@ -1,7 +1,7 @@
 //go:build !race
 
 // gRPC's timers in simulated time end the race detector itself now and then (go.dev/issue/78156): make test plays this,
-// and make test-full does not.
+// and make test-race does not.
 
 package simulation
 
