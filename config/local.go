@@ -13,6 +13,14 @@ type Local struct {
 	WALDir    string // "": within DataDir
 }
 
+// Talos is an installer that leaves no file to be found.
+const Talos = "Talos"
+
+// Managed tells whether the installer starts, stops and restores etcd itself.
+func (l Local) Managed() bool {
+	return slices.Contains([]string{"RKE2", "k3s", "OpenShift", "kOps", Talos}, l.Installer)
+}
+
 var (
 	address = regexp.MustCompile(`https?://[^\s"',\\]+`)
 	dataDir = setting("data.dir")

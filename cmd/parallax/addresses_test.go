@@ -68,8 +68,8 @@ func TestEveryCommandTakesTheSameAddresses(t *testing.T) {
 				cmd  *cobra.Command
 				args []string
 			}{
-				{inspect.Check(nil, io.Discard, io.Discard), []string{"--wait=1m", "--endpoints", address}},
-				{inspect.Diagnose(nil, io.Discard, io.Discard),
+				{inspect.Check(inspect.System{}, io.Discard, io.Discard), []string{"--wait=1m", "--endpoints", address}},
+				{inspect.Diagnose(inspect.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", address}},
 				{healthcheckCommand(nil), []string{"--livez", "--admin", shown + ", " + shown}},
 			} {

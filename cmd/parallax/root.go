@@ -101,9 +101,10 @@ differ at one revision, it says so: which key, which members, which revision, wh
 		}
 		return inspect.Usage("%w: see %s --help", err, cmd.CommandPath())
 	})
+	system := inspect.System{Environ: environ}
 	first := []*cobra.Command{
-		inspect.Check(environ, printed, stderr), inspect.Diagnose(environ, printed, stderr),
-		inspect.Evidence(environ, printed, stderr),
+		inspect.Check(system, printed, stderr), inspect.Diagnose(system, printed, stderr),
+		inspect.Evidence(system, printed, stderr),
 		inspect.Runbook(printed), serveCommand(environ, stdout, stderr),
 	}
 	root.AddGroup(&cobra.Group{ID: "first", Title: "Commands:"})

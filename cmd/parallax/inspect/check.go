@@ -43,7 +43,7 @@ const (
 )
 
 // Check is the command that compares the whole key space once.
-func Check(environ []string, stdout, stderr io.Writer) *cobra.Command {
+func Check(system System, stdout, stderr io.Writer) *cobra.Command {
 	var o comparison
 	cmd := &cobra.Command{
 		Use:   "check [FILE... | DIR]",
@@ -110,7 +110,7 @@ EXIT CODES
 	cmd.Flags().BoolVar(&o.changes, "changes", false,
 		"with one FILE: list the keys that were changed since, which a restore would undo, up to --limit")
 	o.hidden.flags(cmd.Flags())
-	o.target.flags(cmd.Flags(), environ)
+	o.target.flags(cmd.Flags(), system)
 	cmd.Args = notFiles
 	cmd.RunE = func(cmd *cobra.Command, files []string) error {
 		return o.run(cmd.Context(), files, stdout, stderr)
@@ -336,4 +336,21 @@ func (o *comparison) compareBehind(
 		})
 	}
 	return newest
+}
+
+// progressLine with the rate and, where the number of keys that are left is known, the time that they take.
+func progressLine(s *scrub.State, took time.Duration) string {
+	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", count(s.Keys, "key"), size(s.Bytes),
+		size(int64(float64(s.Bytes)/max(took.Seconds(), 0.001))))
+	if s.Compared > 0 && s.Compared < 1 {
+		eta := time.Duration((1 - s.Compared) / s.Compared * float64(took))
+		line += fmt.Sprintf(", %d%%, %s left", int(100*s.Compared), eta.Round(time.Second))
+	}
+	if s.Differing > 0 {
+		line += fmt.Sprintf(", %s differ", thousands(s.Differing))
+	}
+	if s.Waits != "" {
+		line += ", waits: " + s.Waits.Text()
+	}
+	return line
 }

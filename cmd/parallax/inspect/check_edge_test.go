@@ -3,12 +3,16 @@ package inspect
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -16,6 +20,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/internal/testkit"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
@@ -86,29 +91,6 @@ func TestCheckWithoutLeases(t *testing.T) {
 	}
 }
 
-// A password that is wrong is wrong everywhere, and nobody is sent to the logs of the members.
-func TestWrongPassword(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
-	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) {
-			m.Refuse = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCAuthFailed,
-				pb.KV_Range_FullMethodName: rpctypes.ErrGRPCUserEmpty}
-		})
-	}
-	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file", write(t, "password", "wrong\n")}
-	code, out := check(t, append(args, "--rate", "0")...)
-	if code != 3 || strings.Count(out, " is not asked: cannot log in as root: ") != 3 ||
-		!strings.Contains(out, "0 of 3 members") {
-		t.Errorf("exit %d\n%s", code, out)
-	}
-	out, err := runDiagnose(t, append(args, "--duration", "1s")...)
-	if exitCode(err) != 3 || !strings.Contains(out, " is not asked: cannot log in as root: ") ||
-		strings.Contains(out, "look at its log") {
-		t.Errorf("%v\n%s", err, out)
-	}
-}
-
 // interruptedAt is a context that ends when so many members of the cluster are asked for what lies behind a key.
 func interruptedAt(t *testing.T, c *membertest.Cluster, key string, members int64) context.Context {
 	var asked atomic.Int64
@@ -139,7 +121,7 @@ func TestWhatIsToGoOn(t *testing.T) {
 	file := backupOf(t, "my backup.db", snapshottest.Store{Records: []*mvccpb.KeyValue{record("/k/0000",
 		"a secret", 2)}})
 	var out strings.Builder
-	err := execute(interruptedAt(t, c, "/k/0100", 1), Check(nil, &out, io.Discard), "--endpoints", c.URLs()[0], file)
+	err := execute(interruptedAt(t, c, "/k/0100", 1), Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], file)
 	if want := " '" + file + "'\n"; exitCode(err) != 3 ||
 		!strings.Contains(out.String(), "to go on: parallax check --endpoints="+c.URLs()[0]+" --from-key=/k/0") ||
 		!strings.HasSuffix(out.String(), want) {
@@ -153,35 +135,13 @@ func TestCheckIsInterrupted(t *testing.T) {
 	c := clusterOf(t)
 	ctx := interruptedAt(t, c, "/k/0100", 3)
 	var out bytes.Buffer
-	err := execute(ctx, Check(nil, &out, io.Discard), "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
+	err := execute(ctx, Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
 	var v verdict
 	if bad := json.Unmarshal(out.Bytes(), &v); bad != nil || exitCode(err) != 3 || v.Verdict != "inconclusive" ||
 		v.GoOn == "" || v.Keys == 0 || v.Keys >= 1000 ||
 		len(v.Reasons) != 1 || v.Reasons[0] != "interrupted" || v.Part != "up to "+v.GoOn ||
 		v.GoOn != fmt.Sprintf("/k/%04d", v.Keys-1) {
 		t.Errorf("%v, %v\n%s", err, bad, out.String())
-	}
-}
-
-// A member to which no advertised address leads is named with the reason, by both commands.
-func TestAMemberThatAdvertisesNothingUseful(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
-	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) {
-			m.List = []*pb.Member{
-				{ID: 1, ClientURLs: []string{c.Members[0].URL}}, {ID: 2, ClientURLs: []string{c.Members[1].URL}},
-				{ID: 3, ClientURLs: []string{"unix:///run/etcd"}},
-			}
-		})
-	}
-	const want = "unix:///run/etcd cannot be used: it is not http://HOST:PORT"
-	if code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0"); code != 3 || !strings.Contains(out, want) {
-		t.Errorf("check: exit %d\n%s", code, out)
-	}
-	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s"); exitCode(err) != 3 ||
-		!strings.Contains(out, want) {
-		t.Errorf("diagnose: %v\n%s", err, out)
 	}
 }
 
@@ -321,25 +281,82 @@ func TestCheckWithOneMemberLeft(t *testing.T) {
 	}
 }
 
-// After a removal only the endpoints tell that there was another member: two of three are no whole cluster.
-func TestWhoWasRemovedIsMissed(t *testing.T) {
+// kubeasz lets etcd listen on http://127.0.0.1 besides, and the members list https. Flags of TLS are for who is listed,
+// too.
+func TestConnectInClearToMembersWithTLS(t *testing.T) {
+	t.Parallel()
+	ca := testkit.NewCA(t.TempDir())
+	c, pair := membertest.StartTLS(t, 3, 5, ca), ca.Issue("client")
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	secured := ca.ClientTLS(pair)
+	secured.ServerName, secured.NextProtos = "127.0.0.1", []string{"h2"}
+	for _, m := range c.Members {
+		m.Change(func(m *membertest.Member) { m.Range = keeping() })
+	}
+	var relays sync.WaitGroup
+	defer relays.Wait()
+	defer l.Close()
+	relays.Go(func() {
+		for {
+			client, err := l.Accept()
+			if err != nil {
+				return
+			}
+			relays.Go(func() {
+				defer client.Close()
+				server, err := tls.Dial("tcp", c.Members[0].Addr(), secured)
+				if err != nil {
+					return
+				}
+				relays.Go(func() {
+					_, _ = io.Copy(server, client)
+					_ = server.Close()
+				})
+				_, _ = io.Copy(client, server)
+			})
+		}
+	})
+	clear := "--endpoints=http://" + l.Addr().String()
+	if code, out := check(t, clear, "--cacert", ca.CertFile, "--cert", pair.CertFile, "--key",
+		pair.KeyFile); code != 0 {
+		t.Errorf("exit code %d: %s", code, out)
+	}
+	// As etcdctl takes it.
+	if code, out := check(t, clear, "--cacert", ca.CertFile, "--cert", pair.CertFile, "--key", pair.KeyFile,
+		"--insecure-skip-tls-verify"); code != 0 {
+		t.Errorf("exit code %d: %s", code, out)
+	}
+}
+
+// A gate after a join: it waits for a member that was added, and did not start yet.
+func TestCheckWaitsForWhoJoins(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c := clusterOf(t)
-	list := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]}, {ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
-	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.List = list })
+	list := func(started bool) []*pb.Member {
+		third := &pb.Member{ID: 3}
+		if started {
+			third.Name, third.ClientURLs = "C", c.URLs()[2:]
+		}
+		return []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
+			{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}, third}
 	}
-	c.Members[2].Stop()
-	const want = ", and no member is listed there: was it removed, and is to come back?"
-	args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
-	if code, out := check(t, args...); code != 3 || !strings.Contains(out, want) {
-		t.Errorf("check: exit %d\n%s", code, out)
+	change := func(started bool) {
+		for _, m := range c.Members {
+			m.Change(func(m *membertest.Member) { m.List = list(started) })
+		}
 	}
-	if out, err := runDiagnose(t, append(args, "--duration", "1s")...); exitCode(err) != 3 ||
-		!strings.Contains(out, want) {
-		t.Errorf("diagnose: %v\n%s", err, out)
-	}
-	if code, out := check(t, "--endpoints", c.URLs()[0]); code != 0 {
-		t.Errorf("of those that are listed: exit %d\n%s", code, out)
+	change(false)
+	said := &said{until: "was added to the cluster, and never started; waiting 1m0s for it (--wait)",
+		then: func() { change(true) }}
+	var out strings.Builder
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Second)
+	defer cancel()
+	if err := execute(ctx, Check(System{}, &out, said), "--endpoints", c.URLs()[0], "--wait", "1m"); err != nil ||
+		!strings.Contains(out.String(), "compared on 3 members") || !said.was {
+		t.Errorf("after %v: %v\n%s", time.Since(began), err, &out)
 	}
 }

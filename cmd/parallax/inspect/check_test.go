@@ -1,82 +1,25 @@
 package inspect
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/spf13/cobra"
-
 	"github.com/etcd-parallax/parallax/internal/testkit"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
 
-// holding keys, as a member does.
-func holding(kvs ...*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		resp := &pb.RangeResponse{}
-		for _, kv := range kvs {
-			if !(compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers(kv.Key) {
-				continue
-			}
-			if resp.Count++; req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-				resp.Kvs = append(resp.Kvs, kv)
-			}
-		}
-		return resp, nil
-	}
-}
-
-func keyValue(key, value string) *mvccpb.KeyValue {
-	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: 3, ModRevision: 3, Version: 1}
-}
-
-// keeping a thousand keys, of which some are another on this member.
-func keeping(others ...int) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-	var kvs []*mvccpb.KeyValue
-	for i := range 1000 {
-		value := "a secret"
-		if slices.Contains(others, i) {
-			value = "another secret"
-		}
-		kvs = append(kvs, keyValue(fmt.Sprintf("/k/%04d", i), value))
-	}
-	return holding(kvs...)
-}
-
-func execute(ctx context.Context, cmd *cobra.Command, args ...string) error {
-	cmd.SilenceErrors, cmd.SilenceUsage = true, true
-	cmd.SetArgs(append([]string{}, args...)) // never nil: cobra would take os.Args
-	return cmd.ExecuteContext(ctx)
-}
-
 func check(t *testing.T, args ...string) (code int, stdout string) {
 	t.Helper()
-	var out strings.Builder
-	err := execute(t.Context(), Check(nil, &out, io.Discard), args...)
-	return exitCode(err), out.String()
-}
-
-func clusterOf(t *testing.T, others ...int) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
-	for i, m := range c.Members {
-		m.Change(func(m *membertest.Member) {
-			m.Range = keeping()
-			if i == 2 {
-				m.Range = keeping(others...)
-			}
-		})
-	}
-	return c
+	return Run(t, Check, args...)
 }
 
 func TestCheckFindsNothing(t *testing.T) {
@@ -101,7 +44,7 @@ func TestCheckNamesWhatDiffers(t *testing.T) {
 		}
 	}
 	_, next, _ := strings.Cut(out, "Members differ. What to do next: parallax diagnose ")
-	if err := Diagnose(nil, io.Discard, io.Discard).ParseFlags(strings.Fields(next)); err != nil || next == "" {
+	if err := Diagnose(System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(next)); err != nil || next == "" {
 		t.Errorf("it does not lead to diagnose, or with flags that this lacks: %v\n%s", err, out)
 	}
 	code, doc := check(t, append(args, "--output", "json")...)
@@ -236,7 +179,7 @@ func TestCheckWaitsForWhoCatchesUp(t *testing.T) {
 			}
 			there := past(12, 0, records(newest)...)
 			var out strings.Builder
-			err := execute(t.Context(), Check(nil, &out, &said), "--endpoints", clusterWith(t, there, late, there))
+			err := execute(t.Context(), Check(System{}, &out, &said), "--endpoints", clusterWith(t, there, late, there))
 			if (err == nil) != strings.HasPrefix(want, "CONSISTENT") || !strings.Contains(out.String(), want) {
 				t.Errorf("%v\n%s", err, out.String())
 			}
@@ -297,19 +240,13 @@ func TestCheckUsage(t *testing.T) {
 	}
 }
 
-func TestAKeyCanBePasted(t *testing.T) {
-	for key, want := range map[string]string{
-		"/registry/pods/a": "/registry/pods/a", "it's": `'it'\''s'`, "\x00\xff": "base64:AP8=",
-		"base64:x": "base64:YmFzZTY0Ong=", "": "''",
-	} {
-		got := pasted(forFlag([]byte(key)))
-		if got != want {
-			t.Errorf("%q: %s, want %s", key, got, want)
-		}
-		if strings.HasPrefix(got, "base64:") {
-			if b, err := bytesOf("from-key", got); err != nil || string(b) != key {
-				t.Errorf("%q comes back as %q, %v", key, b, err)
-			}
-		}
+func TestCheckReadsTheEnvironment(t *testing.T) {
+	t.Parallel()
+	c := membertest.Start(t, 3, 1)
+	var out bytes.Buffer
+	cmd := Check(System{Environ: []string{"ETCDCTL_ENDPOINTS=" + c.URLs()[1]}}, &out, io.Discard)
+	cmd.SetArgs([]string{})
+	if err := cmd.ExecuteContext(t.Context()); err != nil || !strings.HasPrefix(out.String(), "CONSISTENT") {
+		t.Errorf("%v: %s", err, out.String())
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"slices"
 	"strings"
@@ -21,6 +22,16 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
+// System is what a command finds around it. All but Environ is for tests.
+type System struct {
+	Environ []string
+	Root    string // where the files of this machine lie; "": in /
+
+	// Simulated connects to members, and Dial to their ports. If nil, the network is used.
+	Simulated func(url string, opened, lost func()) member.Conn
+	Dial      func(ctx context.Context, network, address string) (net.Conn, error)
+}
+
 // target is the cluster that a command is to look at, by its flags and the environment.
 type target struct {
 	addresses          []string // of --endpoints
@@ -30,26 +41,22 @@ type target struct {
 	password           string // of the environment
 	wait               time.Duration
 
-	set     *pflag.FlagSet
-	environ []string
+	System
+	set *pflag.FlagSet
 
-	root string // where the files of this machine lie; "" but for tests
 	// which etcd of this machine is looked at, as no flag or variable says whom to ask, and what else is to be known
 	found []string
 	none  error // why there is none
-
-	simulated func(url string, opened, lost func()) member.Conn // nil but for tests
-	dial      func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // flags have the names of serve's, which are etcdctl's; a password is taken from a file or the environment only.
-func (t *target) flags(fs *pflag.FlagSet, environ []string) {
-	t.set, t.environ = fs, environ
+func (t *target) flags(fs *pflag.FlagSet, system System) {
+	t.set, t.System = fs, system
 	fs.StringSliceVar(&t.addresses, "endpoints", []string{"127.0.0.1:2379"},
 		"client addresses of members, http://HOST:PORT, https://HOST:PORT, unix:///PATH or HOST:PORT (https where an "+
 			"option of TLS is given, else http); the others are found by the member list. Without them and flags of "+
 			"TLS: the etcd that the kube-apiserver of this node uses, or its own, if there is one")
-	TLSFlags(fs, &t.tls, "member")
+	tlsFlags(fs, &t.tls)
 	fs.StringVar(&t.user, "user", "", "etcd user, where etcd's authentication is on; it needs READ on all keys")
 	fs.StringVar(&t.passwordFile, "password-file", "", "file with the password of --user, one line")
 	fs.DurationVar(&t.wait, "wait", defaultWait,
@@ -61,19 +68,19 @@ const defaultWait = 5 * time.Second
 // readFlags takes what the environment and the etcd of this node have to say, too, and finds what is wrong before
 // anybody is asked.
 func (t *target) readFlags() error {
-	said, err := config.TakeVariables(t.set, t.environ)
+	said, err := config.TakeVariables(t.set, t.Environ)
 	if err != nil {
 		return Usage("%w", err)
 	}
-	if t.found, err = config.TakeInstalled(t.root, t.set, said); errors.Is(err, config.ErrNotInstalled) {
+	if t.found, err = config.TakeInstalled(t.Root, t.set, said); errors.Is(err, config.ErrNotInstalled) {
 		t.none = err // the default may be right
 	} else if err != nil {
 		return Usage("%w", err)
 	}
 	if !said("user") {
-		t.user, t.password = config.EtcdctlUser(t.environ)
+		t.user, t.password = config.EtcdctlUser(t.Environ)
 	} else {
-		t.password = variable(t.environ, "ETCDCTL_PASSWORD")
+		t.password = variable(t.Environ, "ETCDCTL_PASSWORD")
 	}
 	if t.endpoints, err = Endpoints("--endpoints", t.addresses, t.tls); err != nil {
 		return err
@@ -93,19 +100,6 @@ func (t *target) readFlags() error {
 		}
 	}
 	return nil
-}
-
-// Endpoints reads what a flag says of whom to connect to. Flags of TLS are for members that are found, too.
-func Endpoints(flag string, addresses []string, o certs.ClientOptions) ([]endpoint.Endpoint, error) {
-	list, err := endpoint.ParseList(endpoint.Server, addresses)
-	if err != nil {
-		return nil, Usage("%s: %w", flag, err)
-	}
-	list = endpoint.WithSchemes(list, o != certs.ClientOptions{})
-	if len(list) == 0 {
-		return nil, Usage("%s is empty: give at least one %s", flag, endpoint.Server)
-	}
-	return list, nil
 }
 
 const (
@@ -151,7 +145,7 @@ func (t *target) open(ctx context.Context, shown *progress) (*connection, error)
 		return nil, Usage("%w", err)
 	}
 	c := &connection{target: t, files: files}
-	c.Set = &member.Set{Endpoints: t.endpoints, Discover: true, TLS: files.Config, Connect: t.simulated}
+	c.Set = &member.Set{Endpoints: t.endpoints, Discover: true, TLS: files.Config, Connect: t.Simulated}
 	if t.user != "" {
 		c.Login = &member.Login{User: t.user, PasswordFile: t.passwordFile, Password: t.password}
 	}
@@ -371,4 +365,76 @@ func (t *target) whyRefused(alert string) string {
 		return "no CA that the member knows has signed it"
 	}
 	return alert
+}
+
+// nameOf a listed member, as people know it.
+func nameOf(p *member.Snapshot, id uint64) string {
+	if m := p.Member(id); m != nil && m.Name != "" {
+		return Plain(m.Name)
+	}
+	return member.FormatID(id)
+}
+
+func named[T ~uint64](p *member.Snapshot, ids []T) []string {
+	var names []string
+	for _, id := range ids {
+		names = append(names, nameOf(p, uint64(id)))
+	}
+	slices.Sort(names)
+	return names
+}
+
+// local is how the members are installed, as far as this machine tells. Nothing runs on a node of Talos: it is known by
+// the certificate that it makes for its own use, admin.crt.
+func (c *connection) local() config.Local {
+	if pair, err := tls.LoadX509KeyPair(c.tls.Cert, c.tls.Key); err == nil && pair.Leaf.Subject.CommonName == "talos" {
+		return config.Local{Installer: config.Talos, DataDir: "/var/lib/etcd"}
+	}
+	return config.LocalMember(c.Root, c.allURLs())
+}
+
+// allURLs are the addresses of members, as they were given or are listed.
+func (c *connection) allURLs() (all []string) {
+	for _, e := range c.Endpoints {
+		all = append(all, e.String())
+	}
+	for _, m := range c.Snapshot().List() {
+		all = append(append(all, m.GetClientURLs()...), m.GetPeerURLs()...)
+	}
+	return all
+}
+
+// listens tells whether somebody takes connections at the address of a member. etcd does so from its start on, and
+// answers once it has seen a leader.
+func (t *target) listens(ctx context.Context, url string) bool {
+	e, err := endpoint.Parse(endpoint.Server, url)
+	if err != nil {
+		return false
+	}
+	dial := t.Dial
+	if dial == nil {
+		dial = new(net.Dialer).DialContext
+	}
+	ctx, stop := context.WithTimeout(ctx, time.Second)
+	defer stop()
+	c, err := dial(ctx, e.Network(), e.Address)
+	if err == nil {
+		_ = c.Close() // nothing was sent
+	}
+	return err == nil
+}
+
+// Probe connects to these addresses in place of the target's; nil: nobody tells at once who the members are. Close it.
+func (t *target) Probe(ctx context.Context, endpoints ...endpoint.Endpoint) *connection {
+	other, silent := *t, newProgress(io.Discard)
+	other.found, other.wait, other.endpoints = nil, 0, endpoints
+	c, err := other.open(ctx, silent)
+	if err != nil {
+		return nil
+	}
+	if c.know(ctx, silent) != nil {
+		c.Close()
+		return nil
+	}
+	return c
 }

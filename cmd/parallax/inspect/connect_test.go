@@ -2,19 +2,16 @@ package inspect
 
 import (
 	"context"
-	"crypto/tls"
 	"io"
 	"net"
-	"os"
-	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/testkit"
 	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
+	"github.com/etcd-parallax/parallax/shadow/repair"
 )
 
 // connectTo parses flags, and connects.
@@ -29,15 +26,6 @@ func connectTo(t *testing.T, args ...string) (*connection, error) {
 		t.Cleanup(c.Close)
 	}
 	return c, err
-}
-
-func write(t *testing.T, name, content string) string {
-	t.Helper()
-	file := filepath.Join(t.TempDir(), name)
-	if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return file
 }
 
 func TestConnectUsage(t *testing.T) {
@@ -70,18 +58,6 @@ func TestConnectUsage(t *testing.T) {
 				t.Errorf("got %v, want a usage error with %q", err, c.want)
 			}
 		})
-	}
-}
-
-func TestConnectFindsAllMembers(t *testing.T) {
-	t.Parallel()
-	c := membertest.Start(t, 3, 5)
-	got, err := connectTo(t, "--endpoints", c.Members[1].Addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if p := got.Snapshot(); len(p.Members) != 3 || p.Cluster != 100 {
-		t.Errorf("got %+v", p)
 	}
 }
 
@@ -127,74 +103,6 @@ func TestConnectWaitsForTheOnlyMember(t *testing.T) {
 	}
 }
 
-func TestConnectToNobody(t *testing.T) {
-	t.Parallel()                  // it waits most of the time
-	const address = "127.0.0.1:1" // nobody listens there
-	_, err := connectTo(t, "--endpoints", address, "--wait", "1s")
-	if err == nil || !strings.Contains(err.Error(), address) || !strings.Contains(err.Error(), "connection refused") {
-		t.Errorf("got %v", err)
-	}
-}
-
-func TestConnectWithTheWrongCA(t *testing.T) {
-	t.Parallel()
-	c := membertest.StartTLS(t, 1, 5, testkit.NewCA(t.TempDir()))
-	_, err := connectTo(t, "--endpoints", c.URLs()[0], "--cacert", testkit.NewCA(t.TempDir()).CertFile)
-	if err == nil || !strings.Contains(err.Error(), "ca.crt has signed") {
-		t.Errorf("got %v", err)
-	}
-}
-
-// kubeasz lets etcd listen on http://127.0.0.1 besides, and the members list https. Flags of TLS are for who is listed,
-// too.
-func TestConnectInClearToMembersWithTLS(t *testing.T) {
-	t.Parallel()
-	ca := testkit.NewCA(t.TempDir())
-	c, pair := membertest.StartTLS(t, 3, 5, ca), ca.Issue("client")
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	secured := ca.ClientTLS(pair)
-	secured.ServerName, secured.NextProtos = "127.0.0.1", []string{"h2"}
-	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.Range = keeping() })
-	}
-	var relays sync.WaitGroup
-	defer relays.Wait()
-	defer l.Close()
-	relays.Go(func() {
-		for {
-			client, err := l.Accept()
-			if err != nil {
-				return
-			}
-			relays.Go(func() {
-				defer client.Close()
-				server, err := tls.Dial("tcp", c.Members[0].Addr(), secured)
-				if err != nil {
-					return
-				}
-				relays.Go(func() {
-					_, _ = io.Copy(server, client)
-					_ = server.Close()
-				})
-				_, _ = io.Copy(client, server)
-			})
-		}
-	})
-	clear := "--endpoints=http://" + l.Addr().String()
-	if code, out := check(t, clear, "--cacert", ca.CertFile, "--cert", pair.CertFile, "--key",
-		pair.KeyFile); code != 0 {
-		t.Errorf("exit code %d: %s", code, out)
-	}
-	// As etcdctl takes it.
-	if code, out := check(t, clear, "--cacert", ca.CertFile, "--cert", pair.CertFile, "--key", pair.KeyFile,
-		"--insecure-skip-tls-verify"); code != 0 {
-		t.Errorf("exit code %d: %s", code, out)
-	}
-}
-
 func TestConnectAsNobody(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 1, 5)
@@ -237,5 +145,17 @@ func TestConnectEndsWithItsContext(t *testing.T) {
 		}
 	case <-time.After(5 * time.Second):
 		t.Fatal("it goes on")
+	}
+}
+
+func TestTalosIsKnownByItsCertificate(t *testing.T) {
+	ca := testkit.NewCA(t.TempDir())
+	for name, want := range map[string]string{"talos": repair.Talos, "root": ""} {
+		pair := ca.Issue(name, testkit.CommonName(name))
+		c := connection{Set: &member.Set{}, target: &target{System: System{Root: t.TempDir()}}}
+		c.tls.Cert, c.tls.Key = pair.CertFile, pair.KeyFile
+		if got := c.local(); got.Installer != want || got.Managed() != (want != "") {
+			t.Errorf("%s: %+v", name, got)
+		}
 	}
 }

@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -36,7 +34,7 @@ const (
 )
 
 // Diagnose is the command that looks at a cluster for half a minute.
-func Diagnose(environ []string, stdout, stderr io.Writer) *cobra.Command {
+func Diagnose(system System, stdout, stderr io.Writer) *cobra.Command {
 	var d diagnosis
 	cmd := &cobra.Command{
 		Use:   "diagnose",
@@ -74,7 +72,7 @@ EXIT CODES
 	Output(cmd, &d.output, "form of the page", "text", "json")
 	d.repairFlags(cmd.Flags())
 	d.hidden.flags(cmd.Flags())
-	d.target.flags(cmd.Flags(), environ)
+	d.target.flags(cmd.Flags(), system)
 	cmd.Args = NoArguments
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return d.run(cmd.Context(), stdout, stderr)
@@ -121,13 +119,13 @@ func (d *diagnosis) run(ctx context.Context, stdout, stderr io.Writer) error {
 			Shell: d.shell,
 		},
 	})
-	c.tell(&facts)
+	addProblems(c, &facts)
 	report := diagnose.NewReport(facts, began, time.Since(began))
 	return d.mend(ctx, stdout, c, past, notResumed, report)
 }
 
-// tell adds why members were not asked, and addresses that lead to none.
-func (c *connection) tell(f *diagnose.Facts) {
+// addProblems adds why members were not asked, and addresses that lead to none.
+func addProblems(c *connection, f *diagnose.Facts) {
 	known := map[string]bool{}
 	for i := range f.Members {
 		m := &f.Members[i]
@@ -144,145 +142,5 @@ func (c *connection) tell(f *diagnose.Facts) {
 			f.Apart = append(f.Apart, diagnose.Apart{URL: p.URL,
 				Why: strings.TrimPrefix(c.says(p), p.URL+" "), Trouble: p.Kind})
 		}
-	}
-}
-
-// page is a report as a person reads it in an incident: the conclusion first.
-func page(r diagnose.Report) string {
-	var b strings.Builder
-	c, f := r.Conclusion, r.Facts
-	head := map[diagnose.Verdict]string{diagnose.Divergent: "DIVERGENT", diagnose.Inconclusive: "INCONCLUSIVE",
-		diagnose.Consistent: "NOTHING FOUND"}
-	fmt.Fprintf(&b, "%s: %s\n", head[c.Verdict], c.Summary)
-	switch {
-	case c.Verdict == diagnose.Divergent && len(c.Differs) > 0:
-		verb := "differs"
-		if len(c.Differs) > 1 {
-			verb = "differ"
-		}
-		fmt.Fprintf(&b, "Layer %s. %s %s from a quorum that agrees; that is not to say who is wrong.\n", c.Layer,
-			idsOf(f.Members, c.Differs...), verb)
-	case c.Verdict == diagnose.Divergent:
-		fmt.Fprintf(&b, "Layer %s. No quorum is known to agree, so nobody is named.\n", c.Layer)
-	case c.Layer != "":
-		fmt.Fprintf(&b, "Layer %s.\n", c.Layer)
-	}
-	list(&b, "WHY", c.Because)
-	list(&b, "NEXT", c.Next)
-	fmt.Fprintf(&b, "\nMEMBERS of cluster %s, %s, watched for %s\n", f.ClusterID, r.Began.Format(time.RFC3339),
-		time.Duration(r.Seconds*float64(time.Second)).Round(time.Second))
-	members(&b, f.Members)
-	bugs(&b, r)
-	hashes(&b, r)
-	list(&b, "NOT KNOWN", c.Unknown)
-	return b.String()
-}
-
-func list(b *strings.Builder, title string, lines []string) {
-	if len(lines) == 0 {
-		return
-	}
-	fmt.Fprintf(b, "\n%s\n", title)
-	for _, l := range lines {
-		mark := "- "
-		if strings.HasPrefix(l, " ") { // belongs to the line before
-			mark = ""
-		}
-		fmt.Fprintf(b, "  %s%s\n", mark, Plain(l))
-	}
-}
-
-func idsOf(members []diagnose.Member, ids ...member.ID) string {
-	var names []string
-	for _, id := range ids {
-		name := id.String()
-		for _, m := range members {
-			if m.ID == id && m.Name != "" {
-				name = Plain(m.Name) + " (" + id.String() + ")"
-			}
-		}
-		names = append(names, name)
-	}
-	return strings.Join(names, ", ")
-}
-
-func members(b *strings.Builder, members []diagnose.Member) {
-	t := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
-	row := func(format string, cells ...any) { _, _ = fmt.Fprintf(t, format, cells...) } // a Builder does not fail
-	row("  NAME\tID\tVERSION\tROLE\tTERM\tRAFT INDEX\tAPPLIED\tREVISION\tDB\tIN USE\tLEASES\tURL\n")
-	for _, m := range members {
-		if m.NotAsked != "" {
-			row("  %s\t%s\t%s%s\n", Plain(m.Name), m.ID, strings.Repeat("-\t", 9), Plain(m.URL))
-			continue
-		}
-		leases := "-" // a learner tells none
-		if m.Leases != nil {
-			leases = strconv.Itoa(*m.Leases)
-		}
-		row("  %s\t%s\t%s\t%s\t%d\t%d\t%d\t%d\t", Plain(m.Name), m.ID, Plain(m.Version), role(m, members), m.RaftTerm,
-			m.Committed, m.Applied, m.Revision)
-		row("%s\t%s\t%s\t%s\n", size(m.DBSize), size(m.DBInUse), leases, Plain(m.URL))
-	}
-	_ = t.Flush() // a Builder does not fail
-	for _, m := range members {
-		if m.NotAsked != "" {
-			fmt.Fprintf(b, "  %s was not asked: %s\n", idsOf(members, m.ID), Plain(m.NotAsked))
-		}
-		for _, a := range m.Alarms {
-			fmt.Fprintf(b, "  %s says: %s\n", idsOf(members, m.ID), Plain(strings.TrimSpace(a)))
-		}
-	}
-}
-
-func role(m diagnose.Member, members []diagnose.Member) string {
-	switch {
-	case m.Learner:
-		return "learner"
-	case m.Leader == m.ID:
-		return "leader"
-	case m.Leader == 0:
-		return "no leader"
-	}
-	for _, l := range members {
-		if l.ID == m.Leader && l.Name != "" {
-			return "follows " + Plain(l.Name)
-		}
-	}
-	return "follows " + m.Leader.String()
-}
-
-func bugs(b *strings.Builder, r diagnose.Report) {
-	if len(r.Bugs) == 0 {
-		return
-	}
-	b.WriteString("\nKNOWN BUGS of these versions (github.com/etcd-io/etcd/issues/…)")
-	if r.Conclusion.Verdict == diagnose.Divergent {
-		b.WriteString(", * where one can have done what was found; mend first, then upgrade")
-	}
-	b.WriteString("\n")
-	for _, bug := range r.Bugs {
-		mark, who := " ", "all members"
-		if bug.Fits {
-			mark = "*"
-		}
-		if len(bug.Members) < len(r.Facts.Members) {
-			who = idsOf(r.Facts.Members, bug.Members...)
-		}
-		fmt.Fprintf(b, "  %s %d  %s; %s; upgrade to %s\n", mark, bug.Issue, bug.What, who, bug.Upgrade)
-	}
-}
-
-func hashes(b *strings.Builder, r diagnose.Report) {
-	if len(r.Facts.Hashes) == 0 {
-		return
-	}
-	b.WriteString("\nHASHES (no evidence by themselves: healthy members can give different ones; compare only those " +
-		"with the same two revisions)\n")
-	for _, h := range r.Facts.Hashes {
-		text := fmt.Sprintf("%08x at revision %d, compacted at %d", h.Hash, h.Revision, h.Compact)
-		if h.Why != "" {
-			text = "not given: " + Plain(h.Why)
-		}
-		fmt.Fprintf(b, "  %s  %s\n", idsOf(r.Facts.Members, h.Member), text)
 	}
 }

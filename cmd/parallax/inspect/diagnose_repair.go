@@ -10,7 +10,6 @@ import (
 	"io"
 	"io/fs"
 	"math"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -149,26 +148,6 @@ func (d *diagnosis) mendSilent(ctx context.Context, stdout io.Writer, past *repa
 	return d.print(stdout, r, w.List, w.text(d.again()))
 }
 
-// listens tells whether somebody takes connections at the address of a member. etcd does so from its start on, and
-// answers once it has seen a leader.
-func (d *diagnosis) listens(ctx context.Context, url string) bool {
-	e, err := endpoint.Parse(endpoint.Server, url)
-	if err != nil {
-		return false
-	}
-	dial := d.dial
-	if dial == nil {
-		dial = new(net.Dialer).DialContext
-	}
-	ctx, stop := context.WithTimeout(ctx, time.Second)
-	defer stop()
-	c, err := dial(ctx, e.Network(), e.Address)
-	if err == nil {
-		_ = c.Close() // nothing was sent
-	}
-	return err == nil
-}
-
 // listed members of a repair, but for those that were wiped: they may have begun a cluster of their own.
 func (d *diagnosis) listed(i *repairFile) ([]endpoint.Endpoint, error) {
 	var urls []string
@@ -178,16 +157,6 @@ func (d *diagnosis) listed(i *repairFile) ([]endpoint.Endpoint, error) {
 		}
 	}
 	return Endpoints("the repair's memory", urls, d.tls)
-}
-
-// entitled is the page of a report. Where those that run agree, it begins with the list: a member may be missing.
-func entitled(list *repair.List, r diagnose.Report) string {
-	report := page(r)
-	if list == nil || r.Conclusion.Verdict == diagnose.Divergent {
-		return report
-	}
-	_, rest, _ := strings.Cut(report, "\n")
-	return list.Title() + "\n" + rest
 }
 
 // replaces is how to begin a repair where nothing differs and members are down. Nobody but people knows that they never
@@ -289,7 +258,7 @@ func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
 func (d *diagnosis) leadElsewhere(ctx context.Context, i *repairFile) bool {
 	ctx, stop := context.WithTimeout(ctx, moment)
 	defer stop()
-	c := d.at(ctx, d.endpoints...)
+	c := d.Probe(ctx, d.endpoints...)
 	if c == nil {
 		return false
 	}
@@ -300,21 +269,6 @@ func (d *diagnosis) leadElsewhere(ctx context.Context, i *repairFile) bool {
 			return len(m.GetPeerURLs()) > 0 && k.PeerURL == strings.Join(m.GetPeerURLs(), ",")
 		})
 	})
-}
-
-// at these addresses somebody tells who the members are; nil: nobody does at once. Close it.
-func (d *diagnosis) at(ctx context.Context, endpoints ...endpoint.Endpoint) *connection {
-	t, silent := d.target, newProgress(io.Discard)
-	t.found, t.wait, t.endpoints = nil, 0, endpoints
-	c, err := t.open(ctx, silent)
-	if err != nil {
-		return nil
-	}
-	if c.know(ctx, silent) != nil {
-		c.Close()
-		return nil
-	}
-	return c
 }
 
 // looksLonger tells whether all keys are to be compared, which the last list had as its next step.
@@ -339,8 +293,8 @@ func object(subject string) string {
 	return kind + " " + name
 }
 
-// seen is what a repair rests on. Member lists that differ are mended in other ways.
-func (c *connection) seen(r *diagnose.Report) repair.Facts {
+// repairFacts is what a repair rests on. Member lists that differ are mended in other ways.
+func repairFacts(c *connection, r *diagnose.Report) repair.Facts {
 	f := repair.Facts{
 		Now: r.Began, Doubt: r.Facts.NotCopied(), Corrupt: len(r.Facts.Corrupt) > 0, Unsure: len(r.Facts.Voters) == 0,
 		All: r.Facts.Keys.All, Older: r.Facts.Keys.Older, Long: r.Seconds >= longEnough.Seconds(),
@@ -419,7 +373,7 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 	for _, m := range r.Facts.Members {
 		i.RaftIndex = max(i.RaftIndex, m.Committed)
 	}
-	f := c.seen(r)
+	f := repairFacts(c, r)
 	f.Memory = i.Memory
 	layer, underWay := r.Conclusion.Layer, i.path != "" || len(d.keep) > 0
 	differ := r.Conclusion.Verdict == diagnose.Divergent && layer != diagnose.Restore && layer != diagnose.Membership
@@ -565,7 +519,7 @@ func (d *diagnosis) aloneAt(ctx context.Context, ours *connection, url string) (
 	if err != nil {
 		return nil, false
 	}
-	c := d.at(ctx, e)
+	c := d.Probe(ctx, e)
 	if c == nil {
 		return nil, false
 	}
@@ -574,8 +528,8 @@ func (d *diagnosis) aloneAt(ctx context.Context, ours *connection, url string) (
 	if len(list) != 1 {
 		return nil, false
 	}
-	there, read := c.firstKeys(ctx)
-	here, also := ours.firstKeys(ctx)
+	there, read := firstKeys(ctx, c)
+	here, also := firstKeys(ctx, ours)
 	if !read || !also {
 		return nil, false
 	}
@@ -587,7 +541,7 @@ func (d *diagnosis) aloneAt(ctx context.Context, ours *connection, url string) (
 }
 
 // firstKeys of a cluster, as one of its members has them; false: nobody told them.
-func (c *connection) firstKeys(ctx context.Context) (kvs []compare.KV, read bool) {
+func firstKeys(ctx context.Context, c *connection) (kvs []compare.KV, read bool) {
 	const some = 10
 	for _, m := range c.Snapshot().Members {
 		seen := m.Seen()
@@ -615,7 +569,7 @@ func (d *diagnosis) commands(c *connection, i *repairFile, evidence string) repa
 	local := i.Local
 	without := []string{"duration", "hash", "output", "wait", "keep", "stopped", "dir"}
 	own := ""
-	if _, itself := resets[local.Installer]; itself {
+	if local.Managed() {
 		own = local.Installer
 	}
 	return repair.Shell{
@@ -645,48 +599,4 @@ func urlsOf(c *connection) (urls []string) {
 func (d *diagnosis) again() string {
 	// what was found once is remembered, and whoever is to look longer does
 	return d.command("diagnose", "duration", "output", "keep", "stopped")
-}
-
-// text is the end of the page.
-func (w *way) text(again string) string {
-	names := func(ids []repair.ID) string {
-		var all []string
-		for _, id := range ids {
-			name := id.String()
-			for _, m := range w.file.Memory.Members {
-				if m.ID == id && m.Name != "" {
-					name = Plain(m.Name) + " (" + name + ")"
-				}
-			}
-			all = append(all, name)
-		}
-		return strings.Join(all, ", ")
-	}
-	var b strings.Builder
-	fmt.Fprintf(&b, "\nTHE WAY BACK, remembered in %s since %s", Plain(w.file.path), w.file.Began.Format(time.RFC3339))
-	b.WriteString("\nOne person leads, in one folder: others would not know what was decided here.")
-	if len(w.Replace) > 0 {
-		fmt.Fprintf(&b, "\nKeep %s; replace %s", names(w.Keep), names(w.Replace))
-	}
-	b.WriteString("\n" + w.Text(again))
-	if w.Next.Kind == repair.Whole {
-		return b.String()
-	}
-	b.WriteString("\n")
-	if host := w.Next.On; host != "" { // its name has scrolled away above the script
-		if w.Next.Kind == repair.Join && w.Next.Also != "" {
-			b.WriteString("Did you do this already? Then only wait: it is copying. If not: ")
-		}
-		if len(w.Later) > 0 && w.Later[0].Command != "" {
-			fmt.Fprintf(&b, "Paste the first script on %s. Once it says DONE, paste the second on %s. "+
-				"Then run this again: %s --stopped=%s\n", Plain(host), Plain(w.Later[0].On), again, w.Next.Member)
-			return b.String()
-		}
-		b.WriteString("Paste that on " + Plain(host) + ". ")
-	}
-	if len(w.Next.Choices) == 0 || w.Next.Kind == repair.Start {
-		b.WriteString("Then run this again: " + again)
-	}
-	b.WriteString("\n")
-	return b.String()
 }

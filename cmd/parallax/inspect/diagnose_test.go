@@ -2,20 +2,23 @@ package inspect
 
 import (
 	"encoding/json"
-	"errors"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/shadow/diagnose"
 	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/simulation"
 )
 
 // someFacts of three members, the third of which could not be asked when down.
@@ -80,7 +83,7 @@ func TestPage(t *testing.T) {
 func runDiagnose(t *testing.T, args ...string) (stdout string, err error) {
 	t.Helper()
 	var out strings.Builder
-	err = execute(t.Context(), Diagnose(nil, &out, io.Discard), append([]string{"--dir", t.TempDir()}, args...)...)
+	err = execute(t.Context(), Diagnose(System{}, &out, io.Discard), append([]string{"--dir", t.TempDir()}, args...)...)
 	return out.String(), err
 }
 
@@ -89,7 +92,7 @@ func TestDiagnoseIntoAClosedPipe(t *testing.T) {
 	t.Parallel()
 	r, w := io.Pipe()
 	_ = r.Close()
-	err := execute(t.Context(), Diagnose(nil, w, io.Discard), "--endpoints", clusterOf(t).URLs()[0], "--duration", "1s")
+	err := execute(t.Context(), Diagnose(System{}, w, io.Discard), "--endpoints", clusterOf(t).URLs()[0], "--duration", "1s")
 	if exitCode(err) != 3 || !strings.Contains(err.Error(), "the report could not be written") {
 		t.Errorf("exit %d: %v", exitCode(err), err)
 	}
@@ -104,16 +107,6 @@ func diagnosed(t *testing.T, args ...string) (stdout string, err error) {
 			return stdout, err
 		}
 	}
-}
-
-func exitCode(err error) int {
-	if e, ok := errors.AsType[ExitError](err); ok {
-		return e.Code
-	}
-	if err != nil {
-		return -1
-	}
-	return 0
 }
 
 // One member is down: inconclusive, and the report says why.
@@ -166,5 +159,44 @@ func TestDiagnoseUsage(t *testing.T) {
 		if out, err := runDiagnose(t, args...); exitCode(err) != 2 || out != "" {
 			t.Errorf("%q: %v\n%s", args, err, out)
 		}
+	}
+}
+
+func TestDiagnoseHidesNames(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	c := namesOf(t)
+	for _, form := range []string{"text", "json"} {
+		out, err := diagnosed(t, "--endpoints", c.URLs()[0], "--output", form, "--redact-keys", "/app/")
+		for _, name := range []string{"token-", "tenant-"} {
+			if exitCode(err) != 1 || strings.Contains(out, name) ||
+				!strings.Contains(out, "/registry/secrets/default/<redacted, created at revision 3>") {
+				t.Errorf("%v: %s", err, out)
+			}
+		}
+	}
+}
+
+// Where `parallax check` or the incident knows a key that differs, their command has diagnose come to it.
+func TestALongerLookComparesAllKeys(t *testing.T) {
+	t.Parallel()
+	const behind = "keys behind "
+	for long, all := range map[string]bool{"20s": false, "30s": true} {
+		synctest.Test(t, func(t *testing.T) {
+			cluster := simulation.New(1, 3)
+			writer := cluster.Client(cluster.URLs()[0])
+			for i := range 2000 {
+				_ = writer.Invoke(t.Context(), pb.KV_Put_FullMethodName,
+					&pb.PutRequest{Key: fmt.Appendf(nil, "/k/%05d", i)}, &pb.PutResponse{})
+			}
+			slow := func(url string, opened, lost func()) member.Conn {
+				return &oddReads{Conn: cluster.Connect(url, opened, lost), before: takes(4 * time.Second)}
+			}
+			var out strings.Builder
+			_ = execute(t.Context(), Diagnose(System{Simulated: slow}, &out, io.Discard), "--dir="+t.TempDir(),
+				"--duration="+long, "--endpoints="+cluster.URLs()[0]) // the page tells more than the code
+			if strings.Contains(out.String(), behind) == all {
+				t.Errorf("in %s:\n%s", long, out.String())
+			}
+		})
 	}
 }

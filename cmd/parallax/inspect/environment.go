@@ -10,30 +10,16 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/certs"
 )
 
-// TLSFlags say how somebody is reached over TLS, with the names of serve and etcdctl.
-func TLSFlags(fs *pflag.FlagSet, o *certs.ClientOptions, whom string) {
+// tlsFlags say how members are reached over TLS, with the names of serve and etcdctl.
+func tlsFlags(fs *pflag.FlagSet, o *certs.ClientOptions) {
 	fs.StringVar(&o.CACert, "cacert", "",
-		"PEM file with the CAs of the certificate that a "+whom+" shows; none: the CAs of the system")
-	fs.StringVar(&o.Cert, "cert", "", "PEM file with the client certificate that a "+whom+" sees")
+		"PEM file with the CAs of the certificate that a member shows; none: the CAs of the system")
+	fs.StringVar(&o.Cert, "cert", "", "PEM file with the client certificate that a member sees")
 	fs.StringVar(&o.Key, "key", "", "PEM file with the key of --cert")
 	fs.BoolVar(&o.InsecureSkipVerify, "insecure-skip-tls-verify", false,
-		"take any certificate of a "+whom+" (CAUTION: only for testing)")
+		"take any certificate of a member (CAUTION: only for testing)")
 	fs.StringVar(&o.ServerName, "tls-server-name", "",
-		"name that the certificate of a "+whom+" must hold; none: the host of its address")
-}
-
-// TLSGiven tells whether one of them is on the command line.
-func TLSGiven(fs *pflag.FlagSet) bool {
-	return slices.ContainsFunc([]string{"cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name"},
-		fs.Changed)
-}
-
-// FromEnvironment gives flags that are not on the command line what serve would take in this environment.
-func FromEnvironment(fs *pflag.FlagSet, environ []string, only ...string) error {
-	if _, err := config.TakeVariables(fs, environ, only...); err != nil {
-		return Usage("%w", err)
-	}
-	return nil
+		"name that the certificate of a member must hold; none: the host of its address")
 }
 
 // variable of an environment; "" where there is none.
@@ -90,7 +76,7 @@ func (t *target) settings(url string) (all []string) {
 	case t.user == "":
 	case t.passwordFile != "":
 		all = append(all, "ETCDCTL_USER="+pasted(t.user)+`:"$(cat `+pasted(t.passwordFile)+`)"`)
-	case variable(t.environ, "ETCDCTL_PASSWORD") != "":
+	case variable(t.Environ, "ETCDCTL_PASSWORD") != "":
 		all = append(all, "ETCDCTL_USER="+pasted(t.user))
 	}
 	return all
@@ -108,7 +94,7 @@ func (t *target) shell(all []string, keep string) string {
 		line += pasted(keep)
 	}
 	line += "; export PARALLAX_ENDPOINTS=$ALL"
-	if variable(t.environ, "ETCDCTL_ENDPOINTS") != "" {
+	if variable(t.Environ, "ETCDCTL_ENDPOINTS") != "" {
 		line += "; unset ETCDCTL_ENDPOINTS"
 	}
 	if settings := t.settings(""); settings != nil {

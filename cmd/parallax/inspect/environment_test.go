@@ -1,10 +1,8 @@
 package inspect
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,16 +10,14 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
-
-	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
 
 // targetOf flags and variables.
 func targetOf(t *testing.T, environ []string, args ...string) (*target, error) {
 	t.Helper()
-	o := target{root: "no installer was here"}
+	var o target
 	fs := pflag.NewFlagSet("", pflag.ContinueOnError)
-	o.flags(fs, environ)
+	o.flags(fs, System{Environ: environ, Root: "no installer was here"})
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}
@@ -60,13 +56,6 @@ func TestTheEnvironmentIsRead(t *testing.T) {
 	if _, err := targetOf(t, []string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=perhaps"}); exitCode(err) != 2 ||
 		!strings.Contains(err.Error(), "ETCDCTL_INSECURE_SKIP_TLS_VERIFY") {
 		t.Errorf("got %v", err)
-	}
-	c := membertest.Start(t, 3, 1)
-	var out bytes.Buffer
-	cmd := Check([]string{"ETCDCTL_ENDPOINTS=" + c.URLs()[1]}, &out, io.Discard)
-	cmd.SetArgs([]string{})
-	if err := cmd.ExecuteContext(t.Context()); err != nil || !strings.HasPrefix(out.String(), "CONSISTENT") {
-		t.Errorf("%v: %s", err, out.String())
 	}
 }
 
@@ -174,8 +163,9 @@ func TestACommandForAnotherMachineSaysHowMembersAreReached(t *testing.T) {
 			"PARALLAX_SHADOW_PASSWORD_FILE=" + password}, want: "--password-file=" + password + " --user=u "},
 		"a password of the environment": {environ: []string{"ETCDCTL_USER=root:secret"}},
 	} {
-		o := target{root: cmp.Or(c.root, "no installer was here")}
-		o.flags(pflag.NewFlagSet("", pflag.ContinueOnError), c.environ)
+		var o target
+		system := System{Environ: c.environ, Root: cmp.Or(c.root, "no installer was here")}
+		o.flags(pflag.NewFlagSet("", pflag.ContinueOnError), system)
 		if err := o.readFlags(); err != nil {
 			t.Fatal(name, err)
 		}

@@ -7,19 +7,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
+	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc/status"
-
-	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -43,7 +40,7 @@ const (
 )
 
 // Evidence is the command that keeps what the members hold.
-func Evidence(environ []string, stdout, stderr io.Writer) *cobra.Command {
+func Evidence(system System, stdout, stderr io.Writer) *cobra.Command {
 	var e evidence
 	cmd := &cobra.Command{
 		Use:   "evidence DIR",
@@ -79,7 +76,7 @@ EXIT CODES
 	cmd.Flags().StringSliceVar(&e.admin, "admin", nil,
 		"admin address of a Parallax that has the incident, http://127.0.0.1:PORT or unix:///PATH; of several the "+
 			"first that answers")
-	e.flags(cmd.Flags(), environ)
+	e.flags(cmd.Flags(), system)
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {
 			return Usage("name one folder for the evidence: parallax evidence DIR")
@@ -119,10 +116,10 @@ func (e *evidence) run(ctx context.Context, dir string, stdout, stderr io.Writer
 		return strings.Compare(a.GetName(), b.GetName())
 	})
 	taken := connected{}
-	snapshots := c.snapshots(list, f.path, e.rate, shown, taken)
-	err = f.fill(ctx, slices.Concat(c.facts(list), incident, snapshots, []*kept{e.check(c, shown, stdout)}))
+	snapshots := snapshotEntries(c, list, f.path, e.rate, shown, taken)
+	err = f.fill(ctx, slices.Concat(statusEntries(c, list), incident, snapshots, []*kept{e.check(c, shown, stdout)}))
 	if err == nil {
-		err = f.together(ctx, taken)
+		err = markTogether(ctx, f, taken)
 	}
 	if err != nil {
 		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("%s cannot be written: %w", f.path, err)}
@@ -131,67 +128,8 @@ func (e *evidence) run(ctx context.Context, dir string, stdout, stderr io.Writer
 	return f.tell(stdout, began, ctx.Err() != nil)
 }
 
-// tell what the folder holds, what of it is older than this run, and last what it lacks.
-func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error {
-	var (
-		b       strings.Builder
-		total   int64
-		without []string
-		oldest  = began // snapshot
-	)
-	for _, k := range f.Files {
-		total += k.Size
-		if k.Missing == "" && k.Taken.Before(oldest) && path.Base(k.Path) == snapshotName {
-			oldest = k.Taken
-		}
-		if k.Missing == "" {
-			continue
-		}
-		what := k.Path
-		if k.Member != "" && !slices.ContainsFunc(f.Files, func(other *kept) bool {
-			return other.Member == k.Member && other.Missing == ""
-		}) {
-			what = k.Member // all of it
-		}
-		if !slices.Contains(without, what) {
-			without = append(without, what)
-			fmt.Fprintf(&b, "  %s: %s\n", what, Plain(k.Missing))
-		}
-	}
-	fmt.Fprintf(&b, "%s holds %s, all secrets of the cluster among them. To compare its snapshots: parallax check %s\n",
-		f.path, size(total), pasted(f.path))
-	if oldest.Before(began) {
-		fmt.Fprintf(&b, "Snapshots from %s on were there, and stay. If members came to differ since, name a new folder\n", minute(oldest))
-	}
-	var code error
-	if without != nil {
-		code = ExitError{Code: exitInconclusive}
-		why, are := "", "is"
-		if interrupted {
-			why = "interrupted, "
-		}
-		if len(without) > 1 {
-			are = "are"
-		}
-		fmt.Fprintf(&b, "INCOMPLETE: %s%s %s missing. The same command goes on where this one ended. "+
-			"Start no member for it: parallax diagnose says what is next\n", why,
-			strings.Join(without, ", "), are)
-	}
-	if _, err := io.WriteString(stdout, b.String()); err != nil {
-		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
-	}
-	return code
-}
-
-// folderOf a listed member: its name, as far as it is one for a file, and its id.
-func folderOf(m *pb.Member) string {
-	const most = 100
-	name := regexp.MustCompile(`[^a-zA-Z0-9_-]`).ReplaceAllString(m.GetName(), "_")
-	return strings.TrimPrefix(name[:min(len(name), most)]+"-", "-") + member.FormatID(m.GetID())
-}
-
-// fileOf a listed member, which that fills if it answers.
-func (c *connection) fileOf(one *pb.Member, name string,
+// memberEntry a listed member, which that fills if it answers.
+func memberEntry(c *connection, one *pb.Member, name string,
 	fill func(context.Context, *member.Member, io.Writer) error) *kept {
 	id := one.GetID()
 	return &kept{Path: folderOf(one) + "/" + name, Member: nameOf(c.Snapshot(), id),
@@ -206,11 +144,11 @@ func (c *connection) fileOf(one *pb.Member, name string,
 		}}
 }
 
-// facts that each member tells of itself. They cost nothing, and are others a moment later.
-func (c *connection) facts(list []*pb.Member) (files []*kept) {
+// statusEntries that each member tells of itself. They cost nothing, and are others a moment later.
+func statusEntries(c *connection, list []*pb.Member) (files []*kept) {
 	for _, one := range list {
 		add := func(file string, ask func(context.Context, *member.Member, io.Writer) error) {
-			files = append(files, c.fileOf(one, file, func(ctx context.Context, m *member.Member, w io.Writer) error {
+			files = append(files, memberEntry(c, one, file, func(ctx context.Context, m *member.Member, w io.Writer) error {
 				ctx, stop := context.WithTimeoutCause(ctx, silence,
 					fmt.Errorf("%s does not answer for %s", m.URL, silence))
 				defer stop()
@@ -232,8 +170,8 @@ func (c *connection) facts(list []*pb.Member) (files []*kept) {
 				return written(w, m.LeaseLeases(ctx))
 			})
 		}
-		add("version.json", c.page("/version"))
-		add("metrics.txt", c.page("/metrics"))
+		add("version.json", httpPage(c, "/version"))
+		add("metrics.txt", httpPage(c, "/metrics"))
 	}
 	return files
 }
@@ -249,8 +187,8 @@ func written[T any](w io.Writer, a member.Response[T]) error {
 	return Encoder(w, "  ").Encode(a.Body)
 }
 
-// page that a member serves over HTTP.
-func (c *connection) page(path string) func(context.Context, *member.Member, io.Writer) error {
+// httpPage that a member serves over HTTP.
+func httpPage(c *connection, path string) func(context.Context, *member.Member, io.Writer) error {
 	return func(ctx context.Context, m *member.Member, w io.Writer) error {
 		e, err := endpoint.Parse(endpoint.Server, m.URL)
 		if err != nil {
@@ -310,12 +248,12 @@ func (e *evidence) incident() (files []*kept, err error) {
 	return files, nil
 }
 
-// snapshots of all members, one after the other.
-func (c *connection) snapshots(list []*pb.Member, dir string, most int64, shown *progress,
+// snapshotEntries of all members, one after the other.
+func snapshotEntries(c *connection, list []*pb.Member, dir string, most int64, shown *progress,
 	taken connected) (files []*kept) {
 	for _, one := range list {
 		path := folderOf(one) + "/" + snapshotName
-		files = append(files, c.fileOf(one, snapshotName,
+		files = append(files, memberEntry(c, one, snapshotName,
 			func(ctx context.Context, m *member.Member, w io.Writer) error {
 				name, need := nameOf(c.Snapshot(), m.ID), m.Seen().Status.GetDbSize()
 				if err := room(dir, need); err != nil {
@@ -345,9 +283,9 @@ func (c connected) note(ctx context.Context, path string, m *member.Member) {
 	c[path] = before{m, m.Status(ctx)}
 }
 
-// together notes which snapshots can be held against each other: those of members that were not restarted since, as a
+// markTogether notes which snapshots can be held against each other: those of members that were not restarted since, as a
 // restore does.
-func (f *folder) together(ctx context.Context, taken connected) error {
+func markTogether(ctx context.Context, f *folder, taken connected) error {
 	run := 1
 	for _, k := range f.Files {
 		run = max(run, k.Together+1)
@@ -433,20 +371,10 @@ func copySnapshot(ctx context.Context, m *member.Member, w io.Writer, most int64
 // check of all keys. Who was missing then is not looked for again: the snapshots tell.
 func (e *evidence) check(c *connection, shown *progress, stdout io.Writer) *kept {
 	return &kept{Path: resultName, write: func(ctx context.Context, w io.Writer) error {
-		o := comparison{target: e.target, rate: defaultRate, hidden: hidden{showSecrets: true},
-			limit: evidenceKeys, output: "json"}
-		if e.rate > 0 {
-			o.rate = min(o.rate, e.rate)
+		headline, err := WriteJSON(ctx, c, w, e.rate, evidenceKeys, shown)
+		if headline != "" {
+			_, _ = fmt.Fprintln(stdout, headline) // whoever reads it may have had enough
 		}
-		found, err := o.newListing(w)
-		if err != nil {
-			return err
-		}
-		v := o.compareMembers(ctx, c, found, nil, shown)
-		if ctx.Err() != nil {
-			return ctx.Err()
-		}
-		_, _ = fmt.Fprintf(stdout, "%s\n", v.headline()) // whoever reads it may have had enough
-		return v.print(w, o.output)
+		return err
 	}}
 }

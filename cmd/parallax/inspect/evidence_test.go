@@ -12,9 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -27,7 +25,7 @@ func gather(t *testing.T, args ...string) (code int, stdout string) {
 	t.Helper()
 	var out strings.Builder
 	// the last one holds
-	err := execute(t.Context(), Evidence(nil, &out, io.Discard), append([]string{"--wait=1m"}, args...)...)
+	err := execute(t.Context(), Evidence(System{}, &out, io.Discard), append([]string{"--wait=1m"}, args...)...)
 	if out.Len() == 0 && err != nil {
 		out.WriteString(err.Error())
 	}
@@ -44,22 +42,6 @@ func withDatabases(t *testing.T) *membertest.Cluster {
 	return c
 }
 
-func snapshotsIn(t *testing.T, dir string) (all []string) {
-	t.Helper()
-	paths, err := filepath.Glob(filepath.Join(dir, "*", "snapshot.db"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, path := range paths {
-		b, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		all = append(all, string(b))
-	}
-	return all
-}
-
 // GUARANTEE G4: evidence alone takes snapshots, and calls nothing else that check does not.
 func TestG4EvidenceAloneTakesSnapshots(t *testing.T) {
 	t.Parallel()
@@ -74,7 +56,7 @@ func TestG4EvidenceAloneTakesSnapshots(t *testing.T) {
 		}
 		return all
 	}
-	if code, out := check(t, "--endpoints", c.URLs()[0]); code != 0 ||
+	if code, out := Run(t, Check, "--endpoints", c.URLs()[0]); code != 0 ||
 		slices.Contains(called(), pb.Maintenance_Snapshot_FullMethodName) {
 		t.Errorf("check: exit %d, %q\n%s", code, called(), out)
 	}
@@ -192,154 +174,6 @@ func TestEvidenceThatWasNotNoted(t *testing.T) {
 	}
 }
 
-// A member that was added, and had no name until it started, is missing only until then.
-func TestEvidenceOfWhoHadNoName(t *testing.T) {
-	f, err := openFolder(t.TempDir(), "1")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.close()
-	files := func(m *pb.Member) []*kept {
-		return []*kept{{Path: folderOf(m) + "/status.json", write: func(_ context.Context, w io.Writer) (err error) {
-			if m.GetName() == "" {
-				return errors.New("never started")
-			}
-			_, err = io.WriteString(w, "{}")
-			return err
-		}}}
-	}
-	for _, m := range []*pb.Member{{ID: 3}, {ID: 0x13}, {ID: 3, Name: "c"}, {ID: 0x13, Name: "d-3"}} {
-		if err := f.fill(t.Context(), files(m)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if len(f.Files) != 2 || f.Files[0].Path != "c-3/status.json" || f.Files[1].Path != "d-3-13/status.json" ||
-		f.Files[0].Missing+f.Files[1].Missing != "" {
-		t.Errorf("%+v, %+v", f.Files[0], f.Files[1])
-	}
-}
-
-// Whoever made the folder before, root writes through no link of his, and waits for no pipe.
-func TestEvidenceFollowsNoLink(t *testing.T) {
-	secret := func(f *folder) error {
-		return f.fill(t.Context(), []*kept{{Path: "m-1/" + snapshotName, Member: "m",
-			write: func(_ context.Context, w io.Writer) error {
-				_, err := io.WriteString(w, "secret")
-				return err
-			}}})
-	}
-	for name, c := range map[string]struct {
-		left func(dir, other string) error // by somebody else, whose folder other is, too
-		want string                        // ""; the evidence is taken, and lands in dir
-	}{
-		"a new manifest": {func(dir, other string) error {
-			return os.Symlink(other+"/passwd", filepath.Join(dir, manifestName+unfinished))
-		}, ""},
-		"the folder": {func(dir, other string) error {
-			return errors.Join(os.Remove(dir),
-				os.Symlink(other, dir))
-		}, "is a link"},
-		"a member's folder": {func(dir, other string) error { return os.Symlink(other, filepath.Join(dir, "m-1")) },
-			"is not empty"},
-		"beside a manifest": {func(dir, other string) error {
-			text := `{"schema":"` + manifestSchema + `","cluster_id":"1","files":[]}`
-			return errors.Join(os.Symlink(other, filepath.Join(dir, "m-1")),
-				os.WriteFile(filepath.Join(dir, manifestName), []byte(text), 0o600))
-		}, "path escapes"},
-		"a manifest, where others may write": {func(dir, _ string) error {
-			text := `{"schema":"` + manifestSchema + `","cluster_id":"1","files":[{"path":"m-1/snapshot.db"}]}`
-			return errors.Join(os.WriteFile(filepath.Join(dir, manifestName), []byte(text), 0o600),
-				os.Chmod(dir, 0o777))
-		}, "others could write to"},
-		"a pipe": {func(dir, _ string) error { return syscall.Mkfifo(filepath.Join(dir, manifestName), 0o600) },
-			"is no regular file"},
-		"a device": {func(dir, _ string) error { return os.Symlink("/dev/zero", filepath.Join(dir, manifestName)) },
-			"path escapes"},
-		"nothing": {func(string, string) error { return nil }, ""},
-	} {
-		dir, other := filepath.Join(t.TempDir(), "evidence"), t.TempDir()
-		if err := errors.Join(os.Mkdir(dir, 0o755), c.left(dir, other)); err != nil {
-			t.Fatal(err)
-		}
-		f, err := openFolder(dir, "1")
-		if err == nil {
-			err = secret(f)
-			f.close()
-		}
-		if c.want == "" && err != nil || c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want)) {
-			t.Errorf("%s: %v, want %q", name, err, c.want)
-		}
-		if left, err := os.ReadDir(other); err != nil || len(left) > 0 {
-			t.Errorf("%s: it was written elsewhere: %v, %v", name, left, err)
-		}
-		if all := snapshotsIn(t, dir); c.want == "" && len(all) != 1 {
-			t.Errorf("%s: there are %d snapshots", name, len(all))
-		}
-	}
-}
-
-// The owner of a folder reads and replaces all that lies in it.
-func TestEvidenceIsNotForAnotherUser(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("only root can give a folder away")
-	}
-	dir := t.TempDir()
-	if err := os.Chown(dir, 65534, 65534); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := openFolder(dir, "1"); err == nil || !strings.Contains(err.Error(), "belongs to another user") {
-		t.Error(err)
-	}
-}
-
-// The second incident with one command: what is complete stays as it is, and what the members hold now is taken anew.
-// What is older than a run is said.
-func TestEvidenceOfAnotherIncident(t *testing.T) {
-	dir := filepath.Join(t.TempDir(), "evidence")
-	run := func(holds string) (path, said string) {
-		t.Helper()
-		f, err := openFolder(dir, "1")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer f.close()
-		var files []*kept
-		began := time.Now()
-		for _, name := range []string{"a", "b"} {
-			files = append(files, &kept{Path: name + "-1/" + snapshotName, Member: name,
-				write: func(_ context.Context, w io.Writer) error {
-					if name == "b" && holds == "monday" {
-						return errors.New("does not answer")
-					}
-					_, err := io.WriteString(w, holds)
-					return err
-				}})
-		}
-		if err := f.fill(t.Context(), files); err != nil {
-			t.Fatal(err)
-		}
-		var out strings.Builder
-		_ = f.tell(&out, began, false) // the code is that of what is missing
-		return f.path, out.String()
-	}
-	if path, said := run("monday"); path != dir || strings.Contains(said, "stay") ||
-		!strings.Contains(said, "INCOMPLETE: b is missing") {
-		t.Errorf("%s\n%s", path, said)
-	}
-	if path, said := run("monday, later"); path != dir || !strings.Contains(said, "were there, and stay") {
-		t.Errorf("%s\n%s", path, said)
-	}
-	for _, next := range []string{"-2", "-3"} {
-		if path, said := run("tuesday"); path != dir+next || !strings.Contains(said, "parallax check "+dir+next) ||
-			!slices.Equal(snapshotsIn(t, path), []string{"tuesday", "tuesday"}) {
-			t.Errorf("%s\n%s", path, said)
-		}
-	}
-	if all := snapshotsIn(t, dir); !slices.Equal(all, []string{"monday", "monday, later"}) {
-		t.Errorf("what was there was not kept: %q", all)
-	}
-}
-
 func manifestOf(t *testing.T, dir string) (manifest, error) {
 	t.Helper()
 	root, err := os.OpenRoot(dir)
@@ -348,23 +182,6 @@ func manifestOf(t *testing.T, dir string) (manifest, error) {
 	}
 	defer root.Close()
 	return readManifest(root)
-}
-
-// A full disk costs what is to be written, and not what is there: without its manifest the folder would be refused from
-// then on.
-func TestAFullDiskLeavesTheManifest(t *testing.T) {
-	dir := emptyEvidence(t)
-	f, err := openFolder(dir, "1")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.close()
-	if err := f.replace(manifestName, func(*os.File) error { return syscall.ENOSPC }); !errors.Is(err, syscall.ENOSPC) {
-		t.Error(err)
-	}
-	if _, err := manifestOf(t, dir); err != nil {
-		t.Error("it cannot go on: ", err)
-	}
 }
 
 // A folder of evidence is compared as it was taken, and where there is nothing to compare that is said.
@@ -378,22 +195,22 @@ func TestCheckOfEvidence(t *testing.T) {
 		}
 		m.Change(func(m *membertest.Member) { m.DB = db })
 	}
-	if code, out := check(t, emptyEvidence(t)); code != 3 ||
+	if code, out := Run(t, Check, emptyEvidence(t)); code != 3 ||
 		!strings.Contains(out, "INCONCLUSIVE: there are no two files to compare") {
 		t.Errorf("of nothing: exit %d\n%s", code, out)
 	}
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	if code, out := check(t, dir); code != 0 || !strings.Contains(out, "CONSISTENT: 10 keys compared on 3 files") {
+	if code, out := Run(t, Check, dir); code != 0 || !strings.Contains(out, "CONSISTENT: 10 keys compared on 3 files") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
-	if code, _ := check(t, dir, "--changes"); code != 2 {
+	if code, _ := Run(t, Check, dir, "--changes"); code != 2 {
 		t.Errorf("--changes of a folder: exit %d", code)
 	}
 	if err := os.Rename(backupOf(t, "db", snapshottest.Store{Records: records(record("/new", "", 12))}),
 		filepath.Join(dir, "B-2", snapshotName)); err != nil {
 		t.Fatal(err)
 	}
-	if code, out := check(t, dir); code != 3 || !strings.Contains(out, "B-2/snapshot.db is not as it was taken") {
+	if code, out := Run(t, Check, dir); code != 3 || !strings.Contains(out, "B-2/snapshot.db is not as it was taken") {
 		t.Errorf("with another snapshot: exit %d\n%s", code, out)
 	}
 }
@@ -415,7 +232,7 @@ func TestEvidenceOfMembersThatDiffer(t *testing.T) {
 		m.Change(func(m *membertest.Member) { m.DB = db })
 	}
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	code, out := check(t, dir)
+	code, out := Run(t, Check, dir)
 	for _, want := range []string{
 		"INCONCLUSIVE: 11 keys compared on 3 files up to revision 12, and none differs",
 		"the members differed when this was taken",
@@ -472,7 +289,7 @@ func TestEvidenceOfOneMoment(t *testing.T) {
 				})
 			}
 			gather(t, "--endpoints", members.URLs()[0], dir)
-			code, out := check(t, dir)
+			code, out := Run(t, Check, dir)
 			if code != c.code || !strings.Contains(out, c.want) || !strings.Contains(out, "  /k2: missing on A\n") {
 				t.Errorf("exit %d, want %d and %q in\n%s", code, c.code, c.want, out)
 			}
@@ -500,7 +317,7 @@ func TestEvidenceThatIsCutOffAtOnce(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var out strings.Builder
-	_ = execute(ctx, Evidence(nil, &out, &said{until: "(--wait)", then: cancel}), "--endpoints", c.URLs()[0],
+	_ = execute(ctx, Evidence(System{}, &out, &said{until: "(--wait)", then: cancel}), "--endpoints", c.URLs()[0],
 		"--wait", "1m", dir)
 	if m, err := manifestOf(t, dir); err != nil || len(m.Files) < 10 ||
 		!strings.Contains(out.String(), "INCOMPLETE: interrupted, ") {
@@ -554,51 +371,6 @@ func TestEvidenceIsNotMixed(t *testing.T) {
 	}
 }
 
-// A gate after a join: it waits for a member that was added, and did not start yet.
-func TestCheckWaitsForWhoJoins(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
-	list := func(started bool) []*pb.Member {
-		third := &pb.Member{ID: 3}
-		if started {
-			third.Name, third.ClientURLs = "C", c.URLs()[2:]
-		}
-		return []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
-			{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}, third}
-	}
-	change := func(started bool) {
-		for _, m := range c.Members {
-			m.Change(func(m *membertest.Member) { m.List = list(started) })
-		}
-	}
-	change(false)
-	said := &said{until: "was added to the cluster, and never started; waiting 1m0s for it (--wait)",
-		then: func() { change(true) }}
-	var out strings.Builder
-	began := time.Now()
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Second)
-	defer cancel()
-	if err := execute(ctx, Check(nil, &out, said), "--endpoints", c.URLs()[0], "--wait", "1m"); err != nil ||
-		!strings.Contains(out.String(), "compared on 3 members") || !said.was {
-		t.Errorf("after %v: %v\n%s", time.Since(began), err, &out)
-	}
-}
-
-// said does something once it was told something.
-type said struct {
-	until string
-	then  func()
-	was   bool
-}
-
-func (s *said) Write(b []byte) (int, error) {
-	if !s.was && strings.Contains(string(b), s.until) {
-		s.was = true
-		s.then()
-	}
-	return len(b), nil
-}
-
 // Where etcd's authentication is on, a snapshot is asked for as the user, as all else is.
 func TestEvidenceLogsIn(t *testing.T) {
 	t.Parallel()
@@ -626,7 +398,7 @@ func TestEvidenceOfTheParallaxBeside(t *testing.T) {
 	_, port, _ := strings.Cut(strings.TrimPrefix(parallax.URL, "http://"), ":")
 	dir := t.TempDir()
 	environ := []string{"PARALLAX_LISTEN_ADMIN_URLS=https://0.0.0.0:" + port}
-	err := execute(t.Context(), Evidence(environ, io.Discard, io.Discard), "--endpoints",
+	err := execute(t.Context(), Evidence(System{Environ: environ}, io.Discard, io.Discard), "--endpoints",
 		withDatabases(t).URLs()[0], dir)
 	if _, missing := os.Stat(filepath.Join(dir, "incident.jsonl")); missing != nil {
 		t.Errorf("%v, %v", err, missing)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/diagnose"
@@ -140,8 +141,8 @@ func (s selection) span() compare.Range {
 
 // compareFiles compares snapshot files with each other, without a cluster.
 func (o *comparison) compareFiles(ctx context.Context, files []*file, stdout io.Writer) error {
-	if err := FromEnvironment(o.set, o.environ, "redact-keys"); err != nil {
-		return err
+	if _, err := config.TakeVariables(o.set, o.Environ, "redact-keys"); err != nil {
+		return Usage("%w", err)
 	}
 	found, err := o.newListing(stdout)
 	if err != nil {

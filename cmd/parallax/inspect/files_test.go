@@ -18,72 +18,13 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
 
-func record(key, value string, mod int64) *mvccpb.KeyValue {
-	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: mod, ModRevision: mod, Version: 1}
-}
-
-// records of ten keys, from revision 2 on, and some more.
-func records(more ...*mvccpb.KeyValue) (all []*mvccpb.KeyValue) {
-	for i := range int64(10) {
-		all = append(all, record(fmt.Sprintf("/k/%d", i), "a secret", 2+i))
-	}
-	return append(all, more...)
-}
-
-func backupOf(t *testing.T, name string, s snapshottest.Store) string {
-	return snapshottest.Write(t, filepath.Join(t.TempDir(), name), s)
-}
-
-// past answers as a member does that holds these records and has compacted up to a revision.
-func past(revision, compacted int64, all ...*mvccpb.KeyValue) func(m *membertest.Member) {
-	return func(m *membertest.Member) {
-		m.Revision = revision
-		m.Range = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			if req.GetRevision() > 0 && req.GetRevision() < compacted {
-				return nil, rpctypes.ErrGRPCCompacted
-			}
-			var held []*mvccpb.KeyValue
-			for _, kv := range all {
-				if req.GetRevision() > 0 && kv.ModRevision > req.GetRevision() ||
-					!(compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers(kv.Key) {
-					continue
-				}
-				for i, other := range held {
-					if string(other.Key) == string(kv.Key) {
-						held = append(held[:i], held[i+1:]...)
-						break
-					}
-				}
-				if kv.Version > 0 {
-					held = append(held, kv)
-				}
-			}
-			resp := &pb.RangeResponse{Count: int64(len(held))}
-			if req.GetLimit() > 0 && int64(len(held)) > req.GetLimit() {
-				held, resp.More = held[:req.GetLimit()], true
-			}
-			resp.Kvs = held
-			return resp, nil
-		}
-	}
-}
-
 // alone is a member that has no leader.
 func alone(is func(*membertest.Member)) func(*membertest.Member) {
 	return func(m *membertest.Member) { is(m); m.Leader = 0 }
-}
-
-func clusterWith(t *testing.T, members ...func(*membertest.Member)) string {
-	c := membertest.Start(t, len(members), 1)
-	for i, m := range c.Members {
-		m.Change(members[i])
-	}
-	return c.URLs()[0]
 }
 
 func TestCheckOfABackup(t *testing.T) {

@@ -10,13 +10,17 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
-	"github.com/etcd-parallax/parallax/shadow/compare"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
 // folder with evidence. Nothing that is in it is written a second time, so the same command goes on where it was cut
@@ -57,7 +61,7 @@ type kept struct {
 	Missing string    `json:"missing,omitempty"` // why it is not there
 	together
 
-	write func(context.Context, io.Writer) error // what it is to hold
+	write func(context.Context, io.Writer) error `json:"-"` // what it is to hold
 }
 
 // readManifest of a folder that may come from anywhere.
@@ -303,70 +307,70 @@ func sumOf(root *os.Root, name string) (string, error) {
 	return hex.EncodeToString(sum.Sum(nil)), err
 }
 
-// openEvidence opens the snapshots in a folder, by the names of their members. What is missing or was changed since is
-// a file with a problem.
-func (o *comparison) openEvidence(ctx context.Context, dir string, shown *progress) (files []*file, err error) {
-	root, err := os.OpenRoot(dir)
-	if err != nil {
-		return nil, Usage("%w", err)
-	}
-	defer root.Close()
-	m, err := readManifest(root)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, Usage("%s is a folder, and holds no evidence: name snapshot files, or a folder of `parallax evidence`", Plain(dir))
-	}
-	switch {
-	case err != nil:
-		return nil, Usage("%w", err)
-	case o.set.Changed("endpoints"):
-		return nil, Usage("the snapshots in %s are compared with each other, and not with a cluster: leave out --endpoints", Plain(dir))
-	}
-	var others []*file
-	problem := func(name, text string) { others = append(others, &file{File: name, Problem: text}) }
-	for _, k := range m.Files {
-		path := filepath.Join(dir, k.Path)
-		switch isSnapshot := filepath.Base(path) == snapshotName; {
-		case isSnapshot && k.Missing != "":
-			problem(k.Member, "has no snapshot there: "+k.Missing)
-		case isSnapshot: // it has a checksum of its own
-			f := o.openFile(ctx, path, files, shown)
-			if f.store != nil && f.store.SHA256 != k.SHA256 { // another one, however well it is
-				problem(path, "is not as it was taken")
-			}
-			if f.File, f.Taken = k.Member, k.Taken; f.store != nil && f.store.SHA256 == k.SHA256 {
-				f.together = k.together
-			}
-			if slices.ContainsFunc(files, func(other *file) bool { return other.File == f.File }) {
-				f.File = filepath.Dir(k.Path) // two members of one name
-			}
-			files = append(files, f)
-		case k.Missing == "":
-			if sum, err := sumOf(root, k.Path); err != nil {
-				problem(k.Path, "cannot be read: "+err.Error())
-			} else if sum != k.SHA256 {
-				problem(k.Path, "is not as it was taken")
-			} else if k.Path == resultName {
-				o.differed = differed(root)
-			}
+// together is what `parallax evidence` notes of a snapshot, so that it can be held against those of other members.
+type together struct {
+	// Applied is the entry of the raft log that the member had applied before.
+	Applied uint64 `json:"applied,omitempty"`
+	// Together is the same number for all whose members still answered over the same connection after the last
+	// snapshot.
+	Together int `json:"together,omitempty"`
+}
+
+// tell what the folder holds, what of it is older than this run, and last what it lacks.
+func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error {
+	var (
+		b       strings.Builder
+		total   int64
+		without []string
+		oldest  = began // snapshot
+	)
+	for _, k := range f.Files {
+		total += k.Size
+		if k.Missing == "" && k.Taken.Before(oldest) && path.Base(k.Path) == snapshotName {
+			oldest = k.Taken
+		}
+		if k.Missing == "" {
+			continue
+		}
+		what := k.Path
+		if k.Member != "" && !slices.ContainsFunc(f.Files, func(other *kept) bool {
+			return other.Member == k.Member && other.Missing == ""
+		}) {
+			what = k.Member // all of it
+		}
+		if !slices.Contains(without, what) {
+			without = append(without, what)
+			fmt.Fprintf(&b, "  %s: %s\n", what, Plain(k.Missing))
 		}
 	}
-	return append(files, others...), nil
-}
-
-// differed tells whether members did when the evidence was taken: a snapshot does not show all that they differ in.
-func differed(root *os.Root) bool {
-	f, err := openRegular(root, resultName)
-	if err != nil {
-		return false
+	fmt.Fprintf(&b, "%s holds %s, all secrets of the cluster among them. To compare its snapshots: parallax check %s\n",
+		f.path, size(total), pasted(f.path))
+	if oldest.Before(began) {
+		fmt.Fprintf(&b, "Snapshots from %s on were there, and stay. If members came to differ since, name a new folder\n", minute(oldest))
 	}
-	defer f.Close()
-	const most = 256 << 20
-	var result struct{ Verdict string }
-	return json.NewDecoder(io.LimitReader(f, most)).Decode(&result) == nil &&
-		result.Verdict == compare.Divergent.String()
+	var code error
+	if without != nil {
+		code = ExitError{Code: exitInconclusive}
+		why, are := "", "is"
+		if interrupted {
+			why = "interrupted, "
+		}
+		if len(without) > 1 {
+			are = "are"
+		}
+		fmt.Fprintf(&b, "INCOMPLETE: %s%s %s missing. The same command goes on where this one ended. "+
+			"Start no member for it: parallax diagnose says what is next\n", why,
+			strings.Join(without, ", "), are)
+	}
+	if _, err := io.WriteString(stdout, b.String()); err != nil {
+		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
+	}
+	return code
 }
 
-func isFolder(path string) bool {
-	info, err := os.Stat(path)
-	return err == nil && info.IsDir()
+// folderOf a listed member: its name, as far as it is one for a file, and its id.
+func folderOf(m *pb.Member) string {
+	const most = 100
+	name := regexp.MustCompile(`[^a-zA-Z0-9_-]`).ReplaceAllString(m.GetName(), "_")
+	return strings.TrimPrefix(name[:min(len(name), most)]+"-", "-") + member.FormatID(m.GetID())
 }

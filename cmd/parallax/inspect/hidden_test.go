@@ -5,27 +5,9 @@ import (
 	"strings"
 	"testing"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/etcd-parallax/parallax/cmd/parallax/status"
-	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
-	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
-
-// namesOf four keys, two of them Secrets; the last member lacks half of them.
-func namesOf(t *testing.T) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
-	keys := []*mvccpb.KeyValue{
-		keyValue("/app/tenant-aaaa", "v"), keyValue("/registry/pods/default/web", "v"),
-		keyValue("/registry/secrets/default/token-bbbb", "v"), keyValue("/registry/secrets/default/token-cccc", "v"),
-	}
-	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.Range = holding(keys...) })
-	}
-	c.Members[2].Change(func(m *membertest.Member) { m.Range = holding(keys[1], keys[3]) })
-	return c
-}
 
 func TestCheckHidesNames(t *testing.T) {
 	t.Parallel()
@@ -82,41 +64,5 @@ func TestCheckHidesNamesInGaps(t *testing.T) {
 		{From: "/registry/secrets/default/"}}
 	if !slices.Equal(v.Gaps, want) || v.GoOn != "/registry/secrets/default/" || strings.Contains(v.table(), "token-") {
 		t.Errorf("%+v, go on from %q: %q", v.Gaps, v.GoOn, v.Reasons)
-	}
-}
-
-func TestDiagnoseHidesNames(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	c := namesOf(t)
-	for _, form := range []string{"text", "json"} {
-		out, err := diagnosed(t, "--endpoints", c.URLs()[0], "--output", form, "--redact-keys", "/app/")
-		for _, name := range []string{"token-", "tenant-"} {
-			if exitCode(err) != 1 || strings.Contains(out, name) ||
-				!strings.Contains(out, "/registry/secrets/default/<redacted, created at revision 3>") {
-				t.Errorf("%v: %s", err, out)
-			}
-		}
-	}
-}
-
-// Whoever finds a hidden name on the page, in a report or in a file finds the same one in all others. A has skipped the
-// entry that created the first of two Secrets, so the next one has its revision there.
-func TestOneNameForASecret(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	const lost, next = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
-	good, bad := records(record(lost, "v", 12), record(next, "v", 13)), records(record(next, "v", 12))
-	endpoint := clusterWith(t, past(13, 0, bad...), past(13, 0, good...), past(13, 0, good...))
-	file := backupOf(t, "a.db", snapshottest.Store{Records: bad})
-	for how, see := range map[string]func() string{
-		"check":    func() string { _, out := check(t, "--endpoints", endpoint); return out },
-		"a file":   func() string { _, out := check(t, "--endpoints", endpoint, file); return out },
-		"diagnose": func() string { out, _ := diagnosed(t, "--endpoints", endpoint); return out },
-	} {
-		out := see()
-		for _, revision := range []string{"12", "13"} {
-			if !strings.Contains(out, "/registry/secrets/shop/<redacted, created at revision "+revision+">") {
-				t.Errorf("%s does not name the one of revision %s:\n%s", how, revision, out)
-			}
-		}
 	}
 }

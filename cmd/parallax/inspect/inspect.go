@@ -18,6 +18,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/proxy/certs"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -94,4 +95,17 @@ func Output(cmd *cobra.Command, value *string, usage string, forms ...string) {
 	cmd.Flags().VarPF(form, "w", "w", "what etcdctl calls -o").Hidden = true
 	// the flag is there, and has none yet
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(forms, cobra.ShellCompDirectiveNoFileComp))
+}
+
+// Endpoints reads what a flag says of whom to connect to. Flags of TLS are for members that are found, too.
+func Endpoints(flag string, addresses []string, o certs.ClientOptions) ([]endpoint.Endpoint, error) {
+	list, err := endpoint.ParseList(endpoint.Server, addresses)
+	if err != nil {
+		return nil, Usage("%s: %w", flag, err)
+	}
+	list = endpoint.WithSchemes(list, o != certs.ClientOptions{})
+	if len(list) == 0 {
+		return nil, Usage("%s is empty: give at least one %s", flag, endpoint.Server)
+	}
+	return list, nil
 }

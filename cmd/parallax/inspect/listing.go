@@ -174,23 +174,6 @@ func (l *listing) only() string {
 	return ""
 }
 
-// nameOf a listed member, as people know it.
-func nameOf(p *member.Snapshot, id uint64) string {
-	if m := p.Member(id); m != nil && m.Name != "" {
-		return Plain(m.Name)
-	}
-	return member.FormatID(id)
-}
-
-func named[T ~uint64](p *member.Snapshot, ids []T) []string {
-	var names []string
-	for _, id := range ids {
-		names = append(names, nameOf(p, uint64(id)))
-	}
-	slices.Sort(names)
-	return names
-}
-
 // what differs, and on whom, in a few words. Each member that is named is held against the quorum, and not against
 // another one that differs.
 func (d *difference) what() string {

@@ -1,26 +1,20 @@
 package inspect
 
 import (
-	"context"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
-	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/internal/testkit"
 	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
-	"github.com/etcd-parallax/parallax/shadow/simulation"
 )
 
 // What keeps it from connecting is one plain sentence, with the file or the address that is at fault.
@@ -117,55 +111,6 @@ func TestWhyItDoesNotConnect(t *testing.T) {
 				!strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "\n") {
 				t.Errorf("got  %s: %v\nwant %s: %s", kind, err, c.kind, c.want)
 			}
-		})
-	}
-}
-
-// Who is waited for is said at once, and for no longer than --wait. Nothing else takes time; above all nobody looks who
-// stays behind where no one does.
-func TestWhoIsWaitedFor(t *testing.T) {
-	t.Parallel()
-	for name, c := range map[string]struct {
-		befalls func(*simulation.Member)
-		args    []string
-		waits   time.Duration
-	}{
-		"nothing":    {func(*simulation.Member) {}, nil, 0},
-		"it is down": {(*simulation.Member).Kill, nil, 5 * time.Second},
-		"it hangs":   {func(m *simulation.Member) { m.Pause(true) }, nil, 5 * time.Second},
-		"it is cut off, and is given less": {func(m *simulation.Member) { m.Cut(true) },
-			[]string{"--wait=2s"}, 2 * time.Second},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				cluster := simulation.New(1, 3)
-				writer := cluster.Client(cluster.URLs()[0])
-				writing, stop := context.WithCancel(t.Context())
-				var ended sync.WaitGroup
-				ended.Go(func() {
-					for i := 0; writing.Err() == nil; i++ {
-						// it may be the end
-						_ = writer.Invoke(writing, pb.KV_Put_FullMethodName,
-							&pb.PutRequest{Key: fmt.Append(nil, i%10)}, &pb.PutResponse{})
-						time.Sleep(time.Millisecond)
-					}
-				})
-				defer func() { stop(); ended.Wait() }()
-				time.Sleep(time.Second)
-				c.befalls(cluster.Members()[2])
-				r := checkSimulated(t, cluster, nil, c.args...)
-				code, verdict := 0, "CONSISTENT: 10 keys compared on 3 members, and none differs"
-				want := ""
-				if c.waits > 0 {
-					code, verdict = exitInconclusive,
-						"INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
-					want = fmt.Sprintf("parallax: m3 does not answer; waiting %v for it (--wait)\n", c.waits)
-				}
-				if r.code != code || !strings.HasPrefix(r.out, verdict) || r.said != want || r.took < c.waits ||
-					r.took > c.waits+4*time.Second {
-					t.Errorf("exit %d after %v:\n%s%s", r.code, r.took, r.said, r.out)
-				}
-			})
 		})
 	}
 }

@@ -6,8 +6,6 @@ import (
 	"os"
 	"slices"
 	"time"
-
-	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
 // progress tells how far a check is: on a terminal in one line, otherwise every ten seconds.
@@ -83,21 +81,4 @@ func (p *progress) clear() {
 	if p.terminal {
 		_, _ = io.WriteString(p.to, "\r\x1b[K")
 	}
-}
-
-// progressLine with the rate and, where the number of keys that are left is known, the time that they take.
-func progressLine(s *scrub.State, took time.Duration) string {
-	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", count(s.Keys, "key"), size(s.Bytes),
-		size(int64(float64(s.Bytes)/max(took.Seconds(), 0.001))))
-	if s.Compared > 0 && s.Compared < 1 {
-		eta := time.Duration((1 - s.Compared) / s.Compared * float64(took))
-		line += fmt.Sprintf(", %d%%, %s left", int(100*s.Compared), eta.Round(time.Second))
-	}
-	if s.Differing > 0 {
-		line += fmt.Sprintf(", %s differ", thousands(s.Differing))
-	}
-	if s.Waits != "" {
-		line += ", waits: " + s.Waits.Text()
-	}
-	return line
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -18,7 +19,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
@@ -31,13 +31,11 @@ var (
 	from    = flag.Uint64("from", 1, "the first seed")
 )
 
-// diagnoseSimulated runs the command on a simulated cluster, in simulated time. list is nil where it prints none.
-func diagnoseSimulated(t *testing.T, cluster *simulation.Cluster, dir string, args ...string) (
-	list *repair.List, out string) {
-	t.Helper()
-	d := diagnosis{output: "json", target: target{
-		simulated: func(url string, opened, lost func()) member.Conn { return cluster.Connect(url, opened, lost) },
-		dial: func(_ context.Context, _, address string) (net.Conn, error) {
+// simulated is a system whose network leads to this cluster.
+func simulated(cluster *simulation.Cluster) System {
+	return System{
+		Simulated: func(url string, opened, lost func()) member.Conn { return cluster.Connect(url, opened, lost) },
+		Dial: func(_ context.Context, _, address string) (net.Conn, error) {
 			for _, m := range cluster.Members() {
 				if m.URL == "http://"+address && m.Up() {
 					here, there := net.Pipe()
@@ -46,16 +44,16 @@ func diagnoseSimulated(t *testing.T, cluster *simulation.Cluster, dir string, ar
 			}
 			return nil, errors.New("nobody listens there")
 		},
-	}}
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	flags.DurationVar(&d.duration, "duration", 20*time.Second, "")
-	d.repairFlags(flags)
-	d.target.flags(flags, nil)
-	if err := flags.Parse(append(args, "--dir="+dir, "--endpoints="+strings.Join(cluster.URLs()[:2], ","))); err != nil {
-		t.Fatal(err)
 	}
+}
+
+// diagnoseSimulated runs the command on a simulated cluster, in simulated time. list is nil where it prints none.
+func diagnoseSimulated(t *testing.T, cluster *simulation.Cluster, dir string, args ...string) (
+	list *repair.List, out string) {
+	t.Helper()
 	var text, said strings.Builder
-	err := d.run(t.Context(), &text, &said)
+	err := execute(t.Context(), Diagnose(simulated(cluster), &text, &said),
+		append(args, "--output=json", "--dir="+dir, "--endpoints="+strings.Join(cluster.URLs()[:2], ","))...)
 	report := struct{ Repair *repair.List }{}
 	if text.Len() > 0 {
 		if err := json.Unmarshal([]byte(text.String()), &report); err != nil {
@@ -189,9 +187,10 @@ func (o *operator) follow(s repair.Step) {
 	case repair.Add:
 		o.Add(o.seats[s.PeerURL])
 	case repair.Vote:
-		if r := checkSimulated(o.T, o.Cluster, nil, "--wait=10m"); r.code == 0 {
+		gate := Check(simulated(o.Cluster), io.Discard, io.Discard)
+		if code := exitCode(execute(o.Context(), gate, "--wait=10m", "--endpoints="+o.URLs()[0])); code == 0 {
 			o.Promote(m)
-		} else if r.code == 1 {
+		} else if code == 1 {
 			o.Remove(m)
 			o.Gone(m)
 		}

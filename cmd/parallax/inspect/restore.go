@@ -2,7 +2,6 @@ package inspect
 
 import (
 	"cmp"
-	"crypto/tls"
 	"fmt"
 	"math"
 	"path/filepath"
@@ -12,17 +11,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/shadow/repair"
 )
 
-// resets are the commands of installers that restore etcd themselves, and read nothing that etcdutl wrote; "": it takes
-// more than one command and the file.
+// resets are the commands of installers that restore etcd themselves, where one command and the file are enough.
 var resets = map[string]string{
-	"RKE2":       "rke2 server --cluster-reset --cluster-reset-restore-path=",
-	"k3s":        "k3s server --cluster-reset --cluster-reset-restore-path=",
-	"OpenShift":  "",
-	"kOps":       "",
-	repair.Talos: "",
+	"RKE2": "rke2 server --cluster-reset --cluster-reset-restore-path=",
+	"k3s":  "k3s server --cluster-reset --cluster-reset-restore-path=",
 }
 
 // tellRestore says what a restore of the file would undo, and how to do it.
@@ -43,7 +37,7 @@ func (b *backup) tellRestore(v *verdict, c *connection) {
 // restore is how to do it, as the runbook has it: once all members are stopped, and their data is moved away.
 func (b *backup) restore(list []*pb.Member, local config.Local, now time.Time) (how string, lines []string) {
 	how = "If you have to, follow parallax runbook restore"
-	reset, itself := resets[local.Installer]
+	reset, itself := resets[local.Installer], local.Managed()
 	path, err := filepath.Abs(b.File) // the installers go to another directory
 	highest, bump := b.bump()
 	switch {
@@ -106,24 +100,4 @@ func (b *backup) etcdutl(list []*pb.Member, local config.Local, bump int64, now 
 			pasted(strings.Join(m.GetPeerURLs(), ",")), pasted(cmp.Or(local.DataDir, "DATA_DIR")), bump, more))
 	}
 	return lines
-}
-
-// local is how the members are installed, as far as this machine tells. Nothing runs on a node of Talos: it is known by
-// the certificate that it makes for its own use, admin.crt.
-func (c *connection) local() config.Local {
-	if pair, err := tls.LoadX509KeyPair(c.tls.Cert, c.tls.Key); err == nil && pair.Leaf.Subject.CommonName == "talos" {
-		return config.Local{Installer: repair.Talos, DataDir: "/var/lib/etcd"}
-	}
-	return config.LocalMember(c.root, c.named())
-}
-
-// named are all addresses of members, as they were given or are listed.
-func (c *connection) named() (all []string) {
-	for _, e := range c.Endpoints {
-		all = append(all, e.String())
-	}
-	for _, m := range c.Snapshot().List() {
-		all = append(append(all, m.GetClientURLs()...), m.GetPeerURLs()...)
-	}
-	return all
 }

@@ -12,8 +12,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/testkit"
-	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
 
@@ -95,18 +93,6 @@ func TestARestoreIsThatOfTheInstaller(t *testing.T) {
 		if known := strings.Contains(c.want, "--data-dir /"); known != strings.Contains(said,
 			"see on each other one whether it has the same") {
 			t.Errorf("%s: it is not said whose directories these are, or of none:\n%s", c.root, said)
-		}
-	}
-}
-
-func TestTalosIsKnownByItsCertificate(t *testing.T) {
-	ca := testkit.NewCA(t.TempDir())
-	for name, want := range map[string]string{"talos": "Talos", "root": ""} {
-		pair := ca.Issue(name, testkit.CommonName(name))
-		c := connection{Set: &member.Set{}, target: &target{root: t.TempDir()}}
-		c.tls.Cert, c.tls.Key = pair.CertFile, pair.KeyFile
-		if got := c.local().Installer; got != want {
-			t.Errorf("%s: %q", name, got)
 		}
 	}
 }

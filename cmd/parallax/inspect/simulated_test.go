@@ -3,7 +3,6 @@ package inspect
 import (
 	"context"
 	"fmt"
-	"io"
 	"strings"
 	"sync"
 	"testing"
@@ -11,11 +10,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/simulation"
@@ -33,58 +29,17 @@ func checkSimulated(t *testing.T, cluster *simulation.Cluster, read func(ctx con
 	args ...string) run {
 	t.Helper()
 	odd := cluster.URLs()[len(cluster.URLs())-1]
-	o := comparison{output: "table", rate: defaultRate, limit: defaultLimit,
-		target: target{simulated: func(url string, opened, lost func()) member.Conn {
-			conn := cluster.Connect(url, opened, lost)
-			if url == odd && read != nil {
-				return &oddReads{Conn: conn, before: read}
-			}
-			return conn
-		}}}
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	flags.StringVar(&o.prefixFlag, "prefix", "", "")
-	o.target.flags(flags, nil)
-	if err := flags.Parse(append(args, "--endpoints="+cluster.URLs()[0])); err != nil {
-		t.Fatal(err)
-	}
+	system := System{Simulated: func(url string, opened, lost func()) member.Conn {
+		conn := cluster.Connect(url, opened, lost)
+		if url == odd && read != nil {
+			return &oddReads{Conn: conn, before: read}
+		}
+		return conn
+	}}
 	var out, said strings.Builder
 	began := time.Now()
-	err := o.run(t.Context(), nil, &out, &said)
+	err := execute(t.Context(), Check(system, &out, &said), append(args, "--endpoints="+cluster.URLs()[0])...)
 	return run{exitCode(err), out.String(), said.String(), time.Since(began)}
-}
-
-// oddReads is a connection on which something befalls reads of keys.
-type oddReads struct {
-	member.Conn
-	before func(ctx context.Context, n int) error
-
-	mu sync.Mutex
-	n  int
-}
-
-func (c *oddReads) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	if r, ok := args.(*pb.RangeRequest); ok && !r.GetCountOnly() {
-		c.mu.Lock()
-		c.n++
-		n := c.n
-		c.mu.Unlock()
-		if err := c.before(ctx, n); err != nil {
-			return err
-		}
-	}
-	return c.Conn.Invoke(ctx, method, args, reply, opts...)
-}
-
-// takes so long, or as long as somebody waits.
-func takes(d time.Duration) func(context.Context, int) error {
-	return func(ctx context.Context, _ int) error {
-		select {
-		case <-time.After(d):
-			return nil
-		case <-ctx.Done():
-			return status.FromContextError(ctx.Err()).Err()
-		}
-	}
 }
 
 // Whatever one member does, a check ends soon: with every key compared on all members, or on the others, and with the
@@ -205,36 +160,6 @@ func busy(t *testing.T, cluster *simulation.Cluster, clients int) (stop func()) 
 	return func() { cancel(); ended.Wait() }
 }
 
-// Where `parallax check` or the incident knows a key that differs, their command has diagnose come to it.
-func TestALongerLookComparesAllKeys(t *testing.T) {
-	t.Parallel()
-	const behind = "keys behind "
-	for long, all := range map[string]bool{"20s": false, "30s": true} {
-		synctest.Test(t, func(t *testing.T) {
-			cluster := simulation.New(1, 3)
-			writer := cluster.Client(cluster.URLs()[0])
-			for i := range 2000 {
-				_ = writer.Invoke(t.Context(), pb.KV_Put_FullMethodName,
-					&pb.PutRequest{Key: fmt.Appendf(nil, "/k/%05d", i)}, &pb.PutResponse{})
-			}
-			slow := func(url string, opened, lost func()) member.Conn {
-				return &oddReads{Conn: cluster.Connect(url, opened, lost), before: takes(4 * time.Second)}
-			}
-			d := diagnosis{output: "text", dir: t.TempDir(), target: target{simulated: slow}}
-			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-			flags.DurationVar(&d.duration, "duration", usualLook, "")
-			d.target.flags(flags, nil)
-			if err := flags.Parse([]string{"--duration=" + long, "--endpoints=" + cluster.URLs()[0]}); err != nil {
-				t.Fatal(err)
-			}
-			var out strings.Builder
-			if _ = d.run(t.Context(), &out, io.Discard); strings.Contains(out.String(), behind) == all {
-				t.Errorf("in %s:\n%s", long, out.String())
-			}
-		})
-	}
-}
-
 // What members have beside keys counts as keys do. A healthy cluster is done in a moment, also where leases come and
 // go.
 func TestCheckIsAGate(t *testing.T) {
@@ -300,6 +225,55 @@ func TestCheckIsAGate(t *testing.T) {
 						t.Errorf("exit %d after %v, want %d and %q within %v:\n%s%s", r.code, r.took, c.code, want,
 							c.within, r.said, r.out)
 					}
+				}
+			})
+		})
+	}
+}
+
+// Who is waited for is said at once, and for no longer than --wait. Nothing else takes time; above all nobody looks who
+// stays behind where no one does.
+func TestWhoIsWaitedFor(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		befalls func(*simulation.Member)
+		args    []string
+		waits   time.Duration
+	}{
+		"nothing":    {func(*simulation.Member) {}, nil, 0},
+		"it is down": {(*simulation.Member).Kill, nil, 5 * time.Second},
+		"it hangs":   {func(m *simulation.Member) { m.Pause(true) }, nil, 5 * time.Second},
+		"it is cut off, and is given less": {func(m *simulation.Member) { m.Cut(true) },
+			[]string{"--wait=2s"}, 2 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster := simulation.New(1, 3)
+				writer := cluster.Client(cluster.URLs()[0])
+				writing, stop := context.WithCancel(t.Context())
+				var ended sync.WaitGroup
+				ended.Go(func() {
+					for i := 0; writing.Err() == nil; i++ {
+						// it may be the end
+						_ = writer.Invoke(writing, pb.KV_Put_FullMethodName,
+							&pb.PutRequest{Key: fmt.Append(nil, i%10)}, &pb.PutResponse{})
+						time.Sleep(time.Millisecond)
+					}
+				})
+				defer func() { stop(); ended.Wait() }()
+				time.Sleep(time.Second)
+				c.befalls(cluster.Members()[2])
+				r := checkSimulated(t, cluster, nil, c.args...)
+				code, verdict := 0, "CONSISTENT: 10 keys compared on 3 members, and none differs"
+				want := ""
+				if c.waits > 0 {
+					code, verdict = exitInconclusive,
+						"INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
+					want = fmt.Sprintf("parallax: m3 does not answer; waiting %v for it (--wait)\n", c.waits)
+				}
+				if r.code != code || !strings.HasPrefix(r.out, verdict) || r.said != want || r.took < c.waits ||
+					r.took > c.waits+4*time.Second {
+					t.Errorf("exit %d after %v:\n%s%s", r.code, r.took, r.said, r.out)
 				}
 			})
 		})

@@ -433,3 +433,10 @@ func (d *difference) rows(b *strings.Builder) {
 		fmt.Fprintf(b, "      %s: deleted at revision %d\n", name, d.Deleted[name])
 	}
 }
+
+func keysDiffer(n int64) string {
+	if n == 1 {
+		return "1 key differs"
+	}
+	return count(n, "key") + " differ"
+}
