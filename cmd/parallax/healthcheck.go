@@ -74,7 +74,7 @@ func probe(ctx context.Context, urls []endpoint.Endpoint, path string) error {
 		if err == nil {
 			return answer.Close()
 		}
-		if refused, ok := errors.AsType[inspect.RefusedError](err); ok {
+		if refused, ok := errors.AsType[inspect.StatusError](err); ok {
 			return fmt.Errorf("%s%s answers %d: %s", url, path, refused.Status,
 				strings.ReplaceAll(strings.TrimSpace(refused.Text), "\n", "; "))
 		}

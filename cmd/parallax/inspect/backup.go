@@ -77,23 +77,23 @@ func (b *backup) compared(ctx context.Context, c *compare.Comparer, p *member.Sn
 	b.err = b.page(p, res.Range, res.Answers, nil, ask)
 }
 
-// tell in a verdict on the members what was found of the file.
-func (b *backup) tell(ctx context.Context, c *connection, v *verdict, found *listing) {
-	b.goneBack(ctx, c, v)
+// report adds to a verdict on the members what was found of the file.
+func (b *backup) report(ctx context.Context, c *Cluster, v *verdict, found *listing) {
+	b.detectRollback(ctx, c, v)
 	if b.conclude(v, found, c.Snapshot(), "the cluster") && b.Undone > 0 {
-		b.tellRestore(v, c)
+		b.noteRestore(v, c)
 	}
 	v.Files = []*file{b.file}
-	v.aboutFiles(found.mask)
+	v.judgeFiles(found.mask)
 }
 
-// goneBack notes that the cluster is at a lower revision than the file, if it is. Members that lag do not show it: who
-// answers a linearizable read has caught up, unless it has just started (etcd #20418). Nor does a minority: its members
-// may have skipped what they lack.
-func (b *backup) goneBack(ctx context.Context, c *connection, v *verdict) {
+// detectRollback notes that the cluster is at a lower revision than the file, if it is. Members that lag do not show
+// it: a member that answers a linearizable read has caught up, unless it has just started (etcd #20418). Nor does a
+// minority: its members may have skipped what they lack.
+func (b *backup) detectRollback(ctx context.Context, c *Cluster, v *verdict) {
 	const longest = 3 * time.Second
 	caughtUp, highest := 0, int64(0)
-	waitFor(ctx, min(c.wait, longest), func() bool {
+	Poll(ctx, min(c.Wait, longest), func() bool {
 		caughtUp = 0
 		for _, m := range c.Snapshot().Members {
 			highest = max(highest, m.Seen().Status.GetHeader().GetRevision())
@@ -116,7 +116,7 @@ func (b *backup) goneBack(ctx context.Context, c *connection, v *verdict) {
 			h.Behind = true
 		}
 	default:
-		v.because("the members that answer are at revision %d, and %s at %d: perhaps they lag", highest,
+		v.inconclusive("the members that answer are at revision %d, and %s at %d: perhaps they lag", highest,
 			Plain(b.File), b.Revision)
 	}
 }
@@ -176,7 +176,7 @@ func (b *backup) page(p *member.Snapshot, r compare.Range, answers []compare.Ans
 		b.pages[a.Member] += held
 	}
 	if since = distinct(since); r.Revision > b.Revision && len(since) > 0 {
-		return b.then(p, since, ask)
+		return b.compareAtFileRevision(p, since, ask)
 	}
 	return nil
 }
@@ -186,18 +186,19 @@ func distinct(keys [][]byte) [][]byte {
 	return slices.CompactFunc(keys, bytes.Equal)
 }
 
-// around keys, which ascend.
-func around(keys [][]byte, revision int64) compare.Range {
+// rangeCovering is the range from the first to the last of some keys, which ascend.
+func rangeCovering(keys [][]byte, revision int64) compare.Range {
 	return compare.Range{Key: keys[0], End: append(bytes.Clone(keys[len(keys)-1]), 0), Revision: revision}
 }
 
-// then compares keys that were changed since with what members held at the file's revision, while they still tell.
-func (b *backup) then(p *member.Snapshot, keys [][]byte, ask func(compare.Range) []compare.Answer) error {
+// compareAtFileRevision compares keys that were changed since with what members held at the file's revision, unless
+// they have compacted it.
+func (b *backup) compareAtFileRevision(p *member.Snapshot, keys [][]byte, ask func(compare.Range) []compare.Answer) error {
 	only := map[string]bool{}
 	for _, key := range keys {
 		only[string(key)] = true
 	}
-	r := around(keys, b.Revision)
+	r := rangeCovering(keys, b.Revision)
 	for end := r.End; !b.forgotten; r.Key, r.End = r.End, end {
 		r = b.store.Page(r)
 		answers := ask(r)
@@ -223,7 +224,7 @@ func (b *backup) confirm(p *member.Snapshot, r compare.Range, answers []compare.
 	if len(p.Voters) < 2 { // one against one
 		named.Voters = nil
 	}
-	second := ask(around(apart, r.Revision))
+	second := ask(rangeCovering(apart, r.Revision))
 	for _, key := range apart {
 		own, err := b.store.Range(compare.Range{Key: key})
 		if err != nil {
@@ -238,10 +239,10 @@ func (b *backup) confirm(p *member.Snapshot, r compare.Range, answers []compare.
 			if found && keys[i][at].Status != snapshot.Apart && keys[i][at].Status != snapshot.Alike {
 				continue // it was changed since
 			}
-			first = append(first, of(a, key))
+			first = append(first, answerFor(a, key))
 			for _, other := range second {
 				if other.Member == a.Member {
-					again = append(again, of(other, key))
+					again = append(again, answerFor(other, key))
 				}
 			}
 		}
@@ -261,8 +262,8 @@ func (b *backup) confirm(p *member.Snapshot, r compare.Range, answers []compare.
 	return proved, nil
 }
 
-// of an answer the part that is about one key.
-func of(a compare.Answer, key []byte) compare.Answer {
+// answerFor is the part of an answer that is about one key.
+func answerFor(a compare.Answer, key []byte) compare.Answer {
 	i, found := slices.BinarySearchFunc(a.KVs, key, func(kv compare.KV, key []byte) int {
 		return bytes.Compare(kv.Key, key)
 	})
@@ -295,7 +296,7 @@ func (b *backup) changed(answers []compare.Answer, keys [][]snapshot.Key) {
 		if b.Undone++; !b.list || b.differs.limit > 0 && len(b.changes) >= b.differs.limit {
 			continue
 		}
-		what, now := "changed", of(theirs[0], key).KVs
+		what, now := "changed", answerFor(theirs[0], key).KVs
 		switch {
 		case b.store.Keys(compare.Range{Key: key}) == 0:
 			what = "created"
@@ -309,7 +310,7 @@ func (b *backup) changed(answers []compare.Answer, keys [][]snapshot.Key) {
 		if len(now) > 0 {
 			created = now[0].CreateRevision
 		}
-		b.changes = append(b.changes, change{forFlag([]byte(b.differs.mask.Show(text, created))), what})
+		b.changes = append(b.changes, change{FormatKey([]byte(b.differs.mask.Show(text, created))), what})
 	}
 }
 
@@ -363,9 +364,9 @@ func (b *backup) conclude(v *verdict, found *listing, p *member.Snapshot, where 
 	restorable = true
 	switch all := b.Alike + b.Changed; {
 	case b.err != nil:
-		v.because("%s %v", name, b.err)
+		v.inconclusive("%s %v", name, b.err)
 	case len(like)+len(unlike) == 0:
-		v.because("%s could be compared with nobody", name)
+		v.inconclusive("%s could be compared with nobody", name)
 	case len(like) > 0 && len(unlike) > 0:
 		won, _ := p.Votes().Vote(quorum.Side{Members: like}, quorum.Side{Members: unlike})
 		if len(like) == 1 && won == 1 { // otherwise nobody can tell which of them is right
@@ -373,15 +374,15 @@ func (b *backup) conclude(v *verdict, found *listing, p *member.Snapshot, where 
 			if v.Differing == 0 {
 				how = "differed"
 			}
-			say("%s was made from %s, which %s from the others", name, nameOf(p, like[0]), how)
+			say("%s was made from %s, which %s from the others", name, NameOf(p, like[0]), how)
 			restorable = false
 		} else {
-			say("%s holds the same as %s, and not the same as %s", name, strings.Join(named(p, like), ", "),
-				strings.Join(named(p, unlike), ", "))
+			say("%s holds the same as %s, and not the same as %s", name, strings.Join(NamesOf(p, like), ", "),
+				strings.Join(NamesOf(p, unlike), ", "))
 		}
 		if v.Differing == 0 { // members differed when the file was made, and do not any more
-			found.take(b.differs)
-			v.found(found)
+			found.merge(b.differs)
+			v.addDifferences(found)
 			v.Keys = max(v.Keys, v.Differing)
 		}
 	case len(b.ahead(v)) > 0:
@@ -390,60 +391,60 @@ func (b *backup) conclude(v *verdict, found *listing, p *member.Snapshot, where 
 	case len(unlike) == 0 && len(b.minority) > 0:
 		slices.Sort(b.minority)
 		say("where members differ, %s holds the same as %s, and may have been made from there", name,
-			strings.Join(named(p, slices.Compact(b.minority)), ", "))
+			strings.Join(NamesOf(p, slices.Compact(b.minority)), ", "))
 		restorable = false
 	case len(unlike) > 0 && b.other == nil && b.store.BeganAnew(p.Cluster, p.Listed):
 		say("%s began anew since %s was taken: of the members that the file lists none is there now", where, name)
-		v.because("revisions were used twice, so it proves nothing that %s are others. Keep the file, it may be the "+
-			"only copy of what was lost", count(best.Apart, "key"))
+		v.inconclusive("revisions were used twice, so it proves nothing that %s are others. Keep the file, it may be the "+
+			"only copy of what was lost", Plural(best.Apart, "key"))
 	case len(unlike) > 0 && best.Left() && b.other != nil:
 		b.LeftAfter = best.Common()
 		say("nothing newer than revision %d is alike in %s and %s", b.LeftAfter, name, where)
-		v.because("%s", parted(b.other, b.file, b.LeftAfter, b.shift.By()))
+		v.inconclusive("%s", describeFork(b.other, b.file, b.LeftAfter, b.shift.By()))
 	case len(unlike) > 0 && best.Left() && best.Common() == 0:
 		say("%s and %s have not one write in common", name, where)
-		v.because("is %s of another cluster?", name)
+		v.inconclusive("is %s of another cluster?", name)
 		restorable = false
 	case len(unlike) > 0 && best.Left():
 		b.LeftAfter = best.Common()
 		say("%s has left the history of %s after revision %d: what is older is alike, and nothing newer",
 			where, name, b.LeftAfter)
-		v.because("%s was restored from an older snapshot, or forced to begin anew, or %s is of a member that "+
+		v.inconclusive("%s was restored from an older snapshot, or forced to begin anew, or %s is of a member that "+
 			"differed: keep it, it may be the only copy of what was lost", where, name)
 	case len(unlike) > 0:
 		say("%s between %s and %s", keysDiffer(best.Apart), name, where)
 		if best.Parts() && best.Apart > 1 {
-			v.because("nothing newer than revision %d is alike: was %s restored, and were the same keys written anew?",
+			v.inconclusive("nothing newer than revision %d is alike: was %s restored, and were the same keys written anew?",
 				best.Common(), where)
 		}
 		differing, revisions, only := v.Differing, v.RevisionsOnly, v.only
-		found.take(b.differs)
-		if v.found(found); differing > 0 { // the file is told of by itself
+		found.merge(b.differs)
+		if v.addDifferences(found); differing > 0 { // the file is told of by itself
 			v.Differing, v.RevisionsOnly, v.only = differing, revisions, only
 		}
 		v.Keys = max(v.Keys, v.Differing)
 		restorable = false
 	case all == 0 && v.Part != "":
 		say("%s holds none of these keys", name)
-		v.because("there is nothing to compare")
+		v.inconclusive("there is nothing to compare")
 	case all == 0:
 		say("%s holds no key", name)
-		v.because("there is nothing to compare")
+		v.inconclusive("there is nothing to compare")
 	case b.Alike == all:
-		say("all %s in %s are in %s, and alike", count(all, "key"), name, where)
+		say("all %s in %s are in %s, and alike", Plural(all, "key"), name, where)
 	case b.Alike+b.Then == 0:
-		say("none of %s in %s is in %s as it was", count(all, "key"), name, where)
-		v.because("what was changed since does not tell whether the file is good")
+		say("none of %s in %s is in %s as it was", Plural(all, "key"), name, where)
+		v.inconclusive("what was changed since does not tell whether the file is good")
 	default:
 		then := ""
 		if b.Then == b.Changed {
 			then = fmt.Sprintf(", and were alike at revision %d", b.Revision)
 		}
-		say("%s of %s in %s are still in %s, and all are alike; the others were changed since%s", thousands(b.Alike),
-			count(all, "key"), name, where, then)
+		say("%s of %s in %s are still in %s, and all are alike; the others were changed since%s", Thousands(b.Alike),
+			Plural(all, "key"), name, where, then)
 	}
 	if b.unsure != "" {
-		v.because("some keys could not be asked for once more: %s", b.unsure.Text())
+		v.inconclusive("some keys could not be asked for once more: %s", b.unsure.Text())
 	}
 	// of a member that is down, and is asked who is right
 	if !b.Checksum && b.other == nil && (v.Differing > 0 || v.Revisions != nil) {

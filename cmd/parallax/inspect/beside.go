@@ -21,8 +21,8 @@ func (f *file) provedSame(other *file) bool {
 // saysSame tells that two files say so, of whatever log.
 func (f *file) saysSame(other *file) bool { return snapshot.SameEntry(f.store, other.store) }
 
-// aboutMembers says what the file's list of members has that is not so.
-func (v *verdict) aboutMembers(f *file) {
+// judgeMemberList makes the verdict inconclusive if the file's list of members is wrong.
+func (v *verdict) judgeMemberList(f *file) {
 	learners, removed := f.store.Astray()
 	advice := ""
 	if strings.HasPrefix(f.store.Version, "3.5.") {
@@ -33,27 +33,27 @@ func (v *verdict) aboutMembers(f *file) {
 		names []string
 	}{{"voters as learners", learners}, {"removed members", removed}} {
 		if of.names != nil {
-			v.because("the member list in %s has %s: %s%s", Plain(f.File), of.what,
+			v.inconclusive("the member list in %s has %s: %s%s", Plain(f.File), of.what,
 				Plain(strings.Join(of.names, ", ")), advice)
 		}
 	}
 }
 
-// aboutLeases says which keys have a lease that the file does not have.
-func (v *verdict) aboutLeases(f *file, mask *redact.Mask) {
+// judgeLeases makes the verdict inconclusive if keys have a lease that the file does not have.
+func (v *verdict) judgeLeases(f *file, mask *redact.Mask) {
 	if f.unleasedKeys == 0 {
 		return
 	}
-	name := pasted(forFlag([]byte(mask.Show(string(f.unleased), 0))))
+	name := ShellQuote(FormatKey([]byte(mask.Show(string(f.unleased), 0))))
 	if f.unleasedKeys > 1 {
-		name += " and " + count(f.unleasedKeys-1, "more key")
+		name += " and " + Plural(f.unleasedKeys-1, "more key")
 	}
-	v.because("%s in %s: written with a lease that is gone, so nothing removes it", name, Plain(f.File))
+	v.inconclusive("%s in %s: written with a lease that is gone, so nothing removes it", name, Plain(f.File))
 }
 
-// besideFiles compares what members had beside keys. Somebody can have changed it between two files, but not between
-// those that hold the same entries of one log. (In 3.4 a file tells the last of them that wrote a key.)
-func (v *verdict) besideFiles(files []*file) {
+// compareBesideKeys compares what members had beside keys. Somebody can have changed it between two files, but not
+// between those that hold the same entries of one log. (In 3.4 a file tells the last of them that wrote a key.)
+func (v *verdict) compareBesideKeys(files []*file) {
 	proved := !slices.ContainsFunc(files, func(f *file) bool {
 		return !f.provedSame(files[0]) || f.store.Version < "3.5"
 	})
@@ -90,7 +90,7 @@ func (v *verdict) besideFiles(files []*file) {
 			b.Verdict, v.Verdict = compare.Divergent.String(), compare.Divergent.String()
 		default:
 			b.Verdict = compare.Inconclusive.String()
-			v.because("%s: not the same in all files. If nobody changed that in between, a member differs", b.What)
+			v.inconclusive("%s: not the same in all files. If nobody changed that in between, a member differs", b.What)
 		}
 		v.Beside = append(v.Beside, b)
 	}
@@ -98,15 +98,15 @@ func (v *verdict) besideFiles(files []*file) {
 
 // add what files show of something, if it is not the same; "" is nothing that could be compared.
 func (p *besideKeys) add(id string, files []*file, tell func(*file) string) {
-	a := apart{ID: id}
+	a := besideDifference{ID: id}
 	for _, f := range files {
 		text := tell(f)
 		if text == "" {
 			continue
 		}
-		i := slices.IndexFunc(a.Sides, func(s shows) bool { return s.Shows == text })
+		i := slices.IndexFunc(a.Sides, func(s besideSide) bool { return s.Shows == text })
 		if i < 0 {
-			i, a.Sides = len(a.Sides), append(a.Sides, shows{Shows: text})
+			i, a.Sides = len(a.Sides), append(a.Sides, besideSide{Shows: text})
 		}
 		a.Sides[i].Members = append(a.Sides[i].Members, Plain(f.File))
 	}

@@ -20,8 +20,8 @@ import (
 
 // comparison is the command's flags.
 type comparison struct {
-	target
-	hidden
+	Target
+	Redaction
 	prefixFlag, fromFlag, keysFlag string
 	selection                      // what these say
 	rate                           int64
@@ -109,9 +109,9 @@ EXIT CODES
 	cmd.Flags().IntVar(&o.limit, "limit", defaultLimit, "how many keys that differ are listed; all are counted. 0: all")
 	cmd.Flags().BoolVar(&o.changes, "changes", false,
 		"with one FILE: list the keys that were changed since, which a restore would undo, up to --limit")
-	o.hidden.flags(cmd.Flags())
-	o.target.flags(cmd.Flags(), system)
-	cmd.Args = notFiles
+	o.Redaction.AddFlags(cmd.Flags())
+	o.Target.AddFlags(cmd.Flags(), system)
+	cmd.Args = requireFiles
 	cmd.RunE = func(cmd *cobra.Command, files []string) error {
 		return o.run(cmd.Context(), files, stdout, stderr)
 	}
@@ -120,10 +120,10 @@ EXIT CODES
 
 // parse the flags that want it, and refuse what cannot stand together.
 func (o *comparison) parse(ctx context.Context, paths []string) (err error) {
-	if o.prefix, err = bytesOf("prefix", o.prefixFlag); err != nil {
+	if o.prefix, err = ParseKey("prefix", o.prefixFlag); err != nil {
 		return err
 	}
-	if o.from, err = bytesOf("from-key", o.fromFlag); err != nil {
+	if o.from, err = ParseKey("from-key", o.fromFlag); err != nil {
 		return err
 	}
 	switch {
@@ -131,7 +131,7 @@ func (o *comparison) parse(ctx context.Context, paths []string) (err error) {
 		return Usage("--limit cannot be negative")
 	case o.changes && (len(paths) != 1 || isFolder(paths[0])):
 		return Usage("--changes tells what was changed since one snapshot file: give one")
-	case len(paths) > 1 && o.set.Changed("endpoints"):
+	case len(paths) > 1 && o.Flags.Changed("endpoints"):
 		return Usage("several files are compared with each other, and not with a cluster: give one file, or leave " +
 			"out --endpoints")
 	case o.fromFlag != "" && o.prefixFlag != "" && bytes.Compare(o.from, o.prefix) > 0 &&
@@ -149,7 +149,7 @@ func (o *comparison) run(ctx context.Context, paths []string, stdout, stderr io.
 	if err := o.parse(ctx, paths); err != nil {
 		return err
 	}
-	shown := newProgress(stderr)
+	shown := NewProgress(stderr)
 	files, err := o.openFiles(ctx, paths, shown)
 	if err != nil {
 		return err
@@ -163,13 +163,13 @@ func (o *comparison) run(ctx context.Context, paths []string, stdout, stderr io.
 	}
 	var (
 		found *listing
-		c     *connection
+		c     *Cluster
 	)
-	if err = o.readFlags(); err == nil {
+	if err = o.Resolve(); err == nil {
 		found, err = o.newListing(stdout)
 	}
 	if err == nil {
-		c, err = o.connect(ctx, shown)
+		c, err = o.Connect(ctx, shown)
 	}
 	if err != nil {
 		for _, f := range files {
@@ -189,24 +189,24 @@ func (o *comparison) run(ctx context.Context, paths []string, stdout, stderr io.
 	v := o.compareMembers(ctx, c, found, b, shown)
 	differ := v.Verdict == compare.Divergent.String()
 	if b != nil {
-		b.tell(ctx, c, v, found)
+		b.report(ctx, c, v, found)
 	}
 	if differ && (b == nil || b.Checksum) { // beside the file of a member that is down, see backup.conclude
-		v.Notes = append(v.Notes, "Members differ. What to do next: "+o.command("diagnose", "changes", "from-key", "keys",
+		v.Notes = append(v.Notes, "Members differ. What to do next: "+o.CommandLine("diagnose", "changes", "from-key", "keys",
 			"limit", "output", "prefix", "rate", "wait")+" --duration=30s")
 	}
 	if v.GoOn != "" {
-		v.next = o.command("check", "from-key") + " --from-key=" + pasted(v.GoOn)
+		v.next = o.CommandLine("check", "from-key") + " --from-key=" + ShellQuote(v.GoOn)
 		for _, path := range paths {
-			v.next += " " + pasted(path)
+			v.next += " " + ShellQuote(path)
 		}
 	}
-	return v.end(stdout, o.output, found.unwritten)
+	return v.finish(stdout, o.output, found.unwritten)
 }
 
 // newListing of what differs. With --output ndjson each key is written to stdout as it is found.
 func (o *comparison) newListing(stdout io.Writer) (*listing, error) {
-	key, mask, err := o.mask()
+	key, mask, err := o.Mask()
 	if err != nil {
 		return nil, err
 	}
@@ -218,18 +218,18 @@ func (o *comparison) newListing(stdout io.Writer) (*listing, error) {
 }
 
 // compareMembers compares all keys once, and with those of a snapshot file, if there is one.
-func (o *comparison) compareMembers(ctx context.Context, c *connection, found *listing, b *backup,
-	shown *progress) *verdict {
+func (o *comparison) compareMembers(ctx context.Context, c *Cluster, found *listing, b *backup,
+	shown *Progress) *verdict {
 	v := newVerdict()
 	listed := slices.Sorted(slices.Values(c.Snapshot().Listed))
 	if len(listed) < 2 && b == nil {
-		v.because("the cluster has one member: there is nothing to compare it with")
-		v.members(c, nil, false)
-		v.part(o.selection, nil, found.mask)
+		v.inconclusive("the cluster has one member: there is nothing to compare it with")
+		v.addMembers(c, nil, false)
+		v.setSelection(o.selection, nil, found.mask)
 		return v
 	}
-	patience := max(o.wait, 1)
-	if !c.whole { // it was waited for
+	patience := max(o.Wait, 1)
+	if !c.CaughtUp { // it was waited for
 		patience = min(patience, time.Second)
 	}
 	var (
@@ -248,54 +248,54 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 		},
 	}
 	all := func() {
-		shown.during(func() { report, next, err = s.Once(ctx, o.from, o.prefix) }, func() {
+		shown.During(func() { report, next, err = s.Once(ctx, o.from, o.prefix) }, func() {
 			if state := s.State(); state != nil {
 				if state.Waits != "" {
-					c.awaits(shown, c.absent()...)
+					c.ReportWaiting(shown, c.Absent()...)
 				}
-				shown.line(progressLine(state, time.Since(shown.began)))
+				shown.Update(progressLine(state, time.Since(shown.Began)))
 			}
 		})
 		v.Revision = report.Revision
 	}
 	all()
-	newest, late, behind := true, !c.whole || report.Behind(), report.Behind()
+	newest, late, behind := true, !c.CaughtUp || report.Behind(), report.Behind()
 	if behind {
-		shown.once("a member has a lower revision than others; looking whether it lags, or differs")
+		shown.Once("a member has a lower revision than others; looking whether it lags, or differs")
 	}
 	whole := o.only == nil && len(o.prefix) == 0 && b == nil
 	if err == nil && (behind || whole) {
 		beside := diagnose.Beside(ctx, c.Set, behind)
 		if newest = o.compareBehind(ctx, c, s, &report, v, found, &beside) || !behind; whole && ctx.Err() == nil {
-			v.beside(c.Snapshot(), &beside, o.limit)
+			v.addBesideKeys(c.Snapshot(), &beside, o.limit)
 		}
 	}
 	// who was late is there now, and what it lacked was not compared
-	if late && newest && err == nil && v.Revisions == nil && report.Oldest < c.goal.GetHeader().GetRevision() {
+	if late && newest && err == nil && v.Revisions == nil && report.Oldest < c.Goal.GetHeader().GetRevision() {
 		if newest = b == nil; newest {
 			all()
 		}
 	}
-	shown.clear()
+	shown.Clear()
 	switch {
 	case ctx.Err() != nil:
-		v.because("interrupted")
+		v.inconclusive("interrupted")
 	case err != nil:
-		v.because("%v", err)
+		v.inconclusive("%v", err)
 	case !slices.Equal(listed, slices.Sorted(slices.Values(c.Snapshot().Listed))):
-		v.because("the cluster's members changed meanwhile: run it again")
+		v.inconclusive("the cluster's members changed meanwhile: run it again")
 	}
 	v.Keys = max(report.Keys, found.count()) // some may be gone since they were found to differ
 	v.Pages, v.Bytes = report.Rows, report.Bytes
-	v.members(c, report.Missing, true)
-	v.part(o.selection, next, found.mask)
-	if v.found(found); found.contents.count > 1 && found.contents.count == v.Keys && v.Part == "" {
-		v.because("not one key is the same on all members: are these two clusters?")
+	v.addMembers(c, report.Missing, true)
+	v.setSelection(o.selection, next, found.mask)
+	if v.addDifferences(found); found.contents.count > 1 && found.contents.count == v.Keys && v.Part == "" {
+		v.inconclusive("not one key is the same on all members: are these two clusters?")
 	}
-	v.witnesses(c, found)
-	v.gaps(report, found.mask)
+	v.noteWitnesses(c, found)
+	v.addGaps(report, found.mask)
 	if !newest {
-		v.because("keys were compared as they were at revision %d, which all have, and what was written since is not "+
+		v.inconclusive("keys were compared as they were at revision %d, which all have, and what was written since is not "+
 			"among them", report.Oldest)
 	}
 	return v
@@ -305,13 +305,13 @@ func (o *comparison) compareMembers(ctx context.Context, c *connection, found *l
 // all keys are compared once more, on each at its own revision after one log entry: that has what was written since. If
 // not, they may have caught up. newest is false where neither is so.
 func (o *comparison) compareBehind(
-	ctx context.Context, c *connection, s *scrub.Scrub, report *scrub.Report, v *verdict, found *listing,
+	ctx context.Context, c *Cluster, s *scrub.Scrub, report *scrub.Report, v *verdict, found *listing,
 	beside *diagnose.Facts,
 ) (newest bool) {
 	sides, differs := beside.Drift()
 	if sides == nil {
 		const probe = 2 * time.Second // after which it is known of each where it is now
-		waitFor(ctx, probe, func() bool { s.CaughtUp(report); return !report.Behind() })
+		Poll(ctx, probe, func() bool { s.CaughtUp(report); return !report.Behind() })
 		return !report.Behind()
 	}
 	if found.count() > 0 {
@@ -328,9 +328,9 @@ func (o *comparison) compareBehind(
 	again, _, err := own.Once(ctx, o.from, o.prefix)
 	// most of them are the same ones
 	report.Keys, newest = max(report.Keys, again.Keys), err == nil && again.GapCount == 0
-	v.Verdict, v.Differs = compare.Divergent.String(), named(snap, differs)
+	v.Verdict, v.Differs = compare.Divergent.String(), NamesOf(snap, differs)
 	for _, g := range sides {
-		v.Revisions = append(v.Revisions, standing{named(snap, g.Members), g.Revision})
+		v.Revisions = append(v.Revisions, revisionGroup{NamesOf(snap, g.Members), g.Revision})
 		report.Missing = slices.DeleteFunc(report.Missing, func(m scrub.LeftOut) bool {
 			return m.Reason == compare.FutureRev.Reason() && slices.Contains(g.Members, member.ID(m.ID))
 		})
@@ -340,14 +340,14 @@ func (o *comparison) compareBehind(
 
 // progressLine with the rate and, where the number of keys that are left is known, the time that they take.
 func progressLine(s *scrub.State, took time.Duration) string {
-	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", count(s.Keys, "key"), size(s.Bytes),
-		size(int64(float64(s.Bytes)/max(took.Seconds(), 0.001))))
+	line := fmt.Sprintf("%s compared, %s read, %s/s from all members", Plural(s.Keys, "key"), FormatSize(s.Bytes),
+		FormatSize(int64(float64(s.Bytes)/max(took.Seconds(), 0.001))))
 	if s.Compared > 0 && s.Compared < 1 {
 		eta := time.Duration((1 - s.Compared) / s.Compared * float64(took))
 		line += fmt.Sprintf(", %d%%, %s left", int(100*s.Compared), eta.Round(time.Second))
 	}
 	if s.Differing > 0 {
-		line += fmt.Sprintf(", %s differ", thousands(s.Differing))
+		line += fmt.Sprintf(", %s differ", Thousands(s.Differing))
 	}
 	if s.Waits != "" {
 		line += ", waits: " + s.Waits.Text()

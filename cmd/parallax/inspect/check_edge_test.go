@@ -28,7 +28,7 @@ import (
 // Endpoints of two clusters are a mistake, and it does not guess which one is meant.
 func TestCheckOfTwoClusters(t *testing.T) {
 	t.Parallel()
-	c, other := clusterOf(t), clusterOf(t)
+	c, other := ClusterOf(t), ClusterOf(t)
 	for _, m := range other.Members {
 		m.Change(func(m *membertest.Member) { m.ClusterID = 200; m.ID += 10 })
 	}
@@ -41,7 +41,7 @@ func TestCheckOfTwoClusters(t *testing.T) {
 // A member that is down is named with its address, and the others are compared.
 func TestCheckWithoutAMember(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	c.Members[2].Stop()
 	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
 	var v verdict
@@ -55,7 +55,7 @@ func TestCheckWithoutAMember(t *testing.T) {
 // What may not be read is not compared, and says what is needed.
 func TestCheckWithoutPermission(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
 			m.Range = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -77,7 +77,7 @@ func TestCheckWithoutLeases(t *testing.T) {
 		"INCONCLUSIVE: 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike": rpctypes.ErrGRPCPermissionDenied,
 		"CONSISTENT: 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike":   status.Error(codes.Unimplemented, "unknown method"),
 	} {
-		c := clusterOf(t)
+		c := ClusterOf(t)
 		for _, m := range c.Members {
 			m.Change(func(m *membertest.Member) {
 				m.Refuse = map[string]error{pb.Lease_LeaseLeases_FullMethodName: refusal}
@@ -117,12 +117,12 @@ func interruptedAt(t *testing.T, c *membertest.Cluster, key string, members int6
 // What is printed to go on does what was interrupted, with the file as well.
 func TestWhatIsToGoOn(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t)
-	file := backupOf(t, "my backup.db", snapshottest.Store{Records: []*mvccpb.KeyValue{record("/k/0000",
+	c := ClusterOf(t)
+	file := BackupOf(t, "my backup.db", snapshottest.Store{Records: []*mvccpb.KeyValue{Record("/k/0000",
 		"a secret", 2)}})
 	var out strings.Builder
-	err := execute(interruptedAt(t, c, "/k/0100", 1), Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], file)
-	if want := " '" + file + "'\n"; exitCode(err) != 3 ||
+	err := Execute(interruptedAt(t, c, "/k/0100", 1), Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], file)
+	if want := " '" + file + "'\n"; ExitCode(err) != 3 ||
 		!strings.Contains(out.String(), "to go on: parallax check --endpoints="+c.URLs()[0]+" --from-key=/k/0") ||
 		!strings.HasSuffix(out.String(), want) {
 		t.Errorf("%v, want %s at the end of\n%s", err, want, out.String())
@@ -132,12 +132,12 @@ func TestWhatIsToGoOn(t *testing.T) {
 // Ctrl-C prints how far it came, and where to go on, so that no key is left out.
 func TestCheckIsInterrupted(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	ctx := interruptedAt(t, c, "/k/0100", 3)
 	var out bytes.Buffer
-	err := execute(ctx, Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
+	err := Execute(ctx, Check(System{}, &out, io.Discard), "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
 	var v verdict
-	if bad := json.Unmarshal(out.Bytes(), &v); bad != nil || exitCode(err) != 3 || v.Verdict != "inconclusive" ||
+	if bad := json.Unmarshal(out.Bytes(), &v); bad != nil || ExitCode(err) != 3 || v.Verdict != "inconclusive" ||
 		v.GoOn == "" || v.Keys == 0 || v.Keys >= 1000 ||
 		len(v.Reasons) != 1 || v.Reasons[0] != "interrupted" || v.Part != "up to "+v.GoOn ||
 		v.GoOn != fmt.Sprintf("/k/%04d", v.Keys-1) {
@@ -160,7 +160,7 @@ func TestCheckOfAMemberThatNobodyReaches(t *testing.T) {
 		"it advertises nothing": {func(*membertest.Cluster) string { return "" }, "no-address", "cannot be used"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := clusterOf(t)
+			c := ClusterOf(t)
 			for _, m := range c.Members {
 				m.Change(func(m *membertest.Member) {
 					m.List = []*pb.Member{{ID: 1, Name: "a", ClientURLs: c.URLs()[:1]},
@@ -194,7 +194,7 @@ func TestCheckWithoutAQuorum(t *testing.T) {
 					continue
 				}
 				m.Change(func(m *membertest.Member) {
-					m.Leader, m.RefuseLinearizableList, m.Range = 0, true, keeping(differ[:min(i, len(differ))]...)
+					m.Leader, m.RefuseLinearizableList, m.Range = 0, true, Keeping(differ[:min(i, len(differ))]...)
 				})
 			}
 			code, out := check(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate", "0", "--wait", "1s")
@@ -219,7 +219,7 @@ func TestCheckOfACopy(t *testing.T) {
 	t.Parallel()
 	copied := func(applied uint64, holding func(context.Context, *pb.RangeRequest) (*pb.RangeResponse,
 		error)) (code int, out string) {
-		ours, theirs := clusterOf(t), clusterOf(t)
+		ours, theirs := ClusterOf(t), ClusterOf(t)
 		for _, m := range theirs.Members {
 			m.Change(func(m *membertest.Member) {
 				m.Range, m.RaftIndex, m.Applied = holding, applied, applied
@@ -230,7 +230,7 @@ func TestCheckOfACopy(t *testing.T) {
 		}
 		return check(t, "--endpoints", ours.URLs()[0]+","+theirs.URLs()[1], "--rate", "0")
 	}
-	if code, out := copied(4, keeping(7)); code != 3 || !strings.Contains(out, "two clusters with the same ids") ||
+	if code, out := copied(4, Keeping(7)); code != 3 || !strings.Contains(out, "two clusters with the same ids") ||
 		strings.Contains(out, "/k/0007") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
@@ -243,9 +243,9 @@ func TestCheckOfACopy(t *testing.T) {
 		holding func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error)
 		asked   bool
 	}{
-		"other values":      {keeping(all...), true},
-		"a key of its own":  {holding(keyValue("/other", "a secret")), true},
-		"one key in common": {holding(keyValue("/k/0500", "a secret")), false},
+		"other values":      {Keeping(all...), true},
+		"a key of its own":  {Holding(KeyValue("/other", "a secret")), true},
+		"one key in common": {Holding(KeyValue("/k/0500", "a secret")), false},
 	} {
 		if code, out := copied(20, c.holding); code != 1 || strings.Contains(out, question) != c.asked {
 			t.Errorf("%s: exit %d, asked: %v\n%.2000s", name, code, !c.asked, out)
@@ -256,7 +256,7 @@ func TestCheckOfACopy(t *testing.T) {
 // That all keys of a part differ is no reason to ask for two clusters.
 func TestCheckOfAPartThatDiffers(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t, 998, 999)
+	c := ClusterOf(t, 998, 999)
 	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0998")
 	if code != 1 || !strings.Contains(out, "2 keys differ of 2 compared") || strings.Contains(out, "two clusters") {
 		t.Errorf("exit %d\n%s", code, out)
@@ -266,7 +266,7 @@ func TestCheckOfAPartThatDiffers(t *testing.T) {
 // Where one member alone answers, the others are named, each with its reason.
 func TestCheckWithOneMemberLeft(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	c.Members[1].Stop()
 	c.Members[2].Stop()
 	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s")
@@ -294,7 +294,7 @@ func TestConnectInClearToMembersWithTLS(t *testing.T) {
 	secured := ca.ClientTLS(pair)
 	secured.ServerName, secured.NextProtos = "127.0.0.1", []string{"h2"}
 	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.Range = keeping() })
+		m.Change(func(m *membertest.Member) { m.Range = Keeping() })
 	}
 	var relays sync.WaitGroup
 	defer relays.Wait()
@@ -334,7 +334,7 @@ func TestConnectInClearToMembersWithTLS(t *testing.T) {
 // A gate after a join: it waits for a member that was added, and did not start yet.
 func TestCheckWaitsForWhoJoins(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	list := func(started bool) []*pb.Member {
 		third := &pb.Member{ID: 3}
 		if started {
@@ -349,14 +349,14 @@ func TestCheckWaitsForWhoJoins(t *testing.T) {
 		}
 	}
 	change(false)
-	said := &said{until: "was added to the cluster, and never started; waiting 1m0s for it (--wait)",
-		then: func() { change(true) }}
+	said := &Trigger{On: "was added to the cluster, and never started; waiting 1m0s for it (--wait)",
+		Do: func() { change(true) }}
 	var out strings.Builder
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Second)
 	defer cancel()
-	if err := execute(ctx, Check(System{}, &out, said), "--endpoints", c.URLs()[0], "--wait", "1m"); err != nil ||
-		!strings.Contains(out.String(), "compared on 3 members") || !said.was {
+	if err := Execute(ctx, Check(System{}, &out, said), "--endpoints", c.URLs()[0], "--wait", "1m"); err != nil ||
+		!strings.Contains(out.String(), "compared on 3 members") || !said.Fired {
 		t.Errorf("after %v: %v\n%s", time.Since(began), err, &out)
 	}
 }

@@ -15,27 +15,27 @@ import (
 
 // openEvidence opens the snapshots in a folder, by the names of their members. What is missing or was changed since is
 // a file with a problem.
-func (o *comparison) openEvidence(ctx context.Context, dir string, shown *progress) (files []*file, err error) {
+func (o *comparison) openEvidence(ctx context.Context, dir string, shown *Progress) (files []*file, err error) {
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return nil, Usage("%w", err)
 	}
 	defer root.Close()
-	m, err := readManifest(root)
+	m, err := ReadManifest(root)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, Usage("%s is a folder, and holds no evidence: name snapshot files, or a folder of `parallax evidence`", Plain(dir))
 	}
 	switch {
 	case err != nil:
 		return nil, Usage("%w", err)
-	case o.set.Changed("endpoints"):
+	case o.Flags.Changed("endpoints"):
 		return nil, Usage("the snapshots in %s are compared with each other, and not with a cluster: leave out --endpoints", Plain(dir))
 	}
 	var others []*file
 	problem := func(name, text string) { others = append(others, &file{File: name, Problem: text}) }
 	for _, k := range m.Files {
 		path := filepath.Join(dir, k.Path)
-		switch isSnapshot := filepath.Base(path) == snapshotName; {
+		switch isSnapshot := filepath.Base(path) == SnapshotName; {
 		case isSnapshot && k.Missing != "":
 			problem(k.Member, "has no snapshot there: "+k.Missing)
 		case isSnapshot: // it has a checksum of its own
@@ -44,18 +44,18 @@ func (o *comparison) openEvidence(ctx context.Context, dir string, shown *progre
 				problem(path, "is not as it was taken")
 			}
 			if f.File, f.Taken = k.Member, k.Taken; f.store != nil && f.store.SHA256 == k.SHA256 {
-				f.together = k.together
+				f.LogPosition = k.LogPosition
 			}
 			if slices.ContainsFunc(files, func(other *file) bool { return other.File == f.File }) {
 				f.File = filepath.Dir(k.Path) // two members of one name
 			}
 			files = append(files, f)
 		case k.Missing == "":
-			if sum, err := sumOf(root, k.Path); err != nil {
+			if sum, err := Checksum(root, k.Path); err != nil {
 				problem(k.Path, "cannot be read: "+err.Error())
 			} else if sum != k.SHA256 {
 				problem(k.Path, "is not as it was taken")
-			} else if k.Path == resultName {
+			} else if k.Path == ResultName {
 				o.differed = differed(root)
 			}
 		}
@@ -65,7 +65,7 @@ func (o *comparison) openEvidence(ctx context.Context, dir string, shown *progre
 
 // differed tells whether members did when the evidence was taken: a snapshot does not show all that they differ in.
 func differed(root *os.Root) bool {
-	f, err := openRegular(root, resultName)
+	f, err := OpenRegular(root, ResultName)
 	if err != nil {
 		return false
 	}
@@ -84,9 +84,9 @@ func isFolder(path string) bool {
 // WriteJSON compares all keys on all members for `parallax evidence`, and lists up to limit by their real names. A rate
 // other than 0 can only lower the usual one. headline is the verdict in one sentence.
 func WriteJSON(
-	ctx context.Context, c *connection, w io.Writer, rate int64, limit int, shown *progress,
+	ctx context.Context, c *Cluster, w io.Writer, rate int64, limit int, shown *Progress,
 ) (headline string, err error) {
-	o := comparison{target: *c.target, rate: defaultRate, hidden: hidden{showSecrets: true}, limit: limit}
+	o := comparison{Target: *c.Target, rate: defaultRate, Redaction: Redaction{ShowSecrets: true}, limit: limit}
 	if rate > 0 {
 		o.rate = min(o.rate, rate)
 	}

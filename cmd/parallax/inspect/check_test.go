@@ -24,7 +24,7 @@ func check(t *testing.T, args ...string) (code int, stdout string) {
 
 func TestCheckFindsNothing(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0")
 	if code != 0 || !strings.HasPrefix(out, "CONSISTENT: 1,000 keys compared on 3 members, and none differs") {
 		t.Errorf("exit %d\n%s", code, out)
@@ -33,7 +33,7 @@ func TestCheckFindsNothing(t *testing.T) {
 
 func TestCheckNamesWhatDiffers(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t, 7, 900)
+	c := ClusterOf(t, 7, 900)
 	args := []string{"--endpoints", c.URLs()[0], "--rate", "0", "--limit=10", "--wait=9s"}
 	code, out := check(t, args...)
 	for _, want := range []string{"  /k/0007: other value on C\n", "  /k/0900: other value on C\n",
@@ -69,7 +69,7 @@ func TestCheckNamesWhatDiffers(t *testing.T) {
 // A part that was checked is called one.
 func TestCheckOfAPart(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t, 7, 900)
+	c := ClusterOf(t, 7, 900)
 	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0100")
 	if code != 1 || !strings.Contains(out, "/k/0900") || strings.Contains(out, "/k/0007") ||
 		!strings.Contains(out, "DIVERGENT: of a part, from /k/0100 on: 1 key differs of 900 ") {
@@ -85,7 +85,7 @@ func TestCheckThatCannotTell(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	t.Run("a member is behind", func(t *testing.T) {
 		t.Parallel()
-		c := clusterOf(t)
+		c := ClusterOf(t)
 		c.Members[1].Change(func(m *membertest.Member) {
 			m.Revision = 8
 			m.Lie = func(answer any) { // it catches up before it answers a linearizable read, and no sooner
@@ -111,7 +111,7 @@ func TestCheckThatCannotTell(t *testing.T) {
 	})
 	t.Run("reads are refused", func(t *testing.T) {
 		t.Parallel()
-		c := clusterOf(t)
+		c := ClusterOf(t)
 		for _, m := range c.Members {
 			m.Stop()
 		}
@@ -137,7 +137,7 @@ func TestCheckOfMembersWhoseRevisionsDiffer(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster := clusterOf(t)
+			cluster := ClusterOf(t)
 			for i, m := range cluster.Members {
 				m.Change(func(m *membertest.Member) { m.Revision, m.RaftIndex, m.Applied = c.revisions[i], 20, 20 })
 			}
@@ -154,14 +154,14 @@ func TestCheckOfMembersWhoseRevisionsDiffer(t *testing.T) {
 // A member that hung for some seconds is behind at first, and then it is not. What it lacked is compared, too.
 func TestCheckWaitsForWhoCatchesUp(t *testing.T) {
 	t.Parallel() // it takes ten seconds
-	newest := record("/newest", "v", 12)
-	for want, held := range map[string][]*mvccpb.KeyValue{"CONSISTENT: 11 keys": records(newest),
-		"  /newest: missing on B\n": records()} {
+	newest := Record("/newest", "v", 12)
+	for want, held := range map[string][]*mvccpb.KeyValue{"CONSISTENT: 11 keys": Records(newest),
+		"  /newest: missing on B\n": Records()} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
 			var said testkit.Log
 			late := func(m *membertest.Member) {
-				past(12, 0, held...)(m)
+				AtRevision(12, 0, held...)(m)
 				m.Revision = 11
 				m.Lie = func(answer any) { // it applies what it has missed before it answers a linearizable read
 					switch r := answer.(type) {
@@ -177,9 +177,9 @@ func TestCheckWaitsForWhoCatchesUp(t *testing.T) {
 					}
 				}
 			}
-			there := past(12, 0, records(newest)...)
+			there := AtRevision(12, 0, Records(newest)...)
 			var out strings.Builder
-			err := execute(t.Context(), Check(System{}, &out, &said), "--endpoints", clusterWith(t, there, late, there))
+			err := Execute(t.Context(), Check(System{}, &out, &said), "--endpoints", ClusterWith(t, there, late, there))
 			if (err == nil) != strings.HasPrefix(want, "CONSISTENT") || !strings.Contains(out.String(), want) {
 				t.Errorf("%v\n%s", err, out.String())
 			}
@@ -190,7 +190,7 @@ func TestCheckWaitsForWhoCatchesUp(t *testing.T) {
 // The key that the skipped entry wrote is named, though no revision that all have shows it.
 func TestCheckNamesWhatWasWrittenSince(t *testing.T) {
 	t.Parallel() // it takes ten seconds
-	cluster := clusterOf(t)
+	cluster := ClusterOf(t)
 	kv := func(key string, mod int64) *mvccpb.KeyValue {
 		return &mvccpb.KeyValue{Key: []byte(key), Value: []byte("v"), CreateRevision: mod, ModRevision: mod, Version: 1}
 	}

@@ -32,48 +32,48 @@ type System struct {
 	Dial      func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// target is the cluster that a command is to look at, by its flags and the environment.
-type target struct {
+// Target is the cluster that a command is to look at, by its flags and the environment.
+type Target struct {
 	addresses          []string // of --endpoints
-	endpoints          []endpoint.Endpoint
-	tls                certs.ClientOptions
+	Seeds              []endpoint.Endpoint
+	Certs              certs.ClientOptions
 	user, passwordFile string
 	password           string // of the environment
-	wait               time.Duration
+	Wait               time.Duration
 
 	System
-	set *pflag.FlagSet
+	Flags *pflag.FlagSet
 
 	// which etcd of this machine is looked at, as no flag or variable says whom to ask, and what else is to be known
-	found []string
-	none  error // why there is none
+	found        []string
+	notInstalled error // why there is none
 }
 
-// flags have the names of serve's, which are etcdctl's; a password is taken from a file or the environment only.
-func (t *target) flags(fs *pflag.FlagSet, system System) {
-	t.set, t.System = fs, system
+// AddFlags adds those of serve, which are etcdctl's; a password is taken from a file or the environment only.
+func (t *Target) AddFlags(fs *pflag.FlagSet, system System) {
+	t.Flags, t.System = fs, system
 	fs.StringSliceVar(&t.addresses, "endpoints", []string{"127.0.0.1:2379"},
 		"client addresses of members, http://HOST:PORT, https://HOST:PORT, unix:///PATH or HOST:PORT (https where an "+
 			"option of TLS is given, else http); the others are found by the member list. Without them and flags of "+
 			"TLS: the etcd that the kube-apiserver of this node uses, or its own, if there is one")
-	tlsFlags(fs, &t.tls)
+	tlsFlags(fs, &t.Certs)
 	fs.StringVar(&t.user, "user", "", "etcd user, where etcd's authentication is on; it needs READ on all keys")
 	fs.StringVar(&t.passwordFile, "password-file", "", "file with the password of --user, one line")
-	fs.DurationVar(&t.wait, "wait", defaultWait,
+	fs.DurationVar(&t.Wait, "wait", defaultWait,
 		"how long to wait at most until all members are there, and have caught up; who does not answer then is left out")
 }
 
 const defaultWait = 5 * time.Second
 
-// readFlags takes what the environment and the etcd of this node have to say, too, and finds what is wrong before
+// Resolve takes what the environment and the etcd of this node have to say, too, and finds what is wrong before
 // anybody is asked.
-func (t *target) readFlags() error {
-	said, err := config.TakeVariables(t.set, t.Environ)
+func (t *Target) Resolve() error {
+	said, err := config.TakeVariables(t.Flags, t.Environ)
 	if err != nil {
 		return Usage("%w", err)
 	}
-	if t.found, err = config.TakeInstalled(t.Root, t.set, said); errors.Is(err, config.ErrNotInstalled) {
-		t.none = err // the default may be right
+	if t.found, err = config.TakeInstalled(t.Root, t.Flags, said); errors.Is(err, config.ErrNotInstalled) {
+		t.notInstalled = err // the default may be right
 	} else if err != nil {
 		return Usage("%w", err)
 	}
@@ -82,11 +82,11 @@ func (t *target) readFlags() error {
 	} else {
 		t.password = variable(t.Environ, "ETCDCTL_PASSWORD")
 	}
-	if t.endpoints, err = Endpoints("--endpoints", t.addresses, t.tls); err != nil {
+	if t.Seeds, err = Endpoints("--endpoints", t.addresses, t.Certs); err != nil {
 		return err
 	}
 	switch {
-	case t.wait < 0:
+	case t.Wait < 0:
 		return Usage("--wait cannot be negative")
 	case strings.Contains(t.user, ":"):
 		return Usage("--user (not shown) holds a colon, as USER:PASSWORD does: give the user only, and the password " +
@@ -103,49 +103,49 @@ func (t *target) readFlags() error {
 }
 
 const (
-	knowPatience = 10 * time.Second // until some member has told who the members are
-	lookAgain    = 50 * time.Millisecond
+	discoveryTimeout = 10 * time.Second // until some member has told who the members are
+	pollInterval     = 50 * time.Millisecond
 )
 
-// connection to the members of one cluster. Close it.
-type connection struct {
+// Cluster is the connections to the members of one cluster. Close it.
+type Cluster struct {
 	*member.Set
-	*target
-	files *certs.Client
-	whole bool               // all members were there, and had caught up: see settle
-	goal  *pb.StatusResponse // what a member had when all were there, or in the first moment
+	*Target
+	TLSFiles *certs.Client
+	CaughtUp bool               // all members were there, and had caught up: see awaitMembers
+	Goal     *pb.StatusResponse // what a member had when all were there, or in the first moment
 
 	Close func() // ends all connections
 }
 
-// connect finds the members, once the flags were read, and waits until all are there and have caught up, or will not.
+// Connect finds the members, once the flags were read, and waits until all are there and have caught up, or will not.
 // shown tells whose they are, if nobody said it, and who is waited for.
-func (t *target) connect(ctx context.Context, shown *progress) (*connection, error) {
+func (t *Target) Connect(ctx context.Context, shown *Progress) (*Cluster, error) {
 	c, err := t.open(ctx, shown)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.know(ctx, shown); err != nil {
+	if err := c.discover(ctx, shown); err != nil {
 		c.Close()
 		if ctx.Err() != nil {
 			err = errors.New("interrupted before the members were known")
 		}
-		return nil, ExitError{Code: exitInconclusive, Err: err}
+		return nil, ExitError{Code: ExitInconclusive, Err: err}
 	}
-	c.settle(ctx, shown)
+	c.awaitMembers(ctx, shown)
 	return c, nil
 }
 
-func (t *target) open(ctx context.Context, shown *progress) (*connection, error) {
+func (t *Target) open(ctx context.Context, shown *Progress) (*Cluster, error) {
 	for _, line := range t.found {
-		shown.once(line)
+		shown.Once(line)
 	}
-	files, err := certs.NewClient(t.tls)
+	files, err := certs.NewClient(t.Certs)
 	if err != nil {
 		return nil, Usage("%w", err)
 	}
-	c := &connection{target: t, files: files}
-	c.Set = &member.Set{Endpoints: t.endpoints, Discover: true, TLS: files.Config, Connect: t.Simulated}
+	c := &Cluster{Target: t, TLSFiles: files}
+	c.Set = &member.Set{Endpoints: t.Seeds, Discover: true, TLS: files.Config, Connect: t.Simulated}
 	if t.user != "" {
 		c.Login = &member.Login{User: t.user, PasswordFile: t.passwordFile, Password: t.password}
 	}
@@ -156,75 +156,75 @@ func (t *target) open(ctx context.Context, shown *progress) (*connection, error)
 	return c, nil
 }
 
-// know waits until the members are known, or every endpoint has a problem: one that may pass is given --wait.
-func (c *connection) know(ctx context.Context, shown *progress) error {
+// discover waits until the members are known, or every endpoint has a problem: one that may pass is given --wait.
+func (c *Cluster) discover(ctx context.Context, shown *Progress) error {
 	began := time.Now()
 	known := func() bool { return c.Snapshot().Cluster != 0 }
 	open := func(e endpoint.Endpoint) bool {
 		p := c.ProblemAt(e)
-		if p.Kind != "" && !p.Lasts() && time.Since(began) > aMoment {
-			c.awaits(shown, c.says(p))
+		if p.Kind != "" && !p.Lasts() && time.Since(began) > quietWait {
+			c.ReportWaiting(shown, c.Describe(p))
 		}
-		return p.Kind == "" || !p.Lasts() && time.Since(began) < c.wait
+		return p.Kind == "" || !p.Lasts() && time.Since(began) < c.Wait
 	}
-	waitFor(ctx, max(c.wait, knowPatience), func() bool { return known() || !slices.ContainsFunc(c.Endpoints, open) })
+	Poll(ctx, max(c.Wait, discoveryTimeout), func() bool { return known() || !slices.ContainsFunc(c.Endpoints, open) })
 	if known() {
 		return nil
 	}
-	return c.unknown()
+	return c.discoveryError()
 }
 
-// settle waits until each listed member answers and has caught up, or will not. Endpoints count, too: after a reset of
-// the cluster one member is listed, and the others join it one by one.
-func (c *connection) settle(ctx context.Context, shown *progress) {
+// awaitMembers waits until each listed member answers and has caught up, or will not. Endpoints count, too: after a
+// reset of the cluster one member is listed, and the others join it one by one.
+func (c *Cluster) awaitMembers(ctx context.Context, shown *Progress) {
 	began, fixed := time.Now(), false
-	waitFor(ctx, c.wait, func() bool {
-		why := c.absent()
-		if !fixed && (why == nil || time.Since(began) < aMoment) {
-			c.goal, fixed = c.furthest(), why == nil
+	Poll(ctx, c.Wait, func() bool {
+		why := c.Absent()
+		if !fixed && (why == nil || time.Since(began) < quietWait) {
+			c.Goal, fixed = c.furthest(), why == nil
 		}
 		if why == nil {
 			why = c.behind()
 		}
-		if time.Since(began) > aMoment {
-			c.awaits(shown, why...)
+		if time.Since(began) > quietWait {
+			c.ReportWaiting(shown, why...)
 		}
-		c.whole = why == nil
-		return c.whole
+		c.CaughtUp = why == nil
+		return c.CaughtUp
 	})
 }
 
-// aMoment is how long somebody is waited for without a word: who has caught up says so within a second.
-const aMoment = 1500 * time.Millisecond
+// quietWait is how long somebody is waited for without a word: who has caught up says so within a second.
+const quietWait = 1500 * time.Millisecond
 
-func (c *connection) awaits(shown *progress, why ...string) {
+func (c *Cluster) ReportWaiting(shown *Progress, why ...string) {
 	for _, w := range why {
-		shown.once(fmt.Sprintf("%s; waiting %v for it (--wait)", w, c.wait))
+		shown.Once(fmt.Sprintf("%s; waiting %v for it (--wait)", w, c.Wait))
 	}
 }
 
-// absent are the members and endpoints that may still come, each in a sentence.
-func (c *connection) absent() (why []string) {
+// Absent are the members and endpoints that may still come, each in a sentence.
+func (c *Cluster) Absent() (why []string) {
 	snap := c.Snapshot()
 	known := map[string]bool{}
 	for _, id := range snap.Listed {
 		m, p := snap.Member(id), c.Problem(id)
 		if m == nil { // it never started
-			why = append(why, nameOf(snap, id)+" "+p.Text)
+			why = append(why, NameOf(snap, id)+" "+p.Text)
 		} else if known[m.URL] = true; !m.Seen().Reachable && !p.Lasts() {
-			why = append(why, nameOf(snap, id)+" does not answer")
+			why = append(why, NameOf(snap, id)+" does not answer")
 		}
 	}
 	for _, e := range c.Endpoints {
 		if p := c.silentAt(e); p.Kind != "" && !known[e.String()] {
-			why = append(why, c.says(p))
+			why = append(why, c.Describe(p))
 		}
 	}
 	return why
 }
 
 // silentAt is the problem of an endpoint that does not answer, and may at last.
-func (c *connection) silentAt(e endpoint.Endpoint) member.Problem {
+func (c *Cluster) silentAt(e endpoint.Endpoint) member.Problem {
 	switch p := c.ProblemAt(e); {
 	case p.Lasts():
 		return member.Problem{}
@@ -235,9 +235,9 @@ func (c *connection) silentAt(e endpoint.Endpoint) member.Problem {
 	}
 }
 
-// unlisted are the endpoints at which nobody answers and no member is listed. After a removal, or a reset of the
+// Unlisted are the endpoints at which nobody answers and no member is listed. After a removal, or a reset of the
 // cluster, members that are to come back are known by nothing else.
-func (c *connection) unlisted() (all []member.Problem) {
+func (c *Cluster) Unlisted() (all []member.Problem) {
 	listed := map[string]bool{}
 	for _, m := range c.Snapshot().List() {
 		for _, url := range m.GetClientURLs() {
@@ -257,7 +257,7 @@ func (c *connection) unlisted() (all []member.Problem) {
 }
 
 // furthest is the status of the member that has applied most.
-func (c *connection) furthest() (most *pb.StatusResponse) {
+func (c *Cluster) furthest() (most *pb.StatusResponse) {
 	for _, m := range c.Snapshot().Members {
 		if st := m.Seen().Status; most == nil || st.GetRaftAppliedIndex() > most.GetRaftAppliedIndex() {
 			most = st
@@ -269,26 +269,26 @@ func (c *connection) furthest() (most *pb.StatusResponse) {
 // behind are the members that have no leader, or lack what another one had. After a snapshot a member's index is an old
 // one until the next entry, and its revision may be lower for good where it differs: so it lacks something only where
 // both are lower.
-func (c *connection) behind() (why []string) {
+func (c *Cluster) behind() (why []string) {
 	snap := c.Snapshot()
 	for _, m := range snap.Members {
 		switch st := m.Seen().Status; {
 		case st == nil: // it answers with an error
 		case st.GetLeader() == 0:
-			why = append(why, nameOf(snap, m.ID)+" has no leader")
-		case st.GetRaftAppliedIndex() < c.goal.GetRaftAppliedIndex() &&
-			st.GetHeader().GetRevision() < c.goal.GetHeader().GetRevision():
-			why = append(why, nameOf(snap, m.ID)+" has not caught up")
+			why = append(why, NameOf(snap, m.ID)+" has no leader")
+		case st.GetRaftAppliedIndex() < c.Goal.GetRaftAppliedIndex() &&
+			st.GetHeader().GetRevision() < c.Goal.GetHeader().GetRevision():
+			why = append(why, NameOf(snap, m.ID)+" has not caught up")
 		}
 	}
 	return why
 }
 
-// waitFor something, for so long at most.
-func waitFor(ctx context.Context, longest time.Duration, is func() bool) {
+// Poll until something is so, for so long at most.
+func Poll(ctx context.Context, longest time.Duration, is func() bool) {
 	ctx, stop := context.WithTimeout(ctx, longest)
 	defer stop()
-	again := time.NewTicker(lookAgain)
+	again := time.NewTicker(pollInterval)
 	defer again.Stop()
 	for !is() {
 		select {
@@ -299,35 +299,35 @@ func waitFor(ctx context.Context, longest time.Duration, is func() bool) {
 	}
 }
 
-// silentError says that nobody answers, and that somebody may in a while.
-type silentError string
+// SilentError says that nobody answers, and that somebody may in a while.
+type SilentError string
 
-func (e silentError) Error() string { return string(e) }
+func (e SilentError) Error() string { return string(e) }
 
-// unknown says of each endpoint why the members could not be learned from it.
-func (c *connection) unknown() error {
+// discoveryError says of each endpoint why the members could not be learned from it.
+func (c *Cluster) discoveryError() error {
 	var reasons []string
-	lasts := c.none != nil
+	lasts := c.notInstalled != nil
 	for _, e := range c.Endpoints {
 		p := c.ProblemAt(e)
 		lasts = lasts || p.Lasts()
 		if p.Kind == "" {
 			p = member.Problem{URL: e.String(), Text: "has not told who the members are"}
 		}
-		reasons = append(reasons, c.says(p))
+		reasons = append(reasons, c.Describe(p))
 	}
-	if c.none != nil {
-		reasons = append(reasons, c.none.Error())
+	if c.notInstalled != nil {
+		reasons = append(reasons, c.notInstalled.Error())
 	}
 	text := strings.Join(reasons, "\n  ")
 	if lasts {
 		return errors.New(text)
 	}
-	return silentError(text)
+	return SilentError(text)
 }
 
-// says a problem in one sentence, with the flag or the file that is at fault.
-func (t *target) says(p member.Problem) string {
+// Describe a problem in one sentence, with the flag or the file that is at fault.
+func (t *Target) Describe(p member.Problem) string {
 	var (
 		unknown x509.UnknownAuthorityError
 		name    x509.HostnameError
@@ -336,14 +336,14 @@ func (t *target) says(p member.Problem) string {
 	switch {
 	case p.Kind == member.WantsUser:
 		what = "wants a user, as etcd's authentication is on: give --user and --password-file"
-	case alert != "" && p.Kind == member.Certificate && t.tls.Cert == "":
+	case alert != "" && p.Kind == member.Certificate && t.Certs.Cert == "":
 		what = "wants a client certificate: give --cert and --key"
 	case alert != "" && p.Kind == member.Certificate:
-		what = "refuses " + t.tls.Cert + ": " + t.whyRefused(alert)
-	case errors.As(p.Err, &unknown) && t.tls.CACert == "":
+		what = "refuses " + t.Certs.Cert + ": " + t.whyRefused(alert)
+	case errors.As(p.Err, &unknown) && t.Certs.CACert == "":
 		what = "has a certificate that no CA of this system has signed: give its CA with --cacert"
 	case errors.As(p.Err, &unknown):
-		what = "has a certificate that no CA in " + t.tls.CACert + " has signed"
+		what = "has a certificate that no CA in " + t.Certs.CACert + " has signed"
 	case errors.As(p.Err, &name):
 		what += ": give another address, or --tls-server-name"
 	}
@@ -351,8 +351,8 @@ func (t *target) says(p member.Problem) string {
 }
 
 // whyRefused is why a member does not take our certificate.
-func (t *target) whyRefused(alert string) string {
-	pair, err := tls.LoadX509KeyPair(t.tls.Cert, t.tls.Key)
+func (t *Target) whyRefused(alert string) string {
+	pair, err := tls.LoadX509KeyPair(t.Certs.Cert, t.Certs.Key)
 	if err == nil && pair.Leaf != nil {
 		switch now, c := time.Now(), pair.Leaf; {
 		case now.After(c.NotAfter):
@@ -367,34 +367,34 @@ func (t *target) whyRefused(alert string) string {
 	return alert
 }
 
-// nameOf a listed member, as people know it.
-func nameOf(p *member.Snapshot, id uint64) string {
+// NameOf a listed member, as people know it.
+func NameOf(p *member.Snapshot, id uint64) string {
 	if m := p.Member(id); m != nil && m.Name != "" {
 		return Plain(m.Name)
 	}
 	return member.FormatID(id)
 }
 
-func named[T ~uint64](p *member.Snapshot, ids []T) []string {
+func NamesOf[T ~uint64](p *member.Snapshot, ids []T) []string {
 	var names []string
 	for _, id := range ids {
-		names = append(names, nameOf(p, uint64(id)))
+		names = append(names, NameOf(p, uint64(id)))
 	}
 	slices.Sort(names)
 	return names
 }
 
-// local is how the members are installed, as far as this machine tells. Nothing runs on a node of Talos: it is known by
+// Local is how the members are installed, as far as this machine tells. Nothing runs on a node of Talos: it is known by
 // the certificate that it makes for its own use, admin.crt.
-func (c *connection) local() config.Local {
-	if pair, err := tls.LoadX509KeyPair(c.tls.Cert, c.tls.Key); err == nil && pair.Leaf.Subject.CommonName == "talos" {
+func (c *Cluster) Local() config.Local {
+	if pair, err := tls.LoadX509KeyPair(c.Certs.Cert, c.Certs.Key); err == nil && pair.Leaf.Subject.CommonName == "talos" {
 		return config.Local{Installer: config.Talos, DataDir: "/var/lib/etcd"}
 	}
 	return config.LocalMember(c.Root, c.allURLs())
 }
 
 // allURLs are the addresses of members, as they were given or are listed.
-func (c *connection) allURLs() (all []string) {
+func (c *Cluster) allURLs() (all []string) {
 	for _, e := range c.Endpoints {
 		all = append(all, e.String())
 	}
@@ -404,9 +404,9 @@ func (c *connection) allURLs() (all []string) {
 	return all
 }
 
-// listens tells whether somebody takes connections at the address of a member. etcd does so from its start on, and
+// Listens tells whether somebody takes connections at the address of a member. etcd does so from its start on, and
 // answers once it has seen a leader.
-func (t *target) listens(ctx context.Context, url string) bool {
+func (t *Target) Listens(ctx context.Context, url string) bool {
 	e, err := endpoint.Parse(endpoint.Server, url)
 	if err != nil {
 		return false
@@ -425,14 +425,14 @@ func (t *target) listens(ctx context.Context, url string) bool {
 }
 
 // Probe connects to these addresses in place of the target's; nil: nobody tells at once who the members are. Close it.
-func (t *target) Probe(ctx context.Context, endpoints ...endpoint.Endpoint) *connection {
-	other, silent := *t, newProgress(io.Discard)
-	other.found, other.wait, other.endpoints = nil, 0, endpoints
+func (t *Target) Probe(ctx context.Context, endpoints ...endpoint.Endpoint) *Cluster {
+	other, silent := *t, NewProgress(io.Discard)
+	other.found, other.Wait, other.Seeds = nil, 0, endpoints
 	c, err := other.open(ctx, silent)
 	if err != nil {
 		return nil
 	}
-	if c.know(ctx, silent) != nil {
+	if c.discover(ctx, silent) != nil {
 		c.Close()
 		return nil
 	}

@@ -15,13 +15,13 @@ import (
 )
 
 // connectTo parses flags, and connects.
-func connectTo(t *testing.T, args ...string) (*connection, error) {
+func connectTo(t *testing.T, args ...string) (*Cluster, error) {
 	t.Helper()
 	target, err := targetOf(t, nil, args...)
 	if err != nil {
 		return nil, err
 	}
-	c, err := target.connect(t.Context(), newProgress(io.Discard))
+	c, err := target.Connect(t.Context(), NewProgress(io.Discard))
 	if err == nil {
 		t.Cleanup(c.Close)
 	}
@@ -29,7 +29,7 @@ func connectTo(t *testing.T, args ...string) (*connection, error) {
 }
 
 func TestConnectUsage(t *testing.T) {
-	password := write(t, "password", "secret\n")
+	password := WriteFile(t, "password", "secret\n")
 	for _, c := range []struct {
 		name, want string
 		args       []string
@@ -53,7 +53,7 @@ func TestConnectUsage(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, err := connectTo(t, c.args...)
-			if exitCode(err) != 2 || !strings.Contains(err.Error(), c.want) ||
+			if ExitCode(err) != 2 || !strings.Contains(err.Error(), c.want) ||
 				strings.Contains(err.Error(), "hunter2") || strings.Contains(err.Error(), "secret") {
 				t.Errorf("got %v, want a usage error with %q", err, c.want)
 			}
@@ -108,13 +108,13 @@ func TestConnectAsNobody(t *testing.T) {
 	c := membertest.Start(t, 1, 5)
 	c.Members[0].Change(func(m *membertest.Member) { m.User, m.Password = "root", "right" })
 	_, err := connectTo(t, "--endpoints", c.URLs()[0], "--user", "nobody", "--password-file",
-		write(t, "password", "wrong\n"))
+		WriteFile(t, "password", "wrong\n"))
 	if err == nil || !strings.Contains(err.Error(), "cannot log in as nobody: etcdserver: authentication failed") ||
 		strings.Contains(err.Error(), "wrong") {
 		t.Errorf("got %v", err)
 	}
 	got, err := connectTo(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file",
-		write(t, "password", "right\n"))
+		WriteFile(t, "password", "right\n"))
 	if err != nil || len(got.Snapshot().Members) != 1 {
 		t.Errorf("got %v", err)
 	}
@@ -134,7 +134,7 @@ func TestConnectEndsWithItsContext(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() {
-		_, err := o.connect(ctx, newProgress(io.Discard))
+		_, err := o.Connect(ctx, NewProgress(io.Discard))
 		done <- err
 	}()
 	cancel()
@@ -152,9 +152,9 @@ func TestTalosIsKnownByItsCertificate(t *testing.T) {
 	ca := testkit.NewCA(t.TempDir())
 	for name, want := range map[string]string{"talos": repair.Talos, "root": ""} {
 		pair := ca.Issue(name, testkit.CommonName(name))
-		c := connection{Set: &member.Set{}, target: &target{System: System{Root: t.TempDir()}}}
-		c.tls.Cert, c.tls.Key = pair.CertFile, pair.KeyFile
-		if got := c.local(); got.Installer != want || got.Managed() != (want != "") {
+		c := Cluster{Set: &member.Set{}, Target: &Target{System: System{Root: t.TempDir()}}}
+		c.Certs.Cert, c.Certs.Key = pair.CertFile, pair.KeyFile
+		if got := c.Local(); got.Installer != want || got.Managed() != (want != "") {
 			t.Errorf("%s: %+v", name, got)
 		}
 	}

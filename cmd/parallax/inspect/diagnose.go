@@ -16,8 +16,8 @@ import (
 
 // diagnosis is the command's flags.
 type diagnosis struct {
-	target
-	hidden
+	Target
+	Redaction
 	duration time.Duration
 	hash     bool
 	output   string
@@ -28,9 +28,9 @@ type diagnosis struct {
 }
 
 const (
-	usualLook    = 20 * time.Second
-	shortestLook = time.Second
-	longestLook  = 10 * time.Minute
+	defaultDuration = 20 * time.Second
+	minDuration     = time.Second
+	maxDuration     = 10 * time.Minute
 )
 
 // Diagnose is the command that looks at a cluster for half a minute.
@@ -64,15 +64,15 @@ EXIT CODES
   parallax diagnose --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
   parallax diagnose --keep etcd-1,etcd-3`,
 	}
-	cmd.Flags().DurationVar(&d.duration, "duration", usualLook,
+	cmd.Flags().DurationVar(&d.duration, "duration", defaultDuration,
 		"how long revisions, leases and member lists are watched, 1s to 10m; where nobody writes, a difference is "+
 			"proved only after 12s. Over 20s all keys are compared, too, however long that takes")
 	cmd.Flags().BoolVar(&d.hash, "hash", false,
 		"also ask for HashKV, which blocks each member for a scan of all its keys, wants root, and is no evidence by itself")
 	Output(cmd, &d.output, "form of the page", "text", "json")
 	d.repairFlags(cmd.Flags())
-	d.hidden.flags(cmd.Flags())
-	d.target.flags(cmd.Flags(), system)
+	d.Redaction.AddFlags(cmd.Flags())
+	d.Target.AddFlags(cmd.Flags(), system)
 	cmd.Args = NoArguments
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return d.run(cmd.Context(), stdout, stderr)
@@ -81,27 +81,27 @@ EXIT CODES
 }
 
 func (d *diagnosis) run(ctx context.Context, stdout, stderr io.Writer) error {
-	if d.duration < shortestLook || d.duration > longestLook {
-		return Usage("--duration is %s: use %s to %s", d.duration, shortestLook, longestLook)
+	if d.duration < minDuration || d.duration > maxDuration {
+		return Usage("--duration is %s: use %s to %s", d.duration, minDuration, maxDuration)
 	}
-	if err := d.readFlags(); err != nil {
+	if err := d.Resolve(); err != nil {
 		return err
 	}
-	_, mask, err := d.mask()
+	_, mask, err := d.Mask()
 	if err != nil {
 		return err
 	}
 	past, notResumed := d.resume(ctx)
 	began := time.Now()
-	shown := newProgress(stderr)
-	c, err := d.connect(ctx, shown)
-	if _, silent := errors.AsType[silentError](err); silent && past != nil { // who is to go may still answer
-		if d.endpoints, err = d.listed(past); err == nil {
-			c, err = d.connect(ctx, shown)
+	shown := NewProgress(stderr)
+	c, err := d.Connect(ctx, shown)
+	if _, silent := errors.AsType[SilentError](err); silent && past != nil { // who is to go may still answer
+		if d.Seeds, err = d.listed(past); err == nil {
+			c, err = d.Connect(ctx, shown)
 		}
 	}
-	if silent, is := errors.AsType[silentError](err); is && past != nil {
-		return d.mendSilent(ctx, stdout, past, silent)
+	if silent, is := errors.AsType[SilentError](err); is && past != nil {
+		return d.concludeSilent(ctx, stdout, past, silent)
 	}
 	if err != nil {
 		return err
@@ -110,37 +110,37 @@ func (d *diagnosis) run(ctx context.Context, stdout, stderr io.Writer) error {
 	own := []string{"duration", "hash", "output", "keep", "stopped", "dir"} // no other command has these
 	facts := diagnose.Look(ctx, diagnose.Options{
 		Members: c.Set, Duration: d.duration, Hash: d.hash, Shown: mask.Quoted,
-		AllKeys:  past.looksLonger() || d.duration > usualLook,
+		AllKeys:  past.looksLonger() || d.duration > defaultDuration,
 		Progress: func(doing string) { _, _ = fmt.Fprintf(stderr, "parallax: %s\n", doing) }, // what nobody reads
 		Commands: diagnose.Commands{
-			Check: d.command("check", own...),
-			Evidence: d.command("evidence",
+			Check: d.CommandLine("check", own...),
+			Evidence: d.CommandLine("evidence",
 				append(own, "redact-keys", "show-secret-names")...) + began.UTC().Format(" evidence-20060102-1504"),
-			Shell: d.shell,
+			Shell: d.ShellVariables,
 		},
 	})
 	addProblems(c, &facts)
 	report := diagnose.NewReport(facts, began, time.Since(began))
-	return d.mend(ctx, stdout, c, past, notResumed, report)
+	return d.conclude(ctx, stdout, c, past, notResumed, report)
 }
 
 // addProblems adds why members were not asked, and addresses that lead to none.
-func addProblems(c *connection, f *diagnose.Facts) {
+func addProblems(c *Cluster, f *diagnose.Facts) {
 	known := map[string]bool{}
 	for i := range f.Members {
 		m := &f.Members[i]
 		known[m.URL] = true
 		if p := c.Problem(uint64(m.ID)); m.NotAsked != "" && p.Kind != "" {
-			known[p.URL], m.NotAsked = p.Kind != member.AnotherCluster, c.says(p) // that is for the conclusion, too
+			known[p.URL], m.NotAsked = p.Kind != member.AnotherCluster, c.Describe(p) // that is for the conclusion, too
 		}
 	}
-	for _, p := range c.unlisted() {
-		known[p.URL], f.Unlisted = true, append(f.Unlisted, c.says(p))
+	for _, p := range c.Unlisted() {
+		known[p.URL], f.Unlisted = true, append(f.Unlisted, c.Describe(p))
 	}
 	for _, p := range c.Problems() {
 		if !known[p.URL] {
 			f.Apart = append(f.Apart, diagnose.Apart{URL: p.URL,
-				Why: strings.TrimPrefix(c.says(p), p.URL+" "), Trouble: p.Kind})
+				Why: strings.TrimPrefix(c.Describe(p), p.URL+" "), Trouble: p.Kind})
 		}
 	}
 }

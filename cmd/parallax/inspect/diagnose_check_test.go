@@ -14,21 +14,21 @@ import (
 // A password that is wrong is wrong everywhere, and nobody is sent to the logs of the members.
 func TestWrongPassword(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
 			m.Refuse = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCAuthFailed,
 				pb.KV_Range_FullMethodName: rpctypes.ErrGRPCUserEmpty}
 		})
 	}
-	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file", write(t, "password", "wrong\n")}
+	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file", WriteFile(t, "password", "wrong\n")}
 	code, out := Run(t, Check, append(args, "--rate", "0")...)
 	if code != 3 || strings.Count(out, " is not asked: cannot log in as root: ") != 3 ||
 		!strings.Contains(out, "0 of 3 members") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	out, err := runDiagnose(t, append(args, "--duration", "1s")...)
-	if exitCode(err) != 3 || !strings.Contains(out, " is not asked: cannot log in as root: ") ||
+	if ExitCode(err) != 3 || !strings.Contains(out, " is not asked: cannot log in as root: ") ||
 		strings.Contains(out, "look at its log") {
 		t.Errorf("%v\n%s", err, out)
 	}
@@ -37,7 +37,7 @@ func TestWrongPassword(t *testing.T) {
 // A member to which no advertised address leads is named with the reason.
 func TestAMemberThatAdvertisesNothingUseful(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
 			m.List = []*pb.Member{
@@ -47,7 +47,7 @@ func TestAMemberThatAdvertisesNothingUseful(t *testing.T) {
 		})
 	}
 	const want = "unix:///run/etcd cannot be used: it is not http://HOST:PORT"
-	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s"); exitCode(err) != 3 ||
+	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s"); ExitCode(err) != 3 ||
 		!strings.Contains(out, want) {
 		t.Errorf("diagnose: %v\n%s", err, out)
 	}
@@ -56,7 +56,7 @@ func TestAMemberThatAdvertisesNothingUseful(t *testing.T) {
 // After a removal only the endpoints tell that there was another member: two of three are no whole cluster.
 func TestWhoWasRemovedIsMissed(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	list := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]}, {ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) { m.List = list })
@@ -67,7 +67,7 @@ func TestWhoWasRemovedIsMissed(t *testing.T) {
 	if code, out := Run(t, Check, args...); code != 3 || !strings.Contains(out, want) {
 		t.Errorf("check: exit %d\n%s", code, out)
 	}
-	if out, err := runDiagnose(t, append(args, "--duration", "1s")...); exitCode(err) != 3 ||
+	if out, err := runDiagnose(t, append(args, "--duration", "1s")...); ExitCode(err) != 3 ||
 		!strings.Contains(out, want) {
 		t.Errorf("diagnose: %v\n%s", err, out)
 	}
@@ -81,9 +81,9 @@ func TestWhoWasRemovedIsMissed(t *testing.T) {
 func TestOneNameForASecret(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	const lost, next = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
-	good, bad := records(record(lost, "v", 12), record(next, "v", 13)), records(record(next, "v", 12))
-	endpoint := clusterWith(t, past(13, 0, bad...), past(13, 0, good...), past(13, 0, good...))
-	file := backupOf(t, "a.db", snapshottest.Store{Records: bad})
+	good, bad := Records(Record(lost, "v", 12), Record(next, "v", 13)), Records(Record(next, "v", 12))
+	endpoint := ClusterWith(t, AtRevision(13, 0, bad...), AtRevision(13, 0, good...), AtRevision(13, 0, good...))
+	file := BackupOf(t, "a.db", snapshottest.Store{Records: bad})
 	for how, see := range map[string]func() string{
 		"check":    func() string { _, out := Run(t, Check, "--endpoints", endpoint); return out },
 		"a file":   func() string { _, out := Run(t, Check, "--endpoints", endpoint, file); return out },

@@ -12,8 +12,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/repair"
 )
 
-// page is a report as a person reads it in an incident: the conclusion first.
-func page(r diagnose.Report) string {
+// formatReport is a report as a person reads it in an incident: the conclusion first.
+func formatReport(r diagnose.Report) string {
 	var b strings.Builder
 	c, f := r.Conclusion, r.Facts
 	head := map[diagnose.Verdict]string{diagnose.Divergent: "DIVERGENT", diagnose.Inconclusive: "INCONCLUSIVE",
@@ -26,24 +26,24 @@ func page(r diagnose.Report) string {
 			verb = "differ"
 		}
 		fmt.Fprintf(&b, "Layer %s. %s %s from a quorum that agrees; that is not to say who is wrong.\n", c.Layer,
-			idsOf(f.Members, c.Differs...), verb)
+			memberNames(f.Members, c.Differs...), verb)
 	case c.Verdict == diagnose.Divergent:
 		fmt.Fprintf(&b, "Layer %s. No quorum is known to agree, so nobody is named.\n", c.Layer)
 	case c.Layer != "":
 		fmt.Fprintf(&b, "Layer %s.\n", c.Layer)
 	}
-	list(&b, "WHY", c.Because)
-	list(&b, "NEXT", c.Next)
+	writeSection(&b, "WHY", c.Because)
+	writeSection(&b, "NEXT", c.Next)
 	fmt.Fprintf(&b, "\nMEMBERS of cluster %s, %s, watched for %s\n", f.ClusterID, r.Began.Format(time.RFC3339),
 		time.Duration(r.Seconds*float64(time.Second)).Round(time.Second))
-	members(&b, f.Members)
-	bugs(&b, r)
-	hashes(&b, r)
-	list(&b, "NOT KNOWN", c.Unknown)
+	writeMembers(&b, f.Members)
+	writeBugs(&b, r)
+	writeHashes(&b, r)
+	writeSection(&b, "NOT KNOWN", c.Unknown)
 	return b.String()
 }
 
-func list(b *strings.Builder, title string, lines []string) {
+func writeSection(b *strings.Builder, title string, lines []string) {
 	if len(lines) == 0 {
 		return
 	}
@@ -57,7 +57,7 @@ func list(b *strings.Builder, title string, lines []string) {
 	}
 }
 
-func idsOf(members []diagnose.Member, ids ...member.ID) string {
+func memberNames(members []diagnose.Member, ids ...member.ID) string {
 	var names []string
 	for _, id := range ids {
 		name := id.String()
@@ -71,7 +71,7 @@ func idsOf(members []diagnose.Member, ids ...member.ID) string {
 	return strings.Join(names, ", ")
 }
 
-func members(b *strings.Builder, members []diagnose.Member) {
+func writeMembers(b *strings.Builder, members []diagnose.Member) {
 	t := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
 	row := func(format string, cells ...any) { _, _ = fmt.Fprintf(t, format, cells...) } // a Builder does not fail
 	row("  NAME\tID\tVERSION\tROLE\tTERM\tRAFT INDEX\tAPPLIED\tREVISION\tDB\tIN USE\tLEASES\tURL\n")
@@ -84,22 +84,22 @@ func members(b *strings.Builder, members []diagnose.Member) {
 		if m.Leases != nil {
 			leases = strconv.Itoa(*m.Leases)
 		}
-		row("  %s\t%s\t%s\t%s\t%d\t%d\t%d\t%d\t", Plain(m.Name), m.ID, Plain(m.Version), role(m, members), m.RaftTerm,
+		row("  %s\t%s\t%s\t%s\t%d\t%d\t%d\t%d\t", Plain(m.Name), m.ID, Plain(m.Version), roleOf(m, members), m.RaftTerm,
 			m.Committed, m.Applied, m.Revision)
-		row("%s\t%s\t%s\t%s\n", size(m.DBSize), size(m.DBInUse), leases, Plain(m.URL))
+		row("%s\t%s\t%s\t%s\n", FormatSize(m.DBSize), FormatSize(m.DBInUse), leases, Plain(m.URL))
 	}
 	_ = t.Flush() // a Builder does not fail
 	for _, m := range members {
 		if m.NotAsked != "" {
-			fmt.Fprintf(b, "  %s was not asked: %s\n", idsOf(members, m.ID), Plain(m.NotAsked))
+			fmt.Fprintf(b, "  %s was not asked: %s\n", memberNames(members, m.ID), Plain(m.NotAsked))
 		}
 		for _, a := range m.Alarms {
-			fmt.Fprintf(b, "  %s says: %s\n", idsOf(members, m.ID), Plain(strings.TrimSpace(a)))
+			fmt.Fprintf(b, "  %s says: %s\n", memberNames(members, m.ID), Plain(strings.TrimSpace(a)))
 		}
 	}
 }
 
-func role(m diagnose.Member, members []diagnose.Member) string {
+func roleOf(m diagnose.Member, members []diagnose.Member) string {
 	switch {
 	case m.Learner:
 		return "learner"
@@ -116,7 +116,7 @@ func role(m diagnose.Member, members []diagnose.Member) string {
 	return "follows " + m.Leader.String()
 }
 
-func bugs(b *strings.Builder, r diagnose.Report) {
+func writeBugs(b *strings.Builder, r diagnose.Report) {
 	if len(r.Bugs) == 0 {
 		return
 	}
@@ -131,13 +131,13 @@ func bugs(b *strings.Builder, r diagnose.Report) {
 			mark = "*"
 		}
 		if len(bug.Members) < len(r.Facts.Members) {
-			who = idsOf(r.Facts.Members, bug.Members...)
+			who = memberNames(r.Facts.Members, bug.Members...)
 		}
 		fmt.Fprintf(b, "  %s %d  %s; %s; upgrade to %s\n", mark, bug.Issue, bug.What, who, bug.Upgrade)
 	}
 }
 
-func hashes(b *strings.Builder, r diagnose.Report) {
+func writeHashes(b *strings.Builder, r diagnose.Report) {
 	if len(r.Facts.Hashes) == 0 {
 		return
 	}
@@ -148,13 +148,13 @@ func hashes(b *strings.Builder, r diagnose.Report) {
 		if h.Why != "" {
 			text = "not given: " + Plain(h.Why)
 		}
-		fmt.Fprintf(b, "  %s  %s\n", idsOf(r.Facts.Members, h.Member), text)
+		fmt.Fprintf(b, "  %s  %s\n", memberNames(r.Facts.Members, h.Member), text)
 	}
 }
 
-// entitled is the page of a report. Where those that run agree, it begins with the list: a member may be missing.
-func entitled(list *repair.List, r diagnose.Report) string {
-	report := page(r)
+// formatPage is the page of a report. Where those that run agree, it begins with the list: a member may be missing.
+func formatPage(list *repair.List, r diagnose.Report) string {
+	report := formatReport(r)
 	if list == nil || r.Conclusion.Verdict == diagnose.Divergent {
 		return report
 	}
@@ -163,7 +163,7 @@ func entitled(list *repair.List, r diagnose.Report) string {
 }
 
 // text is the end of the page.
-func (w *way) text(again string) string {
+func (w *plan) text(again string) string {
 	names := func(ids []repair.ID) string {
 		var all []string
 		for _, id := range ids {

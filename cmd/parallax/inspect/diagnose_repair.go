@@ -53,15 +53,15 @@ const (
 	repairName     = "repair-20060102-150405.json"
 	evidenceFolder = "evidence-20060102-150405"
 
-	// oneIncident is how long after its last step a repair is taken for the same one. Later, its memory may name
+	// repairExpiry is how long after its last step a repair is taken for the same one. Later, its memory may name
 	// members that were mended since.
-	oneIncident = 24 * time.Hour
+	repairExpiry = 24 * time.Hour
 
-	// moment is how long to look before each step, once it is known who stays.
-	moment = 2 * time.Second
+	// recheckDuration is how long to look before each step, once it is known who stays.
+	recheckDuration = 2 * time.Second
 
-	// longEnough is how long it takes to prove that revisions run apart, where nobody writes.
-	longEnough = 12 * time.Second
+	// driftProofDuration is how long it takes to prove that revisions run apart, where nobody writes.
+	driftProofDuration = 12 * time.Second
 )
 
 func (d *diagnosis) repairFlags(flags *pflag.FlagSet) {
@@ -72,12 +72,12 @@ func (d *diagnosis) repairFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&d.dir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
 }
 
-// mend prints the report, with the way back in place of its own next steps where there is one.
+// conclude prints the report, with the way back in place of its own next steps where there is one.
 // notResumed is why it is not known what was done.
-func (d *diagnosis) mend(
-	ctx context.Context, stdout io.Writer, c *connection, past *repairFile, notResumed error, r diagnose.Report,
+func (d *diagnosis) conclude(
+	ctx context.Context, stdout io.Writer, c *Cluster, past *repairFile, notResumed error, r diagnose.Report,
 ) error {
-	var w *way
+	var w *plan
 	notRepaired := notResumed
 	if notResumed == nil {
 		w, notRepaired = d.repair(ctx, c, past, &r)
@@ -113,22 +113,22 @@ func (d *diagnosis) print(stdout io.Writer, r diagnose.Report, list *repair.List
 			Repair *repair.List `json:"repair,omitempty"`
 		}{r, list})
 	} else {
-		_, err = io.WriteString(stdout, entitled(list, r)+text)
+		_, err = io.WriteString(stdout, formatPage(list, r)+text)
 	}
 	switch {
 	case err != nil:
-		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("the report could not be written: %w", err)}
+		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("the report could not be written: %w", err)}
 	case list != nil && list.Next.Kind != repair.Whole:
-		return exitWith(string(diagnose.Divergent)) // also when those that run agree
+		return ExitWith(string(diagnose.Divergent)) // also when those that run agree
 	case list != nil:
 		return nil
 	}
-	return exitWith(string(r.Conclusion.Verdict))
+	return ExitWith(string(r.Conclusion.Verdict))
 }
 
-// mendSilent goes on with a repair while no member answers, as after a power cut. The members are those that were
+// concludeSilent goes on with a repair while no member answers, as after a power cut. The members are those that were
 // listed last.
-func (d *diagnosis) mendSilent(ctx context.Context, stdout io.Writer, past *repairFile, why silentError) error {
+func (d *diagnosis) concludeSilent(ctx context.Context, stdout io.Writer, past *repairFile, why SilentError) error {
 	f := repair.Facts{Now: time.Now(), Memory: past.Memory, Listed: past.Memory.Last()}
 	r := diagnose.Report{Schema: diagnose.Schema, Began: f.Now.UTC(), Conclusion: diagnose.Conclusion{
 		Verdict: diagnose.Inconclusive, Summary: "no member answers", Because: strings.Split(string(why), "\n  "),
@@ -136,12 +136,12 @@ func (d *diagnosis) mendSilent(ctx context.Context, stdout io.Writer, past *repa
 	r.Facts.ClusterID = member.ID(past.ClusterID)
 	for i, m := range f.Listed {
 		known := diagnose.Member{ID: member.ID(m.ID), Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
-		if f.Listed[i].Waits = d.listens(ctx, m.URL); f.Listed[i].Waits {
+		if f.Listed[i].Waits = d.Listens(ctx, m.URL); f.Listed[i].Waits {
 			known.NotAsked = "etcd runs there, and answers once a member leads"
 		}
 		r.Facts.Members = append(r.Facts.Members, known)
 	}
-	w, err := d.plan(&connection{target: &d.target, Set: &member.Set{Endpoints: d.endpoints}}, past, f)
+	w, err := d.plan(&Cluster{Target: &d.Target, Set: &member.Set{Endpoints: d.Seeds}}, past, f)
 	if err != nil {
 		return err
 	}
@@ -156,7 +156,7 @@ func (d *diagnosis) listed(i *repairFile) ([]endpoint.Endpoint, error) {
 			urls = append(urls, m.URL)
 		}
 	}
-	return Endpoints("the repair's memory", urls, d.tls)
+	return Endpoints("the repair's memory", urls, d.Certs)
 }
 
 // replaces is how to begin a repair where nothing differs and members are down. Nobody but people knows that they never
@@ -214,7 +214,7 @@ func (i *repairFile) save() error {
 // resume a repair of the cluster that was named: its members are asked that stay, and only for a moment.
 func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
 	i, err := openRepair(d.dir, func(i *repairFile) bool {
-		return slices.ContainsFunc(d.endpoints, func(e endpoint.Endpoint) bool {
+		return slices.ContainsFunc(d.Seeds, func(e endpoint.Endpoint) bool {
 			return slices.Contains(i.Asked, e.String()) ||
 				slices.ContainsFunc(i.Memory.Members, func(m repair.Member) bool { return m.URL == e.String() })
 		}) && !d.leadElsewhere(ctx, i)
@@ -226,7 +226,7 @@ func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	if time.Since(info.ModTime()) > oneIncident {
+	if time.Since(info.ModTime()) > repairExpiry {
 		return nil, fmt.Errorf("%s holds a repair of %s that has not ended. The same incident? touch it. "+
 			"Otherwise move it away", i.path, i.Began.Format(time.DateOnly))
 	}
@@ -240,15 +240,15 @@ func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
 		}
 	}
 	if len(urls) > 0 {
-		if d.endpoints, err = Endpoints("the repair's memory", urls, d.tls); err != nil {
+		if d.Seeds, err = Endpoints("the repair's memory", urls, d.Certs); err != nil {
 			return nil, err
 		}
 	}
-	if !d.set.Changed("wait") {
-		d.wait = moment / 2 // who is known to be down is not waited for
+	if !d.Flags.Changed("wait") {
+		d.Wait = recheckDuration / 2 // who is known to be down is not waited for
 	}
-	if !d.set.Changed("duration") && !i.looksLonger() {
-		d.duration = moment
+	if !d.Flags.Changed("duration") && !i.looksLonger() {
+		d.duration = recheckDuration
 	}
 	return i, nil
 }
@@ -256,9 +256,9 @@ func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
 // leadElsewhere tells whether the addresses that were given lead to another cluster than this repair's, as those of a
 // tunnel do. A wiped member at one of its addresses is no other one.
 func (d *diagnosis) leadElsewhere(ctx context.Context, i *repairFile) bool {
-	ctx, stop := context.WithTimeout(ctx, moment)
+	ctx, stop := context.WithTimeout(ctx, recheckDuration)
 	defer stop()
-	c := d.Probe(ctx, d.endpoints...)
+	c := d.Probe(ctx, d.Seeds...)
 	if c == nil {
 		return false
 	}
@@ -276,14 +276,15 @@ func (i *repairFile) looksLonger() bool {
 	return i != nil && i.Memory.Due != nil && i.Memory.Due.Kind == repair.Look
 }
 
-// way back from members that differ, as it is shown.
-type way struct {
+// plan is the way back from members that differ, as it is shown.
+type plan struct {
 	*repair.List
 	file *repairFile
 }
 
-// object of Kubernetes that a key holds, by its kind and name: configmaps prod/limits. Other keys are left as they are.
-func object(subject string) string {
+// kubernetesName is the kind and name of the object that a key holds: configmaps prod/limits. Other keys are left as
+// they are.
+func kubernetesName(subject string) string {
 	quoted, _, _ := strings.Cut(subject, " (")
 	key, err := strconv.Unquote(quoted)
 	kind, name, is := strings.Cut(strings.TrimPrefix(key, "/registry/"), "/")
@@ -293,11 +294,11 @@ func object(subject string) string {
 	return kind + " " + name
 }
 
-// repairFacts is what a repair rests on. Member lists that differ are mended in other ways.
-func repairFacts(c *connection, r *diagnose.Report) repair.Facts {
+// repairFacts are what a repair rests on. Member lists that differ are mended in other ways.
+func repairFacts(c *Cluster, r *diagnose.Report) repair.Facts {
 	f := repair.Facts{
 		Now: r.Began, Doubt: r.Facts.NotCopied(), Corrupt: len(r.Facts.Corrupt) > 0, Unsure: len(r.Facts.Voters) == 0,
-		All: r.Facts.Keys.All, Older: r.Facts.Keys.Older, Long: r.Seconds >= longEnough.Seconds(),
+		All: r.Facts.Keys.All, Older: r.Facts.Keys.Older, Long: r.Seconds >= driftProofDuration.Seconds(),
 	}
 	for _, pair := range r.Facts.Copies { // made at some time before now: whatever is found may have been copied
 		f.Copies = append(f.Copies, quorum.Copy{From: uint64(pair.From), To: uint64(pair.To), Revision: math.MaxInt64})
@@ -332,7 +333,7 @@ func repairFacts(c *connection, r *diagnose.Report) repair.Facts {
 		if x.Rule == "MEMBERSHIP" {
 			continue
 		}
-		d := repair.Difference{What: cmp.Or(object(x.Subject), "revisions")}
+		d := repair.Difference{What: cmp.Or(kubernetesName(x.Subject), "revisions")}
 		for _, g := range x.Groups {
 			var side []repair.ID
 			for _, id := range g.Members {
@@ -350,7 +351,7 @@ func repairFacts(c *connection, r *diagnose.Report) repair.Facts {
 
 // repair is the way back: where members differ, one began a cluster of its own, or a repair is under way; nil: there is
 // none.
-func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r *diagnose.Report) (*way, error) {
+func (d *diagnosis) repair(ctx context.Context, c *Cluster, i *repairFile, r *diagnose.Report) (*plan, error) {
 	if r.Facts.Interrupted {
 		return nil, errors.New("the look was interrupted, and a step rests on a whole one")
 	}
@@ -360,7 +361,7 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 	}
 	if i == nil || i.ClusterID != repair.ID(r.Facts.ClusterID) {
 		i = &repairFile{Schema: repairSchema, ClusterID: repair.ID(r.Facts.ClusterID), Began: r.Began}
-		for _, e := range d.endpoints {
+		for _, e := range d.Seeds {
 			i.Asked = append(i.Asked, e.String())
 		}
 	}
@@ -398,13 +399,13 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 		p := c.Problem(uint64(m.ID))
 		if !m.Answers && p.Lasts() && p.Kind != member.Unstarted && p.Kind != member.AnotherCluster {
 			return nil, fmt.Errorf("%s may run, and cannot be asked: %s. That comes before any repair",
-				cmp.Or(Plain(m.Name), m.ID.String()), c.says(p))
+				cmp.Or(Plain(m.Name), m.ID.String()), c.Describe(p))
 		}
 	}
 	led := slices.ContainsFunc(f.Listed, func(m repair.Member) bool { return m.Leads })
 	if why := r.Facts.NotPlaced(); why != "" && len(f.Differ) > 0 && led {
 		return nil, fmt.Errorf("%s. Who differs from whom is known only once that is: run this again with --duration=%s",
-			why, 2*longEnough)
+			why, 2*driftProofDuration)
 	}
 	for _, m := range r.Facts.Members {
 		if m.NotAsked == "" && len(m.Lists) == 1 && len(f.Listed) > 1 {
@@ -414,14 +415,14 @@ func (d *diagnosis) repair(ctx context.Context, c *connection, i *repairFile, r 
 	}
 	if !led {
 		for n, m := range f.Listed {
-			f.Listed[n].Waits = !m.Answers && d.listens(ctx, m.URL)
+			f.Listed[n].Waits = !m.Answers && d.Listens(ctx, m.URL)
 		}
 	}
 	return d.plan(c, i, f)
 }
 
 // plan the next step, and remember it.
-func (d *diagnosis) plan(c *connection, i *repairFile, f repair.Facts) (_ *way, err error) {
+func (d *diagnosis) plan(c *Cluster, i *repairFile, f repair.Facts) (_ *plan, err error) {
 	if f.Keep, err = d.kept(f.Listed); err != nil {
 		return nil, err
 	}
@@ -433,7 +434,7 @@ func (d *diagnosis) plan(c *connection, i *repairFile, f repair.Facts) (_ *way, 
 		f.Stopped = append(f.Stopped, id)
 	}
 	evidence := filepath.Join(d.dir, i.Began.Format(evidenceFolder))
-	if f.Memory.Saved == "" && saved(evidence, f) {
+	if f.Memory.Saved == "" && hasSnapshot(evidence, f) {
 		f.Memory.Saved = evidence
 	}
 	l, memory, err := repair.Plan(f)
@@ -446,14 +447,14 @@ func (d *diagnosis) plan(c *connection, i *repairFile, f repair.Facts) (_ *way, 
 	if err := i.save(); err != nil {
 		return nil, fmt.Errorf("what is done cannot be kept, and the next step rests on it: name a folder with --dir: %w", err)
 	}
-	return &way{List: &l, file: i}, nil
+	return &plan{List: &l, file: i}, nil
 }
 
-// saved tells whether the folder has a snapshot of a member that may stay.
-func saved(folder string, f repair.Facts) bool {
+// hasSnapshot tells whether the folder has a snapshot of a member that may stay.
+func hasSnapshot(folder string, f repair.Facts) bool {
 	return slices.ContainsFunc(f.Listed, func(m repair.Member) bool {
-		of := folderOf(&pb.Member{ID: uint64(m.ID), Name: m.Name})
-		_, err := os.Stat(filepath.Join(folder, of, snapshotName))
+		of := MemberDir(&pb.Member{ID: uint64(m.ID), Name: m.Name})
+		_, err := os.Stat(filepath.Join(folder, of, SnapshotName))
 		return !slices.Contains(f.Memory.Out, m.ID) && !errors.Is(err, fs.ErrNotExist)
 	})
 }
@@ -477,7 +478,7 @@ func (d *diagnosis) kept(listed []repair.Member) (ids []repair.ID, err error) {
 // alone are members at known addresses that were wiped, and began a cluster of their own. What is at such an address
 // and has other members, too, is another cluster, and well. One that has data of this cluster was restored or reset on
 // purpose, and perhaps is the one that goes on: the error says so.
-func (d *diagnosis) alone(ctx context.Context, c *connection, f repair.Facts) (all []repair.Member, err error) {
+func (d *diagnosis) alone(ctx context.Context, c *Cluster, f repair.Facts) (all []repair.Member, err error) {
 	const longest = 5 * time.Second // for addresses at which nobody says no
 	ctx, stop := context.WithTimeout(ctx, longest)
 	defer stop()
@@ -514,7 +515,7 @@ func (d *diagnosis) alone(ctx context.Context, c *connection, f repair.Facts) (a
 
 // aloneAt an address is the only member of a cluster; nil: there is none, or nobody can tell whether it was wiped. same
 // tells that it was not: it holds a write of ours.
-func (d *diagnosis) aloneAt(ctx context.Context, ours *connection, url string) (one *pb.Member, same bool) {
+func (d *diagnosis) aloneAt(ctx context.Context, ours *Cluster, url string) (one *pb.Member, same bool) {
 	e, err := endpoint.Parse(endpoint.Server, url)
 	if err != nil {
 		return nil, false
@@ -541,7 +542,7 @@ func (d *diagnosis) aloneAt(ctx context.Context, ours *connection, url string) (
 }
 
 // firstKeys of a cluster, as one of its members has them; false: nobody told them.
-func firstKeys(ctx context.Context, c *connection) (kvs []compare.KV, read bool) {
+func firstKeys(ctx context.Context, c *Cluster) (kvs []compare.KV, read bool) {
 	const some = 10
 	for _, m := range c.Snapshot().Members {
 		seen := m.Seen()
@@ -562,8 +563,8 @@ func firstKeys(ctx context.Context, c *connection) (kvs []compare.KV, read bool)
 }
 
 // commands reach the members as this one does.
-func (d *diagnosis) commands(c *connection, i *repairFile, evidence string) repair.Shell {
-	if now := c.local(); i.Local.DataDir == "" {
+func (d *diagnosis) commands(c *Cluster, i *repairFile, evidence string) repair.Shell {
+	if now := c.Local(); i.Local.DataDir == "" {
 		i.Local = now
 	}
 	local := i.Local
@@ -573,20 +574,20 @@ func (d *diagnosis) commands(c *connection, i *repairFile, evidence string) repa
 		own = local.Installer
 	}
 	return repair.Shell{
-		Own: own, Quote: pasted,
-		Etcdctl: func(urls []string, rest string) string { return d.etcdctl(strings.Join(urls, ","), rest) },
+		Own: own, Quote: ShellQuote,
+		Etcdctl: func(urls []string, rest string) string { return d.Etcdctl(strings.Join(urls, ","), rest) },
 		Check: func(urls []string, rest string) string {
-			return d.commandAt(urls, "check", without...) + " " + rest
+			return d.CommandLineAt(urls, "check", without...) + " " + rest
 		},
-		Evidence: d.commandAt(urlsOf(c), "evidence", append(without, "redact-keys", "show-secret-names")...) + " " +
-			pasted(evidence),
+		Evidence: d.CommandLineAt(urlsOf(c), "evidence", append(without, "redact-keys", "show-secret-names")...) + " " +
+			ShellQuote(evidence),
 		DataDir: cmp.Or(local.DataDir, "/var/lib/etcd"),
 		WALDir:  local.WALDir,
 		Static:  local.Installer == "kubeadm",
 	}
 }
 
-func urlsOf(c *connection) (urls []string) {
+func urlsOf(c *Cluster) (urls []string) {
 	for _, m := range c.Snapshot().Members {
 		if m.Seen().Reachable {
 			urls = append(urls, m.URL)
@@ -598,5 +599,5 @@ func urlsOf(c *connection) (urls []string) {
 // again is how to make the next list.
 func (d *diagnosis) again() string {
 	// what was found once is remembered, and whoever is to look longer does
-	return d.command("diagnose", "duration", "output", "keep", "stopped")
+	return d.CommandLine("diagnose", "duration", "output", "keep", "stopped")
 }

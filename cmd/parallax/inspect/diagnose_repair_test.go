@@ -23,7 +23,7 @@ import (
 // Members that differ have one list, with one next step. A repair of last week names nobody today.
 func TestRepairIsOfOneIncident(t *testing.T) {
 	t.Parallel()
-	c, dir := clusterOf(t, 5), t.TempDir()
+	c, dir := ClusterOf(t, 5), t.TempDir()
 	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
 	files := func() []string {
 		paths, err := filepath.Glob(dir + "/*")
@@ -33,17 +33,17 @@ func TestRepairIsOfOneIncident(t *testing.T) {
 		return paths
 	}
 	out, err := runDiagnose(t, args...)
-	if exitCode(err) != 1 || len(files()) != 1 ||
+	if ExitCode(err) != 1 || len(files()) != 1 ||
 		!strings.Contains(out, "THE WAY BACK, remembered in "+files()[0]+" since ") ||
 		strings.Contains(out, "\nNEXT\n") || strings.Count(out, " NOW ") != 1 {
 		t.Fatalf("%v, %v\n%s", err, files(), out)
 	}
-	before := time.Now().Add(-oneIncident - time.Minute)
+	before := time.Now().Add(-repairExpiry - time.Minute)
 	if err := os.Chtimes(files()[0], before, before); err != nil {
 		t.Fatal(err)
 	}
 	out, err = runDiagnose(t, args...)
-	if exitCode(err) != 1 || strings.Contains(out, "THE WAY BACK") ||
+	if ExitCode(err) != 1 || strings.Contains(out, "THE WAY BACK") ||
 		!strings.Contains(out, "\nNEXT\n  - "+files()[0]+" holds a repair of ") {
 		t.Errorf("a day later: %v\n%s", err, out)
 	}
@@ -52,19 +52,19 @@ func TestRepairIsOfOneIncident(t *testing.T) {
 // After a removal nothing differs, and nobody but the memory knows that a member is missing.
 func TestARepairThatHasNotEndedIsNotSilent(t *testing.T) {
 	t.Parallel()
-	c, dir := clusterOf(t, 5), t.TempDir()
+	c, dir := ClusterOf(t, 5), t.TempDir()
 	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
-	if out, err := runDiagnose(t, args...); exitCode(err) != 1 {
+	if out, err := runDiagnose(t, args...); ExitCode(err) != 1 {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	c.Members[2].Change(func(m *membertest.Member) { m.Range = keeping() })
+	c.Members[2].Change(func(m *membertest.Member) { m.Range = Keeping() })
 	files, err := filepath.Glob(dir + "/repair-*")
-	before := time.Now().Add(-oneIncident - time.Minute)
+	before := time.Now().Add(-repairExpiry - time.Minute)
 	if err != nil || len(files) != 1 || os.Chtimes(files[0], before, before) != nil {
 		t.Fatal(files, err)
 	}
 	out, err := runDiagnose(t, args...)
-	if exitCode(err) != 3 || !strings.HasPrefix(out, "INCONCLUSIVE: nothing was found, but a repair has not ended") ||
+	if ExitCode(err) != 3 || !strings.HasPrefix(out, "INCONCLUSIVE: nothing was found, but a repair has not ended") ||
 		!strings.Contains(out, "\nNEXT\n  - "+files[0]+" holds a repair of ") {
 		t.Errorf("a day later: %v\n%s", err, out)
 	}
@@ -73,8 +73,8 @@ func TestARepairThatHasNotEndedIsNotSilent(t *testing.T) {
 // A tunnel leads to one cluster today, and led to another one yesterday.
 func TestARepairIsOfOneCluster(t *testing.T) {
 	t.Parallel()
-	c, now, dir := clusterOf(t, 5), clusterOf(t), t.TempDir()
-	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir); exitCode(err) != 1 {
+	c, now, dir := ClusterOf(t, 5), ClusterOf(t), t.TempDir()
+	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir); ExitCode(err) != 1 {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	for _, m := range now.Members {
@@ -101,7 +101,7 @@ func TestARepairIsOfOneCluster(t *testing.T) {
 // With the addresses and the token of before, a new cluster has the same ids.
 func TestARepairOfAClusterThatWasBuiltAnew(t *testing.T) {
 	t.Parallel()
-	c, dir := clusterOf(t, 5), t.TempDir()
+	c, dir := ClusterOf(t, 5), t.TempDir()
 	index := func(n uint64) {
 		for _, m := range c.Members {
 			m.Change(func(m *membertest.Member) { m.RaftIndex, m.Applied = n, n })
@@ -109,12 +109,12 @@ func TestARepairOfAClusterThatWasBuiltAnew(t *testing.T) {
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
 	index(900)
-	if out, err := runDiagnose(t, args...); exitCode(err) != 1 || !strings.Contains(out, "THE WAY BACK") {
+	if out, err := runDiagnose(t, args...); ExitCode(err) != 1 || !strings.Contains(out, "THE WAY BACK") {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	index(20)
 	out, err := runDiagnose(t, args...)
-	if exitCode(err) != 1 || !strings.Contains(out, "was built anew") || strings.Contains(out, " NOW ") {
+	if ExitCode(err) != 1 || !strings.Contains(out, "was built anew") || strings.Contains(out, " NOW ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -122,8 +122,8 @@ func TestARepairOfAClusterThatWasBuiltAnew(t *testing.T) {
 // Without its memory no repair begins. That members differ is said all the same.
 func TestARepairThatCannotBeRemembered(t *testing.T) {
 	t.Parallel()
-	out, err := runDiagnose(t, "--endpoints", clusterOf(t, 5).URLs()[0], "--duration", "1s", "--dir", "/nowhere")
-	if exitCode(err) != 1 || !strings.Contains(out, "name a folder with --dir") || strings.Contains(out, " NOW ") {
+	out, err := runDiagnose(t, "--endpoints", ClusterOf(t, 5).URLs()[0], "--duration", "1s", "--dir", "/nowhere")
+	if ExitCode(err) != 1 || !strings.Contains(out, "name a folder with --dir") || strings.Contains(out, " NOW ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -149,7 +149,7 @@ func TestAPageBeginsWithTheRepair(t *testing.T) {
 		"THE CLUSTER IS WHOLE\n": {diagnose.Consistent, &repair.List{Next: repair.Step{Kind: repair.Whole}}},
 	} {
 		report := diagnose.Report{Conclusion: diagnose.Conclusion{Verdict: r.verdict}}
-		if got := entitled(r.list, report); !strings.HasPrefix(got, want) {
+		if got := formatPage(r.list, report); !strings.HasPrefix(got, want) {
 			t.Errorf("want %s:\n%s", want, got)
 		}
 	}
@@ -163,7 +163,7 @@ func TestAKeyIsNamedByKindAndName(t *testing.T) {
 		"ffff":             "ffff", // a lease
 		"":                 "",
 	} {
-		if got := object(subject); got != want {
+		if got := kubernetesName(subject); got != want {
 			t.Errorf("%s is %s, not %s", subject, got, want)
 		}
 	}
@@ -183,10 +183,10 @@ func TestWhoStaysIsNamedOnce(t *testing.T) {
 // Whoever is to stay may end, and so may all others. Their repair has not ended.
 func TestARepairGoesOnWithoutThoseThatStay(t *testing.T) {
 	t.Parallel()
-	c, dir := clusterOf(t, 5), t.TempDir()
+	c, dir := ClusterOf(t, 5), t.TempDir()
 	look := func() string {
 		out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--wait", "1s", "--dir", dir)
-		if exitCode(err) != 1 || strings.Count(out, " NOW ") != 1 {
+		if ExitCode(err) != 1 || strings.Count(out, " NOW ") != 1 {
 			t.Fatalf("%v\n%s", err, out)
 		}
 		return out

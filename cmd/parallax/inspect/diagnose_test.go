@@ -27,7 +27,7 @@ func someFacts(down bool) diagnose.Facts {
 		Keys: diagnose.Keys{Compared: 48210, UpTo: "/registry/pods/default/web-0"}, Commands: diagnose.Commands{
 			Check:    "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
 			Evidence: "parallax evidence --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
-			Shell:    new(target).shell,
+			Shell:    new(Target).ShellVariables,
 		}}
 	for i, id := range f.Voters {
 		leases, started := 3, time.Date(2026, 11, 20+i, 4, 0, 0, 0, time.UTC)
@@ -62,7 +62,7 @@ func TestPage(t *testing.T) {
 	for name, f := range map[string]diagnose.Facts{"divergent": found, "nothing-found": someFacts(false),
 		"inconclusive": down} {
 		t.Run(name, func(t *testing.T) {
-			got := page(diagnose.NewReport(f, time.Date(2026, 11, 22, 3, 4, 5, 0, time.UTC), 22*time.Second))
+			got := formatReport(diagnose.NewReport(f, time.Date(2026, 11, 22, 3, 4, 5, 0, time.UTC), 22*time.Second))
 			file := filepath.Join("testdata", "diagnose", name+".txt")
 			if os.Getenv("PARALLAX_WRITE_GOLDEN") != "" {
 				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
@@ -83,7 +83,7 @@ func TestPage(t *testing.T) {
 func runDiagnose(t *testing.T, args ...string) (stdout string, err error) {
 	t.Helper()
 	var out strings.Builder
-	err = execute(t.Context(), Diagnose(System{}, &out, io.Discard), append([]string{"--dir", t.TempDir()}, args...)...)
+	err = Execute(t.Context(), Diagnose(System{}, &out, io.Discard), append([]string{"--dir", t.TempDir()}, args...)...)
 	return out.String(), err
 }
 
@@ -92,9 +92,9 @@ func TestDiagnoseIntoAClosedPipe(t *testing.T) {
 	t.Parallel()
 	r, w := io.Pipe()
 	_ = r.Close()
-	err := execute(t.Context(), Diagnose(System{}, w, io.Discard), "--endpoints", clusterOf(t).URLs()[0], "--duration", "1s")
-	if exitCode(err) != 3 || !strings.Contains(err.Error(), "the report could not be written") {
-		t.Errorf("exit %d: %v", exitCode(err), err)
+	err := Execute(t.Context(), Diagnose(System{}, w, io.Discard), "--endpoints", ClusterOf(t).URLs()[0], "--duration", "1s")
+	if ExitCode(err) != 3 || !strings.Contains(err.Error(), "the report could not be written") {
+		t.Errorf("exit %d: %v", ExitCode(err), err)
 	}
 }
 
@@ -103,7 +103,7 @@ func diagnosed(t *testing.T, args ...string) (stdout string, err error) {
 	t.Helper()
 	for wait := time.Second; ; wait *= 2 {
 		stdout, err = runDiagnose(t, append(args, "--duration", wait.String())...)
-		if exitCode(err) != exitInconclusive || wait > 8*time.Second {
+		if ExitCode(err) != ExitInconclusive || wait > 8*time.Second {
 			return stdout, err
 		}
 	}
@@ -115,7 +115,7 @@ func TestDiagnoseJSON(t *testing.T) {
 	c := membertest.Start(t, 3, 1)
 	c.Members[2].Stop()
 	out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--output", "json")
-	if got := exitCode(err); got != exitInconclusive {
+	if got := ExitCode(err); got != ExitInconclusive {
 		t.Fatalf("exit code %d (%v), want 3", got, err)
 	}
 	var r struct {
@@ -156,7 +156,7 @@ func TestDiagnoseText(t *testing.T) {
 
 func TestDiagnoseUsage(t *testing.T) {
 	for _, args := range [][]string{{"extra"}, {"--duration", "0s"}, {"--duration", "1h"}, {"--endpoints", ""}} {
-		if out, err := runDiagnose(t, args...); exitCode(err) != 2 || out != "" {
+		if out, err := runDiagnose(t, args...); ExitCode(err) != 2 || out != "" {
 			t.Errorf("%q: %v\n%s", args, err, out)
 		}
 	}
@@ -164,11 +164,11 @@ func TestDiagnoseUsage(t *testing.T) {
 
 func TestDiagnoseHidesNames(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := namesOf(t)
+	c := WithSecrets(t)
 	for _, form := range []string{"text", "json"} {
 		out, err := diagnosed(t, "--endpoints", c.URLs()[0], "--output", form, "--redact-keys", "/app/")
 		for _, name := range []string{"token-", "tenant-"} {
-			if exitCode(err) != 1 || strings.Contains(out, name) ||
+			if ExitCode(err) != 1 || strings.Contains(out, name) ||
 				!strings.Contains(out, "/registry/secrets/default/<redacted, created at revision 3>") {
 				t.Errorf("%v: %s", err, out)
 			}
@@ -189,10 +189,10 @@ func TestALongerLookComparesAllKeys(t *testing.T) {
 					&pb.PutRequest{Key: fmt.Appendf(nil, "/k/%05d", i)}, &pb.PutResponse{})
 			}
 			slow := func(url string, opened, lost func()) member.Conn {
-				return &oddReads{Conn: cluster.Connect(url, opened, lost), before: takes(4 * time.Second)}
+				return &OddReads{Conn: cluster.Connect(url, opened, lost), Before: Takes(4 * time.Second)}
 			}
 			var out strings.Builder
-			_ = execute(t.Context(), Diagnose(System{Simulated: slow}, &out, io.Discard), "--dir="+t.TempDir(),
+			_ = Execute(t.Context(), Diagnose(System{Simulated: slow}, &out, io.Discard), "--dir="+t.TempDir(),
 				"--duration="+long, "--endpoints="+cluster.URLs()[0]) // the page tells more than the code
 			if strings.Contains(out.String(), behind) == all {
 				t.Errorf("in %s:\n%s", long, out.String())

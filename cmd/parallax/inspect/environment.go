@@ -28,13 +28,13 @@ func variable(environ []string, name string) string {
 	return value
 }
 
-// command is one of parallax with the flags that were given, as a shell takes it, but for some of them.
-func (t *target) command(name string, without ...string) string {
+// CommandLine is a command of parallax with the flags that were given, as a shell takes it, but for some of them.
+func (t *Target) CommandLine(name string, without ...string) string {
 	return t.commandWith(func(f *pflag.Flag) bool { return f.Changed }, name, without...)
 }
 
-// commandAt asks these members, from any machine: what was found on this one, or in its environment, is a flag.
-func (t *target) commandAt(urls []string, name string, without ...string) string {
+// CommandLineAt asks these members, from any machine: what was found on this one, or in its environment, is a flag.
+func (t *Target) CommandLineAt(urls []string, name string, without ...string) string {
 	return t.commandWith(func(f *pflag.Flag) bool {
 		switch f.Name {
 		case "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name":
@@ -43,12 +43,12 @@ func (t *target) commandAt(urls []string, name string, without ...string) string
 			return f.Changed || t.passwordFile != ""
 		}
 		return f.Changed
-	}, name, append(without, "endpoints")...) + " --endpoints=" + pasted(strings.Join(urls, ","))
+	}, name, append(without, "endpoints")...) + " --endpoints=" + ShellQuote(strings.Join(urls, ","))
 }
 
-func (t *target) commandWith(is func(*pflag.Flag) bool, name string, without ...string) string {
+func (t *Target) commandWith(is func(*pflag.Flag) bool, name string, without ...string) string {
 	words := []string{"parallax", name}
-	t.set.VisitAll(func(f *pflag.Flag) {
+	t.Flags.VisitAll(func(f *pflag.Flag) {
 		if f.Hidden || !is(f) || slices.Contains(without, f.Name) {
 			return
 		}
@@ -56,48 +56,48 @@ func (t *target) commandWith(is func(*pflag.Flag) bool, name string, without ...
 		if list, ok := f.Value.(pflag.SliceValue); ok {
 			value = strings.Join(list.GetSlice(), ",")
 		}
-		words = append(words, "--"+f.Name+"="+pasted(value))
+		words = append(words, "--"+f.Name+"="+ShellQuote(value))
 	})
 	return strings.Join(words, " ")
 }
 
-// settings are what etcdctl needs to reach a member, as variables: where one is set, it refuses the flag.
-func (t *target) settings(url string) (all []string) {
-	for _, s := range [][2]string{{"CACERT", t.tls.CACert}, {"CERT", t.tls.Cert}, {"ENDPOINTS", url},
-		{"KEY", t.tls.Key}} {
+// etcdctlVariables are what etcdctl needs to reach a member, as variables: where one is set, it refuses the flag.
+func (t *Target) etcdctlVariables(url string) (all []string) {
+	for _, s := range [][2]string{{"CACERT", t.Certs.CACert}, {"CERT", t.Certs.Cert}, {"ENDPOINTS", url},
+		{"KEY", t.Certs.Key}} {
 		if s[1] != "" {
-			all = append(all, "ETCDCTL_"+s[0]+"="+pasted(s[1]))
+			all = append(all, "ETCDCTL_"+s[0]+"="+ShellQuote(s[1]))
 		}
 	}
-	if t.tls.InsecureSkipVerify {
+	if t.Certs.InsecureSkipVerify {
 		all = append(all, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true")
 	}
 	switch {
 	case t.user == "":
 	case t.passwordFile != "":
-		all = append(all, "ETCDCTL_USER="+pasted(t.user)+`:"$(cat `+pasted(t.passwordFile)+`)"`)
+		all = append(all, "ETCDCTL_USER="+ShellQuote(t.user)+`:"$(cat `+ShellQuote(t.passwordFile)+`)"`)
 	case variable(t.Environ, "ETCDCTL_PASSWORD") != "":
-		all = append(all, "ETCDCTL_USER="+pasted(t.user))
+		all = append(all, "ETCDCTL_USER="+ShellQuote(t.user))
 	}
 	return all
 }
 
-// etcdctl is a command for one member.
-func (t *target) etcdctl(url, rest string) string {
-	return strings.Join(t.settings(url), " ") + " etcdctl " + rest
+// Etcdctl is a command for one member.
+func (t *Target) Etcdctl(url, rest string) string {
+	return strings.Join(t.etcdctlVariables(url), " ") + " etcdctl " + rest
 }
 
-// shell sets the variables that the commands of the runbook use: see its chapter shell.
-func (t *target) shell(all []string, keep string) string {
-	line := "ALL=" + pasted(strings.Join(all, ",")) + " KEEP=" // that of an earlier incident may differ in this one
+// ShellVariables sets the variables that the commands of the runbook use: see its chapter shell.
+func (t *Target) ShellVariables(all []string, keep string) string {
+	line := "ALL=" + ShellQuote(strings.Join(all, ",")) + " KEEP=" // that of an earlier incident may differ in this one
 	if keep != "" {
-		line += pasted(keep)
+		line += ShellQuote(keep)
 	}
 	line += "; export PARALLAX_ENDPOINTS=$ALL"
 	if variable(t.Environ, "ETCDCTL_ENDPOINTS") != "" {
 		line += "; unset ETCDCTL_ENDPOINTS"
 	}
-	if settings := t.settings(""); settings != nil {
+	if settings := t.etcdctlVariables(""); settings != nil {
 		line += "; export " + strings.Join(settings, " ")
 	}
 	return line

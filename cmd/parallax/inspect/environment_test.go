@@ -13,20 +13,20 @@ import (
 )
 
 // targetOf flags and variables.
-func targetOf(t *testing.T, environ []string, args ...string) (*target, error) {
+func targetOf(t *testing.T, environ []string, args ...string) (*Target, error) {
 	t.Helper()
-	var o target
+	var o Target
 	fs := pflag.NewFlagSet("", pflag.ContinueOnError)
-	o.flags(fs, System{Environ: environ, Root: "no installer was here"})
+	o.AddFlags(fs, System{Environ: environ, Root: "no installer was here"})
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	return &o, o.readFlags()
+	return &o, o.Resolve()
 }
 
 // A flag goes before serve's variable, and that before etcdctl's.
 func TestTheEnvironmentIsRead(t *testing.T) {
-	file := write(t, "password", "secret\n")
+	file := WriteFile(t, "password", "secret\n")
 	for name, c := range map[string]struct {
 		environ, args  []string
 		endpoint       string
@@ -48,12 +48,12 @@ func TestTheEnvironmentIsRead(t *testing.T) {
 			endpoint: "http://a:1", cacert: "ca.crt"},
 	} {
 		o, err := targetOf(t, c.environ, c.args...)
-		if err != nil || o.endpoints[0].String() != c.endpoint || o.user != c.user || o.password != c.password ||
-			o.tls.CACert != c.cacert {
+		if err != nil || o.Seeds[0].String() != c.endpoint || o.user != c.user || o.password != c.password ||
+			o.Certs.CACert != c.cacert {
 			t.Errorf("%s: %v, %+v", name, err, o)
 		}
 	}
-	if _, err := targetOf(t, []string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=perhaps"}); exitCode(err) != 2 ||
+	if _, err := targetOf(t, []string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=perhaps"}); ExitCode(err) != 2 ||
 		!strings.Contains(err.Error(), "ETCDCTL_INSECURE_SKIP_TLS_VERIFY") {
 		t.Errorf("got %v", err)
 	}
@@ -62,7 +62,7 @@ func TestTheEnvironmentIsRead(t *testing.T) {
 // Commands that are printed can be pasted: with what was given, and beside what is set.
 func TestPrintedCommandsWork(t *testing.T) {
 	t.Parallel()
-	file := write(t, "a password", "secret\n")
+	file := WriteFile(t, "a password", "secret\n")
 	for name, c := range map[string]struct {
 		environ, args  []string
 		check, etcdctl string
@@ -100,10 +100,10 @@ func TestPrintedCommandsWork(t *testing.T) {
 		if err != nil {
 			t.Fatal(name, err)
 		}
-		if got := o.command("check"); got != c.check {
+		if got := o.CommandLine("check"); got != c.check {
 			t.Errorf("%s: got  %s\nwant %s", name, got, c.check)
 		}
-		got := o.etcdctl("http://m:1", "get a")
+		got := o.Etcdctl("http://m:1", "get a")
 		if got != c.etcdctl {
 			t.Errorf("%s: got  %s\nwant %s", name, got, c.etcdctl)
 		}
@@ -116,13 +116,13 @@ func TestPrintedCommandsWork(t *testing.T) {
 
 // The runbook's variables come with what it takes to reach the members, and a shell has them afterwards.
 func TestTheRunbooksVariables(t *testing.T) {
-	file := write(t, "a password", "secret\n")
+	file := WriteFile(t, "a password", "secret\n")
 	o, err := targetOf(t, []string{"ETCDCTL_ENDPOINTS=https://a:1"}, "--cacert=my ca", "--user=root",
 		"--password-file="+file)
 	if err != nil {
 		t.Fatal(err)
 	}
-	line := o.shell([]string{"https://a:1", "https://b:1"}, "https://b:1")
+	line := o.ShellVariables([]string{"https://a:1", "https://b:1"}, "https://b:1")
 	cmd := exec.CommandContext(t.Context(), "sh", "-c",
 		line+`; echo "$ALL $KEEP $ETCDCTL_ENDPOINTS"; env | grep -E "^(ETCDCTL|PARALLAX)_" | sort`)
 	cmd.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS=https://a:1")
@@ -132,7 +132,7 @@ func TestTheRunbooksVariables(t *testing.T) {
 		t.Errorf("%s: %v\n%s", line, err, out)
 	}
 	// Where nobody is known to stay, nobody does: whom an earlier incident left there may be the one that differs now.
-	line = o.shell([]string{"https://a:1", "https://b:1"}, "")
+	line = o.ShellVariables([]string{"https://a:1", "https://b:1"}, "")
 	if out, err := exec.CommandContext(t.Context(), "sh", "-c",
 		"KEEP=https://a:1; "+line+`; echo "$KEEP"`).Output(); err != nil || string(out) != "\n" {
 		t.Errorf("%s: %v\n%s", line, err, out)
@@ -141,7 +141,7 @@ func TestTheRunbooksVariables(t *testing.T) {
 
 // A command of a repair is pasted on other machines, too, and there nothing is found.
 func TestACommandForAnotherMachineSaysHowMembersAreReached(t *testing.T) {
-	root, password := t.TempDir(), write(t, "password", "secret\n")
+	root, password := t.TempDir(), WriteFile(t, "password", "secret\n")
 	manifest := root + "/etc/kubernetes/manifests/etcd.yaml"
 	text := "- --listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379\n- --trusted-ca-file=/pki/ca.crt\n" +
 		"- --cert-file=/pki/server.crt\n- --key-file=/pki/server.key\n"
@@ -163,14 +163,14 @@ func TestACommandForAnotherMachineSaysHowMembersAreReached(t *testing.T) {
 			"PARALLAX_SHADOW_PASSWORD_FILE=" + password}, want: "--password-file=" + password + " --user=u "},
 		"a password of the environment": {environ: []string{"ETCDCTL_USER=root:secret"}},
 	} {
-		var o target
+		var o Target
 		system := System{Environ: c.environ, Root: cmp.Or(c.root, "no installer was here")}
-		o.flags(pflag.NewFlagSet("", pflag.ContinueOnError), system)
-		if err := o.readFlags(); err != nil {
+		o.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), system)
+		if err := o.Resolve(); err != nil {
 			t.Fatal(name, err)
 		}
 		want := "parallax check " + c.want + "--endpoints=https://10.0.0.2:2379"
-		if got := o.commandAt([]string{"https://10.0.0.2:2379"}, "check"); got != want {
+		if got := o.CommandLineAt([]string{"https://10.0.0.2:2379"}, "check"); got != want {
 			t.Errorf("%s: got  %s\nwant %s", name, got, want)
 		}
 	}

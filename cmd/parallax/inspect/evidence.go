@@ -24,24 +24,24 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// evidence is the command's flags.
-type evidence struct {
-	target
+// options are the command's flags.
+type options struct {
+	Target
 	rate  int64
 	admin []string // of --admin
 }
 
 const (
 	snapshotRate = 32 << 20
-	// silence of a member that was asked for something.
-	silence = 30 * time.Second
+	// answerTimeout of a member that was asked for something.
+	answerTimeout = 30 * time.Second
 	// evidenceKeys that differ are listed by name. The snapshots have them all.
 	evidenceKeys = 10_000
 )
 
 // Evidence is the command that keeps what the members hold.
 func Evidence(system System, stdout, stderr io.Writer) *cobra.Command {
-	var e evidence
+	var e options
 	cmd := &cobra.Command{
 		Use:   "evidence DIR",
 		Short: "Keep what every member holds, before anything is repaired",
@@ -76,7 +76,7 @@ EXIT CODES
 	cmd.Flags().StringSliceVar(&e.admin, "admin", nil,
 		"admin address of a Parallax that has the incident, http://127.0.0.1:PORT or unix:///PATH; of several the "+
 			"first that answers")
-	e.flags(cmd.Flags(), system)
+	e.AddFlags(cmd.Flags(), system)
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {
 			return Usage("name one folder for the evidence: parallax evidence DIR")
@@ -89,54 +89,54 @@ EXIT CODES
 	return cmd
 }
 
-func (e *evidence) run(ctx context.Context, dir string, stdout, stderr io.Writer) error {
-	if err := e.readFlags(); err != nil {
+func (e *options) run(ctx context.Context, dir string, stdout, stderr io.Writer) error {
+	if err := e.Resolve(); err != nil {
 		return err
 	}
 	incident, err := e.incident()
 	if err != nil {
 		return err
 	}
-	shown := newProgress(stderr)
-	c, err := e.connect(ctx, shown)
+	shown := NewProgress(stderr)
+	c, err := e.Connect(ctx, shown)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	f, err := openFolder(dir, member.FormatID(c.Snapshot().Cluster))
+	f, err := Open(dir, member.FormatID(c.Snapshot().Cluster))
 	if err != nil {
 		return Usage("%w", err)
 	}
-	defer f.close()
-	if f.path != filepath.Clean(dir) {
-		shown.once(fmt.Sprintf("%s is complete, and stays as it is: what the members hold now goes to %s", dir, f.path))
+	defer f.Close()
+	if f.Path != filepath.Clean(dir) {
+		shown.Once(fmt.Sprintf("%s is complete, and stays as it is: what the members hold now goes to %s", dir, f.Path))
 	}
 	began := time.Now()
 	list := slices.SortedFunc(slices.Values(c.Snapshot().List()), func(a, b *pb.Member) int {
 		return strings.Compare(a.GetName(), b.GetName())
 	})
-	taken := connected{}
-	snapshots := snapshotEntries(c, list, f.path, e.rate, shown, taken)
-	err = f.fill(ctx, slices.Concat(statusEntries(c, list), incident, snapshots, []*kept{e.check(c, shown, stdout)}))
+	taken := snapshotSources{}
+	snapshots := snapshotEntries(c, list, f.Path, e.rate, shown, taken)
+	err = f.Fill(ctx, slices.Concat(statusEntries(c, list), incident, snapshots, []*Entry{e.check(c, shown, stdout)}))
 	if err == nil {
 		err = markTogether(ctx, f, taken)
 	}
 	if err != nil {
-		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("%s cannot be written: %w", f.path, err)}
+		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("%s cannot be written: %w", f.Path, err)}
 	}
-	shown.clear()
-	return f.tell(stdout, began, ctx.Err() != nil)
+	shown.Clear()
+	return f.Summarize(stdout, began, ctx.Err() != nil)
 }
 
-// memberEntry a listed member, which that fills if it answers.
-func memberEntry(c *connection, one *pb.Member, name string,
-	fill func(context.Context, *member.Member, io.Writer) error) *kept {
+// memberEntry is a file of a listed member, which fill writes if the member answers.
+func memberEntry(c *Cluster, one *pb.Member, name string,
+	fill func(context.Context, *member.Member, io.Writer) error) *Entry {
 	id := one.GetID()
-	return &kept{Path: folderOf(one) + "/" + name, Member: nameOf(c.Snapshot(), id),
-		write: func(ctx context.Context, w io.Writer) error {
+	return &Entry{Path: MemberDir(one) + "/" + name, Member: NameOf(c.Snapshot(), id),
+		Write: func(ctx context.Context, w io.Writer) error {
 			m := c.Snapshot().Member(id)
 			if p := c.Problem(id); p.Kind != "" {
-				return errors.New(c.says(p))
+				return errors.New(c.Describe(p))
 			} else if m == nil || !m.Seen().Reachable { // nil: it has just come
 				return errors.New("does not answer")
 			}
@@ -144,13 +144,13 @@ func memberEntry(c *connection, one *pb.Member, name string,
 		}}
 }
 
-// statusEntries that each member tells of itself. They cost nothing, and are others a moment later.
-func statusEntries(c *connection, list []*pb.Member) (files []*kept) {
+// statusEntries are what each member tells of itself. They cost nothing, and are others a moment later.
+func statusEntries(c *Cluster, list []*pb.Member) (files []*Entry) {
 	for _, one := range list {
 		add := func(file string, ask func(context.Context, *member.Member, io.Writer) error) {
 			files = append(files, memberEntry(c, one, file, func(ctx context.Context, m *member.Member, w io.Writer) error {
-				ctx, stop := context.WithTimeoutCause(ctx, silence,
-					fmt.Errorf("%s does not answer for %s", m.URL, silence))
+				ctx, stop := context.WithTimeoutCause(ctx, answerTimeout,
+					fmt.Errorf("%s does not answer for %s", m.URL, answerTimeout))
 				defer stop()
 				err := ask(ctx, m, w)
 				if err != nil && ctx.Err() != nil {
@@ -160,14 +160,14 @@ func statusEntries(c *connection, list []*pb.Member) (files []*kept) {
 			}))
 		}
 		add("status.json", func(ctx context.Context, m *member.Member, w io.Writer) error {
-			return written(w, m.Status(ctx))
+			return writeAnswer(w, m.Status(ctx))
 		})
 		if !one.GetIsLearner() { // which refuses them
 			add("members.json", func(ctx context.Context, m *member.Member, w io.Writer) error {
-				return written(w, m.MemberList(ctx))
+				return writeAnswer(w, m.MemberList(ctx))
 			})
 			add("leases.json", func(ctx context.Context, m *member.Member, w io.Writer) error {
-				return written(w, m.LeaseLeases(ctx))
+				return writeAnswer(w, m.LeaseLeases(ctx))
 			})
 		}
 		add("version.json", httpPage(c, "/version"))
@@ -176,8 +176,8 @@ func statusEntries(c *connection, list []*pb.Member) (files []*kept) {
 	return files
 }
 
-// written is an answer as etcdctl writes it with -w json.
-func written[T any](w io.Writer, a member.Response[T]) error {
+// writeAnswer writes an answer as etcdctl does with -w json.
+func writeAnswer[T any](w io.Writer, a member.Response[T]) error {
 	switch {
 	case a.Err != nil:
 		return errors.New(status.Convert(a.Err).Message())
@@ -187,14 +187,14 @@ func written[T any](w io.Writer, a member.Response[T]) error {
 	return Encoder(w, "  ").Encode(a.Body)
 }
 
-// httpPage that a member serves over HTTP.
-func httpPage(c *connection, path string) func(context.Context, *member.Member, io.Writer) error {
+// httpPage fetches a page that a member serves over HTTP.
+func httpPage(c *Cluster, path string) func(context.Context, *member.Member, io.Writer) error {
 	return func(ctx context.Context, m *member.Member, w io.Writer) error {
 		e, err := endpoint.Parse(endpoint.Server, m.URL)
 		if err != nil {
 			return err
 		}
-		return download(ctx, e, path, c.files, w)
+		return download(ctx, e, path, c.TLSFiles, w)
 	}
 }
 
@@ -210,7 +210,7 @@ func download(ctx context.Context, from endpoint.Endpoint, path string, files *c
 }
 
 // incident as a Parallax has it, if one is named.
-func (e *evidence) incident() (files []*kept, err error) {
+func (e *options) incident() (files []*Entry, err error) {
 	if len(e.admin) == 0 {
 		return nil, nil
 	}
@@ -218,7 +218,7 @@ func (e *evidence) incident() (files []*kept, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if !e.set.Changed("admin") { // of PARALLAX_LISTEN_ADMIN_URLS
+	if !e.Flags.Changed("admin") { // of PARALLAX_LISTEN_ADMIN_URLS
 		for i, one := range addresses {
 			addresses[i] = config.OnLoopback(one)
 		}
@@ -229,8 +229,8 @@ func (e *evidence) incident() (files []*kept, err error) {
 	}
 	for _, of := range [][2]string{{"incident.jsonl", "/v1/incident?after=0"},
 		{"incident-keys.jsonl", "/v1/incident/keys"}} {
-		files = append(files, &kept{Path: of[0], write: func(ctx context.Context, w io.Writer) error {
-			ctx, stop := context.WithTimeout(ctx, silence)
+		files = append(files, &Entry{Path: of[0], Write: func(ctx context.Context, w io.Writer) error {
+			ctx, stop := context.WithTimeout(ctx, answerTimeout)
 			defer stop()
 			var why []string
 			for _, one := range addresses {
@@ -248,44 +248,44 @@ func (e *evidence) incident() (files []*kept, err error) {
 	return files, nil
 }
 
-// snapshotEntries of all members, one after the other.
-func snapshotEntries(c *connection, list []*pb.Member, dir string, most int64, shown *progress,
-	taken connected) (files []*kept) {
+// snapshotEntries are the snapshots of all members, one after the other.
+func snapshotEntries(c *Cluster, list []*pb.Member, dir string, most int64, shown *Progress,
+	taken snapshotSources) (files []*Entry) {
 	for _, one := range list {
-		path := folderOf(one) + "/" + snapshotName
-		files = append(files, memberEntry(c, one, snapshotName,
+		path := MemberDir(one) + "/" + SnapshotName
+		files = append(files, memberEntry(c, one, SnapshotName,
 			func(ctx context.Context, m *member.Member, w io.Writer) error {
-				name, need := nameOf(c.Snapshot(), m.ID), m.Seen().Status.GetDbSize()
-				if err := room(dir, need); err != nil {
+				name, need := NameOf(c.Snapshot(), m.ID), m.Seen().Status.GetDbSize()
+				if err := checkFreeSpace(dir, need); err != nil {
 					return err
 				}
-				shown.once(fmt.Sprintf("%s: a snapshot of %s", name, size(need)))
+				shown.Once(fmt.Sprintf("%s: a snapshot of %s", name, FormatSize(need)))
 				taken.note(ctx, path, m)
 				return copySnapshot(ctx, m, w, most, func(came int64) {
-					shown.line(fmt.Sprintf("%s: %s of %s", name, size(came), size(need)))
+					shown.Update(fmt.Sprintf("%s: %s of %s", name, FormatSize(came), FormatSize(need)))
 				})
 			}))
 	}
 	return files
 }
 
-// connected are the members whose snapshots this run takes, by the snapshot's path, with what each said before.
-type connected map[string]before
+// snapshotSources are the members whose snapshots this run takes, by the snapshot's path, with what each said before.
+type snapshotSources map[string]statusBefore
 
-type before struct {
+type statusBefore struct {
 	*member.Member
 	status member.Response[*pb.StatusResponse]
 }
 
-func (c connected) note(ctx context.Context, path string, m *member.Member) {
-	ctx, stop := context.WithTimeout(ctx, silence)
+func (c snapshotSources) note(ctx context.Context, path string, m *member.Member) {
+	ctx, stop := context.WithTimeout(ctx, answerTimeout)
 	defer stop()
-	c[path] = before{m, m.Status(ctx)}
+	c[path] = statusBefore{m, m.Status(ctx)}
 }
 
 // markTogether notes which snapshots can be held against each other: those of members that were not restarted since, as a
 // restore does.
-func markTogether(ctx context.Context, f *folder, taken connected) error {
+func markTogether(ctx context.Context, f *Folder, taken snapshotSources) error {
 	run := 1
 	for _, k := range f.Files {
 		run = max(run, k.Together+1)
@@ -295,26 +295,26 @@ func markTogether(ctx context.Context, f *folder, taken connected) error {
 		if !now || k.Missing != "" {
 			continue
 		}
-		ctx, stop := context.WithTimeout(ctx, silence)
+		ctx, stop := context.WithTimeout(ctx, answerTimeout)
 		again := b.Status(ctx)
 		stop()
 		sound := func(a member.Response[*pb.StatusResponse]) bool { return a.Err == nil && !a.Changed && !a.Foreign }
 		if sound(b.status) && sound(again) && b.status.Epoch == again.Epoch {
-			k.together = together{Applied: b.status.Body.GetRaftAppliedIndex(), Together: run}
+			k.LogPosition = LogPosition{Applied: b.status.Body.GetRaftAppliedIndex(), Together: run}
 		}
 	}
-	return f.save()
+	return f.Save()
 }
 
-// room on the disk for a snapshot. As much again is left free: it may be the disk that etcd itself writes to.
-func room(dir string, need int64) error {
+// checkFreeSpace refuses a snapshot unless as much again stays free: it may be the disk that etcd itself writes to.
+func checkFreeSpace(dir string, need int64) error {
 	var disk syscall.Statfs_t
 	if err := syscall.Statfs(dir, &disk); err != nil {
 		return fmt.Errorf("nobody can tell how much room %s has: %w", dir, err)
 	}
 	if free := float64(disk.Bavail) * float64(disk.Bsize); free < 2*float64(need) {
 		return fmt.Errorf("the snapshot takes %s, as much again is to stay free, and %s has room for %s: make room, "+
-			"or name a folder on another disk", size(need), dir, size(int64(free)))
+			"or name a folder on another disk", FormatSize(need), dir, FormatSize(int64(free)))
 	}
 	return nil
 }
@@ -333,7 +333,7 @@ func copySnapshot(ctx context.Context, m *member.Member, w io.Writer, most int64
 	}
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	watch := time.AfterFunc(silence, func() { stop(fmt.Errorf("%s sent nothing for %s", m.URL, silence)) })
+	watch := time.AfterFunc(answerTimeout, func() { stop(fmt.Errorf("%s sent nothing for %s", m.URL, answerTimeout)) })
 	defer watch.Stop()
 	stream, err := m.Snapshot(ctx)
 	var (
@@ -342,7 +342,7 @@ func copySnapshot(ctx context.Context, m *member.Member, w io.Writer, most int64
 	)
 	for sum := sha256.New(); err == nil; {
 		var part *pb.SnapshotResponse
-		watch.Reset(silence)
+		watch.Reset(answerTimeout)
 		part, err = stream.Recv()
 		watch.Stop()
 		if errors.Is(err, io.EOF) {
@@ -369,8 +369,8 @@ func copySnapshot(ctx context.Context, m *member.Member, w io.Writer, most int64
 }
 
 // check of all keys. Who was missing then is not looked for again: the snapshots tell.
-func (e *evidence) check(c *connection, shown *progress, stdout io.Writer) *kept {
-	return &kept{Path: resultName, write: func(ctx context.Context, w io.Writer) error {
+func (e *options) check(c *Cluster, shown *Progress, stdout io.Writer) *Entry {
+	return &Entry{Path: ResultName, Write: func(ctx context.Context, w io.Writer) error {
 		headline, err := WriteJSON(ctx, c, w, e.rate, evidenceKeys, shown)
 		if headline != "" {
 			_, _ = fmt.Fprintln(stdout, headline) // whoever reads it may have had enough

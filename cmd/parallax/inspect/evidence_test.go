@@ -25,17 +25,17 @@ func gather(t *testing.T, args ...string) (code int, stdout string) {
 	t.Helper()
 	var out strings.Builder
 	// the last one holds
-	err := execute(t.Context(), Evidence(System{}, &out, io.Discard), append([]string{"--wait=1m"}, args...)...)
+	err := Execute(t.Context(), Evidence(System{}, &out, io.Discard), append([]string{"--wait=1m"}, args...)...)
 	if out.Len() == 0 && err != nil {
 		out.WriteString(err.Error())
 	}
-	return exitCode(err), out.String()
+	return ExitCode(err), out.String()
 }
 
 // withDatabases are members with something to take a snapshot of. They serve no HTTP/1, so version and metrics are
 // never had of them.
 func withDatabases(t *testing.T) *membertest.Cluster {
-	c := clusterOf(t)
+	c := ClusterOf(t)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) { m.DB = []byte("database of " + m.URL) })
 	}
@@ -116,13 +116,13 @@ func TestEvidenceOfWhoComesLater(t *testing.T) {
 	code, out := gather(t, "--endpoints", c.URLs()[0], "--wait", "1s", dir)
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	if last := lines[len(lines)-1]; code != 3 || !strings.HasPrefix(last, "INCOMPLETE: ") ||
-		!strings.Contains(last, ", C are missing") || len(snapshotsIn(t, dir)) != 2 {
+		!strings.Contains(last, ", C are missing") || len(SnapshotsIn(t, dir)) != 2 {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	c.Members[0].Change(func(m *membertest.Member) { m.DB = []byte("after the repair") })
 	c.Members[2].Restart(t)
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	all := snapshotsIn(t, dir)
+	all := SnapshotsIn(t, dir)
 	if len(all) != 3 || slices.ContainsFunc(all, func(db string) bool {
 		return !strings.HasPrefix(db, "database of ")
 	}) {
@@ -135,10 +135,10 @@ func TestEvidenceThatWasRemoved(t *testing.T) {
 	t.Parallel()
 	c, dir := withDatabases(t), t.TempDir()
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	if err := os.Remove(filepath.Join(dir, "A-1", snapshotName)); err != nil {
+	if err := os.Remove(filepath.Join(dir, "A-1", SnapshotName)); err != nil {
 		t.Fatal(err)
 	}
-	if _, out := gather(t, "--endpoints", c.URLs()[0], dir); len(snapshotsIn(t, dir)) != 3 {
+	if _, out := gather(t, "--endpoints", c.URLs()[0], dir); len(SnapshotsIn(t, dir)) != 3 {
 		t.Errorf("A was not asked again:\n%s", out)
 	}
 }
@@ -149,39 +149,39 @@ func TestEvidenceThatWasNotNoted(t *testing.T) {
 	t.Parallel()
 	c, dir := withDatabases(t), t.TempDir()
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	f, err := openFolder(dir, "64")
+	f, err := Open(dir, "64")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, k := range f.Files {
 		k.Missing = "not taken yet"
 	}
-	err = f.save()
-	if f.close(); err != nil {
+	err = f.Save()
+	if f.Close(); err != nil {
 		t.Fatal(err)
 	}
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) { m.DB = []byte("after the repair") })
 	}
 	gather(t, "--endpoints", c.URLs()[0], dir)
-	if all := snapshotsIn(t, dir); len(all) != 3 ||
+	if all := SnapshotsIn(t, dir); len(all) != 3 ||
 		slices.ContainsFunc(all, func(db string) bool { return !strings.HasPrefix(db, "database of ") }) {
 		t.Errorf("it was taken again: %q", all)
 	}
 	if m, err := manifestOf(t, dir); err != nil ||
-		slices.ContainsFunc(m.Files, func(k *kept) bool { return k.Missing == "not taken yet" }) {
+		slices.ContainsFunc(m.Files, func(k *Entry) bool { return k.Missing == "not taken yet" }) {
 		t.Errorf("%v, %+v", err, m.Files)
 	}
 }
 
-func manifestOf(t *testing.T, dir string) (manifest, error) {
+func manifestOf(t *testing.T, dir string) (Manifest, error) {
 	t.Helper()
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer root.Close()
-	return readManifest(root)
+	return ReadManifest(root)
 }
 
 // A folder of evidence is compared as it was taken, and where there is nothing to compare that is said.
@@ -189,7 +189,7 @@ func TestCheckOfEvidence(t *testing.T) {
 	t.Parallel()
 	c, dir := withDatabases(t), t.TempDir()
 	for _, m := range c.Members {
-		db, err := os.ReadFile(backupOf(t, "db", snapshottest.Store{Records: records(), Copy: true}))
+		db, err := os.ReadFile(BackupOf(t, "db", snapshottest.Store{Records: Records(), Copy: true}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -206,8 +206,8 @@ func TestCheckOfEvidence(t *testing.T) {
 	if code, _ := Run(t, Check, dir, "--changes"); code != 2 {
 		t.Errorf("--changes of a folder: exit %d", code)
 	}
-	if err := os.Rename(backupOf(t, "db", snapshottest.Store{Records: records(record("/new", "", 12))}),
-		filepath.Join(dir, "B-2", snapshotName)); err != nil {
+	if err := os.Rename(BackupOf(t, "db", snapshottest.Store{Records: Records(Record("/new", "", 12))}),
+		filepath.Join(dir, "B-2", SnapshotName)); err != nil {
 		t.Fatal(err)
 	}
 	if code, out := Run(t, Check, dir); code != 3 || !strings.Contains(out, "B-2/snapshot.db is not as it was taken") {
@@ -219,13 +219,13 @@ func TestCheckOfEvidence(t *testing.T) {
 // consistent cluster all the same.
 func TestEvidenceOfMembersThatDiffer(t *testing.T) {
 	t.Parallel()
-	c, dir := clusterOf(t, 7), t.TempDir()
+	c, dir := ClusterOf(t, 7), t.TempDir()
 	for i, m := range c.Members {
-		held := records(record("/k2", "", 12))
+		held := Records(Record("/k2", "", 12))
 		if i == 2 {
-			held = records()
+			held = Records()
 		}
-		db, err := os.ReadFile(backupOf(t, "db", snapshottest.Store{Records: held, Copy: true}))
+		db, err := os.ReadFile(BackupOf(t, "db", snapshottest.Store{Records: held, Copy: true}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -265,14 +265,14 @@ func TestEvidenceOfOneMoment(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			members, dir := clusterOf(t), t.TempDir()
+			members, dir := ClusterOf(t), t.TempDir()
 			for i, m := range members.Members {
-				store := snapshottest.Store{Records: records(record("/k2", "", 12)), Copy: true,
+				store := snapshottest.Store{Records: Records(Record("/k2", "", 12)), Copy: true,
 					Members: []string{"1", "2", "3"}, More: snapshottest.Entry(20)}
 				if i == 0 {
-					store.Records = records()
+					store.Records = Records()
 				}
-				db, err := os.ReadFile(backupOf(t, "db", store))
+				db, err := os.ReadFile(BackupOf(t, "db", store))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -298,15 +298,15 @@ func TestEvidenceOfOneMoment(t *testing.T) {
 }
 
 func emptyEvidence(t *testing.T) string {
-	f, err := openFolder(t.TempDir(), "1")
+	f, err := Open(t.TempDir(), "1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer f.close()
-	if err := f.save(); err != nil {
+	defer f.Close()
+	if err := f.Save(); err != nil {
 		t.Fatal(err)
 	}
-	return f.path
+	return f.Path
 }
 
 // Where it is cut off before anything was taken, the folder is known as one of evidence all the same.
@@ -317,7 +317,7 @@ func TestEvidenceThatIsCutOffAtOnce(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var out strings.Builder
-	_ = execute(ctx, Evidence(System{}, &out, &said{until: "(--wait)", then: cancel}), "--endpoints", c.URLs()[0],
+	_ = Execute(ctx, Evidence(System{}, &out, &Trigger{On: "(--wait)", Do: cancel}), "--endpoints", c.URLs()[0],
 		"--wait", "1m", dir)
 	if m, err := manifestOf(t, dir); err != nil || len(m.Files) < 10 ||
 		!strings.Contains(out.String(), "INCOMPLETE: interrupted, ") {
@@ -338,7 +338,7 @@ func TestEvidenceThatIsDamagedOnItsWay(t *testing.T) {
 	})
 	if code, out := gather(t, "--endpoints", c.URLs()[0], dir); code != 3 ||
 		!strings.Contains(out, "/snapshot.db: what "+c.URLs()[1]+" sent does not fit its checksum") ||
-		len(snapshotsIn(t, dir)) != 2 {
+		len(SnapshotsIn(t, dir)) != 2 {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 }
@@ -383,7 +383,7 @@ func TestEvidenceLogsIn(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, out := gather(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file", password,
-		dir); len(snapshotsIn(t, dir)) != 3 {
+		dir); len(SnapshotsIn(t, dir)) != 3 {
 		t.Errorf("not all have given a snapshot:\n%s", out)
 	}
 }
@@ -398,7 +398,7 @@ func TestEvidenceOfTheParallaxBeside(t *testing.T) {
 	_, port, _ := strings.Cut(strings.TrimPrefix(parallax.URL, "http://"), ":")
 	dir := t.TempDir()
 	environ := []string{"PARALLAX_LISTEN_ADMIN_URLS=https://0.0.0.0:" + port}
-	err := execute(t.Context(), Evidence(System{Environ: environ}, io.Discard, io.Discard), "--endpoints",
+	err := Execute(t.Context(), Evidence(System{Environ: environ}, io.Discard, io.Discard), "--endpoints",
 		withDatabases(t).URLs()[0], dir)
 	if _, missing := os.Stat(filepath.Join(dir, "incident.jsonl")); missing != nil {
 		t.Errorf("%v, %v", err, missing)

@@ -35,8 +35,8 @@ type file struct {
 	Keys     int64  `json:"keys"`
 	Checksum bool   `json:"checksum"` // it has one, and it fits
 
-	Taken    time.Time `json:"taken,omitzero"` // as evidence
-	together           // … with others
+	Taken       time.Time `json:"taken,omitzero"` // as evidence
+	LogPosition           // … with others
 
 	*History
 
@@ -53,14 +53,14 @@ func (f *file) text() string {
 		sealed = "a copy without a checksum"
 	}
 	if !f.Taken.IsZero() {
-		sealed += ", taken at " + minute(f.Taken)
+		sealed += ", taken at " + FormatTime(f.Taken)
 	}
-	return fmt.Sprintf("%s: %s at revision %d, %s, %s", Plain(f.File), count(f.Keys, "key"), f.Revision,
-		size(f.Size), sealed)
+	return fmt.Sprintf("%s: %s at revision %d, %s, %s", Plain(f.File), Plural(f.Keys, "key"), f.Revision,
+		FormatSize(f.Size), sealed)
 }
 
-// notFiles refuses arguments that name no file: mostly keys as etcdctl takes them.
-func notFiles(cmd *cobra.Command, args []string) error {
+// requireFiles refuses arguments that name no file: mostly keys as etcdctl takes them.
+func requireFiles(cmd *cobra.Command, args []string) error {
 	for _, path := range args {
 		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
 			return Usage("there is no file %s: %s takes snapshot files, keys as --prefix=KEY, and addresses as "+
@@ -71,7 +71,7 @@ func notFiles(cmd *cobra.Command, args []string) error {
 }
 
 // openFiles opens the snapshot files of the command line, or of a folder with evidence. Close them.
-func (o *comparison) openFiles(ctx context.Context, paths []string, shown *progress) (files []*file, err error) {
+func (o *comparison) openFiles(ctx context.Context, paths []string, shown *Progress) (files []*file, err error) {
 	if len(paths) == 1 && isFolder(paths[0]) {
 		return o.openEvidence(ctx, paths[0], shown)
 	}
@@ -82,11 +82,11 @@ func (o *comparison) openFiles(ctx context.Context, paths []string, shown *progr
 }
 
 // openFile reads a snapshot file as a whole. Most of its keys stand in the others, too.
-func (o *comparison) openFile(ctx context.Context, path string, others []*file, shown *progress) *file {
+func (o *comparison) openFile(ctx context.Context, path string, others []*file, shown *Progress) *file {
 	const quick = 256 << 20
 	debug.SetGCPercent(25) // most of the memory says where the keys lie in the files, and stays
 	if info, err := os.Stat(path); err == nil && info.Size() > quick {
-		shown.once(fmt.Sprintf("reading %s, %s", Plain(path), size(info.Size())))
+		shown.Once(fmt.Sprintf("reading %s, %s", Plain(path), FormatSize(info.Size())))
 	}
 	var other *snapshot.File
 	if others = readable(others); len(others) > 0 {
@@ -95,10 +95,10 @@ func (o *comparison) openFile(ctx context.Context, path string, others []*file, 
 	f, err := snapshot.Open(ctx, path, other)
 	if err != nil {
 		bad, known := errors.AsType[*snapshot.Error](err)
-		return &file{File: path, Problem: stopped(ctx, err), damaged: known && bad.Bad}
+		return &file{File: path, Problem: failureReason(ctx, err), damaged: known && bad.Bad}
 	}
 	key, n := f.Unleased(o.span())
-	return &file{File: path, Size: f.Size, Revision: f.Revision, Keys: f.Keys(everything), Checksum: f.Sealed, store: f,
+	return &file{File: path, Size: f.Size, Revision: f.Revision, Keys: f.Keys(allKeys), Checksum: f.Sealed, store: f,
 		unleased: key, unleasedKeys: n}
 }
 
@@ -123,11 +123,11 @@ func asMembers(files ...*file) *member.Snapshot {
 	return p
 }
 
-var everything = compare.Range{Key: []byte{0}, End: []byte{0}}
+var allKeys = compare.Range{Key: []byte{0}, End: []byte{0}}
 
 // span of all keys that are selected.
 func (s selection) span() compare.Range {
-	r := everything
+	r := allKeys
 	if len(s.prefix) > 0 {
 		if r.Key = s.prefix; scrub.Successor(s.prefix) != nil {
 			r.End = scrub.Successor(s.prefix)
@@ -141,7 +141,7 @@ func (s selection) span() compare.Range {
 
 // compareFiles compares snapshot files with each other, without a cluster.
 func (o *comparison) compareFiles(ctx context.Context, files []*file, stdout io.Writer) error {
-	if _, err := config.TakeVariables(o.set, o.Environ, "redact-keys"); err != nil {
+	if _, err := config.TakeVariables(o.Flags, o.Environ, "redact-keys"); err != nil {
 		return Usage("%w", err)
 	}
 	found, err := o.newListing(stdout)
@@ -155,26 +155,26 @@ func (o *comparison) compareFiles(ctx context.Context, files []*file, stdout io.
 	} else {
 		unproved, err = o.compareReadable(ctx, files, found, v)
 	}
-	v.found(found)
+	v.addDifferences(found)
 	if unproved != nil && found.count() == 0 {
 		was := v.Verdict
-		found.take(unproved)
-		v.found(found)
+		found.merge(unproved)
+		v.addDifferences(found)
 		v.Verdict = was
 	}
-	v.part(o.selection, nil, found.mask)
+	v.setSelection(o.selection, nil, found.mask)
 	if err != nil {
-		v.because("%s", stopped(ctx, err))
+		v.inconclusive("%s", failureReason(ctx, err))
 	}
 	if o.differed && v.Verdict == compare.Consistent.String() {
-		v.because("the members differed when this was taken, as %s says, and their snapshots do not show it",
-			resultName)
+		v.inconclusive("the members differed when this was taken, as %s says, and their snapshots do not show it",
+			ResultName)
 	}
 	if o.differed {
 		v.Notes = append(v.Notes, "The members differed then. What to do next: parallax diagnose")
 	}
-	v.aboutFiles(found.mask)
-	return v.end(stdout, o.output, found.unwritten)
+	v.judgeFiles(found.mask)
+	return v.finish(stdout, o.output, found.unwritten)
 }
 
 // compareReadable compares each two of them at the newest revision that both hold, or else by their history. unproved
@@ -188,7 +188,7 @@ func (o *comparison) compareReadable(ctx context.Context, files []*file, found *
 		return nil, o.compareValues(ctx, files, files[i], newest, found, v)
 	}
 	if len(o.prefix)+len(o.from) == 0 {
-		v.besideFiles(files)
+		v.compareBesideKeys(files)
 	}
 	keys := o.span()
 	alone := newest.store.Since(keys, before.Revision)
@@ -197,10 +197,10 @@ func (o *comparison) compareReadable(ctx context.Context, files []*file, found *
 		f := byRevision[i]
 		if group := withRevision(files, f.Revision); len(group) > 1 && f.Revision != keys.Revision {
 			keys.Revision = f.Revision
-			err = snapshot.Together(ctx, stores(group), keys, v.compared(group, found))
+			err = snapshot.Together(ctx, stores(group), keys, v.onPage(group, found))
 		}
 	}
-	v.ends(byRevision)
+	v.noteEnds(byRevision)
 	for _, f := range byRevision {
 		if err == nil && !newest.store.Holds(f.Revision) {
 			err = o.compareHistory(ctx, f, newest, found, v)
@@ -209,16 +209,17 @@ func (o *comparison) compareReadable(ctx context.Context, files []*file, found *
 	switch {
 	case err != nil, v.Revisions != nil:
 	case found.count() > 0:
-		err = v.histories(ctx, files, newest, o.span())
+		err = v.compareHistories(ctx, files, newest, o.span())
 	case alone > 0 && unproved == nil:
-		v.because("%s, written after revision %d, can be compared with no other file: only %s has what is newer",
-			count(alone, "key"), before.Revision, Plain(newest.File))
+		v.inconclusive("%s, written after revision %d, can be compared with no other file: only %s has what is newer",
+			Plural(alone, "key"), before.Revision, Plain(newest.File))
 	}
 	return unproved, err
 }
 
-// ends of files that others go on after. They may have been taken before, or of a member that skipped a write.
-func (v *verdict) ends(files []*file) {
+// noteEnds names the files that end before others. They may have been taken earlier, or of a member that skipped a
+// write.
+func (v *verdict) noteEnds(files []*file) {
 	var ends []string
 	for _, f := range files {
 		if f.Revision < v.Revision && len(v.Revisions) == 0 {
@@ -243,8 +244,8 @@ func withRevision(files []*file, revision int64) []*file {
 	return slices.DeleteFunc(slices.Clone(files), func(f *file) bool { return !f.store.Holds(revision) })
 }
 
-// compared is told of each page on which files were compared.
-func (v *verdict) compared(files []*file, found *listing) func(compare.Result) {
+// onPage is told of each page on which files were compared.
+func (v *verdict) onPage(files []*file, found *listing) func(compare.Result) {
 	names, keys := asMembers(files...), int64(0)
 	return func(res compare.Result) {
 		v.Pages++
@@ -263,7 +264,7 @@ func (v *verdict) compared(files []*file, found *listing) func(compare.Result) {
 // compareValues compares files of two clusters, which have no revisions in common.
 func (o *comparison) compareValues(ctx context.Context, files []*file, one, other *file, found *listing,
 	v *verdict) error {
-	err := snapshot.Newest(ctx, stores(files), o.span(), true, v.compared(files, found))
+	err := snapshot.Newest(ctx, stores(files), o.span(), true, v.onPage(files, found))
 	v.Revision = 0
 	v.Notes = append(v.Notes, fmt.Sprintf("%s and %s have no member in common: they are of two clusters, or the "+
 		"cluster was restored in between. "+
@@ -286,16 +287,16 @@ func (o *comparison) compareEntries(ctx context.Context, files []*file, found *l
 				}
 				return is
 			})
-			if sides := standings(group); len(sides) > 1 {
+			if sides := groupByRevision(group); len(sides) > 1 {
 				to := found
 				if i == 0 {
-					v.drifted(group, sides)
+					v.addDrift(group, sides)
 				} else {
 					unproved = newListing(found.limit, found.hashKey, found.mask)
 					to = unproved
-					v.because("%s", maybeSkipped(sides, first))
+					v.inconclusive("%s", maybeSkipped(sides, first))
 				}
-				if err := snapshot.Newest(ctx, stores(group), o.span(), false, v.compared(group, to)); err != nil {
+				if err := snapshot.Newest(ctx, stores(group), o.span(), false, v.onPage(group, to)); err != nil {
 					return nil, err
 				}
 			}
@@ -304,23 +305,23 @@ func (o *comparison) compareEntries(ctx context.Context, files []*file, found *l
 	return unproved, nil
 }
 
-// standings of files, by revision.
-func standings(files []*file) (sides []standing) {
+// groupByRevision groups files by the revision at which they end.
+func groupByRevision(files []*file) (sides []revisionGroup) {
 	for _, f := range files {
-		i := slices.IndexFunc(sides, func(s standing) bool { return s.Revision == f.Revision })
+		i := slices.IndexFunc(sides, func(s revisionGroup) bool { return s.Revision == f.Revision })
 		if i < 0 {
-			i, sides = len(sides), append(sides, standing{Revision: f.Revision})
+			i, sides = len(sides), append(sides, revisionGroup{Revision: f.Revision})
 		}
 		sides[i].Members = append(sides[i].Members, Plain(f.File))
 	}
 	return sides
 }
 
-// drifted notes that members stood at different revisions after one entry of the log.
-func (v *verdict) drifted(files []*file, sides []standing) {
+// addDrift notes that members stood at different revisions after one entry of the log.
+func (v *verdict) addDrift(files []*file, sides []revisionGroup) {
 	v.Verdict, v.Revisions = compare.Divergent.String(), sides
 	v.Beside = append(v.Beside, besideKeys{What: diagnose.Revisions, Verdict: v.Verdict, Differing: 1,
-		Differences: []apart{}})
+		Differences: []besideDifference{}})
 	var members [][]string
 	for _, s := range sides {
 		members = append(members, s.Members)
@@ -336,7 +337,7 @@ func notOfQuorum(sides [][]string, all int) (others []string) {
 	return others
 }
 
-func maybeSkipped(sides []standing, f *file) string {
+func maybeSkipped(sides []revisionGroup, f *file) string {
 	var at []string
 	for _, s := range sides {
 		at = append(at, fmt.Sprintf("%s: %d", strings.Join(s.Members, ", "), s.Revision))
@@ -350,9 +351,9 @@ func maybeSkipped(sides []standing, f *file) string {
 	return text
 }
 
-// histories of files that differ. After a restore revisions are used twice, and after a member skipped an entry of the
-// log they are not the same on all: such files have nothing in common from there on.
-func (v *verdict) histories(ctx context.Context, files []*file, newest *file, keys compare.Range) error {
+// compareHistories looks where files that differ have parted. After a restore revisions are used twice, and after a
+// member skipped an entry of the log they are not the same on all: such files have nothing in common from there on.
+func (v *verdict) compareHistories(ctx context.Context, files []*file, newest *file, keys compare.Range) error {
 	for _, f := range files {
 		keys.Revision = min(f.Revision, newest.Revision)
 		if f == newest || !newest.store.Holds(keys.Revision) { // that was compared by its history already
@@ -380,15 +381,15 @@ func (v *verdict) histories(ctx context.Context, files []*file, newest *file, ke
 		case err != nil:
 			return err
 		case h.Left():
-			v.because("%s", parted(f, newest, h.Common(), shift.By()))
+			v.inconclusive("%s", describeFork(f, newest, h.Common(), shift.By()))
 		}
 	}
 	return nil
 }
 
-// parted says why two files have nothing in common after some revision. That somebody restored the cluster is said
-// where the files tell, and is no excuse elsewhere.
-func parted(one, other *file, common, shift int64) string {
+// describeFork says why two files have nothing in common after some revision. That somebody restored the cluster is
+// said where the files tell, and is no excuse elsewhere.
+func describeFork(one, other *file, common, shift int64) string {
 	if shift < 0 {
 		one, other, shift = other, one, -shift
 	}
@@ -401,7 +402,7 @@ func parted(one, other *file, common, shift int64) string {
 		return fmt.Sprintf("%s. What is newer is mostly the same, but %s later in %s: "+
 			"a member skipped an entry of the log, or applied one twice. "+
 			"Only a cluster that was restored in between, and given the same writes again, looks like that, too",
-			alike, count(shift, "revision"), b)
+			alike, Plural(shift, "revision"), b)
 	}
 	return alike + newer + ". If they are of one cluster, and it was not restored in between, one of them is damaged"
 }
@@ -429,29 +430,29 @@ func (o *comparison) compareHistory(ctx context.Context, f, newest *file, found 
 	return err
 }
 
-// stopped is why something did not come to its end.
-func stopped(ctx context.Context, err error) string {
+// failureReason is why something did not come to its end.
+func failureReason(ctx context.Context, err error) string {
 	if ctx.Err() != nil {
 		return "interrupted"
 	}
 	return err.Error()
 }
 
-// aboutFiles says why some of them are not good, or cannot be known to be.
-func (v *verdict) aboutFiles(mask *redact.Mask) {
+// judgeFiles makes the verdict worse for files that are not good, or cannot be known to be.
+func (v *verdict) judgeFiles(mask *redact.Mask) {
 	for _, f := range v.Files {
 		switch {
 		case f.Problem != "" && len(v.Files) == 1:
 			v.Says, v.Verdict = Plain(f.File)+" "+f.Problem, compare.Inconclusive.String()
 		case f.Problem != "":
-			v.because("%s %s", Plain(f.File), f.Problem)
+			v.inconclusive("%s %s", Plain(f.File), f.Problem)
 		case !f.Checksum:
-			v.because("%s is a member's database, without a checksum: it counts only if etcd was stopped, also while "+
+			v.inconclusive("%s is a member's database, without a checksum: it counts only if etcd was stopped, also while "+
 				"it was copied", Plain(f.File))
 		}
 		if f.store != nil {
-			v.aboutMembers(f)
-			v.aboutLeases(f, mask)
+			v.judgeMemberList(f)
+			v.judgeLeases(f, mask)
 		}
 		if f.damaged {
 			v.Verdict = compare.Divergent.String()

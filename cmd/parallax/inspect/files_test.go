@@ -29,108 +29,108 @@ func alone(is func(*membertest.Member)) func(*membertest.Member) {
 
 func TestCheckOfABackup(t *testing.T) {
 	t.Parallel()
-	changed, created, deleted := record("/k/1", "new", 12), record("/new", "new", 13),
+	changed, created, deleted := Record("/k/1", "new", 12), Record("/new", "new", 13),
 		&mvccpb.KeyValue{Key: []byte("/k/2"), ModRevision: 14}
-	now := records(changed, created, deleted)
-	backup := snapshottest.Store{Records: records()}
-	bad := records()
-	bad[4] = record("/k/4", "another secret", 6)
-	third := records()
-	third[4] = record("/k/4", "a third secret", 6)
+	now := Records(changed, created, deleted)
+	backup := snapshottest.Store{Records: Records()}
+	bad := Records()
+	bad[4] = Record("/k/4", "another secret", 6)
+	third := Records()
+	third[4] = Record("/k/4", "a third secret", 6)
 	// restored from a backup of revision 9 …
-	lower := records()[:8]
+	lower := Records()[:8]
 	// … and written to since
-	restored := slices.Concat(lower, []*mvccpb.KeyValue{record("/k/0", "other", 10), record("/x", "", 11),
-		record("/y", "", 12)})
+	restored := slices.Concat(lower, []*mvccpb.KeyValue{Record("/k/0", "other", 10), Record("/x", "", 11),
+		Record("/y", "", 12)})
 	for name, c := range map[string]struct {
 		file    snapshottest.Store
 		members []func(*membertest.Member)
 		code    int
 		want    []string
 	}{
-		"changed since": {backup, []func(*membertest.Member){past(14, 0, now...), past(14, 0, now...),
-			past(14, 0, now...)}, 0, []string{
+		"changed since": {backup, []func(*membertest.Member){AtRevision(14, 0, now...), AtRevision(14, 0, now...),
+			AtRevision(14, 0, now...)}, 0, []string{
 			"CONSISTENT: 8 of 10 keys in ",
 			" are still in the cluster, and all are alike; the others were changed since, and were alike at revision 11",
 			"now would undo 3 changes (--changes", "--data-dir DATA_DIR --bump-revision 1000000003 --mark-compacted\n",
 			"go on above 14, ",
 		}},
 		"changed since, and compacted": {backup,
-			[]func(*membertest.Member){past(14, 14, now...), past(14, 14, now...), past(14, 14, now...)}, 0,
+			[]func(*membertest.Member){AtRevision(14, 14, now...), AtRevision(14, 14, now...), AtRevision(14, 14, now...)}, 0,
 			[]string{"; the others were changed since ("}},
-		"as it is": {backup, []func(*membertest.Member){past(11, 0, records()...), past(11, 0, records()...),
-			past(11, 0, records()...)}, 0, []string{"CONSISTENT: all 10 keys in "}},
-		"one member": {backup, []func(*membertest.Member){past(14, 0, now...)}, 0,
+		"as it is": {backup, []func(*membertest.Member){AtRevision(11, 0, Records()...), AtRevision(11, 0, Records()...),
+			AtRevision(11, 0, Records()...)}, 0, []string{"CONSISTENT: all 10 keys in "}},
+		"one member": {backup, []func(*membertest.Member){AtRevision(14, 0, now...)}, 0,
 			[]string{"CONSISTENT: 8 of 10 keys in "}},
 		"another value": {snapshottest.Store{Records: bad},
-			[]func(*membertest.Member){past(14, 14, now...), past(14, 14, now...), past(14, 14, now...)}, 1,
+			[]func(*membertest.Member){AtRevision(14, 14, now...), AtRevision(14, 14, now...), AtRevision(14, 14, now...)}, 1,
 			[]string{"  /k/4: other value on ", "DIVERGENT: 1 key differs between "}},
 		"of a member that differs": {snapshottest.Store{Records: bad},
-			[]func(*membertest.Member){past(11, 11, bad...), past(11, 11, records()...), past(11, 11, records()...)},
+			[]func(*membertest.Member){AtRevision(11, 11, bad...), AtRevision(11, 11, Records()...), AtRevision(11, 11, Records()...)},
 			1, []string{
 				"  /k/4: other value on A\n", "DIVERGENT: 1 key differs of 10 compared on 3 members, each on A (",
 				"was made from A, which differs from the others\n",
 			}},
 		"of a member that agrees": {backup,
-			[]func(*membertest.Member){past(11, 11, bad...), past(11, 11, records()...), past(11, 11, records()...)}, 1,
+			[]func(*membertest.Member){AtRevision(11, 11, bad...), AtRevision(11, 11, Records()...), AtRevision(11, 11, Records()...)}, 1,
 			[]string{"holds the same as B, C, and not the same as A\n"}},
 		"of one that differs, since": {snapshottest.Store{Records: bad},
-			[]func(*membertest.Member){past(12, 12, append(slices.Clone(bad), record("/new", "", 12))...),
-				past(12, 12, records(record("/new", "", 12))...), past(12, 12, records(record("/new", "", 12))...)},
+			[]func(*membertest.Member){AtRevision(12, 12, append(slices.Clone(bad), Record("/new", "", 12))...),
+				AtRevision(12, 12, Records(Record("/new", "", 12))...), AtRevision(12, 12, Records(Record("/new", "", 12))...)},
 			1, []string{
 				"was made from A, which differs from the others\n",
 			}},
-		"of one that has more": {snapshottest.Store{Records: records(record("/ghost", "", 11))},
-			[]func(*membertest.Member){past(12, 12, records(record("/ghost", "", 11), record("/new", "", 12))...),
-				past(12, 12, records(record("/new", "", 12))...), past(12, 12, records(record("/new", "", 12))...)},
+		"of one that has more": {snapshottest.Store{Records: Records(Record("/ghost", "", 11))},
+			[]func(*membertest.Member){AtRevision(12, 12, Records(Record("/ghost", "", 11), Record("/new", "", 12))...),
+				AtRevision(12, 12, Records(Record("/new", "", 12))...), AtRevision(12, 12, Records(Record("/new", "", 12))...)},
 			1, []string{
 				" holds the same as A, and may have been made from there\n",
 			}},
 		"of one of two": {snapshottest.Store{Records: bad},
-			[]func(*membertest.Member){past(11, 11, bad...), past(11, 11, records()...)}, 1,
+			[]func(*membertest.Member){AtRevision(11, 11, bad...), AtRevision(11, 11, Records()...)}, 1,
 			[]string{"holds the same as A, and not the same as B\n"}},
 		"of none of those": {snapshottest.Store{Records: third},
-			[]func(*membertest.Member){past(11, 11, bad...), past(11, 11, records()...), past(11, 11, records()...)}, 1,
+			[]func(*membertest.Member){AtRevision(11, 11, bad...), AtRevision(11, 11, Records()...), AtRevision(11, 11, Records()...)}, 1,
 			[]string{"\n1 key differs between "}},
-		"restored": {backup, []func(*membertest.Member){past(12, 9, restored...), past(12, 9, restored...),
-			past(12, 9, restored...)}, 3, []string{
+		"restored": {backup, []func(*membertest.Member){AtRevision(12, 9, restored...), AtRevision(12, 9, restored...),
+			AtRevision(12, 9, restored...)}, 3, []string{
 			"INCONCLUSIVE: the cluster has left the history of ", " after revision 9: ",
 			"it may be the only copy of what was lost",
 		}},
 		"gone back": {backup,
-			[]func(*membertest.Member){past(9, 9, lower...), past(9, 9, lower...), past(9, 9, lower...)}, 3,
+			[]func(*membertest.Member){AtRevision(9, 9, lower...), AtRevision(9, 9, lower...), AtRevision(9, 9, lower...)}, 3,
 			[]string{" after revision 9: "}},
 		"gone back, as a minority says": {backup,
-			[]func(*membertest.Member){past(9, 9, lower...), alone(past(9, 9, lower...)), alone(past(9, 9, lower...))},
+			[]func(*membertest.Member){AtRevision(9, 9, lower...), alone(AtRevision(9, 9, lower...)), alone(AtRevision(9, 9, lower...))},
 			3, []string{"perhaps they lag"}},
-		"lagging": {backup, []func(*membertest.Member){alone(past(9, 9, lower...)), alone(past(9, 9, lower...)),
-			alone(past(9, 9, lower...))}, 3, []string{"perhaps they lag"}},
-		"a copy": {snapshottest.Store{Records: records(), Copy: true},
-			[]func(*membertest.Member){past(11, 0, records()...), past(11, 0, records()...)}, 3,
+		"lagging": {backup, []func(*membertest.Member){alone(AtRevision(9, 9, lower...)), alone(AtRevision(9, 9, lower...)),
+			alone(AtRevision(9, 9, lower...))}, 3, []string{"perhaps they lag"}},
+		"a copy": {snapshottest.Store{Records: Records(), Copy: true},
+			[]func(*membertest.Member){AtRevision(11, 0, Records()...), AtRevision(11, 0, Records()...)}, 3,
 			[]string{"INCONCLUSIVE: all 10 keys ", "it counts only if etcd was stopped"}},
-		"of a member that is down": {snapshottest.Store{Records: records(), Copy: true},
-			[]func(*membertest.Member){past(12, 12, append(slices.Clone(bad), record("/new", "", 12))...),
-				past(12, 12, records(record("/new", "", 12))...)}, 1, []string{
+		"of a member that is down": {snapshottest.Store{Records: Records(), Copy: true},
+			[]func(*membertest.Member){AtRevision(12, 12, append(slices.Clone(bad), Record("/new", "", 12))...),
+				AtRevision(12, 12, Records(Record("/new", "", 12))...)}, 1, []string{
 				"holds the same as B, and not the same as A\n",
 				"Start and restore nothing yet: the list of parallax diagnose says how to go on from this answer\n",
 			}},
-		"of a member that went down before": {snapshottest.Store{Records: records()[:3], Copy: true},
-			[]func(*membertest.Member){past(11, 11, bad...), past(11, 11, records()...)}, 1, []string{
+		"of a member that went down before": {snapshottest.Store{Records: Records()[:3], Copy: true},
+			[]func(*membertest.Member){AtRevision(11, 11, bad...), AtRevision(11, 11, Records()...)}, 1, []string{
 				"are in the cluster, and alike\nIt holds nothing on which members differ, so it does not tell who is right\n",
 			}},
-		"bumped": {snapshottest.Store{Records: records(&mvccpb.KeyValue{ModRevision: 1_000_000_011}),
-			Compacted: 1_000_000_011}, []func(*membertest.Member){past(1_000_000_012, 0,
-			records(record("/new", "", 1_000_000_012))...),
-			past(1_000_000_012, 0, records(record("/new", "", 1_000_000_012))...)}, 0,
+		"bumped": {snapshottest.Store{Records: Records(&mvccpb.KeyValue{ModRevision: 1_000_000_011}),
+			Compacted: 1_000_000_011}, []func(*membertest.Member){AtRevision(1_000_000_012, 0,
+			Records(Record("/new", "", 1_000_000_012))...),
+			AtRevision(1_000_000_012, 0, Records(Record("/new", "", 1_000_000_012))...)}, 0,
 			[]string{"all 10 keys in ", "undo 1 change ("}},
-		"a stranger": {snapshottest.Store{Records: []*mvccpb.KeyValue{record("/a", "", 2), record("/k/3", "", 5),
-			record("/k/4", "", 9)}}, []func(*membertest.Member){past(11, 11, records()...), past(11, 11, records()...)},
+		"a stranger": {snapshottest.Store{Records: []*mvccpb.KeyValue{Record("/a", "", 2), Record("/k/3", "", 5),
+			Record("/k/4", "", 9)}}, []func(*membertest.Member){AtRevision(11, 11, Records()...), AtRevision(11, 11, Records()...)},
 			3, []string{"have not one write in common", "of another cluster?"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			code, out := check(t, "--endpoints", clusterWith(t, c.members...), "--rate", "0", "--wait", "20s",
-				backupOf(t, "backup.db", c.file))
+			code, out := check(t, "--endpoints", ClusterWith(t, c.members...), "--rate", "0", "--wait", "20s",
+				BackupOf(t, "backup.db", c.file))
 			for _, want := range append(c.want, "backup.db: ") {
 				if code != c.code || !strings.Contains(out, want) {
 					t.Errorf("exit %d, want %q in\n%s", code, want, out)
@@ -146,15 +146,15 @@ func TestCheckOfABackup(t *testing.T) {
 		})
 	}
 	t.Run("a part", func(t *testing.T) { // of which nobody can tell what a restore would undo elsewhere
-		code, out := check(t, "--endpoints", clusterWith(t, past(14, 0, now...)), "--rate", "0", "--prefix", "/k/1",
-			backupOf(t, "backup.db", backup))
+		code, out := check(t, "--endpoints", ClusterWith(t, AtRevision(14, 0, now...)), "--rate", "0", "--prefix", "/k/1",
+			BackupOf(t, "backup.db", backup))
 		if code != 0 || !strings.Contains(out, "now would undo at least 1 change (") {
 			t.Errorf("exit %d\n%s", code, out)
 		}
 	})
 	t.Run("changes", func(t *testing.T) {
-		code, out := check(t, "--endpoints", clusterWith(t, past(14, 0, now...)), "--rate", "0", "--changes",
-			backupOf(t, "backup.db", backup))
+		code, out := check(t, "--endpoints", ClusterWith(t, AtRevision(14, 0, now...)), "--rate", "0", "--changes",
+			BackupOf(t, "backup.db", backup))
 		if code != 0 || !strings.Contains(out,
 			"  /k/1: changed since\n  /k/2: deleted since\n  /new: created since\n") {
 			t.Errorf("exit %d\n%s", code, out)
@@ -162,11 +162,11 @@ func TestCheckOfABackup(t *testing.T) {
 	})
 	// which is asked first, and lacks what nobody deleted, and what was written since
 	t.Run("changes beside a member that differs", func(t *testing.T) {
-		lacks := slices.Concat(records()[:4], records()[5:])
-		written := records(record("/new", "new", 12))
+		lacks := slices.Concat(Records()[:4], Records()[5:])
+		written := Records(Record("/new", "new", 12))
 		code, out := check(t, "--endpoints",
-			clusterWith(t, past(12, 0, lacks...), past(12, 0, written...), past(12, 0, written...)), "--rate", "0",
-			"--changes", backupOf(t, "backup.db", backup))
+			ClusterWith(t, AtRevision(12, 0, lacks...), AtRevision(12, 0, written...), AtRevision(12, 0, written...)), "--rate", "0",
+			"--changes", BackupOf(t, "backup.db", backup))
 		if code != 1 || strings.Count(out, " since\n") != 1 || !strings.Contains(out, "  /new: created since\n") ||
 			!strings.Contains(out, " would undo 1 change.") {
 			t.Errorf("exit %d\n%s", code, out)
@@ -180,10 +180,10 @@ func TestCheckOfABackupWhileAMemberGoes(t *testing.T) {
 	t.Parallel() // it waits for the member
 	var all []*mvccpb.KeyValue
 	for i := range int64(1000) {
-		all = append(all, record(fmt.Sprintf("/k/%04d", i), "a secret", 2+i))
+		all = append(all, Record(fmt.Sprintf("/k/%04d", i), "a secret", 2+i))
 	}
-	member, bad := past(1001, 1001, all...), slices.Clone(all)
-	bad[900] = record("/k/0900", "another secret", 902)
+	member, bad := AtRevision(1001, 1001, all...), slices.Clone(all)
+	bad[900] = Record("/k/0900", "another secret", 902)
 	goes := func(m *membertest.Member) {
 		member(m)
 		answer := m.Range
@@ -194,8 +194,8 @@ func TestCheckOfABackupWhileAMemberGoes(t *testing.T) {
 			return answer(ctx, req)
 		}
 	}
-	code, out := check(t, "--endpoints", clusterWith(t, goes, member, member), "--rate", "0", "--wait", "1s",
-		backupOf(t, "backup.db", snapshottest.Store{Records: bad}))
+	code, out := check(t, "--endpoints", ClusterWith(t, goes, member, member), "--rate", "0", "--wait", "1s",
+		BackupOf(t, "backup.db", snapshottest.Store{Records: bad}))
 	if code != 1 || !strings.Contains(out, "DIVERGENT: 1 key differs between ") ||
 		strings.Contains(out, "was made from") {
 		t.Errorf("exit %d\n%s", code, out)
@@ -204,11 +204,11 @@ func TestCheckOfABackupWhileAMemberGoes(t *testing.T) {
 
 // etcd wants each URL of a member behind its name.
 func TestARestoreNamesEachPeerURL(t *testing.T) {
-	code, out := check(t, "--endpoints", clusterWith(t, func(m *membertest.Member) {
-		past(12, 0, records(record("/new", "", 12))...)(m)
+	code, out := check(t, "--endpoints", ClusterWith(t, func(m *membertest.Member) {
+		AtRevision(12, 0, Records(Record("/new", "", 12))...)(m)
 		m.List = []*pb.Member{{ID: 1, Name: "a", ClientURLs: []string{m.URL},
 			PeerURLs: []string{"http://a:1", "http://b:1"}}}
-	}), backupOf(t, "backup.db", snapshottest.Store{Records: records()}))
+	}), BackupOf(t, "backup.db", snapshottest.Store{Records: Records()}))
 	if code != 0 || !strings.Contains(out, " --initial-cluster a=http://a:1,a=http://b:1 ") ||
 		!strings.Contains(out, " --initial-advertise-peer-urls http://a:1,http://b:1 ") {
 		t.Errorf("exit %d\n%s", code, out)
@@ -217,20 +217,20 @@ func TestARestoreNamesEachPeerURL(t *testing.T) {
 
 func TestCheckOfFiles(t *testing.T) {
 	t.Parallel()
-	bad := records()
-	bad[4] = record("/k/4", "another secret", 6)
-	good, later := backupOf(t, "good.db", snapshottest.Store{Records: records()}),
-		backupOf(t, "later.db", snapshottest.Store{Records: records(record("/k/1", "new", 12))})
-	sick := backupOf(t, "sick.db", snapshottest.Store{Records: bad})
-	monday := backupOf(t, "monday.db", snapshottest.Store{Records: records()[:4]})
-	compacted := backupOf(t, "compacted.db",
-		snapshottest.Store{Records: records(record("/k/1", "new", 12)), Compacted: 12})
-	restored := backupOf(t, "restored.db",
-		snapshottest.Store{Records: append(records()[:8], record("/k/0", "other", 10), record("/x", "", 11),
-			record("/y", "", 12))})
-	stranger := backupOf(t, "stranger.db",
-		snapshottest.Store{Records: []*mvccpb.KeyValue{record("/a", "", 2), record("/k/3", "", 4),
-			record("/k/4", "", 9)}})
+	bad := Records()
+	bad[4] = Record("/k/4", "another secret", 6)
+	good, later := BackupOf(t, "good.db", snapshottest.Store{Records: Records()}),
+		BackupOf(t, "later.db", snapshottest.Store{Records: Records(Record("/k/1", "new", 12))})
+	sick := BackupOf(t, "sick.db", snapshottest.Store{Records: bad})
+	monday := BackupOf(t, "monday.db", snapshottest.Store{Records: Records()[:4]})
+	compacted := BackupOf(t, "compacted.db",
+		snapshottest.Store{Records: Records(Record("/k/1", "new", 12)), Compacted: 12})
+	restored := BackupOf(t, "restored.db",
+		snapshottest.Store{Records: append(Records()[:8], Record("/k/0", "other", 10), Record("/x", "", 11),
+			Record("/y", "", 12))})
+	stranger := BackupOf(t, "stranger.db",
+		snapshottest.Store{Records: []*mvccpb.KeyValue{Record("/a", "", 2), Record("/k/3", "", 4),
+			Record("/k/4", "", 9)}})
 	whole, err := os.ReadFile(good)
 	if err != nil {
 		t.Fatal(err)
@@ -247,11 +247,11 @@ func TestCheckOfFiles(t *testing.T) {
 	if now, err := os.ReadFile(good); err != nil || !bytes.Equal(now, whole) {
 		t.Errorf("the backup was written to, %v", err)
 	}
-	skipped := backupOf(t, "skipped.db", snapshottest.Store{Records: records(record("/new", "", 12))})
-	deletes := backupOf(t, "deletes.db", snapshottest.Store{Records: records(&mvccpb.KeyValue{Key: []byte("/k/5"),
+	skipped := BackupOf(t, "skipped.db", snapshottest.Store{Records: Records(Record("/new", "", 12))})
+	deletes := BackupOf(t, "deletes.db", snapshottest.Store{Records: Records(&mvccpb.KeyValue{Key: []byte("/k/5"),
 		ModRevision: 12})})
-	applied := backupOf(t, "applied.db",
-		snapshottest.Store{Records: records(record("/skipped", "", 12), record("/new", "", 13))})
+	applied := BackupOf(t, "applied.db",
+		snapshottest.Store{Records: Records(Record("/skipped", "", 12), Record("/new", "", 13))})
 	for name, c := range map[string]struct {
 		args []string
 		code int
@@ -314,9 +314,9 @@ func TestCheckOfFiles(t *testing.T) {
 // What a file says beside its keys.
 func TestFilesBesideKeys(t *testing.T) {
 	const lease = "\x00\x00\x00\x00\x00\x00\x00\x07"
-	leased := record("/leased", "", 12)
+	leased := Record("/leased", "", 12)
 	leased.Lease = 7
-	all := records(leased)
+	all := Records(leased)
 	store := func(more map[string]map[string]string) snapshottest.Store {
 		return snapshottest.Store{Records: all, Members: []string{"1", "2"}, Removed: []string{"4"}, More: more}
 	}
@@ -330,8 +330,8 @@ func TestFilesBesideKeys(t *testing.T) {
 		more["members"] = map[string]string{"2": `{"id":2,"name":"m2","isLearner":true}`}
 		return more
 	}
-	skipped := snapshottest.Store{Records: records(), Members: []string{"1", "2"}, More: snapshottest.Entry(20)}
-	whole := snapshottest.Store{Records: records(record("/k2", "", 12)), Members: []string{"1", "2"},
+	skipped := snapshottest.Store{Records: Records(), Members: []string{"1", "2"}, More: snapshottest.Entry(20)}
+	whole := snapshottest.Store{Records: Records(Record("/k2", "", 12)), Members: []string{"1", "2"},
 		More: snapshottest.Entry(20)}
 	later := whole
 	later.More = snapshottest.Entry(21)
@@ -408,16 +408,16 @@ func TestVotersThatARealFileListsAsLearners(t *testing.T) {
 func TestFilesThatPartedSayWhy(t *testing.T) {
 	since := func(from int64, prefix string) (all []*mvccpb.KeyValue) { // clients go on to write
 		for i := range int64(8) {
-			all = append(all, record(fmt.Sprintf("/k/%d", i), fmt.Sprint(prefix, i), from+i))
+			all = append(all, Record(fmt.Sprintf("/k/%d", i), fmt.Sprint(prefix, i), from+i))
 		}
 		return all
 	}
 	ids, others := []string{"1", "2", "3"}, []string{"4", "5", "6"}
-	skipped := snapshottest.Store{Records: records(since(12, "new ")...), Members: ids}
-	applied := snapshottest.Store{Records: records(append([]*mvccpb.KeyValue{record("/k2", "", 12)},
+	skipped := snapshottest.Store{Records: Records(since(12, "new ")...), Members: ids}
+	applied := snapshottest.Store{Records: Records(append([]*mvccpb.KeyValue{Record("/k2", "", 12)},
 		since(13, "new ")...)...), Members: ids}
 	compacted := applied
-	compacted.Records, compacted.Compacted = records(append([]*mvccpb.KeyValue{record("/k2", "", 12)},
+	compacted.Records, compacted.Compacted = Records(append([]*mvccpb.KeyValue{Record("/k2", "", 12)},
 		since(13, "new ")...)...)[8:], 20
 	shifted := "but 1 revision later in applied.db: a member skipped an entry of the log, or applied one twice"
 	for name, c := range map[string]struct {
@@ -428,9 +428,9 @@ func TestFilesThatPartedSayWhy(t *testing.T) {
 		"a member skipped an entry":         {skipped, applied, 1, shifted},
 		"and was compared with a later one": {skipped, compacted, 3, shifted},
 		"one of them differs in more than that": {skipped,
-			snapshottest.Store{Records: records(since(13, "other ")...), Members: ids}, 1, "one of them is damaged"},
+			snapshottest.Store{Records: Records(since(13, "other ")...), Members: ids}, 1, "one of them is damaged"},
 		"restored with a new token": {skipped,
-			snapshottest.Store{Records: records(since(13, "other ")...), Members: others}, 1, "no member in common"},
+			snapshottest.Store{Records: Records(since(13, "other ")...), Members: others}, 1, "no member in common"},
 		"all members were replaced since": {skipped,
 			snapshottest.Store{Records: applied.Records, Members: others, Removed: ids}, 1, shifted},
 	} {
@@ -454,10 +454,10 @@ func TestRateHoldsWithABackup(t *testing.T) {
 	const rate, keys = 256 << 10, 1000
 	var all []*mvccpb.KeyValue
 	for i := range int64(keys) {
-		all = append(all, record(fmt.Sprintf("/k/%04d", i), strings.Repeat("v", 500), 2+i))
+		all = append(all, Record(fmt.Sprintf("/k/%04d", i), strings.Repeat("v", 500), 2+i))
 	}
-	member := past(keys+1, 0, all...)
-	code, out := check(t, "--endpoints", clusterWith(t, func(m *membertest.Member) {
+	member := AtRevision(keys+1, 0, all...)
+	code, out := check(t, "--endpoints", ClusterWith(t, func(m *membertest.Member) {
 		member(m)
 		began, read, answer := time.Time{}, 0, m.Range
 		m.Range = func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -473,7 +473,7 @@ func TestRateHoldsWithABackup(t *testing.T) {
 			read += proto.Size(resp)
 			return resp, err
 		}
-	}), "--rate", "256KiB", backupOf(t, "backup.db", snapshottest.Store{Records: all}))
+	}), "--rate", "256KiB", BackupOf(t, "backup.db", snapshottest.Store{Records: all}))
 	if code != 0 || !strings.Contains(out, "all 1,000 keys in ") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
@@ -483,26 +483,26 @@ func TestRateHoldsWithABackup(t *testing.T) {
 // holds others.
 func TestTheCountOfKeysIsOne(t *testing.T) {
 	t.Parallel() // it takes ten seconds
-	all, others := records(), records()
+	all, others := Records(), Records()
 	for i := range int64(30) {
-		all = append(all, record(fmt.Sprintf("/later/%02d", i), "v", 12+i))
-		others = append(others, record(fmt.Sprintf("/other/%02d", i), "v", 12+i))
+		all = append(all, Record(fmt.Sprintf("/later/%02d", i), "v", 12+i))
+		others = append(others, Record(fmt.Sprintf("/other/%02d", i), "v", 12+i))
 	}
 	at := func(past func(*membertest.Member)) func(*membertest.Member) {
 		return func(m *membertest.Member) { past(m); m.RaftIndex, m.Applied = 50, 50 }
 	}
-	there, short := at(past(41, 0, all...)), at(past(11, 0, records()...))
-	bad := records()
-	bad[4] = record("/k/4", "another secret", 6)
-	file := backupOf(t, "backup.db", snapshottest.Store{Records: others})
+	there, short := at(AtRevision(41, 0, all...)), at(AtRevision(11, 0, Records()...))
+	bad := Records()
+	bad[4] = Record("/k/4", "another secret", 6)
+	file := BackupOf(t, "backup.db", snapshottest.Store{Records: others})
 	for name, c := range map[string]struct {
 		args []string
 		want string
 	}{
-		"a member lacks most": {[]string{"--endpoints", clusterWith(t, there, short, there)},
+		"a member lacks most": {[]string{"--endpoints", ClusterWith(t, there, short, there)},
 			"DIVERGENT: 30 keys differ of 40 compared on 3 members, each on B"},
 		"a file holds others": {[]string{"--endpoints",
-			clusterWith(t, at(past(41, 0, records()...)), at(past(41, 0, bad...)), at(past(41, 0, records()...))),
+			ClusterWith(t, at(AtRevision(41, 0, Records()...)), at(AtRevision(41, 0, bad...)), at(AtRevision(41, 0, Records()...))),
 			file}, "DIVERGENT: 1 key differs of 10 compared on 3 members, each on B"},
 	} {
 		if code, out := check(t, c.args...); code != 1 || !strings.Contains(out, c.want) {

@@ -23,52 +23,52 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// folder with evidence. Nothing that is in it is written a second time, so the same command goes on where it was cut
+// Folder with evidence. Nothing that is in it is written a second time, so the same command goes on where it was cut
 // off.
 //
 // GUARANTEE G8: it holds all values, because it is asked to: its folders are for its owner alone, and so are its files.
 // All of it is reached through root, which follows no link out of the folder.
-type folder struct {
-	manifest
-	path string
+type Folder struct {
+	Manifest
+	Path string
 	root *os.Root
 	lock *os.File
 }
 
 const (
 	manifestName   = "manifest.json"
-	snapshotName   = "snapshot.db"
-	resultName     = "check.json"
+	SnapshotName   = "snapshot.db"
+	ResultName     = "check.json"
 	manifestSchema = "parallax.evidence/v1"
-	unfinished     = ".part" // behind the name of a file that is being written
+	partSuffix     = ".part" // behind the name of a file that is being written
 )
 
-// manifest is what the folder has, and what it should have.
-type manifest struct {
+// Manifest is what the folder has, and what it should have.
+type Manifest struct {
 	Schema    string    `json:"schema"`
 	ClusterID string    `json:"cluster_id"`
 	Began     time.Time `json:"began"`
-	Files     []*kept   `json:"files"`
+	Files     []*Entry  `json:"files"`
 }
 
-// kept is a file of the folder.
-type kept struct {
+// Entry is a file of the folder.
+type Entry struct {
 	Path    string    `json:"path"`
 	Member  string    `json:"member,omitempty"` // of whom it tells
 	Taken   time.Time `json:"taken,omitzero"`
 	Size    int64     `json:"size"`
 	SHA256  string    `json:"sha256,omitempty"`
 	Missing string    `json:"missing,omitempty"` // why it is not there
-	together
+	LogPosition
 
-	write func(context.Context, io.Writer) error `json:"-"` // what it is to hold
+	Write func(context.Context, io.Writer) error `json:"-"` // what it is to hold
 }
 
-// readManifest of a folder that may come from anywhere.
-func readManifest(root *os.Root) (m manifest, err error) {
+// ReadManifest of a folder that may come from anywhere.
+func ReadManifest(root *os.Root) (m Manifest, err error) {
 	const most = 16 << 20
 	path := filepath.Join(root.Name(), manifestName)
-	file, err := openRegular(root, manifestName)
+	file, err := OpenRegular(root, manifestName)
 	if err != nil {
 		return m, err
 	}
@@ -76,7 +76,7 @@ func readManifest(root *os.Root) (m manifest, err error) {
 	if err = json.NewDecoder(io.LimitReader(file, most)).Decode(&m); err != nil {
 		return m, fmt.Errorf("%s is damaged: %w", path, err)
 	}
-	if m.Schema != manifestSchema || slices.ContainsFunc(m.Files, func(k *kept) bool {
+	if m.Schema != manifestSchema || slices.ContainsFunc(m.Files, func(k *Entry) bool {
 		return k == nil || !filepath.IsLocal(k.Path)
 	}) {
 		return m, fmt.Errorf("%s is not of `parallax evidence`, or of a newer one", path)
@@ -84,9 +84,9 @@ func readManifest(root *os.Root) (m manifest, err error) {
 	return m, nil
 }
 
-// openRegular opens a file to be read. A pipe, which would be waited for, is refused, and so is a device, which may
+// OpenRegular opens a file to be read. A pipe, which would be waited for, is refused, and so is a device, which may
 // never end.
-func openRegular(root *os.Root, name string) (*os.File, error) {
+func OpenRegular(root *os.Root, name string) (*os.File, error) {
 	file, err := root.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return nil, err
@@ -98,19 +98,19 @@ func openRegular(root *os.Root, name string) (*os.File, error) {
 	return file, nil
 }
 
-// openFolder for evidence of a cluster: a new one, or one that was begun. What is complete was of an incident before
+// Open a folder for evidence of a cluster: a new one, or one that was begun. What is complete was of an incident before
 // this one: it stays as it is, and the next folder is DIR-2, then DIR-3.
-func openFolder(dir, cluster string) (*folder, error) {
+func Open(dir, cluster string) (*Folder, error) {
 	for n, path := 2, filepath.Clean(dir); ; n, path = n+1, fmt.Sprintf("%s-%d", filepath.Clean(dir), n) {
 		f, err := openOne(path, cluster)
 		if err != nil || !f.complete() {
 			return f, err
 		}
-		f.close()
+		f.Close()
 	}
 }
 
-func openOne(dir, cluster string) (*folder, error) {
+func openOne(dir, cluster string) (*Folder, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -118,23 +118,23 @@ func openOne(dir, cluster string) (*folder, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &folder{path: dir, root: root}
+	f := &Folder{Path: dir, root: root}
 	if f.lock, err = root.Open("."); err == nil {
 		err = f.open(cluster)
 	}
 	if err != nil {
-		f.close()
+		f.Close()
 		return nil, err
 	}
 	return f, nil
 }
 
-func (f *folder) open(cluster string) error {
+func (f *Folder) open(cluster string) error {
 	// some file systems have no locks
 	if errors.Is(syscall.Flock(int(f.lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
-		return fmt.Errorf("another `parallax evidence` writes to %s: let it end", f.path)
+		return fmt.Errorf("another `parallax evidence` writes to %s: let it end", f.Path)
 	}
-	shared, err := f.own()
+	shared, err := f.checkOwner()
 	if err != nil {
 		return err
 	}
@@ -142,59 +142,59 @@ func (f *folder) open(cluster string) error {
 	if err != nil {
 		return err
 	}
-	f.manifest, err = readManifest(f.root)
+	f.Manifest, err = ReadManifest(f.root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && len(names) > 0:
-		return fmt.Errorf("%s is not empty, and holds no evidence: name a new folder", f.path)
+		return fmt.Errorf("%s is not empty, and holds no evidence: name a new folder", f.Path)
 	case errors.Is(err, fs.ErrNotExist):
-		f.manifest = manifest{Schema: manifestSchema, ClusterID: cluster, Began: time.Now().UTC()}
+		f.Manifest = Manifest{Schema: manifestSchema, ClusterID: cluster, Began: time.Now().UTC()}
 	case err != nil:
 		return err
 	case f.ClusterID != cluster:
-		return fmt.Errorf("%s holds evidence of cluster %s, and this is %s: name a new folder", f.path,
+		return fmt.Errorf("%s holds evidence of cluster %s, and this is %s: name a new folder", f.Path,
 			f.ClusterID, cluster)
 	}
 	if err := f.lock.Chmod(0o700); err != nil {
 		return fmt.Errorf("%s stays open to others: name a new folder, on a disk that keeps permissions: %w",
-			f.path, err)
+			f.Path, err)
 	}
 	if names, err = f.names(); shared && (err != nil || len(names) > 0) { // from now on nobody else puts anything there
-		return fmt.Errorf("others could write to %s, and nobody knows what they left there: name a new folder", f.path)
+		return fmt.Errorf("others could write to %s, and nobody knows what they left there: name a new folder", f.Path)
 	}
 	return nil
 }
 
-// own refuses a folder that is another user's, or a link that may be: he would get all secrets. shared tells that
+// checkOwner refuses a folder that is another user's, or a link that may be: he would get all secrets. shared tells that
 // others can write to it.
-func (f *folder) own() (shared bool, err error) {
+func (f *Folder) checkOwner() (shared bool, err error) {
 	opened, err := f.lock.Stat()
 	if err != nil {
 		return false, err
 	}
-	named, err := os.Lstat(f.path)
+	named, err := os.Lstat(f.Path)
 	if err != nil {
 		return false, err
 	}
 	if !os.SameFile(opened, named) {
-		return false, fmt.Errorf("%s is a link: name the folder itself, or a new one", f.path)
+		return false, fmt.Errorf("%s is a link: name the folder itself, or a new one", f.Path)
 	}
 	if s, ok := opened.Sys().(*syscall.Stat_t); ok && int(s.Uid) != os.Geteuid() {
 		return false, fmt.Errorf("%s belongs to another user, who could take the secrets in it: name a new folder",
-			f.path)
+			f.Path)
 	}
 	return opened.Mode().Perm()&0o022 != 0, nil
 }
 
 // names of all that is in the folder, but for what was not finished.
-func (f *folder) names() ([]string, error) {
+func (f *Folder) names() ([]string, error) {
 	if _, err := f.lock.Seek(0, io.SeekStart); err != nil {
 		return nil, err
 	}
 	names, err := f.lock.Readdirnames(-1)
-	return slices.DeleteFunc(names, func(name string) bool { return strings.HasSuffix(name, unfinished) }), err
+	return slices.DeleteFunc(names, func(name string) bool { return strings.HasSuffix(name, partSuffix) }), err
 }
 
-func (f *folder) close() {
+func (f *Folder) Close() {
 	if f.lock != nil {
 		f.lock.Close()
 	}
@@ -202,20 +202,20 @@ func (f *folder) close() {
 }
 
 // complete tells whether all is there that was wanted.
-func (f *folder) complete() bool {
-	return len(f.Files) > 0 && !slices.ContainsFunc(f.Files, func(k *kept) bool {
+func (f *Folder) complete() bool {
+	return len(f.Files) > 0 && !slices.ContainsFunc(f.Files, func(k *Entry) bool {
 		_, err := f.root.Stat(k.Path)
 		return k.Missing != "" || err != nil
 	})
 }
 
-// fill the folder with these files, but for those that are there. What cannot be had is noted; the error is that of the
+// Fill the folder with these files, but for those that are there. What cannot be had is noted; the error is that of the
 // folder.
-func (f *folder) fill(ctx context.Context, files []*kept) error {
+func (f *Folder) Fill(ctx context.Context, files []*Entry) error {
 	for i, k := range files { // all of them, so that a folder that is cut off knows what it lacks
 		files[i] = f.want(k)
 	}
-	if err := f.save(); err != nil {
+	if err := f.Save(); err != nil {
 		return err
 	}
 	for _, k := range files {
@@ -230,18 +230,18 @@ func (f *folder) fill(ctx context.Context, files []*kept) error {
 }
 
 // want a file: the one that is there, or a new one that is still missing.
-func (f *folder) want(file *kept) *kept {
+func (f *Folder) want(file *Entry) *Entry {
 	for _, k := range f.Files {
-		// a member has no name until it starts, see folderOf
+		// a member has no name until it starts, see MemberDir
 		if k.Path != file.Path && (k.Missing == "" || !strings.HasSuffix(file.Path, "-"+k.Path)) {
 			continue
 		}
-		k.Path, k.Member, k.write = file.Path, file.Member, file.write
+		k.Path, k.Member, k.Write = file.Path, file.Member, file.Write
 		switch info, err := f.root.Stat(k.Path); {
 		case errors.Is(err, fs.ErrNotExist) && k.Missing == "":
 			k.Missing = "was removed"
 		case err == nil && k.Missing != "": // it has its name, so it is whole, and the end came before that was noted
-			if sum, err := sumOf(f.root, k.Path); err == nil {
+			if sum, err := Checksum(f.root, k.Path); err == nil {
 				k.Taken, k.Size, k.SHA256, k.Missing = info.ModTime().UTC(), info.Size(), sum, ""
 			}
 		}
@@ -252,13 +252,13 @@ func (f *folder) want(file *kept) *kept {
 	return file
 }
 
-func (f *folder) take(ctx context.Context, k *kept) error {
+func (f *Folder) take(ctx context.Context, k *Entry) error {
 	if err := f.root.MkdirAll(filepath.Dir(k.Path), 0o700); err != nil {
 		return err
 	}
 	taken, sum, size := time.Now().UTC(), sha256.New(), int64(0)
 	err := f.replace(k.Path, func(part *os.File) (err error) {
-		if err = k.write(ctx, io.MultiWriter(part, sum)); err == nil {
+		if err = k.Write(ctx, io.MultiWriter(part, sum)); err == nil {
 			size, err = part.Seek(0, io.SeekCurrent)
 		}
 		return err
@@ -271,18 +271,18 @@ func (f *folder) take(ctx context.Context, k *kept) error {
 	default:
 		k.Missing = err.Error()
 	}
-	return f.save()
+	return f.Save()
 }
 
-func (f *folder) save() error {
-	return f.replace(manifestName, func(part *os.File) error { return Encoder(part, "  ").Encode(f.manifest) })
+func (f *Folder) Save() error {
+	return f.replace(manifestName, func(part *os.File) error { return Encoder(part, "  ").Encode(f.Manifest) })
 }
 
 // replace a file once the new one is whole and on the disk. Where that fails, mostly as the disk is full, what was
 // there stays.
-func (f *folder) replace(name string, write func(*os.File) error) error {
-	_ = f.root.Remove(name + unfinished) // or it cannot be made anew: what is there may be a link
-	part, err := f.root.OpenFile(name+unfinished, os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
+func (f *Folder) replace(name string, write func(*os.File) error) error {
+	_ = f.root.Remove(name + partSuffix) // or it cannot be made anew: what is there may be a link
+	part, err := f.root.OpenFile(name+partSuffix, os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
@@ -291,13 +291,13 @@ func (f *folder) replace(name string, write func(*os.File) error) error {
 		err = part.Sync()
 	}
 	if err != nil {
-		return errors.Join(err, f.root.Remove(name+unfinished))
+		return errors.Join(err, f.root.Remove(name+partSuffix))
 	}
-	return f.root.Rename(name+unfinished, name)
+	return f.root.Rename(name+partSuffix, name)
 }
 
-func sumOf(root *os.Root, name string) (string, error) {
-	f, err := openRegular(root, name)
+func Checksum(root *os.Root, name string) (string, error) {
+	f, err := OpenRegular(root, name)
 	if err != nil {
 		return "", err
 	}
@@ -307,8 +307,8 @@ func sumOf(root *os.Root, name string) (string, error) {
 	return hex.EncodeToString(sum.Sum(nil)), err
 }
 
-// together is what `parallax evidence` notes of a snapshot, so that it can be held against those of other members.
-type together struct {
+// LogPosition is what `parallax evidence` notes of a snapshot, so that it can be held against those of other members.
+type LogPosition struct {
 	// Applied is the entry of the raft log that the member had applied before.
 	Applied uint64 `json:"applied,omitempty"`
 	// Together is the same number for all whose members still answered over the same connection after the last
@@ -316,8 +316,8 @@ type together struct {
 	Together int `json:"together,omitempty"`
 }
 
-// tell what the folder holds, what of it is older than this run, and last what it lacks.
-func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error {
+// Summarize what the folder holds, what of it is older than this run, and last what it lacks.
+func (f *Folder) Summarize(stdout io.Writer, began time.Time, interrupted bool) error {
 	var (
 		b       strings.Builder
 		total   int64
@@ -326,14 +326,14 @@ func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error
 	)
 	for _, k := range f.Files {
 		total += k.Size
-		if k.Missing == "" && k.Taken.Before(oldest) && path.Base(k.Path) == snapshotName {
+		if k.Missing == "" && k.Taken.Before(oldest) && path.Base(k.Path) == SnapshotName {
 			oldest = k.Taken
 		}
 		if k.Missing == "" {
 			continue
 		}
 		what := k.Path
-		if k.Member != "" && !slices.ContainsFunc(f.Files, func(other *kept) bool {
+		if k.Member != "" && !slices.ContainsFunc(f.Files, func(other *Entry) bool {
 			return other.Member == k.Member && other.Missing == ""
 		}) {
 			what = k.Member // all of it
@@ -344,13 +344,13 @@ func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error
 		}
 	}
 	fmt.Fprintf(&b, "%s holds %s, all secrets of the cluster among them. To compare its snapshots: parallax check %s\n",
-		f.path, size(total), pasted(f.path))
+		f.Path, FormatSize(total), ShellQuote(f.Path))
 	if oldest.Before(began) {
-		fmt.Fprintf(&b, "Snapshots from %s on were there, and stay. If members came to differ since, name a new folder\n", minute(oldest))
+		fmt.Fprintf(&b, "Snapshots from %s on were there, and stay. If members came to differ since, name a new folder\n", FormatTime(oldest))
 	}
 	var code error
 	if without != nil {
-		code = ExitError{Code: exitInconclusive}
+		code = ExitError{Code: ExitInconclusive}
 		why, are := "", "is"
 		if interrupted {
 			why = "interrupted, "
@@ -363,13 +363,13 @@ func (f *folder) tell(stdout io.Writer, began time.Time, interrupted bool) error
 			strings.Join(without, ", "), are)
 	}
 	if _, err := io.WriteString(stdout, b.String()); err != nil {
-		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
+		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
 	}
 	return code
 }
 
-// folderOf a listed member: its name, as far as it is one for a file, and its id.
-func folderOf(m *pb.Member) string {
+// MemberDir is the directory of a listed member: its name, as far as it is one for a file, and its id.
+func MemberDir(m *pb.Member) string {
 	const most = 100
 	name := regexp.MustCompile(`[^a-zA-Z0-9_-]`).ReplaceAllString(m.GetName(), "_")
 	return strings.TrimPrefix(name[:min(len(name), most)]+"-", "-") + member.FormatID(m.GetID())

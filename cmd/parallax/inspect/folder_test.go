@@ -17,13 +17,13 @@ import (
 
 // A member that was added, and had no name until it started, is missing only until then.
 func TestEvidenceOfWhoHadNoName(t *testing.T) {
-	f, err := openFolder(t.TempDir(), "1")
+	f, err := Open(t.TempDir(), "1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer f.close()
-	files := func(m *pb.Member) []*kept {
-		return []*kept{{Path: folderOf(m) + "/status.json", write: func(_ context.Context, w io.Writer) (err error) {
+	defer f.Close()
+	files := func(m *pb.Member) []*Entry {
+		return []*Entry{{Path: MemberDir(m) + "/status.json", Write: func(_ context.Context, w io.Writer) (err error) {
 			if m.GetName() == "" {
 				return errors.New("never started")
 			}
@@ -32,7 +32,7 @@ func TestEvidenceOfWhoHadNoName(t *testing.T) {
 		}}}
 	}
 	for _, m := range []*pb.Member{{ID: 3}, {ID: 0x13}, {ID: 3, Name: "c"}, {ID: 0x13, Name: "d-3"}} {
-		if err := f.fill(t.Context(), files(m)); err != nil {
+		if err := f.Fill(t.Context(), files(m)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -44,9 +44,9 @@ func TestEvidenceOfWhoHadNoName(t *testing.T) {
 
 // Whoever made the folder before, root writes through no link of his, and waits for no pipe.
 func TestEvidenceFollowsNoLink(t *testing.T) {
-	secret := func(f *folder) error {
-		return f.fill(t.Context(), []*kept{{Path: "m-1/" + snapshotName, Member: "m",
-			write: func(_ context.Context, w io.Writer) error {
+	secret := func(f *Folder) error {
+		return f.Fill(t.Context(), []*Entry{{Path: "m-1/" + SnapshotName, Member: "m",
+			Write: func(_ context.Context, w io.Writer) error {
 				_, err := io.WriteString(w, "secret")
 				return err
 			}}})
@@ -56,7 +56,7 @@ func TestEvidenceFollowsNoLink(t *testing.T) {
 		want string                        // ""; the evidence is taken, and lands in dir
 	}{
 		"a new manifest": {func(dir, other string) error {
-			return os.Symlink(other+"/passwd", filepath.Join(dir, manifestName+unfinished))
+			return os.Symlink(other+"/passwd", filepath.Join(dir, manifestName+partSuffix))
 		}, ""},
 		"the folder": {func(dir, other string) error {
 			return errors.Join(os.Remove(dir),
@@ -84,10 +84,10 @@ func TestEvidenceFollowsNoLink(t *testing.T) {
 		if err := errors.Join(os.Mkdir(dir, 0o755), c.left(dir, other)); err != nil {
 			t.Fatal(err)
 		}
-		f, err := openFolder(dir, "1")
+		f, err := Open(dir, "1")
 		if err == nil {
 			err = secret(f)
-			f.close()
+			f.Close()
 		}
 		if c.want == "" && err != nil || c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want)) {
 			t.Errorf("%s: %v, want %q", name, err, c.want)
@@ -95,7 +95,7 @@ func TestEvidenceFollowsNoLink(t *testing.T) {
 		if left, err := os.ReadDir(other); err != nil || len(left) > 0 {
 			t.Errorf("%s: it was written elsewhere: %v, %v", name, left, err)
 		}
-		if all := snapshotsIn(t, dir); c.want == "" && len(all) != 1 {
+		if all := SnapshotsIn(t, dir); c.want == "" && len(all) != 1 {
 			t.Errorf("%s: there are %d snapshots", name, len(all))
 		}
 	}
@@ -110,7 +110,7 @@ func TestEvidenceIsNotForAnotherUser(t *testing.T) {
 	if err := os.Chown(dir, 65534, 65534); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := openFolder(dir, "1"); err == nil || !strings.Contains(err.Error(), "belongs to another user") {
+	if _, err := Open(dir, "1"); err == nil || !strings.Contains(err.Error(), "belongs to another user") {
 		t.Error(err)
 	}
 }
@@ -121,16 +121,16 @@ func TestEvidenceOfAnotherIncident(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "evidence")
 	run := func(holds string) (path, said string) {
 		t.Helper()
-		f, err := openFolder(dir, "1")
+		f, err := Open(dir, "1")
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer f.close()
-		var files []*kept
+		defer f.Close()
+		var files []*Entry
 		began := time.Now()
 		for _, name := range []string{"a", "b"} {
-			files = append(files, &kept{Path: name + "-1/" + snapshotName, Member: name,
-				write: func(_ context.Context, w io.Writer) error {
+			files = append(files, &Entry{Path: name + "-1/" + SnapshotName, Member: name,
+				Write: func(_ context.Context, w io.Writer) error {
 					if name == "b" && holds == "monday" {
 						return errors.New("does not answer")
 					}
@@ -138,12 +138,12 @@ func TestEvidenceOfAnotherIncident(t *testing.T) {
 					return err
 				}})
 		}
-		if err := f.fill(t.Context(), files); err != nil {
+		if err := f.Fill(t.Context(), files); err != nil {
 			t.Fatal(err)
 		}
 		var out strings.Builder
-		_ = f.tell(&out, began, false) // the code is that of what is missing
-		return f.path, out.String()
+		_ = f.Summarize(&out, began, false) // the code is that of what is missing
+		return f.Path, out.String()
 	}
 	if path, said := run("monday"); path != dir || strings.Contains(said, "stay") ||
 		!strings.Contains(said, "INCOMPLETE: b is missing") {
@@ -154,11 +154,11 @@ func TestEvidenceOfAnotherIncident(t *testing.T) {
 	}
 	for _, next := range []string{"-2", "-3"} {
 		if path, said := run("tuesday"); path != dir+next || !strings.Contains(said, "parallax check "+dir+next) ||
-			!slices.Equal(snapshotsIn(t, path), []string{"tuesday", "tuesday"}) {
+			!slices.Equal(SnapshotsIn(t, path), []string{"tuesday", "tuesday"}) {
 			t.Errorf("%s\n%s", path, said)
 		}
 	}
-	if all := snapshotsIn(t, dir); !slices.Equal(all, []string{"monday", "monday, later"}) {
+	if all := SnapshotsIn(t, dir); !slices.Equal(all, []string{"monday", "monday, later"}) {
 		t.Errorf("what was there was not kept: %q", all)
 	}
 }
@@ -166,18 +166,18 @@ func TestEvidenceOfAnotherIncident(t *testing.T) {
 // A full disk costs what is to be written, and not what is there: without its manifest the folder would be refused from
 // then on.
 func TestAFullDiskLeavesTheManifest(t *testing.T) {
-	f, err := openFolder(t.TempDir(), "1")
+	f, err := Open(t.TempDir(), "1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer f.close()
-	if err := f.save(); err != nil {
+	defer f.Close()
+	if err := f.Save(); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.replace(manifestName, func(*os.File) error { return syscall.ENOSPC }); !errors.Is(err, syscall.ENOSPC) {
 		t.Error(err)
 	}
-	if _, err := readManifest(f.root); err != nil {
+	if _, err := ReadManifest(f.root); err != nil {
 		t.Error("it cannot go on: ", err)
 	}
 }

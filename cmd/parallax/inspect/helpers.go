@@ -12,13 +12,13 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func execute(ctx context.Context, cmd *cobra.Command, args ...string) error {
+func Execute(ctx context.Context, cmd *cobra.Command, args ...string) error {
 	cmd.SilenceErrors, cmd.SilenceUsage = true, true
 	cmd.SetArgs(append([]string{}, args...)) // never nil: cobra would take os.Args
 	return cmd.ExecuteContext(ctx)
 }
 
-func exitCode(err error) int {
+func ExitCode(err error) int {
 	if e, ok := errors.AsType[ExitError](err); ok {
 		return e.Code
 	}
@@ -37,11 +37,11 @@ func Run[System any](
 		out  strings.Builder
 		none System
 	)
-	err := execute(t.Context(), command(none, &out, io.Discard), args...)
-	return exitCode(err), out.String()
+	err := Execute(t.Context(), command(none, &out, io.Discard), args...)
+	return ExitCode(err), out.String()
 }
 
-func write(t *testing.T, name, content string) string {
+func WriteFile(t *testing.T, name, content string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), name)
 	if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
@@ -50,7 +50,7 @@ func write(t *testing.T, name, content string) string {
 	return file
 }
 
-func snapshotsIn(t *testing.T, dir string) (all []string) {
+func SnapshotsIn(t *testing.T, dir string) (all []string) {
 	t.Helper()
 	paths, err := filepath.Glob(filepath.Join(dir, "*", "snapshot.db"))
 	if err != nil {
@@ -66,17 +66,17 @@ func snapshotsIn(t *testing.T, dir string) (all []string) {
 	return all
 }
 
-// said does something once it was told something.
-type said struct {
-	until string
-	then  func()
-	was   bool
+// Trigger does something once it was told something.
+type Trigger struct {
+	On    string
+	Do    func()
+	Fired bool
 }
 
-func (s *said) Write(b []byte) (int, error) {
-	if !s.was && strings.Contains(string(b), s.until) {
-		s.was = true
-		s.then()
+func (s *Trigger) Write(b []byte) (int, error) {
+	if !s.Fired && strings.Contains(string(b), s.On) {
+		s.Fired = true
+		s.Do()
 	}
 	return len(b), nil
 }

@@ -21,8 +21,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
 
-// holding keys, as a member does.
-func holding(kvs ...*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+// Holding keys, as a member does.
+func Holding(kvs ...*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 	return func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 		resp := &pb.RangeResponse{}
 		for _, kv := range kvs {
@@ -37,54 +37,54 @@ func holding(kvs ...*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*
 	}
 }
 
-func keyValue(key, value string) *mvccpb.KeyValue {
+func KeyValue(key, value string) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: 3, ModRevision: 3, Version: 1}
 }
 
-// keeping a thousand keys, of which some are another on this member.
-func keeping(others ...int) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+// Keeping a thousand keys, of which some are another on this member.
+func Keeping(others ...int) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 	var kvs []*mvccpb.KeyValue
 	for i := range 1000 {
 		value := "a secret"
 		if slices.Contains(others, i) {
 			value = "another secret"
 		}
-		kvs = append(kvs, keyValue(fmt.Sprintf("/k/%04d", i), value))
+		kvs = append(kvs, KeyValue(fmt.Sprintf("/k/%04d", i), value))
 	}
-	return holding(kvs...)
+	return Holding(kvs...)
 }
 
-func clusterOf(t *testing.T, others ...int) *membertest.Cluster {
+func ClusterOf(t *testing.T, others ...int) *membertest.Cluster {
 	c := membertest.Start(t, 3, 10)
 	for i, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
-			m.Range = keeping()
+			m.Range = Keeping()
 			if i == 2 {
-				m.Range = keeping(others...)
+				m.Range = Keeping(others...)
 			}
 		})
 	}
 	return c
 }
 
-func record(key, value string, mod int64) *mvccpb.KeyValue {
+func Record(key, value string, mod int64) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: mod, ModRevision: mod, Version: 1}
 }
 
-// records of ten keys, from revision 2 on, and some more.
-func records(more ...*mvccpb.KeyValue) (all []*mvccpb.KeyValue) {
+// Records of ten keys, from revision 2 on, and some more.
+func Records(more ...*mvccpb.KeyValue) (all []*mvccpb.KeyValue) {
 	for i := range int64(10) {
-		all = append(all, record(fmt.Sprintf("/k/%d", i), "a secret", 2+i))
+		all = append(all, Record(fmt.Sprintf("/k/%d", i), "a secret", 2+i))
 	}
 	return append(all, more...)
 }
 
-func backupOf(t *testing.T, name string, s snapshottest.Store) string {
+func BackupOf(t *testing.T, name string, s snapshottest.Store) string {
 	return snapshottest.Write(t, filepath.Join(t.TempDir(), name), s)
 }
 
-// past answers as a member does that holds these records and has compacted up to a revision.
-func past(revision, compacted int64, all ...*mvccpb.KeyValue) func(m *membertest.Member) {
+// AtRevision answers as a member does that holds these records and has compacted up to a revision.
+func AtRevision(revision, compacted int64, all ...*mvccpb.KeyValue) func(m *membertest.Member) {
 	return func(m *membertest.Member) {
 		m.Revision = revision
 		m.Range = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -117,7 +117,7 @@ func past(revision, compacted int64, all ...*mvccpb.KeyValue) func(m *membertest
 	}
 }
 
-func clusterWith(t *testing.T, members ...func(*membertest.Member)) string {
+func ClusterWith(t *testing.T, members ...func(*membertest.Member)) string {
 	c := membertest.Start(t, len(members), 1)
 	for i, m := range c.Members {
 		m.Change(members[i])
@@ -125,44 +125,44 @@ func clusterWith(t *testing.T, members ...func(*membertest.Member)) string {
 	return c.URLs()[0]
 }
 
-// namesOf four keys, two of them Secrets; the last member lacks half of them.
-func namesOf(t *testing.T) *membertest.Cluster {
+// WithSecrets is a cluster with four keys, two of them Secrets; the last member lacks half of them.
+func WithSecrets(t *testing.T) *membertest.Cluster {
 	c := membertest.Start(t, 3, 10)
 	keys := []*mvccpb.KeyValue{
-		keyValue("/app/tenant-aaaa", "v"), keyValue("/registry/pods/default/web", "v"),
-		keyValue("/registry/secrets/default/token-bbbb", "v"), keyValue("/registry/secrets/default/token-cccc", "v"),
+		KeyValue("/app/tenant-aaaa", "v"), KeyValue("/registry/pods/default/web", "v"),
+		KeyValue("/registry/secrets/default/token-bbbb", "v"), KeyValue("/registry/secrets/default/token-cccc", "v"),
 	}
 	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.Range = holding(keys...) })
+		m.Change(func(m *membertest.Member) { m.Range = Holding(keys...) })
 	}
-	c.Members[2].Change(func(m *membertest.Member) { m.Range = holding(keys[1], keys[3]) })
+	c.Members[2].Change(func(m *membertest.Member) { m.Range = Holding(keys[1], keys[3]) })
 	return c
 }
 
-// oddReads is a connection on which something befalls reads of keys.
-type oddReads struct {
+// OddReads is a connection on which something befalls reads of keys.
+type OddReads struct {
 	member.Conn
-	before func(ctx context.Context, n int) error
+	Before func(ctx context.Context, n int) error
 
 	mu sync.Mutex
 	n  int
 }
 
-func (c *oddReads) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+func (c *OddReads) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if r, ok := args.(*pb.RangeRequest); ok && !r.GetCountOnly() {
 		c.mu.Lock()
 		c.n++
 		n := c.n
 		c.mu.Unlock()
-		if err := c.before(ctx, n); err != nil {
+		if err := c.Before(ctx, n); err != nil {
 			return err
 		}
 	}
 	return c.Conn.Invoke(ctx, method, args, reply, opts...)
 }
 
-// takes so long, or as long as somebody waits.
-func takes(d time.Duration) func(context.Context, int) error {
+// Takes so long, or as long as somebody waits.
+func Takes(d time.Duration) func(context.Context, int) error {
 	return func(ctx context.Context, _ int) error {
 		select {
 		case <-time.After(d):

@@ -11,7 +11,7 @@ import (
 
 func TestCheckHidesNames(t *testing.T) {
 	t.Parallel()
-	c := namesOf(t)
+	c := WithSecrets(t)
 	for _, tt := range []struct {
 		flags         []string
 		with, without []string
@@ -51,15 +51,15 @@ func TestCheckHidesNames(t *testing.T) {
 
 // What could not be compared is named by a range that holds it, and so is where to go on.
 func TestCheckHidesNamesInGaps(t *testing.T) {
-	_, m, err := (&hidden{}).mask()
+	_, m, err := (&Redaction{}).Mask()
 	if err != nil {
 		t.Fatal(err)
 	}
 	const b, c = "/registry/secrets/default/token-bbbb", "/registry/secrets/default/token-cccc"
 	v := newVerdict()
 	v.Keys = 1
-	v.gaps(scrub.Report{Gaps: []scrub.Gap{{From: []byte(b), To: []byte(c)}, {From: []byte(c)}}}, m)
-	v.part(selection{prefix: []byte(b), from: []byte(c)}, []byte(c+"\x00"), m)
+	v.addGaps(scrub.Report{Gaps: []scrub.Gap{{From: []byte(b), To: []byte(c)}, {From: []byte(c)}}}, m)
+	v.setSelection(selection{prefix: []byte(b), from: []byte(c)}, []byte(c+"\x00"), m)
 	want := []status.Gap{{From: "/registry/secrets/default/", To: "/registry/secrets/default0"},
 		{From: "/registry/secrets/default/"}}
 	if !slices.Equal(v.Gaps, want) || v.GoOn != "/registry/secrets/default/" || strings.Contains(v.table(), "token-") {

@@ -14,13 +14,13 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/certs"
 )
 
-// RefusedError is an answer with another status than 200.
-type RefusedError struct {
+// StatusError is an answer with another status than 200.
+type StatusError struct {
 	Status int
 	Text   string
 }
 
-func (e RefusedError) Error() string { return strconv.Itoa(e.Status) + " " + http.StatusText(e.Status) }
+func (e StatusError) Error() string { return strconv.Itoa(e.Status) + " " + http.StatusText(e.Status) }
 
 // Get a page of a Parallax, or of a member for what etcd has no call for: with the certificates of files, which are
 // read anew, as they may have been renewed.
@@ -61,5 +61,5 @@ func Get(ctx context.Context, e endpoint.Endpoint, path string, files *certs.Cli
 	defer response.Body.Close()
 	const most = 4 << 10
 	text, _ := io.ReadAll(io.LimitReader(response.Body, most)) // the status says enough
-	return nil, RefusedError{response.StatusCode, string(text)}
+	return nil, StatusError{response.StatusCode, string(text)}
 }

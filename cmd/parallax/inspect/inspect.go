@@ -24,8 +24,8 @@ import (
 
 // Exit codes of these commands, beside 0: nothing was found.
 const (
-	exitDivergent    = 1
-	exitInconclusive = 3
+	ExitDivergent    = 1
+	ExitInconclusive = 3
 
 	ExitUsage = 2 // of all commands: the command line or the configuration is wrong
 )
@@ -52,13 +52,13 @@ func (e ExitError) Error() string {
 // Unwrap returns what stderr is told.
 func (e ExitError) Unwrap() error { return e.Err }
 
-// exitWith the code of a verdict.
-func exitWith(verdict string) error {
+// ExitWith the code of a verdict.
+func ExitWith(verdict string) error {
 	switch verdict {
 	case compare.Divergent.String():
-		return ExitError{Code: exitDivergent}
+		return ExitError{Code: ExitDivergent}
 	case compare.Inconclusive.String():
-		return ExitError{Code: exitInconclusive}
+		return ExitError{Code: ExitInconclusive}
 	}
 	return nil
 }

@@ -13,28 +13,28 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/redact"
 )
 
-// forFlag is a key as it is shown everywhere, and as --from-key and --prefix take it: its text, or base64:….
-func forFlag(key []byte) string {
+// FormatKey is a key as it is shown everywhere, and as --from-key and --prefix take it: its text, or base64:….
+func FormatKey(key []byte) string {
 	if text := string(key); printable(text) && !strings.HasPrefix(text, "base64:") {
 		return text
 	}
 	return "base64:" + base64.StdEncoding.EncodeToString(key)
 }
 
-// Shown is how a range of keys is written, as far as the mask lets it be: its ends as flags take them, "" for the end
-// of the key space.
-func Shown(m *redact.Mask) func(first, end []byte) (from, to string) {
+// FormatRange writes a range of keys, as far as the mask lets it: its ends as flags take them, "" for the end of the
+// key space.
+func FormatRange(m *redact.Mask) func(first, end []byte) (from, to string) {
 	return func(first, end []byte) (from, to string) {
 		a, b := m.Around(first, end)
 		if b != nil {
-			to = forFlag(b)
+			to = FormatKey(b)
 		}
-		return forFlag(a), to
+		return FormatKey(a), to
 	}
 }
 
-// bytesOf a key on the command line.
-func bytesOf(flag, s string) ([]byte, error) {
+// ParseKey reads a key on the command line.
+func ParseKey(flag, s string) ([]byte, error) {
 	encoded, found := strings.CutPrefix(s, "base64:")
 	if !found {
 		return []byte(s), nil
@@ -46,8 +46,8 @@ func bytesOf(flag, s string) ([]byte, error) {
 	return b, nil
 }
 
-// pasted is an argument as a shell takes it.
-func pasted(s string) string {
+// ShellQuote is an argument as a shell takes it.
+func ShellQuote(s string) string {
 	if regexp.MustCompile(`^[A-Za-z0-9/._:@%+=,-]+$`).MatchString(s) {
 		return s
 	}
@@ -65,26 +65,26 @@ func printable(s string) bool {
 	})
 }
 
-// hidden are the flags that say which names of keys are not printed.
-type hidden struct {
+// Redaction is the flags that say which names of keys are not printed.
+type Redaction struct {
 	prefixes    []string
-	showSecrets bool
+	ShowSecrets bool
 }
 
-func (h *hidden) flags(fs *pflag.FlagSet) {
+func (h *Redaction) AddFlags(fs *pflag.FlagSet) {
 	fs.StringSliceVar(&h.prefixes, "redact-keys", nil,
 		"prefixes of keys: what follows one is hidden, and the revision at which the key was created stands for it; "+
 			"besides, the names of Secrets always are, see --show-secret-names")
-	fs.BoolVar(&h.showSecrets, "show-secret-names", false,
+	fs.BoolVar(&h.ShowSecrets, "show-secret-names", false,
 		"show the names of Kubernetes' Secrets and of OpenShift's OAuth tokens, which are hidden otherwise; values "+
 			"are never shown")
 }
 
-// mask, and a key for the hashes of values, which ends with the command.
-func (h *hidden) mask() (key []byte, m *redact.Mask, err error) {
+// Mask, and a key for the hashes of values, which ends with the command.
+func (h *Redaction) Mask() (key []byte, m *redact.Mask, err error) {
 	var prefixes []string
 	for _, s := range h.prefixes {
-		prefix, err := bytesOf("redact-keys", s)
+		prefix, err := ParseKey("redact-keys", s)
 		switch {
 		case err != nil:
 			return nil, nil, err
@@ -95,5 +95,5 @@ func (h *hidden) mask() (key []byte, m *redact.Mask, err error) {
 	}
 	key = make([]byte, 32)
 	rand.Read(key) // never fails, see crypto/rand
-	return key, redact.New(prefixes, h.showSecrets), nil
+	return key, redact.New(prefixes, h.ShowSecrets), nil
 }

@@ -16,11 +16,11 @@ func TestOneFormOfAKey(t *testing.T) {
 		"a\u2800":          "base64:YeKggA==",
 		"a\ufe0f":          "base64:Ye+4jw==",
 	} {
-		shown := forFlag([]byte(key))
-		if got := pasted(shown); got != want {
+		shown := FormatKey([]byte(key))
+		if got := ShellQuote(shown); got != want {
 			t.Errorf("%q is shown as %s, want %s", key, got, want)
 		}
-		if back, err := bytesOf("from-key", shown); err != nil || string(back) != key {
+		if back, err := ParseKey("from-key", shown); err != nil || string(back) != key {
 			t.Errorf("%q comes back as %q, %v", key, back, err)
 		}
 	}

@@ -27,8 +27,8 @@ type listing struct {
 	lines     *json.Encoder // gets each that is listed, as it is found; nil: nobody waits for it
 	unwritten error         // why lines were not
 
-	contents  part // keys that are missing, or hold something else
-	revisions part // keys that were only written at other revisions, as all are after a skipped entry
+	contents  category // keys that are missing, or hold something else
+	revisions category // keys that were only written at other revisions, as all are after a skipped entry
 
 	seen map[uint64]bool // hashes of all keys
 	who  map[string]bool // members that differ from a quorum, of each key
@@ -39,17 +39,17 @@ type listing struct {
 	copied map[string]bool // which members are one witness
 }
 
-var seed = maphash.MakeSeed() // of these hashes
+var hashSeed = maphash.MakeSeed() // of these hashes
 
-// part of a listing.
-type part struct {
+// category of a listing.
+type category struct {
 	count int64
 	first []difference
 }
 
 // difference is one key on which members differ. Values are not in it.
 type difference struct {
-	Key      string          `json:"key"` // see forFlag
+	Key      string          `json:"key"` // see cli.FormatKey
 	Revision int64           `json:"revision"`
 	Fields   []string        `json:"fields"`
 	Differs  []string        `json:"differs,omitempty"` // members, from a quorum that agrees
@@ -75,19 +75,19 @@ func (l *listing) add(p *member.Snapshot, found ...compare.Difference) {
 }
 
 func (l *listing) addOne(p *member.Snapshot, votes quorum.Voters, found compare.Difference) {
-	hash := maphash.Bytes(seed, found.Key)
+	hash := maphash.Bytes(hashSeed, found.Key)
 	if l.seen[hash] {
 		return
 	}
 	l.seen[hash] = true
 	d := difference{Revision: found.Revision, Fields: found.Fields.Names(),
-		Differs: named(p, votes.Differ(found.Votes()...))}
+		Differs: NamesOf(p, votes.Differ(found.Votes()...))}
 	l.who[strings.Join(d.Differs, ", ")] = true
 	if won, _ := votes.Vote(found.Votes()...); won >= 0 {
 		l.agree = found.Sides[won].Members
 	}
 	for _, line := range diagnose.OneWitness(votes, found.Votes(), func(ids []uint64) string {
-		return strings.Join(named(p, ids), " and ")
+		return strings.Join(NamesOf(p, ids), " and ")
 	}) {
 		l.copied[line] = true
 	}
@@ -98,9 +98,9 @@ func (l *listing) addOne(p *member.Snapshot, votes quorum.Voters, found compare.
 	if list.count++; l.full(list) {
 		return
 	}
-	d.Key = forFlag([]byte(l.mask.Show(string(found.Key), found.Created())))
+	d.Key = FormatKey([]byte(l.mask.Show(string(found.Key), found.Created())))
 	for _, s := range found.Sides {
-		d.Sides = append(d.Sides, l.side(named(p, s.Members), s.KV))
+		d.Sides = append(d.Sides, l.side(NamesOf(p, s.Members), s.KV))
 		for _, id := range s.Members {
 			if s.KV != nil || l.deleted == nil {
 				break
@@ -109,24 +109,24 @@ func (l *listing) addOne(p *member.Snapshot, votes quorum.Voters, found compare.
 				if d.Deleted == nil {
 					d.Deleted = map[string]int64{}
 				}
-				d.Deleted[nameOf(p, id)] = at
+				d.Deleted[NameOf(p, id)] = at
 			}
 		}
 	}
 	l.list(list, d)
 }
 
-func (l *listing) full(p *part) bool { return l.limit > 0 && len(p.first) >= l.limit }
+func (l *listing) full(p *category) bool { return l.limit > 0 && len(p.first) >= l.limit }
 
-func (l *listing) list(p *part, d difference) {
+func (l *listing) list(p *category, d difference) {
 	if p.first = append(p.first, d); l.lines != nil && l.unwritten == nil {
 		l.unwritten = l.lines.Encode(d)
 	}
 }
 
-// take what another listing has found: other keys.
-func (l *listing) take(other *listing) {
-	for _, part := range []struct{ to, from *part }{{&l.contents, &other.contents}, {&l.revisions, &other.revisions}} {
+// merge what another listing has found: other keys.
+func (l *listing) merge(other *listing) {
+	for _, part := range []struct{ to, from *category }{{&l.contents, &other.contents}, {&l.revisions, &other.revisions}} {
 		part.to.count += part.from.count
 		for _, d := range part.from.first {
 			if !l.full(part.to) {
@@ -189,7 +189,7 @@ func (d *difference) what() string {
 		if j == i {
 			continue
 		}
-		how := "other " + differing(d.Sides[i], side) + " on "
+		how := "other " + differingFields(d.Sides[i], side) + " on "
 		switch {
 		case !side.Present:
 			how = "missing on "
@@ -220,7 +220,7 @@ func (d *difference) withoutQuorum() string {
 	}
 	var fields []string
 	for i := range has {
-		for _, f := range strings.Split(differing(has[0], has[i]), ", ") {
+		for _, f := range strings.Split(differingFields(has[0], has[i]), ", ") {
 			if i > 0 && !slices.Contains(fields, f) {
 				fields = append(fields, f)
 			}
@@ -238,8 +238,8 @@ func (d *difference) withoutQuorum() string {
 	return text
 }
 
-// differing is in what two sides that have a key differ.
-func differing(a, b incident.Side) string {
+// differingFields is in what two sides that have a key differ.
+func differingFields(a, b incident.Side) string {
 	var fields []string
 	if a.Hash != b.Hash || a.Size != b.Size {
 		fields = append(fields, "value")

@@ -49,7 +49,7 @@ func tableOf(limit int, all ...found) string {
 		l.add(p, f.Difference)
 	}
 	v := verdict{Verdict: "divergent", Keys: 1000}
-	v.found(l)
+	v.addDifferences(l)
 	return v.table()
 }
 

@@ -101,12 +101,12 @@ func TestWhyItDoesNotConnect(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			at, err := target.open(t.Context(), newProgress(io.Discard))
+			at, err := target.open(t.Context(), NewProgress(io.Discard))
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer at.Close()
-			err = at.know(t.Context(), newProgress(io.Discard))
+			err = at.discover(t.Context(), NewProgress(io.Discard))
 			if kind := at.ProblemAt(at.Endpoints[0]).Kind; err == nil || kind != c.kind ||
 				!strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "\n") {
 				t.Errorf("got  %s: %v\nwant %s: %s", kind, err, c.kind, c.want)

@@ -8,34 +8,34 @@ import (
 	"time"
 )
 
-// progress tells how far a check is: on a terminal in one line, otherwise every ten seconds.
-type progress struct {
+// Progress tells how far a check is: on a terminal in one line, otherwise every ten seconds.
+type Progress struct {
 	to       io.Writer // errors are left out: nobody may read it
 	terminal bool
-	began    time.Time
+	Began    time.Time
 	last     time.Time // when it was shown
 	said     []string  // by once
 }
 
 const (
-	perLine = 200 * time.Millisecond
-	perText = 10 * time.Second
+	terminalInterval = 200 * time.Millisecond
+	logInterval      = 10 * time.Second
 )
 
-func newProgress(to io.Writer) *progress {
+func NewProgress(to io.Writer) *Progress {
 	now := time.Now()
-	p := &progress{to: to, began: now, last: now}
+	p := &Progress{to: to, Began: now, last: now}
 	if info, err := os.Stderr.Stat(); err == nil {
 		p.terminal = info.Mode()&os.ModeCharDevice != 0
 	}
 	return p
 }
 
-// during a call, show again and again.
-func (p *progress) during(call, show func()) {
+// During a call, show again and again.
+func (p *Progress) During(call, show func()) {
 	ended := make(chan struct{})
 	go func() { defer close(ended); call() }()
-	tick := time.NewTicker(perLine)
+	tick := time.NewTicker(terminalInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -47,18 +47,18 @@ func (p *progress) during(call, show func()) {
 	}
 }
 
-// line that the next one replaces, if it is time for one.
-func (p *progress) line(text string) {
-	now, pause := time.Now(), perText
+// Update the line, if it is time for that.
+func (p *Progress) Update(text string) {
+	now, pause := time.Now(), logInterval
 	if p.terminal {
-		pause = perLine
+		pause = terminalInterval
 	}
 	if now.Sub(p.last) < pause {
 		return
 	}
 	p.last = now
 	if p.terminal {
-		p.clear()
+		p.Clear()
 		// cut off at the edge: of a line that is wrapped only the last row can be cleared
 		_, _ = io.WriteString(p.to, "\x1b[?7l"+text+"\x1b[?7h")
 		return
@@ -66,18 +66,18 @@ func (p *progress) line(text string) {
 	_, _ = fmt.Fprintf(p.to, "parallax: %s\n", text)
 }
 
-// once says something that is to stay.
-func (p *progress) once(text string) {
+// Once says something that is to stay.
+func (p *Progress) Once(text string) {
 	if slices.Contains(p.said, text) {
 		return
 	}
 	p.said = append(p.said, text)
-	p.clear()
+	p.Clear()
 	_, _ = fmt.Fprintf(p.to, "parallax: %s\n", text)
 }
 
-// clear the line.
-func (p *progress) clear() {
+// Clear the line.
+func (p *Progress) Clear() {
 	if p.terminal {
 		_, _ = io.WriteString(p.to, "\r\x1b[K")
 	}

@@ -9,8 +9,8 @@ import (
 // good.
 func TestProgressStaysInOneLine(t *testing.T) {
 	var out strings.Builder
-	p := progress{to: &out, terminal: true}
-	p.line("1 key compared")
+	p := Progress{to: &out, terminal: true}
+	p.Update("1 key compared")
 	if want := "\r\x1b[K\x1b[?7l1 key compared\x1b[?7h"; out.String() != want {
 		t.Errorf("%q, want %q", out.String(), want)
 	}

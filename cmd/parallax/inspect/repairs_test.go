@@ -52,7 +52,7 @@ func diagnoseSimulated(t *testing.T, cluster *simulation.Cluster, dir string, ar
 	list *repair.List, out string) {
 	t.Helper()
 	var text, said strings.Builder
-	err := execute(t.Context(), Diagnose(simulated(cluster), &text, &said),
+	err := Execute(t.Context(), Diagnose(simulated(cluster), &text, &said),
 		append(args, "--output=json", "--dir="+dir, "--endpoints="+strings.Join(cluster.URLs()[:2], ","))...)
 	report := struct{ Repair *repair.List }{}
 	if text.Len() > 0 {
@@ -159,7 +159,7 @@ func (o *operator) follow(s repair.Step) {
 	case repair.Save:
 		words := strings.Fields(s.Command)
 		for _, m := range o.Members() {
-			file := filepath.Join(words[len(words)-1], folderOf(&pb.Member{ID: m.ID, Name: m.Name}), snapshotName)
+			file := filepath.Join(words[len(words)-1], MemberDir(&pb.Member{ID: m.ID, Name: m.Name}), SnapshotName)
 			if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, nil, 0o600)); err != nil {
 				o.Fatal(err)
 			}
@@ -188,7 +188,7 @@ func (o *operator) follow(s repair.Step) {
 		o.Add(o.seats[s.PeerURL])
 	case repair.Vote:
 		gate := Check(simulated(o.Cluster), io.Discard, io.Discard)
-		if code := exitCode(execute(o.Context(), gate, "--wait=10m", "--endpoints="+o.URLs()[0])); code == 0 {
+		if code := ExitCode(Execute(o.Context(), gate, "--wait=10m", "--endpoints="+o.URLs()[0])); code == 0 {
 			o.Promote(m)
 		} else if code == 1 {
 			o.Remove(m)

@@ -17,16 +17,16 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/redact"
 )
 
-// reported is a key as `check -o json` and the divergence log have it, or what has some.
-type reported struct {
+// reportEntry is a key as `check -o json` and the divergence log have it, or what has some.
+type reportEntry struct {
 	Key         string          `json:"key"`
 	KeyBase64   []byte          `json:"key_base64"` // of the divergence log; goes first
-	Differences []reported      `json:"differences"`
+	Differences []reportEntry   `json:"differences"`
 	Keys        json.RawMessage `json:"keys"` // in the divergence log; a result of check has their number there
 }
 
-// row of a key in the table: see difference.rows.
-var row = regexp.MustCompile(`(?m)^  ('(?:[^'\n]|'\\'')*'|[A-Za-z0-9/._:@%+=,-]+): `)
+// keyRow of a key in the table: see difference.rows.
+var keyRow = regexp.MustCompile(`(?m)^  ('(?:[^'\n]|'\\'')*'|[A-Za-z0-9/._:@%+=,-]+): `)
 
 // readReport of an earlier check, in any of its forms, or lines of the divergence log: the keys that are named there,
 // as ranges that ascend. Where a name is hidden, that is all that begins alike. "-" is stdin.
@@ -34,7 +34,7 @@ func readReport(ctx context.Context, path string) ([]compare.Range, error) {
 	var (
 		text   []byte
 		err    error
-		found  []reported
+		found  []reportEntry
 		ranges []compare.Range
 	)
 	const most = 256 << 20
@@ -51,36 +51,36 @@ func readReport(ctx context.Context, path string) ([]compare.Range, error) {
 	select {
 	case <-read:
 	case <-ctx.Done(): // who writes to a pipe may take as long as a check does
-		return nil, ExitError{Code: exitInconclusive, Err: errors.New("interrupted before --keys was read")}
+		return nil, ExitError{Code: ExitInconclusive, Err: errors.New("interrupted before --keys was read")}
 	}
 	if err != nil {
 		return nil, Usage("--keys: %w", err)
 	} else if len(text) == most {
-		return nil, Usage("--keys: %s is no report: it has %s or more", path, size(most))
+		return nil, Usage("--keys: %s is no report: it has %s or more", path, FormatSize(most))
 	}
-	for _, match := range row.FindAllSubmatch(text, -1) { // there is none in JSON
+	for _, match := range keyRow.FindAllSubmatch(text, -1) { // there is none in JSON
 		key := string(match[1])
 		if key[0] == '\'' {
 			key = strings.ReplaceAll(key[1:len(key)-1], `'\''`, "'")
 		}
-		found = append(found, reported{Key: key})
+		found = append(found, reportEntry{Key: key})
 	}
 	all := json.NewDecoder(bytes.NewReader(text))
 	for bytes.HasPrefix(text, []byte("{")) { // otherwise it was the table
-		var r reported
+		var r reportEntry
 		if err := all.Decode(&r); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
 			return nil, Usage("--keys: %s is no report: %w", path, err)
 		}
-		var keys []reported
+		var keys []reportEntry
 		_ = json.Unmarshal(r.Keys, &keys) // or it is a number
 		found = append(append(append(found, r), r.Differences...), keys...)
 	}
 	for _, r := range found {
 		key := r.KeyBase64
 		if key == nil {
-			if key, err = bytesOf("keys", r.Key); err != nil {
+			if key, err = ParseKey("keys", r.Key); err != nil {
 				return nil, err
 			}
 		}

@@ -13,14 +13,14 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 )
 
-// resets are the commands of installers that restore etcd themselves, where one command and the file are enough.
-var resets = map[string]string{
+// resetCommands are the commands of installers that restore etcd themselves, where one command and the file are enough.
+var resetCommands = map[string]string{
 	"RKE2": "rke2 server --cluster-reset --cluster-reset-restore-path=",
 	"k3s":  "k3s server --cluster-reset --cluster-reset-restore-path=",
 }
 
-// tellRestore says what a restore of the file would undo, and how to do it.
-func (b *backup) tellRestore(v *verdict, c *connection) {
+// noteRestore says what a restore of the file would undo, and how to do it.
+func (b *backup) noteRestore(v *verdict, c *Cluster) {
 	least, list := "", " (--changes lists them)"
 	if b.list {
 		list = ""
@@ -28,8 +28,8 @@ func (b *backup) tellRestore(v *verdict, c *connection) {
 	if v.Part != "" || v.GapCount > 0 { // a restore changes all keys
 		least = "at least "
 	}
-	how, lines := b.restore(c.Snapshot().List(), c.local(), time.Now())
-	undone := least + count(b.Undone, "change") + list
+	how, lines := b.restore(c.Snapshot().List(), c.Local(), time.Now())
+	undone := least + Plural(b.Undone, "change") + list
 	v.Notes = append(v.Notes, fmt.Sprintf("Restoring %s now would undo %s. %s", Plain(b.File), undone, how))
 	v.Notes = append(v.Notes, lines...)
 }
@@ -37,7 +37,7 @@ func (b *backup) tellRestore(v *verdict, c *connection) {
 // restore is how to do it, as the runbook has it: once all members are stopped, and their data is moved away.
 func (b *backup) restore(list []*pb.Member, local config.Local, now time.Time) (how string, lines []string) {
 	how = "If you have to, follow parallax runbook restore"
-	reset, itself := resets[local.Installer], local.Managed()
+	reset, itself := resetCommands[local.Installer], local.Managed()
 	path, err := filepath.Abs(b.File) // the installers go to another directory
 	highest, bump := b.bump()
 	switch {
@@ -45,7 +45,7 @@ func (b *backup) restore(list []*pb.Member, local config.Local, now time.Time) (
 		return how + ": " + local.Installer + " restores etcd itself", nil
 	case itself:
 		how += ": " + local.Installer + " restores etcd itself. Its command is, on the first server:"
-		return how, []string{"    " + reset + pasted(path)}
+		return how, []string{"    " + reset + ShellQuote(path)}
 	case bump == 0:
 		return fmt.Sprintf("But do not: revisions have to go on above %d, and cannot", highest), nil
 	}
@@ -86,7 +86,7 @@ func (b *backup) etcdutl(list []*pb.Member, local config.Local, bump int64, now 
 	}
 	more := ""
 	if local.WALDir != "" {
-		more = " --wal-dir " + pasted(local.WALDir)
+		more = " --wal-dir " + ShellQuote(local.WALDir)
 	}
 	if !b.Checksum {
 		more += " --skip-hash-check"
@@ -95,9 +95,9 @@ func (b *backup) etcdutl(list []*pb.Member, local config.Local, bump int64, now 
 		lines = append(lines, fmt.Sprintf("    etcdutl snapshot restore %s --name %s --initial-cluster %s "+
 			"--initial-cluster-token restored-%s"+
 			" --initial-advertise-peer-urls %s --data-dir %s --bump-revision %d --mark-compacted%s",
-			pasted(b.File), pasted(cmp.Or(m.GetName(), "NAME")), pasted(strings.Join(cluster, ",")),
+			ShellQuote(b.File), ShellQuote(cmp.Or(m.GetName(), "NAME")), ShellQuote(strings.Join(cluster, ",")),
 			now.UTC().Format("20060102-150405"),
-			pasted(strings.Join(m.GetPeerURLs(), ",")), pasted(cmp.Or(local.DataDir, "DATA_DIR")), bump, more))
+			ShellQuote(strings.Join(m.GetPeerURLs(), ",")), ShellQuote(cmp.Or(local.DataDir, "DATA_DIR")), bump, more))
 	}
 	return lines
 }

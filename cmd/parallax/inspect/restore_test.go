@@ -17,7 +17,7 @@ import (
 
 func restorable(t *testing.T, s snapshottest.Store, highest int64) *backup {
 	t.Helper()
-	b := &backup{file: new(comparison).openFile(t.Context(), backupOf(t, "backup.db", s), nil, nil), highest: highest}
+	b := &backup{file: new(comparison).openFile(t.Context(), BackupOf(t, "backup.db", s), nil, nil), highest: highest}
 	if b.store == nil {
 		t.Fatal(b.Problem)
 	}
@@ -32,14 +32,14 @@ func TestARestoreGoesOnAboveAllRevisions(t *testing.T) {
 		file    snapshottest.Store
 		highest int64 // of the members
 	}{
-		"the first":               {snapshottest.Store{Records: records()}, 5000},
-		"the same file once more": {snapshottest.Store{Records: records()}, bumped + 5000},
-		"and again":               {snapshottest.Store{Records: records()}, 2*bumped + 5000},
-		"a file that was made in between": {snapshottest.Store{Records: records(
+		"the first":               {snapshottest.Store{Records: Records()}, 5000},
+		"the same file once more": {snapshottest.Store{Records: Records()}, bumped + 5000},
+		"and again":               {snapshottest.Store{Records: Records()}, 2*bumped + 5000},
+		"a file that was made in between": {snapshottest.Store{Records: Records(
 			&mvccpb.KeyValue{ModRevision: bumped + 11}), Compacted: bumped + 11}, 2*bumped + 5000},
-		"a file that is newer than the members": {snapshottest.Store{Records: records(record("/new", "", 2*bumped))},
+		"a file that is newer than the members": {snapshottest.Store{Records: Records(Record("/new", "", 2*bumped))},
 			5000},
-		"the newest records were compacted": {snapshottest.Store{Records: records(), Compacted: 3 * bumped}, 5000},
+		"the newest records were compacted": {snapshottest.Store{Records: Records(), Compacted: 3 * bumped}, 5000},
 	} {
 		b := restorable(t, c.file, c.highest)
 		highest, by := b.bump()
@@ -48,7 +48,7 @@ func TestARestoreGoesOnAboveAllRevisions(t *testing.T) {
 			t.Errorf("%s: %d after %d", name, after, highest)
 		}
 	}
-	b := restorable(t, snapshottest.Store{Records: records()}, math.MaxInt64-5)
+	b := restorable(t, snapshottest.Store{Records: Records()}, math.MaxInt64-5)
 	if how, lines := b.restore(nil, config.Local{}, time.Now()); lines != nil || !strings.Contains(how, "do not") {
 		t.Errorf("it would overflow: %s %q", how, lines)
 	}
@@ -68,7 +68,7 @@ func TestARestoreIsThatOfTheInstaller(t *testing.T) {
 	if err := os.WriteFile(manifest, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	b := restorable(t, snapshottest.Store{Records: records()}, 12)
+	b := restorable(t, snapshottest.Store{Records: Records()}, 12)
 	for _, c := range []struct{ root, address, want string }{
 		{nodes + "/rke2", "https://10.0.0.1:2379",
 			"\n    rke2 server --cluster-reset --cluster-reset-restore-path=" + b.File + "\n"},

@@ -30,8 +30,8 @@ func chapters() []chapter {
 	return all
 }
 
-// gist is the first sentence.
-func (c chapter) gist() string {
+// summary is the first sentence.
+func (c chapter) summary() string {
 	_, text, _ := strings.Cut(c.text, "\n\n")
 	text, _, _ = strings.Cut(text, "\n\n")
 	text = strings.ReplaceAll(text, "\n", " ")
@@ -53,7 +53,7 @@ issue of etcd. Without an argument, all chapters, one line each. The text is doc
 			_ cobra.ShellCompDirective) {
 			for _, c := range chapters() {
 				if len(args) == 0 {
-					names = append(names, cobra.CompletionWithDesc(c.name, c.gist()))
+					names = append(names, cobra.CompletionWithDesc(c.name, c.summary()))
 				}
 			}
 			return names, cobra.ShellCompDirectiveNoFileComp
@@ -70,8 +70,8 @@ func printRunbook(w io.Writer, args []string) error {
 		return listRunbook(w, all)
 	}
 	if len(args) == 1 {
-		if text := find(all, strings.TrimPrefix(args[0], "#")); text != "" {
-			shell := find(all, "shell")
+		if text := findChapter(all, strings.TrimPrefix(args[0], "#")); text != "" {
+			shell := findChapter(all, "shell")
 			if text != shell && (strings.Contains(text, "$ALL") || strings.Contains(text, "${ALL") ||
 				strings.Contains(text, "$KEEP")) {
 				text += "\n" + shell
@@ -88,9 +88,9 @@ func printRunbook(w io.Writer, args []string) error {
 		endpoint.Quote(strings.Join(args, " ")), strings.Join(names, ", "))
 }
 
-// find a chapter by its name, or by an alert that it names. Of an issue it is what the chapter bugs says, and then the
-// chapter to which that leads.
-func find(all []chapter, what string) string {
+// findChapter finds one by its name, or by an alert that it names. Of an issue it is what the chapter bugs says, and
+// then the chapter to which that leads.
+func findChapter(all []chapter, what string) string {
 	for _, c := range all {
 		if strings.EqualFold(c.name, what) {
 			return c.text
@@ -103,7 +103,7 @@ func find(all []chapter, what string) string {
 			return c.text
 		}
 		if bug := issue.FindStringSubmatch(c.text); bug != nil {
-			return bug[0] + "\n\n" + find(all, bug[1])
+			return bug[0] + "\n\n" + findChapter(all, bug[1])
 		}
 	}
 	return ""
@@ -117,7 +117,7 @@ func listRunbook(w io.Writer, all []chapter) error {
 			part = c.part
 			fmt.Fprintf(&b, "%s\n", part)
 		}
-		fmt.Fprintf(&b, "  %-12s %s\n", c.name, c.gist())
+		fmt.Fprintf(&b, "  %-12s %s\n", c.name, c.summary())
 	}
 	b.WriteString("\nparallax runbook NAME prints one of them. NAME may also be an alert, or the number of an etcd " +
 		"issue. Members differ? Restart nothing, which mends no data: parallax diagnose leads to a whole cluster.\n")
@@ -139,16 +139,16 @@ func columns(w io.Writer) int {
 }
 
 var (
-	linked = regexp.MustCompile(`\[([^\]]*)\]\([^)]*\)`)
-	marker = regexp.MustCompile(`^ *(?:- |\d+\. |)`)
-	word   = regexp.MustCompile("(?:`[^`]*`|[^\\s`])+") // a command stays in one piece, so that it can be pasted
+	markdownLink = regexp.MustCompile(`\[([^\]]*)\]\([^)]*\)`)
+	listMarker   = regexp.MustCompile(`^ *(?:- |\d+\. |)`)
+	word         = regexp.MustCompile("(?:`[^`]*`|[^\\s`])+") // a command stays in one piece, so that it can be pasted
 )
 
 // wrap the lines of a Markdown text. Indented ones are commands, and stay as they are.
 func wrap(text string, width int) string {
 	var out strings.Builder
-	for line := range strings.Lines(linked.ReplaceAllString(text, "$1")) {
-		first := marker.FindString(line)
+	for line := range strings.Lines(markdownLink.ReplaceAllString(text, "$1")) {
+		first := listMarker.FindString(line)
 		if strings.HasPrefix(line, "    ") {
 			first = line
 		}

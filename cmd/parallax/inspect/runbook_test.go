@@ -15,7 +15,7 @@ import (
 
 func runRunbook(args ...string) (string, error) {
 	var out strings.Builder
-	err := execute(context.Background(), Runbook(&out), args...)
+	err := Execute(context.Background(), Runbook(&out), args...)
 	return out.String(), err
 }
 
@@ -39,8 +39,8 @@ func TestRunbookList(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, c := range chapters() {
-		if !strings.Contains(text, "  "+c.name+" ") || c.gist() == "" || len(c.gist()) > 140 {
-			t.Errorf("%s: %q", c.name, c.gist())
+		if !strings.Contains(text, "  "+c.name+" ") || c.summary() == "" || len(c.summary()) > 140 {
+			t.Errorf("%s: %q", c.name, c.summary())
 		}
 	}
 	if !strings.Contains(text, "\nLayers\n  apply ") || !strings.Contains(text, "\nProcedures\n  evidence ") {
@@ -51,7 +51,7 @@ func TestRunbookList(t *testing.T) {
 func TestRunbookUsage(t *testing.T) {
 	for _, args := range [][]string{{"nonsense"}, {"apply", "storage"}, {"Layers"}, {""}} {
 		text, err := runRunbook(args...)
-		if exitCode(err) != 2 || text != "" || !strings.Contains(err.Error(), "apply, storage, replication") {
+		if ExitCode(err) != 2 || text != "" || !strings.Contains(err.Error(), "apply, storage, replication") {
 			t.Errorf("%q: %v\n%s", args, err, text)
 		}
 	}
@@ -60,7 +60,7 @@ func TestRunbookUsage(t *testing.T) {
 // Whatever chapter the runbook sends a reader to is there.
 func TestRunbookRefersToItself(t *testing.T) {
 	for _, name := range regexp.MustCompile(`parallax runbook ([\w-]*)`).FindAllStringSubmatch(docs.Runbook, -1) {
-		if name[1] == "" || find(chapters(), name[1]) == "" {
+		if name[1] == "" || findChapter(chapters(), name[1]) == "" {
 			t.Errorf("there is no chapter %q", name[1])
 		}
 	}
@@ -114,13 +114,13 @@ func TestRunbookIsWrapped(t *testing.T) {
 			text := wrap(c.text, width)
 			for line := range strings.Lines(text) {
 				line = strings.TrimSuffix(line, "\n")
-				words := word.FindAllString(strings.TrimPrefix(line, marker.FindString(line)), -1)
+				words := word.FindAllString(strings.TrimPrefix(line, listMarker.FindString(line)), -1)
 				if utf8.RuneCountInString(line) > width && len(words) > 1 && !strings.HasPrefix(line, "    ") {
 					t.Errorf("%s: more than %d columns: %s", c.name, width, line)
 				}
 			}
 			if got, want := strings.Fields(text),
-				strings.Fields(linked.ReplaceAllString(c.text, "$1")); !slices.Equal(got, want) {
+				strings.Fields(markdownLink.ReplaceAllString(c.text, "$1")); !slices.Equal(got, want) {
 				t.Errorf("%s: words were lost or broken", c.name)
 			}
 			for line := range strings.Lines(c.text) {

@@ -32,14 +32,14 @@ func checkSimulated(t *testing.T, cluster *simulation.Cluster, read func(ctx con
 	system := System{Simulated: func(url string, opened, lost func()) member.Conn {
 		conn := cluster.Connect(url, opened, lost)
 		if url == odd && read != nil {
-			return &oddReads{Conn: conn, before: read}
+			return &OddReads{Conn: conn, Before: read}
 		}
 		return conn
 	}}
 	var out, said strings.Builder
 	began := time.Now()
-	err := execute(t.Context(), Check(system, &out, &said), append(args, "--endpoints="+cluster.URLs()[0])...)
-	return run{exitCode(err), out.String(), said.String(), time.Since(began)}
+	err := Execute(t.Context(), Check(system, &out, &said), append(args, "--endpoints="+cluster.URLs()[0])...)
+	return run{ExitCode(err), out.String(), said.String(), time.Since(began)}
 }
 
 // Whatever one member does, a check ends soon: with every key compared on all members, or on the others, and with the
@@ -76,12 +76,12 @@ func TestCheckEnds(t *testing.T) {
 		why     string
 		within  time.Duration
 	}{
-		"a read takes 480 ms":        {nil, takes(480 * time.Millisecond), all, "", time.Minute},
-		"a read takes 520 ms":        {nil, takes(520 * time.Millisecond), all, "", time.Minute},
-		"a read takes 3 s":           {nil, takes(3 * time.Second), all, "", 6 * time.Minute},
-		"a read takes 9 s":           {nil, takes(9 * time.Second), all, "", 20 * time.Minute},
-		"a read takes 20 s":          {nil, takes(20 * time.Second), others, "is slow", time.Minute},
-		"each second read hangs":     {nil, eachSecond(takes(time.Hour)), others, "is slow", time.Minute},
+		"a read takes 480 ms":        {nil, Takes(480 * time.Millisecond), all, "", time.Minute},
+		"a read takes 520 ms":        {nil, Takes(520 * time.Millisecond), all, "", time.Minute},
+		"a read takes 3 s":           {nil, Takes(3 * time.Second), all, "", 6 * time.Minute},
+		"a read takes 9 s":           {nil, Takes(9 * time.Second), all, "", 20 * time.Minute},
+		"a read takes 20 s":          {nil, Takes(20 * time.Second), others, "is slow", time.Minute},
+		"each second read hangs":     {nil, eachSecond(Takes(time.Hour)), others, "is slow", time.Minute},
 		"each second one is refused": {nil, eachSecond(tooMany), all, "", 2 * time.Minute},
 		"each second one breaks off": {nil, eachSecond(refuses(codes.Unavailable, "EOF")), all, "", time.Minute},
 		"it refuses":                 {nil, tooMany, others, "has too much to do", time.Minute},
@@ -91,17 +91,17 @@ func TestCheckEnds(t *testing.T) {
 			if n < 3 {
 				return nil
 			}
-			return takes(time.Hour)(ctx, n)
+			return Takes(time.Hour)(ctx, n)
 		}, others, "is slow", time.Minute},
 		"it hangs in the middle": {func(_ context.Context,
 			m *simulation.Member) {
 			time.Sleep(time.Second)
 			m.Pause(true)
-		}, takes(100 * time.Millisecond), others, "does not answer", time.Minute},
+		}, Takes(100 * time.Millisecond), others, "does not answer", time.Minute},
 		"it restarts every second":   {again(time.Second), nil, all, "", time.Minute},
-		"it restarts every 3 s":      {again(3 * time.Second), takes(300 * time.Millisecond), all, "", time.Minute},
-		"it restarts every 10 s":     {again(10 * time.Second), takes(300 * time.Millisecond), all, "", time.Minute},
-		"it restarts, and is slower": {again(10 * time.Second), takes(3 * time.Second), all, "", 10 * time.Minute},
+		"it restarts every 3 s":      {again(3 * time.Second), Takes(300 * time.Millisecond), all, "", time.Minute},
+		"it restarts every 10 s":     {again(10 * time.Second), Takes(300 * time.Millisecond), all, "", time.Minute},
+		"it restarts, and is slower": {again(10 * time.Second), Takes(3 * time.Second), all, "", 10 * time.Minute},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -267,7 +267,7 @@ func TestWhoIsWaitedFor(t *testing.T) {
 				code, verdict := 0, "CONSISTENT: 10 keys compared on 3 members, and none differs"
 				want := ""
 				if c.waits > 0 {
-					code, verdict = exitInconclusive,
+					code, verdict = ExitInconclusive,
 						"INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
 					want = fmt.Sprintf("parallax: m3 does not answer; waiting %v for it (--wait)\n", c.waits)
 				}

@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// count of something whose plural has an s.
-func count(n int64, what string) string {
+// Plural is a number and a noun whose plural has an s: 1 key, 1,000 keys.
+func Plural(n int64, what string) string {
 	if n == 1 {
 		return "1 " + what
 	}
-	return thousands(n) + " " + what + "s"
+	return Thousands(n) + " " + what + "s"
 }
 
-func thousands(n int64) string {
+func Thousands(n int64) string {
 	s := strconv.FormatInt(n, 10)
 	for i := len(s) - 3; i > 0; i -= 3 {
 		s = s[:i] + "," + s[i:]
@@ -22,7 +22,7 @@ func thousands(n int64) string {
 	return s
 }
 
-func size(n int64) string {
+func FormatSize(n int64) string {
 	const kib, mib, gib = 1 << 10, 1 << 20, 1 << 30
 	switch {
 	case n >= gib:
@@ -33,8 +33,8 @@ func size(n int64) string {
 	return fmt.Sprintf("%.0f KiB", float64(n)/kib)
 }
 
-// minute of a time, as people write it.
-func minute(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
+// FormatTime writes a time to the minute.
+func FormatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
 // Plain keeps what members say from moving the cursor of a terminal.
 func Plain(s string) string {

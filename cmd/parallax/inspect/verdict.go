@@ -21,65 +21,65 @@ import (
 
 // verdict is the result as it is printed: --output json.
 type verdict struct {
-	Schema        string       `json:"schema"`
-	Verdict       string       `json:"verdict"`
-	Part          string       `json:"part,omitempty"`    // of the keys that was compared; none: all
-	Reasons       []string     `json:"reasons,omitempty"` // why it is not more certain
-	ClusterID     string       `json:"cluster_id"`
-	Members       []compared   `json:"members"`
-	Keys          int64        `json:"keys"` // compared
-	Differing     int64        `json:"keys_differing"`
-	RevisionsOnly int64        `json:"keys_differing_in_revisions_alone"`
-	Pages         int64        `json:"pages"`
-	Bytes         int64        `json:"bytes"`
-	Revision      int64        `json:"revision,omitempty"` // of the last page; each has its own
-	Seconds       float64      `json:"seconds"`
-	Gaps          []status.Gap `json:"gaps,omitempty"`
-	GapCount      int64        `json:"gap_count,omitempty"`
-	GoOn          string       `json:"from_key,omitempty"` // for --from-key
-	Differences   []difference `json:"differences,omitempty"`
+	Schema        string         `json:"schema"`
+	Verdict       string         `json:"verdict"`
+	Part          string         `json:"part,omitempty"`    // of the keys that was compared; none: all
+	Reasons       []string       `json:"reasons,omitempty"` // why it is not more certain
+	ClusterID     string         `json:"cluster_id"`
+	Members       []memberResult `json:"members"`
+	Keys          int64          `json:"keys"` // compared
+	Differing     int64          `json:"keys_differing"`
+	RevisionsOnly int64          `json:"keys_differing_in_revisions_alone"`
+	Pages         int64          `json:"pages"`
+	Bytes         int64          `json:"bytes"`
+	Revision      int64          `json:"revision,omitempty"` // of the last page; each has its own
+	Seconds       float64        `json:"seconds"`
+	Gaps          []status.Gap   `json:"gaps,omitempty"`
+	GapCount      int64          `json:"gap_count,omitempty"`
+	GoOn          string         `json:"from_key,omitempty"` // for --from-key
+	Differences   []difference   `json:"differences,omitempty"`
 	// where members apply the same log, and stand at different ones
-	Revisions []standing   `json:"revisions,omitempty"`
-	Differs   []string     `json:"revisions_differ,omitempty"`
-	Beside    []besideKeys `json:"beside_keys,omitempty"` // leases and member lists
-	Files     []*file      `json:"files,omitempty"`
-	Changes   []change     `json:"changes,omitempty"` // --changes
-	Says      string       `json:"says,omitempty"`    // of files, where it is about them
-	Notes     []string     `json:"notes,omitempty"`   // lines that are to follow
+	Revisions []revisionGroup `json:"revisions,omitempty"`
+	Differs   []string        `json:"revisions_differ,omitempty"`
+	Beside    []besideKeys    `json:"beside_keys,omitempty"` // leases and member lists
+	Files     []*file         `json:"files,omitempty"`
+	Changes   []change        `json:"changes,omitempty"` // --changes
+	Says      string          `json:"says,omitempty"`    // of files, where it is about them
+	Notes     []string        `json:"notes,omitempty"`   // lines that are to follow
 
 	began time.Time
 	only  string // who differs in all keys that do
 	next  string // command to go on
 }
 
-// standing is members at one revision.
-type standing struct {
+// revisionGroup is members at one revision.
+type revisionGroup struct {
 	Members  []string `json:"members"`
 	Revision int64    `json:"revision"`
 }
 
 // besideKeys is what members have beside keys.
 type besideKeys struct {
-	What        string  `json:"what"`        // "revisions", "leases" or "member lists"
-	Verdict     string  `json:"verdict"`     // "inconclusive" has its reason among those of the whole
-	Differing   int     `json:"differing"`   // leases, or members that are listed
-	Differences []apart `json:"differences"` // the first of them
+	What        string             `json:"what"`        // "revisions", "leases" or "member lists"
+	Verdict     string             `json:"verdict"`     // "inconclusive" has its reason among those of the whole
+	Differing   int                `json:"differing"`   // leases, or members that are listed
+	Differences []besideDifference `json:"differences"` // the first of them
 }
 
-// apart is a lease, or a listed member, that some members have.
-type apart struct {
-	ID      string   `json:"id"`
-	Name    string   `json:"name,omitempty"`    // of a listed member
-	Differs []string `json:"differs,omitempty"` // members, from a quorum that agrees
-	Sides   []shows  `json:"sides"`
+// besideDifference is a lease, or a listed member, that some members have.
+type besideDifference struct {
+	ID      string       `json:"id"`
+	Name    string       `json:"name,omitempty"`    // of a listed member
+	Differs []string     `json:"differs,omitempty"` // members, from a quorum that agrees
+	Sides   []besideSide `json:"sides"`
 }
 
-type shows struct {
+type besideSide struct {
 	Members []string `json:"members"`
 	Shows   string   `json:"shows"`
 }
 
-type compared struct {
+type memberResult struct {
 	ID       string `json:"id"`
 	Name     string `json:"name,omitempty"`
 	Endpoint string `json:"endpoint,omitempty"`
@@ -92,22 +92,22 @@ type compared struct {
 // found: inconclusive, and divergent wins.
 func newVerdict() *verdict {
 	return &verdict{Schema: "parallax.check/v1", Verdict: compare.Consistent.String(),
-		Members: []compared{}, began: time.Now()}
+		Members: []memberResult{}, began: time.Now()}
 }
 
-// found differences.
-func (v *verdict) found(l *listing) {
+// addDifferences takes those of a listing. Any of them makes the verdict divergent.
+func (v *verdict) addDifferences(l *listing) {
 	v.Differing, v.RevisionsOnly, v.only, v.Differences = l.count(), l.revisions.count, l.only(), l.all()
 	if v.Differing > 0 {
 		v.Verdict = compare.Divergent.String()
 	}
 }
 
-// beside keys, members have these.
-func (v *verdict) beside(p *member.Snapshot, f *diagnose.Facts, limit int) {
+// addBesideKeys takes what members have beside keys, and makes the verdict worse by it.
+func (v *verdict) addBesideKeys(p *member.Snapshot, f *diagnose.Facts, limit int) {
 	for _, part := range f.Beside() {
 		b := besideKeys{What: part.What, Verdict: compare.Consistent.String(), Differing: len(part.Found)}
-		b.Differences = []apart{}
+		b.Differences = []besideDifference{}
 		switch {
 		case len(part.Found) > 0:
 			b.Verdict, v.Verdict = compare.Divergent.String(), compare.Divergent.String()
@@ -123,11 +123,11 @@ func (v *verdict) beside(p *member.Snapshot, f *diagnose.Facts, limit int) {
 						fmt.Sprintf("Not compared: %s, as etcd before 3.3 does not tell them", part.What))
 					break
 				}
-				v.because("%s: %s", part.What, why)
+				v.inconclusive("%s: %s", part.What, why)
 			}
 			for _, x := range part.Found {
 				if limit == 0 || len(b.Differences) < limit {
-					b.Differences = append(b.Differences, newApart(p, f, x))
+					b.Differences = append(b.Differences, newBesideDifference(p, f, x))
 				}
 			}
 		}
@@ -135,8 +135,8 @@ func (v *verdict) beside(p *member.Snapshot, f *diagnose.Facts, limit int) {
 	}
 }
 
-func newApart(p *member.Snapshot, f *diagnose.Facts, x monitor.Finding) apart {
-	a := apart{ID: x.Subject, Differs: named(p, f.Differs(x))}
+func newBesideDifference(p *member.Snapshot, f *diagnose.Facts, x monitor.Finding) besideDifference {
+	a := besideDifference{ID: x.Subject, Differs: NamesOf(p, f.Differs(x))}
 	for _, m := range f.Members {
 		for _, l := range m.Lists {
 			if l.ID.String() == x.Subject {
@@ -145,29 +145,30 @@ func newApart(p *member.Snapshot, f *diagnose.Facts, x monitor.Finding) apart {
 		}
 	}
 	for _, g := range x.Groups {
-		a.Sides = append(a.Sides, shows{named(p, g.Members), g.Shows})
+		a.Sides = append(a.Sides, besideSide{NamesOf(p, g.Members), g.Shows})
 	}
 	return a
 }
 
-// because of this it is not more certain: inconclusive, unless something differs.
-func (v *verdict) because(format string, args ...any) {
+// inconclusive adds a reason why the verdict is not more certain. A consistent verdict becomes inconclusive, and a
+// divergent one stays.
+func (v *verdict) inconclusive(format string, args ...any) {
 	if v.Reasons = append(v.Reasons, fmt.Sprintf(format, args...)); v.Verdict == compare.Consistent.String() {
 		v.Verdict = compare.Inconclusive.String()
 	}
 }
 
-// members says of each whether it was compared. GUARANTEE G5: who is listed counts.
-func (v *verdict) members(c *connection, left []scrub.LeftOut, any bool) {
+// addMembers says of each whether it was compared. GUARANTEE G5: who is listed counts.
+func (v *verdict) addMembers(c *Cluster, left []scrub.LeftOut, any bool) {
 	snap := c.Snapshot()
 	v.ClusterID = member.FormatID(snap.Cluster)
 	for _, e := range c.Endpoints {
 		if p := c.ProblemAt(e); p.Kind == member.AnotherCluster { // which of them is meant?
-			v.because("%s", c.says(p))
+			v.inconclusive("%s", c.Describe(p))
 		}
 	}
-	for _, p := range c.unlisted() {
-		v.because("%s", c.says(p))
+	for _, p := range c.Unlisted() {
+		v.inconclusive("%s", c.Describe(p))
 	}
 	missing := map[uint64]scrub.LeftOut{}
 	for _, m := range left {
@@ -176,7 +177,7 @@ func (v *verdict) members(c *connection, left []scrub.LeftOut, any bool) {
 	answer, voters := 0, 0
 	for _, one := range snap.List() {
 		id := one.GetID()
-		of, why := compared{ID: member.FormatID(id), Name: one.GetName(), Compared: any}, missing[id].Reason
+		of, why := memberResult{ID: member.FormatID(id), Name: one.GetName(), Compared: any}, missing[id].Reason
 		if m := snap.Member(id); m != nil {
 			of.Endpoint = m.URL
 		}
@@ -184,9 +185,9 @@ func (v *verdict) members(c *connection, left []scrub.LeftOut, any bool) {
 		// who is left at last is not asked any more, and may have the same problem
 		if why != "" || any && v.Pages == 0 && p.Lasts() {
 			if of.Compared, of.Reason = missing[id].Older, strings.TrimSpace(of.Endpoint+" "+why.Text()); p.Kind != "" {
-				of.Trouble, of.Reason = string(p.Kind), c.says(p)
+				of.Trouble, of.Reason = string(p.Kind), c.Describe(p)
 			}
-			v.because("%s: %s", nameOf(snap, id), of.Reason)
+			v.inconclusive("%s: %s", NameOf(snap, id), of.Reason)
 		}
 		if !one.GetIsLearner() {
 			voters++
@@ -197,12 +198,13 @@ func (v *verdict) members(c *connection, left []scrub.LeftOut, any bool) {
 		v.Members = append(v.Members, of)
 	}
 	if any && !quorum.Is(answer, voters) {
-		v.because("no quorum could be asked, %d of %d members, so nobody can be named", answer, voters)
+		v.inconclusive("no quorum could be asked, %d of %d members, so nobody can be named", answer, voters)
 	}
 }
 
-// witnesses are those who agree: what was copied is no second vote, and etcd forgets it at a restart.
-func (v *verdict) witnesses(c *connection, l *listing) {
+// noteWitnesses says what is not known of the members that agree: a copy is no second vote, and etcd forgets it at a
+// restart.
+func (v *verdict) noteWitnesses(c *Cluster, l *listing) {
 	v.Notes = append(v.Notes, slices.Sorted(maps.Keys(l.copied))...)
 	if l.agree == nil {
 		return
@@ -212,50 +214,50 @@ func (v *verdict) witnesses(c *connection, l *listing) {
 		started = append(started, c.Started(id))
 	}
 	v.Notes = append(v.Notes, "Not known: "+
-		diagnose.NotKnown(strings.Join(named(c.Snapshot(), l.agree), " and "), started))
+		diagnose.NotKnown(strings.Join(NamesOf(c.Snapshot(), l.agree), " and "), started))
 }
 
-// gaps are keys that could not be compared.
-func (v *verdict) gaps(r scrub.Report, mask *redact.Mask) {
-	v.Gaps, v.GapCount = status.Gaps(r.Gaps, Shown(mask)), r.GapCount
+// addGaps names the keys that could not be compared.
+func (v *verdict) addGaps(r scrub.Report, mask *redact.Mask) {
+	v.Gaps, v.GapCount = status.Gaps(r.Gaps, FormatRange(mask)), r.GapCount
 	for _, g := range v.Gaps {
-		v.because("keys from %s on were not compared: %s", pasted(g.From), g.Reason)
+		v.inconclusive("keys from %s on were not compared: %s", ShellQuote(g.From), g.Reason)
 	}
 	if more := v.GapCount - int64(len(v.Gaps)); more > 0 {
-		v.because("and %d more parts of the key space", more)
+		v.inconclusive("and %d more parts of the key space", more)
 	}
 }
 
-// part of the keys that was compared, if it is not all. It ended before next, if that is not nil.
-func (v *verdict) part(s selection, next []byte, mask *redact.Mask) {
+// setSelection says which part of the keys was compared, if it is not all. It ended before next, if that is not nil.
+func (v *verdict) setSelection(s selection, next []byte, mask *redact.Mask) {
 	if s.only != nil {
 		v.Part = "the keys of --keys"
 		return
 	}
 	shown := func(key []byte) string {
 		key, _ = mask.Around(key, nil)
-		return forFlag(key)
+		return FormatKey(key)
 	}
 	var parts []string
 	if len(s.prefix) > 0 {
-		parts = append(parts, "keys that begin with "+pasted(shown(s.prefix)))
+		parts = append(parts, "keys that begin with "+ShellQuote(shown(s.prefix)))
 	}
 	if len(s.from) > 0 {
-		parts = append(parts, "from "+pasted(shown(s.from))+" on")
+		parts = append(parts, "from "+ShellQuote(shown(s.from))+" on")
 	}
 	if next != nil && v.Keys > 0 {
 		v.GoOn = shown(next)
-		parts = append(parts, "up to "+pasted(v.GoOn))
+		parts = append(parts, "up to "+ShellQuote(v.GoOn))
 	}
 	v.Part = strings.Join(parts, ", ")
 }
 
-// end the command with it. err is why something could not be written before.
-func (v *verdict) end(to io.Writer, form string, err error) error {
+// finish prints the verdict, and returns its exit code. err is why something could not be written before.
+func (v *verdict) finish(to io.Writer, form string, err error) error {
 	if err := errors.Join(err, v.print(to, form)); err != nil {
-		return ExitError{Code: exitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
+		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
 	}
-	return exitWith(v.Verdict)
+	return ExitWith(v.Verdict)
 }
 
 func (v *verdict) print(to io.Writer, form string) error {
@@ -278,7 +280,7 @@ func (v *verdict) table() string {
 		d.rows(&b)
 	}
 	if more := v.Differing - int64(len(v.Differences)); more > 0 {
-		fmt.Fprintf(&b, "  … and %s more (--limit)\n", count(more, "key"))
+		fmt.Fprintf(&b, "  … and %s more (--limit)\n", Plural(more, "key"))
 	}
 	if len(v.Revisions) > 0 {
 		who := "members differ in their revisions"
@@ -294,12 +296,12 @@ func (v *verdict) table() string {
 		part.rows(&b)
 	}
 	for _, c := range v.Changes {
-		fmt.Fprintf(&b, "  %s: %s since\n", pasted(c.Key), c.Change)
+		fmt.Fprintf(&b, "  %s: %s since\n", ShellQuote(c.Key), c.Change)
 	}
 	for _, f := range readable(v.Files) {
 		fmt.Fprintln(&b, f.text())
 	}
-	cluster, read := "", fmt.Sprintf("%s read in %s", size(v.Bytes),
+	cluster, read := "", fmt.Sprintf("%s read in %s", FormatSize(v.Bytes),
 		time.Duration(v.Seconds*float64(time.Second)).Round(time.Millisecond))
 	if v.ClusterID != "" {
 		cluster = "cluster " + v.ClusterID + ", "
@@ -345,9 +347,9 @@ func (v *verdict) headline() string {
 	if v.Says != "" {
 		return head + v.Says
 	}
-	differ, alike := v.besides(compare.Divergent), v.besides(compare.Consistent)
+	differ, alike := v.besideKeysThatAre(compare.Divergent), v.besideKeysThatAre(compare.Consistent)
 	if v.Differing == 0 {
-		head += count(v.Keys, "key") + " compared on " + on + ", and none differs"
+		head += Plural(v.Keys, "key") + " compared on " + on + ", and none differs"
 		switch {
 		case differ != "":
 			head += ", but " + differ + " do"
@@ -356,12 +358,12 @@ func (v *verdict) headline() string {
 		}
 		return head
 	}
-	head += fmt.Sprintf("%s of %s compared on %s", keysDiffer(v.Differing), thousands(v.Keys), on)
+	head += fmt.Sprintf("%s of %s compared on %s", keysDiffer(v.Differing), Thousands(v.Keys), on)
 	if v.only != "" {
 		head += ", each on " + v.only
 	}
 	if v.RevisionsOnly > 0 {
-		head += fmt.Sprintf("; %s of them only in revisions", thousands(v.RevisionsOnly))
+		head += fmt.Sprintf("; %s of them only in revisions", Thousands(v.RevisionsOnly))
 	}
 	if differ != "" && differ != diagnose.Revisions { // which follow from keys
 		head += "; " + differ + " differ, too"
@@ -371,7 +373,7 @@ func (v *verdict) headline() string {
 
 func (v *verdict) onFiles() string {
 	files := readable(v.Files)
-	switch on := count(int64(len(files)), "file"); {
+	switch on := Plural(int64(len(files)), "file"); {
 	case v.Revision == 0:
 		return on + " by their values"
 	case slices.ContainsFunc(files, func(f *file) bool { return f.Revision < v.Revision }):
@@ -381,8 +383,8 @@ func (v *verdict) onFiles() string {
 	}
 }
 
-// besides are the parts of this outcome, in words.
-func (v *verdict) besides(o compare.Outcome) string {
+// besideKeysThatAre names the parts beside keys that have this outcome.
+func (v *verdict) besideKeysThatAre(o compare.Outcome) string {
 	var parts []string
 	for _, b := range v.Beside {
 		if b.Verdict == o.String() {
@@ -419,7 +421,7 @@ func (p *besideKeys) rows(b *strings.Builder) {
 
 // rows of a key: what differs and on whom, then what each side holds.
 func (d *difference) rows(b *strings.Builder) {
-	fmt.Fprintf(b, "  %s: %s\n", pasted(d.Key), d.what())
+	fmt.Fprintf(b, "  %s: %s\n", ShellQuote(d.Key), d.what())
 	for _, s := range d.Sides {
 		switch {
 		case s.Present && s.CreateRevision == 0: // values alone were compared
@@ -438,5 +440,5 @@ func keysDiffer(n int64) string {
 	if n == 1 {
 		return "1 key differs"
 	}
-	return count(n, "key") + " differ"
+	return Plural(n, "key") + " differ"
 }
