@@ -134,7 +134,7 @@ simulate-week: ## a week of simulated time in which nobody is accused, and 1,000
 
 .PHONY: simulate-repairs
 simulate-repairs: ## 500 damaged clusters in simulated time, led home by all of parallax diagnose, while machines err (ten minutes)
-	$(GO) test ./cmd/parallax/inspect -count=1 -timeout=1h -run='^TestRepairs$$' -args -repairs=500
+	$(GO) test ./cmd/parallax/diagnose -count=1 -timeout=1h -run='^TestRepairs$$' -args -repairs=500
 
 .PHONY: simulate-mutants
 simulate-mutants: ## the simulation has to notice it once a rule lacks one sentence of its proof, or a repair one of its steps (DURATION=5m at most for each)

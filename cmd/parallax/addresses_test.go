@@ -10,7 +10,10 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/check"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
+	"github.com/etcd-parallax/parallax/cmd/parallax/connect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/diagnose"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
@@ -68,8 +71,8 @@ func TestEveryCommandTakesTheSameAddresses(t *testing.T) {
 				cmd  *cobra.Command
 				args []string
 			}{
-				{inspect.Check(inspect.System{}, io.Discard, io.Discard), []string{"--wait=1m", "--endpoints", address}},
-				{inspect.Diagnose(inspect.System{}, io.Discard, io.Discard),
+				{check.Command(connect.System{}, io.Discard, io.Discard), []string{"--wait=1m", "--endpoints", address}},
+				{diagnose.Command(connect.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", address}},
 				{healthcheckCommand(nil), []string{"--livez", "--admin", shown + ", " + shown}},
 			} {
@@ -77,7 +80,7 @@ func TestEveryCommandTakesTheSameAddresses(t *testing.T) {
 				c.cmd.SilenceErrors, c.cmd.SilenceUsage = true, true
 				// There is one member, so that nothing can be compared: who gets there says so by exit code 3, and has
 				// no error.
-				var exit inspect.ExitError
+				var exit cli.ExitError
 				if err := c.cmd.ExecuteContext(t.Context()); err != nil && (!errors.As(err, &exit) || exit.Err != nil) {
 					t.Errorf("%s %q: %v", c.cmd.Name(), c.args, err)
 				}

@@ -10,7 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
+	"github.com/etcd-parallax/parallax/cmd/parallax/httpget"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/proxy/certs"
@@ -34,7 +35,7 @@ EXIT CODES
   2  the command line is wrong`,
 		Example: `  parallax healthcheck
   parallax healthcheck --admin http://127.0.0.1:23794`,
-		Args: inspect.NoArguments,
+		Args: cli.NoArguments,
 	}
 	addresses := cmd.Flags().StringSlice("admin", adminAddresses(environ),
 		"one of --listen-admin-urls or --listen-metrics-urls; of several the first that answers decides; the default "+
@@ -42,7 +43,7 @@ EXIT CODES
 	live := cmd.Flags().Bool("livez", false,
 		"ask /livez: whether it runs, and not whether it serves clients and reaches a member")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		urls, err := inspect.Endpoints("--admin", *addresses, certs.ClientOptions{})
+		urls, err := cli.Endpoints("--admin", *addresses, certs.ClientOptions{})
 		if err != nil {
 			return err
 		}
@@ -70,11 +71,11 @@ func probe(ctx context.Context, urls []endpoint.Endpoint, path string) error {
 	}
 	var unreached []error
 	for _, url := range urls {
-		answer, err := inspect.Get(ctx, url, path, files)
+		answer, err := httpget.Get(ctx, url, path, files)
 		if err == nil {
 			return answer.Close()
 		}
-		if refused, ok := errors.AsType[inspect.StatusError](err); ok {
+		if refused, ok := errors.AsType[httpget.StatusError](err); ok {
 			return fmt.Errorf("%s%s answers %d: %s", url, path, refused.Status,
 				strings.ReplaceAll(strings.TrimSpace(refused.Text), "\n", "; "))
 		}

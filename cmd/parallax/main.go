@@ -16,7 +16,7 @@ import (
 	_ "golang.org/x/crypto/x509roots/fallback"
 	"google.golang.org/grpc/grpclog"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
 )
 
 func main() {
@@ -55,15 +55,15 @@ func versionCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "version",
 		Short: "Print the version of Parallax and of Go",
-		Args:  inspect.NoArguments,
+		Args:  cli.NoArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if output == "json" {
-				return inspect.Encoder(cmd.OutOrStdout(), "  ").Encode(readVersion())
+				return cli.Encoder(cmd.OutOrStdout(), "  ").Encode(readVersion())
 			}
 			_, err := fmt.Fprintln(cmd.OutOrStdout(), readVersion())
 			return err
 		},
 	}
-	inspect.Output(cmd, &output, "form of the version", "text", "json")
+	cli.Output(cmd, &output, "form of the version", "text", "json")
 	return cmd
 }

@@ -12,7 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
 	"github.com/etcd-parallax/parallax/cmd/parallax/status"
 	"github.com/etcd-parallax/parallax/shadow/eventlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -214,7 +214,7 @@ func (s *server) newStatus() *status.Server {
 	seen := &status.Server{
 		Members: func() status.Cluster { return status.Of(s.members, r.monitor.Alarms) }, Covers: r.monitor.Covers,
 		Paused: r.shadow.Paused,
-		Shown:  inspect.FormatRange(s.records.mask), ClusterName: s.cfg.ClusterName,
+		Shown:  cli.FormatRange(s.records.mask), ClusterName: s.cfg.ClusterName,
 		Incident: func() incident.Line { return s.records.Now(time.Now()) }, Doubted: s.records.Doubted,
 		Clients: s.aboutClients, Kept: func() string { return s.records.logText(s.cfg.DataDir) },
 		Rates: s.rates, Fresh: max(leastFresh, 2*s.cfg.ScrubInterval),

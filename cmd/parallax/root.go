@@ -14,7 +14,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/check"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
+	"github.com/etcd-parallax/parallax/cmd/parallax/connect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/diagnose"
+	"github.com/etcd-parallax/parallax/cmd/parallax/evidence"
+	"github.com/etcd-parallax/parallax/cmd/parallax/runbook"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
@@ -63,9 +68,9 @@ func run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) 
 	if err == nil {
 		return exitOK
 	}
-	exit, known := errors.AsType[inspect.ExitError](err)
+	exit, known := errors.AsType[cli.ExitError](err)
 	if _, wrong := errors.AsType[config.Problems](err); wrong {
-		exit.Code = inspect.ExitUsage
+		exit.Code = cli.ExitUsage
 	} else if !known {
 		exit.Code = exitRuntime
 	}
@@ -93,19 +98,19 @@ differ at one revision, it says so: which key, which members, which revision, wh
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
 			if option := config.Nearest(unknown.GetSpecifiedName(), cmd.Flags()); option != "" {
-				return inspect.Usage("%w: did you mean --%s?", err, option)
+				return cli.Usage("%w: did you mean --%s?", err, option)
 			}
 		}
 		if empty, ok := errors.AsType[*pflag.ValueRequiredError](err); ok {
-			return inspect.Usage("%w: write it behind the flag, as --%s=VALUE", err, empty.GetFlag().Name)
+			return cli.Usage("%w: write it behind the flag, as --%s=VALUE", err, empty.GetFlag().Name)
 		}
-		return inspect.Usage("%w: see %s --help", err, cmd.CommandPath())
+		return cli.Usage("%w: see %s --help", err, cmd.CommandPath())
 	})
-	system := inspect.System{Environ: environ}
+	system := connect.System{Environ: environ}
 	first := []*cobra.Command{
-		inspect.Check(system, printed, stderr), inspect.Diagnose(system, printed, stderr),
-		inspect.Evidence(system, printed, stderr),
-		inspect.Runbook(printed), serveCommand(environ, stdout, stderr),
+		check.Command(system, printed, stderr), diagnose.Command(system, printed, stderr),
+		evidence.Command(system, printed, stderr),
+		runbook.Command(printed), serveCommand(environ, stdout, stderr),
 	}
 	root.AddGroup(&cobra.Group{ID: "first", Title: "Commands:"})
 	for _, sub := range first {
@@ -131,7 +136,7 @@ func group(cmd *cobra.Command) *cobra.Command {
 		if similar := cmd.SuggestionsFor(args[0]); len(similar) > 0 {
 			hint = "did you mean " + cmd.CommandPath() + " " + similar[0] + "?"
 		}
-		return inspect.Usage("unknown command %s: %s", endpoint.Quote(args[0]), hint)
+		return cli.Usage("unknown command %s: %s", endpoint.Quote(args[0]), hint)
 	}
 	return cmd
 }
@@ -178,7 +183,7 @@ EXIT CODES
   2    the command line or the configuration is wrong`,
 		Example: `  parallax serve --listen-client-urls http://127.0.0.1:23790 --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
   parallax serve --config /etc/parallax.yaml`,
-		Args: inspect.NoArguments,
+		Args: cli.NoArguments,
 	}
 	serveFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -250,7 +255,7 @@ func configCommand(environ []string) *cobra.Command {
 		Long: `Print the configuration that "parallax serve" with the same flags, environment and file would use.
 What is printed is a YAML file for --config. Nothing is started, so this also checks a configuration: exit code 2 if it is wrong.`,
 		Example: `  parallax config print --config /etc/parallax.yaml`,
-		Args:    inspect.NoArguments,
+		Args:    cli.NoArguments,
 	}
 	serveFlags(printed)
 	printed.RunE = func(cmd *cobra.Command, _ []string) error {

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/inspect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
 	"github.com/etcd-parallax/parallax/internal/testkit"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
@@ -73,7 +73,7 @@ func TestHealthcheck(t *testing.T) {
 	if code := ask("--livez", "--admin=http://127.0.0.1:1,http://"+address); code != exitOK {
 		t.Errorf("asked by its address, the exit code is %d: %s", code, said.String())
 	}
-	if code := ask("--admin="); code != inspect.ExitUsage || !strings.Contains(said.String(), "--admin is empty") {
+	if code := ask("--admin="); code != cli.ExitUsage || !strings.Contains(said.String(), "--admin is empty") {
 		t.Errorf("nobody can be asked, and the exit code is %d: %s", code, said.String())
 	}
 }

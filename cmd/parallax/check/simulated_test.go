@@ -1,0 +1,287 @@
+package check
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli/clitest"
+	"github.com/etcd-parallax/parallax/cmd/parallax/connect"
+	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/simulation"
+)
+
+// run is a check of a simulated cluster, in simulated time.
+type run struct {
+	code      int
+	out, said string
+	took      time.Duration
+}
+
+// checkSimulated runs the command. read is what befalls each read of keys at the last member; nil: nothing.
+func checkSimulated(t *testing.T, cluster *simulation.Cluster, read func(ctx context.Context, n int) error,
+	args ...string) run {
+	t.Helper()
+	odd := cluster.URLs()[len(cluster.URLs())-1]
+	system := connect.System{Simulated: func(url string, opened, lost func()) member.Conn {
+		conn := cluster.Connect(url, opened, lost)
+		if url == odd && read != nil {
+			return &clitest.OddReads{Conn: conn, Before: read}
+		}
+		return conn
+	}}
+	var out, said strings.Builder
+	began := time.Now()
+	err := clitest.Execute(t.Context(), Command(system, &out, &said), append(args, "--endpoints="+cluster.URLs()[0])...)
+	return run{clitest.ExitCode(err), out.String(), said.String(), time.Since(began)}
+}
+
+// Whatever one member does, a check ends soon: with every key compared on all members, or on the others, and with the
+// reason.
+func TestCheckEnds(t *testing.T) {
+	t.Parallel()
+	eachSecond := func(do func(context.Context, int) error) func(context.Context, int) error {
+		return func(ctx context.Context, n int) error {
+			if n%2 == 0 {
+				return do(ctx, n)
+			}
+			return nil
+		}
+	}
+	refuses := func(code codes.Code, text string) func(context.Context, int) error {
+		return func(context.Context, int) error { return status.Error(code, text) }
+	}
+	tooMany := refuses(codes.ResourceExhausted, "etcdserver: too many requests")
+	again := func(every time.Duration) func(context.Context, *simulation.Member) {
+		return func(ctx context.Context, m *simulation.Member) {
+			for ctx.Err() == nil {
+				time.Sleep(every)
+				m.Kill()
+				m.Start()
+			}
+		}
+	}
+	const all, others = "CONSISTENT: 2,000 keys compared on 3 members",
+		"INCONCLUSIVE: 2,000 keys compared on 2 of 3 members"
+	for name, c := range map[string]struct {
+		befalls func(context.Context, *simulation.Member)
+		read    func(context.Context, int) error
+		want    string
+		why     string
+		within  time.Duration
+	}{
+		"a read takes 480 ms":        {nil, clitest.Takes(480 * time.Millisecond), all, "", time.Minute},
+		"a read takes 520 ms":        {nil, clitest.Takes(520 * time.Millisecond), all, "", time.Minute},
+		"a read takes 3 s":           {nil, clitest.Takes(3 * time.Second), all, "", 6 * time.Minute},
+		"a read takes 9 s":           {nil, clitest.Takes(9 * time.Second), all, "", 20 * time.Minute},
+		"a read takes 20 s":          {nil, clitest.Takes(20 * time.Second), others, "is slow", time.Minute},
+		"each second read hangs":     {nil, eachSecond(clitest.Takes(time.Hour)), others, "is slow", time.Minute},
+		"each second one is refused": {nil, eachSecond(tooMany), all, "", 2 * time.Minute},
+		"each second one breaks off": {nil, eachSecond(refuses(codes.Unavailable, "EOF")), all, "", time.Minute},
+		"it refuses":                 {nil, tooMany, others, "has too much to do", time.Minute},
+		"it gives no permission": {nil, refuses(codes.PermissionDenied, "etcdserver: permission denied"), others,
+			"holds other users or roles", time.Minute},
+		"reads hang from the third on": {nil, func(ctx context.Context, n int) error {
+			if n < 3 {
+				return nil
+			}
+			return clitest.Takes(time.Hour)(ctx, n)
+		}, others, "is slow", time.Minute},
+		"it hangs in the middle": {func(_ context.Context,
+			m *simulation.Member) {
+			time.Sleep(time.Second)
+			m.Pause(true)
+		}, clitest.Takes(100 * time.Millisecond), others, "does not answer", time.Minute},
+		"it restarts every second": {again(time.Second), nil, all, "", time.Minute},
+		"it restarts every 3 s": {again(3 * time.Second), clitest.Takes(300 * time.Millisecond), all, "",
+			time.Minute},
+		"it restarts every 10 s": {again(10 * time.Second), clitest.Takes(300 * time.Millisecond), all, "",
+			time.Minute},
+		"it restarts, and is slower": {again(10 * time.Second), clitest.Takes(3 * time.Second), all, "",
+			10 * time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster := simulation.New(1, 3)
+				writer := cluster.Client(cluster.URLs()[0])
+				for i := range 2000 {
+					_ = writer.Invoke(t.Context(), pb.KV_Put_FullMethodName,
+						&pb.PutRequest{Key: fmt.Appendf(nil, "/registry/pods/ns%02d/pod-%05d", i%20, i)},
+						&pb.PutResponse{})
+				}
+				ctx, stop := context.WithCancel(t.Context())
+				var ended sync.WaitGroup
+				if c.befalls != nil {
+					ended.Go(func() { c.befalls(ctx, cluster.Members()[2]) })
+				}
+				r := checkSimulated(t, cluster, c.read)
+				stop()
+				ended.Wait()
+				// By chance it is lost twice over the same keys. They are left alone then, and that is said.
+				if c.befalls != nil && r.code == 3 && r.took <= c.within &&
+					strings.Contains(r.out, "a member's connection broke while it read this") {
+					return
+				}
+				if !strings.HasPrefix(r.out, c.want) || !strings.Contains(r.out, c.why) || r.took > c.within ||
+					(r.code == 0) != strings.HasPrefix(r.out, "CONSISTENT") {
+					t.Errorf("exit %d after %v, want %s … %s within %v:\n%s%s", r.code, r.took, c.want, c.why,
+						c.within, r.said, r.out)
+				}
+			})
+		})
+	}
+}
+
+// busy clients write keys and grant leases until the returned function is called: so many at once, a few hundred calls
+// a second.
+func busy(t *testing.T, cluster *simulation.Cluster, clients int) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	var ended sync.WaitGroup
+	for n := range clients {
+		conn := cluster.Client(cluster.URLs()[n%3])
+		ended.Go(func() {
+			for i := 0; ctx.Err() == nil; i++ {
+				time.Sleep(time.Duration(n+1) * time.Millisecond)
+				lease := &pb.LeaseGrantResponse{}
+				// it may be the end
+				_ = conn.Invoke(ctx, pb.Lease_LeaseGrant_FullMethodName, &pb.LeaseGrantRequest{TTL: 60}, lease)
+				_ = conn.Invoke(ctx, pb.KV_Put_FullMethodName,
+					&pb.PutRequest{Key: fmt.Appendf(nil, "/events/%d/%d", n, i%50), Lease: lease.ID}, &pb.PutResponse{})
+				if i%3 == 0 {
+					_ = conn.Invoke(ctx, pb.Lease_LeaseRevoke_FullMethodName, &pb.LeaseRevokeRequest{ID: lease.ID},
+						&pb.LeaseRevokeResponse{})
+				}
+			}
+		})
+	}
+	return func() { cancel(); ended.Wait() }
+}
+
+// What members have beside keys counts as keys do. A healthy cluster is done in a moment, also where leases come and
+// go.
+func TestCheckIsAGate(t *testing.T) {
+	t.Parallel()
+	const zombie, lease = "a member listed that was removed", "a lease lost"
+	for name, c := range map[string]struct {
+		damage  string
+		befalls func(*simulation.Cluster)
+		busy    bool
+		args    []string
+		code    int
+		want    []string
+		within  time.Duration
+	}{
+		"nothing": {"", nil, false, nil, 0,
+			[]string{"CONSISTENT", "and none differs; revisions, leases and member lists are alike, too"}, time.Second},
+		"nothing, busy": {"", nil, true, nil, 0,
+			[]string{"CONSISTENT", "leases and member lists are alike, too"}, 5 * time.Second},
+		"a zombie": {zombie, nil, false, nil, 1, []string{
+			"DIVERGENT", "  member lists: dead (zombie) differs on m2\n      m2: lists it as a voting member\n      " +
+				"m1, m3: does not list it\n", "and none differs, but member lists do",
+		}, 5 * time.Second},
+		"a zombie, busy": {zombie, nil, true, nil, 1,
+			[]string{"DIVERGENT", "dead (zombie) differs on m2", "and none differs, but member lists do"},
+			10 * time.Second},
+		"a lease": {lease, nil, false, nil, 1, []string{
+			"DIVERGENT", " differs on m2\n      m1, m3: has the lease\n      m2: lacks the lease\n",
+			"and none differs, but leases do",
+		}, 5 * time.Second},
+		"a slow member": {"",
+			func(c *simulation.Cluster) { c.Members()[2].Slow(520 * time.Millisecond) }, false, nil, 0,
+			[]string{"CONSISTENT", "leases and member lists are alike, too"}, 2 * time.Minute},
+		"a learner": {"", func(c *simulation.Cluster) { c.Add(nil) }, false, nil, 0,
+			[]string{"CONSISTENT", "leases and member lists are alike, too"}, 10 * time.Second},
+		"a zombie beside a member that hangs": {zombie, func(c *simulation.Cluster) { c.Members()[2].Pause(true) },
+			false, nil, 1, []string{"DIVERGENT", "dead (zombie)", "m3: http://m3.test:2379 does not answer"},
+			time.Minute},
+		"a part of the keys": {zombie, nil, false, []string{"--prefix=/events/0/"}, 0,
+			[]string{"CONSISTENT: of a part, keys that begin with /events/0/: ", "and none differs ("}, time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster := simulation.New(1, 3)
+				stop := busy(t, cluster, 4)
+				defer func() { stop() }()
+				time.Sleep(time.Second)
+				if !c.busy {
+					stop()
+				}
+				if c.befalls != nil {
+					c.befalls(cluster)
+					time.Sleep(3 * time.Second)
+				}
+				for _, d := range simulation.Damages() {
+					if d.Name == c.damage && !cluster.Plant(d, cluster.Members()[1]) {
+						t.Fatal("nothing to damage")
+					}
+				}
+				time.Sleep(time.Second)
+				r := checkSimulated(t, cluster, nil, c.args...)
+				for _, want := range c.want {
+					if r.code != c.code || !strings.Contains(r.out, want) || r.took > c.within {
+						t.Errorf("exit %d after %v, want %d and %q within %v:\n%s%s", r.code, r.took, c.code, want,
+							c.within, r.said, r.out)
+					}
+				}
+			})
+		})
+	}
+}
+
+// Who is waited for is said at once, and for no longer than --wait. Nothing else takes time; above all nobody looks who
+// stays behind where no one does.
+func TestWhoIsWaitedFor(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		befalls func(*simulation.Member)
+		args    []string
+		waits   time.Duration
+	}{
+		"nothing":    {func(*simulation.Member) {}, nil, 0},
+		"it is down": {(*simulation.Member).Kill, nil, 5 * time.Second},
+		"it hangs":   {func(m *simulation.Member) { m.Pause(true) }, nil, 5 * time.Second},
+		"it is cut off, and is given less": {func(m *simulation.Member) { m.Cut(true) },
+			[]string{"--wait=2s"}, 2 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster := simulation.New(1, 3)
+				writer := cluster.Client(cluster.URLs()[0])
+				writing, stop := context.WithCancel(t.Context())
+				var ended sync.WaitGroup
+				ended.Go(func() {
+					for i := 0; writing.Err() == nil; i++ {
+						// it may be the end
+						_ = writer.Invoke(writing, pb.KV_Put_FullMethodName,
+							&pb.PutRequest{Key: fmt.Append(nil, i%10)}, &pb.PutResponse{})
+						time.Sleep(time.Millisecond)
+					}
+				})
+				defer func() { stop(); ended.Wait() }()
+				time.Sleep(time.Second)
+				c.befalls(cluster.Members()[2])
+				r := checkSimulated(t, cluster, nil, c.args...)
+				code, verdict := 0, "CONSISTENT: 10 keys compared on 3 members, and none differs"
+				want := ""
+				if c.waits > 0 {
+					code, verdict = cli.ExitInconclusive,
+						"INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
+					want = fmt.Sprintf("parallax: m3 does not answer; waiting %v for it (--wait)\n", c.waits)
+				}
+				if r.code != code || !strings.HasPrefix(r.out, verdict) || r.said != want || r.took < c.waits ||
+					r.took > c.waits+4*time.Second {
+					t.Errorf("exit %d after %v:\n%s%s", r.code, r.took, r.said, r.out)
+				}
+			})
+		})
+	}
+}

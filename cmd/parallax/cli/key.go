@@ -1,0 +1,99 @@
+package cli
+
+import (
+	"crypto/rand"
+	"encoding/base64"
+	"regexp"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/spf13/pflag"
+
+	"github.com/etcd-parallax/parallax/shadow/redact"
+)
+
+// FormatKey is a key as it is shown everywhere, and as --from-key and --prefix take it: its text, or base64:….
+func FormatKey(key []byte) string {
+	if text := string(key); printable(text) && !strings.HasPrefix(text, "base64:") {
+		return text
+	}
+	return "base64:" + base64.StdEncoding.EncodeToString(key)
+}
+
+// FormatRange writes a range of keys, as far as the mask lets it: its ends as flags take them, "" for the end of the
+// key space.
+func FormatRange(m *redact.Mask) func(first, end []byte) (from, to string) {
+	return func(first, end []byte) (from, to string) {
+		a, b := m.Around(first, end)
+		if b != nil {
+			to = FormatKey(b)
+		}
+		return FormatKey(a), to
+	}
+}
+
+// ParseKey reads a key on the command line.
+func ParseKey(flag, s string) ([]byte, error) {
+	encoded, found := strings.CutPrefix(s, "base64:")
+	if !found {
+		return []byte(s), nil
+	}
+	b, err := base64.StdEncoding.DecodeString(encoded)
+	if err != nil {
+		return nil, Usage("--%s: what follows base64: is none: %w", flag, err)
+	}
+	return b, nil
+}
+
+// ShellQuote is an argument as a shell takes it.
+func ShellQuote(s string) string {
+	if regexp.MustCompile(`^[A-Za-z0-9/._:@%+=,-]+$`).MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}
+
+// printable reports whether a key is shown as text. Control characters,
+// direction marks and what has no width or looks like a blank could make a terminal
+// show another key than the real one.
+func printable(s string) bool {
+	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool {
+		const blankBraille = '\u2800'
+		return !unicode.IsPrint(r) || r == blankBraille ||
+			unicode.In(r, unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
+	})
+}
+
+// Redaction is the flags that say which names of keys are not printed.
+type Redaction struct {
+	prefixes    []string
+	ShowSecrets bool
+}
+
+func (h *Redaction) AddFlags(fs *pflag.FlagSet) {
+	fs.StringSliceVar(&h.prefixes, "redact-keys", nil,
+		"prefixes of keys: what follows one is hidden, and the revision at which the key was created stands for it; "+
+			"besides, the names of Secrets always are, see --show-secret-names")
+	fs.BoolVar(&h.ShowSecrets, "show-secret-names", false,
+		"show the names of Kubernetes' Secrets and of OpenShift's OAuth tokens, which are hidden otherwise; values "+
+			"are never shown")
+}
+
+// Mask, and a key for the hashes of values, which ends with the command.
+func (h *Redaction) Mask() (key []byte, m *redact.Mask, err error) {
+	var prefixes []string
+	for _, s := range h.prefixes {
+		prefix, err := ParseKey("redact-keys", s)
+		switch {
+		case err != nil:
+			return nil, nil, err
+		case len(prefix) == 0 || strings.HasSuffix(s, "*"):
+			return nil, nil, Usage("--redact-keys: %q is not the beginning of a key: write it as /app/, without a *", s)
+		}
+		prefixes = append(prefixes, string(prefix))
+	}
+	key = make([]byte, 32)
+	rand.Read(key) // never fails, see crypto/rand
+	return key, redact.New(prefixes, h.ShowSecrets), nil
+}

@@ -1,0 +1,610 @@
+package diagnose
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/pflag"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli"
+	"github.com/etcd-parallax/parallax/cmd/parallax/connect"
+	"github.com/etcd-parallax/parallax/cmd/parallax/evidence/folder"
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/diagnose"
+	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/quorum"
+	"github.com/etcd-parallax/parallax/shadow/repair"
+	"github.com/etcd-parallax/parallax/shadow/scrub"
+)
+
+// repairFile is a repair that is under way, as a file beside the evidence keeps it. It holds no key and no value.
+type repairFile struct {
+	Schema    string        `json:"schema"`
+	ClusterID repair.ID     `json:"cluster_id"`
+	Began     time.Time     `json:"began"`
+	Asked     []string      `json:"endpoints"`  // by which the cluster was found
+	RaftIndex uint64        `json:"raft_index"` // that was committed: no later leader lacks it
+	Ended     bool          `json:"ended"`
+	Memory    repair.Memory `json:"memory"`
+	// which runs the members: once its manifest is moved away, nobody can tell
+	Local config.Local `json:"installer"`
+
+	path string
+}
+
+const (
+	repairSchema   = "parallax.repair/v1"
+	repairName     = "repair-20060102-150405.json"
+	evidenceFolder = "evidence-20060102-150405"
+
+	// repairExpiry is how long after its last step a repair is taken for the same one. Later, its memory may name
+	// members that were mended since.
+	repairExpiry = 24 * time.Hour
+
+	// recheckDuration is how long to look before each step, once it is known who stays.
+	recheckDuration = 2 * time.Second
+
+	// driftProofDuration is how long it takes to prove that revisions run apart, where nobody writes.
+	driftProofDuration = 12 * time.Second
+)
+
+func (d *diagnosis) repairFlags(flags *pflag.FlagSet) {
+	flags.StringSliceVar(&d.keep, "keep", nil, "names or ids of all members that stay, "+
+		"where no quorum agrees, or one of them never starts again")
+	flags.StringSliceVar(&d.stopped, "stopped", nil, "ids of members that do not start again by themselves, "+
+		"as somebody saw on their machines")
+	flags.StringVar(&d.dir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
+}
+
+// conclude prints the report, with the way back in place of its own next steps where there is one.
+// notResumed is why it is not known what was done.
+func (d *diagnosis) conclude(
+	ctx context.Context, stdout io.Writer, c *connect.Cluster, past *repairFile, notResumed error, r diagnose.Report,
+) error {
+	var w *plan
+	notRepaired := notResumed
+	if notResumed == nil {
+		w, notRepaired = d.repair(ctx, c, past, &r)
+	}
+	if usage, is := errors.AsType[cli.ExitError](notRepaired); is {
+		return usage
+	}
+	var list *repair.List
+	text := ""
+	switch {
+	case w != nil:
+		r.Conclusion.Next, list, text = nil, w.List, w.text(d.again())
+	case notResumed != nil && r.Conclusion.Verdict != diagnose.Divergent: // a member may still be missing
+		r.Conclusion.Next = append([]string{notResumed.Error()}, r.Conclusion.Next...)
+		if r.Conclusion.Verdict == diagnose.Consistent {
+			r.Conclusion.Verdict, r.Conclusion.Summary = diagnose.Inconclusive,
+				"nothing was found, but a repair has not ended"
+		}
+	case notRepaired != nil:
+		r.Conclusion.Next = []string{notRepaired.Error()}
+	default:
+		r.Conclusion.Next = append(r.Conclusion.Next, d.replaces(r.Facts)...)
+	}
+	return d.print(stdout, r, list, text)
+}
+
+// print a report with its list, if there is one.
+func (d *diagnosis) print(stdout io.Writer, r diagnose.Report, list *repair.List, text string) error {
+	var err error
+	if d.output == "json" {
+		err = cli.Encoder(stdout, "  ").Encode(struct {
+			diagnose.Report
+			Repair *repair.List `json:"repair,omitempty"`
+		}{r, list})
+	} else {
+		_, err = io.WriteString(stdout, formatPage(list, r)+text)
+	}
+	switch {
+	case err != nil:
+		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("the report could not be written: %w", err)}
+	case list != nil && list.Next.Kind != repair.Whole:
+		return cli.ExitWith(string(diagnose.Divergent)) // also when those that run agree
+	case list != nil:
+		return nil
+	}
+	return cli.ExitWith(string(r.Conclusion.Verdict))
+}
+
+// concludeSilent goes on with a repair while no member answers, as after a power cut. The members are those that were
+// listed last.
+func (d *diagnosis) concludeSilent(
+	ctx context.Context, stdout io.Writer, past *repairFile, why connect.SilentError,
+) error {
+	f := repair.Facts{Now: time.Now(), Memory: past.Memory, Listed: past.Memory.Last()}
+	r := diagnose.Report{Schema: diagnose.Schema, Began: f.Now.UTC(), Conclusion: diagnose.Conclusion{
+		Verdict: diagnose.Inconclusive, Summary: "no member answers", Because: strings.Split(string(why), "\n  "),
+	}}
+	r.Facts.ClusterID = member.ID(past.ClusterID)
+	for i, m := range f.Listed {
+		known := diagnose.Member{ID: member.ID(m.ID), Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
+		if f.Listed[i].Waits = d.Listens(ctx, m.URL); f.Listed[i].Waits {
+			known.NotAsked = "etcd runs there, and answers once a member leads"
+		}
+		r.Facts.Members = append(r.Facts.Members, known)
+	}
+	w, err := d.plan(&connect.Cluster{Target: &d.Target, Set: &member.Set{Endpoints: d.Seeds}}, past, f)
+	if err != nil {
+		return err
+	}
+	return d.print(stdout, r, w.List, w.text(d.again()))
+}
+
+// listed members of a repair, but for those that were wiped: they may have begun a cluster of their own.
+func (d *diagnosis) listed(i *repairFile) ([]endpoint.Endpoint, error) {
+	var urls []string
+	for _, m := range i.Memory.Last() {
+		if m.URL != "" && !slices.Contains(i.Memory.Wiped, m.ID) && !slices.Contains(urls, m.URL) {
+			urls = append(urls, m.URL)
+		}
+	}
+	return cli.Endpoints("the repair's memory", urls, d.Certs)
+}
+
+// replaces is how to begin a repair where nothing differs and members are down. Nobody but people knows that they never
+// start again.
+func (d *diagnosis) replaces(f diagnose.Facts) []string {
+	var stay, down []string
+	for _, m := range f.Members {
+		switch {
+		case m.Learner || !slices.Contains(f.Voters, m.ID):
+		case m.NotAsked == "":
+			stay = append(stay, m.ID.String())
+		default:
+			down = append(down, cmp.Or(cli.Plain(m.Name), m.ID.String()))
+		}
+	}
+	wiped := slices.ContainsFunc(f.Apart, func(a diagnose.Apart) bool { return a.Trouble == member.AnotherCluster })
+	if wiped || len(down) == 0 || !quorum.Is(len(stay), len(f.Voters)) { // who was wiped may run, and take writes
+		return nil
+	}
+	return []string{
+		"only if " + strings.Join(down, ", ") + " can never start again: " + d.again() + " --keep=" +
+			strings.Join(stay, ","),
+	}
+}
+
+// openRepair is the newest one of the folder that has not ended; nil: there is none. is tells whether it is the one.
+func openRepair(dir string, is func(*repairFile) bool) (*repairFile, error) {
+	paths, err := filepath.Glob(filepath.Join(dir, "repair-*.json"))
+	slices.Sort(paths)
+	for _, path := range slices.Backward(paths) {
+		text, failed := os.ReadFile(path)
+		i := &repairFile{path: path}
+		if failed == nil {
+			failed = json.Unmarshal(text, i)
+		}
+		if failed != nil || i.Schema != repairSchema {
+			return nil, fmt.Errorf("%s is damaged, or of a newer Parallax: without it, the repair begins anew: %w",
+				path, cmp.Or(failed, errors.New(i.Schema)))
+		}
+		if !i.Ended && is(i) {
+			return i, nil
+		}
+	}
+	return nil, err
+}
+
+func (i *repairFile) save() error {
+	text, err := json.MarshalIndent(i, "", "  ")
+	if err != nil {
+		return err
+	}
+	return smallfile.Write(i.path, append(text, '\n'))
+}
+
+// resume a repair of the cluster that was named: its members are asked that stay, and only for a moment.
+func (d *diagnosis) resume(ctx context.Context) (*repairFile, error) {
+	i, err := openRepair(d.dir, func(i *repairFile) bool {
+		return slices.ContainsFunc(d.Seeds, func(e endpoint.Endpoint) bool {
+			return slices.Contains(i.Asked, e.String()) ||
+				slices.ContainsFunc(i.Memory.Members, func(m repair.Member) bool { return m.URL == e.String() })
+		}) && !d.leadElsewhere(ctx, i)
+	})
+	if i == nil {
+		return nil, err
+	}
+	info, err := os.Stat(i.path)
+	if err != nil {
+		return nil, err
+	}
+	if time.Since(info.ModTime()) > repairExpiry {
+		return nil, fmt.Errorf("%s holds a repair of %s that has not ended. The same incident? touch it. "+
+			"Otherwise move it away", i.path, i.Began.Format(time.DateOnly))
+	}
+	if len(i.Memory.Out) == 0 && len(d.keep) == 0 {
+		return i, nil
+	}
+	var urls []string
+	for _, m := range i.Memory.Members {
+		if m.URL != "" && !slices.Contains(i.Memory.Out, m.ID) && !slices.Contains(urls, m.URL) {
+			urls = append(urls, m.URL)
+		}
+	}
+	if len(urls) > 0 {
+		if d.Seeds, err = cli.Endpoints("the repair's memory", urls, d.Certs); err != nil {
+			return nil, err
+		}
+	}
+	if !d.Flags.Changed("wait") {
+		d.Wait = recheckDuration / 2 // who is known to be down is not waited for
+	}
+	if !d.Flags.Changed("duration") && !i.looksLonger() {
+		d.duration = recheckDuration
+	}
+	return i, nil
+}
+
+// leadElsewhere tells whether the addresses that were given lead to another cluster than this repair's, as those of a
+// tunnel do. A wiped member at one of its addresses is no other one.
+func (d *diagnosis) leadElsewhere(ctx context.Context, i *repairFile) bool {
+	ctx, stop := context.WithTimeout(ctx, recheckDuration)
+	defer stop()
+	c := d.Probe(ctx, d.Seeds...)
+	if c == nil {
+		return false
+	}
+	defer c.Close()
+	now := c.Snapshot()
+	return repair.ID(now.Cluster) != i.ClusterID && !slices.ContainsFunc(now.List(), func(m *pb.Member) bool {
+		return slices.ContainsFunc(i.Memory.Members, func(k repair.Member) bool {
+			return len(m.GetPeerURLs()) > 0 && k.PeerURL == strings.Join(m.GetPeerURLs(), ",")
+		})
+	})
+}
+
+// looksLonger tells whether all keys are to be compared, which the last list had as its next step.
+func (i *repairFile) looksLonger() bool {
+	return i != nil && i.Memory.Due != nil && i.Memory.Due.Kind == repair.Look
+}
+
+// plan is the way back from members that differ, as it is shown.
+type plan struct {
+	*repair.List
+	file *repairFile
+}
+
+// kubernetesName is the kind and name of the object that a key holds: configmaps prod/limits. Other keys are left as
+// they are.
+func kubernetesName(subject string) string {
+	quoted, _, _ := strings.Cut(subject, " (")
+	key, err := strconv.Unquote(quoted)
+	kind, name, is := strings.Cut(strings.TrimPrefix(key, "/registry/"), "/")
+	if err != nil || !is || !strings.HasPrefix(key, "/registry/") {
+		return subject
+	}
+	return kind + " " + name
+}
+
+// repairFacts are what a repair rests on. Member lists that differ are mended in other ways.
+func repairFacts(c *connect.Cluster, r *diagnose.Report) repair.Facts {
+	f := repair.Facts{
+		Now: r.Began, Doubt: r.Facts.NotCopied(), Corrupt: len(r.Facts.Corrupt) > 0, Unsure: len(r.Facts.Voters) == 0,
+		All: r.Facts.Keys.All, Older: r.Facts.Keys.Older, Long: r.Seconds >= driftProofDuration.Seconds(),
+	}
+	for _, pair := range r.Facts.Copies { // made at some time before now: whatever is found may have been copied
+		f.Copies = append(f.Copies, quorum.Copy{From: uint64(pair.From), To: uint64(pair.To), Revision: math.MaxInt64})
+	}
+	for _, l := range c.Snapshot().List() {
+		m := repair.Member{
+			ID: repair.ID(l.GetID()), Name: l.GetName(), Learner: l.GetIsLearner(),
+			PeerURL: strings.Join(l.GetPeerURLs(), ","),
+		}
+		if urls := l.GetClientURLs(); len(urls) > 0 {
+			m.URL = urls[0]
+		}
+		for _, known := range r.Facts.Members {
+			if repair.ID(known.ID) == m.ID {
+				m.URL, m.Answers, m.Size = cmp.Or(known.URL, m.URL), known.NotAsked == "", known.DBSize
+				if known.Started != nil {
+					m.Started = *known.Started
+				}
+			}
+			m.Leads = m.Leads || known.NotAsked == "" && repair.ID(known.Leader) == m.ID
+		}
+		keys, id := r.Facts.Keys, member.ID(m.ID)
+		if slices.Contains(keys.LostWhom, id) || m.Answers && slices.Contains(keys.Without, id) {
+			f.All, f.Unread = false, append(f.Unread, m.ID)
+		}
+		f.Listed = append(f.Listed, m)
+	}
+	slices.SortFunc(f.Listed, func(a, b repair.Member) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
+	for _, x := range r.Facts.Found {
+		if x.Rule == "MEMBERSHIP" {
+			continue
+		}
+		d := repair.Difference{What: cmp.Or(kubernetesName(x.Subject), "revisions")}
+		for _, g := range x.Groups {
+			var side []repair.ID
+			for _, id := range g.Members {
+				side = append(side, repair.ID(id))
+			}
+			d.Sides = append(d.Sides, side)
+			if g.Newer {
+				d.Has = append(d.Has, side...)
+			}
+		}
+		f.Differ = append(f.Differ, d)
+	}
+	return f
+}
+
+// repair is the way back: where members differ, one began a cluster of its own, or a repair is under way; nil: there is
+// none.
+func (d *diagnosis) repair(ctx context.Context, c *connect.Cluster, i *repairFile, r *diagnose.Report) (*plan, error) {
+	if r.Facts.Interrupted {
+		return nil, errors.New("the look was interrupted, and a step rests on a whole one")
+	}
+	if now := c.Snapshot().Cluster; member.ID(now) != r.Facts.ClusterID { // a wiped member had answered first
+		return nil, fmt.Errorf("the members that were asked first are of cluster %s, and the others of %x: run this "+
+			"again", r.Facts.ClusterID, now)
+	}
+	if i == nil || i.ClusterID != repair.ID(r.Facts.ClusterID) {
+		i = &repairFile{Schema: repairSchema, ClusterID: repair.ID(r.Facts.ClusterID), Began: r.Began}
+		for _, e := range d.Seeds {
+			i.Asked = append(i.Asked, e.String())
+		}
+	}
+	for _, m := range r.Facts.Members {
+		if m.NotAsked == "" && m.Leader == m.ID && m.Committed < i.RaftIndex {
+			return nil, fmt.Errorf("run this again. If it says so again, the cluster was built anew under the ids of "+
+				"before (raft index %d, after %d), and %s is of the old one: move it away", m.Committed, i.RaftIndex,
+				i.path)
+		}
+	}
+	for _, m := range r.Facts.Members {
+		i.RaftIndex = max(i.RaftIndex, m.Committed)
+	}
+	f := repairFacts(c, r)
+	f.Memory = i.Memory
+	layer, underWay := r.Conclusion.Layer, i.path != "" || len(d.keep) > 0
+	differ := r.Conclusion.Verdict == diagnose.Divergent && layer != diagnose.Restore && layer != diagnose.Membership
+	var err error
+	if underWay || differ || layer == diagnose.Membership {
+		if f.Alone, err = d.alone(ctx, c, f); err != nil {
+			return nil, err
+		}
+	}
+	switch {
+	case len(d.keep) > 0 || len(f.Alone) > 0 || differ:
+	case underWay && r.Conclusion.Verdict == diagnose.Consistent && f.Healed():
+		if i.Ended = true; i.Memory.Saved != "" || i.Memory.Due != nil && i.Memory.Due.Kind == repair.Save {
+			r.Conclusion.Next = append(r.Conclusion.Next,
+				"the repair has ended. In Kubernetes, start the controllers again: parallax runbook kubernetes")
+		}
+		return nil, i.save()
+	case !underWay:
+		return nil, nil
+	}
+	for _, m := range f.Listed {
+		p := c.Problem(uint64(m.ID))
+		if !m.Answers && p.Lasts() && p.Kind != member.Unstarted && p.Kind != member.AnotherCluster {
+			return nil, fmt.Errorf("%s may run, and cannot be asked: %s. That comes before any repair",
+				cmp.Or(cli.Plain(m.Name), m.ID.String()), c.Describe(p))
+		}
+	}
+	led := slices.ContainsFunc(f.Listed, func(m repair.Member) bool { return m.Leads })
+	if why := r.Facts.NotPlaced(); why != "" && len(f.Differ) > 0 && led {
+		return nil, fmt.Errorf("%s. Who differs from whom is known only once that is: run this again with "+
+			"--duration=%s", why, 2*driftProofDuration)
+	}
+	for _, m := range r.Facts.Members {
+		if m.NotAsked == "" && len(m.Lists) == 1 && len(f.Listed) > 1 {
+			return nil, fmt.Errorf("%s lists itself alone, as after a reset. Nobody but you can tell whether it goes "+
+				"on, or the others do: parallax runbook membership", cmp.Or(cli.Plain(m.Name), m.ID.String()))
+		}
+	}
+	if !led {
+		for n, m := range f.Listed {
+			f.Listed[n].Waits = !m.Answers && d.Listens(ctx, m.URL)
+		}
+	}
+	return d.plan(c, i, f)
+}
+
+// plan the next step, and remember it.
+func (d *diagnosis) plan(c *connect.Cluster, i *repairFile, f repair.Facts) (_ *plan, err error) {
+	if f.Keep, err = d.kept(f.Listed); err != nil {
+		return nil, err
+	}
+	for _, word := range d.stopped {
+		var id repair.ID
+		if err := id.UnmarshalText([]byte(word)); err != nil {
+			return nil, cli.Usage("--stopped: %s is no id, as diagnose prints it", endpoint.Quote(word))
+		}
+		f.Stopped = append(f.Stopped, id)
+	}
+	evidence := filepath.Join(d.dir, i.Began.Format(evidenceFolder))
+	if f.Memory.Saved == "" && hasSnapshot(evidence, f) {
+		f.Memory.Saved = evidence
+	}
+	l, memory, err := repair.Plan(f)
+	if err != nil {
+		return nil, cli.Usage("%w", err)
+	}
+	i.path = cmp.Or(i.path, filepath.Join(d.dir, i.Began.Format(repairName)))
+	f.Memory, i.Memory, i.Ended = memory, memory, l.Next.Kind == repair.Whole
+	f.Fill(&l, d.commands(c, i, evidence))
+	if err := i.save(); err != nil {
+		return nil, fmt.Errorf("what is done cannot be kept, and the next step rests on it: name a folder with "+
+			"--dir: %w", err)
+	}
+	return &plan{List: &l, file: i}, nil
+}
+
+// hasSnapshot tells whether the folder has a snapshot of a member that may stay.
+func hasSnapshot(dir string, f repair.Facts) bool {
+	return slices.ContainsFunc(f.Listed, func(m repair.Member) bool {
+		of := folder.MemberDir(&pb.Member{ID: uint64(m.ID), Name: m.Name})
+		_, err := os.Stat(filepath.Join(dir, of, folder.SnapshotName))
+		return !slices.Contains(f.Memory.Out, m.ID) && !errors.Is(err, fs.ErrNotExist)
+	})
+}
+
+// kept are the members of --keep, by name or id.
+func (d *diagnosis) kept(listed []repair.Member) (ids []repair.ID, err error) {
+	for _, word := range d.keep {
+		is := func(m repair.Member) bool { return m.Name == word || m.ID.String() == word }
+		i := slices.IndexFunc(listed, is)
+		if i < 0 {
+			return nil, cli.Usage("--keep: no member %s is listed", endpoint.Quote(word))
+		}
+		if slices.ContainsFunc(listed[i+1:], is) {
+			return nil, cli.Usage("--keep: %s is the name of several members: give their ids", endpoint.Quote(word))
+		}
+		ids = append(ids, listed[i].ID)
+	}
+	return ids, nil
+}
+
+// alone are members at known addresses that were wiped, and began a cluster of their own. What is at such an address
+// and has other members, too, is another cluster, and well. One that has data of this cluster was restored or reset on
+// purpose, and perhaps is the one that goes on: the error says so.
+func (d *diagnosis) alone(ctx context.Context, c *connect.Cluster, f repair.Facts) (all []repair.Member, err error) {
+	const longest = 5 * time.Second // for addresses at which nobody says no
+	ctx, stop := context.WithTimeout(ctx, longest)
+	defer stop()
+	var (
+		asked []string
+		mu    sync.Mutex
+		g     errgroup.Group
+	)
+	for _, m := range slices.Concat(f.Listed, f.Memory.Members) {
+		answers := func(o repair.Member) bool { return o.PeerURL == m.PeerURL && o.Answers }
+		if m.URL == "" || slices.Contains(asked, m.URL) || slices.ContainsFunc(f.Listed, answers) {
+			continue
+		}
+		asked = append(asked, m.URL)
+		g.Go(func() error {
+			one, same := d.aloneAt(ctx, c, m.URL)
+			if one == nil || strings.Join(one.GetPeerURLs(), ",") != m.PeerURL {
+				return nil
+			}
+			if same {
+				return fmt.Errorf("%s has data of this cluster, and is in a cluster of its own, as after a restore "+
+					"or a reset of one member. Nobody but you can tell which of the two goes on: "+
+					"parallax runbook membership", m.URL)
+			}
+			m.ID, m.Name = repair.ID(one.GetID()), one.GetName()
+			mu.Lock()
+			defer mu.Unlock()
+			all = append(all, m)
+			return nil
+		})
+	}
+	return all, g.Wait()
+}
+
+// aloneAt an address is the only member of a cluster; nil: there is none, or nobody can tell whether it was wiped. same
+// tells that it was not: it holds a write of ours.
+func (d *diagnosis) aloneAt(ctx context.Context, ours *connect.Cluster, url string) (one *pb.Member, same bool) {
+	e, err := endpoint.Parse(endpoint.Server, url)
+	if err != nil {
+		return nil, false
+	}
+	c := d.Probe(ctx, e)
+	if c == nil {
+		return nil, false
+	}
+	defer c.Close()
+	list := c.Snapshot().List()
+	if len(list) != 1 {
+		return nil, false
+	}
+	there, read := firstKeys(ctx, c)
+	here, also := firstKeys(ctx, ours)
+	if !read || !also {
+		return nil, false
+	}
+	return list[0], slices.ContainsFunc(there, func(kv compare.KV) bool {
+		return slices.ContainsFunc(here, func(o compare.KV) bool {
+			return kv.ModRevision == o.ModRevision && bytes.Equal(kv.Key, o.Key) && bytes.Equal(kv.Value, o.Value)
+		})
+	})
+}
+
+// firstKeys of a cluster, as one of its members has them; false: nobody told them.
+func firstKeys(ctx context.Context, c *connect.Cluster) (kvs []compare.KV, read bool) {
+	const some = 10
+	for _, m := range c.Snapshot().Members {
+		seen := m.Seen()
+		if !seen.Reachable {
+			continue
+		}
+		now := seen.Status.GetHeader().GetRevision()
+		if now == 1 { // nothing was ever written
+			return nil, true
+		}
+		all := compare.Range{Key: []byte{0}, End: []byte{0}, Revision: now}
+		a := scrub.Comparer(0).Page(ctx, m, all, compare.Options{Limit: some, Insist: true})
+		if a.Kind == compare.OK {
+			return a.KVs, true
+		}
+	}
+	return nil, false
+}
+
+// commands reach the members as this one does.
+func (d *diagnosis) commands(c *connect.Cluster, i *repairFile, evidence string) repair.Shell {
+	if now := c.Local(); i.Local.DataDir == "" {
+		i.Local = now
+	}
+	local := i.Local
+	without := []string{"duration", "hash", "output", "wait", "keep", "stopped", "dir"}
+	own := ""
+	if local.Managed() {
+		own = local.Installer
+	}
+	return repair.Shell{
+		Own: own, Quote: cli.ShellQuote,
+		Etcdctl: func(urls []string, rest string) string { return d.Etcdctl(strings.Join(urls, ","), rest) },
+		Check: func(urls []string, rest string) string {
+			return d.CommandLineAt(urls, "check", without...) + " " + rest
+		},
+		Evidence: d.CommandLineAt(urlsOf(c), "evidence", append(without, "redact-keys", "show-secret-names")...) + " " +
+			cli.ShellQuote(evidence),
+		DataDir: cmp.Or(local.DataDir, "/var/lib/etcd"),
+		WALDir:  local.WALDir,
+		Static:  local.Installer == "kubeadm",
+	}
+}
+
+func urlsOf(c *connect.Cluster) (urls []string) {
+	for _, m := range c.Snapshot().Members {
+		if m.Seen().Reachable {
+			urls = append(urls, m.URL)
+		}
+	}
+	return urls
+}
+
+// again is how to make the next list.
+func (d *diagnosis) again() string {
+	// what was found once is remembered, and whoever is to look longer does
+	return d.CommandLine("diagnose", "duration", "output", "keep", "stopped")
+}

@@ -1,0 +1,301 @@
+package diagnose
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/cli/clitest"
+	"github.com/etcd-parallax/parallax/shadow/diagnose"
+	"github.com/etcd-parallax/parallax/shadow/member/membertest"
+	"github.com/etcd-parallax/parallax/shadow/repair"
+	"github.com/etcd-parallax/parallax/shadow/simulation"
+)
+
+// Members that differ have one list, with one next step. A repair of last week names nobody today.
+func TestRepairIsOfOneIncident(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.ClusterOf(t, 5), t.TempDir()
+	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
+	files := func() []string {
+		paths, err := filepath.Glob(dir + "/*")
+		if err != nil {
+			t.Fatal(err)
+		}
+		return paths
+	}
+	out, err := runDiagnose(t, args...)
+	if clitest.ExitCode(err) != 1 || len(files()) != 1 ||
+		!strings.Contains(out, "THE WAY BACK, remembered in "+files()[0]+" since ") ||
+		strings.Contains(out, "\nNEXT\n") || strings.Count(out, " NOW ") != 1 {
+		t.Fatalf("%v, %v\n%s", err, files(), out)
+	}
+	before := time.Now().Add(-repairExpiry - time.Minute)
+	if err := os.Chtimes(files()[0], before, before); err != nil {
+		t.Fatal(err)
+	}
+	out, err = runDiagnose(t, args...)
+	if clitest.ExitCode(err) != 1 || strings.Contains(out, "THE WAY BACK") ||
+		!strings.Contains(out, "\nNEXT\n  - "+files()[0]+" holds a repair of ") {
+		t.Errorf("a day later: %v\n%s", err, out)
+	}
+}
+
+// After a removal nothing differs, and nobody but the memory knows that a member is missing.
+func TestARepairThatHasNotEndedIsNotSilent(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.ClusterOf(t, 5), t.TempDir()
+	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
+	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	c.Members[2].Change(func(m *membertest.Member) { m.Range = clitest.Keeping() })
+	files, err := filepath.Glob(dir + "/repair-*")
+	before := time.Now().Add(-repairExpiry - time.Minute)
+	if err != nil || len(files) != 1 || os.Chtimes(files[0], before, before) != nil {
+		t.Fatal(files, err)
+	}
+	out, err := runDiagnose(t, args...)
+	if clitest.ExitCode(err) != 3 || !strings.HasPrefix(out,
+		"INCONCLUSIVE: nothing was found, but a repair has not ended") ||
+		!strings.Contains(out, "\nNEXT\n  - "+files[0]+" holds a repair of ") {
+		t.Errorf("a day later: %v\n%s", err, out)
+	}
+}
+
+// A tunnel leads to one cluster today, and led to another one yesterday.
+func TestARepairIsOfOneCluster(t *testing.T) {
+	t.Parallel()
+	c, now, dir := clitest.ClusterOf(t, 5), clitest.ClusterOf(t), t.TempDir()
+	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--dir",
+		dir); clitest.ExitCode(err) != 1 {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	for _, m := range now.Members {
+		m.Change(func(m *membertest.Member) { m.ClusterID = 200 })
+	}
+	files, err := filepath.Glob(dir + "/repair-*")
+	if err != nil || len(files) != 1 {
+		t.Fatal(files, err)
+	}
+	text, err := os.ReadFile(files[0])
+	if err == nil {
+		text = bytes.Replace(text, []byte(`"endpoints": [`), []byte(`"endpoints": ["`+now.URLs()[0]+`",`), 1)
+		err = os.WriteFile(files[0], text, 0o600)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	out, err := runDiagnose(t, "--endpoints", now.URLs()[0], "--duration", "1s", "--dir", dir)
+	if err != nil || !strings.HasPrefix(out, "NOTHING FOUND") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// With the addresses and the token of before, a new cluster has the same ids.
+func TestARepairOfAClusterThatWasBuiltAnew(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.ClusterOf(t, 5), t.TempDir()
+	index := func(n uint64) {
+		for _, m := range c.Members {
+			m.Change(func(m *membertest.Member) { m.RaftIndex, m.Applied = n, n })
+		}
+	}
+	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
+	index(900)
+	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 || !strings.Contains(out, "THE WAY BACK") {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	index(20)
+	out, err := runDiagnose(t, args...)
+	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was built anew") || strings.Contains(out, " NOW ") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// Without its memory no repair begins. That members differ is said all the same.
+func TestARepairThatCannotBeRemembered(t *testing.T) {
+	t.Parallel()
+	out, err := runDiagnose(t, "--endpoints", clitest.ClusterOf(t, 5).URLs()[0], "--duration", "1s", "--dir",
+		"/nowhere")
+	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "name a folder with --dir") ||
+		strings.Contains(out, " NOW ") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+func TestAnInterruptedLookGivesNoStep(t *testing.T) {
+	r := diagnose.Report{Facts: diagnose.Facts{Interrupted: true}}
+	if w, err := new(diagnosis).repair(t.Context(), nil, nil, &r); w != nil || err == nil {
+		t.Error(w, err)
+	}
+}
+
+// A page that begins with "nothing found" sends people to bed while a member is missing.
+func TestAPageBeginsWithTheRepair(t *testing.T) {
+	for want, r := range map[string]struct {
+		verdict diagnose.Verdict
+		list    *repair.List
+	}{
+		"DIVERGENT: ":     {diagnose.Divergent, &repair.List{}},
+		"NOTHING FOUND: ": {diagnose.Consistent, nil},
+		"THE REPAIR HAS NOT ENDED: step 3 of 4 is next": {
+			diagnose.Consistent, &repair.List{Done: make([]repair.Step, 2), Later: make([]repair.Step, 1)},
+		},
+		"THE CLUSTER IS WHOLE\n": {diagnose.Consistent, &repair.List{Next: repair.Step{Kind: repair.Whole}}},
+	} {
+		report := diagnose.Report{Conclusion: diagnose.Conclusion{Verdict: r.verdict}}
+		if got := formatPage(r.list, report); !strings.HasPrefix(got, want) {
+			t.Errorf("want %s:\n%s", want, got)
+		}
+	}
+}
+
+func TestAKeyIsNamedByKindAndName(t *testing.T) {
+	for subject, want := range map[string]string{
+		`"/registry/configmaps/prod/limits" (present)`:                       "configmaps prod/limits",
+		`"/registry/secrets/prod/<redacted, created at revision 3>" (value)`: "secrets prod/<redacted, created at revision 3>",
+		`"/app/a" (value)`: `"/app/a" (value)`,
+		"ffff":             "ffff", // a lease
+		"":                 "",
+	} {
+		if got := kubernetesName(subject); got != want {
+			t.Errorf("%s is %s, not %s", subject, got, want)
+		}
+	}
+}
+
+// A name that several members share says nothing of who stays.
+func TestWhoStaysIsNamedOnce(t *testing.T) {
+	listed := []repair.Member{{ID: 0xa1, Name: "node"}, {ID: 0xb2, Name: "node"}, {ID: 0xc3, Name: "c3"}}
+	for keep, want := range map[string][]repair.ID{"a1": {0xa1}, "c3": {0xc3}, "node": nil, "d4": nil} {
+		got, err := (&diagnosis{keep: []string{keep}}).kept(listed)
+		if !slices.Equal(got, want) || (err != nil) != (want == nil) {
+			t.Errorf("%s: %v, %v", keep, got, err)
+		}
+	}
+}
+
+// Whoever is to stay may end, and so may all others. Their repair has not ended.
+func TestARepairGoesOnWithoutThoseThatStay(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.ClusterOf(t, 5), t.TempDir()
+	look := func() string {
+		out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--wait", "1s", "--dir", dir)
+		if clitest.ExitCode(err) != 1 || strings.Count(out, " NOW ") != 1 {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		return out
+	}
+	look()
+	c.Members[0].Stop()
+	c.Members[1].Stop()
+	look()
+	c.Members[2].Stop()
+	if out := look(); !strings.Contains(out, "C (3) was not asked: it does not answer") {
+		t.Error(out)
+	}
+	wrong := []string{"--endpoints", c.URLs()[0], "--cacert", "/nowhere", "--dir", dir}
+	if out, err := runDiagnose(t, wrong...); err == nil || strings.Contains(out, " NOW ") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// A member that differs may end over its damaged keys, time after time. To replace it is the mend, so that does not
+// stand in its way.
+func TestARepairOfWhoCannotBeRead(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster, dir := simulation.New(1, 3), t.TempDir()
+		writer := cluster.Client(cluster.URLs()[0])
+		var err error
+		for i := range 2000 {
+			err = errors.Join(err, writer.Invoke(t.Context(), pb.KV_Put_FullMethodName,
+				&pb.PutRequest{Key: fmt.Appendf(nil, "/k/%05d", i)}, &pb.PutResponse{}))
+		}
+		time.Sleep(time.Second)
+		bad := cluster.Members()[2]
+		bad.Fatal([]byte("/k/01900"))
+		if recordChanged := simulation.Damages()[3]; err != nil || !cluster.Plant(recordChanged, bad) {
+			t.Fatal("nothing is damaged", err)
+		}
+		for _, want := range []repair.Kind{repair.Look, repair.Save, repair.Save} {
+			bad.Start() // as systemd does
+			time.Sleep(10 * time.Second)
+			if list, out := diagnoseSimulated(t, cluster, dir); list == nil || list.Next.Kind != want {
+				t.Errorf("%s is not next:\n%s", want, out)
+			}
+		}
+	})
+}
+
+// Clients have written anew what differed. The controllers were stopped beside the snapshot, and still are.
+func TestARepairThatIsNotNeededAnyMore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster, dir := simulation.New(1, 3), t.TempDir()
+		put := func() {
+			if err := cluster.Client(cluster.URLs()[0]).Invoke(t.Context(), pb.KV_Put_FullMethodName,
+				&pb.PutRequest{Key: []byte("/k"), Value: []byte("v")}, &pb.PutResponse{}); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+		}
+		put()
+		if recordChanged := simulation.Damages()[3]; !cluster.Plant(recordChanged, cluster.Members()[2]) {
+			t.Fatal("nothing is damaged")
+		}
+		if list, out := diagnoseSimulated(t, cluster, dir); list == nil || list.Next.Kind != repair.Save {
+			t.Fatal(out)
+		}
+		put()
+		list, out := diagnoseSimulated(t, cluster, dir)
+		if list != nil || !strings.Contains(out, "start the controllers") {
+			t.Error(out)
+		}
+	})
+}
+
+// A program gets all that a step is. The file that remembers it names no key.
+func TestAStepInJSONAndInMemory(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.ClusterOf(t, 5), t.TempDir()
+	c.Members[1].Stop() // so that the step is about the key
+	for _, m := range c.Members {
+		m.Change(func(m *membertest.Member) {
+			m.List = nil
+			for i, url := range c.URLs() {
+				m.List = append(m.List, &pb.Member{ID: uint64(i + 1), Name: string(rune('A' + i)),
+					ClientURLs: []string{url}, PeerURLs: []string{fmt.Sprintf("http://127.0.0.%d:2380", i+1)}})
+			}
+		})
+	}
+	out := ""
+	for range 2 { // the first look may be too short for all keys, and then the second is not
+		out, _ = runDiagnose(t, "--endpoints", c.URLs()[0], "--duration=1s", "--wait=1s", "--dir", dir, "--output=json")
+	}
+	_, next, _ := strings.Cut(out, `"repair": {`)
+	for _, want := range []string{`"kind": "ask"`, `"member": "2"`, `"on": "127.0.0.2"`, `"command": "bash `,
+		`"rests_on": "no quorum agrees on \"/k/0005\"`} {
+		if !strings.Contains(next, want) {
+			t.Errorf("want %s in\n%s", want, out)
+		}
+	}
+	files, err := filepath.Glob(dir + "/repair-*")
+	if err != nil || len(files) != 1 {
+		t.Fatal(files, err)
+	}
+	if text, err := os.ReadFile(files[0]); err != nil || bytes.Contains(text, []byte("/k/")) ||
+		bytes.Contains(text, []byte("secret")) {
+		t.Errorf("%v\n%s", err, text)
+	}
+}
