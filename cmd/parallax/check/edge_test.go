@@ -368,3 +368,15 @@ func TestCheckWaitsForWhoJoins(t *testing.T) {
 		t.Errorf("after %v: %v\n%s", time.Since(began), err, &out)
 	}
 }
+
+// The first endpoint was restored alone, and the second one is of three members that go on. These are the cluster, from
+// the first look on: diagnose said again and again to run it again.
+func TestALoneMemberIsNotTakenForTheCluster(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	c, lone := clitest.ClusterOf(t), membertest.Start(t, 1, 10)
+	lone.Members[0].Change(func(m *membertest.Member) { m.ClusterID, m.ID, m.Leader = 200, 11, 11 })
+	endpoints := "--endpoints=" + lone.URLs()[0] + "," + c.URLs()[1]
+	if code, out := check(t, endpoints, "--rate", "0"); code != 3 || !strings.Contains(out, "1,000 keys compared on 3") {
+		t.Errorf("check: exit %d\n%s", code, out)
+	}
+}

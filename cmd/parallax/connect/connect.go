@@ -173,10 +173,16 @@ func (c *Cluster) discover(ctx context.Context, shown *cli.Progress) error {
 		return p.Kind == "" || !p.Lasts() && time.Since(began) < c.Wait
 	}
 	Poll(ctx, max(c.Wait, discoveryTimeout), func() bool { return known() || !slices.ContainsFunc(c.Endpoints, open) })
-	if known() {
-		return nil
+	if !known() {
+		return c.discoveryError()
 	}
-	return c.discoveryError()
+	// Of two clusters at the endpoints that with more members is meant, and these may not have been found yet.
+	const choosing = 5 * time.Second
+	stranger := func(e endpoint.Endpoint) bool { return c.ProblemAt(e).Kind == member.AnotherCluster }
+	if slices.ContainsFunc(c.Endpoints, stranger) {
+		Poll(ctx, choosing, func() bool { return c.ClientsCluster() == c.Snapshot().Cluster })
+	}
+	return nil
 }
 
 // awaitMembers waits until each listed member answers and has caught up, or will not. Endpoints count, too: after a
