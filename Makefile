@@ -130,11 +130,15 @@ simulate: ## a cluster in simulated time, without etcd: in trouble and never acc
 # In one thread, at the lowest priority, and with less work for the garbage collector.
 .PHONY: simulate-week
 simulate-week: ## a week of simulated time in which nobody is accused, and 1,000 differences that are planted: some twenty minutes of one core (SEED=7)
-	GOMAXPROCS=1 GOGC=400 nice -n 19 $(SIMULATE) -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$' -args -week -seed=$(or $(SEED),1)
+	GOMAXPROCS=1 GOGC=400 nice -n 19 $(SIMULATE) -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$' -args -week -planted=1000 -seed=$(or $(SEED),1)
 
 .PHONY: simulate-repairs
 simulate-repairs: ## 500 damaged clusters in simulated time, led home by all of parallax diagnose, while machines err (ten minutes)
 	$(GO) test ./cmd/parallax/diagnose -count=1 -timeout=1h -run='^TestRepairs$$' -args -repairs=500
+
+.PHONY: simulate-beside
+simulate-beside: ## the same differences beside a member that is well, slow, lags or refuses: named as soon (COUNT=1000 of each, SEED=7)
+	GOGC=400 $(SIMULATE) -run='^TestPlantedDamageIsNamedBesideAnotherMember$$' -args -planted=$(or $(COUNT),1000) -seed=$(or $(SEED),1)
 
 .PHONY: simulate-mutants
 simulate-mutants: ## the simulation has to notice it once a rule lacks one sentence of its proof, or a repair one of its steps (DURATION=5m at most for each)

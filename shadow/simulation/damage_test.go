@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -10,10 +11,13 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
+
+var plantedFlag = flag.Int("planted", 0, "differences, in place of as many as there is time for")
 
 // planting is a difference that is planted in the middle of trouble, and what came of it.
 type planting struct {
@@ -166,17 +170,30 @@ func (p *planting) check(f finding, keys []incident.Key) {
 	}
 }
 
-func plant(t *testing.T, seed uint64) *planting {
+// plant a difference. With a burden it is on one of five members, and another one is so all the while.
+func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 	dice := newDice(seed)
 	kinds := Damages()
 	p := &planting{seed: seed, damage: kinds[seed%uint64(len(kinds))], outcome: notNamed,
 		differed: map[incident.What]bool{}}
 	p.voters = []int{2, 3, 3, 3, 5, 5}[dice.IntN(6)]
+	if burden != nil {
+		p.voters = 5
+	}
 	simulate(t, seed, p.voters, func(w *world) {
 		p.world = w
 		w.cluster.Version = []string{"3.5.35", "3.6.16", "3.7.3"}[dice.IntN(3)]
 		ctx, stop := context.WithCancel(w.ctx)
 		defer stop()
+		var burdened *Member
+		if burden != nil {
+			burdened = w.cluster.Members()[4]
+			w.running.Go(func() {
+				for ; ctx.Err() == nil; time.Sleep(100 * time.Millisecond) { // the end of a trouble would end it
+					burden(burdened)
+				}
+			})
+		}
 		w.traffic(ctx, []float64{2, 20, 40}[dice.IntN(3)])
 		trouble, calm := context.WithTimeout(ctx, time.Duration(30+dice.IntN(90))*time.Second)
 		defer calm()
@@ -186,6 +203,9 @@ func plant(t *testing.T, seed uint64) *planting {
 		time.Sleep(time.Duration(10+dice.IntN(60)) * time.Second)
 		p.all = w.cluster.Members()
 		off := p.all[:min(1+dice.IntN(2), p.voters-1)]
+		if burden != nil { // the others are a quorum without it
+			off = off[:1]
+		}
 		for _, m := range off {
 			p.members = append(p.members, m.Name)
 		}
@@ -207,7 +227,7 @@ func plant(t *testing.T, seed uint64) *planting {
 		for p.outcome == notNamed && time.Since(began) < 10*time.Minute {
 			time.Sleep(time.Second)
 			if p.look(); !w.shadow.Paused() &&
-				!slices.ContainsFunc(p.all, func(m *Member) bool { return !m.answers() }) {
+				!slices.ContainsFunc(p.all, func(m *Member) bool { return m != burdened && !m.answers() }) {
 				reached += time.Second
 			}
 			if f := newFinding(w.incident.Now(time.Now())); f.Event != incident.Closed {
@@ -251,11 +271,29 @@ func plant(t *testing.T, seed uint64) *planting {
 }
 
 // Every difference is named, with the right members and nothing else, and ends when it was repaired.
-func TestPlantedDamageIsNamed(t *testing.T) {
+func TestPlantedDamageIsNamed(t *testing.T) { plantAll(t, 6*time.Second, nil) }
+
+// So it is beside a member that cannot be compared as the others are. All have the same worlds: the times in their last
+// lines show that none of them delays what is found.
+func TestPlantedDamageIsNamedBesideAnotherMember(t *testing.T) {
+	for _, other := range []struct {
+		name   string
+		burden func(*Member)
+	}{
+		{"is well", func(*Member) {}},
+		{"is slow", func(m *Member) { m.Slow(520 * time.Millisecond) }},
+		{"lags", func(m *Member) { m.Lag(15 * time.Second) }},
+		{"refuses", func(m *Member) { m.Refuse(rpctypes.ErrGRPCPermissionDenied) }},
+	} {
+		t.Run(other.name, func(t *testing.T) { plantAll(t, time.Second, other.burden) })
+	}
+}
+
+func plantAll(t *testing.T, usual time.Duration, burden func(*Member)) {
 	sum, count := newSum(), map[string]int{}
 	var after []time.Duration
-	for seed := *seedFlag; sum.goOn(6*time.Second) || *weekFlag && sum.worlds < 1000; seed++ {
-		p := plant(t, seed)
+	for seed := *seedFlag; *plantedFlag == 0 && sum.goOn(usual) || sum.worlds < *plantedFlag; seed++ {
+		p := plant(t, seed, burden)
 		sum.add(p.world)
 		count[p.outcome]++
 		if p.outcome == named {

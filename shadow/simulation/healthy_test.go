@@ -18,7 +18,7 @@ import (
 var (
 	seedFlag = flag.Uint64("seed", 1, "of the first world; each next one has the next")
 	weekFlag = flag.Bool("week", false, "a week of simulated time, with a day of clients that keep the budget busy "+
-		"and half a day of dense trouble, and 1,000 differences that are planted")
+		"and half a day of dense trouble")
 	forFlag = flag.Duration("for", 0, "of machine time, in which one world after the other is simulated; 0 is as "+
 		"long as a test may take")
 )
