@@ -67,6 +67,9 @@ func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
 		defer late()
 	}
 	ask, lost := scrub.Comparer(keysRate), sync.Mutex{}
+	if !r.AllKeys { // a member that hangs leaves time for the others
+		ask.Timeout = keysTime / 2
+	}
 	ask.Asked = func(id uint64, k compare.Kind) {
 		if k != compare.Unreachable || ask.Quarantine.Len() == 0 {
 			return

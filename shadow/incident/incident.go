@@ -24,7 +24,7 @@
 //  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more, and ends by that.
 //     With fewer than two members, or another cluster's id shown by a quorum, the incident ends as left. One member's word ends nothing.
 //  12. It closes when nothing is left in it, a minute has passed since the last proof, and all keys were found equal since then on all who had
-//     differed, and on a quorum. Who else was not compared is said. Where nobody could be named, all have to be.
+//     differed, and on a quorum. Who else was not compared is said. Where nobody could be named, all who stood on a side have to be.
 //     What differs within the hour after that opens it again. Nor does it close while answers differ, and nothing is proved yet.
 //  13. Each of its lines has the whole state, and is under 8,000 bytes. A line comes at once when it opens or closes, and when a
 //     number leaves 0; otherwise after 1, 10, 60 seconds. This pace outlives the closing.
@@ -84,7 +84,7 @@ type Incident struct {
 	bytes    int                       // of all names
 	unnamed  map[place]*unnamed        // what has no name
 	outside  map[uint64]time.Time      // when a member was last known to be, see OutsideQuorum
-	differed map[uint64]bool           // who was named since the incident opened; 0: nobody could be
+	differed map[uint64]bool           // since it opened: who was named, or stood on a side; 0: anybody
 	avoided  []uint64                  // the last answer of OutsideQuorum
 	recheck  string                    // the key that was given out last to be looked at again
 	revision map[uint64]memberRevision // that a member showed last
@@ -288,6 +288,7 @@ func (i *Incident) take(d *difference, scrubbed *compare.Range) {
 	if d.quorum(i.voters) != nil {
 		d.agreed = d.at
 	}
+	i.noteSides(d)
 	switch known := i.find(d.subject); {
 	case known != nil:
 		i.proveAgain(known, d)

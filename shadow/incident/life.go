@@ -204,6 +204,7 @@ func (i *Incident) Restore(l Line, now time.Time) {
 	for j := range l.Members {
 		m := &l.Members[j]
 		m.id = parseID(m.ID)
+		i.differed[m.id] = true
 		for w := range whats {
 			if n := *m.Of(w); n != 0 {
 				i.unnamed[place{m.id, w}] = &unnamed{n: n, at: now}
@@ -223,9 +224,9 @@ func (i *Incident) Restore(l Line, now time.Time) {
 func (i *Incident) outsiders() []Outsider {
 	var all []Outsider
 	for id, n := range i.total() {
-		i.differed[id] = true
 		o := Outsider{id: id, Numbers: n}
 		if id != 0 {
+			i.differed[id] = true
 			o.Name, o.ID = i.member(id).label(), hexID(id)
 		}
 		all = append(all, o)

@@ -106,6 +106,7 @@ func (i *Incident) countAnew(r compare.Result, asked time.Time) {
 // countUnnamed counts what gets no name. Only the scrub knows how many there are, by the page in which it found one:
 // others come by the same key again and again. w is of what; whats: as the sides say.
 func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) {
+	i.noteSides(d)
 	d.outside(i.voters, func(member uint64, side What, _ int64) {
 		if w != whats {
 			side = w
@@ -297,7 +298,16 @@ func (i *Incident) NeedsScrub() bool {
 	return i.open && len(i.held)+len(i.unnamed) == 0 && !i.mended.After(i.proved)
 }
 
-// named are the members that were since the incident opened.
+// noteSides notes all members of a difference in which nobody can be named: any of them may be the one that differs.
+func (i *Incident) noteSides(d *difference) {
+	if len(d.sides) > 1 && d.quorum(i.voters) == nil {
+		for _, id := range d.members() {
+			i.differed[id] = true
+		}
+	}
+}
+
+// named are the members that may differ, see Incident.differed.
 func (i *Incident) named() []uint64 {
 	return slices.DeleteFunc(ids(i.members), func(id uint64) bool { return !i.differed[id] })
 }

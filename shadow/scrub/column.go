@@ -21,8 +21,7 @@ type column struct {
 	failures int            // in a row …
 	failing  time.Time      // … since then; zero: its last answer was good
 	why      compare.Reason // … the last one for this reason
-	leftOut  bool           // of [Scrub.Once], for good …
-	reason   compare.Reason // … for this reason
+	leftOut  compare.Reason // why [Scrub.Once] has given it up; "": it has not
 
 	backoff time.Time     // until then it is not asked …
 	pause   time.Time     // … and until then only if something has happened
@@ -41,7 +40,7 @@ const (
 
 // reachable tells whether the member can be asked now.
 func (c *column) reachable() bool {
-	return c.member != nil && c.member.Epoch() != 0 && c.member.Seen().Reachable
+	return c.member != nil && c.member.Epoch() != 0 && c.member.Seen().Reachable && c.member.Seen().Status != nil
 }
 
 // quick tells whether others can be asked together with the member, and not wait for it.
@@ -50,7 +49,8 @@ func (c *column) quick() bool { return !c.slow && c.failures == 0 }
 // succeeded takes in that the member has answered all of a row.
 func (c *column) succeeded() {
 	c.failures, c.failing, c.why, c.reads = 0, time.Time{}, "", true
-	if c.most *= 2; c.most > mostKeys {
+	c.most *= 2
+	if c.most > mostKeys {
 		c.most = 0
 	}
 }
@@ -67,12 +67,13 @@ func (c *column) failed(how compare.Kind, revision int64, asked time.Time) {
 	}
 	c.backoff = later(c.backoff, time.Now().Add(backoff(c.failures)))
 	c.failures++
-	c.missing(how.Reason(), asked)
+	c.notCompared(how.Reason(), asked)
 }
 
-// missing takes in why the member is not compared.
-func (c *column) missing(why compare.Reason, since time.Time) {
-	if c.why = why; c.failing.IsZero() {
+// notCompared takes in why the member is not compared.
+func (c *column) notCompared(why compare.Reason, since time.Time) {
+	c.why = why
+	if c.failing.IsZero() {
 		c.failing = since
 	}
 }
@@ -85,7 +86,8 @@ func backoff(tries int) time.Duration {
 
 // spend credit for a read in a hurry.
 func (c *column) spend(now time.Time, took time.Duration) {
-	if c.credit, c.counted = min(day/fullShare, c.credit+now.Sub(c.counted)/fullShare), now; c.credit > 0 {
+	c.credit, c.counted = min(day/fullShare, c.credit+now.Sub(c.counted)/fullShare), now
+	if c.credit > 0 {
 		c.credit -= took
 	}
 }

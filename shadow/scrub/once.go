@@ -39,15 +39,16 @@ func (s *Scrub) Once(ctx context.Context, from, prefix []byte) (report Report, n
 	r := s.newRun(true, ranges...)
 	goal := r.secondHighest()
 	err = r.complete(ctx)
-	r.locked(func() { report, next = r.report() })
+	r.locked(func() { report, next = r.report(err == nil) })
 	if err != nil {
 		return report, next, err
 	}
 	r.behind(ctx, &report)
-	if len(report.Missing) > 0 && !r.pageByPage() {
-		r.newer(ctx, goal, &report)
+	goal = min(goal, r.secondHighest()) // or all were restored meanwhile
+	if report.Oldest < goal && !r.pageByPage() {
+		err = r.newer(ctx, goal, &report)
 	}
-	return report, nil, nil
+	return report, nil, err
 }
 
 // complete the table.
@@ -98,10 +99,10 @@ func (r *run) leaveOut(now time.Time) (there []uint64) {
 		case c.why != compare.Denied.Reason() && c.why != compare.Unreachable.Reason():
 			patience *= 6
 		}
-		if !c.leftOut && c.why != "" && now.Sub(c.failing) >= patience {
-			c.leftOut, c.reason = true, c.why
+		if c.leftOut == "" && now.Sub(c.failing) >= patience {
+			c.leftOut = c.why
 		}
-		if !c.leftOut {
+		if c.leftOut == "" {
 			there, r.waits = append(there, c.id), cmp.Or(r.waits, c.why)
 		}
 	}
@@ -109,12 +110,15 @@ func (r *run) leaveOut(now time.Time) (there []uint64) {
 }
 
 // report of the rows that are full, up to the first one that is not: next is where that begins.
-func (r *run) report() (report Report, next []byte) {
+func (r *run) report(complete bool) (report Report, next []byte) {
 	var there []uint64
 	for _, c := range r.inOrder() {
-		if c.leftOut {
-			report.Missing = append(report.Missing, r.leftOut(c, c.reason))
-		} else {
+		switch {
+		case c.leftOut != "":
+			report.Missing = append(report.Missing, r.missing(c, c.leftOut))
+		case c.why != "" && !complete && time.Since(c.failing) > longRead:
+			report.Missing = append(report.Missing, r.missing(c, c.why))
+		default:
 			there = append(there, c.id)
 		}
 	}
@@ -147,7 +151,7 @@ func (r *run) report() (report Report, next []byte) {
 // revisions that the members showed a moment ago, ascending.
 func (r *run) revisions() (all []int64) {
 	for _, c := range r.columns {
-		if c.member != nil && !c.leftOut {
+		if c.member != nil && c.leftOut == "" {
 			all = append(all, revisionOf(c.member))
 		}
 	}
@@ -165,16 +169,16 @@ func (r *run) secondHighest() int64 {
 func (r *run) behind(ctx context.Context, report *Report) {
 	const longest = 3 * time.Second
 	report.highest = slices.Max(append(r.revisions(), 0))
-	for deadline := time.Now().Add(min(cmp.Or(r.Patience, longest), longest)); ctx.Err() == nil; {
+	for deadline := time.Now().Add(min(cmp.Or(r.Patience, longest), longest)); ; {
 		behind := slices.DeleteFunc(r.inOrder(), func(c *column) bool {
-			return c.leftOut || revisionOf(c.member) >= report.highest
+			return c.leftOut != "" || revisionOf(c.member) >= report.highest
 		})
-		if len(behind) > 0 && time.Now().Before(deadline) {
+		if len(behind) > 0 && time.Now().Before(deadline) && ctx.Err() == nil {
 			sleep(ctx, backoff(0))
 			continue
 		}
 		for _, c := range behind {
-			out := r.leftOut(c, compare.FutureRev.Reason())
+			out := r.missing(c, compare.FutureRev.Reason())
 			out.Older = true
 			report.Missing = append(report.Missing, out)
 		}
@@ -182,12 +186,14 @@ func (r *run) behind(ctx context.Context, report *Report) {
 	}
 }
 
-// newer compares the others once more where rows had the old revision of a member that is missing: it hides nothing of
-// what they had at the start.
-func (r *run) newer(ctx context.Context, goal int64, report *Report) {
+// newer compares rows once more that had the old revision of a member that was behind: it hides nothing of what others
+// had at the start. If it still is, they are compared without it.
+func (r *run) newer(ctx context.Context, goal int64, report *Report) error {
 	r.locked(func() {
 		for _, c := range r.columns {
-			c.leftOut = c.leftOut || revisionOf(c.member) < goal
+			if c.leftOut == "" && revisionOf(c.member) < goal {
+				c.leftOut = compare.FutureRev.Reason()
+			}
 		}
 		for _, row := range r.table.rows {
 			if row.revision < goal {
@@ -196,14 +202,19 @@ func (r *run) newer(ctx context.Context, goal int64, report *Report) {
 			}
 		}
 	})
-	if r.complete(ctx) != nil { // the report is inconclusive as it is
-		return
-	}
-	r.locked(func() {
-		again, _ := r.report()
+	err := r.complete(ctx)
+	var again Report
+	r.locked(func() { again, _ = r.report(err == nil) })
+	switch {
+	case len(report.Missing) > 0: // the first report stands for all members, and is inconclusive as it is
 		report.Keys, report.Differing = max(report.Keys, again.Keys), max(report.Differing, again.Differing)
 		report.Bytes = again.Bytes
-	})
+		return nil
+	case err == nil:
+		again.highest = report.highest
+		*report = again
+	}
+	return err
 }
 
 // CaughtUp takes back that members are missing because they are behind, of those who were compared as they were, and

@@ -26,7 +26,7 @@ const (
 func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (has content, how compare.Kind) {
 	end := closed(t.End)
 	if t.Revision < 2 { // nothing was ever written
-		return content{end: end, keys: 0, hash: 1}, compare.OK
+		return content{end: end, hash: emptyHash}, compare.OK
 	}
 	if lost, to, found := r.Comparer.Quarantine.Ahead(t.Range); found {
 		switch {
@@ -37,13 +37,14 @@ func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (h
 		}
 		end = lost
 	}
-	has = content{end: t.Key, hash: 1}
+	has = content{end: t.Key, hash: emptyHash}
 	o := compare.Options{Insist: true, Own: own}
 	r.locked(func() { o.Limit = r.limit(t) })
 	for {
 		page, m, epoch := compare.Range{Key: has.end, End: open(end), Revision: t.Revision}, c.member, uint64(0)
 		r.locked(func() {
-			if epoch = c.epoch; c.most > 0 {
+			epoch = c.epoch
+			if c.most > 0 {
 				o.Limit = min(o.Limit, c.most)
 			}
 			if t.keys == unknown {
@@ -56,13 +57,14 @@ func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (h
 		case a.Kind == compare.Exhausted && !o.KeysOnly:
 			o = smaller(o)
 			continue
-		case a.Kind == compare.Impossible && !t.first:
-			return content{end: end, gap: a.Kind.Reason()}, compare.OK
 		case a.Kind == compare.OK && a.Epoch != epoch:
 			return has, compare.EpochChanged
 		case a.Kind != compare.OK:
 			if t.keys == unknown {
 				r.narrow(ctx, m, page, o)
+			}
+			if t.first && !bytes.Equal(has.end, t.Key) && len(has.end) <= longestLandmark {
+				return has, compare.OK // a long walk through emptiness is not begun anew
 			}
 			return has, a.Kind
 		}
@@ -72,7 +74,8 @@ func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (h
 			has.end = a.KVs[0].Key
 			return has, compare.OK
 		}
-		if has.add(r.seed, a); tooLarge {
+		has.add(r.seed, a)
+		if tooLarge {
 			has.gap, has.bytes = compare.Exhausted.Reason(), has.bytes+member.MaxAnswer
 		}
 		has.end = page.UpTo(a).Next()
@@ -109,7 +112,7 @@ func (r *run) limit(t task) int64 {
 	case 0:
 		return r.bounded(firstKeys)
 	}
-	return r.bounded(2 * r.size() * t.keys / max(1, t.bytes))
+	return r.bounded(min(2*t.keys+firstKeys, 2*r.size()*t.keys/max(1, t.bytes)))
 }
 
 // bounded is a limit that no member has to be afraid of.
@@ -131,7 +134,8 @@ func (r *run) learn(t task, page compare.Range, a compare.Answer, limit int64) i
 	limit = r.bounded(min(limit, r.mostKeys))
 	if t.first && (t.keys == unknown || a.Count > n) { // nobody knows what lies behind it
 		r.splitter.learn(page.Key, a.KVs, closed(page.End), a.Count-n)
-		if r.pageKeys = limit; !t.row.taken.IsZero() {
+		r.pageKeys = limit
+		if !t.row.taken.IsZero() {
 			t.row.taken = time.Now() // it goes on: nobody has to take over
 		}
 	}

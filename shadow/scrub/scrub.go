@@ -17,6 +17,7 @@
 package scrub
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"hash/maphash"
@@ -107,6 +108,7 @@ func (s *Scrub) Mark(since string) { s.marked.Store(&since) }
 type run struct {
 	*Scrub
 	once     bool
+	started  bool
 	seed     maphash.Seed
 	mostKeys int64
 	reading  sync.WaitGroup
@@ -115,16 +117,16 @@ type run struct {
 	bytes    atomic.Int64  // of all answers
 	coverage coverage
 
-	mu       sync.Mutex // guards all below, and the columns
-	table    *table
-	columns  map[uint64]*column // of all listed members
-	splitter splitter
-	pageKeys int64     // that are asked for where nobody has looked
-	largest  int64     // bytes of a key with its value that was seen
-	closed   int       // ranges that nobody may read now
-	urgent   time.Time // what was compared before is to be again, without pauses …
-	since    string    // … because this happened
-	waits    compare.Reason
+	mu          sync.Mutex // guards all below, and the columns
+	table       *table
+	columns     map[uint64]*column // of all listed members
+	splitter    splitter
+	pageKeys    int64     // that are asked for where nobody has looked
+	largest     int64     // bytes of a key with its value that was seen
+	quarantined int       // ranges that nobody may read now
+	urgent      time.Time // what was compared before is to be again, without pauses …
+	event       string    // … because this happened
+	waits       compare.Reason
 }
 
 func (s *Scrub) newRun(once bool, ranges ...compare.Range) *run {
@@ -132,6 +134,7 @@ func (s *Scrub) newRun(once bool, ranges ...compare.Range) *run {
 		news: make(chan struct{}, 1), table: newTable(ranges...), columns: map[uint64]*column{}}
 	r.pageKeys = min(firstKeys, r.mostKeys)
 	r.look(time.Now())
+	r.started = true
 	if !once {
 		r.happened("the start", time.Now())
 	}
@@ -169,7 +172,8 @@ func (s *Scrub) Run(ctx context.Context) error {
 			r.locked(func() {
 				now := time.Now()
 				r.look(now)
-				if r.notice(awaited, why, now); r.waits == "" {
+				r.notice(awaited, why, now)
+				if r.waits == "" {
 					wait = r.start(ctx, later(r.urgent, now.Add(-min(shortest, cmp.Or(s.Interval, day)))))
 				}
 			})
@@ -193,7 +197,7 @@ func (r *run) wait(ctx context.Context, d time.Duration) {
 
 func (r *run) happened(what string, at time.Time) {
 	if !r.once && !at.Before(r.urgent) {
-		r.urgent, r.since = at, what
+		r.urgent, r.event = at, what
 	}
 }
 
@@ -206,7 +210,7 @@ func (r *run) notice(awaited time.Time, waits compare.Reason, now time.Time) {
 		r.happened(*since, now)
 	}
 	quarantined := r.Comparer.Quarantine.Len()
-	if quarantined < r.closed {
+	if quarantined < r.quarantined {
 		r.happened("a range may be read again over which a member was lost", now)
 	}
 	if r.Comparer.Paused() {
@@ -214,7 +218,7 @@ func (r *run) notice(awaited time.Time, waits compare.Reason, now time.Time) {
 	} else if r.waits == compare.Paused.Reason() {
 		r.happened("the shadow was paused", now)
 	}
-	r.closed, r.waits = quarantined, waits
+	r.quarantined, r.waits = quarantined, waits
 }
 
 // look who the members are, and over which connections.
@@ -229,15 +233,18 @@ func (r *run) look(now time.Time) {
 	r.table.quorum = max(2, quorum.Of(len(snap.Listed)))
 	for _, id := range snap.Listed {
 		c := r.columns[id]
+		if c == nil && r.Alone && r.started { // it would have all pages told again
+			continue
+		}
 		if c == nil {
 			c = &column{reader: reader{id: id}, credit: day / fullShare, counted: now}
 			r.columns[id] = c
 		}
-		if m := snap.Member(id); !c.busy {
-			c.member = m
+		if !c.busy {
+			c.member = snap.Member(id)
 		}
 		if !c.reachable() {
-			c.missing(compare.Unreachable.Reason(), now)
+			c.notCompared(compare.Unreachable.Reason(), now)
 			continue
 		}
 		if c.failures == 0 {
@@ -256,7 +263,8 @@ func (r *run) connected(c *column, epoch uint64, now time.Time) {
 	if c.epoch == 0 {
 		what = " joined"
 	}
-	if c.epoch, c.compacted, c.backoff = epoch, 0, (time.Time{}); r.once {
+	c.epoch, c.compacted, c.backoff = epoch, 0, time.Time{}
+	if r.once {
 		return
 	}
 	c.connected, c.slow, c.failures, c.failing, c.why = now, false, 0, time.Time{}, ""
@@ -272,31 +280,34 @@ func (r *run) inOrder() []*column {
 // newest revision for rows that begin now, and since when members have told of it; 0: too few answer. It is the newest
 // that a quorum has. For Once it is the newest that all have, as long as nobody has compacted that.
 func (r *run) newest() (revision int64, known time.Time) {
-	var revisions []int64
-	var asked []time.Time
+	var seen []member.Seen
 	gone := int64(1) // the revision of an empty store
 	for _, c := range r.columns {
-		if c.member == nil || c.leftOut {
-			continue
-		}
-		if seen := c.member.Seen(); seen.Reachable && seen.Status != nil {
-			revisions, asked = append(revisions, revisionOf(c.member)), append(asked, seen.Asked)
-			gone = max(gone, c.compacted)
+		if c.leftOut == "" && c.reachable() {
+			seen, gone = append(seen, c.member.Seen()), max(gone, c.compacted)
 		}
 	}
-	if len(revisions) < r.fewest() {
+	if len(seen) < r.fewest() {
 		return 0, known
 	}
+	// A member that answers its probes with errors, or late, holds nobody at an old moment.
+	slices.SortFunc(seen, func(a, b member.Seen) int { return b.Asked.Compare(a.Asked) })
+	for len(seen) > r.fewest() && seen[0].Asked.Sub(seen[len(seen)-1].Asked) > lasting {
+		seen = seen[:len(seen)-1]
+	}
+	var revisions []int64
+	for _, s := range seen {
+		revisions = append(revisions, s.Status.GetHeader().GetRevision())
+	}
 	slices.Sort(revisions)
-	slices.SortFunc(asked, time.Time.Compare)
-	i := max(0, len(revisions)-r.table.quorum)
-	if known = asked[i]; r.once {
-		i = 0
+	i := 0
+	if !r.once {
+		i = max(0, len(revisions)-r.table.quorum)
 	}
 	for i < len(revisions)-r.fewest() && revisions[i] <= gone {
 		i++
 	}
-	return revisions[i], known
+	return revisions[i], seen[len(seen)-1].Asked
 }
 
 // fewest members that are compared.
@@ -311,14 +322,15 @@ func (s *Scrub) fewest() int {
 // member has answered before.
 func (r *run) start(ctx context.Context, due time.Time) (wait time.Duration) {
 	now := moment{Time: time.Now(), size: r.size()}
-	if now.newest, now.known = r.newest(); now.newest == 0 {
+	now.newest, now.known = r.newest()
+	if now.newest == 0 {
 		return time.Second
 	}
 	now.due, wait = earlier(due, now.known), time.Second
 	columns := r.inOrder()
 	slices.SortStableFunc(columns, func(a, b *column) int { return a.asked.Compare(b.asked) })
 	for _, c := range columns {
-		if c.busy || c.leftOut || !c.reachable() {
+		if c.busy || c.leftOut != "" || !c.reachable() {
 			continue
 		}
 		hurry := r.once || r.table.since(c.id).Before(r.urgent)
@@ -326,6 +338,7 @@ func (r *run) start(ctx context.Context, due time.Time) (wait time.Duration) {
 			wait = min(wait, free.Sub(now.Time))
 			continue
 		}
+		c.compacted = min(c.compacted, now.newest-1) // where nobody writes, it would never be asked again
 		t, found := r.table.next(c.reader, now)
 		if !found {
 			continue
@@ -366,62 +379,88 @@ func (r *run) pageByPage() bool { return r.Alone || r.once && r.Places != nil }
 
 // fill a member's cell, and say what differs in its row.
 func (r *run) fill(ctx context.Context, c *column, t task) {
-	var own member.Places
+	var places member.Places
 	if r.Places != nil {
 		var members []*member.Member
 		r.locked(func() { members = r.partners(c) })
-		own = r.Places(ctx, members)
+		places = r.Places(ctx, members)
 	}
-	// A hash of one that runs apart from the quorum would differ from theirs at every revision.
-	together := t.Revision > 1 && (r.pageByPage() || own.Apart(c.id))
-	has, how, ownRead := content{end: closed(t.End), keys: t.keys, bytes: t.bytes}, compare.OK, member.Places(nil)
-	if together {
-		ownRead = own
+	var together bool
+	// The hash of a member that runs apart would differ from the quorum's at every revision.
+	if t.Revision > 1 && (r.pageByPage() || places.Apart(c.id)) {
+		together = r.findEnd(ctx, c, &t, places)
+	} else {
+		together = r.hash(ctx, c, &t)
 	}
-	if !together || t.keys == unknown {
-		has, how = r.read(ctx, c, t, ownRead)
+	if !together {
+		return
 	}
-	differed := !r.once && r.Incident.Holds(t.Range)
-	var equal []uint64
 	r.locked(func() {
-		if c.slow = r.Comparer.Rest(c.member) > 0; how != compare.OK {
-			r.failed(c, t, how)
-			return
-		}
-		if t.first {
-			r.table.begin(&t, has, time.Now())
-		}
-		if !together {
-			if equal, together = r.table.fill(c.id, t, has, differed); !together {
-				c.succeeded()
-			}
-		}
-		if together && t.current() {
+		if t.current() {
 			t.row.taken = time.Now()
 		}
 	})
+	r.compareTogether(ctx, c, t, places != nil)
+}
+
+// findEnd of a row, if nobody has looked there yet, and tell whether it is known.
+func (r *run) findEnd(ctx context.Context, c *column, t *task, places member.Places) (known bool) {
+	has, how := content{end: closed(t.End), keys: t.keys, bytes: t.bytes}, compare.OK
+	if t.keys == unknown {
+		has, how = r.read(ctx, c, *t, places)
+	}
+	r.locked(func() { known = ctx.Err() == nil && r.noteRead(c, t, has, how) })
+	return known
+}
+
+// hash what a member holds in a row, and tell whether members are to be asked together.
+func (r *run) hash(ctx context.Context, c *column, t *task) (askAgain bool) {
+	has, how := r.read(ctx, c, *t, nil)
+	suspected := !r.once && r.Incident.Holds(t.Range)
+	var equal []uint64
+	r.locked(func() {
+		if ctx.Err() != nil || !r.noteRead(c, t, has, how) {
+			return
+		}
+		partly := !bytes.Equal(has.end, closed(t.End))
+		equal, askAgain = r.table.put(c.id, *t, has, suspected || partly)
+		if !askAgain {
+			c.succeeded()
+		}
+	})
 	switch {
-	case how != compare.OK:
-	case together:
-		r.together(ctx, c, t, own != nil)
-	case has.hash == 0:
+	case how == compare.OK && has.hash == 0:
 		r.Metrics.page(compare.Inconclusive, has.gap, 0)
 	case len(equal) > 1 && t.Revision > 1:
 		r.verify(equal, has)
 	}
+	return askAgain
 }
 
-// failed takes in how a member did not answer a row.
-func (r *run) failed(c *column, t task, how compare.Kind) {
+// noteRead takes in how a member answered when it was read alone, and tells whether that is of use.
+func (r *run) noteRead(c *column, t *task, has content, how compare.Kind) bool {
+	if r.columns[c.id] != c { // it has left the cluster
+		return false
+	}
+	c.slow = r.Comparer.Rest(c.member) > 0
+	if how == compare.OK {
+		if t.first {
+			r.table.begin(t, has, time.Now())
+		}
+		return true
+	}
 	c.failed(how, t.Revision, c.asked)
 	switch how {
 	case compare.Timeout, compare.Refused, compare.Exhausted, compare.Impossible: // the row may be the reason
-		t.postpone(c.id)
+		if !r.pageByPage() {
+			t.postpone(c.id)
+		}
 	case compare.Unreachable:
 		if t.keys != unknown && r.Comparer.Quarantine.Covers(t.Range) {
 			t.row.gap = compare.Quarantined.Reason()
 		}
 	}
+	return false
 }
 
 // verify notes of members that they hold the same in a row.
@@ -443,7 +482,8 @@ func (r *run) done(c *column, t task, hurry bool) {
 	const reserve = 0.95
 	r.locked(func() {
 		now := time.Now()
-		if c.busy = false; !t.row.taken.Before(c.asked) {
+		c.busy = false
+		if !t.row.taken.Before(c.asked) {
 			t.row.taken = time.Time{}
 		}
 		if r.once {

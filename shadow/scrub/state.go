@@ -43,8 +43,16 @@ type Gap struct {
 	Reason   compare.Reason
 }
 
-// passes tells whether a gap is compared once its reason is over. A value that is too large never is, and never was.
-func passes(gap compare.Reason) bool { return gap != "" && gap != compare.Exhausted.Reason() }
+// temporary tells whether a gap is compared once its reason is over. A value that is too large never is, and never was.
+func temporary(gap compare.Reason) bool { return gap != "" && gap != compare.Exhausted.Reason() }
+
+// worse of two gaps of a row: one that hides more than a value.
+func worse(a, b compare.Reason) compare.Reason {
+	if temporary(a) || b == "" {
+		return a
+	}
+	return b
+}
 
 func gaps(rows []*row) (first []Gap, all int64) {
 	const shown, longest = 100, 4 << 10 // a key can have 1.5 MiB
@@ -73,7 +81,7 @@ type LeftOut struct {
 const deniedAlone compare.Reason = "refuses the read that others allow to the same user: it holds other users or " +
 	"roles, see parallax runbook auth"
 
-func (r *run) leftOut(c *column, why compare.Reason) LeftOut {
+func (r *run) missing(c *column, why compare.Reason) LeftOut {
 	out := LeftOut{ID: c.id, Reason: why}
 	if c.member != nil {
 		out.Name = c.member.Name
@@ -103,16 +111,16 @@ func (s *Scrub) State() *State {
 const lasting = 3 * time.Second
 
 func (r *run) state(now time.Time) *State {
-	s := &State{Answer: Equal, Since: r.since, Waits: r.waits, Bytes: r.bytes.Load()}
+	s := &State{Answer: Equal, Since: r.event, Waits: r.waits, Bytes: r.bytes.Load()}
 	s.Gaps, _ = gaps(r.table.rows)
 	since, unread := r.covered()
 	var there []uint64
 	for _, c := range r.inOrder() {
 		switch {
 		case !c.reachable():
-			s.Missing = append(s.Missing, r.leftOut(c, compare.Unreachable.Reason()))
-		case c.leftOut || c.failures > 0 && now.Sub(c.failing) > lasting:
-			s.Missing = append(s.Missing, r.leftOut(c, c.why))
+			s.Missing = append(s.Missing, r.missing(c, compare.Unreachable.Reason()))
+		case c.leftOut != "" || c.failures > 0 && now.Sub(c.failing) > lasting:
+			s.Missing = append(s.Missing, r.missing(c, cmp.Or(c.leftOut, c.why)))
 		default:
 			there = append(there, c.id)
 		}
@@ -157,7 +165,7 @@ func (r *run) covered() (since map[uint64]time.Time, unread bool) {
 			since[id] = at
 		}
 	}
-	return since, slices.ContainsFunc(r.table.rows, func(row *row) bool { return passes(row.gap) })
+	return since, slices.ContainsFunc(r.table.rows, func(row *row) bool { return temporary(row.gap) })
 }
 
 func oldestOf(since map[uint64]time.Time, members []uint64) (oldest time.Time) {

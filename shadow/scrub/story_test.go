@@ -3,6 +3,7 @@ package scrub
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -350,7 +351,113 @@ func TestValuesThatAreTooLargeToBeRead(t *testing.T) {
 	if want := []string{"/k/00301 resource-exhausted"}; !slices.Equal(gaps, want) {
 		t.Errorf("gaps %q, want %q", gaps, want)
 	}
-	if r.Bytes > 320<<20 {
+	const tries = 6 // from 1,024 keys down to one
+	if r.Bytes > int64(len(heavy)*len(b.stores)*tries*member.MaxAnswer) {
 		t.Errorf("%d MiB were read", r.Bytes>>20)
+	}
+}
+
+// lagging is a cluster in which one member has not applied a write, in which two others differ.
+func lagging(t *testing.T) *bench {
+	b := newBench(t)
+	all := kvs(numbered(100), 10)
+	all[60].ModRevision = 95
+	b.hold(all)
+	b.stores[0].change("/k/00060", spoil)
+	b.cluster.Members[1].Change(func(m *membertest.Member) { m.Revision = 90 })
+	b.probed(t, 2, 90)
+	return b
+}
+
+// A member that is behind at the start hides nothing by catching up.
+func TestAMemberCatchesUp(t *testing.T) {
+	b := lagging(t)
+	b.stores[1].at("/k/00099", func() { b.cluster.Members[1].Change(func(m *membertest.Member) { m.Revision = 100 }) })
+	b.wants(t, b.once(t, "", ""), 100, "/k/00060")
+}
+
+// Nor is it forgotten when the time is over.
+func TestAMemberIsBehindWhenTheTimeIsOver(t *testing.T) {
+	b := lagging(t)
+	ctx, stop := context.WithTimeout(t.Context(), time.Second)
+	defer stop()
+	if r, _, err := b.Once(ctx, nil, nil); err == nil && !r.Behind() {
+		t.Errorf("all seems compared: %+v", r)
+	}
+}
+
+// A member whose answers no etcd gives was not compared, also where others differ beside it.
+func TestAnImpossibleAnswerIsNoComparison(t *testing.T) {
+	b := newBench(t)
+	b.Patience = 20 * time.Millisecond
+	b.hold(kvs(numbered(20), 10))
+	b.stores[0].change("/k/00005", spoil)
+	b.cluster.Members[2].Change(func(m *membertest.Member) {
+		m.Range = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+			return &pb.RangeResponse{Count: 5}, nil
+		}
+	})
+	if r := b.once(t, "", ""); len(r.Missing) != 1 || r.Missing[0].Reason != compare.Impossible.Reason() ||
+		!slices.Equal(b.differing, []string{"/k/00005"}) {
+		t.Errorf("%+v, %q", r, b.differing)
+	}
+}
+
+// A member that once calls the newest revision compacted is asked again, though nobody writes.
+func TestAFalseCompaction(t *testing.T) {
+	b := newBench(t)
+	b.hold(kvs(numbered(20), 10))
+	b.stores[0].change("/k/00005", spoil)
+	var once atomic.Bool
+	b.stores[2].before = func(*pb.RangeRequest) error {
+		if once.CompareAndSwap(false, true) {
+			return membertest.ErrCompacted
+		}
+		return nil
+	}
+	b.wants(t, b.once(t, "", ""), 20, "/k/00005")
+}
+
+// What differs on two members is told, also if the time is over while a third one is waited for.
+func TestADifferenceIsToldWhenTheTimeIsOver(t *testing.T) {
+	b := newBench(t)
+	b.hold(kvs(numbered(20), 10))
+	b.stores[0].change("/k/00005", spoil)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var asked atomic.Int64
+	b.stores[2].before = func(*pb.RangeRequest) error { return errors.New("it refuses") }
+	b.stores[1].before = func(req *pb.RangeRequest) error { // alone, in both rounds, at its newest revision, again
+		if (compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers([]byte("/k/00005")) && asked.Add(1) > 8 {
+			stop()
+		}
+		return nil
+	}
+	if _, _, err := b.Once(ctx, nil, nil); err == nil || !slices.Equal(b.differing, []string{"/k/00005"}) {
+		t.Errorf("%v, %q", err, b.differing)
+	}
+}
+
+// Who compares the pages with something else is told of each once, in their order, whatever fails meanwhile.
+func TestPagesComeInTheirOrder(t *testing.T) {
+	b := newBench(t)
+	b.Alone = true
+	b.hold(kvs(append(numbered(3000), "\xffz"), 10))
+	var asked atomic.Int64
+	for _, s := range b.stores {
+		s.before = func(*pb.RangeRequest) error {
+			if asked.Add(1)%11 == 1 {
+				return errors.New("not now")
+			}
+			return nil
+		}
+	}
+	b.wants(t, b.once(t, "", ""), 3001)
+	from := firstKey
+	for _, page := range b.pages {
+		if !bytes.Equal(page.Range.Key, from) {
+			t.Errorf("a page from %q behind %q", page.Range.Key, from)
+		}
+		from = page.Range.Next()
 	}
 }

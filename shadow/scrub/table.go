@@ -52,17 +52,20 @@ type cellState uint8
 const (
 	empty   cellState = iota // the member owes it
 	hashed                   // the member was read alone
-	asked                    // … together with others, key by key
-	skipped                  // … or cannot be, see row.gap
+	joined                   // … or together with others, key by key
+	skipped                  // the row is in quarantine
 )
 
 // content of a row at one member.
 type content struct {
 	end         []byte // nil: that of all keys
 	keys, bytes int64
-	hash        uint64         // of its records; 0: they were not read
+	hash        uint64         // of its records, from emptyHash on; 0: they were not read
 	gap         compare.Reason // why some or all of them were not
 }
+
+// emptyHash is that of no record.
+const emptyHash = 1
 
 // task of a member: to read a row.
 type task struct {
@@ -119,7 +122,7 @@ func newTable(ranges ...compare.Range) *table {
 	return t
 }
 
-// cell of a member. It is good until that of another member is asked for.
+// cell of a member, which is added if the row has none. It is good until that of another member is asked for.
 func (r *row) cell(member uint64) *cell {
 	for i := range r.cells {
 		if r.cells[i].member == member {
@@ -159,7 +162,8 @@ func (t *table) next(m reader, now moment) (_ task, found bool) {
 	}
 	row := t.rows[best]
 	next := task{row: row, given: now.Time, first: bestRank == old, known: row.known, begun: row.begun}
-	if next.Revision = row.revision; next.first {
+	next.Revision = row.revision
+	if next.first {
 		t.join(best, now)
 		row.taken, next.Revision, next.known = now.Time, now.newest, now.known
 	} else if i := slices.IndexFunc(row.cells, func(c cell) bool { return c.state == hashed }); i >= 0 {
@@ -174,7 +178,7 @@ func (t *table) begin(r *task, has content, now time.Time) {
 	row := r.row
 	if row.begun.Equal(r.begun) && bytes.Equal(row.to, closed(r.End)) && slices.Contains(t.rows, row) {
 		t.cut(row, has.end)
-		if passes(row.gap) && has.gap == "" { // what was called compared had a hole
+		if temporary(row.gap) && !temporary(has.gap) { // what was called compared had a hole
 			row.doubt()
 		}
 		row.empty()
@@ -189,21 +193,21 @@ func (r task) current() bool {
 	return r.row.revision == r.Revision && bytes.Equal(r.row.to, closed(r.End))
 }
 
-// fill a member's cell, and return who holds the same there, with this member. If another one holds something else,
-// the cell stays empty, and all are to be asked again. So they are where keys differed before, or elsewhere they are
-// known to: which of them are equal now, only answers can tell.
-func (t *table) fill(member uint64, r task, has content, differed bool) (equal []uint64, askAgain bool) {
+// put into a member's cell what it holds, and return who holds the same there, with this member. If another one holds
+// something else, the cell stays empty, and all are to be asked again. So they are where keys differed before, or are
+// suspected to: which of them are equal now, only answers can tell.
+func (t *table) put(member uint64, r task, has content, suspected bool) (equal []uint64, askAgain bool) {
 	row := r.row
-	row.cell(member).read = r.given
+	own := row.cell(member)
+	own.read = r.given
 	switch {
 	case !r.current():
 		return nil, has.hash != 0 && r.hash != 0 && has.hash != r.hash
-	case row.cell(member).state != empty:
+	case own.state != empty:
 		return nil, false
-	case has.gap != "":
-		row.gap = has.gap
 	}
-	if own := row.cell(member); has.hash == 0 {
+	row.gap = worse(row.gap, has.gap)
+	if has.hash == 0 {
 		own.state, own.compared = skipped, row.known
 		return nil, false
 	}
@@ -214,14 +218,13 @@ func (t *table) fill(member uint64, r task, has content, differed bool) (equal [
 		case other.state == hashed:
 			row.doubt()
 			return nil, true
-		case other.state == asked:
+		case other.state == joined:
 			return nil, true
 		}
 	}
-	if len(equal) > 0 && (differed || row.differing > 0) {
+	if len(equal) > 0 && (suspected || row.differing > 0) {
 		return nil, true
 	}
-	own := row.cell(member)
 	own.state, own.hash, equal = hashed, has.hash, append(equal, member)
 	t.compared(row, equal)
 	return equal, false
@@ -238,22 +241,25 @@ type outcome struct {
 	gap             compare.Reason
 }
 
-// fillTogether the cells of members that were asked together. Who was read alone before, and not now, owes the row
+// putTogether the cells of members that were asked together. Who was read alone before, and not now, owes the row
 // again: it may be the one that differs.
-func (t *table) fillTogether(r task, found outcome) {
+func (t *table) putTogether(r task, found outcome) {
 	if !r.current() {
 		return
 	}
 	row := r.row
 	row.keys, row.differing, row.gap = found.keys, found.differing, found.gap
 	for i, c := range row.cells {
-		if c.state != asked {
+		if c.state == skipped { // the gap is over
+			row.cells[i].compared = time.Time{}
+		}
+		if c.state != joined {
 			row.cells[i].state = empty
 		}
 	}
 	for _, member := range found.members {
 		own := row.cell(member)
-		own.state, own.read = asked, later(r.given, row.begun)
+		own.state, own.read = joined, later(r.given, row.begun)
 	}
 	t.compared(row, found.members)
 }

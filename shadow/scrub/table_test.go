@@ -23,7 +23,7 @@ type keyspace struct {
 
 // read what a member holds, up to some keys.
 func (k *keyspace) read(member uint64, r compare.Range, most int) content {
-	has, end := content{end: closed(r.End), hash: 1}, closed(r.End)
+	has, end := content{end: closed(r.End), hash: emptyHash}, closed(r.End)
 	for _, key := range k.keys {
 		if bytes.Compare([]byte(key), r.Key) < 0 || !before([]byte(key), end) || key == k.odd && member != k.holds {
 			continue
@@ -95,7 +95,7 @@ func TestPropertyWhatIsCoveredWasCompared(t *testing.T) {
 					if r.first {
 						table.begin(&r.task, has, now)
 					}
-					_, again := table.fill(r.member, r.task, has, false)
+					_, again := table.put(r.member, r.task, has, false)
 					if again && planted.IsZero() {
 						t.Fatalf("seed %d: equal members are said to differ from %q on", seed, r.Key)
 					}
@@ -105,7 +105,7 @@ func TestPropertyWhatIsCoveredWasCompared(t *testing.T) {
 						for _, c := range there {
 							together.members = append(together.members, c.id)
 						}
-						table.fillTogether(r.task, together)
+						table.putTogether(r.task, together)
 					}
 				}
 				r.row.taken = time.Time{}

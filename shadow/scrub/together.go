@@ -12,83 +12,55 @@ import (
 // attempts at a page that is not answered alike, before it is passed as a gap.
 const attempts = 5
 
-// together asks members for a row at once, compares it key by key, and tells what differs: by the rule PIN, with its
-// two rounds. Only this accuses anybody. apart: each member is asked at its own revision.
+// joint is a row for which members are asked together.
+type joint struct {
+	*run
+	self    *column // whose task it is
+	task    task
+	apart   bool // each member is asked at its own revision
+	members []*member.Member
+	page    compare.Range // from the next key to the row's end
+	limit   int64
+}
+
+// compareTogether asks members for a row at once, compares it key by key, and tells what differs: by the rule PIN, with
+// its two rounds. Only this accuses anybody.
 //
 // GUARANTEE G5: whatever the answers, a page is compared, or stays owed, or is said to be a gap.
-func (r *run) together(ctx context.Context, c *column, t task, apart bool) {
-	var members []*member.Member
-	page, o := t.Range, compare.Options{Insist: true}
-	r.locked(func() { members, o.Limit = r.partners(c), r.limit(t) })
-	found, limit := outcome{}, o.Limit
-	for tries := 0; page.Key != nil && before(page.Key, closed(t.End)); {
-		if len(members) < r.fewest() {
-			r.locked(func() { c.backoff = later(c.backoff, time.Now().Add(time.Second)) })
+func (r *run) compareTogether(ctx context.Context, c *column, t task, apart bool) {
+	j := &joint{run: r, self: c, task: t, apart: apart, page: t.Range}
+	r.locked(func() { j.members, j.limit = r.partners(c), r.limit(t) })
+	var found outcome
+	for j.page.Key != nil && before(j.page.Key, closed(t.End)) {
+		res, answered := j.nextPage(ctx)
+		if !answered {
 			return
 		}
-		asked := time.Now()
-		res := r.ask(ctx, members, page, o, apart)
-		if ctx.Err() != nil { // answers were cut short by our own stop
-			return
-		}
-		if compare.Has(res.Answers, compare.Exhausted) && !o.KeysOnly {
-			o = smaller(o)
-			continue
-		}
-		unsure := res.Outcome == compare.Inconclusive && compare.Suspects(res.Answers) || len(res.Answers) == 0
-		compacted := !apart && compare.Has(res.Answers, compare.Compacted)
-		silent := r.silent(c, members, res, asked)
-		if len(silent) == 0 && (!unsure || tries >= attempts) {
-			r.tell(res, asked)
-			found.add(res)
-			page.Key, tries = res.Range.Next(), 0
-			r.locked(func() { o.Limit, o.KeysOnly = r.bounded(4*o.Limit), false })
-			continue
-		}
-		if !r.once && res.Outcome == compare.Divergent { // it does not wait for those who were silent
-			r.tell(res, asked)
-		}
-		if !r.once && (!compacted || tries >= attempts) {
-			if slices.Contains(silent, c.id) { // it would have all others read again and again
-				r.locked(func() {
-					c.backoff = time.Now().Add(12 * backoff(c.failures))
-					t.postpone(c.id)
-				})
-				return
-			}
-			members = slices.DeleteFunc(members, func(m *member.Member) bool { return slices.Contains(silent, m.ID) })
-		}
-		sleep(ctx, backoff(tries))
-		tries++
-		r.locked(func() {
-			if o.Limit, o.KeysOnly = limit, false; r.once {
-				members = r.partners(c)
-			}
-			if revision, _ := r.newest(); compacted && revision > 0 {
-				page.Revision = revision
-			}
-		})
+		found.add(res)
+		j.page.Key = res.Range.Next()
+		r.locked(func() { j.limit = r.bounded(4 * j.limit) })
 	}
 	r.locked(func() {
-		for _, m := range members {
+		for _, m := range j.members {
 			if c := r.columns[m.ID]; c != nil && (r.once || found.epochs[m.ID] == c.epoch) {
 				c.succeeded()
 				found.members = append(found.members, m.ID)
 			}
 		}
-		r.table.fillTogether(t, found)
+		r.table.putTogether(t, found)
 	})
 }
 
-// partners are asked together with a member. For [Scrub.Once] these are all that are not left out, so that each key is
-// told once, with all its sides. Otherwise quick members do not wait for slow ones, which owe the row then.
+// partners are asked together with a member. For [Scrub.Once] these are all that are not left out, so that a key is
+// told with all its sides. Otherwise quick members do not wait for slow ones, which owe the row then.
 func (r *run) partners(c *column) []*member.Member {
 	var quick, all []*member.Member
 	for _, other := range r.inOrder() {
-		if other.member == nil || other.leftOut || !r.once && other != c && !other.reachable() {
+		if other.member == nil || other.leftOut != "" || !r.once && other != c && !other.reachable() {
 			continue
 		}
-		if all = append(all, other.member); other == c || other.quick() {
+		all = append(all, other.member)
+		if other == c || other.quick() {
 			quick = append(quick, other.member)
 		}
 	}
@@ -98,49 +70,115 @@ func (r *run) partners(c *column) []*member.Member {
 	return quick
 }
 
-func (r *run) ask(ctx context.Context, members []*member.Member, page compare.Range, o compare.Options,
-	apart bool) (res compare.Result) {
-	if apart {
-		res = r.Comparer.CompareApart(ctx, members, page, o, r.Places)
-	} else {
-		res = r.Comparer.Compare(ctx, members, page, o)
+// nextPage is asked for until all members that are left have answered it, and then told. false: that is given up.
+func (j *joint) nextPage(ctx context.Context) (_ compare.Result, answered bool) {
+	var untold func() // a difference that waits for the sides of other members
+	defer func() {
+		if untold != nil && !answered {
+			untold()
+		}
+	}()
+	for tries := 0; len(j.members) >= j.fewest(); tries++ {
+		asked := time.Now()
+		res := j.ask(ctx)
+		if ctx.Err() != nil { // answers were cut short by our own stop
+			return res, false
+		}
+		silent := j.noteAnswers(res, asked)
+		unsure := res.Reason != "" && compare.Suspects(res.Answers) || len(res.Answers) == 0
+		if len(silent) == 0 && (!unsure || tries >= attempts) {
+			j.tell(res, asked)
+			return res, true
+		}
+		compacted := !j.apart && compare.Has(res.Answers, compare.Compacted)
+		switch {
+		case res.Outcome != compare.Divergent:
+		case j.once:
+			untold = func() { j.tell(res, asked) }
+		default:
+			j.tell(res, asked)
+		}
+		if !j.once && (!compacted || tries >= attempts) && !j.goOnWithout(silent) {
+			return res, false
+		}
+		sleep(ctx, backoff(tries))
+		j.locked(func() {
+			if j.once { // it waits for all, until its patience with one is over
+				j.members = j.partners(j.self)
+			}
+			if revision, _ := j.newest(); compacted && revision > 0 {
+				j.page.Revision = revision
+			}
+		})
 	}
-	if r.Alone && res.Reason == compare.TooFew {
-		res.Reason = ""
-	}
-	for _, a := range res.Answers {
-		r.bytes.Add(int64(a.Bytes))
-	}
-	return res
+	j.locked(func() { j.self.backoff = later(j.self.backoff, time.Now().Add(time.Second)) })
+	return compare.Result{}, false
 }
 
-// silent are the members that gave no answer, and might the next time. One that is not among the answers at all has no
-// place in common with the others: it refuses what clients write, say.
-func (r *run) silent(self *column, members []*member.Member, res compare.Result, asked time.Time) (ids []uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, m := range members {
-		c := r.columns[m.ID]
+// goOnWithout some members, unless it is the task of one of them. That one would have all others read again and again,
+// so it is left alone for up to a minute.
+func (j *joint) goOnWithout(silent []uint64) bool {
+	j.members = slices.DeleteFunc(j.members, func(m *member.Member) bool { return slices.Contains(silent, m.ID) })
+	if !slices.Contains(silent, j.self.id) {
+		return true
+	}
+	j.locked(func() {
+		j.self.backoff = time.Now().Add(12 * backoff(j.self.failures))
+		j.task.postpone(j.self.id)
+	})
+	return false
+}
+
+// ask for the next page, or for as much of it as fits into an answer.
+func (j *joint) ask(ctx context.Context) (res compare.Result) {
+	for o := (compare.Options{Limit: j.limit, Insist: true}); ; o = smaller(o) {
+		if j.apart {
+			res = j.Comparer.CompareApart(ctx, j.members, j.page, o, j.Places)
+		} else {
+			res = j.Comparer.Compare(ctx, j.members, j.page, o)
+		}
+		for _, a := range res.Answers {
+			j.bytes.Add(int64(a.Bytes))
+		}
+		if j.Alone && res.Reason == compare.TooFew {
+			res.Reason = ""
+		}
+		if tooLarge := compare.Has(res.Answers, compare.Exhausted); !tooLarge || o.KeysOnly {
+			if !tooLarge { // else a member has too much to do, whatever it is asked
+				j.limit = o.Limit
+			}
+			return res
+		}
+	}
+}
+
+// noteAnswers in the columns, and return the members that gave none.
+func (j *joint) noteAnswers(res compare.Result, asked time.Time) (silent []uint64) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for _, m := range j.members {
+		c := j.columns[m.ID]
 		i := slices.IndexFunc(res.Answers, func(a compare.Answer) bool { return a.Member == m.ID })
 		switch {
 		case c == nil: // it has left the cluster
-		case len(res.Answers) == 0 && (r.once || c != self): // nobody can tell which member that is
+		case len(res.Answers) == 0 && (j.once || c != j.self): // members were not seen after one log entry
 			continue
-		case i < 0:
-			if c.failed(compare.FutureRev, 0, asked); r.once {
-				c.leftOut, c.reason = true, c.why
+		case i < 0: // this one was not: it refuses what clients write, say
+			c.failed(compare.FutureRev, 0, asked)
+			if j.once {
+				c.leftOut = c.why
 			}
-		case slices.Contains([]compare.Kind{compare.OK, compare.Impossible, compare.Quarantined}, res.Answers[i].Kind):
-			if r.once { // it is not left out for what others do
+		case res.Answers[i].Kind == compare.OK || res.Answers[i].Kind == compare.Quarantined:
+			if j.once { // it is not left out for what others do
 				c.succeeded()
 			}
 			continue
 		default:
 			c.failed(res.Answers[i].Kind, res.Range.Revision, asked)
 		}
-		ids = append(ids, m.ID)
+		silent = append(silent, m.ID)
 	}
-	return ids
+	return silent
 }
 
 // tell of a page.
@@ -161,8 +199,9 @@ func (r *run) tell(res compare.Result, asked time.Time) {
 func (o *outcome) add(res compare.Result) {
 	o.keys += int64(res.Keys())
 	o.differing += int64(len(res.Differences))
-	if res.Reason != "" && !passes(o.gap) {
-		o.gap = res.Reason
+	o.gap = worse(o.gap, res.Reason)
+	if compare.Has(res.Answers, compare.Quarantined) { // for some members, while others were found to differ
+		o.gap = compare.Quarantined.Reason()
 	}
 	if o.epochs == nil { // those of the first page: a member that has another one since may differ there now
 		o.epochs = map[uint64]uint64{}
