@@ -198,7 +198,11 @@ func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 		trouble, calm := context.WithTimeout(ctx, time.Duration(30+dice.IntN(90))*time.Second)
 		defer calm()
 		w.running.Go(func() {
-			w.trouble(trouble, 15*time.Second, "restore", "replace", "removed while isolated", "learner")
+			without := []string{"restore", "replace", "removed while isolated", "learner"}
+			if burden != nil { // it pauses the shadow until a member has answered 80 calls
+				without = append(without, "restart alone")
+			}
+			w.trouble(trouble, 15*time.Second, without...)
 		})
 		time.Sleep(time.Duration(10+dice.IntN(60)) * time.Second)
 		p.all = w.cluster.Members()
