@@ -47,7 +47,7 @@ func TestAStreamedListIsCompared(t *testing.T) {
 	named(t, p, key("/list/", 10), "different", c.Members[0])
 }
 
-// Keys that nobody reads or writes are named once a member is back with them, by a round of the scrub that begins then.
+// Keys that nobody reads or writes are named once a member is back with them, by the scrub.
 func TestColdKeysAreNamedOnceAMemberIsBack(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})

@@ -132,8 +132,9 @@ func TestEvidenceWhileClientsWrite(t *testing.T) {
 	w.Stop(t)
 	for _, dir := range []string{dir, dir + "-2"} {
 		out, code := harness.Run(t, "check", dir)
-		if code != 1 || !strings.Contains(out, "a member skipped an entry of the log") ||
-			strings.Contains(out, "neither need be damaged") {
+		skipped := strings.Contains(out, "a member skipped an entry of the log") ||
+			strings.Contains(out, "an entry of the log was skipped") // by chance the files hold the same entries
+		if code != 1 || !skipped || strings.Contains(out, "neither need be damaged") {
 			t.Errorf("exit %d\n%s", code, out)
 		}
 		t.Logf("%s", out[max(0, len(out)-2000):])
