@@ -131,12 +131,11 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member, r compar
 			}
 		}
 		s.ask.Yield(ctx)
-		o := limited(r)
-		o.Earlier, o.Wait = v.Answers, time.Now().Before(deadline)
-		v = s.ask.Compare(ctx, members, r, o)
+		patient := time.Now().Before(deadline)
+		v = s.ask.CompareLagging(ctx, members, r, limited(r), v.Answers, patient)
 		r = v.Range
 		switch {
-		case o.Wait && compare.Has(v.Answers, compare.FutureRev):
+		case patient && compare.Has(v.Answers, compare.FutureRev):
 			if soon := time.Now().Add(suspicion); v.Reason == compare.NotConfirmed && soon.Before(deadline) {
 				deadline = soon
 			}

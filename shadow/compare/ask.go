@@ -92,28 +92,31 @@ func (c *Comparer) limitsOf(member uint64) *limits {
 	return l
 }
 
-// Page is what one member holds, read once: to choose what is compared, or as one of its Earlier answers. It proves
+// Page is what one member holds, read once: to choose what is compared. It proves
 // nothing, whatever others say: that takes Compare, which asks all of them again. The range must have an end: etcd
 // walks its index to it whatever the limit.
 func (c *Comparer) Page(ctx context.Context, m *member.Member, r Range, o Options) Answer {
-	return c.ask(ctx, []*member.Member{m}, question{r, o})[0]
+	return c.ask(ctx, []*member.Member{m}, question{Range: r, Options: o})[0]
 }
 
 type question struct {
 	Range
 	Options
+	own     member.Places // the revision of each member, in place of the range's; nil: there is none
+	earlier []Answer      // to the same question
+	wait    bool          // see CompareLagging
 }
 
 func (c *Comparer) ask(ctx context.Context, members []*member.Member, q question) []Answer {
 	answers := make([]Answer, len(members))
 	var mu sync.Mutex
-	came := answered(q.Earlier)
+	came := answered(q.earlier)
 	c.each(members, func(i int, m *member.Member) {
 		answers[i] = Answer{Member: m.ID, Kind: Refused} // what a panic leaves
 		answers[i] = c.askOne(ctx, m, q)
 		mu.Lock()
 		defer mu.Unlock()
-		if came = append(came, answered(answers[i:i+1])...); c.Suspected != nil && q.Own == nil && len(came) > 1 {
+		if came = append(came, answered(answers[i:i+1])...); c.Suspected != nil && q.own == nil && len(came) > 1 {
 			c.suspect(q.Range, came[0], came[len(came)-1])
 		}
 	})
@@ -140,7 +143,7 @@ func (c *Comparer) each(members []*member.Member, do func(i int, m *member.Membe
 
 func (c *Comparer) askOne(ctx context.Context, m *member.Member, q question) Answer {
 	a := Answer{Member: m.ID, Epoch: m.Epoch()}
-	own := q.Own[m.ID]
+	own := q.own[m.ID]
 	if own.Revision > 0 {
 		q.Revision = own.Revision
 	}

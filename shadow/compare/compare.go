@@ -35,15 +35,9 @@ import (
 // oldest revision at which members can be compared: an empty store is at 1, and 0 is the newest of each.
 const oldest = 2
 
-// Options of a comparison.
+// Options say how members are asked. None changes what is proved.
 type Options struct {
 	Limit int64 // keys of each member; 0 is all. What is compared ends where the shortest full answer does
-	// Earlier answers to the same question: only those who had not applied its revision are asked again.
-	Earlier []Answer
-	// Wait concludes nothing while a member has not applied the revision: the caller comes back with Earlier.
-	Wait bool
-	// Own asks each member at its own revision after one log entry, and not at the range's: see CompareApart.
-	Own member.Places
 	// Insist asks also members that were slow a moment ago: somebody waits, or one of them showed a difference.
 	Insist bool
 	// KeysOnly compares revisions and versions, for values that are too large to be read. It never finds members equal.
@@ -96,12 +90,23 @@ func (r Result) Keys() int {
 
 // Compare asks each member for one range at one revision, and once more before it says that they differ.
 func (c *Comparer) Compare(ctx context.Context, members []*member.Member, r Range, o Options) Result {
+	return c.compare(ctx, members, question{Range: r, Options: o})
+}
+
+// CompareLagging is Compare where members may not have applied the revision yet. With wait nothing is concluded while
+// one has not: the caller comes back with the answers of that result, and only those members are asked again.
+func (c *Comparer) CompareLagging(ctx context.Context, members []*member.Member, r Range, o Options, earlier []Answer,
+	wait bool) Result {
+	return c.compare(ctx, members, question{Range: r, Options: o, earlier: earlier, wait: wait})
+}
+
+func (c *Comparer) compare(ctx context.Context, members []*member.Member, q question) Result {
+	r := q.Range
 	if r.Revision < oldest {
 		return Result{Reason: Unpinned, Range: r}
 	}
-	q := question{r, o}
 	first := c.first(ctx, members, q)
-	q.Earlier = nil
+	q.earlier = nil
 	// one value that is too large
 	if len(r.End) == 0 && !q.KeysOnly && Has(first, Exhausted) && !Has(first, FutureRev) && !Suspects(first) {
 		q.KeysOnly = true
@@ -111,7 +116,7 @@ func (c *Comparer) Compare(ctx context.Context, members []*member.Member, r Rang
 	r = shorten(r, first)
 	res := q.result(r, first, nil)
 	switch {
-	case o.Wait && Has(first, FutureRev):
+	case q.wait && Has(first, FutureRev):
 		res.Range, res.Answers = q.Range, whole // how far all of them reach is not known yet
 		return res
 	case res.Reason != NotConfirmed:
@@ -137,7 +142,7 @@ func (c *Comparer) Compare(ctx context.Context, members []*member.Member, r Rang
 		}
 	}
 	res = q.result(r, first, again)
-	if q.Own == nil {
+	if q.own == nil {
 		c.moved(ctx, members, q, &res)
 	}
 	return res
@@ -148,17 +153,18 @@ func (c *Comparer) Compare(ctx context.Context, members []*member.Member, r Rang
 // entry. It is asked once more before anything is concluded.
 func (c *Comparer) CompareApart(ctx context.Context, members []*member.Member, r Range, o Options,
 	places func(context.Context, []*member.Member) member.Places) Result {
-	o.Own, o.Insist = places(ctx, members), true // who just answered slowly would rest now
-	r.Revision = max(r.Revision, o.Own.Newest())
-	members = slices.DeleteFunc(slices.Clone(members), func(m *member.Member) bool { return o.Own[m.ID].Revision == 0 })
+	own := places(ctx, members)
+	o.Insist = true // who just answered slowly would rest now
+	r.Revision = max(r.Revision, own.Newest())
+	members = slices.DeleteFunc(slices.Clone(members), func(m *member.Member) bool { return own[m.ID].Revision == 0 })
 	if len(members) == 0 {
 		return Result{Reason: FutureRev.Reason(), Range: r}
 	}
-	v := c.Compare(ctx, members, r, o)
+	v := c.compare(ctx, members, question{Range: r, Options: o, own: own})
 	if v.Outcome != Divergent {
 		return v
 	}
-	together := o.Own.Together(places(ctx, members))
+	together := own.Together(places(ctx, members))
 	if len(together) == len(members) {
 		return v
 	}
@@ -184,7 +190,7 @@ func (c *Comparer) first(ctx context.Context, members []*member.Member, q questi
 	answers := make([]Answer, len(members))
 	var ask []*member.Member
 	for i, m := range members {
-		a, found := of(q.Earlier, m.ID)
+		a, found := of(q.earlier, m.ID)
 		if answers[i] = a; !found || a.Kind == FutureRev {
 			ask = append(ask, m)
 		}

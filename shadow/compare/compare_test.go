@@ -208,17 +208,17 @@ func TestWhoLagsIsWaitedFor(t *testing.T) {
 		}
 		return shelf(record("a", "x", 3))(n, req)
 	})
-	r := s.compare(t, ab, Options{Wait: true})
+	r := s.CompareLagging(t.Context(), s.members, ab, Options{}, nil, true)
 	if r.Reason != NotConfirmed || len(s.reads()) != 1 {
 		t.Fatalf("%+v", r)
 	}
-	late := s.compare(t, ab, Options{Earlier: r.Answers})
+	late := s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, false)
 	if late.Outcome != Divergent || len(late.Differences[0].Sides) != 2 {
 		t.Fatalf("%+v", late)
 	}
 	lags = false
 	before := len(s.reads())
-	if r = s.compare(t, ab, Options{Earlier: r.Answers, Wait: true}); r.Outcome != Divergent ||
+	if r = s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, true); r.Outcome != Divergent ||
 		len(r.Differences[0].Sides[0].Members) != 2 {
 		t.Fatalf("%+v", r)
 	}
@@ -314,9 +314,10 @@ func TestEarlierAnswersAreWhole(t *testing.T) {
 		}
 		return healthy(n, req)
 	})
-	r := s.compare(t, Range{Key: []byte("a"), End: []byte("z"), Revision: 7}, Options{Limit: 2, Wait: true})
+	r := s.CompareLagging(t.Context(), s.members, Range{Key: []byte("a"), End: []byte("z"), Revision: 7},
+		Options{Limit: 2}, nil, true)
 	lags = false
-	r = s.compare(t, r.Range, Options{Limit: 2, Earlier: r.Answers, Wait: true})
+	r = s.CompareLagging(t.Context(), s.members, r.Range, Options{Limit: 2}, r.Answers, true)
 	if r.Outcome != Divergent || len(r.Differences[0].Sides) != 2 ||
 		!slices.Equal(r.Differences[0].Sides[0].Members, []uint64{1, 3}) {
 		t.Errorf("%+v", r)

@@ -23,7 +23,7 @@ const (
 
 // read what one member holds in a row, in as many pages as that takes: as a rule, one. The first reader of a row ends
 // it when it has enough keys, and so that what cannot be compared has a row of its own.
-func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (has content, how compare.Kind) {
+func (r *run) read(ctx context.Context, c *column, t task) (has content, how compare.Kind) {
 	end := closed(t.End)
 	if t.Revision < 2 { // nothing was ever written
 		return content{end: end, hash: emptyHash}, compare.OK
@@ -38,7 +38,7 @@ func (r *run) read(ctx context.Context, c *column, t task, own member.Places) (h
 		end = lost
 	}
 	has = content{end: t.Key, hash: emptyHash}
-	o := compare.Options{Insist: true, Own: own}
+	o := compare.Options{Insist: true}
 	r.locked(func() { o.Limit = r.limit(t) })
 	for {
 		page, m, epoch := compare.Range{Key: has.end, End: open(end), Revision: t.Revision}, c.member, uint64(0)

@@ -407,7 +407,9 @@ func (r *run) fill(ctx context.Context, c *column, t task) {
 func (r *run) findEnd(ctx context.Context, c *column, t *task, places member.Places) (known bool) {
 	has, how := content{end: closed(t.End), keys: t.keys, bytes: t.bytes}, compare.OK
 	if t.keys == unknown {
-		has, how = r.read(ctx, c, *t, places)
+		own := *t
+		own.Revision = cmp.Or(places[c.id].Revision, t.Revision)
+		has, how = r.read(ctx, c, own)
 	}
 	r.locked(func() { known = ctx.Err() == nil && r.noteRead(c, t, has, how) })
 	return known
@@ -415,7 +417,7 @@ func (r *run) findEnd(ctx context.Context, c *column, t *task, places member.Pla
 
 // hash what a member holds in a row, and tell whether members are to be asked together.
 func (r *run) hash(ctx context.Context, c *column, t *task) (askAgain bool) {
-	has, how := r.read(ctx, c, *t, nil)
+	has, how := r.read(ctx, c, *t)
 	suspected := !r.once && r.Incident.Holds(t.Range)
 	var equal []uint64
 	r.locked(func() {
