@@ -50,10 +50,6 @@ linters:
         - name: unused-parameter
         - name: var-declaration
   exclusions:
-    rules:
-      # A long text, also one that begins at the margin, a URL or a table in a comment may stand as it is.
-      - linters: [lll]
-        source: "[\"`]|^//(\\t|\\s{2,})|^([^f\\t/]|f[^u])|https?://"
     presets:
       - common-false-positives
 formatters:

@@ -28,7 +28,8 @@ var changing = []*regexp.Regexp{
 	regexp.MustCompile(`(?:^|[;&|#(] *|\bsudo )(mv|rm|cp|ln|dd|truncate|chmod|chown|install|kill|pkill|tee) [^ ]`),
 	regexp.MustCompile(`\b(crictl (?:stop|rm)|kubeadm (?:init|join|reset|upgrade|certs renew)|images import|` +
 		`skopeo copy)`),
-	regexp.MustCompile(`\b(kubectl|talosctl|docker|podman|helm|nerdctl)\b[^|;&]*? (apply|create|delete|edit|patch|label|` +
+	regexp.MustCompile(`\b(kubectl|talosctl|docker|podman|helm|nerdctl)\b[^|;&]*? ` +
+		`(apply|create|delete|edit|patch|label|` +
 		`annotate|scale|drain|cordon|replace|rollout|reset|bootstrap|run|install|uninstall|upgrade)\b`),
 	regexp.MustCompile(`\b((?:[Dd]elete|[Ee]mpty|[Ww]ipe|[Rr]emove|[Rr]eplace|[Mm]ove|[Ss]tart|[Ss]top|[Rr]estart|` +
 		`[Rr]estore|[Dd]isarm) (?:it|its|the|that|Parallax))\b`),

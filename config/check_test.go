@@ -78,7 +78,10 @@ func TestOptionsThatCannotStandTogether(t *testing.T) {
 			"--listen-client-urls: whoever reaches http://127.0.0.1:5" + acts},
 		{"TLS without client certificates", secure + " " + withCert + " " + member + " " + withID,
 			"--listen-client-urls: whoever reaches https://0.0.0.0:5" + acts},
-		{"both are named, others not", "--listen-client-urls=http://[::1]:5,unix:///run/p,https://127.0.0.1:6,passthrough://127.0.0.1:7 " + withCert + " " + member + " " + withID, "--listen-client-urls: whoever reaches http://[::1]:5, https://127.0.0.1:6" + acts},
+		{"both are named, others not",
+			"--listen-client-urls=http://[::1]:5,unix:///run/p,https://127.0.0.1:6,passthrough://127.0.0.1:7 " +
+				withCert + " " + member + " " + withID,
+			"--listen-client-urls: whoever reaches http://[::1]:5, https://127.0.0.1:6" + acts},
 		{"allowed in plain words", plain + " " + member + " " + withID + " " + allowed, ""},
 		{"with client certificates", secure + " " + withCA + " " + member + " " + withID, ""},
 		{"through a socket", sockets + " " + member + " " + withID + " --unix-socket-mode=0660", ""},

@@ -22,26 +22,33 @@ func nothing(string) bool { return false }
 func TestEtcdOfEachInstallerIsFound(t *testing.T) {
 	for node, want := range map[string]string{
 		"kubeadm": "kubeadm: --endpoints=https://127.0.0.1:2379 --cacert=/etc/kubernetes/pki/etcd/ca.crt" +
-			" --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt --key=/etc/kubernetes/pki/etcd/healthcheck-client.key",
-		"rke2": "RKE2: --endpoints=https://127.0.0.1:2379 --cacert=/var/lib/rancher/rke2/server/tls/etcd/server-ca.crt" +
-			" --cert=/var/lib/rancher/rke2/server/tls/etcd/client.crt --key=/var/lib/rancher/rke2/server/tls/etcd/client.key",
+			" --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt" +
+			" --key=/etc/kubernetes/pki/etcd/healthcheck-client.key",
+		"rke2": "RKE2: --endpoints=https://127.0.0.1:2379" +
+			" --cacert=/var/lib/rancher/rke2/server/tls/etcd/server-ca.crt" +
+			" --cert=/var/lib/rancher/rke2/server/tls/etcd/client.crt" +
+			" --key=/var/lib/rancher/rke2/server/tls/etcd/client.key",
 		"k3s": "k3s: --endpoints=https://127.0.0.1:2379 --cacert=/var/lib/rancher/k3s/server/tls/etcd/server-ca.crt" +
-			" --cert=/var/lib/rancher/k3s/server/tls/etcd/client.crt --key=/var/lib/rancher/k3s/server/tls/etcd/client.key",
+			" --cert=/var/lib/rancher/k3s/server/tls/etcd/client.crt" +
+			" --key=/var/lib/rancher/k3s/server/tls/etcd/client.key",
 		"kubespray": "kubespray: --endpoints=https://10.0.0.1:2379 --cacert=/etc/ssl/etcd/ssl/ca.pem" +
 			" --cert=/etc/ssl/etcd/ssl/admin-node1.pem --key=/etc/ssl/etcd/ssl/admin-node1-key.pem",
 		"kops": "kOps: --endpoints=https://127.0.0.1:4001 --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt" +
-			" --cert=/srv/kubernetes/kube-apiserver/etcd-client.crt --key=/srv/kubernetes/kube-apiserver/etcd-client.key" +
+			" --cert=/srv/kubernetes/kube-apiserver/etcd-client.crt" +
+			" --key=/srv/kubernetes/kube-apiserver/etcd-client.key" +
 			"\nkube-apiserver keeps /events at other addresses. If that is a second etcd, check it, too: parallax " +
 			"check --endpoints=https://127.0.0.1:4002" +
 			" --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt " +
-			"--cert=/srv/kubernetes/kube-apiserver/etcd-client.crt --key=/srv/kubernetes/kube-apiserver/etcd-client.key",
+			"--cert=/srv/kubernetes/kube-apiserver/etcd-client.crt " +
+			"--key=/srv/kubernetes/kube-apiserver/etcd-client.key",
 		"external": "kube-apiserver: --endpoints=https://10.0.0.1:2379,https://10.0.0.2:2379 " +
 			"--cacert=/etc/kubernetes/pki/etcd-ca.crt" +
 			" --cert=/etc/kubernetes/pki/etcd-client.crt --key=/etc/kubernetes/pki/etcd-client.key",
 		"kubeasz": "kube-apiserver: --endpoints=https://10.0.0.1:2379 --cacert=/etc/kubernetes/ssl/ca.pem" +
 			" --cert=/etc/kubernetes/ssl/kubernetes.pem --key=/etc/kubernetes/ssl/kubernetes-key.pem",
 		"openshift": "OpenShift: --endpoints=https://localhost:2379 " +
-			"--cacert=/etc/kubernetes/static-pod-resources/etcd-certs/configmaps/etcd-all-bundles/server-ca-bundle.crt" +
+			"--cacert=/etc/kubernetes/static-pod-resources/etcd-certs/configmaps/" +
+			"etcd-all-bundles/server-ca-bundle.crt" +
 			" --cert=/etc/kubernetes/static-pod-resources/etcd-certs/secrets/etcd-all-certs/etcd-peer-master-0.crt" +
 			" --key=/etc/kubernetes/static-pod-resources/etcd-certs/secrets/etcd-all-certs/etcd-peer-master-0.key",
 	} {
@@ -148,7 +155,8 @@ func TestTheEtcdOfKubeAPIServerIsFound(t *testing.T) {
 	const (
 		servers = "--etcd-servers=https://127.0.0.1:2379"
 		ours    = "--etcd-servers=https://127.0.0.1:23790"
-		cert    = " --cert=/etc/kubernetes/pki/apiserver-etcd-client.crt --key=/etc/kubernetes/pki/apiserver-etcd-client.key"
+		cert    = " --cert=/etc/kubernetes/pki/apiserver-etcd-client.crt" +
+			" --key=/etc/kubernetes/pki/apiserver-etcd-client.key"
 	)
 	for name, c := range map[string]struct {
 		root string
@@ -167,7 +175,8 @@ func TestTheEtcdOfKubeAPIServerIsFound(t *testing.T) {
 			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 ", "kube-apiserver asks https://127.0.0.1:23790: "}},
 		"two others for some of it": {
 			edited(t, nodeWith(t, "kubeadm"), servers,
-				servers+"\n    - --etcd-servers-overrides=/events#https://a:1;https://b:1,/pods#https://c:1,coordination.k8s.io/leases#https://a:1;https://b:1"),
+				servers+"\n    - --etcd-servers-overrides=/events#https://a:1;https://b:1,/pods#https://c:1,"+
+					"coordination.k8s.io/leases#https://a:1;https://b:1"),
 			[]string{
 				"kubeadm: ", "kube-apiserver keeps /events, coordination.k8s.io/leases at other addresses. If that " +
 					"is a second etcd, check it, too: parallax check --endpoints=https://a:1,https://b:1 " +

@@ -137,7 +137,8 @@ func TestBadFlags(t *testing.T) {
 		{"--endpoints=a:1,,b:2", `"" is not a URL: use http://HOST:PORT, https://HOST:PORT or unix:///PATH`},
 		{"--endpoints=http://a:1,https://a:1", `"https://a:1" is the same address as "http://a:1": remove one`},
 		{"--listen-admin-urls=passthrough://127.0.0.1:1",
-			`"passthrough://127.0.0.1:1" has a scheme that is not possible here: use http://127.0.0.1:PORT or unix:///PATH`},
+			`"passthrough://127.0.0.1:1" has a scheme that is not possible here: ` +
+				`use http://127.0.0.1:PORT or unix:///PATH`},
 		{"--listen-metrics-urls=unix:///run/p.sock",
 			`"unix:///run/p.sock" has a scheme that is not possible here: use http://IP:PORT`},
 		{"--listen-client-urls=127.0.0.1:1",
@@ -163,7 +164,8 @@ func TestBadFlags(t *testing.T) {
 			`"9223372036854775807GiB" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
 		{"--scrub-max-bytes-per-second=-1", `"-1" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
 		{"--shutdown-timeout=2", `"2" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
-		{"--shutdown-timeout=0s", `"0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
+		{"--shutdown-timeout=0s",
+			`"0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
 		{"--scrub-max-bytes-per-second=0", `"0" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
 	} {
 		t.Run(c.arg, func(t *testing.T) {

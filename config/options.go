@@ -45,7 +45,8 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 			"certificates and keys")
 	add("key-file", text(&c.KeyFile, "file"), "PEM file with the key of --cert-file")
 	add("trusted-ca-file", text(&c.TrustedCAFile, "file"),
-		"PEM file with the CAs of client certificates; with it, clients of the https listeners must show one (as with etcd)")
+		"PEM file with the CAs of client certificates; "+
+			"with it, clients of the https listeners must show one (as with etcd)")
 	add("client-crl-file", text(&c.ClientCRLFile, "file"),
 		"file with the revocation lists of the CAs of --trusted-ca-file, in PEM or DER: clients whose certificate is "+
 			"revoked are refused (as with etcd); connections that are open stay")
@@ -84,13 +85,15 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 	section("Logs")
 	add("log-level", Choice(&c.LogLevel, "debug|info|warn|error", slog.LevelDebug, slog.LevelInfo,
 		slog.LevelWarn, slog.LevelError),
-		"least level of the operational log on stderr; with debug the admin addresses serve /debug/pprof/, as with etcd")
+		"least level of the operational log on stderr; "+
+			"with debug the admin addresses serve /debug/pprof/, as with etcd")
 	add("log-format", Choice(&c.LogFormat, "text|json", "text", "json"), "format of the operational log on stderr")
 	add("divergence-log", text(&c.DivergenceLog, "file"),
 		"file of the divergence log, lines of JSON; opened anew at SIGHUP; none or - writes them to stdout")
 	add("redact-keys", keyPrefixes(&c.RedactKeys),
 		"prefixes of keys: what follows one is hidden wherever Parallax shows a key, and the revision at which the "+
-			"key was created stands for it; besides, the names of Kubernetes' Secrets and of OpenShift's OAuth tokens always are")
+			"key was created stands for it; "+
+			"besides, the names of Kubernetes' Secrets and of OpenShift's OAuth tokens always are")
 
 	section("Shadow, which compares the members")
 	add("shadow", boolean(&c.Shadow), "check what the members hold; false: only relay")

@@ -120,7 +120,9 @@ func TestTheAdminPortIsOnLoopback(t *testing.T) {
 		}
 	}
 	got, err := load(t, []string{"--listen-metrics-urls=https://0.0.0.0:6,http://0.0.0.0:7"}, nil)
-	want := []string{"--listen-metrics-urls: there is no certificate for https://0.0.0.0:6 any more: ask http://0.0.0.0:6"}
+	want := []string{
+		"--listen-metrics-urls: there is no certificate for https://0.0.0.0:6 any more: ask http://0.0.0.0:6",
+	}
 	if err != nil || got.ListenMetricsURLs[0].TLS() || !slices.Equal(got.Warnings, want) {
 		t.Errorf("%v, %+v", err, got)
 	}

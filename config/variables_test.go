@@ -21,7 +21,8 @@ func TestEtcdctlsVariablesAreRead(t *testing.T) {
 	}{
 		"all": {nil, exported, "https://a:1,https://b:1 ca crt",
 			"taken from the variables of etcdctl, as no option says it: " +
-				"ETCDCTL_ENDPOINTS=https://a:1,b:1 ETCDCTL_CACERT=ca ETCDCTL_CERT=crt ETCDCTL_KEY=key ETCDCTL_USER=root"},
+				"ETCDCTL_ENDPOINTS=https://a:1,b:1 ETCDCTL_CACERT=ca ETCDCTL_CERT=crt ETCDCTL_KEY=key " +
+				"ETCDCTL_USER=root"},
 		"a flag goes before": {[]string{"--endpoints=c:1", "--cacert=other"}, exported,
 			"https://c:1 other crt", "taken"},
 		"our variable goes before": {nil, append([]string{"PARALLAX_ENDPOINTS=http://d:1"}, exported...),

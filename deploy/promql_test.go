@@ -145,12 +145,14 @@ func TestWhatDoesNotExistIsSeen(t *testing.T) {
 	known := map[string]metric{"parallax_a_total": {[]string{"reason"}, "`queue`, `panic`"}, "parallax_b": {}}
 	for expr, want := range map[string]string{
 		`sum by (reason) (rate(parallax_a_total{reason="queue", job="x"}[5m])) > 1e3 or parallax_b offset 1h`: "",
-		`rate(parallax_c_total[5m])`:                         "there is no metric parallax_c_total",
-		`parallax_b * on (job) group_left (version) up`:      "there is no metric up; no metric of it has the label version",
-		`parallax_a_total{raeson=~"queue"}`:                  "parallax_a_total has no label raeson",
-		`parallax_a_total{reason=~"queue|cue"}`:              `docs/reference.md does not know that reason of parallax_a_total can be "cue"`,
-		`max without (member) (parallax_b)`:                  "no metric of it has the label member",
-		`vector(1)`:                                          "names no metric",
+		`rate(parallax_c_total[5m])`: "there is no metric parallax_c_total",
+		`parallax_b * on (job) group_left (version) up`: "there is no metric up; " +
+			"no metric of it has the label version",
+		`parallax_a_total{raeson=~"queue"}`: "parallax_a_total has no label raeson",
+		`parallax_a_total{reason=~"queue|cue"}`: `docs/reference.md does not know that ` +
+			`reason of parallax_a_total can be "cue"`,
+		`max without (member) (parallax_b)`: "no metric of it has the label member",
+		`vector(1)`:                         "names no metric",
 		`histogram_quantile(0.9, sum by (le) (parallax_b)) `: "no metric of it has the label le",
 	} {
 		if got := strings.Join(check(expr, known), "; "); got != want {

@@ -174,7 +174,8 @@ func TestEveryAlertIsTested(t *testing.T) {
 			t.Errorf("%s is silent in no story", r.Alert)
 		}
 	}
-	if !strings.Contains(stories, `count_over_time(ALERTS{alertstate="firing"}[2d])', eval_time: 36h, exp_samples: []`) {
+	if !strings.Contains(stories,
+		`count_over_time(ALERTS{alertstate="firing"}[2d])', eval_time: 36h, exp_samples: []`) {
 		t.Error("no story is of a healthy cluster")
 	}
 }

@@ -107,7 +107,8 @@ func TestEtcdOfTheNodeIsFound(t *testing.T) {
 			"parallax: cannot see where the etcd of kubeadm is: open /" + kubeadm +
 				": permission denied: run it as root, or give --endpoints"},
 		"unreadable key": {[]string{"kubeadm"}, key, 2,
-			"key file /" + key + " may not be read: permission denied: let the user who runs parallax (uid 1000) read it"},
+			"key file /" + key + " may not be read: permission denied: " +
+				"let the user who runs parallax (uid 1000) read it"},
 		"no etcd": {nil, "", 3, "connection refused\n  nothing says where etcd is: no flag, no variable, and no file " +
 			"of kube-apiserver, kOps, kubeadm, "},
 	} {

@@ -92,9 +92,11 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			"Connections to which Parallax stopped listening: `not-http2`, `protocol`, `hpack`, `memory`, `panic`. "+
 				"Clients do not notice.", "reason"),
 		callsSkipped: counters("parallax_proxy_calls_passed_over_total",
-			"Calls on tapped connections that could not be read: `memory`, `malformed`, `incomplete`. Clients do not notice.", "reason"),
+			"Calls on tapped connections that could not be read: `memory`, `malformed`, `incomplete`. "+
+				"Clients do not notice.", "reason"),
 		callsVec: counters("parallax_proxy_calls_total",
-			"Calls that clients began on tapped connections, by gRPC method; `other` for those that etcd 3.7 does not have.", "method"),
+			"Calls that clients began on tapped connections, by gRPC method; "+
+				"`other` for those that etcd 3.7 does not have.", "method"),
 		durationsVec: f.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "parallax_proxy_call_duration_seconds",
 			Help: "Time from the end of a request to the end of its answer. Only the first call of each " +

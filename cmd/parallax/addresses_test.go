@@ -71,7 +71,8 @@ func TestEveryCommandTakesTheSameAddresses(t *testing.T) {
 				cmd  *cobra.Command
 				args []string
 			}{
-				{check.Command(connect.System{}, io.Discard, io.Discard), []string{"--wait=1m", "--endpoints", address}},
+				{check.Command(connect.System{}, io.Discard, io.Discard),
+					[]string{"--wait=1m", "--endpoints", address}},
 				{diagnose.Command(connect.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", address}},
 				{healthcheckCommand(nil), []string{"--livez", "--admin", shown + ", " + shown}},

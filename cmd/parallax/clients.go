@@ -141,7 +141,8 @@ func (m *moved) restart(off []choice.Off, differ []incident.Outsider) (news []st
 		})
 		if hosts := m.from[o.Endpoint]; o.Reason == choice.Differs && at >= 0 && len(hosts) > 0 {
 			news = append(news, fmt.Sprintf(
-				"restart the clients on %s: they watched %s, which was %d revisions ahead, and miss what is written next",
+				"restart the clients on %s: they watched %s, which was %d revisions ahead, "+
+					"and miss what is written next",
 				strings.Join(hosts, ", "), o.Endpoint, differ[at].RevisionGap))
 			delete(m.from, o.Endpoint)
 		}

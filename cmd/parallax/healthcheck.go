@@ -24,10 +24,10 @@ func healthcheckCommand(environ []string) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "healthcheck",
 		Short: "Ask a running Parallax of this machine whether it is ready, for probes that run a command",
-		Long: `Ask the Parallax that runs on this machine, or in this container, whether it is ready: /readyz at the address of --admin. It reads no
-configuration, so that a mistake in a file fails no Parallax that is well: where a file or a flag of "parallax serve" sets another address,
-give it here, too. In the environment it is found. Where a probe can speak HTTP, let it ask /readyz
-itself: that starts no process.
+		Long: `Ask the Parallax that runs on this machine, or in this container, whether it is ready: /readyz at the
+address of --admin. It reads no configuration, so that a mistake in a file fails no Parallax that is well: where a
+file or a flag of "parallax serve" sets another address, give it here, too. In the environment it is found. Where a
+probe can speak HTTP, let it ask /readyz itself: that starts no process.
 
 EXIT CODES
   0  ready

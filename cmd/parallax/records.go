@@ -71,7 +71,8 @@ func (s *server) hashKey() []byte {
 		func() {
 			kept, err := redact.Key(s.cfg.DataDir)
 			if err != nil {
-				s.log.Error("hashes of values cannot be compared with those of other runs: mend it, and restart Parallax", "error", err)
+				s.log.Error("hashes of values cannot be compared with those of other runs: "+
+					"mend it, and restart Parallax", "error", err)
 				return
 			}
 			found <- kept
@@ -144,7 +145,8 @@ func (r *records) write(l incident.Line) {
 func (r *records) found(text []byte) {
 	var l incident.Line
 	if err := json.Unmarshal(text, &l); err != nil {
-		r.server.log.Error("the newest line of the divergence log in --data-dir cannot be read: what it says is found anew", "error", err)
+		r.server.log.Error("the newest line of the divergence log in --data-dir cannot be read: "+
+			"what it says is found anew", "error", err)
 		return
 	}
 	if l.Event != incident.Closed { // who reads the log of this run alone would not know

@@ -103,7 +103,8 @@ func (c *catalog) section(title string) {
 	fmt.Fprintf(&c.Builder, "\n## Metrics: %s\n\n| metric | type | meaning |\n|---|---|---|\n", title)
 }
 
-var described = regexp.MustCompile(`^Desc\{fqName: "(\w+)", help: ("(?:[^"\\]|\\.)*"), (?:unit: "\w*", )?constLabels: \{(.*?)\}, variableLabels: \{(.*?)\}\}$`)
+var described = regexp.MustCompile(`^Desc\{fqName: "(\w+)", help: ("(?:[^"\\]|\\.)*"), (?:unit: "\w*", )?` +
+	`constLabels: \{(.*?)\}, variableLabels: \{(.*?)\}\}$`)
 
 func (c *catalog) Register(m prometheus.Collector) error {
 	descs := make(chan *prometheus.Desc, 10)

@@ -85,9 +85,9 @@ func newRoot(environ []string, stdout, printed io.Writer, stderr *asyncWriter) *
 	root := group(&cobra.Command{
 		Use:   "parallax",
 		Short: "Parallax relays the traffic of etcd clients, and names the keys on which the members differ",
-		Long: `Parallax is a proxy for etcd v3. Clients such as kube-apiserver use it as their etcd endpoint. It forwards their traffic
-unchanged, and asks every member, beside the traffic, what it holds for the keys that it saw go by. When two members
-differ at one revision, it says so: which key, which members, which revision, what differs.`,
+		Long: `Parallax is a proxy for etcd v3. Clients such as kube-apiserver use it as their etcd endpoint. It
+forwards their traffic unchanged, and asks every member, beside the traffic, what it holds for the keys that it saw go
+by. When two members differ at one revision, it says so: which key, which members, which revision, what differs.`,
 		Version:       readVersion().String(),
 		SilenceErrors: true, // run prints them, once, and knows the exit code
 		SilenceUsage:  true,
@@ -108,8 +108,8 @@ differ at one revision, it says so: which key, which members, which revision, wh
 	})
 	system := connect.System{Environ: environ}
 	first := []*cobra.Command{
-		check.Command(system, printed, stderr), diagnose.Command(system, printed, stderr),
-		evidence.Command(system, printed, stderr),
+		wrapFlags(check.Command(system, printed, stderr)), wrapFlags(diagnose.Command(system, printed, stderr)),
+		wrapFlags(evidence.Command(system, printed, stderr)),
 		runbook.Command(printed), serveCommand(environ, stdout, stderr),
 	}
 	root.AddGroup(&cobra.Group{ID: "first", Title: "Commands:"})
@@ -118,7 +118,7 @@ differ at one revision, it says so: which key, which members, which revision, wh
 		sub.Flags().SortFlags = false // its own stand before those of TLS
 	}
 	root.AddCommand(first...)
-	root.AddCommand(configCommand(environ), healthcheckCommand(environ), versionCommand())
+	root.AddCommand(configCommand(environ), wrapFlags(healthcheckCommand(environ)), versionCommand())
 	root.SetGlobalNormalizationFunc(etcdctlNames)
 	return root
 }
@@ -158,20 +158,24 @@ func serveCommand(environ []string, stdout io.Writer, stderr *asyncWriter) *cobr
 		Short: "Relay clients to the members, and check what the members hold",
 		Long: `Relay clients to the members, and check what the members hold.
 
-Without --listen-client-urls it serves no clients and only observes. Then, without --endpoints and options of TLS, it takes the etcd that the
-kube-apiserver of this node uses, or its own, and warns that it did: for a service, write down what "parallax config print" shows.
+Without --listen-client-urls it serves no clients and only observes. Then, without --endpoints and options of TLS, it
+takes the etcd that the kube-apiserver of this node uses, or its own, and warns that it did: for a service, write down
+what "parallax config print" shows.
 
 CONFIGURATION
-  Each flag is also an environment variable (--max-connections is PARALLAX_MAX_CONNECTIONS) and a key of the YAML file that
-  --config names (max-connections: 2000). A flag goes before the environment, the environment before the file, and the file
-  before the variables of etcdctl (ETCDCTL_ENDPOINTS, …). A variable of Parallax that is set to nothing counts as set. Lists are
-  written with commas, in the file also as YAML sequences. Everything that is wrong is listed at once, and nothing is started
-  then; an option that does nothing is a warning. "parallax config print" shows what holds in the end.
+  Each flag is also an environment variable (--max-connections is PARALLAX_MAX_CONNECTIONS) and a key of the YAML file
+  that --config names (max-connections: 2000). A flag goes before the environment, the environment before the file,
+  and the file before the variables of etcdctl (ETCDCTL_ENDPOINTS, …). A variable of Parallax that is set to nothing
+  counts as set. Lists are written with commas, in the file also as YAML sequences. Everything that is wrong is listed
+  at once, and nothing is started then; an option that does nothing is a warning. "parallax config print" shows what
+  holds in the end.
 
 SIGNALS
-  SIGHUP             reads the configuration again; a bad one changes nothing, and a change of anything but these needs a restart:
+  SIGHUP             reads the configuration again; a bad one changes nothing,
+                     and a change of anything but these needs a restart:
     ` + strings.Join(config.Reloadable(), ", ") + `
-  SIGTERM, SIGINT    stop in order: clients within --shutdown-timeout, then the logs within seconds; a second one ends at once
+  SIGTERM, SIGINT    stop in order: clients within --shutdown-timeout, then the logs within seconds;
+                     a second one ends at once
 
 OUTPUT
   stdout   the divergence log, a line of JSON for each change (unless --divergence-log names a file), and nothing else
@@ -181,7 +185,8 @@ EXIT CODES
   0    stopped in order
   1    could not be done, and why is on stderr
   2    the command line or the configuration is wrong`,
-		Example: `  parallax serve --listen-client-urls http://127.0.0.1:23790 --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
+		Example: `  parallax serve --listen-client-urls http://127.0.0.1:23790 \
+    --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
   parallax serve --config /etc/parallax.yaml`,
 		Args: cli.NoArguments,
 	}
@@ -236,15 +241,29 @@ func serveFlags(cmd *cobra.Command) {
 				cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp))
 		}
 	})
+	cmd.SetUsageFunc(func(cmd *cobra.Command) error { return printUsage(cmd, config.Default().Sections()...) })
+}
+
+// printUsage ends the help of a command. Unlike cobra's own, it breaks long lines of flags.
+func printUsage(cmd *cobra.Command, sections ...*pflag.FlagSet) error {
+	const width = 120
+	usage := "Usage:\n  " + cmd.UseLine() + "\n\nExamples:\n" + cmd.Example + "\n"
+	for _, section := range sections {
+		usage += "\n" + section.Name() + ":\n" + section.FlagUsagesWrapped(width)
+	}
+	_, err := io.WriteString(cmd.OutOrStdout(), usage)
+	return err
+}
+
+// wrapFlags has the help of a command break long lines of flags.
+func wrapFlags(cmd *cobra.Command) *cobra.Command {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
-		const width = 130
-		usage := "Usage:\n  " + cmd.UseLine() + "\n\nExamples:\n" + cmd.Example + "\n"
-		for _, section := range config.Default().Sections() {
-			usage += "\n" + section.Name() + ":\n" + section.FlagUsagesWrapped(width)
-		}
-		_, err := io.WriteString(cmd.OutOrStdout(), usage)
-		return err
+		flags := pflag.NewFlagSet("Flags", pflag.ContinueOnError)
+		flags.SortFlags = false
+		flags.AddFlagSet(cmd.Flags())
+		return printUsage(cmd, flags)
 	})
+	return cmd
 }
 
 func configCommand(environ []string) *cobra.Command {
@@ -253,7 +272,8 @@ func configCommand(environ []string) *cobra.Command {
 		Use:   "print",
 		Short: "Print the configuration that serve would use, as YAML",
 		Long: `Print the configuration that "parallax serve" with the same flags, environment and file would use.
-What is printed is a YAML file for --config. Nothing is started, so this also checks a configuration: exit code 2 if it is wrong.`,
+What is printed is a YAML file for --config.
+Nothing is started, so this also checks a configuration: exit code 2 if it is wrong.`,
 		Example: `  parallax config print --config /etc/parallax.yaml`,
 		Args:    cli.NoArguments,
 	}

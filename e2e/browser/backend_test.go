@@ -62,7 +62,8 @@ func newBackend(t *testing.T) *backend {
 			if b.now().Event == incident.Closed {
 				return nil
 			}
-			return []string{"https://10.0.0.2:2379 is left by its clients, since 2026-12-21T20:13:04Z: it differs from a quorum"}
+			return []string{"https://10.0.0.2:2379 is left by its clients, " +
+				"since 2026-12-21T20:13:04Z: it differs from a quorum"}
 		},
 		Scrub: func() *scrub.State {
 			b.mu.Lock()
@@ -174,11 +175,12 @@ func (b *backend) now() incident.Line {
 	l := incident.Line{
 		Schema: incident.Schema, Time: time.Now().UTC().Format(stamp), Level: "error", Event: incident.Changed,
 		ClusterID: "ef37ad9dc622a7c4", ClusterName: "prod-eu-3", Opened: b.opened,
-		Message: fmt.Sprintf("Cluster prod-eu-3 is not whole: etcd-1 has other content in %s, since it came back at %s.", differ, back.Format(
-			"2006-01-02 15:04:05 MST")),
+		Message: fmt.Sprintf("Cluster prod-eu-3 is not whole: etcd-1 has other content in %s, "+
+			"since it came back at %s.", differ, back.Format("2006-01-02 15:04:05 MST")),
 		Members: []incident.Outsider{{Name: "etcd-1", ID: memberIDs[1],
 			Numbers: incident.Numbers{Different: int64(len(b.keys))}}},
-		Keys: []incident.Key{}, Next: "parallax diagnose --endpoints=https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379",
+		Keys: []incident.Key{},
+		Next: "parallax diagnose --endpoints=https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379",
 		Timeline: []incident.Moment{
 			{Time: time.Now().Add(-3 * time.Minute).UTC().Format(stamp), Message: "all members found equal"},
 			{Time: back.Format(stamp), Message: "etcd-1 came back"},

@@ -79,7 +79,8 @@ func healthyThenDivergentThenWhole(t *testing.T, c *Tab, b *backend) {
 		"different/.test(document.getElementById('timeline').innerText)")
 	c.Until("how far all keys are compared", "document.getElementById('compared').innerText.includes('42 %')")
 	c.Until("the key", keyRows+".length === 1")
-	if off := c.Eval("[...document.querySelectorAll('#members th.off')].map((th) => th.firstChild.textContent).join()"); off != "etcd-1" {
+	if off := c.Eval("[...document.querySelectorAll('#members th.off')]" +
+		".map((th) => th.firstChild.textContent).join()"); off != "etcd-1" {
 		t.Errorf("red is the column of %v", off)
 	}
 	c.Until("which endpoint clients leave",
@@ -233,7 +234,8 @@ func aTokenIsSentAlong(_ *testing.T, c *Tab, b *backend) {
 	b.forbidden.Store(true)
 	b.server.CloseClientConnections()
 	c.Until("that it is refused", headline+
-		" === 'Cannot tell' && document.getElementById('why').textContent.startsWith('Parallax refuses to answer this page')")
+		" === 'Cannot tell' && "+
+		"document.getElementById('why').textContent.startsWith('Parallax refuses to answer this page')")
 	c.Picture("page-refused-1280-light")
 }
 
@@ -245,7 +247,9 @@ func tenThousandKeys(t *testing.T, c *Tab, b *backend) {
 	}
 	b.differ(keys...)
 	c.Open(b.url, 1280, "light")
-	c.Eval(`(() => { window.longest = 0; let last = performance.now(); setInterval(() => { const now = performance.now(); window.longest = Math.max(window.longest, now - last); last = now; }, 20); })()`)
+	c.Eval(`(() => { window.longest = 0; let last = performance.now(); ` +
+		`setInterval(() => { const now = performance.now(); ` +
+		`window.longest = Math.max(window.longest, now - last); last = now; }, 20); })()`)
 	c.Until("20 rows", keyRows+".length === 20 && document.getElementById('keys-note').textContent.includes('10,000')")
 	t.Logf("the longest pause of the page: %.0f ms", c.Eval("window.longest")) // which a busy machine makes longer
 	c.Picture("page-many-1280-light")

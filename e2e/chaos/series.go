@@ -106,8 +106,10 @@ const (
 func plot(title string, points []point) string {
 	var b strings.Builder
 	all := top + height*len(columns)
-	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12">`+"\n", width, all)
-	fmt.Fprintf(&b, "<style>text{fill:#222}path.f{stroke:#bbb}rect{fill:#fff}@media(prefers-color-scheme:dark){text{fill:#ddd}path.f{stroke:#555}rect{fill:#0d1117}}</style>\n")
+	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" `+
+		`font-family="sans-serif" font-size="12">`+"\n", width, all)
+	fmt.Fprintf(&b, "<style>text{fill:#222}path.f{stroke:#bbb}rect{fill:#fff}"+
+		"@media(prefers-color-scheme:dark){text{fill:#ddd}path.f{stroke:#555}rect{fill:#0d1117}}</style>\n")
 	fmt.Fprintf(&b, `<rect width="%d" height="%d"/><text x="%d" y="20" font-size="14">%s</text>`+"\n",
 		width, all, left, title)
 	for i, c := range columns {
@@ -124,7 +126,8 @@ func plot(title string, points []point) string {
 		fmt.Fprintf(&b, `<g transform="translate(0 %d)"><text x="%d" y="%d">%s</text>`, top+i*height,
 			left, top-8, c.title)
 		fmt.Fprintf(&b, `<path class="f" fill="none" d="M%d %dV%dH%d"/>`, left, top, height-bottom, width-right)
-		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="end">%.0f</text><text x="%d" y="%d" text-anchor="end">0</text>`, left-6, top+9, most, left-6, height-bottom)
+		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="end">%.0f</text>`+
+			`<text x="%d" y="%d" text-anchor="end">0</text>`, left-6, top+9, most, left-6, height-bottom)
 		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="end">%v</text>`, width-right, height-6,
 			end.Round(time.Second))
 		fmt.Fprintf(&b, `<path fill="none" stroke="#2f7ed8" stroke-width="1.5" d="%s"/></g>`+"\n", &line)

@@ -261,7 +261,9 @@ func deadline(t *testing.T, p *plumbing) *transcript {
 	return saw
 }
 
-var expired = regexp.MustCompile(`"grpc-message"="(context deadline exceeded|context canceled|etcdserver: watch canceled)"|^RST_STREAM 1 (CANCEL|NO_ERROR)$`)
+var expired = regexp.MustCompile(
+	`"grpc-message"="(context deadline exceeded|context canceled|etcdserver: watch canceled)"|` +
+		`^RST_STREAM 1 (CANCEL|NO_ERROR)$`)
 
 // plain metadata shows itself; as it comes it hides what might be secret.
 func plain(md metadata.MD) map[string][]string { return md }

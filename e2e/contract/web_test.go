@@ -151,7 +151,8 @@ func gateway(t *testing.T, p *plumbing) *transcript {
 }
 
 // moving are figures that other points move, and the key.
-var moving = regexp.MustCompile(`"(revision|create_revision|mod_revision|dbSize|dbSizeInUse|raftIndex|raftAppliedIndex|key)":"[^"]*"`)
+var moving = regexp.MustCompile(
+	`"(revision|create_revision|mod_revision|dbSize|dbSizeInUse|raftIndex|raftAppliedIndex|key)":"[^"]*"`)
 
 func gatewayWatch(t *testing.T, p *plumbing) *transcript {
 	saw := new(transcript)

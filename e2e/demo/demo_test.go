@@ -54,7 +54,8 @@ func TestKeptMembersOutliveTheDemo(t *testing.T) {
 	t.Parallel()
 	d := start(t, "--keep")
 	out, code := d.wait(t)
-	lines := regexp.MustCompile(`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (parallax diagnose)\n   (kill -9 .*; rm -rf .*)\n`).FindStringSubmatch(out)
+	lines := regexp.MustCompile(`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (parallax diagnose)\n` +
+		`   (kill -9 .*; rm -rf .*)\n`).FindStringSubmatch(out)
 	if code != 0 || !lastLine.MatchString(out) || lines == nil {
 		d.kill(t)
 		t.Fatalf("exit code %d, last line %q, the lines to paste %q", code, last(out), lines)

@@ -172,7 +172,8 @@ func (s *story) missing(ctx context.Context) (without *cluster.Member, revision 
 		}
 	}
 	if missing != 1 {
-		return nil, 0, fmt.Errorf("%d members miss the key, want one: the transaction did not do what etcd issue 18667 says", missing)
+		return nil, 0, fmt.Errorf("%d members miss the key, want one: "+
+			"the transaction did not do what etcd issue 18667 says", missing)
 	}
 	// It has one revision fewer than the others, and can be asked for that of the key once a client has written again.
 	return without, revision, wait.Until(ctx, "clients to write", func() error {

@@ -142,6 +142,7 @@ func (k *kubelet) show(ctx context.Context, pod *staticPod) error {
 		return err
 	}
 	_, err = k.programs.run(ctx, nil, "kubectl", "patch", "pod", name, "--namespace=kube-system",
-		"--subresource=status", `--patch={"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`)
+		"--subresource=status",
+		`--patch={"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`)
 	return err
 }

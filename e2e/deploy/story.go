@@ -133,7 +133,8 @@ func (p programs) steps(ctx context.Context) error {
 		step := steps[min(i, 1)]
 		// The editor of who reads it.
 		if err := os.Setenv("KUBE_EDITOR",
-			fmt.Sprintf("sed -i 's|apiServer: .*|apiServer: {extraArgs: [%s]}|; s|kubernetesVersion: .*|kubernetesVersion: %s|'", step[0], version)); err != nil {
+			fmt.Sprintf("sed -i 's|apiServer: .*|apiServer: {extraArgs: [%s]}|; "+
+				"s|kubernetesVersion: .*|kubernetesVersion: %s|'", step[0], version)); err != nil {
 			return err
 		}
 		if err := p.documented(ctx, "kubectl -n kube-system edit configmap", "kubeadm-config"); err != nil {

@@ -52,7 +52,8 @@ func commandsIn(t *testing.T, document string) (all []command) {
 			case *ast.FencedCodeBlock:
 				if language := string(n.Language(source)); language != "text" && language != "yaml" &&
 					language != "json" {
-					t.Errorf("%s: a fence of %q: commands are indented, so that they are followed here; fences are text, yaml or json", document, language)
+					t.Errorf("%s: a fence of %q: commands are indented, so that they are followed here; "+
+						"fences are text, yaml or json", document, language)
 				}
 			case *ast.CodeBlock:
 				all = append(all, split(source, n.Lines())...)

@@ -211,7 +211,8 @@ const Zombie = 0xdeadbeef
 func ListZombie(db string) error {
 	return editBucket(db, "members", func(b *bbolt.Bucket) error {
 		return b.Put(fmt.Appendf(nil, "%x", Zombie),
-			fmt.Appendf(nil, `{"id":%d,"name":"zombie","peerURLs":["http://127.0.0.1:2"],"clientURLs":["http://127.0.0.1:3"]}`, Zombie))
+			fmt.Appendf(nil, `{"id":%d,"name":"zombie",`+
+				`"peerURLs":["http://127.0.0.1:2"],"clientURLs":["http://127.0.0.1:3"]}`, Zombie))
 	})
 }
 

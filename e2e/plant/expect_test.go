@@ -10,7 +10,8 @@ import (
 )
 
 const (
-	aKey   = `{"event":"opened","members":[{"name":"m2","different":1}],"keys":[{"key":"/edited/key","differs":"different","members":["m2"]}]}`
+	aKey = `{"event":"opened","members":[{"name":"m2","different":1}],` +
+		`"keys":[{"key":"/edited/key","differs":"different","members":["m2"]}]}`
 	aPair  = `{"event":"changed","members":[{"name":"","revision_gap":3}],"keys":[]}`
 	aDrift = `{"event":"changed","members":[{"name":"m2","revision_gap":-3}],"keys":[]}`
 	aLease = `{"event":"opened","members":[{"name":"m2","leases":1}],"keys":[]}`

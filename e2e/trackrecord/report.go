@@ -33,8 +33,8 @@ func (r results) failed() error {
 // table is the track record in Markdown, as it stands in docs/design/measurements.md.
 func (r results) table(rows []row) string {
 	var b strings.Builder
-	b.WriteString("| bug | etcd | how it was brought about | what Parallax said | after | whom etcd's own alarm named " +
-		"| control | show it |\n|---|---|---|---|---|---|---|---|\n")
+	b.WriteString("| bug | etcd | how it was brought about | what Parallax said | after | " +
+		"whom etcd's own alarm named | control | show it |\n|---|---|---|---|---|---|---|---|\n")
 	for _, row := range rows {
 		bug := "injected"
 		if row.bug != "" {

@@ -72,7 +72,8 @@ func TestTable(t *testing.T) {
 		{Sighting: plant.Sighting{Want: plant.Revision(plant.RevisionBar), Named: "m1"}, after: 6 * time.Second},
 	}
 	r := results{
-		"18667-live-3.5.35":        {{sightings: seen, alarm: "nobody"}, {sightings: seen[:1], err: errors.New("missed: nothing")}},
+		"18667-live-3.5.35": {{sightings: seen, alarm: "nobody"},
+			{sightings: seen[:1], err: errors.New("missed: nothing")}},
 		"18667-live-control-3.7.3": {{}, {}},
 		"value-3.7.3":              {{sightings: seen[:1]}},
 	}

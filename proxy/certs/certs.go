@@ -253,7 +253,8 @@ func (f *files) checkPaths() error {
 		if strings.Contains(path, "-----BEGIN") || strings.ContainsAny(path, "\n\x00") {
 			// GUARANTEE G8: No value, token, password or key material is logged or served. Nor when it is given
 			// where the name of its file belongs.
-			return errors.New("certs: the content of a certificate or key is given as its path: give the name of a file")
+			return errors.New("certs: the content of a certificate or key is given as its path: " +
+				"give the name of a file")
 		}
 	}
 	switch {

@@ -188,7 +188,8 @@ func TestABrokenRevocationListKeepsNothingFromBeingRenewed(t *testing.T) {
 					t.Errorf("changed: %v, in use: %s, %v; want %v and %s", got, leaf.Subject.CommonName,
 						parseErr, changed, name)
 				}
-				fails(t, server.Config().VerifyConnection(tls.ConnectionState{PeerCertificates: []*x509.Certificate{parse(t, alice)}}), "is revoked")
+				fails(t, server.Config().VerifyConnection(
+					tls.ConnectionState{PeerCertificates: []*x509.Certificate{parse(t, alice)}}), "is revoked")
 				if server.Expiry().CRL.IsZero() {
 					t.Error("no list is in force")
 				}

@@ -170,9 +170,10 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 		}
 		given := long(c.heard) || long(c.led) && c.rivalHasQuorum(answer)
 		if !given || addresses == 0 || 2*c.rival.Revision < c.Memory.Revision {
-			return c.hint(now, fmt.Sprintf("no client gets %s: it was wiped or restored alone, or is of another cluster "+
-				"(revision %d, and clients had seen %d), and no quorum of theirs answers; to make it theirs, stop Parallax, "+
-				"delete cluster.json in --data-dir, and start it with --endpoints=%[1]s", one.Endpoint, one.Revision,
+			return c.hint(now, fmt.Sprintf("no client gets %s: it was wiped or restored alone, "+
+				"or is of another cluster (revision %d, and clients had seen %d), and no quorum of theirs answers; "+
+				"to make it theirs, stop Parallax, delete cluster.json in --data-dir, "+
+				"and start it with --endpoints=%[1]s", one.Endpoint, one.Revision,
 				c.Memory.Revision))
 		}
 	}
@@ -275,9 +276,10 @@ func (c *Chooser) missing(now time.Time, all []Address) []string {
 	switch {
 	case len(found) == 0:
 	case len(endpoints) == 0:
-		return c.hint(now, "no client is served: their cluster is well, and none of its members answers at --endpoints: "+
-			"restart Parallax with "+line+"; or, if those who answer there are meant, stop Parallax, delete cluster.json in "+
-			"--data-dir, and start it")
+		return c.hint(now, "no client is served: their cluster is well, "+
+			"and none of its members answers at --endpoints: restart Parallax with "+line+
+			"; or, if those who answer there are meant, stop Parallax, delete cluster.json in --data-dir, "+
+			"and start it")
 	case !away && c.advice != line:
 		c.advice = line
 		return []string{"clients get some members alone, as --endpoints names no others; with all of them it is " +

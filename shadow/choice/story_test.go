@@ -18,7 +18,8 @@ import (
 //	endpoints of=(m1,m2)   as configured
 //	see                    what answers where, a line each; what is not named stays as it was
 //	                       m1 A1/123 @1000   member 1 of cluster A, by whose list 1, 2 and 3 vote, at revision 1000
-//	                       m1 …              and words: here, learner, balancer, led-to-Z, loop, copy, refuses, slow, restarted, stuck, from-a-backup
+//	                       m1 …              and words: here, learner, balancer, led-to-Z, loop, copy, refuses,
+//	                                         slow, restarted, stuck, from-a-backup
 //	                       m1 leaderless     from now on, as is "m1 silent"
 //	                       m1 back           it is as before
 //	differs of=(3)         a quorum agrees against these members

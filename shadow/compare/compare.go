@@ -18,8 +18,10 @@
 //
 // What the verdicts are worth:
 //
-//   - consistent: all members that were asked gave the same records, whole, at one revision. One that is silent makes it inconclusive.
-//   - divergent: no lag, election, compaction, restart or restore of healthy members explains it. Who is off is another question: see [Difference.Votes].
+//   - consistent: all members that were asked gave the same records, whole, at one revision. One that is silent makes
+//     it inconclusive.
+//   - divergent: no lag, election, compaction, restart or restore of healthy members explains it. Who is off is another
+//     question: see [Difference.Votes].
 //   - inconclusive: try it later. [Reason.Text] says what stands in the way.
 //
 // To see one made, read [PIN] (pin.go), and the cases in testdata/pin.txt, then [Comparer.Compare].

@@ -79,7 +79,8 @@ func (f *Facts) otherData() string {
 		for _, g := range x.Groups { // a learner that has just begun has applied little, and is on no side
 			for _, id := range g.Members {
 				if m := f.member(id); m != nil && m.Applied > 0 && x.Gap > 0 && uint64(x.Gap) > m.Applied {
-					return fmt.Sprintf("members began with different data: they are %d revisions apart, after %d entries of the log; "+
+					return fmt.Sprintf("members began with different data: "+
+						"they are %d revisions apart, after %d entries of the log; "+
 						"were they restored from different files?", x.Gap, m.Applied)
 				}
 			}
@@ -248,7 +249,8 @@ func (f *Facts) leaders() (_ Layer, _ string, because []string) {
 		return Replication, "a member is without a leader: cut off, or there is no quorum; this is no divergence",
 			because
 	case len(leaders) > 1:
-		return Replication, "members follow different leaders: an election, or the cluster is split; this is no divergence", because
+		return Replication, "members follow different leaders: an election, or the cluster is split; " +
+			"this is no divergence", because
 	}
 	return "", "", nil
 }

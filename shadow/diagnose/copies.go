@@ -28,7 +28,8 @@ func OneWitness(v quorum.Voters, sides []quorum.Side, names func([]uint64) strin
 		for _, same := range v.Witnesses(side) {
 			if len(same) > 1 {
 				lines = append(lines, names(same)+
-					" count as one: etcd copied the database of one of them to the others, as it does where a member is far behind")
+					" count as one: etcd copied the database of one of them to the others, "+
+					"as it does where a member is far behind")
 			}
 		}
 	}

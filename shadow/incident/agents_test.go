@@ -109,7 +109,8 @@ func TestFieldsOfEveryRuleAreDocumented(t *testing.T) {
 // What a rule proves is counted under its own name, and under no other.
 func TestEveryRuleHasItsNumber(t *testing.T) {
 	if fields := reflect.TypeFor[Numbers]().NumField(); fields != int(whats) {
-		t.Fatalf("numbers.go: Numbers has %d fields for %d numbers: each rule needs one, there and in Of", fields, whats)
+		t.Fatalf("numbers.go: Numbers has %d fields for %d numbers: each rule needs one, there and in Of",
+			fields, whats)
 	}
 	for _, d := range monitor.Background {
 		i, now := New(Config{}), time.Now()

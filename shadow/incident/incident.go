@@ -4,34 +4,40 @@
 // A cluster whose members all hold the same is whole. When they do not, it has one open incident, and every member has
 // its numbers in it. The package does no I/O, and the time is given, but for [Incident.Run].
 //
-//  1. A cluster has at most one open incident. Its id is the cluster's, and the time when it opened tells March's from May's. Who stands
-//     where is said of each key, not of the incident.
-//  2. Only a proof adds to it. A member that is silent adds nothing, ends nothing, and keeps the side on which it was proved last.
-//  3. Of a key it holds the sides, what each side has (sizes and keyed hashes, never values), and the highest revision at which they were
-//     proved to differ.
-//  4. Numbers are kept for each member that stands outside of a quorum that agrees, and for "nobody can be named". A member that differs is
-//     never called corrupt.
-//  5. Content is presence, value, version and lease. Keys that differ in revisions alone are a number without names: one skipped entry
-//     makes thousands of them.
-//  6. Up to 10,000 keys and 1 MiB of names are held, of one prefix at most 1,000. What is beyond is a number: what the scrub found when it
-//     last came by.
-//  7. A key is equal again when those members that stood outside of a quorum, and a quorum with them, answer alike at a revision not below the
-//     one of rule 3, or at any after all of its sides went back behind it (a restore). Without a quorum, all members of its sides have to.
-//  8. A gap between revisions ends when its members show one revision after one log index; equal numbers are no proof. Leases and lists end
-//     when found equal twice.
-//  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases ended.
-//  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was itself proved to differ.
-//  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more, and ends by that.
-//     With fewer than two members, or another cluster's id shown by a quorum, the incident ends as left. One member's word ends nothing.
-//  12. It closes when nothing is left in it, a minute has passed since the last proof, and all keys were found equal since then on all who had
-//     differed, and on a quorum. Who else was not compared is said. Where nobody could be named, all who stood on a side have to be.
-//     What differs within the hour after that opens it again. Nor does it close while answers differ, and nothing is proved yet.
-//  13. Each of its lines has the whole state, and is under 8,000 bytes. A line comes at once when it opens or closes, and when a
-//     number leaves 0; otherwise after 1, 10, 60 seconds. This pace outlives the closing.
-//  14. After a start the newest line is the state, and the scrub starts at once to find the names anew. A run that begins without memory says
-//     that the cluster is whole once all keys were found equal.
-//  15. Its sentence begins with the worst. Its timeline is what people ask for first: last found equal, member came back, first found
-//     different.
+//  1. A cluster has at most one open incident. Its id is the cluster's, and the time when it opened tells March's from
+//     May's. Who stands where is said of each key, not of the incident.
+//  2. Only a proof adds to it. A member that is silent adds nothing, ends nothing, and keeps the side on which it was
+//     proved last.
+//  3. Of a key it holds the sides, what each side has (sizes and keyed hashes, never values), and the highest revision
+//     at which they were proved to differ.
+//  4. Numbers are kept for each member that stands outside of a quorum that agrees, and for "nobody can be named". A
+//     member that differs is never called corrupt.
+//  5. Content is presence, value, version and lease. Keys that differ in revisions alone are a number without names:
+//     one skipped entry makes thousands of them.
+//  6. Up to 10,000 keys and 1 MiB of names are held, of one prefix at most 1,000. What is beyond is a number: what the
+//     scrub found when it last came by.
+//  7. A key is equal again when those members that stood outside of a quorum, and a quorum with them, answer alike at a
+//     revision not below the one of rule 3, or at any after all of its sides went back behind it (a restore). Without a
+//     quorum, all members of its sides have to.
+//  8. A gap between revisions ends when its members show one revision after one log index; equal numbers are no proof.
+//     Leases and lists end when found equal twice.
+//  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases
+//     ended.
+//  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was
+//     itself proved to differ.
+//  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more,
+//     and ends by that. With fewer than two members, or another cluster's id shown by a quorum, the incident ends as
+//     left. One member's word ends nothing.
+//  12. It closes when nothing is left in it, a minute has passed since the last proof, and all keys were found equal
+//     since then on all who had differed, and on a quorum. Who else was not compared is said. Where nobody could be
+//     named, all who stood on a side have to be. What differs within the hour after that opens it again. Nor does it
+//     close while answers differ, and nothing is proved yet.
+//  13. Each of its lines has the whole state, and is under 8,000 bytes. A line comes at once when it opens or closes,
+//     and when a number leaves 0; otherwise after 1, 10, 60 seconds. This pace outlives the closing.
+//  14. After a start the newest line is the state, and the scrub starts at once to find the names anew. A run that
+//     begins without memory says that the cluster is whole once all keys were found equal.
+//  15. Its sentence begins with the worst. Its timeline is what people ask for first: last found equal, member came
+//     back, first found different.
 //
 // Who feeds it: every comparison of keys goes to [Incident.Compared], those of the scrub to [Incident.Scrubbed],
 // and how far that has come to [Incident.Covered]; what the rules of package monitor find, to [Incident.Proved]

@@ -191,7 +191,8 @@ func TestAnIncidentOutlivesTheEndOfAnotherOne(t *testing.T) {
 	i.Members(2, three(), true, true, now)
 	i.Compared(differing("/k%03d", 0, 1), now, now)
 	i.Line(now)
-	i.Restore(Line{Event: Changed, ClusterID: "1", Members: []Outsider{{Name: "old", ID: "9", Numbers: Numbers{Missing: 1}}}}, now)
+	i.Restore(Line{Event: Changed, ClusterID: "1",
+		Members: []Outsider{{Name: "old", ID: "9", Numbers: Numbers{Missing: 1}}}}, now)
 	var last Line
 	for at := now; at.Before(now.Add(2 * time.Minute)); at = at.Add(time.Second) {
 		if l, _ := i.Line(at); l != nil {

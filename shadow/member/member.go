@@ -6,8 +6,8 @@
 //
 //	set.go      the Set: each second it probes all addresses, and then looks who is there
 //	probe.go    … what one address answers; login.go: as which user
-//	discover.go … from the answers to the members, and who of them is a voter; restored.go: which addresses belong to a
-//	            cluster with the same ids, that was restored beside this one
+//	discover.go … from the answers to the members, and who of them is a voter
+//	restored.go … which addresses belong to a cluster with the same ids, that was restored beside this one
 //	sent.go     which members were sent a snapshot: the database of another one
 //	member.go   a Member, and what it can be asked
 //	link.go     its connection, and the epochs

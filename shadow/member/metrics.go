@@ -41,7 +41,8 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			"that Parallax cannot ask.", "role"),
 		reachable: gauge("member_up", "1 if the member answered its last probe, even with an error.", "member"),
 		unverified: gauge("member_unverified_age_seconds",
-			"Seconds since the member was last found equal to others, or since this run first saw it. Learners are not compared.", "member"),
+			"Seconds since the member was last found equal to others, or since this run first saw it. "+
+				"Learners are not compared.", "member"),
 		revision: gauge("member_revision", "Revision that the member showed when it last answered a probe.", "member"),
 		lag: gauge("member_lag_entries",
 			"Raft entries that another member had applied at its last probe, and this one had not.", "member"),

@@ -33,7 +33,8 @@ func (s *Set) findRestored(ctx context.Context, links []*link, cluster uint64, l
 				s.guard(func() {
 					if s.twoLogs(ctx, l, e) {
 						l.markRestored(fmt.Sprintf("answers as %s, and so does %s, with another log: "+
-							"these are two clusters with the same ids (a copy that was restored beside the original?); "+
+							"these are two clusters with the same ids "+
+							"(a copy that was restored beside the original?); "+
 							"name the endpoints of one of them", m.GetName(), url))
 						found.Store(true)
 					}

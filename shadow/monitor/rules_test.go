@@ -20,7 +20,7 @@ import (
 //	                                read A@1             it answered a linearizable read
 //	                                again LINE | LINE    both sides of the suspicions, once more
 //	                                keep A,B             forget the others
-//	lease                           A@1 20..21 rev=10 1a 1b      applied before, raftIndex after, leases; also "booting"
+//	lease                           A@1 20..21 rev=10 1a 1b      applied before, raftIndex after, leases; or "booting"
 //	membership                      round 20             highest raftIndex before it, then a line each:
 //	                                A@1 20..21 rev=10 A B/learner C=u1,u2
 func TestTranscripts(t *testing.T) {

@@ -24,7 +24,8 @@ type host struct {
 
 // pods answers as crictl does, and counts the questions about etcd's Pod. What follows says what becomes of them.
 const pods = `#!/bin/sh
-case "$*" in "pods -q") exit 0;; "pods -q --state ready --namespace kube-system --label component=etcd") ;; *) echo "crictl $*?" >&2; exit 2;; esac
+case "$*" in "pods -q") exit 0;;
+ "pods -q --state ready --namespace kube-system --label component=etcd") ;; *) echo "crictl $*?" >&2; exit 2;; esac
 echo >>$0.asked
 case $(wc -l <$0.asked) in
 `
@@ -40,7 +41,10 @@ func newHost(t *testing.T, static bool, id ID) *host {
 	h.write("bin/systemctl", `#!/bin/sh
 echo "$@" >>`+h.root+`/told
 case "$*" in "show -p ControlGroup etcd") echo ControlGroup=$(cat `+h.root+
-		`/unit 2>/dev/null);; show*) echo '{ path=/usr/bin/etcd ; argv[]=/usr/bin/etcd --name $NAME --feature-gates=InitialCorruptCheck=true --initial-cluster-state=new ; ignore_errors=no ; start_time=[n/a] }';; esac
+		`/unit 2>/dev/null);;
+ show*) echo '{ path=/usr/bin/etcd ; argv[]=/usr/bin/etcd --name $NAME `+
+		`--feature-gates=InitialCorruptCheck=true --initial-cluster-state=new ; `+
+		`ignore_errors=no ; start_time=[n/a] }';; esac
 `)
 	if static {
 		h.write("bin/crictl", pods+"esac\n") // no Pod is left
@@ -289,7 +293,8 @@ func TestAMemberJoinsWithoutAName(t *testing.T) {
 		if err := os.RemoveAll(h.DataDir + "/member"); err != nil {
 			t.Fatal(err)
 		}
-		if _, done := h.paste(f.Command(Step{Kind: Join, Member: id, PeerURL: "https://10.0.0.1:2380"}, h.Shell)); !done {
+		join := f.Command(Step{Kind: Join, Member: id, PeerURL: "https://10.0.0.1:2380"}, h.Shell)
+		if _, done := h.paste(join); !done {
 			t.Error("it is not done")
 		}
 		file, want := dropIn+"/parallax.conf", cluster+" --name=8211f1d0f64f3269\n"
@@ -300,8 +305,8 @@ func TestAMemberJoinsWithoutAName(t *testing.T) {
 			t.Error(text)
 		}
 	}
-	if add := f.Command(Step{Kind: Add, PeerURL: "https://10.0.0.1:2380"}, newHost(t, false, 7).Shell); !strings.Contains(
-		add, "member add new --learner") {
+	add := f.Command(Step{Kind: Add, PeerURL: "https://10.0.0.1:2380"}, newHost(t, false, 7).Shell)
+	if !strings.Contains(add, "member add new --learner") {
 		t.Error(add)
 	}
 }
@@ -828,7 +833,9 @@ func TestAUnitWithAShell(t *testing.T) {
 		{ID: id, PeerURL: "https://10.0.0.1:2380"}}}
 	h := newHost(t, false, id)
 	h.write("bin/systemctl", `#!/bin/sh
-case "$*" in "show -p ControlGroup etcd") echo ControlGroup=;; show*) echo 'ExecStart={ path=/bin/bash ; argv[]=/bin/bash -c GOMAXPROCS=$(nproc) /usr/bin/etcd --initial-corrupt-check=true ; ignore_errors=no ; start_time=[n/a] }';; esac
+case "$*" in "show -p ControlGroup etcd") echo ControlGroup=;;
+ show*) echo 'ExecStart={ path=/bin/bash ; argv[]=/bin/bash -c GOMAXPROCS=$(nproc) /usr/bin/etcd `+
+		`--initial-corrupt-check=true ; ignore_errors=no ; start_time=[n/a] }';; esac
 `)
 	said, done := h.paste(f.Command(Step{Kind: Start, Member: id, Unchecked: true}, h.Shell))
 	if !done || strings.Contains(h.read(dropIn+"/parallax.conf"), "ExecStart") {
@@ -988,10 +995,12 @@ func TestTalosIsToldItsOwnProcedure(t *testing.T) {
 	for kind, want := range map[Kind][]string{
 		Ask:     {"starts etcd at each boot", "parallax check file.a1/snap/db"},
 		Prepare: {"copy /var/lib/etcd/member copy.a1"},
-		Stop:    {"member a1 of https://10.0.0.1:2380", "--nodes 10.0.0.1 shutdown", "Not talosctl reset or etcd leave"},
-		Start:   {"Copy the data first"},
-		Add:     {"type init begins an empty cluster", "deletes all of /var", "--nodes 10.0.0.1 reset --graceful=false"},
-		Join:    {"logs etcd"},
+		Stop: {"member a1 of https://10.0.0.1:2380", "--nodes 10.0.0.1 shutdown",
+			"Not talosctl reset or etcd leave"},
+		Start: {"Copy the data first"},
+		Add: {"type init begins an empty cluster", "deletes all of /var",
+			"--nodes 10.0.0.1 reset --graceful=false"},
+		Join: {"logs etcd"},
 	} {
 		h := newHost(t, false, 1)
 		h.Own, h.DataDir = Talos, "/var/lib/etcd"

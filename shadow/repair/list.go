@@ -132,8 +132,8 @@ func (f *Facts) back(s Step) (way string, room int64) {
 		}
 		return "as long as no other step is done: move back all that was set aside, and start etcd", 0
 	case Start:
-		return "none once it has run: since then it may have promised and acknowledged what the copy of its data lacks. " +
-			"Never start a member from that copy", f.largest()
+		return "none once it has run: since then it may have promised and acknowledged " +
+			"what the copy of its data lacks. Never start a member from that copy", f.largest()
 	case Remove:
 		return "none for this id. What it holds stays on its disk", 0
 	case Add:
@@ -240,7 +240,10 @@ func (f *Facts) mended(s Step) []Choice {
 		return []Choice{{If: by, Keep: now}}
 	}
 	asked := f.unique(*f.first(func(m Member) bool { return m.ID == s.Member }))
-	return []Choice{{If: by, Keep: append(slices.Clone(now), asked)}, {If: by + ", and " + asked + " is gone", Keep: now}}
+	return []Choice{
+		{If: by, Keep: append(slices.Clone(now), asked)},
+		{If: by + ", and " + asked + " is gone", Keep: now},
+	}
 }
 
 // unique name of a member that can stand in a command, or its id.

@@ -381,7 +381,8 @@ func (f *Facts) save() *Step {
 // What nobody can prevent: whoever was away for long copies the leader, right or wrong.
 const (
 	onlyThere = "What only it held is then in "
-	mayCopy   = "if it was away for long, it copies the leader. " + onlyThere + "the copy that this makes, beside its data"
+	mayCopy   = "if it was away for long, it copies the leader. " + onlyThere +
+		"the copy that this makes, beside its data"
 )
 
 // startVoter and the three after it: while the members that stay are no quorum of the list, others are removed before
@@ -403,7 +404,8 @@ func (f *Facts) startVoter() *Step {
 	for _, m := range []*Member{f.first(hopeful), f.first(down), f.longest(f.loose)} {
 		if m != nil {
 			s := f.unchecked(m, vote)
-			s.Also += ". If the data is gone of all members that are down, no quorum comes back: parallax runbook restore"
+			s.Also += ". If the data is gone of all members that are down, " +
+				"no quorum comes back: parallax runbook restore"
 			return s
 		}
 	}
@@ -568,8 +570,8 @@ func (f *Facts) vote() *Step {
 	}
 	s := about(Vote, m, "it has copied the leader")
 	if f.seat(m.PeerURL).Learner {
-		s.Also = "it was a learner when this repair began. If somebody wants it to remain one, take it off the member " +
-			"list, and go on: it is added again when all others vote. Then stop here"
+		s.Also = "it was a learner when this repair began. If somebody wants it to remain one, " +
+			"take it off the member list, and go on: it is added again when all others vote. Then stop here"
 	}
 	return s
 }

@@ -14,7 +14,8 @@ import (
 
 // The stories are a file each, and a command shows the list that is printed after it.
 //
-//	members         as they are listed, one a line: NAME [leads] [down] [waits] [learner] [unstarted] [large] [for=NAME]
+//	members         as they are listed, one a line:
+//	                NAME [leads] [down] [waits] [learner] [unstarted] [large] [for=NAME]
 //	silent          nobody answers, so the members are those that were listed last
 //	alone           who was wiped, and began a cluster of its own
 //	differ what=/a  and who holds the same, a line each side; with has=(e3), the others lack the key

@@ -106,8 +106,10 @@ func (l *List) Text(again string) string {
 			l.Before)
 	}
 	for _, name := range l.Overwritten {
-		fmt.Fprintf(&b, "%s was to stay, and has copied a member that was not. What only %[1]s held is in its snapshot,\n"+
-			"or in copy.* beside its data. parallax check shows it, with that path and --endpoints. Have it written anew.\n",
+		fmt.Fprintf(&b, "%s was to stay, and has copied a member that was not. "+
+			"What only %[1]s held is in its snapshot,\n"+
+			"or in copy.* beside its data. parallax check shows it, with that path and --endpoints. "+
+			"Have it written anew.\n",
 			plain(name))
 	}
 	for _, s := range l.Done {

@@ -315,7 +315,8 @@ func (w *world) facts(moment bool) (f Facts) {
 			if moment && w.IntN(2) == 0 {
 				continue
 			}
-			f.Differ = append(f.Differ, Difference{What: fmt.Sprint("write ", n), Sides: [][]ID{with, without}, Has: with})
+			f.Differ = append(f.Differ,
+				Difference{What: fmt.Sprint("write ", n), Sides: [][]ID{with, without}, Has: with})
 		}
 	}
 	return f

@@ -18,10 +18,11 @@ const (
 // (docs/design/detection.md, PIN), and nobody knows how many keys lie before one. So it takes what is ahead to be like
 // what was seen:
 //
-//   - A byte at a position stands for as many keys as the others there did. Behind "/k/17", of 20 keys for each of "/k/1" and "/k/2", a page
-//     of 60 ends at "/k/4".
+//   - A byte at a position stands for as many keys as the others there did. Behind "/k/17", of 20 keys for each of
+//     "/k/1" and "/k/2", a page of 60 ends at "/k/4".
 //   - Only bytes that were seen count: "/k/19" is followed by "/k/20".
-//   - What begins like another part begins as that did: where "/k/10" was the first of "/k/1", a page from "/k/2" on ends a little behind "/k/20".
+//   - What begins like another part begins as that did: where "/k/10" was the first of "/k/1", a page from "/k/2" on
+//     ends a little behind "/k/20".
 //
 // Where nothing is found the rest of what begins alike is passed, in ever shorter prefixes. Behind it a large part of
 // the key space may begin of which nobody knew. That costs one long walk at one member (see first), once: pages end at

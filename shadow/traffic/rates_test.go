@@ -92,7 +92,8 @@ func TestReadsAreLookedAtBesideManyWrites(t *testing.T) {
 			t.Logf("%d writes a second, %v of the reads not compared yet: of %d looks, %d were at reads", writes, fresh,
 				looked[Read]+looked[Write], looked[Read])
 			if looked[Read] < looked[Write]/4 {
-				t.Errorf("%d writes a second, %v of the reads not compared yet: only %d looks at reads, and %d at writes", writes, fresh, looked[Read], looked[Write])
+				t.Errorf("%d writes a second, %v of the reads not compared yet: "+
+					"only %d looks at reads, and %d at writes", writes, fresh, looked[Read], looked[Write])
 			}
 		}
 	}

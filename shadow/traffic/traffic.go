@@ -4,7 +4,8 @@
 //
 //	rates.go   is a call copied? Decided before it is, so that a busy cluster costs the proxy no more than was agreed
 //	traffic.go what was copied → what is worth comparing now, and was not compared a moment ago
-//	ranges.go  … which ranges a call names; pure. Writes are read in writes.go, and messages that are not whole in wire.go
+//	ranges.go  … which ranges a call names; pure. Writes are read in writes.go,
+//	           and messages that are not whole in wire.go
 //	queue.go   what waits to be compared: the newest goes first, the oldest is dropped
 package traffic
 

@@ -88,7 +88,8 @@ func (s *Server) keepOpen(ctx context.Context, url endpoint.Endpoint, kind strin
 		if ctx.Err() != nil {
 			return
 		}
-		s.Logger.Warn(kind+" listener failed: what it serves cannot be reached there; free the address or change --listen-"+kind+"-urls",
+		s.Logger.Warn(kind+" listener failed: what it serves cannot be reached there; "+
+			"free the address or change --listen-"+kind+"-urls",
 			"address", url, "error", err, "retry_in", wait)
 		select {
 		case <-ctx.Done():

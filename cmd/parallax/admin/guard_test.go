@@ -72,7 +72,8 @@ func TestOtherOriginsAreRefused(t *testing.T) {
 		{"our page", "Sec-Fetch-Site: same-origin; Sec-Fetch-Mode: cors; Sec-Fetch-Dest: empty", 200},
 		{"our page, with its origin", "Sec-Fetch-Site: same-origin; Origin: " + own, 200},
 		{"a link", "Sec-Fetch-Site: cross-site; Sec-Fetch-Mode: navigate; Sec-Fetch-Dest: document", 200},
-		{"fetch", "Sec-Fetch-Site: cross-site; Sec-Fetch-Mode: cors; Sec-Fetch-Dest: empty; Origin: https://evil.example", 403},
+		{"fetch", "Sec-Fetch-Site: cross-site; Sec-Fetch-Mode: cors; Sec-Fetch-Dest: empty; " +
+			"Origin: https://evil.example", 403},
 		{"an image", "Sec-Fetch-Site: cross-site; Sec-Fetch-Mode: no-cors; Sec-Fetch-Dest: image", 403},
 		{"a frame", "Sec-Fetch-Site: cross-site; Sec-Fetch-Mode: navigate; Sec-Fetch-Dest: iframe", 403},
 		{"another port of this machine",
@@ -162,7 +163,8 @@ func TestMetricsListenerIsKeyFree(t *testing.T) {
 			t.Errorf("%s: got %d %q, want %d and no key", path, a.status, a.body, want)
 		}
 	}
-	if _, body := get(t, open+"/readyz?verbose"); body != "[+]listening ok\n[-]log failed: reason withheld\nnot ready\n" {
+	const withheld = "[+]listening ok\n[-]log failed: reason withheld\nnot ready\n"
+	if _, body := get(t, open+"/readyz?verbose"); body != withheld {
 		t.Errorf("/readyz?verbose: %q", body)
 	}
 	if _, body := get(t, open+"/metrics"); !strings.Contains(body, "parallax_test_total 1\n") {

@@ -57,39 +57,45 @@ func Command(system connect.System, stdout, stderr io.Writer) *cobra.Command {
 		Short: "Compare every key on all members, once",
 		Long: `Compare every key on all members, once, and name the keys on which they differ.
 
-It asks the members directly, needs no proxy, and only reads: the keys in their order, page by page, each page at one revision from all
-members, one request at a time from each. A page that differs is asked once more before anything is said. It may run at any time:
---rate bounds what it reads from each member in a second. A member that answers late holds up no other, and is left out if it fails for
-long. With --user, a login appends an entry to the raft log.
+It asks the members directly, needs no proxy, and only reads: the keys in their order, page by page, each page at one
+revision from all members, one request at a time from each. A page that differs is asked once more before anything is
+said. It may run at any time: --rate bounds what it reads from each member in a second. A member that answers late
+holds up no other, and is left out if it fails for long. With --user, a login appends an entry to the raft log.
 
-On a control-plane node, as root, it needs no flag: it finds the etcd that kube-apiserver uses, or else that of kubeadm, RKE2, k3s, kubespray
-or OpenShift, with its certificates, and says which on stderr. What is given, as a flag or in the environment, goes before that.
+On a control-plane node, as root, it needs no flag: it finds the etcd that kube-apiserver uses, or else that of
+kubeadm, RKE2, k3s, kubespray or OpenShift, with its certificates, and says which on stderr. What is given, as a flag
+or in the environment, goes before that.
 
-What members have beside keys counts as well: their revisions, leases and member lists. Where these are alike it takes a moment; what looks apart is
-watched for up to 15 seconds, until it is proved to differ. That is left out where a part of the keys is asked for (--prefix, --keys), and with a FILE.
+What members have beside keys counts as well: their revisions, leases and member lists. Where these are alike it takes
+a moment; what looks apart is watched for up to 15 seconds, until it is proved to differ. That is left out where a
+part of the keys is asked for (--prefix, --keys), and with a FILE.
 
-Every listed member counts, and every address of --endpoints: while one does not answer, nothing is called consistent. Without a quorum those
-that answer are compared, and nobody is named.
+Every listed member counts, and every address of --endpoints: while one does not answer, nothing is called consistent.
+Without a quorum those that answer are compared, and nobody is named.
 
-Keys are written as a shell takes them, and as --prefix and --from-key do: as text, or as base64:… (of the key's bytes) where it would not
-be clear what they are. Values are not printed: only their size, and a hash whose secret ends with the command. Names of Secrets are hidden
-unless --show-secret-names. Ctrl-C ends it with what was found so far, and with the command to go on.
+Keys are written as a shell takes them, and as --prefix and --from-key do: as text, or as base64:… (of the key's
+bytes) where it would not be clear what they are. Values are not printed: only their size, and a hash whose secret
+ends with the command. Names of Secrets are hidden unless --show-secret-names. Ctrl-C ends it with what was found so
+far, and with the command to go on.
 
 SNAPSHOT FILES
-  Of a FILE it says whether it is well in itself, and whether its keys are as in the cluster: those that were not changed since. Nothing is written to it.
-  Several files are compared with each other, and no cluster is asked: each two at the newest revision that both hold, and files of two
-  clusters by their values. So are those in a folder DIR of "parallax evidence", by the names of their members. That folder proves more:
-  where loose files may be from before and after a restore, it knows.
+  Of a FILE it says whether it is well in itself, and whether its keys are as in the cluster: those that were not
+  changed since. Nothing is written to it.
+  Several files are compared with each other, and no cluster is asked: each two at the newest revision that both hold,
+  and files of two clusters by their values. So are those in a folder DIR of "parallax evidence", by the names of their
+  members. That folder proves more: where loose files may be from before and after a restore, it knows.
 
 AGAIN, AND AS A GATE
-  --keys REPORT looks at the keys of an earlier result alone: some seconds. Where a name is hidden there, it looks at all that begin alike.
-  --wait 10m waits until all listed members and all --endpoints are there and have caught up, and then compares them: after a join, an
-  upgrade, a restore or a reset of the cluster.
+  --keys REPORT looks at the keys of an earlier result alone: some seconds. Where a name is hidden there,
+  it looks at all that begin alike.
+  --wait 10m waits until all listed members and all --endpoints are there and have caught up, and then
+  compares them: after a join, an upgrade, a restore or a reset of the cluster.
 
 ENVIRONMENT
-  All commands read the same. What is not given as a flag is taken from the variables of parallax serve (PARALLAX_ENDPOINTS, …,
-  PARALLAX_SHADOW_USER), then from the file that PARALLAX_CONFIG names, then from the variables of etcdctl (ETCDCTL_ENDPOINTS, _CACERT, _CERT,
-  _KEY, _USER, _PASSWORD, _INSECURE_SKIP_TLS_VERIFY, _INSECURE_TRANSPORT). ETCDCTL_DISCOVERY_SRV is not read: beside it, give --endpoints.
+  All commands read the same. What is not given as a flag is taken from the variables of parallax serve
+  (PARALLAX_ENDPOINTS, …, PARALLAX_SHADOW_USER), then from the file that PARALLAX_CONFIG names, then from the
+  variables of etcdctl (ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _USER, _PASSWORD, _INSECURE_SKIP_TLS_VERIFY,
+  _INSECURE_TRANSPORT). ETCDCTL_DISCOVERY_SRV is not read: beside it, give --endpoints.
 
 EXIT CODES
   0  every key that was asked for was compared on all members, and nothing differs

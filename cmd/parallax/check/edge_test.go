@@ -75,9 +75,10 @@ func TestCheckWithoutPermission(t *testing.T) {
 // not asked for.
 func TestCheckWithoutLeases(t *testing.T) {
 	t.Parallel() // it waits most of the time
+	const compared = ": 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike"
 	for want, refusal := range map[string]error{
-		"INCONCLUSIVE: 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike": rpctypes.ErrGRPCPermissionDenied,
-		"CONSISTENT: 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike":   status.Error(codes.Unimplemented, "unknown method"),
+		"INCONCLUSIVE" + compared: rpctypes.ErrGRPCPermissionDenied,
+		"CONSISTENT" + compared:   status.Error(codes.Unimplemented, "unknown method"),
 	} {
 		c := clitest.ClusterOf(t)
 		for _, m := range c.Members {
@@ -376,7 +377,8 @@ func TestALoneMemberIsNotTakenForTheCluster(t *testing.T) {
 	c, lone := clitest.ClusterOf(t), membertest.Start(t, 1, 10)
 	lone.Members[0].Change(func(m *membertest.Member) { m.ClusterID, m.ID, m.Leader = 200, 11, 11 })
 	endpoints := "--endpoints=" + lone.URLs()[0] + "," + c.URLs()[1]
-	if code, out := check(t, endpoints, "--rate", "0"); code != 3 || !strings.Contains(out, "1,000 keys compared on 3") {
+	if code, out := check(t, endpoints, "--rate", "0"); code != 3 ||
+		!strings.Contains(out, "1,000 keys compared on 3") {
 		t.Errorf("check: exit %d\n%s", code, out)
 	}
 }

@@ -53,7 +53,8 @@ func TestCheckOfABackup(t *testing.T) {
 			clitest.AtRevision(14, 0, now...),
 			clitest.AtRevision(14, 0, now...)}, 0, []string{
 			"CONSISTENT: 8 of 10 keys in ",
-			" are still in the cluster, and all are alike; the others were changed since, and were alike at revision 11",
+			" are still in the cluster, and all are alike; " +
+				"the others were changed since, and were alike at revision 11",
 			"now would undo 3 changes (--changes", "--data-dir DATA_DIR --bump-revision 1000000003 --mark-compacted\n",
 			"go on above 14, ",
 		}},
@@ -133,7 +134,8 @@ func TestCheckOfABackup(t *testing.T) {
 		"of a member that went down before": {snapshottest.Store{Records: clitest.Records()[:3], Copy: true},
 			[]func(*membertest.Member){clitest.AtRevision(11, 11, bad...),
 				clitest.AtRevision(11, 11, clitest.Records()...)}, 1, []string{
-				"are in the cluster, and alike\nIt holds nothing on which members differ, so it does not tell who is right\n",
+				"are in the cluster, and alike\n" +
+					"It holds nothing on which members differ, so it does not tell who is right\n",
 			}},
 		"bumped": {snapshottest.Store{Records: clitest.Records(&mvccpb.KeyValue{ModRevision: 1_000_000_011}),
 			Compacted: 1_000_000_011}, []func(*membertest.Member){clitest.AtRevision(1_000_000_012, 0,

@@ -25,7 +25,9 @@ func TestCheckOfAReport(t *testing.T) {
 		}
 		code, out := check(t, append(args, "--keys", file)...)
 		if code != 1 || !strings.Contains(out, "/k/0007: other value on C") ||
-			!strings.Contains(out, "DIVERGENT: of a part, the keys of --keys: 2 keys differ of 2 compared on 3 members") || strings.Contains(out, "two clusters") {
+			!strings.Contains(out,
+				"DIVERGENT: of a part, the keys of --keys: 2 keys differ of 2 compared on 3 members") ||
+			strings.Contains(out, "two clusters") {
 			t.Errorf("%s: exit %d\n%s", form, code, out)
 		}
 	}
@@ -33,9 +35,12 @@ func TestCheckOfAReport(t *testing.T) {
 
 func TestReadReport(t *testing.T) {
 	for name, one := range map[string]struct{ text, want string }{
-		"lines of the divergence log": {`{"schema":"parallax.divergence/v1","keys":[{"key":"/b"},{"key":"a\\x00","key_base64":"YQA="}]}
+		"lines of the divergence log": {`{"schema":"parallax.divergence/v1",` +
+			`"keys":[{"key":"/b"},{"key":"a\\x00","key_base64":"YQA="}]}
 {"schema":"parallax.divergence/v1","keys":[{"key":"/b"}]}`, `"/b"-"/b\x00" "a\x00"-"a\x00\x00"`},
-		"a hidden name": {`{"key":"/registry/secrets/ns/<redacted, created at revision 812>"} {"key":"/registry/secrets/ns/x"}`, `"/registry/secrets/ns/"-"/registry/secrets/ns0"`},
+		"a hidden name": {`{"key":"/registry/secrets/ns/<redacted, created at revision 812>"} ` +
+			`{"key":"/registry/secrets/ns/x"}`,
+			`"/registry/secrets/ns/"-"/registry/secrets/ns0"`},
 		"a table": {"  'it'\\''s: so': other value on C\n  'z'\\''': missing on C\n      A: 8 bytes\n  " +
 			"base64:AP8=: missing on C\nDIVERGENT: 2 keys\n  - c: does not answer\n",
 			`"\x00\xff"-"\x00\xff\x00" "it's: so"-"it's: so\x00" "z'"-"z'\x00"`},

@@ -43,21 +43,25 @@ func Command(system connect.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diagnose",
 		Short: "Look at a cluster for half a minute: do its members differ, where lies it, what to do",
-		Long: `Look at a cluster for half a minute, and print a page: who the members are, whether they differ, in which layer the damage lies,
-and the way back: one list for this cluster, with one next step that can be pasted as it stands.
+		Long: `Look at a cluster for half a minute, and print a page: who the members are, whether they differ,
+in which layer the damage lies, and the way back: one list for this cluster, with one next step that can be pasted
+as it stands.
 
-Run it again after each step, on the same machine and in the same folder: it ticks off what is done, and prints the next one. A small file
-in --dir remembers the repair (repair-*.json; no keys, no values). It executes nothing itself.
+Run it again after each step, on the same machine and in the same folder: it ticks off what is done, and prints the
+next one. A small file in --dir remembers the repair (repair-*.json; no keys, no values). It executes nothing itself.
 
-It asks the members directly, needs no proxy, and only reads: Status some hundred times a second while it watches revisions, leases and
-member lists, and the keys in their order for five seconds (all of them with --duration=30s), 8 MiB of each member in a second at most. With --user, a login appends an
-entry to the raft log. For every key of a large cluster use "parallax check". Names of Secrets are hidden unless --show-secret-names.
+It asks the members directly, needs no proxy, and only reads: Status some hundred times a second while it watches
+revisions, leases and member lists, and the keys in their order for five seconds (all of them with --duration=30s),
+8 MiB of each member in a second at most. With --user, a login appends an entry to the raft log. For every key of a
+large cluster use "parallax check". Names of Secrets are hidden unless --show-secret-names.
 
-What it calls divergent is proved (docs/design/detection.md). It names who differs from a quorum, and not who is wrong. Ctrl-C ends it with
-what was seen so far. --output json is the same page (schema parallax.diagnose/v1: conclusion, bugs, facts, repair), with ids in hex.
+What it calls divergent is proved (docs/design/detection.md). It names who differs from a quorum, and not who is
+wrong. Ctrl-C ends it with what was seen so far. --output json is the same page (schema parallax.diagnose/v1:
+conclusion, bugs, facts, repair), with ids in hex.
 
 ENVIRONMENT
-  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, or found on a control-plane node, as by "parallax check".
+  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, or found on a control-plane node, as by
+  "parallax check".
 
 EXIT CODES
   0  nothing was found

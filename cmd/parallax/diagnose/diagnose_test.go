@@ -28,9 +28,10 @@ import (
 func someFacts(down bool) diagnose.Facts {
 	f := diagnose.Facts{ClusterID: 0x5c6e5a5cfbe981f6, Voters: []member.ID{0x1a, 0x2b, 0x3c}, LeasesEqual: true,
 		Keys: diagnose.Keys{Compared: 48210, UpTo: "/registry/pods/default/web-0"}, Commands: diagnose.Commands{
-			Check:    "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
-			Evidence: "parallax evidence --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
-			Shell:    new(connect.Target).ShellVariables,
+			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
+			Evidence: "parallax evidence " +
+				"--endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
+			Shell: new(connect.Target).ShellVariables,
 		}}
 	for i, id := range f.Voters {
 		leases, started := 3, time.Date(2026, 11, 20+i, 4, 0, 0, 0, time.UTC)

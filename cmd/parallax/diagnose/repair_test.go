@@ -162,8 +162,9 @@ func TestAPageBeginsWithTheRepair(t *testing.T) {
 
 func TestAKeyIsNamedByKindAndName(t *testing.T) {
 	for subject, want := range map[string]string{
-		`"/registry/configmaps/prod/limits" (present)`:                       "configmaps prod/limits",
-		`"/registry/secrets/prod/<redacted, created at revision 3>" (value)`: "secrets prod/<redacted, created at revision 3>",
+		`"/registry/configmaps/prod/limits" (present)`: "configmaps prod/limits",
+		`"/registry/secrets/prod/<redacted, created at revision 3>" (value)`: "secrets " +
+			"prod/<redacted, created at revision 3>",
 		`"/app/a" (value)`: `"/app/a" (value)`,
 		"ffff":             "ffff", // a lease
 		"":                 "",

@@ -55,16 +55,18 @@ func Command(system connect.System, stdout, stderr io.Writer) *cobra.Command {
 
   1. of each member its status with its alarms, its own member list, leases, version and metrics: some seconds
   2. the incident, with --admin: the divergence log of a Parallax, and the keys that differ
-  3. of each member a snapshot of its database, one after the other, at --rate. Until it is through, that member cannot use freed space again
+  3. of each member a snapshot of its database, one after the other, at --rate. Until it is through,
+     that member cannot use freed space again
   4. a check of all keys, as by "parallax check"
 
-manifest.json has a checksum of each file, and why one is missing. "parallax check DIR" compares the snapshots with each other: offline, and
-on any machine. What was taken is never taken again. So the same command goes on where it was cut off, and fetches a member that was away.
-Once all is there, it begins anew in DIR-2. Use a folder for each incident: a snapshot that is older than the damage does not show it.
+manifest.json has a checksum of each file, and why one is missing. "parallax check DIR" compares the snapshots with
+each other: offline, and on any machine. What was taken is never taken again. So the same command goes on where it was
+cut off, and fetches a member that was away. Once all is there, it begins anew in DIR-2. Use a folder for each
+incident: a snapshot that is older than the damage does not show it.
 
-The folder holds ALL SECRETS of the cluster: its files are for their owner alone, and a folder of another user is refused. A snapshot is
-taken only where as much again stays free on the disk. The members are only read; with --user, a login appends an entry to the raft log.
-Snapshots want the root role where etcd's authentication is on.
+The folder holds ALL SECRETS of the cluster: its files are for their owner alone, and a folder of another user is
+refused. A snapshot is taken only where as much again stays free on the disk. The members are only read; with --user,
+a login appends an entry to the raft log. Snapshots want the root role where etcd's authentication is on.
 
 ENVIRONMENT
   What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, as by "parallax check".
@@ -73,7 +75,8 @@ EXIT CODES
   0  all of it is there
   2  the command line is wrong
   3  something is missing: the last line says what`,
-		Example: `  parallax evidence --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key /var/tmp/evidence-monday
+		Example: `  parallax evidence --endpoints https://10.0.0.1:2379 --cacert ca.crt \
+    --cert client.crt --key client.key /var/tmp/evidence-monday
   parallax check /var/tmp/evidence-monday`,
 	}
 	e.rate = snapshotRate

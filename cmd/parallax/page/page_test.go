@@ -68,10 +68,11 @@ func TestNothingElseIsServed(t *testing.T) {
 }
 
 var (
-	outside    = regexp.MustCompile(`(?i:\b(?:https?|wss?|ftp):|@import|\bimport\(|//[a-z0-9-]+\.[a-z]{2,})|\burl\(`)
-	namespace  = regexp.MustCompile(`http://www\.w3\.org/2000/svg`) // a name, of which nothing is asked
-	inline     = regexp.MustCompile(`(?i)<style|\sstyle=|\son[a-z]+=|javascript:|<script(?:\s[^>]*)?>[^<]`)
-	dangerous  = regexp.MustCompile(`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|srcdoc|DOMParser|createContextualFragment|localStorage|sessionStorage|document\.cookie|indexedDB`)
+	outside   = regexp.MustCompile(`(?i:\b(?:https?|wss?|ftp):|@import|\bimport\(|//[a-z0-9-]+\.[a-z]{2,})|\burl\(`)
+	namespace = regexp.MustCompile(`http://www\.w3\.org/2000/svg`) // a name, of which nothing is asked
+	inline    = regexp.MustCompile(`(?i)<style|\sstyle=|\son[a-z]+=|javascript:|<script(?:\s[^>]*)?>[^<]`)
+	dangerous = regexp.MustCompile(`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|` +
+		`srcdoc|DOMParser|createContextualFragment|localStorage|sessionStorage|document\.cookie|indexedDB`)
 	references = regexp.MustCompile(`(?:from '\./|(?:src|href)="page/)([^'"]+)['"]`)
 )
 

@@ -46,8 +46,9 @@ func Command(stdout io.Writer) *cobra.Command {
 	return &cobra.Command{
 		Use:   "runbook [CHAPTER | ALERT | ISSUE]",
 		Short: "Print what to do when members differ, or about an alert, offline",
-		Long: `Print what to do when members differ, or about an alert. A chapter is found by its name, by an alert of deploy/prometheus, or by the number of an
-issue of etcd. Without an argument, all chapters, one line each. The text is docs/runbook.md.`,
+		Long: `Print what to do when members differ, or about an alert.
+A chapter is found by its name, by an alert of deploy/prometheus, or by the number of an issue of etcd.
+Without an argument, all chapters, one line each. The text is docs/runbook.md.`,
 		Example: `  parallax runbook apply
   parallax runbook ParallaxMembersDiffer
   parallax runbook 18667`,

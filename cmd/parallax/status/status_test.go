@@ -78,7 +78,8 @@ func testAnswers(t *testing.T) {
 	const path = "/v1/coverage"
 	r := w.ask(http.MethodGet, path)
 	for _, want := range []string{
-		`{"time":"2000-01-01T00:00:00Z","verdict":"well","why":"all 3 members answer, and nothing is known to differ","cluster_id":"64","cluster_name":"prod",`,
+		`{"time":"2000-01-01T00:00:00Z","verdict":"well",` +
+			`"why":"all 3 members answer, and nothing is known to differ","cluster_id":"64","cluster_name":"prod",`,
 		`"members":[{"id":"a","name":"m0","role":"voter","leader":false,"endpoint":"http://m0","reachable":true,`,
 		`"compared":[{"members":"On all members","what":"keys that clients use, revisions, leases"}],`,
 	} {
@@ -179,11 +180,14 @@ func TestScrub(t *testing.T) {
 		{&scrub.State{Answer: scrub.Comparing, Compared: 0.62, Since: "etcd-3 came back"},
 			`{"state":"comparing","text":"62 % compared since etcd-3 came back","progress":0.62}`},
 		{&scrub.State{Answer: scrub.Equal, Oldest: w.now.Add(-time.Minute), Waits: compare.Paused.Reason()},
-			`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; waits: the shadow is paused","progress":0}`},
+			`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; ` +
+				`waits: the shadow is paused","progress":0}`},
 		{&scrub.State{Answer: scrub.Equal,
 			Gaps: []scrub.Gap{{From: []byte("/big"), To: []byte("/big\x00"), Reason: compare.Paused.Reason()},
 				{From: []byte("/hidden/name"), Reason: compare.Paused.Reason()}}},
-			`{"state":"equal","text":"all equal; ranges not compared: 2","progress":0,"gaps":[{"from":"/big","to":"/big\u0000","reason":"the shadow is paused"},{"from":"/hidden/","reason":"the shadow is paused"}]}`},
+			`{"state":"equal","text":"all equal; ranges not compared: 2","progress":0,` +
+				`"gaps":[{"from":"/big","to":"/big\u0000","reason":"the shadow is paused"},` +
+				`{"from":"/hidden/","reason":"the shadow is paused"}]}`},
 		{&scrub.State{Answer: scrub.Differs, Differing: 2, Compared: 1.1},
 			`{"state":"differs","text":"some keys differ","progress":1}`},
 	} {
