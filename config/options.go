@@ -36,8 +36,8 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 		"what people call the etcd cluster: it stands in the divergence log, in the page and, as the label "+
 			"etcd_cluster, in all metrics; none: the id of the cluster, in hex")
 	add("data-dir", text(&c.DataDir, "folder"),
-		"folder in which the divergence log and what is known of the clients' cluster "+
-			"outlive a restart; none: they are in memory only")
+		"folder that keeps the newest line of the divergence log, and what is known of the clients' cluster, "+
+			"across restarts; none: they are in memory only")
 
 	section("Clients")
 	add("cert-file", text(&c.CertFile, "file"),
@@ -93,7 +93,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 	add("redact-keys", keyPrefixes(&c.RedactKeys),
 		"prefixes of keys: what follows one is hidden wherever Parallax shows a key, and the revision at which the "+
 			"key was created stands for it; "+
-			"besides, the names of Kubernetes' Secrets and of OpenShift's OAuth tokens always are")
+			"the names of Kubernetes' Secrets and of OpenShift's OAuth tokens are always hidden")
 
 	section("Shadow, which compares the members")
 	add("shadow", boolean(&c.Shadow), "check what the members hold; false: only relay")
@@ -112,7 +112,7 @@ func (c *Config) Sections() (all []*pflag.FlagSet) {
 			"reads keys")
 	add("scrub-interval", duration(&c.ScrubInterval, 0, 366*24*time.Hour),
 		"time within which the scrub compares every key, also those that nobody touches; small clusters take a "+
-			"minute. 0: it reads only where an incident cannot close without")
+			"minute. 0: it reads only when an incident needs that to close")
 	add("scrub-max-bytes-per-second", Size(&c.ScrubMaxBytesPerSecond, 1), "budget of the scrub for each member")
 	return all
 }
