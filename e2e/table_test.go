@@ -126,14 +126,16 @@ func TestAQuietKeyOutlivesTwoQuarantines(t *testing.T) {
 				return false
 			}
 			l.Set(link.State{Silent: true}) // before the write is looked at
-			until("the others to answer", func(m map[string]float64) bool { return parallax.Sum(m, reads, ok) > before })
+			until("the others to answer",
+				func(m map[string]float64) bool { return parallax.Sum(m, reads, ok) > before })
 			l.Reset()
 			l.Set(link.State{})
 			return harness.Count(t, p, ranges) > 0
 		})
 		until("its end", func(m map[string]float64) bool { return parallax.Sum(m, ranges) == 0 })
 		before := harness.Count(t, p, reads, ok)
-		until("the member to read the key", func(m map[string]float64) bool { return parallax.Sum(m, reads, ok) > before })
+		until("the member to read the key",
+			func(m map[string]float64) bool { return parallax.Sum(m, reads, ok) > before })
 	}
 	change(t, c, c.Members[1], key("/quiet/", 0))
 	harness.Eventually(t, "the key to be found", func() bool {
