@@ -135,6 +135,10 @@ func (p *operator) diagnose(ctx context.Context, more ...string) (l list, says s
 	if begin := strings.Index(said, "{"); begin >= 0 {
 		err = json.NewDecoder(strings.NewReader(said[begin:])).Decode(&report)
 	}
+	if err == nil && strings.Contains(strings.Join(report.Conclusion.Next, " "), "the repair has ended") {
+		l.Next.Kind, l.Next.Why = "whole", report.Conclusion.Summary // the member has healed by itself
+		return l, said
+	}
 	if err != nil || report.Repair == nil {
 		p.Logf("no list: %v\n%.3000s", err, said)
 		if _, keep, can := strings.Cut(strings.Join(report.Conclusion.Next, " "), " --keep="); p.gone && can {

@@ -210,5 +210,5 @@ func (f *Facts) unknown() (unknown []string) {
 	for _, a := range f.Apart {
 		unknown = append(unknown, a.URL+": "+a.Why)
 	}
-	return append(unknown, "users and roles (AUTH): asking appends to the raft log and needs root up to 3.6")
+	return append(unknown, "users and roles: where they differ, keys come to differ, too")
 }
