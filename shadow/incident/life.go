@@ -17,6 +17,7 @@ type life struct {
 	at        time.Time
 	lines     int      // since it opened first
 	changed   bool     // what is held, since the last line
+	hadVoters int      // when it opened; 0: nobody knew
 	because   string   // of its end
 	moments   []Moment // of the timeline
 	farewells []Line   // of clusters before this one
@@ -79,7 +80,7 @@ func (i *Incident) Line(now time.Time) (line *Line, next time.Time) {
 		if now.Sub(i.closed) > sameFor || opened.IsZero() {
 			opened, lines = now, 0
 		}
-		i.life = life{open: true, opened: opened, began: now, closed: i.closed, lines: lines}
+		i.life = life{open: true, opened: opened, began: now, closed: i.closed, lines: lines, hadVoters: len(i.voters)}
 		return i.tellNow(Opened, "", members, now), now
 	case !i.open && i.last.Event == "" && !i.whole.IsZero() && !i.inDoubt(): // rule 14
 		return i.tellNow(Closed, Equal, nil, now), now

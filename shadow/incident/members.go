@@ -49,6 +49,8 @@ func (i *Incident) Members(cluster uint64, members []Member, quorum, clients boo
 	}
 }
 
+const wasReplaced, leftTheCluster = " was replaced", " left the cluster"
+
 // strike whoever is a member no more from all sides (rule 11). That one who stood outside is replaced, or gone, is how
 // an operator mends a member.
 func (i *Incident) strike() {
@@ -56,9 +58,9 @@ func (i *Incident) strike() {
 		switch {
 		case o.id == 0 || slices.Contains(ids(i.members), o.id):
 		case slices.ContainsFunc(i.members, func(m Member) bool { return m.label() == o.Name }):
-			i.because = o.Name + " was replaced"
+			i.because = o.Name + wasReplaced
 		default:
-			i.because = o.Name + " left the cluster"
+			i.because = o.Name + leftTheCluster
 		}
 	}
 	for _, d := range slices.Clone(i.held) {

@@ -47,13 +47,19 @@ func (i *Incident) message(event, reason string, members []Outsider) string {
 	if reason == Left {
 		return text + i.because + "."
 	}
+	if event == Closed && len(i.voters) < i.hadVoters { // nobody is to go to bed in the middle of a repair
+		return text + fmt.Sprintf(" holds the same on all members again, but has %d of its %d voters: "+
+			"parallax diagnose has the next step.", len(i.voters), i.hadVoters)
+	}
 	text += " is "
 	switch {
 	case event == Closed && i.opened.IsZero():
 		return text + "whole: all members were found equal."
 	case event == Closed:
 		text += "whole again, after " + lasted(i.closed.Sub(i.began))
-		if i.because != "" {
+		if name, left := strings.CutSuffix(i.because, leftTheCluster); left && i.hadVoters > 0 {
+			text += ": " + name + wasReplaced
+		} else if i.because != "" {
 			text += ": " + i.because
 		}
 		if len(i.absent) > 0 {
