@@ -183,7 +183,11 @@ func (f *Facts) unknown() (unknown []string) {
 	for _, d := range monitor.Rules {
 		// Who is alone has that as the reason for all rules, and it stands above.
 		if why := f.notEqual(d.Rule); why != nil && !f.proved(d.Rule) && !f.alone() {
-			unknown = append(unknown, string(d.Rule)+": "+strings.Join(why, "; "))
+			what := d.Compares
+			if d.Rule == monitor.RulePIN { // here all of them, and not only those that clients use
+				what = "keys"
+			}
+			unknown = append(unknown, what+": "+strings.Join(why, "; "))
 		}
 	}
 	for _, m := range f.asked() {

@@ -135,6 +135,9 @@ func (f *Facts) describe(x monitor.Finding) string {
 		groups = append(groups, f.names(g.Members...)+": "+g.Shows)
 	}
 	line := string(x.Rule)
+	if x.Rule == monitor.RulePIN {
+		line = "key"
+	}
 	if x.Subject != "" {
 		line += " " + x.Subject
 	}

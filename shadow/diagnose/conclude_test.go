@@ -121,7 +121,7 @@ var conclusions = []struct {
 				{Rule: "PIN", Subject: `"a" (value)`, Groups: sides(ids{1, 2}, ids{3})}}
 		}},
 	{name: "11651, masked: revisions equal, keys not", version: "3.4.7", verdict: Divergent, layer: Storage,
-		differs: ids{3}, because: `PIN "a" (value)`, fits: []int{11651, 12535, 17780, 18667},
+		differs: ids{3}, because: `key "a" (value)`, fits: []int{11651, 12535, 17780, 18667},
 		change: func(f *Facts) {
 			f.Found = []monitor.Finding{{Rule: "PIN", Subject: `"a" (value)`,
 				Groups: []monitor.Group{{Members: ids{1, 2}, Shows: "mod_revision 5"},
@@ -141,7 +141,7 @@ var conclusions = []struct {
 				Groups: []monitor.Group{{Members: ids{1}, Shows: "lists it"}, {Members: ids{2, 3}, Shows: "does not"}}}}
 		}},
 	{name: "without a quorum nobody proves revisions, and keys have others", version: "3.7.3", verdict: Divergent,
-		layer: Apply, because: `PIN "a" (mod_revision)`,
+		layer: Apply, because: `key "a" (mod_revision)`,
 		change: func(f *Facts) {
 			f.each(func(m *Member) { m.Leader = 0 })
 			f.Found = []monitor.Finding{{Rule: "PIN", Subject: `"a" (mod_revision)`, Shifted: true,

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
@@ -39,14 +40,14 @@ func OneWitness(v quorum.Voters, sides []quorum.Side, names func([]uint64) strin
 // NotKnown is since when it is known that members which agree did not copy each other. Of two it is enough that one
 // remembers.
 func NotKnown(agree string, started []time.Time) string {
-	why := "whether " + agree + " agree because one was sent the database of another"
+	why := "whether one of " + agree + " is only a copy of another"
 	if slices.SortFunc(started, time.Time.Compare); len(started) > 1 {
 		started = started[:len(started)-1]
 	}
 	if len(started) == 0 || started[0].IsZero() {
 		return why + ": their /metrics do not tell"
 	}
-	return why + " before " + started[len(started)-1].UTC().Format(time.RFC3339) + ": etcd forgets that at a restart"
+	return why + ": etcd remembers no copy from before " + started[len(started)-1].UTC().Format(time.RFC3339)
 }
 
 // copied are those lines of all that was found.
@@ -67,15 +68,22 @@ func (f *Facts) NotCopied() string {
 		if won < 0 {
 			continue
 		}
+		agree := slices.DeleteFunc(slices.Clone(x.Groups[won].Members), func(id member.ID) bool { // in all else, too
+			named := func(o monitor.Finding) bool { return slices.Contains(f.Differs(o), id) }
+			return slices.ContainsFunc(f.Found, named)
+		})
+		if len(agree) < 2 {
+			agree = x.Groups[won].Members
+		}
 		var started []time.Time
-		for _, id := range x.Groups[won].Members {
+		for _, id := range agree {
 			var at time.Time
 			if m := f.member(id); m != nil && m.Started != nil {
 				at = *m.Started
 			}
 			started = append(started, at)
 		}
-		return NotKnown(f.names(x.Groups[won].Members...), started)
+		return NotKnown(f.names(agree...), started)
 	}
 	return ""
 }

@@ -1,6 +1,7 @@
 package diagnose
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -134,12 +135,17 @@ func (r *recorder) differs(d compare.Difference) {
 	for _, side := range d.Sides {
 		last = max(last, written(side))
 	}
+	var values [][]byte // of the sides before
 	for _, side := range d.Sides {
 		one := monitor.Group{Members: as[member.ID](side.Members), Shows: Absent}
 		one.Newer = written(side) == last && !x.Shifted
 		if side.KV != nil {
 			kv := side.KV
 			one.Shows = fmt.Sprintf("mod_revision %d, version %d, %d bytes", kv.ModRevision, kv.Version, len(kv.Value))
+			if values != nil && !slices.ContainsFunc(values, func(v []byte) bool { return bytes.Equal(v, kv.Value) }) {
+				one.Shows = "another value, " + one.Shows
+			}
+			values = append(values, kv.Value)
 		}
 		x.Groups = append(x.Groups, one)
 	}

@@ -82,3 +82,26 @@ func TestNoPageWaitsForEverForAPlace(t *testing.T) {
 		}
 	})
 }
+
+func TestSidesThatLookAlike(t *testing.T) {
+	r := &recorder{}
+	r.Shown = func(key []byte, _ int64) string { return string(key) }
+	side := func(id uint64, value string) compare.Side {
+		return compare.Side{Members: []uint64{id}, KV: &compare.KV{Value: []byte(value)}}
+	}
+	r.differs(compare.Difference{Sides: []compare.Side{side(1, "right"), side(2, "wrong"), side(3, "right")}})
+	for i, g := range r.facts.Found[0].Groups {
+		if strings.HasPrefix(g.Shows, "another value") != (i == 1) {
+			t.Errorf("side %d shows %s", i, g.Shows)
+		}
+	}
+}
+
+func TestWhoDiffersElsewhereIsNoWitness(t *testing.T) {
+	f := Facts{Voters: ids{1, 2, 3, 4, 5}, Found: []monitor.Finding{
+		{Groups: sides(ids{1, 2, 3, 4}, ids{5})}, {Groups: sides(ids{1, 2, 3, 5}, ids{4})},
+	}}
+	if got := f.NotCopied(); !strings.Contains(got, "one of 1, 2, 3 is") {
+		t.Error(got)
+	}
+}

@@ -28,6 +28,22 @@ type Shell struct {
 func (f *Facts) Fill(l *List, sh Shell) {
 	next := &l.Next
 	next.Command, next.Controllers = f.Command(*next, sh), f.controllers(next.Kind, sh)
+	if next.Backup != "" {
+		var urls []string
+		for _, m := range f.Listed {
+			if m.Answers {
+				urls = append(urls, m.URL)
+			}
+		}
+		next.Backup = sh.Check(urls, backupFile)
+	}
+	if next.Kind == Ask && sh.Own == "" {
+		how := "runs systemctl disable --now etcd"
+		if sh.Static {
+			how = "takes etcd.yaml out of the kubelet's manifests"
+		}
+		next.Warning = "this " + how + ". So etcd stays off, also after a boot, until a later step starts it"
+	}
 	if sh.Own == Talos { // which has no shell
 		return
 	}
@@ -106,8 +122,8 @@ command -v parallax >/dev/null || no "parallax is not in the PATH of this machin
 			urls = []string{leader.URL}
 		}
 		return sh.Etcdctl(urls, "move-leader "+s.Member.String())
-	case Disarm:
-		return sh.Etcdctl(urls, "alarm disarm")
+	case Disarm: // etcdctl lists what it took off, which looks like a failure
+		return sh.Etcdctl(urls, "alarm disarm") + ` && echo "DONE: the alarms above are off now"`
 	case Remove:
 		return sh.Etcdctl(urls, "member remove "+s.Member.String())
 	case Add: // etcdctl goes on with variables for the new member, which look like work. The next step sets them
@@ -128,7 +144,7 @@ command -v parallax >/dev/null || no "parallax is not in the PATH of this machin
 	case Start:
 		return sh.script(s.Member, sh.start(s, f.starts(s.Member)+1))
 	case Prepare:
-		return sh.script(s.Member, []string{copyOf(s.Member, f.starts(s.Member)+1)})
+		return sh.script(s.Member, []string{copyOf(s.Member, f.starts(s.Member)+1), `echo "DONE: the copy is $COPY"`})
 	case Join:
 		return f.joins(s, sh)
 	case Whole:
@@ -214,10 +230,11 @@ const aside = `aside() {
 }`
 
 func (sh Shell) launch() string {
+	const done = "\n" + `echo "DONE: etcd is starting"`
 	if sh.Static {
-		return "test -e $K/manifests/etcd.yaml || mv $K/etcd.yaml $K/manifests"
+		return "test -e $K/manifests/etcd.yaml || mv $K/etcd.yaml $K/manifests" + done
 	}
-	return "systemctl enable etcd\nsystemctl start --no-block etcd"
+	return "systemctl enable etcd\nsystemctl start --no-block etcd" + done
 }
 
 // starts of a member that were done.

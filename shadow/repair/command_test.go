@@ -930,13 +930,14 @@ func TestAStartThatIsPrintedAhead(t *testing.T) {
 	defer damaged.Close()
 	h := newHost(t, false, id)
 	l := List{
-		Next:  Step{Kind: Stop, Member: 1, PeerURL: damaged.URL, Pauses: true},
+		Next:  Step{Kind: Stop, Member: 1, PeerURL: damaged.URL, Pauses: true, Choices: []Choice{{Stopped: "1"}}},
 		Later: []Step{{Kind: Start, Member: id, PeerURL: "https://10.0.0.3:2380"}},
 	}
 	new(Facts).Fill(&l, h.Shell)
 	start := l.Later[0].Command
 	text := l.Text("")
-	if !strings.Contains(text, "Only once 127.0.0.1 has said DONE") || !strings.Contains(text, start) {
+	if !strings.Contains(text, "Only once 127.0.0.1 has said DONE") || !strings.Contains(text, start) ||
+		strings.Contains(text, "--stopped") { // who asks again between the two scripts makes the pause longer
 		t.Error(text)
 	}
 	if said, done := h.paste(start); done || !strings.Contains(said, "NOT DONE: etcd may still run at 127.0.0.1:") {
@@ -944,12 +945,29 @@ func TestAStartThatIsPrintedAhead(t *testing.T) {
 	}
 	h.has("member")
 	damaged.Close()
-	if _, done := h.paste(start); !done || !strings.HasSuffix(h.read("told"), "start --no-block etcd\n") {
-		t.Error("it does not start")
+	if said, done := h.paste(start); !done || !strings.HasSuffix(h.read("told"), "start --no-block etcd\n") ||
+		!strings.HasPrefix(said, "DONE: ") {
+		t.Error("it does not start, or does not say so")
 	}
 	for _, peerURL := range []string{"unix://etcd:2380", "https://$(reboot):2380", "https://a'b:2380"} {
 		if line := refuses(peerURL); line != "" {
 			t.Error(line)
+		}
+	}
+}
+
+func TestNotesThatDependOnTheShell(t *testing.T) {
+	f := &Facts{Listed: []Member{{ID: 1, URL: "a", Answers: true}, {ID: 2, URL: "b"}, {ID: 3, URL: "c", Answers: true}}}
+	f.Memory.Out = []ID{3} // the backup may hold what it holds
+	sh := newHost(t, false, 2).Shell
+	sh.Check = func(urls []string, rest string) string { return "check " + strings.Join(urls, ",") + " " + rest }
+	for want, s := range map[string]Step{
+		"first: check a,c BACKUP.db\n":                    {Kind: Save, Backup: "parallax check"},
+		"Warning: this runs systemctl disable --now etcd": {Kind: Ask, Member: 2},
+	} {
+		l := List{Next: s}
+		if f.Fill(&l, sh); !strings.Contains(l.Text(""), want) {
+			t.Errorf("want %q:\n%s", want, l.Text(""))
 		}
 	}
 }

@@ -71,8 +71,11 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 	}
 	if asks && f.Doubt != "" &&
 		(l.Next.Kind == Save || l.Next.Kind == Stop) { // who has nothing that the others lack, nobody has to ask about
-		l.Next.Why += ". I cannot tell " + f.Doubt +
-			". If there is a backup, ask it first: parallax check. If not, go on: nothing is deleted"
+		l.Next.Why += ". I cannot tell " + f.Doubt
+		l.Next.Backup = "parallax check " + backupFile
+	}
+	if l.Next.Kind == Stop {
+		l.Next.Warning = f.bareQuorum(l.Next.Member)
 	}
 	l.Next.Choices = f.choices(l.Next)
 	l.Next.Back, l.Next.Disk = f.back(l.Next)
@@ -89,6 +92,7 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 	}
 	next := l.Next
 	next.Why, next.Also, next.Back, next.Choices = "", "", "", nil // which may name a key
+	next.Warning, next.Backup = "", ""
 	f.Memory.Due, f.Memory.Ahead = &next, nil
 	if start := l.ahead(); start != nil {
 		f.Memory.Ahead = &Step{Kind: Start, Member: start.Member, Name: start.Name, PeerURL: start.PeerURL}
@@ -102,6 +106,20 @@ func (f Facts) plan(rules []rule) (List, Memory, error) {
 		}
 	}
 	return l, f.Memory, nil
+}
+
+// backupFile stands for the path of a backup, which only people know.
+const backupFile = "BACKUP.db"
+
+// bareQuorum warns that no further member may fail once this one is stopped; "": one may, or it changes nothing.
+func (f *Facts) bareQuorum(stopped ID) string {
+	votes := func(m Member) bool { return !m.Learner && m.Answers }
+	left := count(f.Listed, func(m Member) bool { return votes(m) && m.ID != stopped })
+	voters := count(f.Listed, func(m Member) bool { return !m.Learner })
+	if left == count(f.Listed, votes) || !quorum.Is(left, voters) || quorum.Is(left-1, voters) {
+		return ""
+	}
+	return fmt.Sprintf("only %d of %d members run then. If one more fails, there is no quorum", left, voters)
 }
 
 // ahead is the start that ends a pause of writes, which the next step begins; nil: there is none. It is printed with

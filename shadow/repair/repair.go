@@ -162,6 +162,7 @@ type Step struct {
 	Name    string `json:"name,omitempty"`
 	PeerURL string `json:"peer_url,omitempty"` // its machine
 	Why     string `json:"rests_on"`
+	Warning string `json:"warning,omitempty"`      // what to know before anything is pasted
 	Also    string `json:"also,omitempty"`         // what to do beside it
 	Pauses  bool   `json:"writes_pause,omitempty"` // from here until the next step is done
 	// kubeadm's flags would refuse its start beside members that differ
@@ -172,6 +173,9 @@ type Step struct {
 	On      string   `json:"on,omitempty"`         // the host on which the command is to run; none: any
 	Command string   `json:"command,omitempty"`    // as a shell takes it
 	Choices []Choice `json:"choices,omitempty"`    // what to say with --keep
+
+	// Backup compares one with the members, where nobody can tell whether those that agree are copies.
+	Backup string `json:"check_backup,omitempty"`
 
 	// Controllers stops or starts those of Kubernetes, on each control-plane machine.
 	Controllers string `json:"controllers,omitempty"`
@@ -368,8 +372,8 @@ func (f *Facts) save() *Step {
 	}
 	s := about(Save, keeper, "it is kept")
 	s.Also = "if a member lives on this machine, keep it on another one, too. If there is no room, go on in another " +
-		"folder, with repair-*.json of this one. In Kubernetes, stop the controllers, which delete and evict by what " +
-		"they read: " +
+		"folder, with repair-*.json of this one"
+	s.Warning = "in Kubernetes, stop the controllers now, as they delete and evict by what they read: " +
 		"parallax runbook kubernetes"
 	if quorum.Is(count(f.Listed, f.leaves), count(f.Listed, func(m Member) bool { return !m.Learner })) {
 		s.Also = "until the others are removed, " + keeper.called() + " may copy them if it ends and starts again. " +
@@ -557,6 +561,8 @@ func (f *Facts) join() *Step {
 	}
 	m.Name = f.seat(m.PeerURL).Name
 	s := about(Join, m, "it is listed, and all others run and agree: whichever leads may be copied")
+	s.Warning = `until it votes, writes that reach it can fail, as with etcd 3.5: "rpc not supported for learner". ` +
+		"Do the next step soon"
 	if f.Memory.Joins == m.ID {
 		s.Also = "if you did this already, only wait: it is copying"
 	}
@@ -582,9 +588,7 @@ func (f *Facts) add() *Step {
 			listed := func(now Member) bool { return now.PeerURL == m.PeerURL }
 			if f.seat(m.PeerURL).Learner == learner && f.first(listed) == nil {
 				m.ID = 0
-				s := about(Add, &m, "it is missing, and all that are listed run and agree")
-				s.Also = "until it votes, clients that use its address get errors"
-				return s
+				return about(Add, &m, "it is missing, and all that are listed run and agree")
 			}
 		}
 	}

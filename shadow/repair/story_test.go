@@ -103,7 +103,7 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 	case "forgot":
 		var names []string
 		d.ScanArgs(t, "of", &names)
-		s.Doubt = "whether " + strings.Join(names, ", ") + " agree because one was sent the database of another"
+		s.Doubt = "whether one of " + strings.Join(names, ", ") + " is only a copy of another"
 	case "restarted":
 		var names []string
 		d.ScanArgs(t, "of", &names)

@@ -46,25 +46,25 @@ func (s Step) Text() string {
 	case Decide:
 		return "ask the owners of what differs which members are right, and name these with --keep"
 	case Save:
-		return "keep a snapshot of " + name
+		return "here: keep a snapshot of " + name
 	case Prepare:
 		return on + "copy the data of " + name + ", and do not start it"
 	case Lead:
-		return "let " + name + " lead"
+		return "here: let " + name + " lead"
 	case Stop:
 		return on + "stop " + name + ", and set its data aside"
 	case Start:
 		return on + "copy the data of " + name + ", and start it"
 	case Disarm:
-		return "take off etcd's alarm, so that clients can write again"
+		return "here: take off etcd's alarm, so that clients can write again"
 	case Remove:
-		return "remove " + name + " from the member list"
+		return "here: remove " + name + " from the member list"
 	case Add:
-		return "add " + name + " as a learner"
+		return "here: add " + name + " as a learner"
 	case Join:
 		return on + "start " + name + " without data"
 	case Vote:
-		return "compare all keys of " + name + ", and let it vote if they are equal"
+		return "here: compare all keys of " + name + ", and let it vote if they are equal"
 	case Restore:
 		return "restore the whole cluster: parallax runbook restore"
 	case Whole:
@@ -116,7 +116,17 @@ func (l *List) Text(again string) string {
 		line("done", s)
 	}
 	line("NOW", l.Next)
+	if l.Next.Pauses {
+		fmt.Fprintf(&b, "         Warning: WRITES PAUSE until step %d is done, as there is no quorum meanwhile. "+
+			"Open a shell on both machines first.\n", n+1)
+	}
+	if l.Next.Warning != "" {
+		fmt.Fprintf(&b, "         Warning: %s.\n", l.Next.Warning)
+	}
 	fmt.Fprintf(&b, "         Why: %s.\n", l.Next.Why)
+	if l.Next.Backup != "" {
+		fmt.Fprintf(&b, "         Without a backup, go on: nothing is deleted. With one, first: %s\n", l.Next.Backup)
+	}
 	if l.Next.Also != "" {
 		fmt.Fprintf(&b, "         Also: %s.\n", l.Next.Also)
 	}
@@ -126,9 +136,6 @@ func (l *List) Text(again string) string {
 	if l.Next.Disk > 0 {
 		fmt.Fprintf(&b, "         Room on that disk: %d MiB, and some more.\n", l.Next.Disk>>20+1)
 	}
-	if l.Next.Pauses {
-		b.WriteString("         Writes pause from here until the next step is done: have a shell on both machines.\n")
-	}
 	if l.Next.Command != "" {
 		fmt.Fprintf(&b, "\n%s\n\n", l.Next.Command)
 	}
@@ -136,6 +143,9 @@ func (l *List) Text(again string) string {
 		fmt.Fprintf(&b, "         For the controllers, on each control-plane machine:\n\n%s\n\n", l.Next.Controllers)
 	}
 	for _, c := range l.Next.Choices {
+		if len(l.Later) > 0 && l.Later[0].Command != "" { // writes pause: nothing stands between the two scripts
+			break
+		}
 		says := "--keep=" + strings.Join(c.Keep, ",")
 		if c.Stopped != "" {
 			says = "--stopped=" + c.Stopped

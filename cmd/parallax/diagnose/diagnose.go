@@ -44,7 +44,7 @@ func Command(system connect.System, stdout, stderr io.Writer) *cobra.Command {
 		Use:   "diagnose",
 		Short: "Look at a cluster for half a minute: do its members differ, where lies it, what to do",
 		Long: `Look at a cluster for half a minute, and print a page: who the members are, whether they differ,
-in which layer the damage lies, and the way back: one list for this cluster, with one next step that can be pasted
+what kind of damage it is, and the repair: one list for this cluster, with one next step that can be pasted
 as it stands.
 
 Run it again after each step, on the same machine and in the same folder: it ticks off what is done, and prints the

@@ -66,7 +66,8 @@ func TestPage(t *testing.T) {
 	for name, f := range map[string]diagnose.Facts{"divergent": found, "nothing-found": someFacts(false),
 		"inconclusive": down} {
 		t.Run(name, func(t *testing.T) {
-			got := formatReport(diagnose.NewReport(f, time.Date(2026, 11, 22, 3, 4, 5, 0, time.UTC), 22*time.Second))
+			began := time.Date(2026, 11, 22, 3, 4, 5, 0, time.UTC)
+			got := formatPage(nil, diagnose.NewReport(f, began, 22*time.Second))
 			file := filepath.Join("testdata", name+".txt")
 			if os.Getenv("PARALLAX_WRITE_GOLDEN") != "" {
 				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {

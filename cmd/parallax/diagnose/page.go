@@ -13,25 +13,27 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/repair"
 )
 
-// formatReport is a report as a person reads it in an incident: the conclusion first.
-func formatReport(r diagnose.Report) string {
+// formatReport is a report as a person reads it in an incident: the conclusion first. decided tells that a list
+// follows which says who is replaced.
+func formatReport(r diagnose.Report, decided bool) string {
 	var b strings.Builder
 	c, f := r.Conclusion, r.Facts
 	head := map[diagnose.Verdict]string{diagnose.Divergent: "DIVERGENT", diagnose.Inconclusive: "INCONCLUSIVE",
 		diagnose.Consistent: "NOTHING FOUND"}
 	fmt.Fprintf(&b, "%s: %s\n", head[c.Verdict], c.Summary)
-	switch {
-	case c.Verdict == diagnose.Divergent && len(c.Differs) > 0:
-		verb := "differs"
-		if len(c.Differs) > 1 {
-			verb = "differ"
+	if c.Verdict == diagnose.Divergent {
+		who := "No quorum is known to agree"
+		if len(c.Differs) > 0 {
+			verb := " differs"
+			if len(c.Differs) > 1 {
+				verb = " differ"
+			}
+			who = memberNames(f.Members, c.Differs...) + verb + " from a quorum that agrees"
+			if !decided {
+				who += "; that is not to say who is wrong"
+			}
 		}
-		fmt.Fprintf(&b, "Layer %s. %s %s from a quorum that agrees; that is not to say who is wrong.\n", c.Layer,
-			memberNames(f.Members, c.Differs...), verb)
-	case c.Verdict == diagnose.Divergent:
-		fmt.Fprintf(&b, "Layer %s. No quorum is known to agree, so nobody is named.\n", c.Layer)
-	case c.Layer != "":
-		fmt.Fprintf(&b, "Layer %s.\n", c.Layer)
+		fmt.Fprintf(&b, "%s. About this kind of damage: parallax runbook %s\n", who, c.Layer)
 	}
 	writeSection(&b, "WHY", c.Because)
 	writeSection(&b, "NEXT", c.Next)
@@ -123,7 +125,7 @@ func writeBugs(b *strings.Builder, r diagnose.Report) {
 	}
 	b.WriteString("\nKNOWN BUGS of these versions (github.com/etcd-io/etcd/issues/…)")
 	if r.Conclusion.Verdict == diagnose.Divergent {
-		b.WriteString(", * where one can have done what was found; mend first, then upgrade")
+		b.WriteString(". * may be the cause. Repair first, then upgrade")
 	}
 	b.WriteString("\n")
 	for _, bug := range r.Bugs {
@@ -155,7 +157,7 @@ func writeHashes(b *strings.Builder, r diagnose.Report) {
 
 // formatPage is the page of a report. Where those that run agree, it begins with the list: a member may be missing.
 func formatPage(list *repair.List, r diagnose.Report) string {
-	report := formatReport(r)
+	report := formatReport(r, list != nil && len(list.Replace) > 0)
 	if list == nil || r.Conclusion.Verdict == diagnose.Divergent {
 		return report
 	}
@@ -179,7 +181,7 @@ func (w *plan) text(again string) string {
 		return strings.Join(all, ", ")
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "\nTHE WAY BACK, remembered in %s since %s", cli.Plain(w.file.path),
+	fmt.Fprintf(&b, "\nTHE REPAIR, remembered in %s since %s", cli.Plain(w.file.path),
 		w.file.Began.Format(time.RFC3339))
 	b.WriteString("\nOne person leads, in one folder: others would not know what was decided here.")
 	if len(w.Replace) > 0 {

@@ -75,7 +75,7 @@ func (d *diagnosis) repairFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&d.dir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
 }
 
-// conclude prints the report, with the way back in place of its own next steps where there is one.
+// conclude prints the report, with the repair in place of its own next steps where there is one.
 // notResumed is why it is not known what was done.
 func (d *diagnosis) conclude(
 	ctx context.Context, stdout io.Writer, c *connect.Cluster, past *repairFile, notResumed error, r diagnose.Report,
@@ -281,7 +281,7 @@ func (i *repairFile) looksLonger() bool {
 	return i != nil && i.Memory.Due != nil && i.Memory.Due.Kind == repair.Look
 }
 
-// plan is the way back from members that differ, as it is shown.
+// plan is the repair of members that differ, as it is shown.
 type plan struct {
 	*repair.List
 	file *repairFile
@@ -354,7 +354,7 @@ func repairFacts(c *connect.Cluster, r *diagnose.Report) repair.Facts {
 	return f
 }
 
-// repair is the way back: where members differ, one began a cluster of its own, or a repair is under way; nil: there is
+// repair is the plan where members differ, one began a cluster of its own, or a repair is under way; nil: there is
 // none.
 func (d *diagnosis) repair(ctx context.Context, c *connect.Cluster, i *repairFile, r *diagnose.Report) (*plan, error) {
 	if r.Facts.Interrupted {

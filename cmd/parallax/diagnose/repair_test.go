@@ -35,8 +35,9 @@ func TestRepairIsOfOneIncident(t *testing.T) {
 	}
 	out, err := runDiagnose(t, args...)
 	if clitest.ExitCode(err) != 1 || len(files()) != 1 ||
-		!strings.Contains(out, "THE WAY BACK, remembered in "+files()[0]+" since ") ||
-		strings.Contains(out, "\nNEXT\n") || strings.Count(out, " NOW ") != 1 {
+		!strings.Contains(out, "THE REPAIR, remembered in "+files()[0]+" since ") ||
+		strings.Contains(out, "\nNEXT\n") || strings.Count(out, " NOW ") != 1 ||
+		strings.Contains(out, "; replace ") && strings.Contains(out, "who is wrong") {
 		t.Fatalf("%v, %v\n%s", err, files(), out)
 	}
 	before := time.Now().Add(-repairExpiry - time.Minute)
@@ -44,7 +45,7 @@ func TestRepairIsOfOneIncident(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, err = runDiagnose(t, args...)
-	if clitest.ExitCode(err) != 1 || strings.Contains(out, "THE WAY BACK") ||
+	if clitest.ExitCode(err) != 1 || strings.Contains(out, "THE REPAIR, ") ||
 		!strings.Contains(out, "\nNEXT\n  - "+files()[0]+" holds a repair of ") {
 		t.Errorf("a day later: %v\n%s", err, out)
 	}
@@ -112,7 +113,7 @@ func TestARepairOfAClusterThatWasBuiltAnew(t *testing.T) {
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
 	index(900)
-	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 || !strings.Contains(out, "THE WAY BACK") {
+	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 || !strings.Contains(out, "THE REPAIR, ") {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	index(20)

@@ -355,16 +355,14 @@ func (f *Folder) Summarize(stdout io.Writer, began time.Time, interrupted bool) 
 	var code error
 	if without != nil {
 		code = cli.ExitError{Code: cli.ExitInconclusive}
-		why, are := "", "is"
+		why, are, next := "", "is", "Start no member for it: a repair may go on without. Ask parallax diagnose"
 		if interrupted {
-			why = "interrupted, "
+			why, next = "interrupted, ", "The same command goes on where this one ended. "+next
 		}
 		if len(without) > 1 {
 			are = "are"
 		}
-		fmt.Fprintf(&b, "INCOMPLETE: %s%s %s missing. The same command goes on where this one ended. "+
-			"Start no member for it: parallax diagnose says what is next\n", why,
-			strings.Join(without, ", "), are)
+		fmt.Fprintf(&b, "INCOMPLETE: %s%s %s missing. %s\n", why, strings.Join(without, ", "), are, next)
 	}
 	if _, err := io.WriteString(stdout, b.String()); err != nil {
 		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
