@@ -102,8 +102,8 @@ track-record: ## real bugs with real etcd members: each named, each control sile
 	cd e2e && $(GO) build -o bin/track-record ./trackrecord && exec bin/track-record $(if $(ROUNDS),-rounds $(ROUNDS)) $(if $(ONLY),-only $(ONLY))
 
 .PHONY: repair
-repair: ## damaged clusters of real members, led home by nothing but what parallax diagnose prints (an hour; ONLY=3.7.3)
-	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=2 -v -run 'TestRepair/cases/$(ONLY)' -args -all
+repair: ## damaged clusters of real members, led home by nothing but what parallax diagnose prints (half an hour; ONLY=3.7.3)
+	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=5 -v -run 'TestRepair/cases/$(ONLY)' -args -all
 
 # PICKED are the choices that healthy chaos and storms take. RESUME=1 goes on with the latest run, which was interrupted, and its choices.
 PICKED := $(if $(ETCD),-etcd $(ETCD)) $(if $(SEED),-seed $(SEED)) $(if $(RESUME),-resume)

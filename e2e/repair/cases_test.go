@@ -21,7 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 )
 
-var all = flag.Bool("all", false, "run all cases, on all versions: an hour of two cores")
+var all = flag.Bool("all", false, "run all cases, on all versions: half an hour of two cores")
 
 // ending is the sentence with which a repair ends that does not make the cluster whole. These are all there are.
 type ending string
