@@ -21,6 +21,7 @@
 //     quorum, all members of its sides have to.
 //  8. A gap between revisions ends when its members show one revision after one log index; equal numbers are no proof.
 //     Leases and lists end when found equal twice.
+//     Who has to be among them is as in rule 7.
 //  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases
 //     ended.
 //  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was
@@ -309,13 +310,18 @@ func (i *Incident) take(d *difference, scrubbed *compare.Range) {
 // and why, if that is known.
 func (i *Incident) equalKey(d *difference, members []uint64, agreed bool, revision int64,
 	at time.Time, because string) {
-	have := d.members()
-	if majority := d.quorum(i.voters); majority != nil && agreed { // who is away, and stood there, does not differ
-		have = without(have, majority.members)
-	}
-	if revision >= d.seen && !at.Before(d.at) && containsAll(members, have) {
+	if revision >= d.seen && !at.Before(d.at) && containsAll(members, i.toBeEqual(d, agreed)) {
 		i.drop(d, at, because)
 	}
+}
+
+// toBeEqual are the members that have to be among those found alike, so that a difference is over. If these are a
+// quorum, it takes none that stood with the quorum: such a one is away, and does not differ.
+func (i *Incident) toBeEqual(d *difference, agreed bool) []uint64 {
+	if majority := d.quorum(i.voters); majority != nil && agreed {
+		return without(d.members(), majority.members)
+	}
+	return d.members()
 }
 
 // Revision takes in which revision a member showed in an answer to a question that was asked at a time. Where all
@@ -367,6 +373,10 @@ func (i *Incident) Proved(f monitor.Finding, at time.Time) {
 // Of revisions that is: at one after one log index (rule 8).
 func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at time.Time) {
 	i.mu.Lock()
+	all := containsAll(members, ids(i.members))
+	i.mu.Unlock()
+	agreed := !all && i.isQuorum(members)
+	i.mu.Lock()
 	defer i.mu.Unlock()
 	again := func(equal *time.Time) bool { // rule 8
 		once := !equal.IsZero() && at.After(*equal) || rule == monitor.RuleREV
@@ -375,14 +385,15 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 	}
 	for _, d := range slices.Clone(i.held) {
 		if d.rule == rule && (name == "" || name == d.name) && at.After(d.at) &&
-			containsAll(members, d.members()) && again(&d.equal) {
+			containsAll(members, i.toBeEqual(d, agreed)) && again(&d.equal) {
 			i.drop(d, at, "")
 			i.driftEnded(rule, at)
 		}
 	}
 	for p, u := range i.unnamed {
 		if name == "" && p.what == WhatOf(rule) && at.After(u.at) &&
-			containsAll(members, i.concerned(p.member)) && again(&u.equal) {
+			(containsAll(members, i.concerned(p.member)) || agreed && slices.Contains(members, p.member)) &&
+			again(&u.equal) {
 			delete(i.unnamed, p)
 			i.awaited = later(i.awaited, at)
 			i.driftEnded(rule, at)

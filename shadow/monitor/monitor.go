@@ -296,10 +296,32 @@ func (p *Monitor) conclude(rule Rule, found []Finding, comparable int) {
 // agree tells the log that members are equal in something, where it waits for that.
 func (p *Monitor) agree(rule Rule, equal func(subject string, members []uint64) bool) {
 	for subject, members := range p.Findings.Subjects(rule) {
-		if len(members) > 0 && equal(subject, members) {
-			p.Findings.Agreed(rule, subject, members, time.Now())
+		alike := mostAlike(members, func(some []uint64) bool { return equal(subject, some) })
+		if len(alike) > 0 {
+			p.Findings.Agreed(rule, subject, alike, time.Now())
 		}
 	}
+}
+
+// mostAlike are as many of these members as are equal: all, or else at least two. Another one may be away, or lag for
+// good. Whether they are enough is for the incident to say.
+func mostAlike(members []uint64, equal func([]uint64) bool) (most []uint64) {
+	members = slices.Compact(slices.Sorted(slices.Values(members)))
+	if len(members) > 0 && equal(members) {
+		return members
+	}
+	for i, first := range members {
+		some := []uint64{first}
+		for _, id := range members[i+1:] {
+			if more := append(slices.Clone(some), id); equal(more) {
+				some = more
+			}
+		}
+		if len(some) > max(1, len(most)) {
+			most = some
+		}
+	}
+	return most
 }
 
 // judged ends a round of a rule with what it has proved.

@@ -447,12 +447,11 @@ func (p *Monitor) confirm(ctx context.Context, snap *member.Snapshot) (found []F
 
 // agreeRevisions tells the log which members are equal by revision, where something of REV waits for it.
 func (p *Monitor) agreeRevisions(snap *member.Snapshot) {
-	since := time.Now().Add(-fresh)
-	for subject, members := range p.Findings.Subjects(RuleREV) {
-		slices.Sort(members)
-		members = slices.Compact(members)
-		oldest, equal := time.Now(), len(members) > 0
+	since := time.Now().Add(-time.Minute) // a member that lags comes to an entry long after the others
+	equalSince := func(members []uint64) (oldest time.Time, equal bool) {
 		p.mu.Lock()
+		defer p.mu.Unlock()
+		oldest, equal = time.Now(), true
 		for i, id := range members {
 			for _, other := range members[:i] {
 				at, same := p.points.same(id, other, since)
@@ -463,9 +462,18 @@ func (p *Monitor) agreeRevisions(snap *member.Snapshot) {
 			}
 			equal = equal && p.current(snap, id)
 		}
-		p.mu.Unlock()
-		if equal {
-			p.Findings.Agreed(RuleREV, subject, members, oldest)
+		return oldest, equal
+	}
+	for subject, members := range p.Findings.Subjects(RuleREV) {
+		// At first those that were seen a moment ago: the others may have been equal before the last proof only.
+		for _, age := range []time.Duration{fresh, time.Since(since)} {
+			alike := mostAlike(members, func(some []uint64) bool {
+				oldest, equal := equalSince(some)
+				return equal && time.Since(oldest) <= age
+			})
+			if oldest, equal := equalSince(alike); equal && len(alike) > 0 {
+				p.Findings.Agreed(RuleREV, subject, alike, oldest)
+			}
 		}
 	}
 }

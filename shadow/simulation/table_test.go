@@ -76,8 +76,9 @@ func TestNobodyWaitsForAMember(t *testing.T) {
 
 // When all is mended, the incident closes, whatever another member does (T31), unless that one differs itself.
 func TestNoMemberKeepsAnIncidentOpen(t *testing.T) {
-	for _, burden := range burdens {
-		t.Run(burden.name, func(t *testing.T) {
+	for i := range 2 * len(burdens) {
+		burden, damage := burdens[i/2], []string{"a record changed", "an entry skipped"}[i%2]
+		t.Run(damage+"/"+burden.name, func(t *testing.T) {
 			simulate(t, *seedFlag, 5, func(w *world) {
 				c, all := w.client(0), w.cluster.Members()
 				for i := range 2000 {
@@ -92,7 +93,7 @@ func TestNoMemberKeepsAnIncidentOpen(t *testing.T) {
 					}
 				})
 				time.Sleep(time.Minute)
-				w.plant("a record changed", all[3])
+				w.plant(damage, all[3])
 				if err := w.names("", all[3], 2*time.Minute); err != nil {
 					t.Error(err)
 				}
