@@ -313,6 +313,7 @@ func (i *Incident) hold(d *difference) {
 
 // drop what differs no more. That members left who differed in it is the reason already, see strike.
 func (i *Incident) drop(d *difference, at time.Time, because string) {
+	i.noteSides(d) // only now: a later proof may have found a quorum
 	if len(d.sides) > 1 {
 		i.because = because
 	}

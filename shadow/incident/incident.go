@@ -295,7 +295,6 @@ func (i *Incident) take(d *difference, scrubbed *compare.Range) {
 	if d.quorum(i.voters) != nil {
 		d.agreed = d.at
 	}
-	i.noteSides(d)
 	switch known := i.find(d.subject); {
 	case known != nil:
 		i.proveAgain(known, d)

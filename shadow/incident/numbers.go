@@ -298,7 +298,7 @@ func (i *Incident) NeedsScrub() bool {
 	return i.open && len(i.held)+len(i.unnamed) == 0 && !i.mended.After(i.proved)
 }
 
-// noteSides notes all members of a difference in which nobody can be named: any of them may be the one that differs.
+// noteSides notes all members of a difference in which nobody could be named: any of them may be the one that differs.
 func (i *Incident) noteSides(d *difference) {
 	if len(d.sides) > 1 && d.quorum(i.voters) == nil {
 		for _, id := range d.members() {

@@ -35,6 +35,10 @@ func drawKeys(t *rapid.T) []string {
 
 // plant differences into the members' stores, and return the keys.
 func plant(t *rapid.T, b *bench, all []*mvccpb.KeyValue) []string {
+	for _, s := range b.stores {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+	}
 	differ := map[string]bool{}
 	for range rapid.IntRange(0, 5).Draw(t, "differences") {
 		s := b.stores[rapid.IntRange(0, 2).Draw(t, "member")]
@@ -88,6 +92,7 @@ func (b *bench) upset(rt *rapid.T, t *testing.T) (restarts bool, end func()) {
 	var n atomic.Int64
 	for i, s := range b.stores {
 		b.cluster.Members[i].Change(func(m *membertest.Member) { m.Revision = 100 })
+		s.mu.Lock() // a read of the check before may still be under way
 		s.before = func(*pb.RangeRequest) error {
 			if n.Add(1) == at {
 				switch what {
@@ -102,6 +107,7 @@ func (b *bench) upset(rt *rapid.T, t *testing.T) (restarts bool, end func()) {
 			}
 			return nil
 		}
+		s.mu.Unlock()
 	}
 	return what == "restart", func() {
 		if what == "restart" && n.Load() >= at { // its read may have ended before this is told
@@ -153,9 +159,6 @@ func TestExactlyTheDifferencesAreFound(t *testing.T) {
 			}
 			want, b.differing = slices.DeleteFunc(want, within), slices.DeleteFunc(b.differing, within)
 			maps.DeleteFunc(seen, func(key string, _ bool) bool { return within(key) })
-			for _, s := range b.stores {
-				s.kvs = slices.DeleteFunc(s.kvs, func(kv *mvccpb.KeyValue) bool { return within(string(kv.Key)) })
-			}
 		}
 		if got := b.differing; !slices.Equal(got, want) || r.GapCount == 0 && r.Differing != int64(len(want)) {
 			rt.Errorf("found %q, want %q", got, want)

@@ -31,6 +31,7 @@ type planting struct {
 	minorities [][]string
 	outcome    string // named, or why not
 	after      time.Duration
+	waits      bool     // its end does, for a member that cannot be compared
 	said       string   // last of it, until it was named
 	wrong      []string // what must not have been said
 	world      *world
@@ -265,6 +266,13 @@ func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 		for repaired := time.Now(); len(w.incident.Now(time.Now()).Members) > 0; time.Sleep(time.Second) {
 			p.check(newFinding(w.incident.Now(time.Now())), w.keys())
 			if time.Since(repaired) > 10*time.Minute {
+				// The other member stood on a side, where nobody could be named, and is never seen at an entry of
+				// theirs.
+				if open := w.incident.Now(time.Now()).Members; burden != nil && len(open) == 1 && open[0].Name == "" &&
+					open[0].RevisionGap != 0 && !burdened.answers() {
+					p.waits = true
+					break
+				}
 				p.outcome = notEnded
 				p.wrong = append(p.wrong, "still open: "+w.incident.Now(time.Now()).Message)
 				break
@@ -300,6 +308,9 @@ func plantAll(t *testing.T, usual time.Duration, burden func(*Member)) {
 		p := plant(t, seed, burden)
 		sum.add(p.world)
 		count[p.outcome]++
+		if p.waits {
+			count["of these, open for the other member"]++
+		}
 		if p.outcome == named {
 			after = append(after, p.after)
 		}
