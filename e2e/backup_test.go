@@ -188,6 +188,12 @@ func TestFilesBesideKeys(t *testing.T) {
 		_, err = client.AuthEnable(t.Context())
 	}
 	if err == nil {
+		for _, m := range c.Members {
+			harness.Eventually(t, m.Name+" to ask for a user", func() bool {
+				_, err := m.Client().Get(t.Context(), "/lost", clientv3.WithSerializable())
+				return err != nil
+			})
+		}
 		err = c.StopAll()
 	}
 	if err != nil {

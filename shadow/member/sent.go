@@ -66,7 +66,7 @@ func (p *Snapshot) Votes() quorum.Voters {
 }
 
 // SnapshotsSent tells which members were sent the database of another one, as far as their processes remember, or this
-// one does; and of whom that is not known yet. It takes a second at most.
+// one does; and of whom that is not known yet. It takes two seconds at most.
 func (s *Set) SnapshotsSent() (all []quorum.Copy, unsure []uint64) {
 	c := &s.sent
 	c.mu.Lock()
@@ -201,7 +201,9 @@ func (s *Set) count(current func(id uint64) bool) {
 					}
 					now.at = c.asked
 				}
-				// What was sent is not newer than what they hold afterwards.
+				// What was sent is not newer than what they hold afterwards. A slow member needs a second for each.
+				ctx, cancel := context.WithTimeout(context.Background(), s.aSecond())
+				defer cancel()
 				if status, err := pb.NewMaintenanceClient(l.conn).Status(ctx, &pb.StatusRequest{}); err == nil {
 					answers[i] = answer{st.member, now, status.GetHeader().GetRevision()}
 				}
