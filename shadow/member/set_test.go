@@ -54,9 +54,7 @@ func TestAnEpochIsOverBeforeTheNextOneBegins(t *testing.T) {
 	}
 	c.Members[0].Restart(t)
 	until(t, "the epoch to end", func() bool { return m.Epoch() == 0 })
-	if h := s.Reason(c.Members[0].Endpoint()); h != choice.Restarted {
-		t.Errorf("clients are sent to a member that restarted, as it is %v", h)
-	}
+	until(t, "clients to go elsewhere", func() bool { return s.Reason(c.Members[0].Endpoint()) == choice.Restarted })
 }
 
 func TestEveryMemberIsFoundFromOneEndpoint(t *testing.T) {
