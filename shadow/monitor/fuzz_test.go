@@ -21,6 +21,7 @@ func FuzzStatus(f *testing.F) {
 	}
 	f.Add(status(7, 9, 9), status(8, 10, 10), status(1<<62, 0, 1), status(-1, 1<<63, 0))
 	f.Add(status(3, 3, 3), status(2, 3, 3), []byte{}, status(9, 9, 9))
+	f.Add(status(3, 9, 9), status(4, 10, 10), status(3, 10, 10), status(3, 10, 10)) // which may be told apart
 	f.Fuzz(func(t *testing.T, a, b, c, d []byte) {
 		var course []*pb.StatusResponse
 		for _, one := range [][]byte{a, b, c, d} {
@@ -31,7 +32,7 @@ func FuzzStatus(f *testing.F) {
 			course = append(course, s)
 		}
 		for _, alike := range []bool{true, false} {
-			p := &Monitor{}
+			p := &Monitor{Findings: &findings{}}
 			p.prepare()
 			see := func(id uint64, s *pb.StatusResponse) {
 				p.see(statusOf(id, member.Response[*pb.StatusResponse]{Body: s, Epoch: 1}), nil, time.Now())
