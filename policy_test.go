@@ -85,7 +85,7 @@ var arrows = map[string][]string{
 	"shadow/incident":          {"shadow/compare", "shadow/monitor", "shadow/quorum"},
 	"shadow/member":            {"config/endpoint", "config/secretfile", "shadow/choice", "shadow/quorum"},
 	"shadow/quorum":            nil,
-	"shadow/repair":            {"shadow/quorum"},
+	"shadow/repair":            {"shadow/member", "shadow/quorum"},
 	"shadow/member/membertest": {"config/endpoint", "internal/testkit"},
 	"shadow/simulation":        nil,
 	"shadow/snapshot":          {"shadow/compare"},

@@ -133,6 +133,13 @@ func (i ID) String() string { return FormatID(uint64(i)) }
 // MarshalText writes hex.
 func (i ID) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
 
+// UnmarshalText reads it.
+func (i *ID) UnmarshalText(text []byte) error {
+	n, err := strconv.ParseUint(string(text), 16, 64)
+	*i = ID(n)
+	return err
+}
+
 // Run probes and discovers until ctx ends. It is independent of the shadow's
 // queues and budgets (GUARANTEE G2): the proxy orders its endpoints by it.
 func (s *Set) Run(ctx context.Context) error {

@@ -14,23 +14,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
-// ID of a member; JSON has it in hex, as etcdctl prints it.
-type ID uint64
-
-func (i ID) String() string { return strconv.FormatUint(uint64(i), 16) }
-
-// MarshalText writes hex.
-func (i ID) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
-
-// UnmarshalText reads it.
-func (i *ID) UnmarshalText(text []byte) error {
-	n, err := strconv.ParseUint(string(text), 16, 64)
-	*i = ID(n)
-	return err
-}
+// ID of a member.
+type ID = member.ID
 
 // Member of the cluster.
 type Member struct {

@@ -167,7 +167,7 @@ func formatPage(list *repair.List, r diagnose.Report) string {
 
 // text is the end of the page.
 func (w *plan) text(again string) string {
-	names := func(ids []repair.ID) string {
+	names := func(ids []member.ID) string {
 		var all []string
 		for _, id := range ids {
 			name := id.String()

@@ -39,7 +39,7 @@ import (
 // repairFile is a repair that is under way, as a file beside the evidence keeps it. It holds no key and no value.
 type repairFile struct {
 	Schema    string        `json:"schema"`
-	ClusterID repair.ID     `json:"cluster_id"`
+	ClusterID member.ID     `json:"cluster_id"`
 	Began     time.Time     `json:"began"`
 	Asked     []string      `json:"endpoints"`  // by which the cluster was found
 	RaftIndex uint64        `json:"raft_index"` // that was committed: no later leader lacks it
@@ -138,9 +138,9 @@ func (d *diagnosis) concludeSilent(
 	r := diagnose.Report{Schema: diagnose.Schema, Began: f.Now.UTC(), Conclusion: diagnose.Conclusion{
 		Verdict: diagnose.Inconclusive, Summary: "no member answers", Because: strings.Split(string(why), "\n  "),
 	}}
-	r.Facts.ClusterID = member.ID(past.ClusterID)
+	r.Facts.ClusterID = past.ClusterID
 	for i, m := range f.Listed {
-		known := diagnose.Member{ID: member.ID(m.ID), Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
+		known := diagnose.Member{ID: m.ID, Name: m.Name, URL: m.URL, NotAsked: "it does not answer"}
 		if f.Listed[i].Waits = d.Listens(ctx, m.URL); f.Listed[i].Waits {
 			known.NotAsked = "etcd runs there, and answers once a member leads"
 		}
@@ -269,7 +269,7 @@ func (d *diagnosis) leadElsewhere(ctx context.Context, i *repairFile) bool {
 	}
 	defer c.Close()
 	now := c.Snapshot()
-	return repair.ID(now.Cluster) != i.ClusterID && !slices.ContainsFunc(now.List(), func(m *pb.Member) bool {
+	return member.ID(now.Cluster) != i.ClusterID && !slices.ContainsFunc(now.List(), func(m *pb.Member) bool {
 		return slices.ContainsFunc(i.Memory.Members, func(k repair.Member) bool {
 			return len(m.GetPeerURLs()) > 0 && k.PeerURL == strings.Join(m.GetPeerURLs(), ",")
 		})
@@ -310,23 +310,23 @@ func repairFacts(c *connect.Cluster, r *diagnose.Report) repair.Facts {
 	}
 	for _, l := range c.Snapshot().List() {
 		m := repair.Member{
-			ID: repair.ID(l.GetID()), Name: l.GetName(), Learner: l.GetIsLearner(),
+			ID: member.ID(l.GetID()), Name: l.GetName(), Learner: l.GetIsLearner(),
 			PeerURL: strings.Join(l.GetPeerURLs(), ","),
 		}
 		if urls := l.GetClientURLs(); len(urls) > 0 {
 			m.URL = urls[0]
 		}
 		for _, known := range r.Facts.Members {
-			if repair.ID(known.ID) == m.ID {
+			if known.ID == m.ID {
 				m.URL, m.Answers, m.Size = cmp.Or(known.URL, m.URL), known.NotAsked == "", known.DBSize
 				if known.Started != nil {
 					m.Started = *known.Started
 				}
 			}
-			m.Leads = m.Leads || known.NotAsked == "" && repair.ID(known.Leader) == m.ID
+			m.Leads = m.Leads || known.NotAsked == "" && known.Leader == m.ID
 		}
-		keys, id := r.Facts.Keys, member.ID(m.ID)
-		if slices.Contains(keys.LostWhom, id) || m.Answers && slices.Contains(keys.Without, id) {
+		keys := r.Facts.Keys
+		if slices.Contains(keys.LostWhom, m.ID) || m.Answers && slices.Contains(keys.Without, m.ID) {
 			f.All, f.Unread = false, append(f.Unread, m.ID)
 		}
 		f.Listed = append(f.Listed, m)
@@ -340,13 +340,9 @@ func repairFacts(c *connect.Cluster, r *diagnose.Report) repair.Facts {
 		}
 		d := repair.Difference{What: cmp.Or(kubernetesName(x.Subject), "revisions")}
 		for _, g := range x.Groups {
-			var side []repair.ID
-			for _, id := range g.Members {
-				side = append(side, repair.ID(id))
-			}
-			d.Sides = append(d.Sides, side)
+			d.Sides = append(d.Sides, slices.Clone(g.Members))
 			if g.Newer {
-				d.Has = append(d.Has, side...)
+				d.Has = append(d.Has, g.Members...)
 			}
 		}
 		f.Differ = append(f.Differ, d)
@@ -364,8 +360,8 @@ func (d *diagnosis) repair(ctx context.Context, c *connect.Cluster, i *repairFil
 		return nil, fmt.Errorf("the members that were asked first are of cluster %s, and the others of %x: run this "+
 			"again", r.Facts.ClusterID, now)
 	}
-	if i == nil || i.ClusterID != repair.ID(r.Facts.ClusterID) {
-		i = &repairFile{Schema: repairSchema, ClusterID: repair.ID(r.Facts.ClusterID), Began: r.Began}
+	if i == nil || i.ClusterID != r.Facts.ClusterID {
+		i = &repairFile{Schema: repairSchema, ClusterID: r.Facts.ClusterID, Began: r.Began}
 		for _, e := range d.Seeds {
 			i.Asked = append(i.Asked, e.String())
 		}
@@ -433,7 +429,7 @@ func (d *diagnosis) plan(c *connect.Cluster, i *repairFile, f repair.Facts) (_ *
 		return nil, err
 	}
 	for _, word := range d.stopped {
-		var id repair.ID
+		var id member.ID
 		if err := id.UnmarshalText([]byte(word)); err != nil {
 			return nil, cli.Usage("--stopped: %s is no id, as diagnose prints it", endpoint.Quote(word))
 		}
@@ -467,7 +463,7 @@ func hasSnapshot(dir string, f repair.Facts) bool {
 }
 
 // kept are the members of --keep, by name or id.
-func (d *diagnosis) kept(listed []repair.Member) (ids []repair.ID, err error) {
+func (d *diagnosis) kept(listed []repair.Member) (ids []member.ID, err error) {
 	for _, word := range d.keep {
 		is := func(m repair.Member) bool { return m.Name == word || m.ID.String() == word }
 		i := slices.IndexFunc(listed, is)
@@ -510,7 +506,7 @@ func (d *diagnosis) alone(ctx context.Context, c *connect.Cluster, f repair.Fact
 					"or a reset of one member. Nobody but you can tell which of the two goes on: "+
 					"parallax runbook membership", m.URL)
 			}
-			m.ID, m.Name = repair.ID(one.GetID()), one.GetName()
+			m.ID, m.Name = member.ID(one.GetID()), one.GetName()
 			mu.Lock()
 			defer mu.Unlock()
 			all = append(all, m)

@@ -79,7 +79,7 @@ type operator struct {
 	told  []string
 }
 
-func (o *operator) member(id repair.ID) *simulation.Member {
+func (o *operator) member(id member.ID) *simulation.Member {
 	for _, m := range o.Members() {
 		if m.ID == uint64(id) {
 			return m
