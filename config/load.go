@@ -198,19 +198,19 @@ func (l *loader) readFile(path string) {
 	seen := map[string]bool{}
 	for i := 0; i+1 < len(document.Content[0].Content); i += 2 {
 		key, value := document.Content[0].Content[i], document.Content[0].Content[i+1]
-		place, o := fmt.Sprintf("%s:%d", path, key.Line), l.options.Lookup(key.Value)
+		where, o := fmt.Sprintf("%s:%d", path, key.Line), l.options.Lookup(key.Value)
 		switch {
-		case l.isRemoved(place+": "+key.Value, key.Value, textOf(value)):
+		case l.isRemoved(where+": "+key.Value, key.Value, textOf(value)):
 		case o == nil:
-			l.typo(place, key.Value, fmt.Errorf("%s is no option%s", endpoint.Quote(key.Value),
+			l.typo(where, key.Value, fmt.Errorf("%s is no option%s", endpoint.Quote(key.Value),
 				l.suggestion(key.Value, strings.Clone)))
 		case o.Name == fileOption:
-			l.problem(place, errors.New(fileOption+" cannot stand in the file: remove it"))
+			l.problem(where, errors.New(fileOption+" cannot stand in the file: remove it"))
 		case seen[o.Name]:
-			l.problem(place, errors.New(o.Name+" is there twice: remove one"))
+			l.problem(where, errors.New(o.Name+" is there twice: remove one"))
 		default:
 			seen[o.Name] = true
-			l.set(place+": "+o.Name, o, setNode(o.Value, value))
+			l.set(where+": "+o.Name, o, setNode(o.Value, value))
 		}
 	}
 }
@@ -270,26 +270,26 @@ func textOf(node *yaml.Node) string {
 }
 
 // set notes that a source has set an option, or what was wrong with it.
-func (l *loader) set(place string, o *pflag.Flag, err error) {
+func (l *loader) set(where string, o *pflag.Flag, err error) {
 	o.Changed = true
 	if err != nil {
-		l.bad[o.Name] = fmt.Errorf("%s: %w", place, err)
-		l.problem(place, err)
+		l.bad[o.Name] = fmt.Errorf("%s: %w", where, err)
+		l.problem(where, err)
 	}
 }
 
 // typo is a name that is no option's: nothing is known of the option that was meant.
-func (l *loader) typo(place, name string, err error) {
+func (l *loader) typo(where, name string, err error) {
 	if option := Nearest(name, l.options); option != "" {
-		l.bad[option] = fmt.Errorf("%s: %w", place, err)
+		l.bad[option] = fmt.Errorf("%s: %w", where, err)
 	}
-	l.problem(place, err)
+	l.problem(where, err)
 }
 
 // problem takes an error, or several that were joined.
-func (l *loader) problem(place string, err error) {
+func (l *loader) problem(where string, err error) {
 	for line := range strings.SplitSeq(err.Error(), "\n") {
-		l.problems = append(l.problems, place+": "+line)
+		l.problems = append(l.problems, where+": "+line)
 	}
 }
 

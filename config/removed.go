@@ -5,7 +5,7 @@ const (
 	oneBudget   = "--shadow-max-reads-per-second says how much is read, and --shadow-pause-file stops all reads"
 )
 
-// removed are the options that are gone: the name, the default, and what is in its place.
+// removed are the options that are gone: the name, the default, and what is in its where.
 var removed = []struct{ name, byDefault, instead string }{
 	{"admin-allow-unauthenticated", "false", thisMachine},
 	{"admin-cert-file", "", thisMachine},
@@ -26,13 +26,13 @@ var removed = []struct{ name, byDefault, instead string }{
 // isRemoved warns of an option that is gone.
 // It is no mistake: what was right yesterday must not cost a kube-apiserver its etcd.
 // The default is passed over: a file that [Config.Print] made has every option.
-func (l *loader) isRemoved(place, name, value string) bool {
+func (l *loader) isRemoved(where, name, value string) bool {
 	for _, r := range removed {
 		if r.name != name {
 			continue
 		}
 		if value != r.byDefault {
-			l.warn("%s does nothing any more: %s", place, r.instead)
+			l.warn("%s does nothing any more: %s", where, r.instead)
 		}
 		return true
 	}
@@ -40,7 +40,7 @@ func (l *loader) isRemoved(place, name, value string) bool {
 }
 
 // warnOfPassthrough warns of listeners that the next release takes no more. Until then they relay as they did, and
-// never end TLS: clients would act with our certificate in place of their own.
+// never end TLS: clients would act with our certificate in where of their own.
 func (l *loader) warnOfPassthrough() {
 	for _, u := range l.ListenClientURLs {
 		if u.Scheme == "passthrough" {

@@ -44,8 +44,7 @@ func (s *Shadow) check(ctx context.Context, c *traffic.Check) {
 		return // answers were cut short by our own stop
 	}
 	s.Metrics.concluded(c.Kind, v, time.Since(c.Called))
-	if v.Outcome != compare.Divergent && c.Kind != traffic.Recheck && len(c.Key)+len(c.End) <= longestPostponed &&
-		(c.Kind == traffic.Write || c.Revision == 0 || compare.Has(v.Answers, compare.FutureRev)) {
+	if v.Outcome != compare.Divergent && mayPostpone(c, v) {
 		s.postponed.Add(string(c.Key), &postponed{Check: c})
 	}
 	if v.Outcome == compare.Divergent || !compare.Suspects(v.Answers) {
@@ -80,6 +79,14 @@ type postponed struct {
 	with []uint64 // epochs of the members that were compared last: it is done again when they are others
 }
 
+// mayPostpone tells whether a check is to be done again, should it be proved later that revisions run apart.
+func mayPostpone(c *traffic.Check, v compare.Result) bool {
+	if c.Kind == traffic.Recheck || len(c.Key)+len(c.End) > longestPostponed {
+		return false
+	}
+	return c.Kind == traffic.Write || c.Revision == 0 || compare.Has(v.Answers, compare.FutureRev)
+}
+
 // checkPostponed compares ranges as each member that is there holds them now, once it is proved that revisions differ.
 func (s *Shadow) checkPostponed(ctx context.Context) {
 	for _, key := range s.postponed.Keys() {
@@ -99,7 +106,7 @@ func (s *Shadow) checkPostponed(ctx context.Context) {
 			continue
 		}
 		began := time.Now()
-		v := s.ask.CompareApart(ctx, there, compare.Range{Key: c.Key, End: c.End}, limited(c.Range), s.Places)
+		v := s.ask.CompareApart(ctx, there, compare.Range{Key: c.Key, End: c.End}, limited(c.Range), s.RevisionsAtIndex)
 		if v.Outcome == compare.Inconclusive && v.Reason == compare.FutureRev.Reason() || ctx.Err() != nil {
 			return // somebody writes, or is away
 		}

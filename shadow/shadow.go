@@ -44,9 +44,9 @@ type Shadow struct {
 	// Doubt is called for what PIN cannot judge: a member that stays behind (it may be stuck, REV), and a write that
 	// was refused (etcd #18667). It must not block; nil: nobody is.
 	Doubt func()
-	// Places says at which revision each member was after one log entry; none where that is not known. See
-	// [monitor.Monitor.Places].
-	Places func(context.Context, []*member.Member) member.Places
+	// RevisionsAtIndex says at which revision each member was after one log entry; none where that is not known. See
+	// [monitor.Monitor.RevisionsAtIndex].
+	RevisionsAtIndex func(context.Context, []*member.Member) member.Revisions
 
 	// Tests hasten these.
 	lagBudget time.Duration // that a member gets to apply a revision; 0 is 2 s
@@ -77,8 +77,8 @@ func (s *Shadow) Init(r traffic.Rates) {
 	if s.Doubt == nil {
 		s.Doubt = func() {}
 	}
-	if s.Places == nil {
-		s.Places = func(context.Context, []*member.Member) member.Places { return nil }
+	if s.RevisionsAtIndex == nil {
+		s.RevisionsAtIndex = func(context.Context, []*member.Member) member.Revisions { return nil }
 	}
 	if s.Quarantine == nil {
 		s.Quarantine = &compare.Quarantine{Logger: s.Logger, Shown: s.Shown}
@@ -104,12 +104,12 @@ func (s *Shadow) Comparer(budget func() compare.Budget, asked func(uint64, compa
 	}
 }
 
-// Apart is Places while it is proved that revisions run apart, and otherwise none.
-func (s *Shadow) Apart(ctx context.Context, members []*member.Member) member.Places {
+// Apart is RevisionsAtIndex while it is proved that revisions run apart, and otherwise none.
+func (s *Shadow) Apart(ctx context.Context, members []*member.Member) member.Revisions {
 	if len(s.Incident.Subjects(monitor.RuleREV)) == 0 {
 		return nil
 	}
-	return s.Places(ctx, members)
+	return s.RevisionsAtIndex(ctx, members)
 }
 
 // Yield returns when no check confirms what it suspects.

@@ -32,7 +32,7 @@ func TestAnEventIsAReasonToLook(t *testing.T) {
 	blue := red()
 	blue.Value = []byte("blue")
 	r.holds(2, blue)
-	most := r.Answer(pb.Watch_Watch_FullMethodName, nil)
+	most := r.ResponseBytes(pb.Watch_Watch_FullMethodName, nil)
 	if !r.Watch(pb.Watch_Watch_FullMethodName) || r.Request(pb.Watch_Watch_FullMethodName) == 0 ||
 		most == 0 || !r.Event() {
 		t.Fatal("watches are not followed")

@@ -104,19 +104,19 @@ func (f *clusterFile) write(m choice.Memory) error {
 	return smallfile.Write(f.path, append(text, '\n'))
 }
 
-// moved are clients that left a member that differs. Where it was ahead of the others, their watches go on behind
+// movedClients are those that left a member that differs. Where it was ahead of the others, their watches go on behind
 // what is written next, and miss it in silence.
-type moved struct {
-	mu   sync.Mutex
-	from map[endpoint.Endpoint][]string // their hosts
-	told []string                       // who has to restart them
+type movedClients struct {
+	mu    sync.Mutex
+	from  map[endpoint.Endpoint][]string // their hosts
+	hints []string                       // who has to restart them
 }
 
 // mostHosts are kept of an endpoint, and hints.
 const mostHosts = 100
 
 // left is called for each client that leaves an endpoint. It does not block.
-func (m *moved) left(from endpoint.Endpoint, client net.Addr) {
+func (m *movedClients) left(from endpoint.Endpoint, client net.Addr) {
 	host, _, err := net.SplitHostPort(client.String())
 	if ip := net.ParseIP(host); err != nil || ip.IsLoopback() {
 		host = "this machine"
@@ -132,7 +132,7 @@ func (m *moved) left(from endpoint.Endpoint, client net.Addr) {
 }
 
 // restart says which clients are to be restarted, each once.
-func (m *moved) restart(off []choice.Off, differ []incident.Outsider) (news []string) {
+func (m *movedClients) restart(off []choice.Off, differ []incident.Outsider) (news []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, o := range off {
@@ -147,8 +147,8 @@ func (m *moved) restart(off []choice.Off, differ []incident.Outsider) (news []st
 			delete(m.from, o.Endpoint)
 		}
 	}
-	m.told = append(m.told, news...)
-	m.told = m.told[max(0, len(m.told)-mostHosts):]
+	m.hints = append(m.hints, news...)
+	m.hints = m.hints[max(0, len(m.hints)-mostHosts):]
 	return news
 }
 
@@ -186,5 +186,5 @@ func (s *server) aboutClients() (lines []string) {
 	}
 	s.moved.mu.Lock()
 	defer s.moved.mu.Unlock()
-	return append(lines, s.moved.told...)
+	return append(lines, s.moved.hints...)
 }

@@ -59,7 +59,7 @@ func (a *asyncWriter) Close(timeout time.Duration) {
 
 func (a *asyncWriter) writeLines() {
 	defer close(a.done)
-	told := uint64(0) // of those lost
+	reported := uint64(0) // of those lost
 	for line := range a.lines {
 		if line == nil {
 			return
@@ -68,9 +68,10 @@ func (a *asyncWriter) writeLines() {
 			a.lost.Add(1)
 			continue
 		}
-		if lost, log := a.lost.Load(), a.gaps.Load(); lost > told && log != nil && len(a.lines) == 0 {
-			log.Warn("lines of the log were dropped: the reader of stderr is too slow, or was gone", "lines", lost-told)
-			told = lost
+		if lost, log := a.lost.Load(), a.gaps.Load(); lost > reported && log != nil && len(a.lines) == 0 {
+			log.Warn("lines of the log were dropped: the reader of stderr is too slow, or was gone",
+				"lines", lost-reported)
+			reported = lost
 		}
 	}
 }

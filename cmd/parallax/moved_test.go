@@ -15,7 +15,7 @@ import (
 func TestClientsOfAMemberThatWasAhead(t *testing.T) {
 	odd, other := endpoint.Endpoint{Scheme: "http", Address: "m2:2379"},
 		endpoint.Endpoint{Scheme: "http", Address: "m3:2379"}
-	var m moved
+	var m movedClients
 	for _, client := range []string{"10.0.0.5", "10.0.0.5", "127.0.0.1", "10.0.0.6"} {
 		m.left(odd, &net.TCPAddr{IP: net.ParseIP(client), Port: 4711})
 	}
@@ -35,7 +35,7 @@ func TestClientsOfAMemberThatWasAhead(t *testing.T) {
 	if news := m.restart(off, ahead(3)); len(news) != 1 || !strings.HasPrefix(news[0], want) {
 		t.Errorf("%q", news)
 	}
-	if news := m.restart(off, ahead(3)); len(news) > 0 || len(m.told) != 1 {
+	if news := m.restart(off, ahead(3)); len(news) > 0 || len(m.hints) != 1 {
 		t.Errorf("it is said again: %q", news)
 	}
 }

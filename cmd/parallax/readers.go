@@ -37,8 +37,8 @@ func (s *server) newReaders(registry prometheus.Registerer) *readers {
 		Members: s.members, Metrics: shadow.NewMetrics(registry), Logger: s.log,
 		Shown: func(key []byte) string { return s.records.mask.Quoted(key, 0) },
 		Doubt: func() { r.monitor.Now() },
-		Places: func(ctx context.Context, members []*member.Member) member.Places {
-			return r.monitor.Places(ctx, members)
+		RevisionsAtIndex: func(ctx context.Context, members []*member.Member) member.Revisions {
+			return r.monitor.RevisionsAtIndex(ctx, members)
 		},
 	}
 	r.shadow.Init(rates(s.cfg))
@@ -67,7 +67,7 @@ func (s *server) openReaders(registry prometheus.Registerer) {
 		Comparer: r.shadow.Comparer(func() compare.Budget { return scrub.Budget(r.scrubBytes.Load()) }, scrubbed.Asked,
 			scrubbed.Answered),
 		Compared: r.shadow.Scrubbed, Incident: s.records.Incident,
-		Free: r.free, Places: r.shadow.Apart, Interval: s.cfg.ScrubInterval, Metrics: scrubbed,
+		Free: r.free, RevisionsAtIndex: r.shadow.Apart, Interval: s.cfg.ScrubInterval, Metrics: scrubbed,
 	}
 	r.scrub.Comparer.Timeout = scrub.Timeout
 }

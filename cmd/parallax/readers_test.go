@@ -160,11 +160,11 @@ func TestG2PanickingReaders(t *testing.T) {
 	c := differOn(t, "/a")
 	_, registry := newTestReaders(t, c, func(*config.Config) {}, func(r *readers) {
 		hold, known, report, pause := panicking(), panicking(), panicking(), panicking()
-		free, places, compared, paused := r.scrub.Free, r.scrub.Places, r.scrub.Compared, r.monitor.Paused
+		free, revisions, compared, paused := r.scrub.Free, r.scrub.RevisionsAtIndex, r.scrub.Compared, r.monitor.Paused
 		r.scrub.Free = func(ctx context.Context) compare.Reason { hold(); return free(ctx) }
-		r.scrub.Places = func(ctx context.Context, members []*member.Member) member.Places {
+		r.scrub.RevisionsAtIndex = func(ctx context.Context, members []*member.Member) member.Revisions {
 			known()
-			return places(ctx, members)
+			return revisions(ctx, members)
 		}
 		r.scrub.Compared = func(p *member.Snapshot, res compare.Result,
 			asked time.Time) {

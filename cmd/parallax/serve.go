@@ -45,7 +45,7 @@ type server struct {
 	stopping  atomic.Bool       // no client is accepted any more
 	readers   *readers          // nil with --shadow=false
 	cluster   clusterFile       // the clients'
-	moved     moved
+	moved     movedClients
 
 	// What follows is there once clients are served.
 	records *records // nil with --shadow=false

@@ -26,7 +26,7 @@ import (
 type tapObserver struct{ *shadow.Shadow }
 
 func (o tapObserver) Response(method string, request []byte) tap.Limits {
-	l := tap.Limits{Bytes: o.Answer(method, request)}
+	l := tap.Limits{Bytes: o.ResponseBytes(method, request)}
 	if o.Watch(method) {
 		l.Each, l.Wanted = true, o.Event
 	}

@@ -69,9 +69,9 @@ func newBackend(t *testing.T) *backend {
 			b.mu.Lock()
 			defer b.mu.Unlock()
 			if len(b.keys) == 0 {
-				return &scrub.State{Answer: scrub.Equal, Compared: 0.6, Oldest: time.Now().Add(-time.Minute)}
+				return &scrub.State{Verdict: scrub.Equal, Compared: 0.6, Oldest: time.Now().Add(-time.Minute)}
 			}
-			return &scrub.State{Answer: scrub.Comparing, Compared: 0.42, Since: "etcd-2 came back"}
+			return &scrub.State{Verdict: scrub.Comparing, Compared: 0.42, Since: "etcd-2 came back"}
 		},
 	}
 	mux := http.NewServeMux()

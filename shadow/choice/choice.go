@@ -128,7 +128,7 @@ type Chooser struct {
 	off       map[endpoint.Endpoint]left
 	committed []committed // ascending in time, at most one a second, and one that is older than lag
 	hinted    time.Time   // an operator was, last …
-	said      string      // … so
+	lastHint  string      // … so
 	advice    string      // which --endpoints would be better, as was said
 
 	search // for the clients' cluster
@@ -138,7 +138,7 @@ type Chooser struct {
 type left struct {
 	Off
 	committed uint64 // when its clients began to leave
-	told      bool   // the log says that its clients leave
+	logged    bool   // the log says that its clients leave
 }
 
 type committed struct {
@@ -189,7 +189,7 @@ func (c *Chooser) Choose(now time.Time, all []Address, differing []uint64) Choic
 	for _, a := range all {
 		l, off := c.off[a.Endpoint]
 		switch {
-		case !off && was[a.Endpoint].told:
+		case !off && was[a.Endpoint].logged:
 			choice.Over = append(choice.Over, fmt.Sprintf("clients get %s again", a.Endpoint))
 		case !off:
 		case l.Reason >= Loop:
@@ -199,9 +199,9 @@ func (c *Chooser) Choose(now time.Time, all []Address, differing []uint64) Choic
 		default:
 			l.Leaves = false
 		}
-		if l.Leaves && !l.told {
+		if l.Leaves && !l.logged {
 			choice.Trouble = append(choice.Trouble, fmt.Sprintf("clients leave %s: it %s", a.Endpoint, l.Reason.Text()))
-			l.told = true
+			l.logged = true
 			c.off[a.Endpoint] = l
 		}
 		if off {

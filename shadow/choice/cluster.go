@@ -243,10 +243,10 @@ func members(all []Address) (ids []uint64) {
 
 // hint is what an operator can do, once a minute.
 func (c *Chooser) hint(now time.Time, text string) []string {
-	if text == c.said && now.Sub(c.hinted) < c.seconds(pause) {
+	if text == c.lastHint && now.Sub(c.hinted) < c.seconds(pause) {
 		return nil
 	}
-	c.hinted, c.said = now, text
+	c.hinted, c.lastHint = now, text
 	return []string{text}
 }
 

@@ -277,7 +277,7 @@ func (p *parallax) check() string {
 		}
 		if moves := slices.Contains(c.Leave, e) || slices.Contains(c.Never, e); moves &&
 			!slices.Contains(before.Leave, e) && !slices.Contains(before.Never, e) &&
-			!p.off[e].told && !strings.Contains(strings.Join(c.Trouble, "\n"), e.String()) {
+			!p.off[e].logged && !strings.Contains(strings.Join(c.Trouble, "\n"), e.String()) {
 			return e.String() + " is left, and the log does not say why"
 		}
 	}

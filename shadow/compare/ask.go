@@ -38,9 +38,9 @@ type Comparer struct {
 	Suspected func(key []byte, revision int64, members []uint64)
 
 	mu         sync.Mutex
-	limits     map[uint64]*limits // of each member
-	confirming int                // comparisons that ask once more …
-	confirmed  chan struct{}      // … closed when none does any more
+	throttles  map[uint64]*throttle // of each member
+	confirming int                  // comparisons that ask once more …
+	confirmed  chan struct{}        // … closed when none does any more
 }
 
 // prioritize lets the reads of a comparison that suspects something go before those that begin one, until the returned
@@ -74,22 +74,22 @@ func (c *Comparer) Yield(ctx context.Context) {
 	}
 }
 
-func (c *Comparer) limitsOf(member uint64) *limits {
+func (c *Comparer) throttleOf(member uint64) *throttle {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	l := c.limits[member]
-	if l == nil {
-		l = &limits{reads: rate.NewLimiter(0, 1), bytes: rate.NewLimiter(0, 1)}
-		if c.limits == nil {
-			c.limits = map[uint64]*limits{}
+	t := c.throttles[member]
+	if t == nil {
+		t = &throttle{reads: rate.NewLimiter(0, 1), bytes: rate.NewLimiter(0, 1)}
+		if c.throttles == nil {
+			c.throttles = map[uint64]*throttle{}
 		}
-		c.limits[member] = l
+		c.throttles[member] = t
 	}
 	b := c.Budget()
 	// Bursts are short, so that a budget holds over any second, too.
-	setLimit(l.reads, b.Reads, max(1, int(b.Reads/10)))
-	setLimit(l.bytes, b.Bytes, max(1, int(b.Bytes)))
-	return l
+	setLimit(t.reads, b.Reads, max(1, int(b.Reads/10)))
+	setLimit(t.bytes, b.Bytes, max(1, int(b.Bytes)))
+	return t
 }
 
 // Page is what one member holds, read once: to choose what is compared. It proves
@@ -102,9 +102,9 @@ func (c *Comparer) Page(ctx context.Context, m *member.Member, r Range, o Option
 type question struct {
 	Range
 	Options
-	own     member.Places // the revision of each member, in place of the range's; nil: there is none
-	earlier []Answer      // to the same question
-	wait    bool          // see CompareLagging
+	own     member.Revisions // the revision of each member, in place of the range's; nil: there is none
+	earlier []Answer         // to the same question
+	wait    bool             // see CompareLagging
 }
 
 func (c *Comparer) ask(ctx context.Context, members []*member.Member, q question) []Answer {
@@ -147,11 +147,11 @@ func (c *Comparer) askOne(ctx context.Context, m *member.Member, q question) Ans
 	if own.Revision > 0 {
 		q.Revision = own.Revision
 	}
-	refusal := func(l *limits) Kind {
+	refusal := func(t *throttle) Kind {
 		if c.Quarantine.Covers(q.Range) {
 			return Quarantined
 		}
-		return c.mayAsk(l, q.Insist)
+		return c.mayAsk(t, q.Insist)
 	}
 	a.Kind = c.inTurn(ctx, m, refusal, func(ctx context.Context) Kind {
 		read := m.PinnedRange
@@ -166,7 +166,7 @@ func (c *Comparer) askOne(ctx context.Context, m *member.Member, q question) Ans
 		if kind == Exhausted {
 			r.Bytes = member.MaxAnswer // nobody knows how much came
 		}
-		c.limitsOf(m.ID).charge(r.Bytes)
+		c.throttleOf(m.ID).charge(r.Bytes)
 		c.Answered(m.ID, r.Bytes)
 		if r.Lost {
 			c.Quarantine.lost(m, q.Range)
@@ -196,11 +196,11 @@ func (c *Comparer) askOne(ctx context.Context, m *member.Member, q question) Ans
 }
 
 // mayAsk tells why a member is not asked now; OK where it may be.
-func (c *Comparer) mayAsk(l *limits, insist bool) Kind {
+func (c *Comparer) mayAsk(t *throttle, insist bool) Kind {
 	switch {
 	case c.Paused():
 		return Paused
-	case !insist && l.backingOff(time.Now()):
+	case !insist && t.backingOff(time.Now()):
 		return Resting
 	}
 	return OK
@@ -209,13 +209,13 @@ func (c *Comparer) mayAsk(l *limits, insist bool) Kind {
 // inTurn pays for one RPC and does it when the member's turn has come. What would
 // forbid it is looked at before and, because both take time, once more right
 // before it is sent.
-func (c *Comparer) inTurn(ctx context.Context, m *member.Member, refusal func(*limits) Kind,
+func (c *Comparer) inTurn(ctx context.Context, m *member.Member, refusal func(*throttle) Kind,
 	do func(context.Context) Kind) Kind {
-	l := c.limitsOf(m.ID)
-	if k := refusal(l); k != OK {
+	t := c.throttleOf(m.ID)
+	if k := refusal(t); k != OK {
 		return k
 	}
-	if l.pay(ctx) != nil {
+	if t.pay(ctx) != nil {
 		return OverBudget
 	}
 	waiting, stop := context.WithTimeout(ctx, turnPatience)
@@ -225,14 +225,14 @@ func (c *Comparer) inTurn(ctx context.Context, m *member.Member, refusal func(*l
 		return Resting
 	}
 	defer release()
-	if k := refusal(l); k != OK {
+	if k := refusal(t); k != OK {
 		return k
 	}
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(c.Timeout, askTimeout))
 	defer cancel()
 	begin := time.Now()
 	k := do(ctx)
-	l.took(time.Since(begin), k, time.Now())
+	t.took(time.Since(begin), k, time.Now())
 	c.Asked(m.ID, k)
 	return k
 }
@@ -250,7 +250,7 @@ func (c *Comparer) Revision(ctx context.Context, members []*member.Member) int64
 func (c *Comparer) Revisions(ctx context.Context, members []*member.Member, insist bool) []int64 {
 	revisions := make([]int64, len(members))
 	c.each(members, func(i int, m *member.Member) {
-		refusal := func(l *limits) Kind { return c.mayAsk(l, insist) }
+		refusal := func(t *throttle) Kind { return c.mayAsk(t, insist) }
 		c.inTurn(ctx, m, refusal, func(ctx context.Context) Kind {
 			a := m.Status(ctx)
 			revision := a.Body.GetHeader().GetRevision()

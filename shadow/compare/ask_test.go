@@ -32,7 +32,7 @@ func TestBudgetHoldsOverAMinute(t *testing.T) {
 				defer cancel()
 				n := 0
 				for begin := time.Now(); time.Since(begin) < 10*time.Minute; {
-					acc := a.limitsOf(1)
+					acc := a.throttleOf(1)
 					if acc.pay(ctx) != nil {
 						break
 					}
@@ -54,7 +54,7 @@ func TestBudgetCanChangeWhileRunning(t *testing.T) {
 		reads := func() int {
 			n := 0
 			for begin := time.Now(); time.Since(begin) < time.Minute; n++ {
-				if err := a.limitsOf(1).pay(t.Context()); err != nil {
+				if err := a.throttleOf(1).pay(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -70,7 +70,7 @@ func TestBudgetCanChangeWhileRunning(t *testing.T) {
 
 func TestASpentBudgetIsNotWaitedForForever(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		acc := (&Comparer{Budget: func() Budget { return Budget{Reads: 50, Bytes: 1 << 10} }}).limitsOf(1)
+		acc := (&Comparer{Budget: func() Budget { return Budget{Reads: 50, Bytes: 1 << 10} }}).throttleOf(1)
 		acc.charge(1 << 20) // 17 minutes' worth
 		begin := time.Now()
 		if acc.pay(t.Context()) == nil || time.Since(begin) > payPatience {
@@ -80,7 +80,7 @@ func TestASpentBudgetIsNotWaitedForForever(t *testing.T) {
 }
 
 func TestASlowMemberRestsLongerEachTime(t *testing.T) {
-	acc := &limits{}
+	acc := &throttle{}
 	now := time.Unix(0, 0)
 	slow := func(k Kind) { acc.took(slowRead, k, now) }
 	for _, want := range []time.Duration{1, 2, 4, 8, 16, 30, 30} {

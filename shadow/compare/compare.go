@@ -145,17 +145,17 @@ func (c *Comparer) compare(ctx context.Context, members []*member.Member, q ques
 	}
 	res = q.result(r, first, again)
 	if q.own == nil {
-		c.moved(ctx, members, q, &res)
+		c.markShifted(ctx, members, q, &res)
 	}
 	return res
 }
 
 // CompareApart compares a range on members of which it is proved that their revisions run apart. There is no revision
-// at which they have applied the same entries, so each is asked at its own: places says where they were after one log
-// entry. It is asked once more before anything is concluded.
+// at which they have applied the same entries, so each is asked at its own: revisions says where they were after one
+// log entry. It is asked once more before anything is concluded.
 func (c *Comparer) CompareApart(ctx context.Context, members []*member.Member, r Range, o Options,
-	places func(context.Context, []*member.Member) member.Places) Result {
-	own := places(ctx, members)
+	revisions func(context.Context, []*member.Member) member.Revisions) Result {
+	own := revisions(ctx, members)
 	o.Insist = true // who just answered slowly would rest now
 	r.Revision = max(r.Revision, own.Newest())
 	members = slices.DeleteFunc(slices.Clone(members), func(m *member.Member) bool { return own[m.ID].Revision == 0 })
@@ -166,13 +166,13 @@ func (c *Comparer) CompareApart(ctx context.Context, members []*member.Member, r
 	if v.Outcome != Divergent {
 		return v
 	}
-	together := own.Together(places(ctx, members))
+	together := own.Together(revisions(ctx, members))
 	if len(together) == len(members) {
 		return v
 	}
 	members = slices.DeleteFunc(members, func(m *member.Member) bool { return !slices.Contains(together, m.ID) })
 	if len(members) > 1 { // another one refuses what clients write, say: that hides nobody
-		if v = c.CompareApart(ctx, members, r, o, places); v.Outcome == Divergent {
+		if v = c.CompareApart(ctx, members, r, o, revisions); v.Outcome == Divergent {
 			return v
 		}
 	}
@@ -212,10 +212,10 @@ func (q question) result(r Range, first, again []Answer) Result {
 	return res
 }
 
-// moved finds out which keys only moved. After one skipped entry every later write stands at another revision on the
-// member that skipped it: read at one revision, the newest keys are missing or old there, and a moment later they are
-// not. So all are asked once more, each at its own newest revision. Who differs is settled before.
-func (c *Comparer) moved(ctx context.Context, members []*member.Member, q question, res *Result) {
+// markShifted finds out which keys are only shifted. After one skipped entry every later write stands at another
+// revision on the member that skipped it: read at one revision, the newest keys are missing or old there, and a moment
+// later they are not. So all are asked once more, each at its own newest revision. Who differs is settled before.
+func (c *Comparer) markShifted(ctx context.Context, members []*member.Member, q question, res *Result) {
 	var open [][]byte
 	for _, d := range res.Differences {
 		if !d.RevisionsOnly() {
@@ -228,7 +228,7 @@ func (c *Comparer) moved(ctx context.Context, members []*member.Member, q questi
 	q.Range, q.Limit = res.Range.around(open), 0
 	newest, highest := c.newest(ctx, members, q)
 	for i, d := range res.Differences {
-		if now, ok := d.Moved(res.Answers, newest); ok && !d.RevisionsOnly() {
+		if now, ok := d.Shifted(res.Answers, newest); ok && !d.RevisionsOnly() {
 			now.Revision = highest // at which, once all are there, they answer as it says
 			res.Differences[i] = now
 		}

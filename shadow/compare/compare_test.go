@@ -155,7 +155,7 @@ func TestWhoAnswersOtherwiseProvesNothing(t *testing.T) {
 
 // After a skipped entry the newest keys stand at other revisions. That is so of a member that is slow, too, and rests
 // after its first answer.
-func TestAKeyThatMovedIsToldAsSuch(t *testing.T) {
+func TestAShiftedKeyIsToldAsSuch(t *testing.T) {
 	for _, takes := range []time.Duration{0, slowRead} {
 		s := newStage(t)
 		now := func(mod int64) func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -326,44 +326,44 @@ func TestEarlierAnswersAreWhole(t *testing.T) {
 
 // Members whose revisions run apart are compared at their own, as long as they stay as far apart.
 func TestMembersWhoseRevisionsRunApart(t *testing.T) {
-	shifted := func(by int64) func(member.Places) {
-		return func(places member.Places) {
-			for id, at := range places {
+	shifted := func(by int64) func(member.Revisions) {
+		return func(revisions member.Revisions) {
+			for id, at := range revisions {
 				if id == 3 {
 					at.Revision += by
 				}
-				places[id] = member.Place{Epoch: at.Epoch, Revision: at.Revision + 5}
+				revisions[id] = member.EpochRevision{Epoch: at.Epoch, Revision: at.Revision + 5}
 			}
 		}
 	}
 	for name, c := range map[string]struct {
 		change func(s *stage)
-		later  func(member.Places) // what becomes of the places meanwhile
+		later  func(member.Revisions) // what becomes of the revisions meanwhile
 		want   Outcome
 	}{
 		"all go on":                             {func(*stage) {}, shifted(0), Divergent},
 		"one was given the database of another": {func(*stage) {}, shifted(-1), Inconclusive},
 		"nobody knows where they are now": {func(*stage) {},
-			func(places member.Places) { clear(places) }, Inconclusive},
+			func(revisions member.Revisions) { clear(revisions) }, Inconclusive},
 		"one does not answer": {func(s *stage) {
 			s.cluster.Members[1].Change(func(m *membertest.Member) { m.ReadErr = status.Error(codes.Unavailable, "") })
 		}, shifted(0), Divergent},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newStage(t)
-			places := member.Places{}
+			revisions := member.Revisions{}
 			for i, m := range s.members {
 				s.holds(i, shelf(record("b", "", 4)))
-				places[m.ID] = member.Place{Epoch: m.Epoch(), Revision: 10}
+				revisions[m.ID] = member.EpochRevision{Epoch: m.Epoch(), Revision: 10}
 			}
 			s.cluster.Members[2].Change(func(m *membertest.Member) { m.Revision = 11 })
-			places[3] = member.Place{Epoch: s.members[2].Epoch(), Revision: 11}
+			revisions[3] = member.EpochRevision{Epoch: s.members[2].Epoch(), Revision: 11}
 			s.holds(2, shelf(record("a", "x", 11), record("b", "", 4)))
 			c.change(s)
 			r := s.CompareApart(t.Context(), s.members, Range{Key: []byte("a")}, Options{},
-				func(context.Context, []*member.Member) member.Places {
-					defer c.later(places)
-					return maps.Clone(places)
+				func(context.Context, []*member.Member) member.Revisions {
+					defer c.later(revisions)
+					return maps.Clone(revisions)
 				})
 			if r.Outcome != c.want || r.Outcome == Divergent &&
 				(len(r.Differences) != 1 || r.Differences[0].Revision != 11) {

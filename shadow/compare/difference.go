@@ -110,10 +110,10 @@ func (d Difference) Votes() (sides []quorum.Side) {
 	return sides
 }
 
-// Moved tells a key that only moved from one that really differs: the same groups of members agree in value, version
-// and lease, and differ in revisions alone. It is asked of a difference that was proved from first, and returns what it
-// has in its place. newest are answers of the same members, in the same epochs, each at its own newest revision.
-func (d Difference) Moved(first, newest []Answer) (Difference, bool) {
+// Shifted tells a key that is only shifted from one that really differs: the same groups of members agree in value,
+// version and lease, and differ in revisions alone. It is asked of a difference that was proved from first, and returns
+// what replaces it. newest are answers of the same members, in the same epochs, each at its own newest revision.
+func (d Difference) Shifted(first, newest []Answer) (Difference, bool) {
 	if d.RevisionsOnly() {
 		return d, true
 	}

@@ -62,7 +62,7 @@ func TestWhatForbidsAReadIsLookedAtRightBefore(t *testing.T) {
 			q := Range{Key: []byte("a"), Revision: 7}
 			got := make(chan Answer)
 			go func() { got <- a.askOne(t.Context(), m, question{Range: q}) }()
-			acc := a.limitsOf(m.ID)
+			acc := a.throttleOf(m.ID)
 			until(t, "the read to have paid", func() bool { return acc.reads.Tokens() < float64(acc.reads.Burst()) })
 			if want == Paused {
 				mu.Lock()
@@ -96,7 +96,7 @@ func TestAnOversizedAnswerIsPaidFor(t *testing.T) {
 		if answer.Kind != Exhausted {
 			t.Errorf("%x: %s", answer.Member, answer.Kind.Reason())
 		}
-		if tokens := a.limitsOf(answer.Member).bytes.Tokens(); tokens > -float64(member.MaxAnswer-(1<<20)) {
+		if tokens := a.throttleOf(answer.Member).bytes.Tokens(); tokens > -float64(member.MaxAnswer-(1<<20)) {
 			t.Errorf("%x: %v bytes are left of the budget", answer.Member, tokens)
 		}
 	}

@@ -21,7 +21,7 @@ import (
 //	C@1 future-revision    any other kind of answer
 //	again                  the second round
 //	…
-//	newest                 each at its own newest revision (moved)
+//	newest                 each at its own newest revision (shifted)
 //	…
 //
 // Members are A to E, with ids 1 to 5. `go test -rewrite` writes the expectations.
@@ -31,8 +31,8 @@ func TestTranscripts(t *testing.T) {
 			s := parse(t, d)
 			v := PIN(s.q, s.first, s.again)
 			for i, diff := range v.Differences {
-				if moved, ok := diff.Moved(s.first, s.newest); ok {
-					v.Differences[i] = moved
+				if shifted, ok := diff.Shifted(s.first, s.newest); ok {
+					v.Differences[i] = shifted
 				}
 			}
 			return render(v, s.voters)

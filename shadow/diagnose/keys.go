@@ -32,22 +32,22 @@ func (r *recorder) keys(ctx context.Context) { r.compareKeys(ctx, nil) }
 func (r *recorder) keysApart(ctx context.Context) {
 	found := slices.DeleteFunc(r.facts.Found, func(x monitor.Finding) bool { return x.Rule == "PIN" })
 	r.facts.Found, r.facts.Keys = nil, Keys{}
-	r.compareKeys(ctx, patient(Places(r.Members)))
+	r.compareKeys(ctx, patient(RevisionsAtIndex(r.Members)))
 	r.facts.Found = append(found, r.facts.Found...)
 }
 
-type placesOf = func(context.Context, []*member.Member) member.Places
+type revisionsAtIndex = func(context.Context, []*member.Member) member.Revisions
 
 // patient waits for members that are between two entries of the log. One that refuses reads never shows where it is: in
 // all, nobody waits for longer than keysTime.
-func patient(places placesOf) placesOf {
+func patient(revisions revisionsAtIndex) revisionsAtIndex {
 	var until time.Time
-	return func(ctx context.Context, members []*member.Member) member.Places {
+	return func(ctx context.Context, members []*member.Member) member.Revisions {
 		if until.IsZero() {
 			until = time.Now().Add(keysTime)
 		}
 		for {
-			at := places(ctx, members)
+			at := revisions(ctx, members)
 			if at != nil || time.Now().After(until) || ctx.Err() != nil {
 				return at
 			}
@@ -59,7 +59,7 @@ func patient(places placesOf) placesOf {
 	}
 }
 
-func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
+func (r *recorder) compareKeys(ctx context.Context, revisions revisionsAtIndex) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	if !r.AllKeys {
@@ -80,12 +80,12 @@ func (r *recorder) compareKeys(ctx context.Context, places placesOf) {
 		r.facts.Keys.LostWhom = append(r.facts.Keys.LostWhom, member.ID(id))
 		stop() // nobody is asked for keys any more
 	}
-	seed, told := maphash.MakeSeed(), map[uint64]bool{}
-	s := &scrub.Scrub{Members: r.Members, Comparer: ask, Patience: time.Second, Places: places,
+	seed, reported := maphash.MakeSeed(), map[uint64]bool{}
+	s := &scrub.Scrub{Members: r.Members, Comparer: ask, Patience: time.Second, RevisionsAtIndex: revisions,
 		Compared: func(_ *member.Snapshot, res compare.Result, _ time.Time) {
 			for _, d := range res.Differences {
-				if hash := maphash.Bytes(seed, d.Key); !told[hash] { // the first time has the most members
-					told[hash] = true
+				if hash := maphash.Bytes(seed, d.Key); !reported[hash] { // the first time has the most members
+					reported[hash] = true
 					r.differs(d)
 				}
 			}

@@ -69,11 +69,11 @@ func TestAKeyThatOneAloneHasIsNotHiddenByThoseThatItLacks(t *testing.T) {
 }
 
 // Who refuses reads never shows where it is. A page waits for it, and then no other one does.
-func TestNoPageWaitsForEverForAPlace(t *testing.T) {
+func TestNoPageWaitsForEverForRevisions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		places, began := patient(func(context.Context, []*member.Member) member.Places { return nil }), time.Now()
+		revisions, began := patient(func(context.Context, []*member.Member) member.Revisions { return nil }), time.Now()
 		for range 1000 {
-			if places(t.Context(), nil) != nil {
+			if revisions(t.Context(), nil) != nil {
 				t.Fatal("there is none")
 			}
 		}

@@ -55,10 +55,10 @@ func Beside(ctx context.Context, members *member.Set, behind bool) Facts {
 	return f
 }
 
-// Places says where members were after one log entry, see [monitor.Monitor.Places].
-func Places(members *member.Set) func(context.Context, []*member.Member) member.Places {
+// RevisionsAtIndex says where members were after one log entry, see [monitor.Monitor.RevisionsAtIndex].
+func RevisionsAtIndex(members *member.Set) func(context.Context, []*member.Member) member.Revisions {
 	_, m := newMonitor(members, time.Hour)
-	return m.Places
+	return m.RevisionsAtIndex
 }
 
 // Drift is which members are at other revisions after the same log: their sides, and who stands outside of a quorum.

@@ -50,7 +50,7 @@ type Log struct {
 	o      Options
 	taken  bool          // the disk is; of Run
 	wake   chan struct{} // has one when there is something to write
-	places chan struct{} // has one for each reader
+	slots  chan struct{} // has one for each reader
 	over   chan struct{} // closed when Run has ended
 	reopen chan struct{} // has one when Copy is to open its file anew
 
@@ -87,7 +87,7 @@ func New(o Options) *Log {
 	}
 	o.kept = cmp.Or(o.kept, keptBytes)
 	return &Log{
-		o: o, wake: make(chan struct{}, 1), places: make(chan struct{}, mostReaders),
+		o: o, wake: make(chan struct{}, 1), slots: make(chan struct{}, mostReaders),
 		over: make(chan struct{}), reopen: make(chan struct{}, 1), tried: make(chan struct{}),
 		more: make(chan struct{}),
 	}

@@ -40,7 +40,7 @@ func (l *Log) Mount(mux *http.ServeMux, keys func() iter.Seq[[]byte]) {
 	}))
 }
 
-// reader gets one of the places. An error is the client's.
+// reader gets one of the slots. An error is the client's.
 func (l *Log) reader(serve func(*output, *http.Request) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")
@@ -51,8 +51,8 @@ func (l *Log) reader(serve func(*output, *http.Request) error) http.HandlerFunc 
 			return
 		}
 		select {
-		case l.places <- struct{}{}:
-			defer func() { <-l.places }()
+		case l.slots <- struct{}{}:
+			defer func() { <-l.slots }()
 		default:
 			w.Header().Set("Retry-After", "10")
 			refuse(w, http.StatusServiceUnavailable, "there are too many readers: end some, or try again later")

@@ -225,7 +225,7 @@ func TestG2AReaderThatStops(t *testing.T) {
 			t.Errorf("lines waited for %v", took)
 		}
 		pass(2 * readerPatience)
-		if n := len(l.places); n != 0 {
+		if n := len(l.slots); n != 0 {
 			t.Errorf("%d readers are left", n)
 		}
 	})
@@ -235,7 +235,7 @@ func TestTooManyReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, client := served(t)
 		for range mostReaders {
-			l.places <- struct{}{}
+			l.slots <- struct{}{}
 		}
 		code, header, body := get(t, client, http.MethodGet, "")
 		if code != http.StatusServiceUnavailable || header.Get("Retry-After") == "" ||

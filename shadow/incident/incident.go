@@ -89,7 +89,7 @@ type Incident struct {
 	held     []*difference             // what has a name, keys first, ascending
 	perGroup map[string]int            // how many are held of a prefix, or of a rule
 	bytes    int                       // of all names
-	unnamed  map[place]*unnamed        // what has no name
+	unnamed  map[counter]*unnamed      // what has no name
 	outside  map[uint64]time.Time      // when a member was last known to be, see OutsideQuorum
 	differed map[uint64]bool           // since it opened: who was named, or stood on a side; 0: anybody
 	avoided  []uint64                  // the last answer of OutsideQuorum
@@ -149,7 +149,7 @@ func New(c Config) *Incident {
 }
 
 func (i *Incident) reset() {
-	i.held, i.perGroup, i.bytes, i.unnamed = nil, map[string]int{}, 0, map[place]*unnamed{}
+	i.held, i.perGroup, i.bytes, i.unnamed = nil, map[string]int{}, 0, map[counter]*unnamed{}
 	i.returns = map[uint64]time.Time{}
 	i.revision, i.whole, i.life = map[uint64]memberRevision{}, time.Time{}, life{farewells: i.farewells}
 	i.outside, i.differed, i.mended, i.absent = map[uint64]time.Time{}, map[uint64]bool{}, time.Time{}, nil

@@ -208,7 +208,7 @@ func (i *Incident) Restore(l Line, now time.Time) {
 		i.differed[m.id] = true
 		for w := range whats {
 			if n := *m.Of(w); n != 0 {
-				i.unnamed[place{m.id, w}] = &unnamed{n: n, at: now}
+				i.unnamed[counter{m.id, w}] = &unnamed{n: n, at: now}
 			}
 		}
 	}

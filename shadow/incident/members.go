@@ -70,8 +70,8 @@ func (i *Incident) strike() {
 	}
 	i.clear(func(s suspect) bool { return !containsAll(ids(i.members), s.members) })
 	maps.DeleteFunc(i.outside, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })
-	maps.DeleteFunc(i.unnamed, func(p place, _ *unnamed) bool {
-		return p.member != 0 && !slices.Contains(ids(i.members), p.member)
+	maps.DeleteFunc(i.unnamed, func(c counter, _ *unnamed) bool {
+		return c.member != 0 && !slices.Contains(ids(i.members), c.member)
 	})
 	maps.DeleteFunc(i.revision, func(m uint64, _ memberRevision) bool { return !slices.Contains(ids(i.members), m) })
 	maps.DeleteFunc(i.returns, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })

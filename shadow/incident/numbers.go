@@ -54,8 +54,8 @@ func (w What) rule() monitor.Definition {
 	return monitor.Background[w-RevisionGap]
 }
 
-// place in the numbers; member 0 is nobody in particular.
-type place struct {
+// counter is one of the Numbers of a member; member 0 is nobody in particular.
+type counter struct {
 	member uint64
 	what   What
 }
@@ -87,8 +87,8 @@ func (u *unnamed) find(from string) int {
 
 // countAnew forgets what the scrub had counted in a range before it was asked for.
 func (i *Incident) countAnew(r compare.Result, asked time.Time) {
-	for p, u := range i.unnamed {
-		if r.Outcome == compare.Inconclusive || p.member != 0 && !slices.Contains(answered(r), p.member) {
+	for c, u := range i.unnamed {
+		if r.Outcome == compare.Inconclusive || c.member != 0 && !slices.Contains(answered(r), c.member) {
 			continue
 		}
 		from := u.find(startOf(r.Range))
@@ -111,11 +111,11 @@ func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) 
 		if w != whats {
 			side = w
 		}
-		p := place{member, side}
-		u := i.unnamed[p]
+		c := counter{member, side}
+		u := i.unnamed[c]
 		if u == nil {
 			u = new(unnamed)
-			i.unnamed[p] = u
+			i.unnamed[c] = u
 			i.awaited = later(i.awaited, d.at)
 		}
 		if u.at = later(u.at, d.at); scrubbed == nil {
@@ -140,12 +140,12 @@ func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) 
 func (i *Incident) takeFromUnnamed(d *difference) (counted bool) {
 	counted = true
 	d.outside(i.voters, func(member uint64, w What, _ int64) {
-		p := place{member, w}
-		switch u := i.unnamed[p]; {
+		c := counter{member, w}
+		switch u := i.unnamed[c]; {
 		case u == nil || u.n == 0:
 			counted = false
 		case w > Revisions && (w == RevisionGap || u.n == 1): // these all get names
-			delete(i.unnamed, p)
+			delete(i.unnamed, c)
 		default:
 			u.n--
 		}
@@ -165,8 +165,8 @@ func (i *Incident) total() map[uint64]Numbers {
 	for _, d := range i.held {
 		d.outside(i.voters, add)
 	}
-	for p, u := range i.unnamed {
-		add(p.member, p.what, u.shown())
+	for c, u := range i.unnamed {
+		add(c.member, c.what, u.shown())
 	}
 	total := map[uint64]Numbers{}
 	for member, n := range all {
@@ -235,14 +235,14 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 		return
 	}
 	over := i.driftOver.Before(began) && !i.drifts()
-	for p, u := range i.unnamed {
-		if p.what > Revisions || unread { // what has no name may lie in what is unread
+	for c, u := range i.unnamed {
+		if c.what > Revisions || unread { // what has no name may lie in what is unread
 			continue
 		}
 		u.pages = slices.DeleteFunc(u.pages, func(p page) bool { return p.at.Before(began) })
 		switch {
 		case over && u.at.Before(began): // rule 9
-			delete(i.unnamed, p)
+			delete(i.unnamed, c)
 		case len(u.pages) > 0 || u.at.Before(began):
 			u.n = 0
 		default: // a client came by one behind the scrub
@@ -284,8 +284,8 @@ func (i *Incident) enoughSince(since map[uint64]time.Time) time.Time {
 func (i *Incident) NeedsScrub() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	for p := range i.unnamed {
-		if p.what <= Revisions {
+	for c := range i.unnamed {
+		if c.what <= Revisions {
 			return true
 		}
 	}
@@ -330,8 +330,8 @@ func (i *Incident) drifts() bool {
 			return true
 		}
 	}
-	for p := range i.unnamed {
-		if p.what.rule().Spreads {
+	for c := range i.unnamed {
+		if c.what.rule().Spreads {
 			return true
 		}
 	}

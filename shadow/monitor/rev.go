@@ -308,10 +308,10 @@ func (p *Monitor) groups(snap *member.Snapshot, ids []uint64, since time.Time) (
 	return p.points.groups(ids, since)
 }
 
-// Places of members after one log entry that all voters among them are seen at from now on. Learners that are not, are
-// left out. None where there is no such entry, as writes come faster than answers, or where a voter does not answer. It
-// may be called while Run runs.
-func (p *Monitor) Places(ctx context.Context, members []*member.Member) member.Places {
+// RevisionsAtIndex are those of members after one log entry that all voters among them are seen at from now on.
+// Learners that are not, are left out. None where there is no such entry, as writes come faster than answers, or where
+// a voter does not answer. It may be called while Run runs.
+func (p *Monitor) RevisionsAtIndex(ctx context.Context, members []*member.Member) member.Revisions {
 	p.prepare()
 	snap := p.Members.Snapshot()
 	var voters []uint64
@@ -326,13 +326,13 @@ func (p *Monitor) Places(ctx context.Context, members []*member.Member) member.P
 	for n := 0; n < burstMost && time.Since(began) < burstTime && ctx.Err() == nil; n += burstStep {
 		p.askStatus(ctx, members, burstStep)
 		if groups, seen := p.groups(snap, voters, began); seen == len(voters) {
-			places := member.Places{}
+			revisions := member.Revisions{}
 			for _, g := range groups {
 				for _, id := range g.IDs() {
-					places[id] = member.Place{Epoch: snap.Member(id).Epoch(), Revision: g.Revision}
+					revisions[id] = member.EpochRevision{Epoch: snap.Member(id).Epoch(), Revision: g.Revision}
 				}
 			}
-			return places
+			return revisions
 		}
 	}
 	return nil

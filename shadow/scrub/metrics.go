@@ -44,7 +44,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		bytes: counter("member_bytes_total", "Bytes of members' answers to the scrub.", "member"),
 	}
 	m.oldest.SetToCurrentTime()
-	r.MustRegister(answer{m}, m.compared, m.oldest, m.differing, m.keys, m.rounds, m.pages, m.reads, m.bytes)
+	r.MustRegister(stateCollector{m}, m.compared, m.oldest, m.differing, m.keys, m.rounds, m.pages, m.reads, m.bytes)
 	return m
 }
 
@@ -73,17 +73,17 @@ func (m *Metrics) of(state func() *State) {
 	}
 }
 
-// answer of the scrub as it is when somebody asks: answers of members may differ that others than the scrub have got.
-type answer struct{ *Metrics }
+// stateCollector asks for the verdict at each scrape: answers that others than the scrub have got may differ.
+type stateCollector struct{ *Metrics }
 
-var answerDesc = prometheus.NewDesc("parallax_scrub_state",
+var stateDesc = prometheus.NewDesc("parallax_scrub_state",
 	"1 for what the scrub can say: `differs`, `equal`, or `comparing` (nothing was found so far, and not every key "+
 		"is compared, "+
 		"or some answers differ and members are being compared again).", []string{"state"}, nil)
 
-func (m answer) Describe(out chan<- *prometheus.Desc) { out <- answerDesc }
+func (m stateCollector) Describe(out chan<- *prometheus.Desc) { out <- stateDesc }
 
-func (m answer) Collect(out chan<- prometheus.Metric) {
+func (m stateCollector) Collect(out chan<- prometheus.Metric) {
 	var now *State
 	if s := m.scrub.Load(); s != nil {
 		now = (*s)()
@@ -91,12 +91,12 @@ func (m answer) Collect(out chan<- prometheus.Metric) {
 	if now == nil {
 		return
 	}
-	for _, a := range []Answer{Differs, Comparing, Equal} {
+	for _, a := range []Verdict{Differs, Comparing, Equal} {
 		is := 0.0
-		if a == now.Answer {
+		if a == now.Verdict {
 			is = 1
 		}
-		out <- prometheus.MustNewConstMetric(answerDesc, prometheus.GaugeValue, is, string(a))
+		out <- prometheus.MustNewConstMetric(stateDesc, prometheus.GaugeValue, is, string(a))
 	}
 }
 

@@ -146,8 +146,8 @@ func (w *world) until(t *testing.T, what string, most time.Duration, so func(s *
 	return 0
 }
 
-func equal(s *State) bool   { return s.Answer == Equal }
-func differs(s *State) bool { return s.Answer == Differs }
+func equal(s *State) bool   { return s.Verdict == Equal }
+func differs(s *State) bool { return s.Verdict == Differs }
 
 func (w *world) plant(t *testing.T, name string) { t.Helper(); w.plantOn(t, name, w.m3) }
 
@@ -377,8 +377,8 @@ func TestAnswers(t *testing.T) {
 				return regexp.MustCompile("^" + want + "$").MatchString(s.Text(time.Now()))
 			})
 			synctest.Wait()
-			is := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", w.State().Answer)
-			text, err := testutil.CollectAndFormat(answer{metrics}, expfmt.TypeTextPlain, "parallax_scrub_state")
+			is := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", w.State().Verdict)
+			text, err := testutil.CollectAndFormat(stateCollector{metrics}, expfmt.TypeTextPlain, "parallax_scrub_state")
 			if err != nil || !strings.Contains(string(text), is) || strings.Count(string(text), "} 1") != 1 {
 				t.Errorf("%s: the metric says %s, %v", want, text, err)
 			}
@@ -426,7 +426,8 @@ func TestTheNewestKeys(t *testing.T) {
 		var found []compare.Difference
 		apart := &Scrub{
 			Members: w.Members, Comparer: w.Comparer,
-			Places: (&monitor.Monitor{Members: w.Members, Findings: incident.New(incident.Config{})}).Places,
+			RevisionsAtIndex: (&monitor.Monitor{Members: w.Members,
+				Findings: incident.New(incident.Config{})}).RevisionsAtIndex,
 			Compared: func(_ *member.Snapshot, res compare.Result,
 				_ time.Time) {
 				found = append(found, res.Differences...)

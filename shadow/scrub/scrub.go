@@ -39,9 +39,9 @@ type Scrub struct {
 	// Compared is told of every page on which members were asked together, and since when: which keys differ in it
 	// and, by its range, which do not. It is called by one goroutine at a time, and may hear of a key more than once.
 	Compared func(p *member.Snapshot, res compare.Result, asked time.Time)
-	// Places of members whose revisions run apart: each is compared at its own. nil, or where there are none: members
-	// have revisions in common.
-	Places func(context.Context, []*member.Member) member.Places
+	// RevisionsAtIndex of members whose revisions run apart: each is compared at its own. nil, or where there are
+	// none: members have revisions in common.
+	RevisionsAtIndex func(context.Context, []*member.Member) member.Revisions
 
 	// These are for Run.
 	Incident Incident
@@ -375,20 +375,20 @@ func (r *run) turn(c *column) time.Time {
 }
 
 // pageByPage tells whether members are asked together for each row, one row after the other.
-func (r *run) pageByPage() bool { return r.Alone || r.once && r.Places != nil }
+func (r *run) pageByPage() bool { return r.Alone || r.once && r.RevisionsAtIndex != nil }
 
 // fill a member's cell, and say what differs in its row.
 func (r *run) fill(ctx context.Context, c *column, t task) {
-	var places member.Places
-	if r.Places != nil {
+	var revisions member.Revisions
+	if r.RevisionsAtIndex != nil {
 		var members []*member.Member
 		r.locked(func() { members = r.partners(c) })
-		places = r.Places(ctx, members)
+		revisions = r.RevisionsAtIndex(ctx, members)
 	}
 	var together bool
 	// The hash of a member that runs apart would differ from the quorum's at every revision.
-	if t.Revision > 1 && (r.pageByPage() || places.Apart(c.id)) {
-		together = r.findEnd(ctx, c, &t, places)
+	if t.Revision > 1 && (r.pageByPage() || revisions.Apart(c.id)) {
+		together = r.findEnd(ctx, c, &t, revisions)
 	} else {
 		together = r.hash(ctx, c, &t)
 	}
@@ -400,15 +400,15 @@ func (r *run) fill(ctx context.Context, c *column, t task) {
 			t.row.taken = time.Now()
 		}
 	})
-	r.compareTogether(ctx, c, t, places != nil)
+	r.compareTogether(ctx, c, t, revisions != nil)
 }
 
 // findEnd of a row, if nobody has looked there yet, and tell whether it is known.
-func (r *run) findEnd(ctx context.Context, c *column, t *task, places member.Places) (known bool) {
+func (r *run) findEnd(ctx context.Context, c *column, t *task, revisions member.Revisions) (known bool) {
 	has, how := content{end: closed(t.End), keys: t.keys, bytes: t.bytes}, compare.OK
 	if t.keys == unknown {
 		own := *t
-		own.Revision = cmp.Or(places[c.id].Revision, t.Revision)
+		own.Revision = cmp.Or(revisions[c.id].Revision, t.Revision)
 		has, how = r.read(ctx, c, own)
 	}
 	r.locked(func() { known = ctx.Err() == nil && r.noteRead(c, t, has, how) })

@@ -12,20 +12,20 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member"
 )
 
-// Answer is the one of three things that the scrub can say.
-type Answer string
+// Verdict is the one of three things that the scrub can say.
+type Verdict string
 
-// The answers. Whether members are healthy does not hang on them.
+// The verdicts. Whether members are healthy does not hang on them.
 const (
-	Differs Answer = "differs" // some keys did, when they were last compared
+	Differs Verdict = "differs" // some keys did, when they were last compared
 	// nothing was found, and something happened since which not all was compared, or a member is away
-	Comparing Answer = "comparing"
-	Equal     Answer = "equal" // all that can be compared
+	Comparing Verdict = "comparing"
+	Equal     Verdict = "equal" // all that can be compared
 )
 
 // State of the scrub.
 type State struct {
-	Answer      Answer
+	Verdict     Verdict
 	Doubted     bool      // all was equal, and answers differ that came since
 	Differing   int64     // keys
 	Since       string    // what happened last: "etcd-3 came back"
@@ -101,8 +101,8 @@ func (s *Scrub) State() *State {
 	}
 	var state *State
 	r.locked(func() { state = r.state(time.Now()) })
-	if state.Answer == Equal && !r.once && s.Incident.Doubted() {
-		state.Answer, state.Doubted = Comparing, true
+	if state.Verdict == Equal && !r.once && s.Incident.Doubted() {
+		state.Verdict, state.Doubted = Comparing, true
 	}
 	return state
 }
@@ -111,7 +111,7 @@ func (s *Scrub) State() *State {
 const lasting = 3 * time.Second
 
 func (r *run) state(now time.Time) *State {
-	s := &State{Answer: Equal, Since: r.event, Waits: r.waits, Bytes: r.bytes.Load()}
+	s := &State{Verdict: Equal, Since: r.event, Waits: r.waits, Bytes: r.bytes.Load()}
 	s.Gaps, _ = gaps(r.table.rows)
 	since, unread := r.covered()
 	var there []uint64
@@ -149,9 +149,9 @@ func (r *run) state(now time.Time) *State {
 	}
 	switch {
 	case s.Differing > 0:
-		s.Answer = Differs
+		s.Verdict = Differs
 	case len(s.Missing) > 0 || oldest.Before(r.urgent):
-		s.Answer = Comparing
+		s.Verdict = Comparing
 	}
 	return s
 }
@@ -179,11 +179,11 @@ func oldestOf(since map[uint64]time.Time, members []uint64) (oldest time.Time) {
 
 // coverage that the incident and the metrics were told of.
 type coverage struct {
-	looked  time.Time
-	next    map[uint64]time.Time // is told at the next look, if it still holds then
-	unread  bool                 // … but for some keys
-	told    map[uint64]time.Time
-	counted time.Time // when all keys had last been compared anew
+	looked   time.Time
+	next     map[uint64]time.Time // is told at the next look, if it still holds then
+	unread   bool                 // … but for some keys
+	reported map[uint64]time.Time
+	counted  time.Time // when all keys had last been compared anew
 }
 
 // cover tells the incident since when all keys of each member were compared. It does so a second late: a member that is
@@ -220,9 +220,9 @@ func (r *run) cover() {
 	}
 	tell := c.next
 	maps.DeleteFunc(tell, func(id uint64, at time.Time) bool { return since[id].Before(at) })
-	if c.looked, c.next = now, since; !maps.Equal(tell, c.told) {
+	if c.looked, c.next = now, since; !maps.Equal(tell, c.reported) {
 		r.Incident.Covered(tell, unread || c.unread)
-		c.told = tell
+		c.reported = tell
 	}
 	c.unread = unread
 }
@@ -233,7 +233,7 @@ func (s *State) Text(now time.Time) string {
 		return "did not begin yet"
 	}
 	var text string
-	switch s.Answer {
+	switch s.Verdict {
 	case Differs:
 		text = "some keys differ" // the incident counts them
 	case Comparing:

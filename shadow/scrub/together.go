@@ -133,7 +133,7 @@ func (j *joint) goOnWithout(silent []uint64) bool {
 func (j *joint) ask(ctx context.Context) (res compare.Result) {
 	for o := (compare.Options{Limit: j.limit, Insist: true}); ; o = smaller(o) {
 		if j.apart {
-			res = j.Comparer.CompareApart(ctx, j.members, j.page, o, j.Places)
+			res = j.Comparer.CompareApart(ctx, j.members, j.page, o, j.RevisionsAtIndex)
 		} else {
 			res = j.Comparer.Compare(ctx, j.members, j.page, o)
 		}

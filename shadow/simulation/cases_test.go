@@ -657,7 +657,7 @@ func (w *world) checked(set *member.Set) (found []compare.Difference, err error)
 		return found, err
 	}
 	if beside := diagnose.Beside(ctx, set, true); len(beside.Found) > 0 {
-		s.Places = diagnose.Places(set)
+		s.RevisionsAtIndex = diagnose.RevisionsAtIndex(set)
 		if _, _, err = s.Once(ctx, nil, nil); err != nil {
 			return found, err
 		}

@@ -89,8 +89,8 @@ func newWorld(seed uint64, members int) *world {
 	w.shadow = &shadow.Shadow{
 		Members: w.set, Incident: w.incident, Metrics: shadow.NewMetrics(w.registry),
 		Doubt: func() { w.monitor.Now() },
-		Places: func(ctx context.Context, members []*member.Member) member.Places {
-			return w.monitor.Places(ctx, members)
+		RevisionsAtIndex: func(ctx context.Context, members []*member.Member) member.Revisions {
+			return w.monitor.RevisionsAtIndex(ctx, members)
 		},
 	}
 	w.shadow.Init(rates)
@@ -99,8 +99,8 @@ func newWorld(seed uint64, members int) *world {
 	scrubbed := scrub.NewMetrics(w.registry)
 	w.scrub = &scrub.Scrub{
 		Members: w.set, Compared: w.shadow.Scrubbed, Incident: w.incident, Metrics: scrubbed,
-		Places: w.shadow.Apart,
-		Free:   func(ctx context.Context) compare.Reason { w.shadow.Yield(ctx); return "" },
+		RevisionsAtIndex: w.shadow.Apart,
+		Free:             func(ctx context.Context) compare.Reason { w.shadow.Yield(ctx); return "" },
 		Comparer: w.shadow.Comparer(func() compare.Budget { return scrub.Budget(1 << 20) }, scrubbed.Asked,
 			scrubbed.Answered),
 	}
@@ -205,7 +205,7 @@ func (c *client) call(m *Member, method string, req, resp proto.Message) error {
 	if most > 0 {
 		request = marshal(req)
 		request = request[:min(len(request), most)]
-		answer = c.shadow.Answer(method, request)
+		answer = c.shadow.ResponseBytes(method, request)
 	}
 	ctx, cancel := context.WithTimeout(c.ctx, 5*time.Second)
 	defer cancel()

@@ -23,7 +23,7 @@ func Together(ctx context.Context, files []*File, r compare.Range, each func(com
 	return judge(ctx, files, r, false, func(res compare.Result) {
 		for i, d := range res.Differences {
 			if newest := later[string(d.Key)]; newest != nil {
-				res.Differences[i], _ = d.Moved(res.Answers, newest)
+				res.Differences[i], _ = d.Shifted(res.Answers, newest)
 			}
 		}
 		each(res)

@@ -116,9 +116,9 @@ func (t *Traffic) Request(method string) int {
 	return messageBytes
 }
 
-// Answer decides, when the request is known, how many bytes of the answer to copy, or of each message to a watcher; 0
-// is none. Of a long list that is its beginning: the scrub compares the rest.
-func (t *Traffic) Answer(method string, request []byte) int {
+// ResponseBytes decides, when the request is known, how many bytes of the answer to copy, or of each message to a
+// watcher; 0 is none. Of a long list that is its beginning: the scrub compares the rest.
+func (t *Traffic) ResponseBytes(method string, request []byte) int {
 	switch k := kindOf(method); {
 	case k == "":
 		return 0

@@ -17,7 +17,7 @@ func taken(t *testing.T, r Rates, waits int, method string, n int, apart time.Du
 		}
 		for range n {
 			if tr.Request(method) > 0 {
-				if tr.Answer(method, []byte("\n\x01a")) > 0 {
+				if tr.ResponseBytes(method, []byte("\n\x01a")) > 0 {
 					took++
 				}
 			}

@@ -48,9 +48,9 @@ func (c *Call) size() int {
 const (
 	// callBytes bounds what calls hold before they are decoded. GUARANTEE G7.
 	callBytes = 32 << 20
-	// settle is how long a write is left alone before members are asked: a follower learns that an entry is committed a
-	// moment after the leader acknowledged it, and would answer FutureRev.
-	settle = 15 * time.Millisecond
+	// writeDelay is how long a write is left alone before members are asked: a follower learns that an entry is
+	// committed a moment after the leader acknowledged it, and would answer FutureRev.
+	writeDelay = 15 * time.Millisecond
 	// moment is how long a key is not looked at again that is about to be compared, or of which nobody said which
 	// version it has.
 	moment = 5 * time.Second
@@ -127,7 +127,7 @@ func (t *Traffic) Observe(c Call) {
 func (t *Traffic) Run(ctx context.Context) {
 	var reads sync.WaitGroup
 	reads.Go(func() { t.takeEach(ctx, t.reads, 0) })
-	t.takeEach(ctx, t.writes, settle)
+	t.takeEach(ctx, t.writes, writeDelay)
 	reads.Wait()
 }
 

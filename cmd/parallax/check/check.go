@@ -333,7 +333,8 @@ func (o *comparison) compareBehind(
 	}
 	snap := c.Snapshot()
 	own := &scrub.Scrub{
-		Members: c.Set, Comparer: s.Comparer, Patience: s.Patience, Only: o.only, Places: diagnose.Places(c.Set),
+		Members: c.Set, Comparer: s.Comparer, Patience: s.Patience, Only: o.only,
+		RevisionsAtIndex: diagnose.RevisionsAtIndex(c.Set),
 		Compared: func(p *member.Snapshot, res compare.Result, _ time.Time) {
 			found.add(p, res.Differences...)
 		},

@@ -25,7 +25,7 @@ func sides(key string, fields compare.Fields, states ...*compare.KV) found {
 	return found{d, []uint64{1, 2, 3}}
 }
 
-var there, other, moved, gone = &compare.KV{Value: []byte("v"), ModRevision: 5},
+var there, other, shifted, gone = &compare.KV{Value: []byte("v"), ModRevision: 5},
 	&compare.KV{Value: []byte("w"), ModRevision: 6, Version: 2},
 	&compare.KV{Value: []byte("v"), ModRevision: 6}, (*compare.KV)(nil)
 
@@ -62,12 +62,12 @@ func TestWhatDiffersInWords(t *testing.T) {
 		"ghost: only on m3":             sides("ghost", present, gone, there),
 		"k: other value, version on m3": sides("k", value, there, other),
 		"k: other revisions on m3": sides("k",
-			compare.CreateRevision|compare.ModRevision, there, moved),
+			compare.CreateRevision|compare.ModRevision, there, shifted),
 		"k: missing on m3, m4": sides("k", present, there, gone, gone),
 		"k10: other value, version on m4, missing on m5": five(side(there, 1, 2, 3),
 			side(other, 4), side(gone, 5)),
 		"k10: other revisions on m4, other value, version on m5": five(side(there, 1, 2, 3),
-			side(moved, 4), side(other, 5)),
+			side(shifted, 4), side(other, 5)),
 		"k10: only on m4, m5": five(side(gone, 1, 2, 3), side(there, 4), side(other, 5)),
 		"k10: on m1, m2, m3, m4, and not on m5; different value, version": five(side(there, 1, 2),
 			side(other, 3, 4), side(gone, 5)),
@@ -91,7 +91,7 @@ func TestWhatDiffersInWords(t *testing.T) {
 func TestEveryKeyThatDiffersCounts(t *testing.T) {
 	var all []found
 	for i := range 6 {
-		all = append(all, sides(fmt.Sprintf("later-%d", i), compare.ModRevision, there, moved))
+		all = append(all, sides(fmt.Sprintf("later-%d", i), compare.ModRevision, there, shifted))
 	}
 	all = append(all, sides("lost", compare.Present, there, gone), all[0]) // the last was found twice
 	const head = "DIVERGENT: 7 keys differ of 1,000 compared on 0 members, each on m3; 6 of them only in revisions"

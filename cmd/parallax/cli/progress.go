@@ -14,7 +14,7 @@ type Progress struct {
 	terminal bool
 	Began    time.Time
 	last     time.Time // when it was shown
-	said     []string  // by once
+	printed  []string  // by once
 }
 
 const (
@@ -68,10 +68,10 @@ func (p *Progress) Update(text string) {
 
 // Once says something that is to stay.
 func (p *Progress) Once(text string) {
-	if slices.Contains(p.said, text) {
+	if slices.Contains(p.printed, text) {
 		return
 	}
-	p.said = append(p.said, text)
+	p.printed = append(p.printed, text)
 	p.Clear()
 	_, _ = fmt.Fprintf(p.to, "parallax: %s\n", text)
 }

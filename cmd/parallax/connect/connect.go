@@ -73,16 +73,16 @@ const defaultWait = 5 * time.Second
 // Resolve takes what the environment and the etcd of this node have to say, too, and finds what is wrong before
 // anybody is asked.
 func (t *Target) Resolve() error {
-	said, err := config.TakeVariables(t.Flags, t.Environ)
+	isSet, err := config.TakeVariables(t.Flags, t.Environ)
 	if err != nil {
 		return cli.Usage("%w", err)
 	}
-	if t.found, err = config.TakeInstalled(t.Root, t.Flags, said); errors.Is(err, config.ErrNotInstalled) {
+	if t.found, err = config.TakeInstalled(t.Root, t.Flags, isSet); errors.Is(err, config.ErrNotInstalled) {
 		t.notInstalled = err // the default may be right
 	} else if err != nil {
 		return cli.Usage("%w", err)
 	}
-	if !said("user") {
+	if !isSet("user") {
 		t.user, t.password = config.EtcdctlUser(t.Environ)
 	} else {
 		t.password = variable(t.Environ, "ETCDCTL_PASSWORD")

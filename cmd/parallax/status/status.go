@@ -89,7 +89,7 @@ type Compared struct {
 
 // Scrub is what the comparison of all keys can say.
 type Scrub struct {
-	State    string  `json:"state"` // off, or an Answer of the scrub
+	State    string  `json:"state"` // off, or a Verdict of the scrub
 	Text     string  `json:"text"`
 	Progress float64 `json:"progress"` // since something last happened
 	Gaps     []Gap   `json:"gaps,omitempty"`
@@ -184,7 +184,7 @@ func (s *Server) scrub(now time.Time) Scrub {
 	if state == nil {
 		return Scrub{State: string(scrub.Comparing), Text: state.Text(now)}
 	}
-	return Scrub{State: string(state.Answer), Text: state.Text(now), Progress: min(1, state.Compared),
+	return Scrub{State: string(state.Verdict), Text: state.Text(now), Progress: min(1, state.Compared),
 		Gaps: Gaps(state.Gaps, s.Shown)}
 }
 

@@ -34,7 +34,7 @@ type world struct {
 
 func newWorld() *world {
 	w := &world{incident: incident.Line{Event: incident.Closed},
-		scrubbed: &scrub.State{Answer: scrub.Equal}, now: time.Now()}
+		scrubbed: &scrub.State{Verdict: scrub.Equal}, now: time.Now()}
 	w.cluster.ID = "64"
 	for i, name := range []string{"m0", "m1", "m2"} {
 		at := w.now.Add(-time.Minute)
@@ -132,7 +132,7 @@ func TestVerdict(t *testing.T) {
 			w.cluster.Members[0].LastVerified = w.now.Add(-49 * time.Hour)
 		}, Unknown, "no key of m0 was found equal to others' for 49h0m0s"},
 		{"not all compared", func(w *world) {
-			w.scrubbed = &scrub.State{Answer: scrub.Comparing, Compared: 0.4, Since: "m2 came back"}
+			w.scrubbed = &scrub.State{Verdict: scrub.Comparing, Compared: 0.4, Since: "m2 came back"}
 		}, Unknown, "not all keys are compared yet: 40 % compared since m2 came back"},
 		{"corrupt", func(w *world) { w.cluster.Members[0].Alarms = []string{"CORRUPT"} }, Unknown,
 			"etcd itself has raised the alarm CORRUPT for m0"},
@@ -177,18 +177,18 @@ func TestScrub(t *testing.T) {
 		want string
 	}{
 		{nil, `{"state":"comparing","text":"did not begin yet","progress":0}`},
-		{&scrub.State{Answer: scrub.Comparing, Compared: 0.62, Since: "etcd-3 came back"},
+		{&scrub.State{Verdict: scrub.Comparing, Compared: 0.62, Since: "etcd-3 came back"},
 			`{"state":"comparing","text":"62 % compared since etcd-3 came back","progress":0.62}`},
-		{&scrub.State{Answer: scrub.Equal, Oldest: w.now.Add(-time.Minute), Waits: compare.Paused.Reason()},
+		{&scrub.State{Verdict: scrub.Equal, Oldest: w.now.Add(-time.Minute), Waits: compare.Paused.Reason()},
 			`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; ` +
 				`waits: the shadow is paused","progress":0}`},
-		{&scrub.State{Answer: scrub.Equal,
+		{&scrub.State{Verdict: scrub.Equal,
 			Gaps: []scrub.Gap{{From: []byte("/big"), To: []byte("/big\x00"), Reason: compare.Paused.Reason()},
 				{From: []byte("/hidden/name"), Reason: compare.Paused.Reason()}}},
 			`{"state":"equal","text":"all equal; ranges not compared: 2","progress":0,` +
 				`"gaps":[{"from":"/big","to":"/big\u0000","reason":"the shadow is paused"},` +
 				`{"from":"/hidden/","reason":"the shadow is paused"}]}`},
-		{&scrub.State{Answer: scrub.Differs, Differing: 2, Compared: 1.1},
+		{&scrub.State{Verdict: scrub.Differs, Differing: 2, Compared: 1.1},
 			`{"state":"differs","text":"some keys differ","progress":1}`},
 	} {
 		w.scrubbed = c.s

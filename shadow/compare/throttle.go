@@ -15,8 +15,8 @@ const (
 	firstBackoff, longestBackoff = time.Second, 30 * time.Second
 )
 
-// limits of one member.
-type limits struct {
+// throttle of one member: its budget, and its backoff.
+type throttle struct {
 	reads, bytes *rate.Limiter
 
 	mu       sync.Mutex
@@ -34,52 +34,52 @@ func setLimit(l *rate.Limiter, perSecond float64, burst int) {
 
 // pay waits until the member may be asked once more. GUARANTEE G6: shadow load
 // stays within the configured budget per member; every RPC counts.
-func (l *limits) pay(ctx context.Context) error {
+func (t *throttle) pay(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, payPatience)
 	defer cancel()
-	if err := l.bytes.Wait(ctx); err != nil { // in debt until earlier answers are paid for
+	if err := t.bytes.Wait(ctx); err != nil { // in debt until earlier answers are paid for
 		return err
 	}
-	return l.reads.Wait(ctx)
+	return t.reads.Wait(ctx)
 }
 
 // charge the size of an answer, which nobody knew before.
-func (l *limits) charge(n int) {
+func (t *throttle) charge(n int) {
 	for now := time.Now(); n > 0; {
-		part := min(n, l.bytes.Burst())
-		l.bytes.ReserveN(now, part)
+		part := min(n, t.bytes.Burst())
+		t.bytes.ReserveN(now, part)
 		n -= part
 	}
 }
 
-func (l *limits) backingOff(now time.Time) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return now.Before(l.notUntil)
+func (t *throttle) backingOff(now time.Time) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return now.Before(t.notUntil)
 }
 
 // took notes how an answer came. A slow member is left alone for a while, longer
 // each time, until it is quick again: the shadow must not be what keeps it slow.
-func (l *limits) took(d time.Duration, k Kind, now time.Time) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.slow = d; d < slowRead {
-		l.slow = 0
+func (t *throttle) took(d time.Duration, k Kind, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.slow = d; d < slowRead {
+		t.slow = 0
 	}
 	switch {
 	case k == Timeout || k == OK && d >= slowRead:
-		l.backoff = min(max(2*l.backoff, firstBackoff), longestBackoff)
-		l.notUntil = now.Add(l.backoff)
+		t.backoff = min(max(2*t.backoff, firstBackoff), longestBackoff)
+		t.notUntil = now.Add(t.backoff)
 	case k == OK:
-		l.backoff = 0
+		t.backoff = 0
 	}
 }
 
 // Rest is how long a member is to be left alone between two pages of somebody who reads on and on, see
 // [Options.Insist]: as long as it took for its last answer. 0: it was quick.
 func (c *Comparer) Rest(m *member.Member) time.Duration {
-	l := c.limitsOf(m.ID)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.slow
+	t := c.throttleOf(m.ID)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.slow
 }
