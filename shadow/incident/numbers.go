@@ -228,20 +228,32 @@ func (i *Incident) Holds(r compare.Range) bool {
 // Covered takes in since when all keys of each member were compared, or with unread all but some that will be when a
 // reason is over.
 func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
-	began := i.enoughSince(since)
+	ofQuorum := i.quorumSince(since)
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if began.IsZero() || began.Before(i.since) || len(i.members) < 2 {
+	if len(i.members) < 2 {
 		return
 	}
-	over := i.driftOver.Before(began) && !i.drifts()
+	// with is since when a quorum was compared, and a member with it: for 0, all that may differ (rule 12).
+	with := func(member uint64) (began time.Time, enough bool) {
+		began, members := ofQuorum, []uint64{member}
+		if member == 0 {
+			members = i.named()
+		}
+		for _, id := range members {
+			began = earlier(began, since[id])
+		}
+		return began, !began.IsZero() && !began.Before(i.since)
+	}
+	over := func(began time.Time) bool { return i.driftOver.Before(began) && !i.drifts() }
 	for c, u := range i.unnamed {
-		if c.what > Revisions || unread { // what has no name may lie in what is unread
+		began, enough := with(c.member)
+		if !enough || c.what > Revisions || unread { // what has no name may lie in what is unread
 			continue
 		}
 		u.pages = slices.DeleteFunc(u.pages, func(p page) bool { return p.at.Before(began) })
 		switch {
-		case over && u.at.Before(began): // rule 9
+		case over(began) && u.at.Before(began): // rule 9
 			delete(i.unnamed, c)
 		case len(u.pages) > 0 || u.at.Before(began):
 			u.n = 0
@@ -249,8 +261,11 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 			u.n = min(u.n, 1)
 		}
 	}
-	maps.DeleteFunc(i.outside, func(_ uint64, last time.Time) bool { return last.Before(began) })
-	if over && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
+	maps.DeleteFunc(i.outside, func(id uint64, last time.Time) bool {
+		began, enough := with(id)
+		return enough && last.Before(began)
+	})
+	if began, enough := with(0); enough && over(began) && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
 		i.mended, i.absent = began, nil
 		whole := began
 		for _, m := range i.members {
@@ -265,14 +280,15 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 	i.tell()
 }
 
-// enoughSince is the latest time since which enough members were compared (rule 12); zero: there is none.
-func (i *Incident) enoughSince(since map[uint64]time.Time) time.Time {
+// quorumSince is the latest time since which a quorum was compared; zero: there is none. It takes all members while no
+// incident is open, or it is not known who differed.
+func (i *Incident) quorumSince(since map[uint64]time.Time) time.Time {
 	i.mu.Lock()
-	all, named, some := ids(i.members), i.named(), i.open && !i.differed[0]
+	all, some := ids(i.members), i.open && !i.differed[0]
 	i.mu.Unlock()
 	slices.SortFunc(all, func(a, b uint64) int { return since[b].Compare(since[a]) })
 	for n, id := range all {
-		if n == len(all)-1 || some && containsAll(all[:n+1], named) && i.isQuorum(all[:n+1]) {
+		if n == len(all)-1 || some && i.isQuorum(all[:n+1]) {
 			return since[id]
 		}
 	}
