@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -29,7 +30,8 @@ type planting struct {
 	// since it was planted: the voters outside of a quorum that agrees, who differ, or who do not where most do;
 	// nobody, where no side has one
 	minorities [][]string
-	outcome    string // named, or why not
+	outcome    string        // named, or why not
+	found      time.Duration // after which something was said to differ; who does, takes a quorum of others
 	after      time.Duration
 	waits      bool     // its end does, for a member that cannot be compared
 	said       string   // last of it, until it was named
@@ -41,8 +43,8 @@ type planting struct {
 }
 
 func (p *planting) String() string {
-	return fmt.Sprintf("seed %d: %s on %s of %d: %s after %v", p.seed, p.damage.Name, strings.Join(p.members, " and "),
-		p.voters, p.outcome, p.after.Round(time.Millisecond))
+	return fmt.Sprintf("seed %d: %s on %s of %d: %s after %v (found after %v)", p.seed, p.damage.Name,
+		strings.Join(p.members, " and "), p.voters, p.outcome, p.after.Round(time.Millisecond), p.found)
 }
 
 // plain is for how long, with all members within reach, a difference may be there and not be named: the scrub goes
@@ -186,14 +188,10 @@ func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 		w.cluster.Version = []string{"3.5.35", "3.6.16", "3.7.3"}[dice.IntN(3)]
 		ctx, stop := context.WithCancel(w.ctx)
 		defer stop()
-		var burdened *Member
 		if burden != nil {
-			burdened = w.cluster.Members()[4]
-			w.running.Go(func() {
-				for ; ctx.Err() == nil; time.Sleep(100 * time.Millisecond) { // the end of a trouble would end it
-					burden(burdened)
-				}
-			})
+			w.burdened = w.cluster.Members()[4]
+			w.burden = func() { burden(w.burdened) }
+			w.burden()
 		}
 		w.traffic(ctx, []float64{2, 20, 40}[dice.IntN(3)])
 		trouble, calm := context.WithTimeout(ctx, time.Duration(30+dice.IntN(90))*time.Second)
@@ -232,11 +230,11 @@ func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 		for p.outcome == notNamed && time.Since(began) < 10*time.Minute {
 			time.Sleep(time.Second)
 			if p.look(); !w.shadow.Paused() &&
-				!slices.ContainsFunc(p.all, func(m *Member) bool { return m != burdened && !m.answers() }) {
+				!slices.ContainsFunc(p.all, func(m *Member) bool { return m != w.burdened && !m.answers() }) {
 				reached += time.Second
 			}
 			if f := newFinding(w.incident.Now(time.Now())); f.Event != incident.Closed {
-				p.said = f.line
+				p.said, p.found = f.line, cmp.Or(p.found, time.Since(began))
 				if p.check(f, w.keys()); p.names(f) {
 					p.outcome = named
 				}
@@ -269,7 +267,7 @@ func plant(t *testing.T, seed uint64, burden func(*Member)) *planting {
 				// The other member stood on a side, where nobody could be named, and is never seen at an entry of
 				// theirs.
 				if open := w.incident.Now(time.Now()).Members; burden != nil && len(open) == 1 && open[0].Name == "" &&
-					open[0].RevisionGap != 0 && !burdened.answers() {
+					open[0].RevisionGap != 0 && !w.burdened.answers() {
 					p.waits = true
 					break
 				}
@@ -303,7 +301,7 @@ func TestPlantedDamageIsNamedBesideAnotherMember(t *testing.T) {
 
 func plantAll(t *testing.T, usual time.Duration, burden func(*Member)) {
 	sum, count := newSum(), map[string]int{}
-	var after []time.Duration
+	var found, after []time.Duration
 	for seed := *seedFlag; *plantedFlag == 0 && sum.goOn(usual) || sum.worlds < *plantedFlag; seed++ {
 		p := plant(t, seed, burden)
 		sum.add(p.world)
@@ -312,7 +310,7 @@ func plantAll(t *testing.T, usual time.Duration, burden func(*Member)) {
 			count["of these, open for the other member"]++
 		}
 		if p.outcome == named {
-			after = append(after, p.after)
+			found, after = append(found, p.found), append(after, p.after)
 		}
 		if testing.Verbose() {
 			fmt.Println(p)
@@ -328,8 +326,10 @@ func plantAll(t *testing.T, usual time.Duration, burden func(*Member)) {
 			t.Error(p.world.answers.keep(seed))
 		}
 	}
+	slices.Sort(found)
 	if slices.Sort(after); len(after) > 0 {
-		t.Logf("%d planted: %v; half of them named within %v, 99 %% within %v\n%v", sum.worlds, count,
-			after[len(after)/2], after[len(after)*99/100], sum)
+		half, most := len(after)/2, len(after)*99/100
+		t.Logf("%d planted: %v; half of them found within %v and named within %v, 99 %% within %v and %v\n%v",
+			sum.worlds, count, found[half], after[half], found[most], after[most], sum)
 	}
 }

@@ -24,6 +24,7 @@ func (w *world) during(lasts time.Duration, end func()) {
 		case <-w.ctx.Done():
 		}
 		end()
+		w.burden()
 	})
 }
 
@@ -278,6 +279,7 @@ func (w *world) trouble(ctx context.Context, calm time.Duration, without ...stri
 		if ctx.Err() == nil {
 			w.faults[kind.name]++
 			kind.do(w, m, lasts)
+			w.burden()
 		}
 		// Members die so often here that otherwise most keys would rest.
 		if w.dice.IntN(2) == 0 {

@@ -50,6 +50,9 @@ type world struct {
 	ctx     context.Context // of all that runs
 	running sync.WaitGroup
 
+	burdened *Member // is slow, lags or refuses all the while; nil: nobody does
+	burden   func()  // makes it so again: each trouble may have ended that
+
 	mu    sync.Mutex
 	lines []finding // of the incident, since somebody looked
 	whole []string  // what it said when all were found equal
@@ -79,7 +82,7 @@ func simulate(t *testing.T, seed uint64, members int, play func(w *world), confi
 func newWorld(seed uint64, members int) *world {
 	w := &world{seed: seed, dice: rand.New(rand.NewPCG(seed, 0)), cluster: New(seed, members),
 		registry: prometheus.NewRegistry(), budget: rates.ReadsPerSecond, answers: &answers{}, faults: map[string]int{}}
-	w.observer = newObserver(w)
+	w.observer, w.burden = newObserver(w), func() {}
 	w.incident = incident.New(incident.Config{})
 	var endpoints []endpoint.Endpoint
 	for _, m := range w.cluster.Members() {
@@ -231,9 +234,9 @@ func marshal(m proto.Message) []byte {
 	return b
 }
 
-// any member, also one that is down.
+// any member, also one that is down. Not the burdened one: clients that wait for it would touch fewer keys.
 func (c *client) any() *Member {
-	all := c.cluster.Members()
+	all := slices.DeleteFunc(c.cluster.Members(), func(m *Member) bool { return m == c.burdened })
 	return all[c.dice.IntN(len(all))]
 }
 
