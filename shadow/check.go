@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -30,13 +31,13 @@ const (
 // check a range until there is a verdict, and act on it.
 func (s *Shadow) check(ctx context.Context, c *traffic.Check) {
 	members, began := s.Members.Snapshot(), time.Now()
-	v := s.compare(ctx, members.Members, c.Range)
-	if v.Outcome == compare.Inconclusive && compare.Has(v.Answers, compare.FutureRev) {
+	v, stuck := s.compare(ctx, members.Members, c.Range)
+	if v.Outcome == compare.Inconclusive && stuck {
 		s.Doubt()
 		// Perhaps it is not they who lag, but the one that served the client is ahead. What it holds more shows at what
 		// all have, too.
 		common := compare.Range{Key: c.Key, End: c.End}
-		if proved := s.compare(ctx, members.Members, common); proved.Outcome == compare.Divergent {
+		if proved, _ := s.compare(ctx, members.Members, common); proved.Outcome == compare.Divergent {
 			v = proved
 		}
 	}
@@ -60,7 +61,7 @@ func (s *Shadow) check(ctx context.Context, c *traffic.Check) {
 // differ now.
 func (s *Shadow) takeIn(p *member.Snapshot, v compare.Result, asked time.Time,
 	take func(v compare.Result, asked, at time.Time)) {
-	v.Answers = slices.DeleteFunc(slices.Clone(v.Answers), func(a compare.Answer) bool { return a.Kind != compare.OK })
+	v.Answers = answered(v)
 	if v.Outcome == compare.Inconclusive && !compare.Suspects(v.Answers) {
 		v.Outcome = compare.Consistent
 	}
@@ -71,6 +72,10 @@ func (s *Shadow) takeIn(p *member.Snapshot, v compare.Result, asked time.Time,
 		v.Answers = nil
 	}
 	take(v, asked, time.Now())
+}
+
+func answered(v compare.Result) []compare.Answer {
+	return slices.DeleteFunc(slices.Clone(v.Answers), func(a compare.Answer) bool { return a.Kind != compare.OK })
 }
 
 // postponed check of a range.
@@ -125,24 +130,31 @@ func (s *Shadow) checkPostponed(ctx context.Context) {
 }
 
 // compare members at the range's revision, or at the highest that all can answer. Those who have not applied it yet are
-// asked again until the lag budget is over; the answers of the others stay good within their epoch.
-func (s *Shadow) compare(ctx context.Context, members []*member.Member, r compare.Range) (v compare.Result) {
+// asked again until the lag budget is over; the answers of the others stay good within their epoch. stuck: one
+// stayed behind of whom that was not expected, or so many that nothing was compared.
+func (s *Shadow) compare(ctx context.Context, members []*member.Member,
+	r compare.Range) (v compare.Result, stuck bool) {
 	if len(slices.DeleteFunc(slices.Clone(members), s.Members.CannotConnect)) < 2 {
-		return compare.Result{Reason: compare.TooFew}
+		return compare.Result{Reason: compare.TooFew}, false
 	}
 	deadline, renewed, common := time.Now().Add(cmp.Or(s.lagBudget, 2*time.Second)), 0, false
+	awaited := s.laggards.awaited(members, cmp.Or(s.laggardRest, 10*time.Second))
 	for wait := 20 * time.Millisecond; ; wait *= 3 { // a budget of 2 s costs six reads of a member that stays behind
 		if r.Revision == 0 {
 			if r.Revision, common = s.ask.Revision(ctx, members), true; r.Revision == 0 {
-				return compare.Result{Reason: compare.TooFew}
+				return compare.Result{Reason: compare.TooFew}, false
 			}
 		}
 		s.ask.Yield(ctx)
 		patient := time.Now().Before(deadline)
-		v = s.ask.CompareLagging(ctx, members, r, limited(r), v.Answers, patient)
+		now := awaited
+		if !patient {
+			now = nil
+		}
+		v = s.ask.CompareLagging(ctx, members, r, limited(r), v.Answers, now)
 		r = v.Range
 		switch {
-		case patient && compare.Has(v.Answers, compare.FutureRev):
+		case len(compare.Behind(v.Answers, now)) > 0:
 			if soon := time.Now().Add(suspicion); v.Reason == compare.NotConfirmed && soon.Before(deadline) {
 				deadline = soon
 			}
@@ -156,8 +168,49 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member, r compar
 			renewed++
 			r.Revision, v.Answers = 0, nil // a newer one
 		default:
-			return v
+			behind := compare.Behind(v.Answers, awaited)
+			if !common {
+				s.laggards.note(awaited, behind)
+			}
+			return v, len(behind) > 0 || compare.Has(v.Answers, compare.FutureRev) && len(answered(v)) < 2
 		}
+	}
+}
+
+// laggards are the members that were waited for in vain. To ask one again and again in each check would use up its
+// budget, for which all checks would then queue. So one check now and then waits for it, and the others ask it once.
+type laggards struct {
+	mu     sync.Mutex
+	waited map[uint64]time.Time // last
+}
+
+// awaited are the members for which a check is to wait: a laggard only if none has begun to for a while.
+func (l *laggards) awaited(members []*member.Member, while time.Duration) (ids []uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	waited := map[uint64]time.Time{} // without those that left
+	for _, m := range members {
+		last, lags := l.waited[m.ID]
+		if time.Since(last) >= while {
+			ids, last = append(ids, m.ID), time.Now()
+		}
+		if lags {
+			waited[m.ID] = last
+		}
+	}
+	l.waited = waited
+	return ids
+}
+
+// note who stayed behind, of those that were waited for.
+func (l *laggards) note(awaited, behind []uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, id := range awaited {
+		delete(l.waited, id)
+	}
+	for _, id := range behind {
+		l.waited[id] = time.Now()
 	}
 }
 

@@ -49,12 +49,14 @@ type Shadow struct {
 	RevisionsAtIndex func(context.Context, []*member.Member) member.Revisions
 
 	// Tests hasten these.
-	lagBudget time.Duration // that a member gets to apply a revision; 0 is 2 s
-	Recheck   time.Duration // of keys that differ; 0 is 10 s
+	lagBudget   time.Duration // that a member gets to apply a revision; 0 is 2 s
+	laggardRest time.Duration // after which a member is waited for again that used it up; 0 is 10 s
+	Recheck     time.Duration // of keys that differ; 0 is 10 s
 
-	ask     *compare.Comparer
-	turns   chan struct{} // taken by those who compare
-	waiting atomic.Int64  // bytes of answers that wait for members that lag
+	ask      *compare.Comparer
+	turns    chan struct{} // taken by those who compare
+	waiting  atomic.Int64  // bytes of answers that wait for members that lag
+	laggards laggards
 	// postponed are the last checks that may have missed what a member has at its own newest revision: of writes, and
 	// where not all reached the revision, or one was chosen that all have. GUARANTEE G7.
 	postponed *lru.Cache[string, *postponed]

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -261,6 +262,40 @@ func TestG5AMemberThatStaysBehindIsInconclusive(t *testing.T) {
 	if n := r.reads(2); n > 8 {
 		t.Errorf("%d reads of a member that is behind", n)
 	}
+}
+
+// To wait for it in each check would take all of its budget, and the checks of others would queue for that.
+func TestALaggardIsAskedOnce(t *testing.T) {
+	r := newRigBehind(t, 2, func(s *Shadow) { s.laggardRest = time.Hour })
+	r.Observe(r.put())
+	r.verdicts(1, traffic.Write, compare.Inconclusive, compare.FutureRev.Reason())
+	before := r.reads(2)
+	r.Observe(r.put())
+	if r.verdicts(2, traffic.Write, compare.Inconclusive, compare.FutureRev.Reason()) != 2 || r.reads(2) != before+1 {
+		t.Errorf("%d reads of a member that was waited for in vain before", r.reads(2)-before)
+	}
+}
+
+func TestALaggardIsWaitedForNowAndThen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var l laggards
+		members, all, others := []*member.Member{{ID: 1}, {ID: 2}, {ID: 3}}, []uint64{1, 2, 3}, []uint64{1, 2}
+		expect := func(when string, want []uint64) {
+			if got := l.awaited(members, time.Minute); !slices.Equal(got, want) {
+				t.Errorf("%s a check waits for %v", when, got)
+			}
+		}
+		expect("at first", all)
+		l.note(all, []uint64{3})
+		expect("after one stayed behind", others)
+		l.note(others, nil)
+		expect("after a check that did not wait for it", others)
+		time.Sleep(time.Minute)
+		expect("after a while", all)
+		expect("beside that one", others)
+		l.note(all, nil)
+		expect("after it caught up", all)
+	})
 }
 
 // A compaction may come before a range is compared, as checks wait under load, or before the second answer.

@@ -104,7 +104,7 @@ type question struct {
 	Options
 	own     member.Revisions // the revision of each member, in place of the range's; nil: there is none
 	earlier []Answer         // to the same question
-	wait    bool             // see CompareLagging
+	awaited []uint64         // see CompareLagging
 }
 
 func (c *Comparer) ask(ctx context.Context, members []*member.Member, q question) []Answer {

@@ -95,11 +95,19 @@ func (c *Comparer) Compare(ctx context.Context, members []*member.Member, r Rang
 	return c.compare(ctx, members, question{Range: r, Options: o})
 }
 
-// CompareLagging is Compare where members may not have applied the revision yet. With wait nothing is concluded while
-// one has not: the caller comes back with the answers of that result, and only those members are asked again.
+// CompareLagging is Compare where members may not have applied the revision yet. Nothing is concluded while one of the
+// awaited has not: the caller comes back with the answers of that result, and who has answered is not asked again.
 func (c *Comparer) CompareLagging(ctx context.Context, members []*member.Member, r Range, o Options, earlier []Answer,
-	wait bool) Result {
-	return c.compare(ctx, members, question{Range: r, Options: o, earlier: earlier, wait: wait})
+	awaited []uint64) Result {
+	return c.compare(ctx, members, question{Range: r, Options: o, earlier: earlier, awaited: awaited})
+}
+
+// Behind are those of some members that answered that they have not applied the revision.
+func Behind(answers []Answer, members []uint64) []uint64 {
+	return slices.DeleteFunc(slices.Clone(members), func(id uint64) bool {
+		a, _ := of(answers, id)
+		return a.Kind != FutureRev
+	})
 }
 
 func (c *Comparer) compare(ctx context.Context, members []*member.Member, q question) Result {
@@ -118,7 +126,7 @@ func (c *Comparer) compare(ctx context.Context, members []*member.Member, q ques
 	r = shorten(r, first)
 	res := q.result(r, first, nil)
 	switch {
-	case q.wait && Has(first, FutureRev):
+	case len(Behind(first, q.awaited)) > 0:
 		res.Range, res.Answers = q.Range, whole // how far all of them reach is not known yet
 		return res
 	case res.Reason != NotConfirmed:

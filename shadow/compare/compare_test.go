@@ -208,18 +208,18 @@ func TestWhoLagsIsWaitedFor(t *testing.T) {
 		}
 		return shelf(record("a", "x", 3))(n, req)
 	})
-	r := s.CompareLagging(t.Context(), s.members, ab, Options{}, nil, true)
+	r := s.CompareLagging(t.Context(), s.members, ab, Options{}, nil, []uint64{1, 2, 3})
 	if r.Reason != NotConfirmed || len(s.reads()) != 1 {
 		t.Fatalf("%+v", r)
 	}
-	late := s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, false)
+	late := s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, []uint64{1, 2})
 	if late.Outcome != Divergent || len(late.Differences[0].Sides) != 2 {
 		t.Fatalf("%+v", late)
 	}
 	lags = false
 	before := len(s.reads())
-	if r = s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, true); r.Outcome != Divergent ||
-		len(r.Differences[0].Sides[0].Members) != 2 {
+	r = s.CompareLagging(t.Context(), s.members, ab, Options{}, r.Answers, []uint64{1, 2, 3})
+	if r.Outcome != Divergent || len(r.Differences[0].Sides[0].Members) != 2 {
 		t.Fatalf("%+v", r)
 	}
 	if first := s.reads()[before]; string(first.GetKey()) != "a" || len(first.GetRangeEnd()) != 0 {
@@ -315,9 +315,9 @@ func TestEarlierAnswersAreWhole(t *testing.T) {
 		return healthy(n, req)
 	})
 	r := s.CompareLagging(t.Context(), s.members, Range{Key: []byte("a"), End: []byte("z"), Revision: 7},
-		Options{Limit: 2}, nil, true)
+		Options{Limit: 2}, nil, []uint64{1, 2, 3})
 	lags = false
-	r = s.CompareLagging(t.Context(), s.members, r.Range, Options{Limit: 2}, r.Answers, true)
+	r = s.CompareLagging(t.Context(), s.members, r.Range, Options{Limit: 2}, r.Answers, []uint64{1, 2, 3})
 	if r.Outcome != Divergent || len(r.Differences[0].Sides) != 2 ||
 		!slices.Equal(r.Differences[0].Sides[0].Members, []uint64{1, 3}) {
 		t.Errorf("%+v", r)
