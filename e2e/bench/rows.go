@@ -32,7 +32,8 @@ const reference = "relay"
 // rate, and each process here lives for a few seconds.
 const noScrub = "--scrub-interval=0"
 
-// readers is the row beside which a plain client reads each member, at the scrub's full rate.
+// readers is the row beside which a plain client reads each member, at the scrub's full rate. It differs from
+// the scrub's row in nothing but who reads.
 const readers = "readers"
 
 // allRows in the order of the table.
@@ -49,8 +50,7 @@ var allRows = []row{
 	{"parallax-off", "**Parallax**, `--shadow=false`", parallax("--shadow=false")},
 	{"parallax", "**Parallax** as it comes", parallax(noScrub)},
 	{"parallax-scrub", "**Parallax**, scrub at its full rate", parallax("--scrub-interval=1s")},
-	{readers, "**Parallax**, `--shadow=false`, beside plain clients that read as much as the scrub",
-		parallax("--shadow=false")},
+	{readers, "**Parallax** as it comes, beside plain clients that read as much as the scrub", parallax(noScrub)},
 }
 
 func goRelay(b *bench, p *proxy) (string, []string) {

@@ -94,7 +94,8 @@ func (p *proxy) ask(ctx context.Context, callers int, lasts time.Duration, op fu
 // warm-up.
 func p99(ctx context.Context, b *bench, p *proxy) (float64, error) {
 	const reads, updates = 300, 100
-	warm := small.Traffic(ctx, p.clients, reads, updates, b.measured)
+	// A second after its start Parallax reads each member's /metrics, once.
+	warm := small.Traffic(ctx, p.clients, reads, updates, 2*b.measured)
 	calls := small.Traffic(ctx, p.clients, reads, updates, 4*b.measured)
 	return 1000 * calls.Quantile(0.99).Seconds(), errors.Join(warm.Err, calls.Err)
 }
