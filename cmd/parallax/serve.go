@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"os"
 	"slices"
@@ -76,10 +77,17 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	if s.certs, err = newCertificates(cfg, s.log, s.metrics); err != nil {
 		return nil, err
 	}
+	buffers := &wire.Buffers{}
 	s.members = &member.Set{
 		Endpoints: cfg.Endpoints, Discover: cfg.DiscoverMembers && cfg.Shadow, DialTimeout: proxy.DefaultDialTimeout,
 		TLS: s.certs.shadow.Config, Logger: s.log, Metrics: member.NewMetrics(s.metrics),
-		Dial: wire.Dial, // which finds a port also where clients have left none
+		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+			c, err := wire.Dial(ctx, network, address)
+			if err != nil {
+				return nil, err
+			}
+			return wire.NetConn(buffers, c), nil
+		},
 	}
 	if user := cmp.Or(cfg.ShadowUser, cfg.User); user != "" {
 		s.members.Login = &member.Login{User: user, PasswordFile: cfg.ShadowPasswordFile, Password: cfg.Password}
