@@ -58,20 +58,7 @@ func (s *stage) holds(i int, answer func(n int, req *pb.RangeRequest) (*pb.Range
 // shelf answers as an etcd that has these records, which ascend.
 func shelf(kvs ...*mvccpb.KeyValue) func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
 	return func(_ int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		resp := &pb.RangeResponse{}
-		for _, kv := range kvs {
-			if !(Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers(kv.Key) {
-				continue
-			}
-			if resp.Count++; req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-				if req.GetKeysOnly() {
-					kv = &mvccpb.KeyValue{Key: kv.Key, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision,
-						Version: kv.Version}
-				}
-				resp.Kvs = append(resp.Kvs, kv)
-			}
-		}
-		return resp, nil
+		return membertest.Holding(kvs...)(context.Background(), req)
 	}
 }
 

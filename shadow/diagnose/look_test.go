@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/member"
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
@@ -23,22 +22,6 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const testTimeout = 20 * time.Second
-
-// store answers as an etcd with these keys does.
-func store(kvs []*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		resp := &pb.RangeResponse{}
-		for _, kv := range kvs {
-			if !(compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers(kv.Key) {
-				continue
-			}
-			if resp.Count++; req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-				resp.Kvs = append(resp.Kvs, kv)
-			}
-		}
-		return resp, nil
-	}
-}
 
 func someKeys() []*mvccpb.KeyValue {
 	var kvs []*mvccpb.KeyValue
@@ -57,7 +40,7 @@ func start(t *testing.T, change func(*membertest.Cluster)) *member.Set {
 	c := membertest.Start(t, 3, 100)
 	for _, m := range c.Members {
 		m.Change(func(m *membertest.Member) {
-			m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, store(someKeys())
+			m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, membertest.Holding(someKeys()...)
 		})
 	}
 	if change != nil {
@@ -156,7 +139,7 @@ func TestLookFindsAGhostKey(t *testing.T) {
 		ghost := &mvccpb.KeyValue{Key: []byte("/registry/configmaps/default/aaa"), CreateRevision: 3,
 			ModRevision: 3, Version: 1}
 		c.Members[1].Change(func(m *membertest.Member) {
-			m.Range = store(append([]*mvccpb.KeyValue{ghost}, someKeys()...))
+			m.Range = membertest.Holding(append([]*mvccpb.KeyValue{ghost}, someKeys()...)...)
 		})
 	})
 	look(t, set, func(_ Facts, c Conclusion) bool {
@@ -188,7 +171,7 @@ func TestLookNamesAllWhoDiffer(t *testing.T) {
 			kvs = kvs[:len(kvs)-1]
 		}
 		m.Change(func(m *membertest.Member) {
-			m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, store(kvs)
+			m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, membertest.Holding(kvs...)
 		})
 	}
 	set := follow(t, c)
@@ -320,7 +303,7 @@ func TestNobodyIsNamedWhereAllRevisionsRunApart(t *testing.T) {
 							&mvccpb.KeyValue{Key: fmt.Appendf(nil, "/%06d", at-first), Value: []byte("v"),
 								CreateRevision: at, ModRevision: at, Version: 1})
 					}
-					return store(kvs)(ctx, req)
+					return membertest.Holding(kvs...)(ctx, req)
 				}
 			})
 		}

@@ -252,8 +252,8 @@ func TestCheckOfACopy(t *testing.T) {
 		asked   bool
 	}{
 		"other values":      {clitest.Keeping(all...), true},
-		"a key of its own":  {clitest.Holding(clitest.KeyValue("/other", "a secret")), true},
-		"one key in common": {clitest.Holding(clitest.KeyValue("/k/0500", "a secret")), false},
+		"a key of its own":  {membertest.Holding(clitest.KeyValue("/other", "a secret")), true},
+		"one key in common": {membertest.Holding(clitest.KeyValue("/k/0500", "a secret")), false},
 	} {
 		if code, out := copied(20, c.holding); code != 1 || strings.Contains(out, question) != c.asked {
 			t.Errorf("%s: exit %d, asked: %v\n%.2000s", name, code, !c.asked, out)

@@ -21,22 +21,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/snapshot/snapshottest"
 )
 
-// Holding keys, as a member does.
-func Holding(kvs ...*mvccpb.KeyValue) func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		resp := &pb.RangeResponse{}
-		for _, kv := range kvs {
-			if !(compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}).Covers(kv.Key) {
-				continue
-			}
-			if resp.Count++; req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-				resp.Kvs = append(resp.Kvs, kv)
-			}
-		}
-		return resp, nil
-	}
-}
-
 func KeyValue(key, value string) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: 3, ModRevision: 3, Version: 1}
 }
@@ -51,7 +35,7 @@ func Keeping(others ...int) func(context.Context, *pb.RangeRequest) (*pb.RangeRe
 		}
 		kvs = append(kvs, KeyValue(fmt.Sprintf("/k/%04d", i), value))
 	}
-	return Holding(kvs...)
+	return membertest.Holding(kvs...)
 }
 
 func ClusterOf(t *testing.T, others ...int) *membertest.Cluster {
@@ -133,9 +117,9 @@ func WithSecrets(t *testing.T) *membertest.Cluster {
 		KeyValue("/registry/secrets/default/token-bbbb", "v"), KeyValue("/registry/secrets/default/token-cccc", "v"),
 	}
 	for _, m := range c.Members {
-		m.Change(func(m *membertest.Member) { m.Range = Holding(keys...) })
+		m.Change(func(m *membertest.Member) { m.Range = membertest.Holding(keys...) })
 	}
-	c.Members[2].Change(func(m *membertest.Member) { m.Range = Holding(keys[1], keys[3]) })
+	c.Members[2].Change(func(m *membertest.Member) { m.Range = membertest.Holding(keys[1], keys[3]) })
 	return c
 }
 
