@@ -63,13 +63,13 @@ func (s *service) FullDuplexCall(stream grpc.BidiStreamingServer[pb.StreamingOut
 	}
 }
 
-func grpcMember(t testing.TB, s *service) endpoint.Endpoint {
+func grpcMember(t testing.TB, s *service, options ...grpc.ServerOption) endpoint.Endpoint {
 	t.Helper()
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv := grpc.NewServer()
+	srv := grpc.NewServer(options...)
 	pb.RegisterTestServiceServer(srv, s)
 	served := make(chan error, 1)
 	go func() { served <- srv.Serve(l) }()

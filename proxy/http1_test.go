@@ -178,15 +178,8 @@ func TestShutdownWaitsForAnswersOverHTTP1(t *testing.T) {
 // A watch has no end, and nothing asks its client to go. It does not keep Parallax once it pauses.
 func TestShutdownEndsAWatchOverHTTP1(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, ours := net.Pipe()
-		member, theirs := net.Pipe()
-		p := &Proxy{
-			Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
-			dialer:    func(context.Context, endpoint.Endpoint) (net.Conn, error) { return theirs, nil },
-		}
-		l := newFakeListener()
-		l.accepts <- accepted{conn: ours}
-		serveOn(t, p, l)
+		p := &Proxy{}
+		client, member := servePipes(t, p)
 		go func() { _, _ = io.Copy(io.Discard, member) }()
 		go func() { _, _ = io.Copy(io.Discard, client) }()
 		say := func(c io.Writer, text string) {

@@ -117,23 +117,9 @@ func secured(e endpoint.Endpoint) endpoint.Endpoint {
 
 func (p *pki) grpcMember(t testing.TB, s *service) endpoint.Endpoint {
 	t.Helper()
-	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	config := p.server("h2")
 	config.Certificates = []tls.Certificate{p.certs[memberName]}
-	srv := grpc.NewServer(grpc.Creds(credentials.NewTLS(config)))
-	pb.RegisterTestServiceServer(srv, s)
-	served := make(chan error, 1)
-	go func() { served <- srv.Serve(l) }()
-	t.Cleanup(func() {
-		srv.Stop()
-		if err := <-served; err != nil {
-			t.Error(err)
-		}
-	})
-	return endpoint.Endpoint{Scheme: "https", Address: l.Addr().String()}
+	return secured(grpcMember(t, s, grpc.Creds(credentials.NewTLS(config))))
 }
 
 func (p *pki) httpMember(t testing.TB, h http.Handler) endpoint.Endpoint {

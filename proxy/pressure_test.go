@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"context"
 	"io"
 	"net"
 	"runtime"
@@ -20,15 +19,7 @@ import (
 // places.
 func TestBackPressureIsExact(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, ours := net.Pipe()
-		theirs, member := net.Pipe()
-		p := &Proxy{
-			Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
-			dialer:    func(context.Context, endpoint.Endpoint) (net.Conn, error) { return theirs, nil },
-		}
-		l := newFakeListener()
-		l.accepts <- accepted{conn: ours}
-		serveOn(t, p, l)
+		client, member := servePipes(t, &Proxy{})
 
 		flood := func(to net.Conn) *atomic.Int64 {
 			var sent atomic.Int64

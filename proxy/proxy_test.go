@@ -33,6 +33,18 @@ func serve(t testing.TB, p *Proxy) string {
 
 func serveOn(t testing.TB, p *Proxy, l net.Listener) { serveListener(t, p, &Listener{Listener: l}) }
 
+// servePipes relays one client to one member without a socket, as simulated time needs it. It returns their ends.
+func servePipes(t testing.TB, p *Proxy) (client, member net.Conn) {
+	client, ours := net.Pipe()
+	member, theirs := net.Pipe()
+	p.Endpoints = []endpoint.Endpoint{{Address: "pipe"}}
+	p.dialer = func(context.Context, endpoint.Endpoint) (net.Conn, error) { return theirs, nil }
+	l := newFakeListener()
+	l.accepts <- accepted{conn: ours}
+	serveOn(t, p, l)
+	return client, member
+}
+
 func serveListener(t testing.TB, p *Proxy, l *Listener) {
 	served := make(chan error, 1)
 	go func() { served <- p.Serve(l) }()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -104,15 +103,8 @@ func wholeCall(id uint32, block ...byte) http2.HeadersFrameParam {
 }
 
 func askFromFarAway(t *testing.T, roundTrip time.Duration, o tap.Observer) {
-	client, ours := net.Pipe()
-	member, theirs := net.Pipe()
-	p := &Proxy{
-		Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, Observer: o,
-		dialer: func(context.Context, endpoint.Endpoint) (net.Conn, error) { return theirs, nil },
-	}
-	l := newFakeListener()
-	l.accepts <- accepted{conn: ours}
-	serveOn(t, p, l)
+	p := &Proxy{Observer: o}
+	client, member := servePipes(t, p)
 	go func() { // the member answers each call, and ends with its connection
 		_, _ = io.ReadFull(member, make([]byte, len(http2.ClientPreface)))
 		f := http2.NewFramer(member, member)
