@@ -131,7 +131,7 @@ func pinned(ctx context.Context, folder, version, name, pkg string, env ...strin
 	if _, err := os.Stat(target); err == nil {
 		return target, nil
 	}
-	unlock, err := lock(ctx, root, "pinned")
+	unlock, err := lock(ctx, root, version)
 	if err != nil {
 		return "", err
 	}
@@ -142,7 +142,8 @@ func pinned(ctx context.Context, folder, version, name, pkg string, env ...strin
 	flags := []string{"-ldflags=-s -w"}
 	// the demo builds etcd and etcdctl as it builds Parallax: so what they share is compiled once
 	if !strings.HasPrefix(folder, "etcd") {
-		flags = append(flags, "-trimpath")
+		// Kubernetes: without inlining and debug information it compiles in two thirds of the time
+		flags = append(flags, "-trimpath", "-gcflags=all=-l -dwarf=false", "-gcflags=std=")
 	}
 	// a silent test looks like one that hangs
 	fmt.Fprintf(os.Stderr, "building %s %s, which takes a minute or two\n", name, version)

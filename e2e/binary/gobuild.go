@@ -30,8 +30,8 @@ func goBuild(ctx context.Context, dir, output, pkg string, flags []string, env .
 	return nil
 }
 
-// lock serializes builds of all test processes on this machine that have packages in common: side by side
-// they would compile these twice. Waiting ends with ctx.
+// lock serializes builds of one module among all processes on this machine: side by side they would compile its
+// packages twice. Waiting ends with ctx.
 func lock(ctx context.Context, root, what string) (unlock func(), err error) {
 	dir := filepath.Join(root, "bin")
 	if err := os.MkdirAll(dir, 0o755); err != nil {

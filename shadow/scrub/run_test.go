@@ -295,6 +295,9 @@ func TestADifferenceElsewhereHasAllCompared(t *testing.T) {
 // There is so much data that it takes hours to read, one member flaps, and the others are restarted in turn: every key
 // is read on every member once a day all the same. For what happens a member is read for a tenth of the day at most.
 func TestNoKeyStarves(t *testing.T) {
+	if testing.Short() {
+		t.Skip("two days take over a minute with the race detector")
+	}
 	const keys, rate, once = 3000, 20, 2 * time.Hour // at full budget
 	simulateWith(t, keys, rate, time.Minute/2, func(w *world) {
 		all, oldest := w.cluster.Members(), time.Duration(0)
