@@ -1,7 +1,7 @@
 # Everything is fetched from the Go module proxy; nothing else has to be installed.
 GO      ?= go
 TOOLS   := $(CURDIR)/tools/go.mod
-LINT    := $(GO) tool -modfile=$(TOOLS) golangci-lint
+LINT    ?= $(GO) tool -modfile=$(TOOLS) golangci-lint
 # The race detector needs a C compiler; without one the tests run without it, and say so.
 RACE    := $(shell command -v gcc >/dev/null 2>&1 && echo -race)
 # Nothing else does. So tests run what is shipped, and share compiled packages with the Parallax and etcd of e2e.
@@ -65,11 +65,12 @@ test-full: test test-race test-e2e ## all tests: these three (half an hour)
 SEQUENTIAL := docs|deploy|config|config/endpoint|config/secretfile|cmd/parallax/page|proxy/limit|shadow/(choice|quorum|repair|snapshot)
 
 # Of the simulation it gets the two tests that play all troubles, and end after some seconds however slow it is.
+# With -short a property is tried 20 times in place of 100, and TestNoKeyStarves is left out. Vet is left to make test and make lint.
 .PHONY: test-race
 test-race: ## the product's tests with the race detector, where goroutines meet
 ifdef RACE
-	CGO_ENABLED=1 $(GO) test -race ./shadow/simulation -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$'
-	CGO_ENABLED=1 $(GO) test -race $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL)|shadow/simulation))?$$')
+	CGO_ENABLED=1 $(GO) test -race -vet=off ./shadow/simulation -run='^(TestHealthyTrouble|TestPlantedDamageIsNamed)$$'
+	CGO_ENABLED=1 $(GO) test -race -vet=off -short $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL)|shadow/simulation))?$$')
 else
 	@echo "no C compiler: the tests with the race detector are SKIPPED"
 endif
@@ -77,6 +78,11 @@ endif
 .PHONY: test-e2e
 test-e2e: ## the tests with real members that make test leaves out, of a Parallax with the race detector (etcd 3.4 to 3.7; E2E_ETCD=ends takes 3.5 and 3.7)
 	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
+
+.PHONY: prebuild
+prebuild: ## build now what other targets build on their first run: every etcd, Kubernetes, the linter, the release (a quarter of an hour)
+	cd e2e && $(GO) run ./cmd/build -all
+	$(MAKE) lint release
 
 # What tests use where it is, and cannot be had from the module proxy.
 INSTALL = command -v $(1) || { apt-get -q update && DEBIAN_FRONTEND=noninteractive apt-get -qy install --no-install-recommends $(1); }
@@ -146,7 +152,7 @@ simulate-mutants: ## the simulation has to notice it once a rule lacks one sente
 	$(GO) test ./shadow/repair -count=1 -v -run='^TestRepairsNeedEachStep$$'
 
 .PHONY: e2e-kube
-e2e-kube: release ## the manifests of deploy/, then a real control plane directly and through Parallax, and a Node that vanishes (the first run builds Kubernetes: ten minutes)
+e2e-kube: release ## the manifests of deploy/, then a real control plane directly and through Parallax, and a Node that vanishes (the first run builds Kubernetes: five minutes)
 	cd e2e && $(GO) build -o bin/deploy ./deploy && bin/deploy
 	cd e2e && $(GO) build -o bin/kube ./kube && exec bin/kube
 
@@ -154,8 +160,10 @@ e2e-kube: release ## the manifests of deploy/, then a real control plane directl
 PROMTOOL := $(CURDIR)/bin/promtool
 
 .PHONY: alerts-check
-alerts-check: ## the alerts fire and keep silent as they should, by promtool (the first run builds it: some minutes)
+alerts-check: ## the alerts fire and keep silent as they should, by promtool (the first run builds it: some minutes; PROMTOOL=/usr/bin/promtool takes yours)
+ifeq ($(origin PROMTOOL),file)
 	$(GO) build -C tools/prometheus -tags remove_all_sd -o $(PROMTOOL) github.com/prometheus/prometheus/cmd/promtool
+endif
 	$(PROMTOOL) check rules deploy/prometheus/parallax.rules.yaml
 	$(PROMTOOL) test rules deploy/prometheus/*_test.yaml
 	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run='^TestPromtool'

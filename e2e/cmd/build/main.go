@@ -13,22 +13,37 @@ import (
 
 func main() {
 	smoke := flag.Bool("smoke", false, "only what make test runs")
+	all := flag.Bool("all", false, "also what make track-record and make e2e-kube run")
 	flag.Parse()
-	command.Main(func(ctx context.Context) error { return build(ctx, *smoke) })
+	command.Main(func(ctx context.Context) error { return build(ctx, *smoke, *all) })
 }
 
-func build(ctx context.Context, smoke bool) error {
-	versions, tools := binary.AllEtcdVersions(), []func(context.Context) (string, error){binary.Etcdctl, binary.Etcdutl}
-	if smoke {
-		versions, tools = []string{binary.Etcd36}, tools[:1]
+// build goes in the order in which CI needs the programs.
+func build(ctx context.Context, smoke, all bool) error {
+	if _, err := binary.Etcdctl(ctx); err != nil {
+		return err
 	}
-	for _, version := range versions {
-		if _, err := binary.Etcd(ctx, version); err != nil {
-			return err
-		}
+	if err := each(ctx, binary.Etcd, binary.Etcd36); err != nil || smoke {
+		return err
 	}
-	for _, tool := range tools {
-		if _, err := tool(ctx); err != nil {
+	if _, err := binary.Etcdutl(ctx); err != nil {
+		return err
+	}
+	// Some tests name 3.4, whatever E2E_ETCD says.
+	if err := each(ctx, binary.Etcd, append(binary.EtcdVersions(), binary.Etcd34)...); err != nil || !all {
+		return err
+	}
+	err := each(ctx, binary.Etcd, binary.Etcd355, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+	if err != nil {
+		return err
+	}
+	return each(ctx, binary.Kubernetes, "kubeadm", "kubectl", "kube-apiserver", "kube-controller-manager",
+		"kube-scheduler")
+}
+
+func each(ctx context.Context, build func(context.Context, string) (string, error), names ...string) error {
+	for _, name := range names {
+		if _, err := build(ctx, name); err != nil {
 			return err
 		}
 	}
