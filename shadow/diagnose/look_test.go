@@ -181,6 +181,26 @@ func TestLookNamesAllWhoDiffer(t *testing.T) {
 	}
 }
 
+// One member never answers a read of keys. The short look has time left to name another one.
+func TestLookBesideAMemberThatHangs(t *testing.T) {
+	t.Parallel()
+	c := membertest.Start(t, 5, 100)
+	for i, m := range c.Members {
+		answer := membertest.Holding(someKeys()...)
+		switch i {
+		case 3:
+			answer = membertest.Holding(someKeys()[1:]...)
+		case 4:
+			answer = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+		}
+		m.Change(func(m *membertest.Member) { m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, answer })
+	}
+	look(t, follow(t, c), func(_ Facts, c Conclusion) bool { return slices.Equal(c.Differs, []member.ID{4}) })
+}
+
 // Nothing was seen of revisions where all members are gone before they can tell.
 func TestLookLosesAllMembers(t *testing.T) {
 	t.Parallel()

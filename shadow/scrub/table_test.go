@@ -135,3 +135,23 @@ func TestPropertyWhatIsCoveredWasCompared(t *testing.T) {
 		}
 	}
 }
+
+// A member passes a row that is in quarantine. When others have been compared there, the row has no gap any more that
+// would say so: the member owes it again.
+func TestWhoSkippedARowOwesItWhenTheGapIsOver(t *testing.T) {
+	table, at := newTable(compare.Range{Key: []byte("a"), End: []byte("b")}), time.Unix(100, 0)
+	table.quorum = 2
+	now := moment{at, 10, at, at.Add(-time.Minute), rowBytes}
+	r, _ := table.next(reader{id: 3}, now)
+	quarantined := content{end: r.End, gap: compare.Quarantined.Reason()}
+	table.begin(&r, quarantined, at)
+	table.put(3, r, quarantined, false)
+	if table.since(3).IsZero() {
+		t.Fatal("a gap keeps the member from ever being done")
+	}
+	r, _ = table.next(reader{id: 1}, now)
+	table.putTogether(r, outcome{members: []uint64{1, 2}})
+	if _, owed := table.next(reader{id: 3}, now); !owed || !table.since(3).IsZero() {
+		t.Errorf("it owes the row: %t, and counts as compared since %v", owed, table.since(3))
+	}
+}
