@@ -92,7 +92,8 @@ func (b *bench) upset(rt *rapid.T, t *testing.T) (restarts bool, end func()) {
 	var n atomic.Int64
 	for i, s := range b.stores {
 		b.cluster.Members[i].Change(func(m *membertest.Member) { m.Revision = 100 })
-		s.mu.Lock() // a read of the check before may still be under way
+		b.probed(t, b.cluster.Members[i].ID, 100) // or all would seem behind where the last compaction left them
+		s.mu.Lock()                               // a read of the check before may still be under way
 		s.before = func(*pb.RangeRequest) error {
 			if n.Add(1) == at {
 				switch what {
