@@ -137,8 +137,9 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member,
 	if len(slices.DeleteFunc(slices.Clone(members), s.Members.CannotConnect)) < 2 {
 		return compare.Result{Reason: compare.TooFew}, false
 	}
-	deadline, renewed, common := time.Now().Add(cmp.Or(s.lagBudget, 2*time.Second)), 0, false
-	awaited := s.laggards.awaited(members, cmp.Or(s.laggardRest, 10*time.Second))
+	budgetEnds := time.Now().Add(cmp.Or(s.lagBudget, 2*time.Second))
+	deadline, renewed, common := budgetEnds, 0, false
+	awaited := s.laggards.choose(members, cmp.Or(s.laggardRest, 10*time.Second))
 	for wait := 20 * time.Millisecond; ; wait *= 3 { // a budget of 2 s costs six reads of a member that stays behind
 		if r.Revision == 0 {
 			if r.Revision, common = s.ask.Revision(ctx, members), true; r.Revision == 0 {
@@ -146,15 +147,14 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member,
 			}
 		}
 		s.ask.Yield(ctx)
-		patient := time.Now().Before(deadline)
-		now := awaited
-		if !patient {
-			now = nil
+		var stillAwaited []uint64
+		if time.Now().Before(deadline) {
+			stillAwaited = awaited
 		}
-		v = s.ask.CompareLagging(ctx, members, r, limited(r), v.Answers, now)
+		v = s.ask.CompareLagging(ctx, members, r, limited(r), v.Answers, stillAwaited)
 		r = v.Range
 		switch {
-		case len(compare.Behind(v.Answers, now)) > 0:
+		case len(compare.Behind(v.Answers, stillAwaited)) > 0:
 			if soon := time.Now().Add(suspicion); v.Reason == compare.NotConfirmed && soon.Before(deadline) {
 				deadline = soon
 			}
@@ -169,7 +169,7 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member,
 			r.Revision, v.Answers = 0, nil // a newer one
 		default:
 			behind := compare.Behind(v.Answers, awaited)
-			if !common {
+			if !common && deadline.Equal(budgetEnds) { // who had less time may be well
 				s.laggards.note(awaited, behind)
 			}
 			return v, len(behind) > 0 || compare.Has(v.Answers, compare.FutureRev) && len(answered(v)) < 2
@@ -184,8 +184,8 @@ type laggards struct {
 	waited map[uint64]time.Time // last
 }
 
-// awaited are the members for which a check is to wait: a laggard only if none has begun to for a while.
-func (l *laggards) awaited(members []*member.Member, while time.Duration) (ids []uint64) {
+// choose the members for which a check is to wait: a laggard only if it was not chosen for a while.
+func (l *laggards) choose(members []*member.Member, while time.Duration) (ids []uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	waited := map[uint64]time.Time{} // without those that left

@@ -276,12 +276,23 @@ func TestALaggardIsAskedOnce(t *testing.T) {
 	}
 }
 
+// Too much waits already, and a check gives a member no time at all.
+func TestWhoHadNoTimeIsNoLaggard(t *testing.T) {
+	r := newRigBehind(t, 2)
+	r.waiting.Add(waitingBytes)
+	r.Observe(r.put())
+	r.verdicts(1, traffic.Write, compare.Inconclusive, compare.FutureRev.Reason())
+	if awaited := r.laggards.choose(r.Members.Snapshot().Members, time.Hour); len(awaited) != 3 {
+		t.Errorf("the next check waits for %v", awaited)
+	}
+}
+
 func TestALaggardIsWaitedForNowAndThen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var l laggards
 		members, all, others := []*member.Member{{ID: 1}, {ID: 2}, {ID: 3}}, []uint64{1, 2, 3}, []uint64{1, 2}
 		expect := func(when string, want []uint64) {
-			if got := l.awaited(members, time.Minute); !slices.Equal(got, want) {
+			if got := l.choose(members, time.Minute); !slices.Equal(got, want) {
 				t.Errorf("%s a check waits for %v", when, got)
 			}
 		}
