@@ -27,6 +27,8 @@ type difference struct {
 	// a quorum did last, of members that had all applied it by themselves: what was copied later takes nothing from
 	// that
 	agreed time.Time
+	// pairs of members that were proved to differ, while no quorum has told which of the two does
+	unsettled [][2]uint64
 }
 
 // subject is a key or, with a rule, what that rule compares: a lease, an entry of the member lists, or
@@ -81,6 +83,38 @@ func (d *difference) members() (all []uint64) {
 		all = append(all, s.members...)
 	}
 	return all
+}
+
+// pairs of members that stand on different sides, the lower id first.
+func (d *difference) pairs() (all [][2]uint64) {
+	for n, s := range d.sides {
+		for _, other := range d.sides[:n] {
+			for _, a := range s.members {
+				for _, b := range other.members {
+					all = append(all, [2]uint64{min(a, b), max(a, b)})
+				}
+			}
+		}
+	}
+	return all
+}
+
+// settle the pairs by a later proof, as it came. A quorum settles those of which it names one, or has heard both.
+func (d *difference) settle(proof *difference, voters []uint64) {
+	majority := proof.quorum(voters)
+	if majority == nil {
+		for _, pair := range proof.pairs() {
+			if !slices.Contains(d.unsettled, pair) {
+				d.unsettled = append(d.unsettled, pair)
+			}
+		}
+		return
+	}
+	heard := proof.members()
+	named := without(heard, majority.members)
+	d.unsettled = slices.DeleteFunc(d.unsettled, func(pair [2]uint64) bool {
+		return slices.Contains(named, pair[0]) || slices.Contains(named, pair[1]) || containsAll(heard, pair[:])
+	})
 }
 
 // quorum is the side on which one stands; nil where there is none.
@@ -273,6 +307,17 @@ func (i *Incident) heldIn(r compare.Range) []*difference {
 	return slices.Clone(keys[from:to])
 }
 
+// heldOf a rule is one subject, or with "" all.
+func (i *Incident) heldOf(rule monitor.Rule, name string) []*difference {
+	if name == "" {
+		return slices.DeleteFunc(slices.Clone(i.held), func(d *difference) bool { return d.rule != rule })
+	}
+	if d := i.find(subject{rule, name}); d != nil {
+		return []*difference{d}
+	}
+	return nil
+}
+
 // group of a subject: the rule or, of a key, its prefix: /registry/leases/, app/config/.
 func (s subject) group() string {
 	if s.rule != "" {
@@ -302,6 +347,7 @@ func (i *Incident) fits(d *difference) bool {
 
 func (i *Incident) hold(d *difference) {
 	d.found = d.at
+	d.settle(d, i.voters)
 	n, _ := slices.BinarySearchFunc(i.held, d.subject, (*difference).compare)
 	i.held = slices.Insert(i.held, n, d)
 	i.awaited = later(i.awaited, d.at)
@@ -314,6 +360,9 @@ func (i *Incident) hold(d *difference) {
 // drop what differs no more. That members left who differed in it is the reason already, see strike.
 func (i *Incident) drop(d *difference, at time.Time, because string) {
 	i.noteSides(d) // only now: a later proof may have found a quorum
+	for _, pair := range d.unsettled {
+		i.differed[pair[0]], i.differed[pair[1]] = true, true
+	}
 	if len(d.sides) > 1 {
 		i.because = because
 	}
@@ -338,6 +387,9 @@ func (i *Incident) proveAgain(known, d *difference) {
 	if d.tellsLess(known, i.voters) {
 		known.at, known.equal = d.at, time.Time{}
 		return
+	}
+	if known.quorum(i.voters) == nil || d.quorum(i.voters) != nil { // else who is named stays so
+		known.settle(d, i.voters)
 	}
 	d.join(known, i.voters)
 	known.sides, known.at, known.equal = d.sides, d.at, time.Time{}

@@ -23,7 +23,8 @@
 //     Leases and lists end when found equal twice.
 //     Who has to be among them is as in rule 7.
 //  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases
-//     ended: on its member and a quorum. Where nobody could be named, as in rule 12.
+//     ended: on its member and a quorum, and it differed from none of them meanwhile. Where nobody could be named, as
+//     in rule 12.
 //  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was
 //     itself proved to differ.
 //  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more,
@@ -31,8 +32,9 @@
 //     left. One member's word ends nothing.
 //  12. It closes when nothing is left in it, a minute has passed since the last proof, and all keys were found equal
 //     since then on all who had differed, and on a quorum. Who else was not compared is said. Where nobody could be
-//     named, all who stood on a side have to be. What differs within the hour after that opens it again. Nor does it
-//     close while answers differ, and nothing is proved yet.
+//     named, all who stood on a side have to be, unless a later proof names those from whom they differed. What
+//     differs within the hour after that opens it again. Nor does it close while answers differ, and nothing is proved
+//     yet.
 //  13. Each of its lines has the whole state, and is under 8,000 bytes. A line comes at once when it opens or closes,
 //     and when a number leaves 0; otherwise after 1, 10, 60 seconds. This pace outlives the closing.
 //  14. After a start the newest line is the state, and the scrub starts at once to find the names anew. A run that
@@ -92,6 +94,7 @@ type Incident struct {
 	unnamed  map[counter]*unnamed      // what has no name
 	outside  map[uint64]time.Time      // when a member was last known to be, see OutsideQuorum
 	differed map[uint64]bool           // since it opened: who was named, or stood on a side; 0: anybody
+	disputed map[uint64]time.Time      // when a member last differed from another one in a key, and no quorum told
 	avoided  []uint64                  // the last answer of OutsideQuorum
 	recheck  string                    // the key that was given out last to be looked at again
 	revision map[uint64]memberRevision // that a member showed last
@@ -153,7 +156,7 @@ func (i *Incident) reset() {
 	i.returns = map[uint64]time.Time{}
 	i.revision, i.whole, i.life = map[uint64]memberRevision{}, time.Time{}, life{farewells: i.farewells}
 	i.outside, i.differed, i.mended, i.absent = map[uint64]time.Time{}, map[uint64]bool{}, time.Time{}, nil
-	i.suspects = nil
+	i.disputed, i.suspects = map[uint64]time.Time{}, nil
 }
 
 // tell whoever writes the lines that one may be due.
@@ -225,7 +228,7 @@ func (i *Incident) copies() (all []quorum.Copy, unsure []uint64) {
 }
 
 // quorumEnds tells whether a key that was found equal differs no more if those who answered are a quorum. To find out
-// whether they are can take a second, and there are thousands of results.
+// whether they are can take two seconds, and there are thousands of results.
 func (i *Incident) quorumEnds(r compare.Result) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -277,6 +280,11 @@ func (i *Incident) keyDiffers(d *difference, scrubbed *compare.Range) {
 	}
 	d.votersUnknown = d.votersUnknown || !i.listed
 	i.proved = later(i.proved, d.at)
+	if d.quorum(i.voters) == nil {
+		for _, id := range d.members() {
+			i.disputed[id] = later(i.disputed[id], d.at)
+		}
+	}
 	d, shifted := d.split()
 	for n, s := range shifted { // of others it is not known what their revisions should be
 		if len(shifted) == 1 || &d.sides[n] == d.quorum(i.voters) {
@@ -371,10 +379,7 @@ func (i *Incident) Proved(f monitor.Finding, at time.Time) {
 // Agreed takes in that these members were found alike in a subject of a rule; with "", in all that the rule compares.
 // Of revisions that is: at one after one log index (rule 8).
 func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at time.Time) {
-	i.mu.Lock()
-	all := containsAll(members, ids(i.members))
-	i.mu.Unlock()
-	agreed := !all && i.isQuorum(members)
+	agreed := i.quorumEndsSubject(rule, name, members) && i.isQuorum(members)
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	again := func(equal *time.Time) bool { // rule 8
@@ -382,9 +387,8 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 		*equal = at
 		return once
 	}
-	for _, d := range slices.Clone(i.held) {
-		if d.rule == rule && (name == "" || name == d.name) && at.After(d.at) &&
-			containsAll(members, i.toBeEqual(d, agreed)) && again(&d.equal) {
+	for _, d := range i.heldOf(rule, name) {
+		if at.After(d.at) && containsAll(members, i.toBeEqual(d, agreed)) && again(&d.equal) {
 			i.drop(d, at, "")
 			i.driftEnded(rule, at)
 		}
@@ -399,6 +403,20 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 			i.tell()
 		}
 	}
+}
+
+// quorumEndsSubject is quorumEnds for what a rule compares: in each round the quorum is alike in thousands of leases
+// that still differ.
+func (i *Incident) quorumEndsSubject(rule monitor.Rule, name string, members []uint64) bool {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if containsAll(members, ids(i.members)) {
+		return false // it ends without
+	}
+	unnamed := func(id uint64) bool { return name == "" && i.unnamed[counter{id, WhatOf(rule)}] != nil }
+	return slices.ContainsFunc(members, unnamed) || slices.ContainsFunc(i.heldOf(rule, name), func(d *difference) bool {
+		return !containsAll(members, d.members()) && containsAll(members, i.toBeEqual(d, true))
+	})
 }
 
 func (i *Incident) driftEnded(rule monitor.Rule, at time.Time) {

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/member"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/quorum"
 )
 
@@ -240,5 +242,12 @@ func TestWhatIsEqualAsksForNoCopies(t *testing.T) {
 	i.Covered(since(now, 1, 2), false)
 	if asked > 0 {
 		t.Errorf("asked %d times", asked)
+	}
+	// Nor must thousands of leases, in each of which the quorum is as alike as it was.
+	i.Proved(monitor.Finding{Rule: monitor.RuleLEASE, Subject: "7", Groups: []monitor.Group{
+		{Members: []member.ID{1}, Shows: "present"}, {Members: []member.ID{2, 3}, Shows: "absent"}}}, now)
+	asked = 0
+	if i.Agreed(monitor.RuleLEASE, "7", []uint64{2, 3}, now.Add(time.Second)); asked > 0 {
+		t.Errorf("asked %d times for a lease that still differs", asked)
 	}
 }

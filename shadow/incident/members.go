@@ -74,6 +74,7 @@ func (i *Incident) strike() {
 		return c.member != 0 && !slices.Contains(ids(i.members), c.member)
 	})
 	maps.DeleteFunc(i.revision, func(m uint64, _ memberRevision) bool { return !slices.Contains(ids(i.members), m) })
+	maps.DeleteFunc(i.disputed, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })
 	maps.DeleteFunc(i.returns, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })
 }
 

@@ -243,7 +243,8 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 		for _, id := range members {
 			began = earlier(began, since[id])
 		}
-		return began, !began.IsZero() && !began.Before(i.since)
+		// Compared is not equal: two that are all who answer are compared, and differ.
+		return began, !began.IsZero() && !began.Before(i.since) && i.disputed[member].Before(began)
 	}
 	over := func(began time.Time) bool { return i.driftOver.Before(began) && !i.drifts() }
 	for c, u := range i.unnamed {

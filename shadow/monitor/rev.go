@@ -447,7 +447,8 @@ func (p *Monitor) confirm(ctx context.Context, snap *member.Snapshot) (found []F
 
 // agreeRevisions tells the log which members are equal by revision, where something of REV waits for it.
 func (p *Monitor) agreeRevisions(snap *member.Snapshot) {
-	since := time.Now().Add(-time.Minute) // a member that lags comes to an entry long after the others
+	const longestLag = time.Minute // a member that lags comes to an entry long after the others
+	since := time.Now().Add(-longestLag)
 	equalSince := func(members []uint64) (oldest time.Time, equal bool) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -466,7 +467,7 @@ func (p *Monitor) agreeRevisions(snap *member.Snapshot) {
 	}
 	for subject, members := range p.Findings.Subjects(RuleREV) {
 		// At first those that were seen a moment ago: the others may have been equal before the last proof only.
-		for _, age := range []time.Duration{fresh, time.Since(since)} {
+		for _, age := range []time.Duration{fresh, longestLag} {
 			alike := mostAlike(members, func(some []uint64) bool {
 				oldest, equal := equalSince(some)
 				return equal && time.Since(oldest) <= age
