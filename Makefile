@@ -1,7 +1,7 @@
 # Everything is fetched from the Go module proxy; nothing else has to be installed.
 GO      ?= go
 TOOLS   := $(CURDIR)/tools/go.mod
-LINT    ?= $(GO) tool -modfile=$(TOOLS) golangci-lint
+LINTER  ?= $(GO) tool -modfile=$(TOOLS) golangci-lint
 # The race detector needs a C compiler; without one the tests run without it, and say so.
 RACE    := $(shell command -v gcc >/dev/null 2>&1 && echo -race)
 # Nothing else does. So tests run what is shipped, and share compiled packages with the Parallax and etcd of e2e.
@@ -186,7 +186,7 @@ pictures: ## the pictures of the page to which README.md leads (with Chromium: m
 
 .PHONY: lint
 lint: ## tidy and golangci-lint, which has vet in it, in both modules
-	@for m in $(MODULES); do echo "lint $$m"; (cd $$m && $(GO) mod tidy -diff && $(LINT) run --config $(CURDIR)/.golangci.yml ./...) || exit 1; done
+	@for m in $(MODULES); do echo "lint $$m"; (cd $$m && $(GO) mod tidy -diff && $(LINTER) run --config $(CURDIR)/.golangci.yml ./...) || exit 1; done
 
 .PHONY: fmt
 fmt: ## format all Go files

@@ -286,9 +286,6 @@ func TestFilesListMembers(t *testing.T) {
 	for _, version := range append(binary.EtcdVersions(), binary.Etcd355) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			if version == binary.Etcd355 && !binary.Built(version) {
-				t.Skip("make track-record builds it, and TestVotersThatARealFileListsAsLearners has its file")
-			}
 			b := &backups{t: t, c: cluster.StartT(t, cluster.Options{Version: version}), dir: t.TempDir()}
 			b.put("/a", "first")
 			for range 2 {

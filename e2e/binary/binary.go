@@ -26,8 +26,8 @@ const (
 	Etcd36 = "3.6.16"
 	Etcd37 = "3.7.3"
 
-	// These have bugs that make members differ (etcd issues 11689, 11651 and 11613, 14685, and 14009). Only the track
-	// record builds them, and only when it is asked to.
+	// These have bugs that make members differ (etcd issues 11689, 11651 and 11613, 14685, and 14009). They are for
+	// the track record.
 	Etcd32   = "3.2.26"
 	Etcd343  = "3.4.3"
 	Etcd355  = "3.5.5"
@@ -83,15 +83,6 @@ func Etcd(ctx context.Context, version string) (string, error) {
 		pkg = "go.etcd.io/etcd" // all of it was one module
 	}
 	return pinned(ctx, filepath.Join("etcd", "v"+version), version, "etcd", pkg, env...)
-}
-
-// Built tells whether an etcd of this version is there already.
-func Built(version string) bool {
-	root, err := sourceRoot()
-	if err == nil {
-		_, err = os.Stat(filepath.Join(root, "bin", version, "etcd"))
-	}
-	return err == nil
 }
 
 // Etcdctl returns the path of an etcdctl.

@@ -402,7 +402,7 @@ func TestFilesBesideKeys(t *testing.T) {
 }
 
 // The file is m1.db of TestFilesListMembers [e2e] with etcd 3.5.5, packed with gzip: to three members came two
-// learners, which were promoted, and then m3 was removed. That test is skipped where 3.5.5 is not built.
+// learners, which were promoted, and then m3 was removed.
 func TestVotersThatARealFileListsAsLearners(t *testing.T) {
 	packed, err := os.Open("testdata/voters-as-learners.db.gz")
 	if err != nil {

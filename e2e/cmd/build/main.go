@@ -29,12 +29,11 @@ func build(ctx context.Context, smoke, all bool) error {
 	if _, err := binary.Etcdutl(ctx); err != nil {
 		return err
 	}
-	// Some tests name 3.4, whatever E2E_ETCD says.
-	if err := each(ctx, binary.Etcd, append(binary.EtcdVersions(), binary.Etcd34)...); err != nil || !all {
+	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355) // some tests name these two
+	if err := each(ctx, binary.Etcd, versions...); err != nil || !all {
 		return err
 	}
-	err := each(ctx, binary.Etcd, binary.Etcd355, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
-	if err != nil {
+	if err := each(ctx, binary.Etcd, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32); err != nil {
 		return err
 	}
 	return each(ctx, binary.Kubernetes, "kubeadm", "kubectl", "kube-apiserver", "kube-controller-manager",
