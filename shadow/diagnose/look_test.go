@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -181,7 +182,7 @@ func TestLookNamesAllWhoDiffer(t *testing.T) {
 	}
 }
 
-// One member never answers a read of keys. The short look has time left to name another one.
+// One member hangs when it is asked again, together with the others. The short look has time left to name another one.
 func TestLookBesideAMemberThatHangs(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 5, 100)
@@ -191,14 +192,21 @@ func TestLookBesideAMemberThatHangs(t *testing.T) {
 		case 3:
 			answer = membertest.Holding(someKeys()[1:]...)
 		case 4:
-			answer = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
+			well, asked := answer, new(sync.Map)
+			answer = func(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+				if _, again := asked.LoadOrStore(string(r.GetKey()), true); !again {
+					return well(ctx, r)
+				}
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
 		}
 		m.Change(func(m *membertest.Member) { m.Version, m.RaftIndex, m.Applied, m.Range = "3.7.3", 200, 200, answer })
 	}
-	look(t, follow(t, c), func(_ Facts, c Conclusion) bool { return slices.Equal(c.Differs, []member.ID{4}) })
+	f := Look(t.Context(), options(follow(t, c), time.Millisecond))
+	if got := Conclude(f); !slices.Equal(got.Differs, []member.ID{4}) {
+		t.Errorf("got %+v", got)
+	}
 }
 
 // Nothing was seen of revisions where all members are gone before they can tell.
