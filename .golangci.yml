@@ -52,6 +52,9 @@ linters:
   exclusions:
     presets:
       - common-false-positives
+    rules:
+      # In a table of cases all functions have one signature.
+      - {path: _test\.go, linters: [unparam], text: is always nil}
 formatters:
   enable:
     - gofmt

@@ -204,8 +204,7 @@ func TestHandshakeEnds(t *testing.T) {
 			"context":     func(_ net.Conn, cancel func()) error { cancel(); return context.Canceled },
 			"peer closes": func(peer net.Conn, _ func()) error { peer.Close(); return nil },
 			"garbage": func(peer net.Conn, _ func()) error {
-				_,
-					_ = peer.Write(bytes.Repeat([]byte("x"), 100))
+				_, _ = peer.Write(bytes.Repeat([]byte("x"), 100))
 				return nil
 			},
 			"half a record": func(peer net.Conn, cancel func()) error {

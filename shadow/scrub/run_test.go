@@ -381,7 +381,8 @@ func TestAnswers(t *testing.T) {
 			})
 			synctest.Wait()
 			is := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", w.State().Verdict)
-			text, err := testutil.CollectAndFormat(stateCollector{metrics}, expfmt.TypeTextPlain, "parallax_scrub_state")
+			text, err := testutil.CollectAndFormat(stateCollector{metrics}, expfmt.TypeTextPlain,
+				"parallax_scrub_state")
 			if err != nil || !strings.Contains(string(text), is) || strings.Count(string(text), "} 1") != 1 {
 				t.Errorf("%s: the metric says %s, %v", want, text, err)
 			}
