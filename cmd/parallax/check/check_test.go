@@ -48,8 +48,8 @@ func TestCheckNamesWhatDiffers(t *testing.T) {
 	}
 	_, next, _ := strings.Cut(out, "Members differ. What to do next: parallax diagnose ")
 	if err := diagnose.Command(connect.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(next)); err != nil ||
-		next == "" {
-		t.Errorf("it does not lead to diagnose, or with flags that this lacks: %v\n%s", err, out)
+		!strings.Contains(next, "--duration=30s") {
+		t.Errorf("it does not lead to a diagnose of all keys, or with flags that this lacks: %v\n%s", err, out)
 	}
 	code, doc := check(t, append(args, "--output", "json")...)
 	var v verdict
