@@ -23,8 +23,8 @@
 //     Leases and lists end when found equal twice.
 //     Who has to be among them is as in rule 7.
 //  9. What has no name ends when all keys were compared since the last proof of it, and since all gaps and leases
-//     ended: on its member and a quorum, and it differed from none of them meanwhile. Where nobody could be named, as
-//     in rule 12.
+//     ended: on its member and a quorum, and it differed from none of them meanwhile. Where nobody could be named,
+//     on all who stood on a side of a key.
 //  10. What could not be compared is listed by the scrub, with the reason. It keeps an incident open only where it was
 //     itself proved to differ.
 //  11. A member that a quorum lists no more is struck from all sides. A key with one side left is compared once more,

@@ -234,21 +234,26 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 	if len(i.members) < 2 {
 		return
 	}
-	// with is since when a quorum was compared, and a member with it: for 0, all that may differ (rule 12).
-	with := func(member uint64) (began time.Time, enough bool) {
-		began, members := ofQuorum, []uint64{member}
-		if member == 0 {
-			members = i.named()
-		}
+	// with is since when a quorum was compared, and these members with it.
+	with := func(members ...uint64) (began time.Time, enough bool) {
+		began = ofQuorum
 		for _, id := range members {
 			began = earlier(began, since[id])
 		}
-		// Compared is not equal: two that are all who answer are compared, and differ.
-		return began, !began.IsZero() && !began.Before(i.since) && i.disputed[member].Before(began)
+		return began, !began.IsZero() && !began.Before(i.since)
+	}
+	// equal is the same for one that differed from nobody meanwhile: two that are all who answer are compared, too.
+	equal := func(member uint64) (began time.Time, enough bool) {
+		began, enough = with(member)
+		return began, enough && i.disputed[member].Before(began)
 	}
 	over := func(began time.Time) bool { return i.driftOver.Before(began) && !i.drifts() }
 	for c, u := range i.unnamed {
-		began, enough := with(c.member)
+		began, enough := equal(c.member)
+		if c.member == 0 { // nobody could be named: it takes all who stood on a side of a key
+			elsewhere := func(id uint64) bool { return i.disputed[id].IsZero() }
+			began, enough = with(slices.DeleteFunc(i.named(), elsewhere)...)
+		}
 		if !enough || c.what > Revisions || unread { // what has no name may lie in what is unread
 			continue
 		}
@@ -263,10 +268,11 @@ func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
 		}
 	}
 	maps.DeleteFunc(i.outside, func(id uint64, last time.Time) bool {
-		began, enough := with(id)
+		began, enough := equal(id)
 		return enough && last.Before(began)
 	})
-	if began, enough := with(0); enough && over(began) && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
+	began, enough := with(i.named()...) // rule 12
+	if enough && over(began) && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
 		i.mended, i.absent = began, nil
 		whole := began
 		for _, m := range i.members {
