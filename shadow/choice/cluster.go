@@ -106,13 +106,15 @@ type search struct {
 	began time.Time // the first member answered
 	best  Memory    // so far
 
-	looked time.Time // last
+	looked time.Time // last; there is a look after each probe, about once a second
+	// rival is another cluster at their addresses. Its Revision is the lowest that it was seen at: that it was wiped
+	// shows only before much is written to it.
+	rival Memory
 
 	// No quorum of the voters answers:
 	heard time.Time // one of them was, last
 	led   time.Time // … and had a leader, or did not say
-	rival Memory    // answers in their place
-	since time.Time // it does
+	since time.Time // the rival answers in their place
 }
 
 // follow the clients' cluster, and say what changes. The first that is true decides:
@@ -137,12 +139,13 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 		c.Memory.change(answer)
 	}
 	if c.Memory.majority(members(those(answer, func(a Address) bool { return !c.Memory.Stranger(a) }))) {
-		c.search = search{looked: now}
 		c.Memory.refresh(answer)
+		c.watchRival(now, all)
+		c.search = search{looked: now, rival: c.rival}
 		return c.missing(now, all)
 	}
 	if now.Sub(c.looked) > c.seconds(longPause) { // what is known may be as old
-		c.search = search{}
+		c.search = search{rival: c.rival}
 	}
 	c.looked = now
 	for _, a := range all { // also who is slow, refuses, or has just restarted
@@ -162,6 +165,9 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 	}
 	if !c.updateRival(now, *one, all) {
 		return nil
+	}
+	if c.since.IsZero() {
+		c.since = now
 	}
 	if !quorum.Is(addresses, len(c.Memory.Voters)) {
 		long := func(since time.Time) bool { return now.Sub(since) >= c.seconds(waiting) }
@@ -183,11 +189,22 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 	return news
 }
 
+// watchRival beside a quorum of the voters, for as long as there is one.
+func (c *Chooser) watchRival(now time.Time, all []Address) {
+	if one, _ := c.replacement(those(all, Address.answers)); one != nil {
+		c.updateRival(now, *one, all)
+	} else if !slices.ContainsFunc(all, c.Memory.Stranger) {
+		c.rival = Memory{}
+	}
+}
+
 // updateRival by who answers in place of the voters now, and tell whether that is it: the one before may only be slow
 // for a moment.
 func (c *Chooser) updateRival(now time.Time, one Address, all []Address) bool {
 	one.Copy = false // it is one of the rival
-	before, known := c.rival, c.rival.Cluster != 0 && !c.rival.Stranger(one)
+	before := c.rival
+	grown := one.Cluster == before.Cluster && before.majority(ids(one.Voters)) // by any number since the last look
+	known := before.Cluster != 0 && (grown || !before.Stranger(one))
 	if !known && before.Cluster != 0 && slices.ContainsFunc(all, func(a Address) bool {
 		return a.Asked && a.Silent == 0 && !a.answers() && c.Memory.Stranger(a) && !before.Stranger(a)
 	}) {
