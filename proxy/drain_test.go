@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
@@ -202,7 +203,9 @@ func TestHandoverIsPeaceful(t *testing.T) {
 	if err := <-call; err != nil {
 		t.Errorf("the call that was under way: %v", err)
 	}
-	said() // the watch goes on
+	// The watch goes on, also when a connection without a successor would have been ended.
+	time.Sleep(2 * maxGoAwayDelay)
+	said()
 	if err := stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}

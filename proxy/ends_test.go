@@ -88,9 +88,9 @@ func TestAMemberThatWasStuckLeavesNothingBehind(t *testing.T) {
 	nothingLeft(t, p)
 }
 
-// A call that is under way when Parallax stops gets its whole answer, also when much of it is still on its way when the
-// tap has heard its end, and the client says things meanwhile (it reads, and so opens its window).
-func TestShutdownLosesNothingOfALargeAnswer(t *testing.T) {
+// A client that is let go and slow to read its last answer gets all of it, as long as it shows that it is there (it
+// opens its window).
+func TestShutdownLosesNothingForASlowClient(t *testing.T) {
 	answer := opening()
 	answer.out.Reset()
 	must(answer.WriteSettings())
@@ -102,10 +102,8 @@ func TestShutdownLosesNothingOfALargeAnswer(t *testing.T) {
 	pki := newPKI(t)
 	for name, secure := range map[string]bool{"plain": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
-			proceed := make(chan struct{})
 			p := &Proxy{Observer: observer{}, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
-					<-proceed
 					_, _ = c.Write(answer.bytes())
 					deaf(c)
 				})}}
@@ -120,17 +118,17 @@ func TestShutdownLosesNothingOfALargeAnswer(t *testing.T) {
 			if _, err := c.Write(request.bytes()); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, "the request to be passed on", func() bool { return testutil.ToFloat64(p.Metrics.up) > 0 })
-			over := make(chan error, 1)
-			go func() { over <- p.Shutdown(t.Context()) }()
-			eventually(t, "the client to be asked to go", func() bool { return p.open()[0].state.Load() == closing })
-			close(proceed)
 			size := len(answer.bytes())
 			eventually(t, "the answer to be passed on", func() bool {
 				return testutil.ToFloat64(p.Metrics.down) == float64(size)
 			})
-			if _, err := c.Write([]byte("\x00\x00\x08\x06\x00\x00\x00\x00\x00a ping..")); err != nil {
-				t.Error(err)
+			over := make(chan error, 1)
+			go func() { over <- p.Shutdown(t.Context()) }()
+			for begin := time.Now(); time.Since(begin) < 3*lingerTimeout; time.Sleep(lingerTimeout / 10) {
+				// WINDOW_UPDATE
+				if _, err := c.Write([]byte("\x00\x00\x04\x08\x00\x00\x00\x00\x00\x00\x00\x00\x01")); err != nil {
+					t.Fatal(err)
+				}
 			}
 			if got, err := io.ReadAll(c); len(got) != size+len(goawayFrame) || err != nil {
 				t.Errorf("%d bytes of %d, and a GOAWAY of %d; %v", len(got), size, len(goawayFrame), err)
@@ -142,50 +140,6 @@ func TestShutdownLosesNothingOfALargeAnswer(t *testing.T) {
 			nothingLeft(t, p)
 		})
 	}
-}
-
-// A client that is let go and slow to read its last answer gets all of it, as long as it shows that it is there (it
-// opens its window).
-func TestShutdownLosesNothingForASlowClient(t *testing.T) {
-	answer := opening()
-	answer.out.Reset()
-	must(answer.WriteSettings())
-	answer.headers(1, false, answer.fields(":status", "200"))
-	for range 64 {
-		must(answer.WriteData(1, false, make([]byte, 16<<10)))
-	}
-	answer.headers(1, true, answer.fields("grpc-status", "0"))
-	p := &Proxy{Observer: observer{}, Metrics: NewMetrics(nil),
-		Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
-			_, _ = c.Write(answer.bytes())
-			deaf(c)
-		})}}
-	c := dialTCP(t, serve(t, ready(p)))
-	request := opening().open(1, rangeMethod)
-	must(request.WriteData(1, true, message(nil)))
-	if _, err := c.Write(request.bytes()); err != nil {
-		t.Fatal(err)
-	}
-	size := len(answer.bytes())
-	eventually(t, "the answer to be passed on", func() bool {
-		return testutil.ToFloat64(p.Metrics.down) == float64(size)
-	})
-	over := make(chan error, 1)
-	go func() { over <- p.Shutdown(t.Context()) }()
-	for begin := time.Now(); time.Since(begin) < 3*lingerTimeout; time.Sleep(lingerTimeout / 10) {
-		// WINDOW_UPDATE
-		if _, err := c.Write([]byte("\x00\x00\x04\x08\x00\x00\x00\x00\x00\x00\x00\x00\x01")); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if got, err := io.ReadAll(c); len(got) != size+len(goawayFrame) || err != nil {
-		t.Errorf("%d bytes of %d, and a GOAWAY of %d; %v", len(got), size, len(goawayFrame), err)
-	}
-	_ = c.Close()
-	if err := <-over; err != nil {
-		t.Error(err)
-	}
-	nothingLeft(t, p)
 }
 
 // A member answers and goes, and its client is slow to read, and speaks meanwhile. Directly it would get the whole

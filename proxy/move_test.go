@@ -121,7 +121,7 @@ func TestManyClientsLeaveInTime(t *testing.T) {
 		for ; rest > 0; looks++ {
 			rest -= min(rest, batch(rest, looks))
 		}
-		if looks > moveLooks {
+		if looks > 15 {
 			t.Errorf("%d clients take %d looks", clients, looks)
 		}
 	}

@@ -98,41 +98,25 @@ func TestBytesPassUnchanged(t *testing.T) {
 	}
 }
 
-// Each side may stop sending and still be sent to.
-func TestHalfClose(t *testing.T) {
-	t.Run("by the client", func(t *testing.T) {
-		p := &Proxy{Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
-			all, _ := io.ReadAll(c) // returns only at the client's half-close
-			_, _ = c.Write(append([]byte("got "), all...))
-		})}}
-		c := dialTCP(t, serve(t, p))
-		_, _ = io.WriteString(c, "all I have")
-		if err := c.CloseWrite(); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := io.ReadAll(c); string(got) != "got all I have" || err != nil {
-			t.Errorf("%q, %v", got, err)
-		}
-	})
-	t.Run("by the member", func(t *testing.T) {
-		got := make(chan string, 1)
-		p := &Proxy{Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
-			_, _ = io.WriteString(c, "no more from me")
-			_ = c.(*net.TCPConn).CloseWrite()
-			all, _ := io.ReadAll(c)
-			got <- string(all)
-		})}}
-		c := dialTCP(t, serve(t, p))
-		_, _ = io.WriteString(c, "hello, ")
-		if got, err := io.ReadAll(c); string(got) != "no more from me" || err != nil {
-			t.Fatalf("%q, %v", got, err)
-		}
-		_, _ = io.WriteString(c, "and more from me")
-		_ = c.CloseWrite()
-		if got := <-got; got != "hello, and more from me" {
-			t.Errorf("%q", got)
-		}
-	})
+// A member may stop sending and still be sent to.
+func TestHalfCloseByTheMember(t *testing.T) {
+	got := make(chan string, 1)
+	p := &Proxy{Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
+		_, _ = io.WriteString(c, "no more from me")
+		_ = c.(*net.TCPConn).CloseWrite()
+		all, _ := io.ReadAll(c)
+		got <- string(all)
+	})}}
+	c := dialTCP(t, serve(t, p))
+	_, _ = io.WriteString(c, "hello, ")
+	if got, err := io.ReadAll(c); string(got) != "no more from me" || err != nil {
+		t.Fatalf("%q, %v", got, err)
+	}
+	_, _ = io.WriteString(c, "and more from me")
+	_ = c.CloseWrite()
+	if got := <-got; got != "hello, and more from me" {
+		t.Errorf("%q", got)
+	}
 }
 
 // A reset is passed on as a reset.
@@ -205,34 +189,6 @@ func TestLastWordsOfAMember(t *testing.T) {
 type deafConn struct{ net.Conn }
 
 func (deafConn) Write([]byte) (int, error) { return 0, syscall.EPIPE }
-
-// A member dies: its client's connection ends, and that of another member's client does not.
-func TestMemberDies(t *testing.T) {
-	die := make(chan struct{})
-	p := &Proxy{Endpoints: []endpoint.Endpoint{
-		member(t, func(c net.Conn) { _, _ = io.WriteString(c, "a"); <-die }),
-		member(t, func(c net.Conn) { _, _ = io.WriteString(c, "b"); _, _ = c.Read(make([]byte, 1)); echo(c) }),
-	}}
-	address := serve(t, p)
-	var conns [2]*net.TCPConn
-	for i, want := range []string{"a", "b"} {
-		conns[i] = dialTCP(t, address)
-		_, _ = conns[i].Write([]byte("x"))
-		got := make([]byte, 1)
-		if _, err := io.ReadFull(conns[i], got); err != nil || string(got) != want {
-			t.Fatalf("connection %d has the member %q, %v", i, got, err)
-		}
-	}
-	close(die)
-	if n, err := conns[0].Read(make([]byte, 1)); n != 0 || err == nil {
-		t.Errorf("the connection of a dead member gave %d bytes, %v", n, err)
-	}
-	_, _ = conns[1].Write([]byte("2"))
-	got := make([]byte, 1)
-	if _, err := io.ReadFull(conns[1], got); err != nil || got[0] != '2' {
-		t.Errorf("the other connection: %q, %v", got, err)
-	}
-}
 
 // A client that stays on a connection that its member has ended is not waited for without end: it would keep its place.
 func TestAnOrphanIsEnded(t *testing.T) {

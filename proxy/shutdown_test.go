@@ -61,6 +61,7 @@ func TestShutdownWaitsForCalls(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	s := tellShutdown(ctx, t)
+	time.Sleep(2 * maxGoAwayDelay) // at first no connection is ended, with a call or without
 	// The connection is still whole: the stream is answered.
 	if err := s.stream.Send(&pb.StreamingOutputCallRequest{}); err != nil {
 		t.Fatal(err)

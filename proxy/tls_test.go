@@ -384,10 +384,14 @@ func TestTLSClientsSeeAnOrderlyEnd(t *testing.T) {
 			_, _ = io.ReadFull(c, make([]byte, 1))
 			_, _ = io.WriteString(c, "bye")
 		})}, Metrics: NewMetrics(nil)}
-		c := pki.dial(t, pki.listen(t, p), pki.client())
+		seen := &watchedReads{Conn: dialTCP(t, pki.listen(t, p))}
+		c := tls.Client(seen, pki.client())
 		_, _ = io.WriteString(c, "x")
 		if got, err := io.ReadAll(c); string(got) != "bye" || err != nil {
 			t.Errorf("%q, %v", got, err)
+		}
+		if !seen.alert() { // crypto/tls takes an end between two records for orderly, too
+			t.Error("there was no close_notify")
 		}
 	})
 	t.Run("by a shutdown", func(t *testing.T) {

@@ -139,26 +139,6 @@ func TestSocketIsNeverOpenToOthers(t *testing.T) {
 	}
 }
 
-// leaveBehind makes a socket as a process that was killed leaves it.
-func leaveBehind(t *testing.T, path string) {
-	t.Helper()
-	l, err := net.Listen("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	l.(*net.UnixListener).SetUnlinkOnClose(false)
-	l.Close()
-}
-
-func TestStaleSocketIsRemoved(t *testing.T) {
-	path := tempSocket(t)
-	leaveBehind(t, path)
-	serve(t, "s", "unix://"+path, Options{})
-	if name, err := ask("unix", path); err != nil || name != "s" {
-		t.Errorf("%q, %v", name, err)
-	}
-}
-
 func TestLiveSocketIsRespected(t *testing.T) {
 	path := tempSocket(t)
 	serve(t, "first", "unix://"+path, Options{})

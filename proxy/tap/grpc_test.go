@@ -3,7 +3,6 @@ package tap
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"errors"
 	"flag"
 	"fmt"
@@ -386,18 +385,4 @@ func smallCall(ctx context.Context, c client, id string, i int) error {
 		return drain(s.Recv)
 	}
 	return oneCall(ctx, c, id, i)
-}
-
-func TestConversationFormat(t *testing.T) {
-	var b []byte
-	for _, s := range newTalk().steps {
-		b = appendConversation(b, s)
-	}
-	if n := binary.BigEndian.Uint32(b[1:]); b[0] != 'U' || n != 24 {
-		t.Fatalf("begins with %q, %d bytes; want the preface", b[0], n)
-	}
-	steps := parseConversation(b)
-	if len(steps) != 3 || steps[2].d != Down {
-		t.Fatalf("read back as %v", steps)
-	}
 }

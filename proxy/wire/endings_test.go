@@ -143,6 +143,7 @@ func TestResetFoundByWrite(t *testing.T) {
 	if _, err := ours.Write([]byte("x")); !errors.Is(err, syscall.ECONNRESET) {
 		t.Fatal(err)
 	}
+	_ = ours.CloseWrite() // from here on the state of TCP does not tell it either
 	if _, err := ours.Next(); !errors.Is(err, syscall.ECONNRESET) {
 		t.Error(err)
 	}
