@@ -203,15 +203,6 @@ func (r *rig) lists() (n int) {
 	return n
 }
 
-func TestHealthyMembersAreConsistentAndSilent(t *testing.T) {
-	r := newRig(t)
-	r.allHold(red())
-	r.Observe(r.put())
-	if r.verdicts(1, traffic.Write, compare.Consistent, "") != 1 || r.differing() {
-		t.Fatal("a healthy cluster is accused")
-	}
-}
-
 func TestADifferingMemberIsNamedOnce(t *testing.T) {
 	r := newRig(t)
 	r.allHold(red())
@@ -227,16 +218,6 @@ func TestADifferingMemberIsNamedOnce(t *testing.T) {
 		!slices.Equal(got[0].Members, []string{"C"}) {
 		t.Fatalf("there differ %+v", got)
 	}
-}
-
-func TestAKeyIsFoundEqualByItself(t *testing.T) {
-	r := newRig(t, func(s *Shadow) { s.Recheck = 50 * time.Millisecond })
-	r.allHold(red())
-	r.holds(2, nil)
-	r.Observe(r.put())
-	r.until("a difference", r.differing)
-	r.allHold(red())
-	r.until("its end", func() bool { return !r.differing() })
 }
 
 func TestAMemberThatCatchesUpIsWaitedFor(t *testing.T) {

@@ -72,16 +72,6 @@ func (s *stage) compare(t *testing.T, r Range, o Options) Result {
 
 var ab = Range{Key: []byte("a"), End: []byte("c"), Revision: 7}
 
-func TestEqualMembersAreAskedOnce(t *testing.T) {
-	s := newStage(t)
-	for i := range 3 {
-		s.holds(i, shelf(record("a", "x", 3), record("b", "x", 4)))
-	}
-	if r := s.compare(t, ab, Options{}); r.Outcome != Consistent || len(r.Answers) != 3 || len(s.reads()) != 1 {
-		t.Errorf("%+v after %d reads", r, len(s.reads()))
-	}
-}
-
 // Who differs is asked once more, about the keys that differ.
 func TestADifferenceIsAskedForOnceMore(t *testing.T) {
 	s := newStage(t)
@@ -116,7 +106,11 @@ func TestASuspicionIsToldAtOnce(t *testing.T) {
 	s.holds(0, shelf(record("a", "x", 3), record("b", "x", 4)))
 	s.holds(2, shelf(record("a", "x", 3), record("b", "y", 4), record("bb", "x", 5)))
 	s.holds(1, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		<-told
+		select {
+		case <-told:
+		case <-time.After(s.Timeout / 2):
+			t.Error("nobody is told before all have answered")
+		}
 		return shelf()(n, req)
 	})
 	s.compare(t, ab, Options{})

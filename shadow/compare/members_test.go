@@ -117,9 +117,9 @@ func TestPages(t *testing.T) {
 			}
 		})
 	}
-	for _, m := range members {
+	for i, m := range members {
 		p := a.Page(t.Context(), m, Range{Key: []byte("a"), End: []byte("c"), Revision: 7}, Options{Limit: 1})
-		if p.Kind != OK && p.Kind != Foreign || p.Kind == OK && (len(p.KVs) != 1 || p.Count == 0 || p.Bytes == 0) {
+		if p.Kind != OK || len(p.KVs) != 1 || p.Count != int64(i+1) || p.Bytes == 0 {
 			t.Errorf("%+v", p)
 		}
 	}

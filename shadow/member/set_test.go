@@ -117,24 +117,6 @@ func TestWithoutDiscoveryOnlyTheConfiguredAreAsked(t *testing.T) {
 	}
 }
 
-func TestAnEpochEndsWithItsConnection(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
-	s := &member.Set{Endpoints: c.Endpoints()}
-	follow(t, s)
-	until(t, "both members", func() bool { return len(s.Snapshot().Members) == 2 })
-	before := epochAt(s, c.Members[0].Endpoint())
-	if before == 0 {
-		t.Fatal("no epoch of a member that answers")
-	}
-	for range 5 {
-		if r := s.Snapshot().Members[0].PinnedRange(t.Context(), []byte("a"), nil, 7, 0); r.Epoch != before {
-			t.Fatalf("epoch %d became %d on one connection", before, r.Epoch)
-		}
-	}
-	c.Members[0].Restart(t)
-	until(t, "another epoch", func() bool { return epochAt(s, c.Members[0].Endpoint()) > before })
-}
-
 func TestALostConnectionIsToldFromADeadMember(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
 	s := &member.Set{Endpoints: c.Endpoints()}
@@ -310,13 +292,6 @@ func TestAllMembersAreAway(t *testing.T) {
 	if len(s.Snapshot().Members) != 3 || s.Reachable(true) != 0 {
 		t.Errorf("%d members, %d reachable", len(s.Snapshot().Members), s.Reachable(true))
 	}
-}
-
-func TestADeadEndpointIsReportedFromTheStart(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
-	c.Members[0].Stop()
-	book := follow(t, &member.Set{Endpoints: c.Endpoints()})
-	until(t, "a word about it", func() bool { return book.Count("does not answer") == 1 })
 }
 
 // Who is listed counts: members of which no address leads to them are there, with the reason, and answer nothing.

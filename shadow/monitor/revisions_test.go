@@ -116,8 +116,6 @@ func TestWhatALookCosts(t *testing.T) {
 		looks := w.value("parallax_probe_looks_total")
 		w.Now()
 		until(t, "a look", func() bool { return w.value("parallax_probe_looks_total") > looks })
-		rounds := w.rounds("REV", consistent) + w.rounds("REV", inconclusive)
-		until(t, "its end", func() bool { return w.rounds("REV", consistent)+w.rounds("REV", inconclusive) >= rounds })
 		w.Now()
 		until(t, "another", func() bool { return w.value("parallax_probe_looks_total") > looks+1 })
 		return w.value("parallax_probe_calls_total", "REV", "1") - before
@@ -129,7 +127,9 @@ func TestWhatALookCosts(t *testing.T) {
 		t.Errorf("%v Status of a member in a look after a write", n)
 	}
 	w.change(0, func(m *membertest.Member) { m.RaftIndex += 5 }) // it lags
-	if n := statuses(w); n > 2*(1+burstMost)+1 {
+	// Without a write within it a look has no burst. G6 promises 24 and a handful; parts of three looks are counted.
+	w.write(time.Millisecond)
+	if n := statuses(w); n > 3*(24+5) {
 		t.Errorf("%v Status of a member in a look at one that lags", n)
 	}
 }

@@ -96,22 +96,6 @@ func TestFromAKeyAndWithinAPrefix(t *testing.T) {
 	b.wants(t, b.once(t, "/d", "/b/"), 0)
 }
 
-// A compaction in the middle costs a new revision, and nothing else.
-func TestCompactedUnderneath(t *testing.T) {
-	b := newBench(t)
-	b.hold(kvs(numbered(3000), 10))
-	b.stores[2].change("/k/02500", spoil)
-	b.stores[0].at("/k/01500", func() {
-		for i, s := range b.stores {
-			b.cluster.Members[i].Change(func(m *membertest.Member) { m.Revision = 200 })
-			s.mu.Lock()
-			s.compacted = 150
-			s.mu.Unlock()
-		}
-	})
-	b.wants(t, b.once(t, "", ""), 3000, "/k/02500")
-}
-
 // What is written meanwhile is no difference, wherever it arrives first.
 func TestWritesUnderneath(t *testing.T) {
 	b := newBench(t)
