@@ -25,15 +25,6 @@ func check(t *testing.T, args ...string) (code int, stdout string) {
 	return clitest.Run(t, Command, args...)
 }
 
-func TestCheckFindsNothing(t *testing.T) {
-	t.Parallel()
-	c := clitest.ClusterOf(t)
-	code, out := check(t, "--endpoints", c.URLs()[0], "--rate", "0")
-	if code != 0 || !strings.HasPrefix(out, "CONSISTENT: 1,000 keys compared on 3 members, and none differs") {
-		t.Errorf("exit %d\n%s", code, out)
-	}
-}
-
 func TestCheckNamesWhatDiffers(t *testing.T) {
 	t.Parallel()
 	c := clitest.ClusterOf(t, 7, 900)

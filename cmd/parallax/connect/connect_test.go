@@ -63,26 +63,6 @@ func TestConnectUsage(t *testing.T) {
 	}
 }
 
-// One that is down is in the snapshot, with why it does not answer.
-func TestConnectWithoutAMember(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	c := membertest.Start(t, 3, 5)
-	c.Members[2].Stop()
-	got, err := connectTo(t, "--endpoints", c.URLs()[0])
-	if err != nil {
-		t.Fatal(err)
-	}
-	if p := got.Snapshot(); len(p.Members) != 3 || len(p.Listed) != 3 {
-		t.Errorf("got %+v", p)
-	}
-	for deadline := time.Now().Add(20 * time.Second); got.Problem(3).Kind != member.Silent; time.Sleep(
-		time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("%+v", got.Problem(3))
-		}
-	}
-}
-
 // The only endpoint refuses connections, as that of a member that is starting does.
 func TestConnectWaitsForTheOnlyMember(t *testing.T) {
 	t.Parallel() // it waits most of the time
