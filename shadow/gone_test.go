@@ -28,6 +28,7 @@ func TestADeletedKeyDoesNotDiffer(t *testing.T) {
 	r.allHold(nil)
 	before := r.verdicts(1, traffic.Recheck, compare.Inconclusive, compare.Unreachable.Reason())
 	r.until("checks without a member", func() bool {
+		r.Quarantine.Release() // the member may have ended in the middle of a read
 		return r.verdicts(1, traffic.Recheck, compare.Inconclusive, compare.Unreachable.Reason()) > before+1
 	})
 	if !r.differing() {
