@@ -3,6 +3,7 @@ package e2e
 import (
 	"bytes"
 	"errors"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -144,6 +145,10 @@ func TestExamplesOfPrograms(t *testing.T) {
 	serve(true)
 	say("OPEN 1 ")
 	for _, p := range all {
+		harness.Eventually(t, "the ticket in its file", func() bool { // it is written a moment after it is told
+			_, err := os.Stat(p.spec.Args[1])
+			return err == nil
+		})
 		must(t, p.running.Kill())
 		p.start(t)
 	}

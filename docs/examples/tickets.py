@@ -6,6 +6,7 @@
 A Parallax answers its own machine alone: the ports of others come by ssh -L or kubectl port-forward.
 
 STATE is a file in which it remembers its tickets. Put your ticket system into ticket(): the only place that knows one.
+Killed between ticket() and writing STATE, it opens that ticket again, with the same number.
 A ticket closes when all Parallaxes that had said that the cluster is not whole say that it is. Take one that is gone for good off the command line.
 """
 import http.client, json, os, sys, threading, time, urllib.request
