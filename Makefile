@@ -2,6 +2,8 @@
 GO      ?= go
 TOOLS   := $(CURDIR)/tools/go.mod
 LINTER  ?= $(GO) tool -modfile=$(TOOLS) golangci-lint
+# Its cache holds paths. Of a checkout that is gone it cannot read the //nolint any more, and reports what that hid.
+export GOLANGCI_LINT_CACHE := $(CURDIR)/bin/lint-cache
 # The race detector needs a C compiler; without one the tests run without it, and say so.
 RACE    := $(shell command -v gcc >/dev/null 2>&1 && echo -race)
 # Nothing else does. So tests run what is shipped, and share compiled packages with the Parallax and etcd of e2e.
