@@ -28,7 +28,7 @@ type difference struct {
 	// that
 	agreed time.Time
 	// pairs of members that were proved to differ, while no quorum has told which of the two does
-	unsettled [][2]uint64
+	disputes [][2]uint64
 }
 
 // subject is a key or, with a rule, what that rule compares: a lease, an entry of the member lists, or
@@ -99,20 +99,20 @@ func (d *difference) pairs() (all [][2]uint64) {
 	return all
 }
 
-// settle the pairs by a later proof, as it came. A quorum settles those of which it names one, or has heard both.
-func (d *difference) settle(proof *difference, voters []uint64) {
+// updateDisputes by a later proof, as it came. A quorum ends those of which it names one member, or has heard both.
+func (d *difference) updateDisputes(proof *difference, voters []uint64) {
 	majority := proof.quorum(voters)
 	if majority == nil {
 		for _, pair := range proof.pairs() {
-			if !slices.Contains(d.unsettled, pair) {
-				d.unsettled = append(d.unsettled, pair)
+			if !slices.Contains(d.disputes, pair) {
+				d.disputes = append(d.disputes, pair)
 			}
 		}
 		return
 	}
 	heard := proof.members()
 	named := without(heard, majority.members)
-	d.unsettled = slices.DeleteFunc(d.unsettled, func(pair [2]uint64) bool {
+	d.disputes = slices.DeleteFunc(d.disputes, func(pair [2]uint64) bool {
 		return slices.Contains(named, pair[0]) || slices.Contains(named, pair[1]) || containsAll(heard, pair[:])
 	})
 }
@@ -139,7 +139,7 @@ func (d *difference) quorum(voters []uint64) *side {
 	return nil
 }
 
-// outside calls visit for each member that stands outside of the quorum, and with 0 where nobody can be named (rule 4).
+// outside calls visit for each member that stands outside of the quorum, or for nobody where there is none (rule 4).
 // What is left with one side differs from nobody.
 func (d *difference) outside(voters []uint64, visit func(member uint64, w What, n int64)) {
 	if len(d.sides) < 2 {
@@ -155,7 +155,7 @@ func (d *difference) outside(voters []uint64, visit func(member uint64, w What, 
 		for _, s := range d.sides {
 			lowest, highest = min(lowest, s.revision), max(highest, s.revision)
 		}
-		visit(0, d.what(w), d.apart(highest, lowest))
+		visit(nobody, d.what(w), d.apart(highest, lowest))
 		return
 	}
 	for n := range d.sides {
@@ -347,7 +347,7 @@ func (i *Incident) fits(d *difference) bool {
 
 func (i *Incident) hold(d *difference) {
 	d.found = d.at
-	d.settle(d, i.voters)
+	d.updateDisputes(d, i.voters)
 	n, _ := slices.BinarySearchFunc(i.held, d.subject, (*difference).compare)
 	i.held = slices.Insert(i.held, n, d)
 	i.awaited = later(i.awaited, d.at)
@@ -359,8 +359,8 @@ func (i *Incident) hold(d *difference) {
 
 // drop what differs no more. That members left who differed in it is the reason already, see strike.
 func (i *Incident) drop(d *difference, at time.Time, because string) {
-	i.noteSides(d) // only now: a later proof may have found a quorum
-	for _, pair := range d.unsettled {
+	i.waitForAllSides(d) // only now: a later proof may have found a quorum
+	for _, pair := range d.disputes {
 		i.differed[pair[0]], i.differed[pair[1]] = true, true
 	}
 	if len(d.sides) > 1 {
@@ -389,7 +389,7 @@ func (i *Incident) proveAgain(known, d *difference) {
 		return
 	}
 	if known.quorum(i.voters) == nil || d.quorum(i.voters) != nil { // else who is named stays so
-		known.settle(d, i.voters)
+		known.updateDisputes(d, i.voters)
 	}
 	d.join(known, i.voters)
 	known.sides, known.at, known.equal = d.sides, d.at, time.Time{}

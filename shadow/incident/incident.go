@@ -91,13 +91,16 @@ type Incident struct {
 	held     []*difference             // what has a name, keys first, ascending
 	perGroup map[string]int            // how many are held of a prefix, or of a rule
 	bytes    int                       // of all names
-	unnamed  map[counter]*unnamed      // what has no name
-	outside  map[uint64]time.Time      // when a member was last known to be, see OutsideQuorum
-	differed map[uint64]bool           // since it opened: who was named, or stood on a side; 0: anybody
-	disputed map[uint64]time.Time      // when a member last differed from another one in a key, and no quorum told
-	avoided  []uint64                  // the last answer of OutsideQuorum
+	unnamed  map[numberOf]*unnamed     // what has no name
 	recheck  string                    // the key that was given out last to be looked at again
 	revision map[uint64]memberRevision // that a member showed last
+
+	// Who may differ. A dispute is a difference between members of which no quorum has told who is right.
+	outside      map[uint64]time.Time // whom clients avoid, and when it was last known to differ, see OutsideQuorum
+	avoided      []uint64             // the last answer of OutsideQuorum
+	disputed     map[uint64]time.Time // a member's last dispute over a key: it was not equal then (rule 9)
+	differed     map[uint64]bool      // whom the closing waits for: who was named, or left in a dispute (rule 12)
+	sidesUnknown bool                 // … or all: an earlier run named nobody, and its line does not tell the sides
 
 	proved    time.Time // last proof of anything
 	driftOver time.Time // a gap or a lease ended last
@@ -152,11 +155,11 @@ func New(c Config) *Incident {
 }
 
 func (i *Incident) reset() {
-	i.held, i.perGroup, i.bytes, i.unnamed = nil, map[string]int{}, 0, map[counter]*unnamed{}
+	i.held, i.perGroup, i.bytes, i.unnamed = nil, map[string]int{}, 0, map[numberOf]*unnamed{}
 	i.returns = map[uint64]time.Time{}
 	i.revision, i.whole, i.life = map[uint64]memberRevision{}, time.Time{}, life{farewells: i.farewells}
 	i.outside, i.differed, i.mended, i.absent = map[uint64]time.Time{}, map[uint64]bool{}, time.Time{}, nil
-	i.disputed, i.suspects = map[uint64]time.Time{}, nil
+	i.disputed, i.sidesUnknown, i.suspects = map[uint64]time.Time{}, false, nil
 }
 
 // tell whoever writes the lines that one may be due.
@@ -183,7 +186,7 @@ func (i *Incident) compared(r compare.Result, asked, at time.Time, scrubbed *com
 	if len(found) > 0 {
 		i.askForCopies(found...)
 	}
-	agreed := i.quorumEnds(r) && i.isQuorum(answered(r))
+	agreed := i.keyNeedsQuorum(r) && i.isQuorum(membersOf(r))
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if asked.Before(i.since) {
@@ -191,7 +194,7 @@ func (i *Incident) compared(r compare.Result, asked, at time.Time, scrubbed *com
 	}
 	for _, d := range i.heldIn(r.Range) {
 		if r.Equal([]byte(d.name)) {
-			i.equalKey(d, answered(r), agreed, r.Range.Revision, asked, d.endedBy(r.Answers[0].KVs, i.voters))
+			i.equalKey(d, membersOf(r), agreed, r.Range.Revision, asked, d.endedBy(r.Answers[0].KVs, i.voters))
 		}
 	}
 	if scrubbed != nil {
@@ -203,7 +206,7 @@ func (i *Incident) compared(r compare.Result, asked, at time.Time, scrubbed *com
 	i.clear(func(s suspect) bool {
 		proved := slices.ContainsFunc(found, func(d *difference) bool { return d.name == s.key })
 		newer := r.Range.Revision >= s.revision && !asked.Before(s.at)
-		return proved || newer && r.Alike([]byte(s.key)) && containsAll(answered(r), s.members)
+		return proved || newer && r.Alike([]byte(s.key)) && containsAll(membersOf(r), s.members)
 	})
 }
 
@@ -227,13 +230,13 @@ func (i *Incident) copies() (all []quorum.Copy, unsure []uint64) {
 	return slices.DeleteFunc(all, func(c quorum.Copy) bool { return c.Seen.Before(i.whole) }), unsure
 }
 
-// quorumEnds tells whether a key that was found equal differs no more if those who answered are a quorum. To find out
-// whether they are can take two seconds, and there are thousands of results.
-func (i *Incident) quorumEnds(r compare.Result) bool {
+// keyNeedsQuorum tells whether a key that was found equal differs no more if those who answered are a quorum. To find
+// out whether they are can take two seconds, and there are thousands of results.
+func (i *Incident) keyNeedsQuorum(r compare.Result) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	return slices.ContainsFunc(i.heldIn(r.Range), func(d *difference) bool {
-		return r.Equal([]byte(d.name)) && !containsAll(answered(r), d.members())
+		return r.Equal([]byte(d.name)) && !containsAll(membersOf(r), d.members())
 	})
 }
 
@@ -248,7 +251,7 @@ func (i *Incident) isQuorum(members []uint64) bool {
 	return result == quorum.Won
 }
 
-func answered(r compare.Result) []uint64 {
+func membersOf(r compare.Result) []uint64 {
 	ids := make([]uint64, len(r.Answers))
 	for n, a := range r.Answers {
 		ids[n] = a.Member
@@ -379,7 +382,7 @@ func (i *Incident) Proved(f monitor.Finding, at time.Time) {
 // Agreed takes in that these members were found alike in a subject of a rule; with "", in all that the rule compares.
 // Of revisions that is: at one after one log index (rule 8).
 func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at time.Time) {
-	agreed := i.quorumEndsSubject(rule, name, members) && i.isQuorum(members)
+	agreed := i.subjectNeedsQuorum(rule, name, members) && i.isQuorum(members)
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	again := func(equal *time.Time) bool { // rule 8
@@ -405,15 +408,15 @@ func (i *Incident) Agreed(rule monitor.Rule, name string, members []uint64, at t
 	}
 }
 
-// quorumEndsSubject is quorumEnds for what a rule compares: in each round the quorum is alike in thousands of leases
-// that still differ.
-func (i *Incident) quorumEndsSubject(rule monitor.Rule, name string, members []uint64) bool {
+// subjectNeedsQuorum is keyNeedsQuorum for what a rule compares: in each round the quorum is alike in thousands of
+// leases that still differ.
+func (i *Incident) subjectNeedsQuorum(rule monitor.Rule, name string, members []uint64) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if containsAll(members, ids(i.members)) {
 		return false // it ends without
 	}
-	unnamed := func(id uint64) bool { return name == "" && i.unnamed[counter{id, WhatOf(rule)}] != nil }
+	unnamed := func(id uint64) bool { return name == "" && i.unnamed[numberOf{id, WhatOf(rule)}] != nil }
 	return slices.ContainsFunc(members, unnamed) || slices.ContainsFunc(i.heldOf(rule, name), func(d *difference) bool {
 		return !containsAll(members, d.members()) && containsAll(members, i.toBeEqual(d, true))
 	})

@@ -92,6 +92,7 @@ func (i *Incident) Line(now time.Time) (line *Line, next time.Time) {
 		i.open, i.closed = false, now
 		clear(i.outside)
 		clear(i.differed)
+		i.sidesUnknown = false
 		return i.tellNow(Closed, Equal, nil, now), now
 	case i.urgent(members):
 		return i.tellNow(Changed, "", members, now), now
@@ -205,10 +206,14 @@ func (i *Incident) Restore(l Line, now time.Time) {
 	for j := range l.Members {
 		m := &l.Members[j]
 		m.id = parseID(m.ID)
-		i.differed[m.id] = true
+		if m.id == nobody {
+			i.sidesUnknown = true
+		} else {
+			i.differed[m.id] = true
+		}
 		for w := range whats {
 			if n := *m.Of(w); n != 0 {
-				i.unnamed[counter{m.id, w}] = &unnamed{n: n, at: now}
+				i.unnamed[numberOf{m.id, w}] = &unnamed{n: n, at: now}
 			}
 		}
 	}
@@ -226,7 +231,7 @@ func (i *Incident) outsiders() []Outsider {
 	var all []Outsider
 	for id, n := range i.total() {
 		o := Outsider{id: id, Numbers: n}
-		if id != 0 {
+		if id != nobody {
 			i.differed[id] = true
 			o.Name, o.ID = i.member(id).label(), hexID(id)
 		}

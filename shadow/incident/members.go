@@ -56,7 +56,7 @@ const wasReplaced, leftTheCluster = " was replaced", " left the cluster"
 func (i *Incident) strike() {
 	for _, o := range i.last.Members {
 		switch {
-		case o.id == 0 || slices.Contains(ids(i.members), o.id):
+		case o.id == nobody || slices.Contains(ids(i.members), o.id):
 		case slices.ContainsFunc(i.members, func(m Member) bool { return m.label() == o.Name }):
 			i.because = o.Name + wasReplaced
 		default:
@@ -70,8 +70,8 @@ func (i *Incident) strike() {
 	}
 	i.clear(func(s suspect) bool { return !containsAll(ids(i.members), s.members) })
 	maps.DeleteFunc(i.outside, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })
-	maps.DeleteFunc(i.unnamed, func(c counter, _ *unnamed) bool {
-		return c.member != 0 && !slices.Contains(ids(i.members), c.member)
+	maps.DeleteFunc(i.unnamed, func(c numberOf, _ *unnamed) bool {
+		return c.member != nobody && !slices.Contains(ids(i.members), c.member)
 	})
 	maps.DeleteFunc(i.revision, func(m uint64, _ memberRevision) bool { return !slices.Contains(ids(i.members), m) })
 	maps.DeleteFunc(i.disputed, func(m uint64, _ time.Time) bool { return !slices.Contains(ids(i.members), m) })

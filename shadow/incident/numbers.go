@@ -54,8 +54,11 @@ func (w What) rule() monitor.Definition {
 	return monitor.Background[w-RevisionGap]
 }
 
-// counter is one of the Numbers of a member; member 0 is nobody in particular.
-type counter struct {
+// nobody has the numbers of what differs where no member can be named (rule 4).
+const nobody = 0
+
+// numberOf is which number of which member.
+type numberOf struct {
 	member uint64
 	what   What
 }
@@ -88,7 +91,7 @@ func (u *unnamed) find(from string) int {
 // countAnew forgets what the scrub had counted in a range before it was asked for.
 func (i *Incident) countAnew(r compare.Result, asked time.Time) {
 	for c, u := range i.unnamed {
-		if r.Outcome == compare.Inconclusive || c.member != 0 && !slices.Contains(answered(r), c.member) {
+		if r.Outcome == compare.Inconclusive || c.member != nobody && !slices.Contains(membersOf(r), c.member) {
 			continue
 		}
 		from := u.find(startOf(r.Range))
@@ -106,12 +109,12 @@ func (i *Incident) countAnew(r compare.Result, asked time.Time) {
 // countUnnamed counts what gets no name. Only the scrub knows how many there are, by the page in which it found one:
 // others come by the same key again and again. w is of what; whats: as the sides say.
 func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) {
-	i.noteSides(d)
+	i.waitForAllSides(d)
 	d.outside(i.voters, func(member uint64, side What, _ int64) {
 		if w != whats {
 			side = w
 		}
-		c := counter{member, side}
+		c := numberOf{member, side}
 		u := i.unnamed[c]
 		if u == nil {
 			u = new(unnamed)
@@ -140,7 +143,7 @@ func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) 
 func (i *Incident) takeFromUnnamed(d *difference) (counted bool) {
 	counted = true
 	d.outside(i.voters, func(member uint64, w What, _ int64) {
-		c := counter{member, w}
+		c := numberOf{member, w}
 		switch u := i.unnamed[c]; {
 		case u == nil || u.n == 0:
 			counted = false
@@ -189,7 +192,7 @@ func (i *Incident) OutsideQuorum(now time.Time) []uint64 {
 		return nil
 	}
 	for id, n := range i.total() {
-		if id != 0 && n.readOtherwise() {
+		if id != nobody && n.readOtherwise() {
 			i.outside[id] = now
 		}
 	}
@@ -225,136 +228,11 @@ func (i *Incident) Holds(r compare.Range) bool {
 		slices.ContainsFunc(i.suspects, func(s suspect) bool { return r.Covers([]byte(s.key)) })
 }
 
-// Covered takes in since when all keys of each member were compared, or with unread all but some that will be when a
-// reason is over.
-func (i *Incident) Covered(since map[uint64]time.Time, unread bool) {
-	ofQuorum := i.quorumSince(since)
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if len(i.members) < 2 {
-		return
-	}
-	// with is since when a quorum was compared, and these members with it.
-	with := func(members ...uint64) (began time.Time, enough bool) {
-		began = ofQuorum
-		for _, id := range members {
-			began = earlier(began, since[id])
-		}
-		return began, !began.IsZero() && !began.Before(i.since)
-	}
-	// equal is the same for one that differed from nobody meanwhile: two that are all who answer are compared, too.
-	equal := func(member uint64) (began time.Time, enough bool) {
-		began, enough = with(member)
-		return began, enough && i.disputed[member].Before(began)
-	}
-	over := func(began time.Time) bool { return i.driftOver.Before(began) && !i.drifts() }
-	for c, u := range i.unnamed {
-		began, enough := equal(c.member)
-		if c.member == 0 { // nobody could be named: it takes all who stood on a side of a key
-			elsewhere := func(id uint64) bool { return i.disputed[id].IsZero() }
-			began, enough = with(slices.DeleteFunc(i.named(), elsewhere)...)
-		}
-		if !enough || c.what > Revisions || unread { // what has no name may lie in what is unread
-			continue
-		}
-		u.pages = slices.DeleteFunc(u.pages, func(p page) bool { return p.at.Before(began) })
-		switch {
-		case over(began) && u.at.Before(began): // rule 9
-			delete(i.unnamed, c)
-		case len(u.pages) > 0 || u.at.Before(began):
-			u.n = 0
-		default: // a client came by one behind the scrub
-			u.n = min(u.n, 1)
-		}
-	}
-	maps.DeleteFunc(i.outside, func(id uint64, last time.Time) bool {
-		began, enough := equal(id)
-		return enough && last.Before(began)
-	})
-	began, enough := with(i.named()...) // rule 12
-	if enough && over(began) && len(i.held)+len(i.unnamed) == 0 && i.proved.Before(began) {
-		i.mended, i.absent = began, nil
-		whole := began
-		for _, m := range i.members {
-			if whole = earlier(whole, since[m.ID]); !since[m.ID].After(later(i.proved, i.driftOver)) {
-				i.absent = append(i.absent, m.ID)
-			}
-		}
-		if i.absent == nil {
-			i.whole = later(i.whole, whole)
-		}
-	}
-	i.tell()
-}
-
-// quorumSince is the latest time since which a quorum was compared; zero: there is none. It takes all members while no
-// incident is open, or it is not known who differed.
-func (i *Incident) quorumSince(since map[uint64]time.Time) time.Time {
-	i.mu.Lock()
-	all, some := ids(i.members), i.open && !i.differed[0]
-	i.mu.Unlock()
-	slices.SortFunc(all, func(a, b uint64) int { return since[b].Compare(since[a]) })
-	for n, id := range all {
-		if n == len(all)-1 || some && i.isQuorum(all[:n+1]) {
-			return since[id]
-		}
-	}
-	return time.Time{}
-}
-
-// NeedsScrub tells whether nothing but a comparison of all keys can end what is left: numbers of keys without names,
-// whom clients avoid, or the incident itself.
-func (i *Incident) NeedsScrub() bool {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	for c := range i.unnamed {
-		if c.what <= Revisions {
-			return true
-		}
-	}
-	now := i.total()
-	for id := range i.outside {
-		if n := now[id]; !n.readOtherwise() {
-			return true
-		}
-	}
-	return i.open && len(i.held)+len(i.unnamed) == 0 && !i.mended.After(i.proved)
-}
-
-// noteSides notes all members of a difference in which nobody could be named: any of them may be the one that differs.
-func (i *Incident) noteSides(d *difference) {
-	if len(d.sides) > 1 && d.quorum(i.voters) == nil {
-		for _, id := range d.members() {
-			i.differed[id] = true
-		}
-	}
-}
-
-// named are the members that may differ, see Incident.differed.
-func (i *Incident) named() []uint64 {
-	return slices.DeleteFunc(ids(i.members), func(id uint64) bool { return !i.differed[id] })
-}
-
 // readOtherwise tells whether clients read other keys or revisions. Leases and member lists do not count: an entry
 // that is left over may stay for months, and when it comes to matter keys or revisions differ, too.
 func (n Numbers) readOtherwise() bool {
 	for w := range whats {
 		if *n.Of(w) != 0 && w.rule().Visible {
-			return true
-		}
-	}
-	return false
-}
-
-// drifts tells whether something is open that spreads, as a gap between revisions or a lease does.
-func (i *Incident) drifts() bool {
-	for _, d := range monitor.Background {
-		if d.Spreads && i.perGroup[string(d.Rule)] > 0 {
-			return true
-		}
-	}
-	for c := range i.unnamed {
-		if c.what.rule().Spreads {
 			return true
 		}
 	}

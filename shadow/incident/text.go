@@ -87,12 +87,12 @@ func (i *Incident) sentence(o Outsider) string {
 	var does []string
 	for w := range whats {
 		n, text := *o.Of(w), words[w].Named
-		if o.id == 0 {
+		if o.id == nobody {
 			text = words[w].Unnamed
 		} else if n < 0 {
 			text = "stays %s behind" // it has applied the same entries of the log: that is no lag
 		}
-		if o.id == 0 && w == Missing && n == 1 {
+		if o.id == nobody && w == Missing && n == 1 {
 			if d := i.first(0, w); d != nil {
 				text = "%s that " + i.lack(d)
 			}
@@ -101,7 +101,7 @@ func (i *Incident) sentence(o Outsider) string {
 			does = append(does, fmt.Sprintf(text, counted(abs(n), words[w].Unit)+i.example(o.id, w, n)))
 		}
 	}
-	if o.id == 0 {
+	if o.id == nobody {
 		return "no majority agrees on " + list(does) + i.sinceWhen(somebody)
 	}
 	return o.Name + " " + list(does) + i.sinceWhen(o.Name)
