@@ -61,7 +61,7 @@ func (s *Shadow) check(ctx context.Context, c *traffic.Check) {
 // differ now.
 func (s *Shadow) takeIn(p *member.Snapshot, v compare.Result, asked time.Time,
 	take func(v compare.Result, asked, at time.Time)) {
-	v.Answers = answered(v)
+	v.Answers = compare.Answered(v.Answers)
 	if v.Outcome == compare.Inconclusive && !compare.Suspects(v.Answers) {
 		v.Outcome = compare.Consistent
 	}
@@ -72,10 +72,6 @@ func (s *Shadow) takeIn(p *member.Snapshot, v compare.Result, asked time.Time,
 		v.Answers = nil
 	}
 	take(v, asked, time.Now())
-}
-
-func answered(v compare.Result) []compare.Answer {
-	return slices.DeleteFunc(slices.Clone(v.Answers), func(a compare.Answer) bool { return a.Kind != compare.OK })
 }
 
 // postponed check of a range.
@@ -170,9 +166,10 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member,
 		default:
 			behind := compare.Behind(v.Answers, awaited)
 			if !common && deadline.Equal(budgetEnds) { // who had less time may be well
-				s.laggards.note(awaited, behind)
+				s.laggards.update(awaited, behind)
 			}
-			return v, len(behind) > 0 || compare.Has(v.Answers, compare.FutureRev) && len(answered(v)) < 2
+			tooFew := compare.Has(v.Answers, compare.FutureRev) && len(compare.Answered(v.Answers)) < 2
+			return v, len(behind) > 0 || tooFew
 		}
 	}
 }
@@ -202,8 +199,8 @@ func (l *laggards) choose(members []*member.Member, while time.Duration) (ids []
 	return ids
 }
 
-// note who stayed behind, of those that were waited for.
-func (l *laggards) note(awaited, behind []uint64) {
+// update them by who stayed behind, of those that were waited for.
+func (l *laggards) update(awaited, behind []uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, id := range awaited {

@@ -278,14 +278,14 @@ func TestALaggardIsWaitedForNowAndThen(t *testing.T) {
 			}
 		}
 		expect("at first", all)
-		l.note(all, []uint64{3})
+		l.update(all, []uint64{3})
 		expect("after one stayed behind", others)
-		l.note(others, nil)
+		l.update(others, nil)
 		expect("after a check that did not wait for it", others)
 		time.Sleep(time.Minute)
 		expect("after a while", all)
 		expect("beside that one", others)
-		l.note(all, nil)
+		l.update(all, nil)
 		expect("after it caught up", all)
 	})
 }
