@@ -3,6 +3,7 @@ package choice
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -20,6 +21,15 @@ type Memory struct {
 	Voters    []Voter             `json:"voters"`
 	Revision  int64               `json:"revision"`  // that a quorum of them had last
 	Endpoints []endpoint.Endpoint `json:"endpoints"` // --endpoints at that time
+
+	// Strangers are other clusters that answered at those. That one was wiped shows only before much is written to it.
+	Strangers map[endpoint.Endpoint]Sighting `json:"strangers,omitempty"`
+}
+
+// Sighting of another cluster than the clients', with the lowest revision at which it was seen.
+type Sighting struct {
+	Cluster  uint64 `json:"cluster_id"`
+	Revision int64  `json:"revision"`
 }
 
 // Voter of a cluster, with the addresses that it advertises or, in a [Memory], where it answered: another etcd may be
@@ -38,7 +48,8 @@ func (m Memory) Recall(endpoints []endpoint.Endpoint) Memory {
 	}) {
 		m = Memory{}
 	}
-	m.Endpoints = slices.Clone(endpoints)
+	m.Endpoints, m.Strangers = slices.Clone(endpoints), maps.Clone(m.Strangers)
+	maps.DeleteFunc(m.Strangers, func(e endpoint.Endpoint, _ Sighting) bool { return !slices.Contains(endpoints, e) })
 	return m
 }
 
@@ -97,7 +108,7 @@ const (
 	looking   = 2  // for the clients' cluster at the start, at least, unless all endpoints agree
 	waiting   = 60 // for the others, when one member alone was restored
 	longPause = 10 // between two looks: this process was stopped
-	pause     = 60 // between two hints to the operator
+	hintEvery = 60 // between two hints to the operator
 )
 
 // search is what lasts while the clients' cluster is not found.
@@ -107,14 +118,12 @@ type search struct {
 	best  Memory    // so far
 
 	looked time.Time // last; there is a look after each probe, about once a second
-	// rival is another cluster at their addresses. Its Revision is the lowest that it was seen at: that it was wiped
-	// shows only before much is written to it.
-	rival Memory
 
 	// No quorum of the voters answers:
 	heard time.Time // one of them was, last
 	led   time.Time // … and had a leader, or did not say
-	since time.Time // the rival answers in their place
+	rival Memory    // answers in their place
+	since time.Time // it does
 }
 
 // follow the clients' cluster, and say what changes. The first that is true decides:
@@ -123,8 +132,8 @@ type search struct {
 //  2. A quorum of the voters answers, at whatever address: it stays.
 //  3. A quorum of their addresses answers as another cluster: it was restored.
 //  4. Fewer do. It is followed after a minute in which no voter was heard, or none had a leader while two or more of
-//     the other cluster are a quorum of it. If its revision was less than half of ours, it was wiped, and only an
-//     operator's hand makes it theirs.
+//     the other cluster are a quorum of it. If it was seen at less than half of our revision, it was wiped, and only
+//     an operator's hand makes it theirs.
 //
 // Who answers as another cluster while 2 holds is not at an address of theirs any more: 3 and 4 never count it.
 func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
@@ -138,14 +147,14 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 	if asked { // or who goes on may not have answered yet
 		c.Memory.change(answer)
 	}
+	c.Memory.noteStrangers(answer)
 	if c.Memory.majority(members(those(answer, func(a Address) bool { return !c.Memory.Stranger(a) }))) {
+		c.search = search{looked: now}
 		c.Memory.refresh(answer)
-		c.watchRival(now, all)
-		c.search = search{looked: now, rival: c.rival}
 		return c.missing(now, all)
 	}
 	if now.Sub(c.looked) > c.seconds(longPause) { // what is known may be as old
-		c.search = search{rival: c.rival}
+		c.search = search{}
 	}
 	c.looked = now
 	for _, a := range all { // also who is slow, refuses, or has just restarted
@@ -160,14 +169,8 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 		}
 	}
 	one, addresses := c.replacement(answer)
-	if one == nil {
+	if one == nil || !c.updateRival(now, *one, all) {
 		return nil
-	}
-	if !c.updateRival(now, *one, all) {
-		return nil
-	}
-	if c.since.IsZero() {
-		c.since = now
 	}
 	if !quorum.Is(addresses, len(c.Memory.Voters)) {
 		long := func(since time.Time) bool { return now.Sub(since) >= c.seconds(waiting) }
@@ -175,12 +178,16 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 			return nil
 		}
 		given := long(c.heard) || long(c.led) && c.rivalHasQuorum(answer)
-		if !given || addresses == 0 || 2*c.rival.Revision < c.Memory.Revision {
+		lowest := one.Revision
+		if seen, known := c.Memory.Strangers[one.Endpoint]; known {
+			lowest = seen.Revision
+		}
+		if wiped := 2*lowest < c.Memory.Revision; wiped || !given || addresses == 0 {
 			return c.hint(now, fmt.Sprintf("no client gets %s: it was wiped or restored alone, "+
-				"or is of another cluster (revision %d, and clients had seen %d), and no quorum of theirs answers; "+
+				"or is of another cluster (it was seen at revision %d, and clients had seen %d), "+
+				"and no quorum of theirs answers; "+
 				"to make it theirs, stop Parallax, delete cluster.json in --data-dir, "+
-				"and start it with --endpoints=%[1]s", one.Endpoint, one.Revision,
-				c.Memory.Revision))
+				"and start it with --endpoints=%[1]s", one.Endpoint, lowest, c.Memory.Revision))
 		}
 	}
 	news = []string{fmt.Sprintf("clients follow their cluster, which was restored: %x, before it %x",
@@ -189,33 +196,45 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 	return news
 }
 
-// watchRival beside a quorum of the voters, for as long as there is one.
-func (c *Chooser) watchRival(now time.Time, all []Address) {
-	if one, _ := c.replacement(those(all, Address.answers)); one != nil {
-		c.updateRival(now, *one, all)
-	} else if !slices.ContainsFunc(all, c.Memory.Stranger) {
-		c.rival = Memory{}
+// noteStrangers that answer at --endpoints, until ours do there. Who joins another cluster shares its past.
+func (m *Memory) noteStrangers(answer []Address) {
+	seen := map[endpoint.Endpoint]Sighting{} // anew: who was given the memory has the old one
+	maps.Copy(seen, m.Strangers)
+	strangers := those(answer, m.Stranger)
+	for _, a := range those(answer, func(a Address) bool { return a.Named && !a.Learner }) {
+		fromBackup := a.Revision > int64(a.Committed)+1 // its log is shorter than its data
+		if !m.Stranger(a) || fromBackup {
+			delete(seen, a.Endpoint)
+			continue
+		}
+		fellows := those(strangers, func(b Address) bool {
+			return b.Endpoint == a.Endpoint || clusterOf(a).standing(b) == ours
+		})
+		lowest := slices.MaxFunc(fellows, byRevision).Revision // not that of one that is catching up
+		for _, b := range fellows {
+			if before := m.Strangers[b.Endpoint]; before.Cluster == b.Cluster {
+				lowest = min(lowest, before.Revision)
+			}
+		}
+		seen[a.Endpoint] = Sighting{a.Cluster, lowest}
 	}
+	m.Strangers = seen
 }
+
+func byRevision(a, b Address) int { return cmp.Compare(a.Revision, b.Revision) }
 
 // updateRival by who answers in place of the voters now, and tell whether that is it: the one before may only be slow
 // for a moment.
 func (c *Chooser) updateRival(now time.Time, one Address, all []Address) bool {
 	one.Copy = false // it is one of the rival
-	before := c.rival
-	grown := one.Cluster == before.Cluster && before.majority(ids(one.Voters)) // by any number since the last look
-	known := before.Cluster != 0 && (grown || !before.Stranger(one))
+	before, known := c.rival, c.rival.Cluster != 0 && !c.rival.Stranger(one)
 	if !known && before.Cluster != 0 && slices.ContainsFunc(all, func(a Address) bool {
 		return a.Asked && a.Silent == 0 && !a.answers() && c.Memory.Stranger(a) && !before.Stranger(a)
 	}) {
 		return false
 	}
-	c.rival = clusterOf(one)
-	switch {
-	case !known:
+	if c.rival = clusterOf(one); !known {
 		c.since = now
-	case one.Revision <= int64(one.Committed)+1: // else its log is shorter than its data, which is from a backup
-		c.rival.Revision = min(before.Revision, one.Revision) // who was wiped grows
 	}
 	return true
 }
@@ -260,7 +279,7 @@ func members(all []Address) (ids []uint64) {
 
 // hint is what an operator can do, once a minute.
 func (c *Chooser) hint(now time.Time, text string) []string {
-	if text == c.lastHint && now.Sub(c.hinted) < c.seconds(pause) {
+	if text == c.lastHint && now.Sub(c.hinted) < c.seconds(hintEvery) {
 		return nil
 	}
 	c.hinted, c.lastHint = now, text
@@ -311,9 +330,7 @@ func (c *Chooser) missing(now time.Time, all []Address) []string {
 // more members counts, at a tie that of the higher revision.
 func (m *Memory) change(answer []Address) {
 	before, most := m.Voters, 0
-	answer = slices.SortedStableFunc(slices.Values(answer), func(a, b Address) int {
-		return cmp.Compare(b.Revision, a.Revision)
-	})
+	answer = slices.SortedStableFunc(slices.Values(answer), func(a, b Address) int { return byRevision(b, a) })
 	for _, a := range answer {
 		listed := ids(a.Voters)
 		agree := those(answer, func(b Address) bool {
@@ -372,7 +389,7 @@ func clusterOf(a Address) Memory {
 // adopt the cluster of a member.
 func (m *Memory) adopt(one Address, answer []Address) {
 	of := clusterOf(one)
-	m.Cluster, m.Voters, m.Revision = of.Cluster, of.Voters, of.Revision
+	m.Cluster, m.Voters, m.Revision, m.Strangers = of.Cluster, of.Voters, of.Revision, nil
 	if len(m.Voters) == 0 { // it does not tell
 		for _, id := range members(those(answer, func(a Address) bool { return !m.Stranger(a) })) {
 			m.Voters = append(m.Voters, Voter{ID: id})
@@ -411,10 +428,10 @@ func (c *Chooser) replacement(answer []Address) (one *Address, addresses int) {
 
 // first finds the clients' cluster where none is remembered: that with the most voters that have answered, and at a
 // tie that of the first endpoint. Endpoints are never counted. asked: all addresses that are known were, which takes a
-// busy machine its time. all: each endpoint answers. Then, if they are of one cluster, there is nothing to wait for.
-// Until it is found the others get clients, too, after the best so far. One voter may have been wiped: it is not the
-// clients' cluster while an endpoint is away.
-func (c *Chooser) first(now time.Time, answer []Address, asked, all bool) {
+// busy machine its time. complete: each endpoint answers. Then, if they are of one cluster, there is nothing to wait
+// for. Until it is found the others get clients, too, after the best so far. One voter may have been wiped: it is not
+// the clients' cluster while an endpoint is away.
+func (c *Chooser) first(now time.Time, answer []Address, asked, complete bool) {
 	if len(answer) == 0 {
 		c.began = time.Time{}
 		return
@@ -423,7 +440,7 @@ func (c *Chooser) first(now time.Time, answer []Address, asked, all bool) {
 		c.began = now
 	}
 	var best Address
-	most, still, complete, long := 0, 0, all, now.Sub(c.began) >= c.seconds(waiting)
+	most, still, unanimous, long := 0, 0, complete, now.Sub(c.began) >= c.seconds(waiting)
 	candidates := those(answer, func(a Address) bool { return a.Named && !a.Learner })
 	if long { // who was the best for a minute wins a tie
 		is := func(a Address) bool { return c.best.standing(a) == ours }
@@ -434,7 +451,7 @@ func (c *Chooser) first(now time.Time, answer []Address, asked, all bool) {
 		here := those(answer, func(b Address) bool {
 			return of.standing(b) == ours && (a.Voters == nil || slices.Contains(ids(a.Voters), b.Member))
 		})
-		all = all && len(here) == len(answer)
+		unanimous = unanimous && len(here) == len(answer)
 		n := len(members(here))
 		there := len(those(here, Address.answers))
 		if n > most || n == most && there > still && !long {
@@ -445,7 +462,7 @@ func (c *Chooser) first(now time.Time, answer []Address, asked, all bool) {
 		return // learners alone
 	}
 	c.best.adopt(best, answer)
-	if t := now.Sub(c.began); all || t >= c.seconds(looking) && asked && most > 1 ||
+	if t := now.Sub(c.began); unanimous || t >= c.seconds(looking) && asked && most > 1 ||
 		long && (complete || len(c.best.Voters) > 1) {
 		endpoints := c.Memory.Endpoints
 		c.Memory, c.search = c.best, search{}
