@@ -15,6 +15,30 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/member/membertest"
 )
 
+// The level of the log, and with it the profiles, can be had of a process that misbehaves, without a restart.
+func TestSIGHUPChangesTheLogLevel(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "p.yaml")
+	setLevel := func(level string) {
+		if err := os.WriteFile(file, []byte("log-level: "+level+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	setLevel("info")
+	p := startChild(t, "true", "--config="+file, "--endpoints="+membertest.Start(t, 1, 10).URLs()[0])
+	profiles := func() int {
+		status, _ := get(t, "http://"+p.admin+"/debug/pprof/")
+		return status
+	}
+	if status := profiles(); status != http.StatusNotFound {
+		t.Errorf("at level info profiles answer %d", status)
+	}
+	setLevel("debug")
+	if err := p.Process.Signal(syscall.SIGHUP); err != nil {
+		t.Fatal(err)
+	}
+	waitFor(t, "profiles", func() bool { return profiles() == http.StatusOK })
+}
+
 // A manifest of yesterday, whose admin port was open to others.
 // Clients are served, the port answers this machine alone, and the log says what to do.
 func TestAManifestOfYesterday(t *testing.T) {
