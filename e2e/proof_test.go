@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"strings"
 	"sync"
@@ -16,6 +17,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/e2e/plant"
 )
+
+var allKinds = flag.Bool("all-kinds", false, "measure how long clients read wrong answers for each kind of difference")
 
 // answers that clients got, by the second.
 type answers struct {
@@ -63,11 +66,14 @@ func (a *answers) String() string {
 }
 
 // From the proof on no client reads what the quorum does not hold: clients read and write all the while, and one
-// member differs, in each way in which its keys do. Parallax is as anybody starts it, before three endpoints.
+// member differs, in a value or in its revisions. Parallax is as anybody starts it, before three endpoints.
 func TestNobodyReadsWhatTheQuorumDoesNotHold(t *testing.T) {
 	for _, kind := range append(plant.Kinds(), plant.Txn18667()) {
 		if kind.ID == "lease" {
 			continue // its keys are those of the others until the lease ends
+		}
+		if !*allKinds && kind.ID != "value" && kind.ID != "18667" {
+			continue // clients leave in one way; that each kind is found is for the track record to show
 		}
 		t.Run(kind.ID, func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{})

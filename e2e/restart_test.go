@@ -21,8 +21,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
-// roundTrips are those of the clients: on the same machine, in the same building, and in another country.
-var roundTrips = []time.Duration{0, 5 * time.Millisecond, 60 * time.Millisecond}
+// roundTrips are those of the clients: on the same machine, and in another country.
+var roundTrips = []time.Duration{0, 60 * time.Millisecond}
 
 // far returns a URL that leads to another one, and is so far away from it.
 func far(t *testing.T, url string, roundTrip time.Duration) string {

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -67,9 +68,9 @@ func TestG8NoSecretIsShown(t *testing.T) {
 	for _, l := range s.all() {
 		shown["the feed"] = append(shown["the feed"], l.raw...)
 	}
-	for _, command := range []string{"check", "diagnose"} {
-		out, code := harness.Run(t, command, "--endpoints="+c.Endpoints()[0], "--user=root",
-			"--password-file="+password)
+	for _, command := range []string{"check", "diagnose --duration=5s"} {
+		out, code := harness.Run(t, append(strings.Fields(command), "--endpoints="+c.Endpoints()[0], "--user=root",
+			"--password-file="+password)...)
 		if shown["parallax "+command] = []byte(out); code > 1 { // 1: divergent
 			t.Errorf("parallax %s: exit code %d: %s", command, code, out)
 		}

@@ -69,8 +69,7 @@ func (w *writer) lost(t *testing.T, m *cluster.Member) (all []string) {
 }
 
 // One member after the other is paused, wiped, moved to another address, and restored alone; --endpoints stays as it
-// is. Each write that was acknowledged through Parallax is there, and no fewer are than of clients that go to the
-// members directly: of theirs some are lost.
+// is. Each write that was acknowledged on a new connection is there; e2e/linear has clients that stay.
 func TestNoWriteIsLostWhileMembersComeAndGo(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
@@ -78,11 +77,11 @@ func TestNoWriteIsLostWhileMembersComeAndGo(t *testing.T) {
 	for _, m := range c.Members {
 		becomes(t, p, m, listed)
 	}
-	through, directly := startWriter(t, "/through/", p.ClientURL), startWriter(t, "/directly/", c.Endpoints()...)
+	through := startWriter(t, "/through/", p.ClientURL)
 	for n := range 4 { // each once; e2e/linear goes on until each member had each
 		err := c.Turn(t.Context(), n, func(what string) error {
 			t.Log(what)
-			return errors.Join(through.Advance(t.Context(), 50), directly.Advance(t.Context(), 50))
+			return through.Advance(t.Context(), 50)
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -90,9 +89,6 @@ func TestNoWriteIsLostWhileMembersComeAndGo(t *testing.T) {
 	}
 	if lost := through.lost(t, c.Members[0]); len(lost) > 0 {
 		t.Errorf("through Parallax these are lost: %v", lost)
-	}
-	if lost := directly.lost(t, c.Members[0]); len(lost) == 0 {
-		t.Log("directly none was lost either")
 	}
 }
 

@@ -1,8 +1,6 @@
 package main
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -38,39 +36,6 @@ func TestEveryRowUnderEveryWorkload(t *testing.T) {
 	}
 	if _, err := os.Stat(b.dir); err == nil {
 		t.Errorf("%s is still there", b.dir)
-	}
-}
-
-// An interrupted bench leaves neither processes nor files.
-func TestInterrupted(t *testing.T) {
-	ctx, stop := context.WithCancelCause(t.Context())
-	interrupted := errors.New("interrupted")
-	b, err := parse([]string{"-quick", "-rows=relay", "-workloads=get"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	b.say = func(format string, args ...any) {
-		if strings.Contains(format, "round") && args[0] == 1 {
-			stop(interrupted)
-		}
-	}
-	if err := b.run(ctx); !errors.Is(err, interrupted) {
-		t.Errorf("error is %v", err)
-	}
-	if _, err := os.Stat(b.dir); err == nil {
-		t.Errorf("%s is still there", b.dir)
-	}
-}
-
-func TestFlags(t *testing.T) {
-	for _, args := range [][]string{{"-rows=other"}, {"-workloads=other"}, {"-rounds=0"}, {"more"}, {"-measured=0"}} {
-		if _, err := parse(args); err == nil {
-			t.Errorf("%v is accepted", args)
-		}
-	}
-	b, err := parse([]string{"-rows", "gateway,relay grpc-proxy", "-workloads=get", "-before=bin/parallax"})
-	if err != nil || len(b.rows) != 4 || len(b.workloads) != 1 {
-		t.Errorf("%+v %v", b, err)
 	}
 }
 

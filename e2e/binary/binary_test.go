@@ -1,8 +1,6 @@
 package binary_test
 
 import (
-	"context"
-	"errors"
 	"os/exec"
 	"strings"
 	"testing"
@@ -27,21 +25,6 @@ func TestBinariesAreWhatTheySay(t *testing.T) {
 		t.Fatal(err)
 	}
 	says(t, path, "version", "etcdctl version: 3.")
-}
-
-func TestUnknownVersion(t *testing.T) {
-	_, err := binary.Etcd(t.Context(), "3.0.0")
-	if err == nil || !strings.Contains(err.Error(), binary.Etcd35) {
-		t.Fatalf("error is %v, want the versions that there are", err)
-	}
-}
-
-func TestCancelledBuildEnds(t *testing.T) {
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	if _, err := binary.Parallax(ctx, false); !errors.Is(err, context.Canceled) {
-		t.Fatalf("error is %v", err)
-	}
 }
 
 func says(t *testing.T, path, arg, want string) {

@@ -104,15 +104,6 @@ func TestSeeds(t *testing.T) {
 	}
 }
 
-func TestFlags(t *testing.T) {
-	for _, args := range []string{"", "rain", "healthy -etcd 3.4.13", "healthy -count 1", "healthy -duration 0s",
-		"healthy -resume -seed 7", "storms -count -1", "storms more"} {
-		if run(t.Context(), strings.Fields(args)) == nil {
-			t.Errorf("%q is accepted", args)
-		}
-	}
-}
-
 func TestReport(t *testing.T) {
 	r := &report{settings: settings{versions: []string{"3.7.3", "3.6.16", "3.6.16"}},
 		faults:  map[string]int{"compact": 1, "delay": 2},

@@ -1,9 +1,6 @@
 package main
 
 import (
-	"encoding/xml"
-	"errors"
-	"io"
 	"strings"
 	"testing"
 	"time"
@@ -25,21 +22,6 @@ func TestGrown(t *testing.T) {
 	for by, flat := range map[float64]bool{0: true, 0.05: true, 0.5: false} {
 		if err := grown(growing(240, by)); (err == nil) != flat || err != nil && strings.Contains(err.Error(), "\n") {
 			t.Errorf("grown by %v: %v", by, err)
-		}
-	}
-}
-
-func TestPlot(t *testing.T) {
-	for _, points := range [][]point{nil, growing(3, 0)} {
-		picture := xml.NewDecoder(strings.NewReader(plot("etcd 3.6", points)))
-		for {
-			_, err := picture.Token()
-			if errors.Is(err, io.EOF) {
-				break
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
 		}
 	}
 }

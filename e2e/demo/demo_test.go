@@ -31,25 +31,7 @@ func TestMain(m *testing.M) {
 
 var lastLine = regexp.MustCompile(`(?m)^demo: divergence named in \d+ ms\n\z`)
 
-func TestTheStoryEndsWell(t *testing.T) {
-	t.Parallel()
-	d := start(t)
-	out, code := d.wait(t)
-	if code != 0 || !lastLine.MatchString(out) {
-		t.Errorf("exit code %d, last line %q", code, last(out))
-	}
-	if strings.Contains(out, "\x1b") {
-		t.Error("colors though it is no terminal")
-	}
-	for _, want := range []string{"Error: etcdserver: mvcc: required revision is a future revision", "is healthy",
-		`{"schema":`, "0 errors"} {
-		if !strings.Contains(out, want) {
-			t.Errorf("%q is not said", want)
-		}
-	}
-	d.nothingLeft(t)
-}
-
+// Without --keep, CI runs it as make demo.
 func TestKeptMembersOutliveTheDemo(t *testing.T) {
 	t.Parallel()
 	d := start(t, "--keep")
@@ -59,6 +41,15 @@ func TestKeptMembersOutliveTheDemo(t *testing.T) {
 	if code != 0 || !lastLine.MatchString(out) || lines == nil {
 		d.kill(t)
 		t.Fatalf("exit code %d, last line %q, the lines to paste %q", code, last(out), lines)
+	}
+	if strings.Contains(out, "\x1b") {
+		t.Error("colors though it is no terminal")
+	}
+	for _, want := range []string{"Error: etcdserver: mvcc: required revision is a future revision", "is healthy",
+		`{"schema":`, "0 errors"} {
+		if !strings.Contains(out, want) {
+			t.Errorf("%q is not said", want)
+		}
 	}
 	if n := len(d.processes(t)); n != 4 {
 		t.Errorf("%d processes run, want 3 members and Parallax", n)

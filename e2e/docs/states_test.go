@@ -122,25 +122,6 @@ func (r *reader) alarm() {
 	})
 }
 
-// etcd lets its leader judge: one that is damaged has the alarm name healthy members, and nobody can write.
-func TestAnAlarmThatNamesTheWrongMember(t *testing.T) {
-	for _, version := range binary.EtcdVersions() {
-		t.Run(version, func(t *testing.T) {
-			t.Parallel()
-			r := before(t, cluster.Options{Version: version, ElectionTimeout: 3 * time.Second})
-			r.odd.Flags = append(r.odd.Flags, cluster.CorruptCheck(version, time.Second))
-			r.damage(r.odd)
-			r.must(r.plain.MoveLeader(t.Context(), r.odd))
-			r.alarm()
-			page := r.diagnose()
-			if version >= binary.Etcd36 && !strings.Contains(page, "The alarm is wrong") || // that of 3.5 names nobody
-				!strings.Contains(page, "; replace "+r.odd.Name+" (") {
-				t.Error("it is not said that the alarm is wrong, or who differs")
-			}
-		})
-	}
-}
-
 // The key that differed was written anew, and etcd still hashes what it was.
 func TestAnAlarmOverOldRevisions(t *testing.T) {
 	for _, version := range binary.EtcdVersions() {

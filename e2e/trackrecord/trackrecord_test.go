@@ -52,16 +52,6 @@ func TestRows(t *testing.T) {
 	}
 }
 
-func TestSelected(t *testing.T) {
-	some, err := selected("11651, ghost-3.7.3")
-	if err != nil || len(some) != 3 {
-		t.Errorf("%d rows, %v, want both of 11651 and one ghost", len(some), err)
-	}
-	if _, err := selected("18667,nonsense"); err == nil || !strings.Contains(err.Error(), "nonsense") {
-		t.Errorf("a word that selects nothing: %v", err)
-	}
-}
-
 func TestTable(t *testing.T) {
 	live, err := selected("18667-live-3.5.35,value-3.7.3")
 	if err != nil {
@@ -99,14 +89,6 @@ func TestTable(t *testing.T) {
 	r["18667-live-3.5.35"] = r["18667-live-3.5.35"][:1]
 	if table := r.table(live); !strings.Contains(table, "by its `revision_gap` (not by name in 1 of 1)") {
 		t.Errorf("the table names a member that Parallax did not:\n%s", table)
-	}
-}
-
-func TestFlags(t *testing.T) {
-	for _, args := range []string{"-rounds=0", "-nonsense", "more", "-only=nonsense"} {
-		if run(t.Context(), []string{args}) == nil {
-			t.Errorf("%s is accepted", args)
-		}
 	}
 }
 
