@@ -80,18 +80,6 @@ func (r *reader) inText(chapter, command string) {
 	r.follow(all[i])
 }
 
-// diagnose as somebody does who was woken. It returns the page.
-func (r *reader) diagnose() string {
-	r.Helper()
-	page, code := harness.Run(r.T, "diagnose", "--duration=1s", "--endpoints="+r.plain.Members[0].ClientURL)
-	r.Logf("%s", page)
-	if code != 1 {
-		r.Fatalf("diagnose ends with %d", code)
-	}
-	r.know()
-	return page
-}
-
 // whole is a cluster whose members hold the right value, all with a vote, and take writes.
 func (r *reader) whole() {
 	r.Helper()
