@@ -81,7 +81,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	s.members = &member.Set{
 		Endpoints: cfg.Endpoints, Discover: cfg.DiscoverMembers && cfg.Shadow, DialTimeout: proxy.DefaultDialTimeout,
 		TLS: s.certs.shadow.Config, Logger: s.log, Metrics: member.NewMetrics(s.metrics),
-		// It finds a port also where clients have left none, and saves a sixth of the CPU: docs/design/decisions.md.
+		// It finds a port also where clients have left none. What NetConn saves of CPU is in docs/design/decisions.md.
 		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
 			c, err := wire.Dial(ctx, network, address)
 			if err != nil {

@@ -22,13 +22,14 @@ type Memory struct {
 	Revision  int64               `json:"revision"`  // that a quorum of them had last
 	Endpoints []endpoint.Endpoint `json:"endpoints"` // --endpoints at that time
 
-	// Strangers are other clusters that answered at those. That one was wiped shows only before much is written to it.
+	// Strangers that answered at --endpoints. That one was wiped shows only before much is written to it.
 	Strangers map[endpoint.Endpoint]Sighting `json:"strangers,omitempty"`
 }
 
-// Sighting of another cluster than the clients', with the lowest revision at which it was seen.
+// Sighting of a member of another cluster than the clients', with the lowest revision at which that was seen.
 type Sighting struct {
 	Cluster  uint64 `json:"cluster_id"`
+	Member   uint64 `json:"member_id"`
 	Revision int64  `json:"revision"`
 }
 
@@ -123,7 +124,7 @@ type search struct {
 	heard time.Time // one of them was, last
 	led   time.Time // … and had a leader, or did not say
 	rival Memory    // answers in their place
-	since time.Time // it does
+	since time.Time // the rival began to
 }
 
 // follow the clients' cluster, and say what changes. The first that is true decides:
@@ -196,32 +197,39 @@ func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
 	return news
 }
 
-// noteStrangers that answer at --endpoints, until ours do there. Who joins another cluster shares its past.
+// noteStrangers that answer at --endpoints, until ours do there.
 func (m *Memory) noteStrangers(answer []Address) {
 	seen := map[endpoint.Endpoint]Sighting{} // anew: who was given the memory has the old one
 	maps.Copy(seen, m.Strangers)
-	strangers := those(answer, m.Stranger)
 	for _, a := range those(answer, func(a Address) bool { return a.Named && !a.Learner }) {
 		fromBackup := a.Revision > int64(a.Committed)+1 // its log is shorter than its data
-		if !m.Stranger(a) || fromBackup {
+		switch {
+		case m.Stranger(a) && !fromBackup:
+			seen[a.Endpoint] = Sighting{a.Cluster, a.Member, m.lowestRevision(a, answer)}
+		case m.Stranger(a) || a.Voters != nil: // without its list a wiped one looks like ours
 			delete(seen, a.Endpoint)
-			continue
 		}
-		fellows := those(strangers, func(b Address) bool {
-			return b.Endpoint == a.Endpoint || clusterOf(a).standing(b) == ours
-		})
-		lowest := slices.MaxFunc(fellows, byRevision).Revision // not that of one that is catching up
-		for _, b := range fellows {
-			if before := m.Strangers[b.Endpoint]; before.Cluster == b.Cluster {
-				lowest = min(lowest, before.Revision)
-			}
-		}
-		seen[a.Endpoint] = Sighting{a.Cluster, lowest}
 	}
 	m.Strangers = seen
 }
 
-func byRevision(a, b Address) int { return cmp.Compare(a.Revision, b.Revision) }
+// lowestRevision at which the cluster of a stranger was seen: by this member, or by one that it has joined.
+func (m Memory) lowestRevision(a Address, answer []Address) int64 {
+	revision := a.Revision
+	for _, b := range those(answer, m.Stranger) {
+		if clusterOf(a).standing(b) == ours {
+			revision = max(revision, b.Revision) // a may be catching up
+		}
+	}
+	for at, s := range m.Strangers {
+		itself := s.Member == a.Member && at == a.Endpoint
+		joined := s.Member != a.Member && slices.Contains(ids(a.Voters), s.Member)
+		if s.Cluster == a.Cluster && (itself || joined) {
+			revision = min(revision, s.Revision)
+		}
+	}
+	return revision
+}
 
 // updateRival by who answers in place of the voters now, and tell whether that is it: the one before may only be slow
 // for a moment.
@@ -330,7 +338,9 @@ func (c *Chooser) missing(now time.Time, all []Address) []string {
 // more members counts, at a tie that of the higher revision.
 func (m *Memory) change(answer []Address) {
 	before, most := m.Voters, 0
-	answer = slices.SortedStableFunc(slices.Values(answer), func(a, b Address) int { return byRevision(b, a) })
+	answer = slices.SortedStableFunc(slices.Values(answer), func(a, b Address) int {
+		return cmp.Compare(b.Revision, a.Revision)
+	})
 	for _, a := range answer {
 		listed := ids(a.Voters)
 		agree := those(answer, func(b Address) bool {

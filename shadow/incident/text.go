@@ -93,7 +93,7 @@ func (i *Incident) sentence(o Outsider) string {
 			text = "stays %s behind" // it has applied the same entries of the log: that is no lag
 		}
 		if o.id == nobody && w == Missing && n == 1 {
-			if d := i.first(0, w); d != nil {
+			if d := i.first(nobody, w); d != nil {
 				text = "%s that " + i.lack(d)
 			}
 		}
