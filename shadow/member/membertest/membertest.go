@@ -105,8 +105,10 @@ func start(t testing.TB, n int, revision int64, host string, secured *tls.Config
 	c := &Cluster{ID: 100, tls: secured}
 	for i := range n {
 		m := &Member{ID: uint64(i + 1), ClusterID: c.ID, Revision: revision, Leader: 1, cluster: c}
-		m.Listen(t, host+":0")
 		c.Members = append(c.Members, m)
+	}
+	for _, m := range c.Members { // only now: a server reads c.Members
+		m.Listen(t, host+":0")
 	}
 	t.Cleanup(func() {
 		for _, m := range c.Members {
