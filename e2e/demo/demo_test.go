@@ -62,7 +62,9 @@ func TestKeptMembersOutliveTheDemo(t *testing.T) {
 		resp.Body.Close()
 	}
 	pasted := func(text string) string {
-		said, err := exec.CommandContext(t.Context(), "sh", "-c", export+"\n"+text).Output()
+		shell := exec.CommandContext(t.Context(), "sh", "-c", export+"\n"+text)
+		shell.Dir = t.TempDir() // diagnose keeps its repair where it runs
+		said, err := shell.Output()
 		if ended, ok := errors.AsType[*exec.ExitError](err); !ok || ended.ExitCode() != 1 ||
 			!strings.Contains(string(said), "DIVERGENT: ") {
 			t.Errorf("%s: %v, want exit code 1\n%s", text, err, said)
