@@ -251,6 +251,28 @@ func (c *sent) find(x quorum.Copy) {
 	c.found = c.found[max(0, len(c.found)-mostMembers):] // GUARANTEE G7: the oldest go first
 }
 
+// The metrics of etcd that are read.
+const (
+	startTime         = "process_start_time_seconds"
+	snapshotsReceived = "etcd_network_snapshot_receive_success"
+	snapshotsSent     = "etcd_network_snapshot_send_success"
+)
+
+// linesOf a page that tell of these metrics: to parse thousands of others takes 10 ms. The first and the last line are
+// among them, so that what is no such page, or is cut off, still fails.
+func linesOf(page []byte, metrics ...string) io.Reader {
+	var kept bytes.Buffer
+	at := 0
+	for line := range bytes.Lines(page) {
+		tellsOf := func(metric string) bool { return bytes.Contains(line, []byte(metric)) }
+		if at == 0 || at+len(line) == len(page) || slices.ContainsFunc(metrics, tellsOf) {
+			kept.Write(line)
+		}
+		at += len(line)
+	}
+	return &kept
+}
+
 // countsOf the member behind a link.
 func (s *Set) countsOf(ctx context.Context, l *link, member uint64) (c counts, err error) {
 	page, err := s.page(ctx, l, "/metrics")
@@ -258,11 +280,11 @@ func (s *Set) countsOf(ctx context.Context, l *link, member uint64) (c counts, e
 		return c, err
 	}
 	parser := expfmt.NewTextParser(model.LegacyValidation)
-	families, err := parser.TextToMetricFamilies(bytes.NewReader(page))
+	families, err := parser.TextToMetricFamilies(linesOf(page, startTime, snapshotsReceived, snapshotsSent))
 	if err != nil {
 		return c, err
 	}
-	for _, m := range families["process_start_time_seconds"].GetMetric() {
+	for _, m := range families[startTime].GetMetric() {
 		c.started = time.UnixMilli(int64(m.GetGauge().GetValue() * 1000))
 	}
 	c.snapshots = map[[2]uint64]float64{}
@@ -273,8 +295,8 @@ func (s *Set) countsOf(ctx context.Context, l *link, member uint64) (c counts, e
 			}
 		}
 	}
-	each("etcd_network_snapshot_receive_success", func(from uint64) [2]uint64 { return [2]uint64{from, member} })
-	each("etcd_network_snapshot_send_success", func(to uint64) [2]uint64 { return [2]uint64{member, to} })
+	each(snapshotsReceived, func(from uint64) [2]uint64 { return [2]uint64{from, member} })
+	each(snapshotsSent, func(to uint64) [2]uint64 { return [2]uint64{member, to} })
 	return c, nil
 }
 

@@ -121,6 +121,23 @@ func TestWhoWasSentADatabase(t *testing.T) {
 }
 
 // A member that could not tell is asked again: who was sent a database meanwhile would count as a witness.
+// Most lines are not parsed. That must not make "nothing was sent" of a page that tells nothing.
+func TestAPageThatIsNotWholeTellsNothing(t *testing.T) {
+	c := membertest.Start(t, 3, 7)
+	p := &pages{of: map[string]string{
+		c.Members[0].URL: "a 1\nb 2\nc 3\n",
+		c.Members[1].URL: "a 1\nb 2\nc{cut=",
+		c.Members[2].URL: "<html>\nb 2\nc 3\n",
+	}}
+	s := &member.Set{Endpoints: c.Endpoints(), Page: p.get}
+	follow(t, s)
+	until(t, "the members", func() bool { return len(s.Snapshot().Members) == 3 })
+	until(t, "the first alone to have told", func() bool {
+		_, unsure := s.SnapshotsSent()
+		return slices.Equal(unsure, []uint64{2, 3})
+	})
+}
+
 func TestWhoCouldNotTellIsAskedAgain(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	for _, m := range c.Members {
