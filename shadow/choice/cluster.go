@@ -133,8 +133,8 @@ type search struct {
 //  2. A quorum of the voters answers, at whatever address: it stays.
 //  3. A quorum of their addresses answers as another cluster: it was restored.
 //  4. Fewer do. It is followed after a minute in which no voter was heard, or none had a leader while two or more of
-//     the other cluster are a quorum of it. If it was seen at less than half of our revision, it was wiped, and only
-//     an operator's hand makes it theirs.
+//     the other cluster are a quorum of it. If it has less than half of our revision, or had and is not from a
+//     backup, it was wiped, and only an operator's hand makes it theirs.
 //
 // Who answers as another cluster while 2 holds is not at an address of theirs any more: 3 and 4 never count it.
 func (c *Chooser) follow(now time.Time, all []Address) (news []string) {
@@ -202,29 +202,32 @@ func (m *Memory) noteStrangers(answer []Address) {
 	seen := map[endpoint.Endpoint]Sighting{} // anew: who was given the memory has the old one
 	maps.Copy(seen, m.Strangers)
 	for _, a := range those(answer, func(a Address) bool { return a.Named && !a.Learner }) {
-		fromBackup := a.Revision > int64(a.Committed)+1 // its log is shorter than its data
 		switch {
-		case m.Stranger(a) && !fromBackup:
+		case !m.Stranger(a):
+			if a.Voters != nil { // without its list a wiped one looks like ours
+				delete(seen, a.Endpoint)
+			}
+		case a.Revision > int64(a.Committed)+1: // more data than log: from a backup, and what it was before is over
+			maps.DeleteFunc(seen, func(at endpoint.Endpoint, s Sighting) bool {
+				return at == a.Endpoint || s.Cluster == a.Cluster && s.Member == a.Member
+			})
+		default:
 			seen[a.Endpoint] = Sighting{a.Cluster, a.Member, m.lowestRevision(a, answer)}
-		case m.Stranger(a) || a.Voters != nil: // without its list a wiped one looks like ours
-			delete(seen, a.Endpoint)
 		}
 	}
 	m.Strangers = seen
 }
 
-// lowestRevision at which the cluster of a stranger was seen: by this member, or by one that it has joined.
+// lowestRevision at which the cluster of a stranger was seen, now or before, at any address.
 func (m Memory) lowestRevision(a Address, answer []Address) int64 {
-	revision := a.Revision
+	revision := a.Revision // of its cluster now: that of the member that is furthest, as a may be catching up
 	for _, b := range those(answer, m.Stranger) {
 		if clusterOf(a).standing(b) == ours {
-			revision = max(revision, b.Revision) // a may be catching up
+			revision = max(revision, b.Revision)
 		}
 	}
-	for at, s := range m.Strangers {
-		itself := s.Member == a.Member && at == a.Endpoint
-		joined := s.Member != a.Member && slices.Contains(ids(a.Voters), s.Member)
-		if s.Cluster == a.Cluster && (itself || joined) {
+	for _, s := range m.Strangers {
+		if s.Cluster == a.Cluster && (s.Member == a.Member || slices.Contains(ids(a.Voters), s.Member)) {
 			revision = min(revision, s.Revision)
 		}
 	}
