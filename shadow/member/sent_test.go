@@ -120,7 +120,6 @@ func TestWhoWasSentADatabase(t *testing.T) {
 	}
 }
 
-// A member that could not tell is asked again: who was sent a database meanwhile would count as a witness.
 // Most lines are not parsed. That must not make "nothing was sent" of a page that tells nothing.
 func TestAPageThatIsNotWholeTellsNothing(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
@@ -138,6 +137,7 @@ func TestAPageThatIsNotWholeTellsNothing(t *testing.T) {
 	})
 }
 
+// A member that could not tell is asked again: who was sent a database meanwhile would count as a witness.
 func TestWhoCouldNotTellIsAskedAgain(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	for _, m := range c.Members {
