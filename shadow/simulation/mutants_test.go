@@ -26,7 +26,7 @@ var mutants = []struct{ sentence, file, with, without string }{
 	now := time.Now()
 	l.began.Store(&now)
 	l.epoch.CompareAndSwap(0, l.next.Add(1))`},
-	{"nothing is lower than what had arrived before", "member/link.go",
+	{"mesh: nothing is lower than what had arrived before", "member/link.go",
 		`h.member == before.member && h.below(before)`, `false`},
 	{"REV: A is live", "monitor/rev.go", `c.live = c.live || s.Revision > c.first`, `c.live = true`},
 	{"REV: each side stands by what it showed", "monitor/rev.go",
@@ -73,6 +73,9 @@ func TestMutants(t *testing.T) {
 			began, catches, wrong := time.Now(), "TestHealthyTrouble", accused
 			if strings.HasPrefix(m.sentence, "whole: ") {
 				catches, wrong = "(TestCases|TestNothingIsWholeThatDiffersBesideKeys)", calledWhole
+			}
+			if strings.HasPrefix(m.sentence, "mesh: ") { // T12; random trouble did not come by it in eight minutes
+				catches = "TestCases"
 			}
 			out, err := exec.Command("go", "test", "-vet=off", "-overlay="+overlay, "-count=1", "-timeout=0",
 				"-run=^"+catches+"$", ".", "-for="+mutantsFlag.String()).CombinedOutput()
