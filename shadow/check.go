@@ -61,7 +61,7 @@ func (s *Shadow) check(ctx context.Context, c *traffic.Check) {
 // differ now.
 func (s *Shadow) takeIn(p *member.Snapshot, v compare.Result, asked time.Time,
 	take func(v compare.Result, asked, at time.Time)) {
-	v.Answers = compare.Answered(v.Answers)
+	v.Answers = compare.Successful(v.Answers)
 	if v.Outcome == compare.Inconclusive && !compare.Suspects(v.Answers) {
 		v.Outcome = compare.Consistent
 	}
@@ -168,7 +168,7 @@ func (s *Shadow) compare(ctx context.Context, members []*member.Member,
 			if !common && deadline.Equal(budgetEnds) { // who had less time may be well
 				s.laggards.update(awaited, behind)
 			}
-			tooFew := compare.Has(v.Answers, compare.FutureRev) && len(compare.Answered(v.Answers)) < 2
+			tooFew := compare.Has(v.Answers, compare.FutureRev) && len(compare.Successful(v.Answers)) < 2
 			return v, len(behind) > 0 || tooFew
 		}
 	}

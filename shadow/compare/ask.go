@@ -110,13 +110,14 @@ type question struct {
 func (c *Comparer) ask(ctx context.Context, members []*member.Member, q question) []Answer {
 	answers := make([]Answer, len(members))
 	var mu sync.Mutex
-	came := Answered(q.earlier)
+	came := Successful(q.earlier)
 	c.each(members, func(i int, m *member.Member) {
 		answers[i] = Answer{Member: m.ID, Kind: Refused} // what a panic leaves
 		answers[i] = c.askOne(ctx, m, q)
 		mu.Lock()
 		defer mu.Unlock()
-		if came = append(came, Answered(answers[i:i+1])...); c.Suspected != nil && q.own == nil && len(came) > 1 {
+		came = append(came, Successful(answers[i:i+1])...)
+		if c.Suspected != nil && q.own == nil && len(came) > 1 {
 			c.suspect(q.Range, came[0], came[len(came)-1])
 		}
 	})
@@ -127,7 +128,7 @@ func (c *Comparer) ask(ctx context.Context, members []*member.Member, q question
 func (c *Comparer) suspect(r Range, first, latest Answer) {
 	both := []Answer{first, latest}
 	shorten(r, both)
-	if keys := differingKeys(Answered(both)); len(keys) > 0 {
+	if keys := differingKeys(Successful(both)); len(keys) > 0 {
 		c.Suspected(keys[0], r.Revision, []uint64{first.Member, latest.Member})
 	}
 }

@@ -66,7 +66,7 @@ func (r Result) Alike(key []byte) bool {
 	if r.Outcome == Inconclusive || !r.Range.Covers(key) {
 		return false
 	}
-	ok := Answered(r.Answers)
+	ok := Successful(r.Answers)
 	if len(ok) < 2 || len(ok) < len(r.Answers) || len(withoutUnclear([][]byte{key}, ok)) == 0 {
 		return false
 	}
@@ -132,7 +132,7 @@ func (c *Comparer) compare(ctx context.Context, members []*member.Member, q ques
 	case res.Reason != NotConfirmed:
 		return res
 	}
-	suspected := differingKeys(Answered(first))
+	suspected := differingKeys(Successful(first))
 	q.Insist = true
 	// what is behind the first of them is left to the next comparison
 	if q.Range = r.around(suspected); len(q.Key)+len(q.End) > largestRequest {
@@ -142,7 +142,7 @@ func (c *Comparer) compare(ctx context.Context, members []*member.Member, q ques
 	}
 	// who showed nothing has nothing to hold to
 	members = slices.DeleteFunc(slices.Clone(members), func(m *member.Member) bool {
-		_, showed := of(Answered(first), m.ID)
+		_, showed := of(Successful(first), m.ID)
 		return !showed
 	})
 	again := c.askAgain(ctx, members, q)

@@ -37,7 +37,7 @@ func PIN(r Range, first, again []Answer) Result {
 	if r.Revision < oldest {
 		return inconclusive(Unpinned)
 	}
-	ok := Answered(first)
+	ok := Successful(first)
 	keys := differingKeys(ok)
 	if len(keys) == 0 {
 		return agreed(first, ok)
@@ -61,7 +61,7 @@ func PIN(r Range, first, again []Answer) Result {
 
 // Suspects tells whether a first round of answers differs, that is, whether a
 // second one can prove anything.
-func Suspects(first []Answer) bool { return len(differingKeys(Answered(first))) > 0 }
+func Suspects(first []Answer) bool { return len(differingKeys(Successful(first))) > 0 }
 
 // agreed is the verdict on answers without a difference: consistent only when
 // every member that was asked gave one, and a clear one.
@@ -80,8 +80,8 @@ func agreed(all, ok []Answer) Result {
 	return Result{Outcome: Consistent}
 }
 
-// Answered are the answers that hold what a member has.
-func Answered(all []Answer) []Answer {
+// Successful answers, which hold what a member has.
+func Successful(all []Answer) []Answer {
 	var ok []Answer
 	for _, a := range all {
 		if a.Kind == OK && a.Epoch != 0 {

@@ -133,8 +133,8 @@ func (i *Incident) NeedsScrub() bool {
 	return i.open && len(i.held)+len(i.unnamed) == 0 && !i.mended.After(i.proved)
 }
 
-// waitForAllSides of a difference in which nobody could be named: any of their members may be the one that differs.
-func (i *Incident) waitForAllSides(d *difference) {
+// markAllSides of a difference in which nobody could be named: any of their members may be the one that differs.
+func (i *Incident) markAllSides(d *difference) {
 	if len(d.sides) > 1 && d.quorum(i.voters) == nil {
 		for _, id := range d.members() {
 			i.differed[id] = true

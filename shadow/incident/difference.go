@@ -359,7 +359,7 @@ func (i *Incident) hold(d *difference) {
 
 // drop what differs no more. That members left who differed in it is the reason already, see strike.
 func (i *Incident) drop(d *difference, at time.Time, because string) {
-	i.waitForAllSides(d) // only now: a later proof may have found a quorum
+	i.markAllSides(d) // only now: a later proof may have found a quorum
 	for _, pair := range d.disputes {
 		i.differed[pair[0]], i.differed[pair[1]] = true, true
 	}

@@ -109,7 +109,7 @@ func (i *Incident) countAnew(r compare.Result, asked time.Time) {
 // countUnnamed counts what gets no name. Only the scrub knows how many there are, by the page in which it found one:
 // others come by the same key again and again. w is of what; whats: as the sides say.
 func (i *Incident) countUnnamed(d *difference, w What, scrubbed *compare.Range) {
-	i.waitForAllSides(d)
+	i.markAllSides(d)
 	d.outside(i.voters, func(member uint64, side What, _ int64) {
 		if w != whats {
 			side = w
