@@ -99,11 +99,14 @@ func TestShutdownLosesNothingForASlowClient(t *testing.T) {
 		must(answer.WriteData(1, false, make([]byte, 16<<10)))
 	}
 	answer.headers(1, true, answer.fields("grpc-status", "0"))
+	request := opening().open(1, rangeMethod)
+	must(request.WriteData(1, true, message(nil)))
 	pki := newPKI(t)
 	for name, secure := range map[string]bool{"plain": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
 			p := &Proxy{Observer: observer{}, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{member(t, func(c net.Conn) {
+					_, _ = io.CopyN(io.Discard, c, int64(len(request.bytes()))) // else the call would never end
 					_, _ = c.Write(answer.bytes())
 					deaf(c)
 				})}}
@@ -113,8 +116,6 @@ func TestShutdownLosesNothingForASlowClient(t *testing.T) {
 			} else {
 				c = dialTCP(t, serve(t, ready(p)))
 			}
-			request := opening().open(1, rangeMethod)
-			must(request.WriteData(1, true, message(nil)))
 			if _, err := c.Write(request.bytes()); err != nil {
 				t.Fatal(err)
 			}
