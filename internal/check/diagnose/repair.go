@@ -316,7 +316,7 @@ func newClusterState(c *etcdclient.Cluster, report *diagnosis.Report) repair.Clu
 		VotersUnknown:   len(obs.Voters) == 0,
 		ScanComplete:    obs.KeyScan.Complete,
 		ScanStale:       obs.KeyScan.ComparedAtOldRevision,
-		MonitorComplete: report.DurationSeconds >= revisionSkewConfirmTime.Seconds(),
+		MonitorComplete: obs.MonitorDuration >= revisionSkewConfirmTime,
 	}
 
 	// The times of the transfers are unknown, so each one may have carried any

@@ -142,6 +142,31 @@ func TestDiagnose_PrintsNoPlanIfProgressCannotBeSaved(t *testing.T) {
 	}
 }
 
+// A slow key scan makes the run long, but does not give the monitor any more
+// time to confirm that a member still diverges in revisions or leases.
+func TestNewClusterState_MonitorCompleteIgnoresOtherPhases(t *testing.T) {
+	for duration, want := range map[time.Duration]bool{time.Second: false, revisionSkewConfirmTime: true} {
+		synctest.Test(t, func(t *testing.T) {
+			sim := simulation.New(1, 3)
+			putSimulatedKey(t, sim, "/k")
+			c := connectSimulated(t, sim)
+			defer c.Close()
+
+			obs := diagnosis.Collect(t.Context(), diagnosis.Options{
+				Members:         c.Tracker,
+				Quarantine:      c.Quarantine,
+				MonitorDuration: duration,
+				OnProgress:      func(string) {},
+				FormatKey:       func(key []byte, _ int64) string { return string(key) },
+			})
+			report := diagnosis.NewReport(obs, time.Now(), time.Minute)
+			if got := newClusterState(c, &report).MonitorComplete; got != want {
+				t.Errorf("MonitorComplete = %t after monitoring for %s, want %t", got, duration, want)
+			}
+		})
+	}
+}
+
 func TestPlanRepairIfNeeded_RejectsInterruptedRun(t *testing.T) {
 	r := diagnosis.Report{Observations: diagnosis.Observations{Interrupted: true}}
 	if plan, err := new(options).planRepairIfNeeded(t.Context(), nil, nil, &r); plan != nil || err == nil {

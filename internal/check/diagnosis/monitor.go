@@ -28,6 +28,9 @@ func newMonitor(members *cluster.Tracker, interval time.Duration) (*monitor.Moni
 func (c *collector) runMonitor(ctx context.Context) {
 	mon, divergences := newMonitor(c.Members, 2*time.Second)
 	mon.RunFor(ctx, c.MonitorDuration)
+	if ctx.Err() == nil {
+		c.observations.MonitorDuration = c.MonitorDuration
+	}
 	c.recordMonitorResults(ctx, mon, *divergences)
 }
 

@@ -57,6 +57,9 @@ type Observations struct {
 	UnlistedEndpoints []string `json:"unlisted,omitempty"`
 	// Interrupted is true if the diagnosis was canceled before it finished.
 	Interrupted bool `json:"interrupted"`
+	// MonitorDuration is how long [Collect] monitored revisions, leases and member
+	// lists. It is 0 if that phase did not finish.
+	MonitorDuration time.Duration `json:"-"`
 
 	// UnverifiedMembers lists the members that neither applied a write nor served
 	// a linearizable read. Their revisions cannot be tied to a raft index.
