@@ -423,8 +423,14 @@ func (o *options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 		state.Stopped = append(state.Stopped, id)
 	}
 	bundleDir := filepath.Join(o.stateDir, file.StartedAt.Format(bundleDirNameLayout))
-	if state.Progress.SnapshotDir == "" && hasSnapshotOfKeptMember(bundleDir, state) {
-		state.Progress.SnapshotDir = bundleDir
+	if state.Progress.SnapshotDir == "" {
+		hasSnapshot, err := hasSnapshotOfKeptMember(bundleDir, state)
+		if err != nil {
+			return nil, fmt.Errorf("cannot check whether a snapshot has been saved: %w", err)
+		}
+		if hasSnapshot {
+			state.Progress.SnapshotDir = bundleDir
+		}
 	}
 
 	plan, progress, err := repair.NewPlan(state)
@@ -446,13 +452,25 @@ func (o *options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 }
 
 // hasSnapshotOfKeptMember reports whether bundleDir contains a snapshot file of
-// a member that is not marked for replacement.
-func hasSnapshotOfKeptMember(bundleDir string, state repair.ClusterState) bool {
-	return slices.ContainsFunc(state.Members, func(m repair.Member) bool {
+// a member that is not marked for replacement. It returns an error if it finds
+// none but could not look for all of them, for example because another user
+// created the bundle.
+func hasSnapshotOfKeptMember(bundleDir string, state repair.ClusterState) (bool, error) {
+	var lastErr error
+	for _, m := range state.Members {
+		if slices.Contains(state.Progress.ToReplace, m.ID) {
+			continue
+		}
 		memberDir := bundle.MemberDir(&pb.Member{ID: uint64(m.ID), Name: m.Name})
 		_, err := os.Stat(filepath.Join(bundleDir, memberDir, bundle.SnapshotFileName))
-		return !slices.Contains(state.Progress.ToReplace, m.ID) && !errors.Is(err, fs.ErrNotExist)
-	})
+		if err == nil {
+			return true, nil
+		}
+		if !errors.Is(err, fs.ErrNotExist) {
+			lastErr = err
+		}
+	}
+	return false, lastErr
 }
 
 // resolveKeepFlag returns the IDs of the members that --keep gives by name or

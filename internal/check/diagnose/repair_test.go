@@ -283,6 +283,37 @@ func TestDiagnose_PlansRepairOfMemberThatCrashesOnRead(t *testing.T) {
 	})
 }
 
+// The repair must not move past the snapshot step if it cannot determine
+// whether the snapshot exists.
+func TestDiagnose_InaccessibleBundleDoesNotCountAsSnapshot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		sim, dir := simulation.New(1, 3), t.TempDir()
+		putSimulatedKey(t, sim, "/k")
+		if recordChanged := simulation.Faults()[3]; !sim.InjectFault(recordChanged, sim.Members()[2]) {
+			t.Fatal("failed to inject the fault")
+		}
+		plan, out := diagnoseSimulated(t, sim, dir)
+		if plan == nil || plan.NextStep.Action != repair.ActionSaveSnapshot {
+			t.Fatal(out)
+		}
+
+		// Unlike missing permissions, a symbolic link loop also stops root.
+		words := strings.Fields(plan.NextStep.Command)
+		bundleDir := words[len(words)-1]
+		if err := os.Symlink(bundleDir, bundleDir); err != nil {
+			t.Fatal(err)
+		}
+		plan, out = diagnoseSimulated(t, sim, dir)
+		if plan != nil {
+			t.Fatalf("the next step is %q, want no plan", plan.NextStep.Action)
+		}
+		if !strings.Contains(out, bundleDir) {
+			t.Errorf("the report does not name %s:\n%s", bundleDir, out)
+		}
+	})
+}
+
 // If clients overwrite the divergent key, the repair ends. The report must then
 // remind the operator to start the Kubernetes controllers, which were stopped
 // during the snapshot step.
