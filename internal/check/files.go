@@ -277,7 +277,9 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 
 	for _, files := range partitionFiles(c.files, haveSameConsistentIndex) {
 		if groups := groupByRevision(files); len(groups) > 1 {
-			c.unconfirmedDiffs = c.diffs.newEmptyCopy()
+			if c.unconfirmedDiffs == nil {
+				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
+			}
 			c.result.markInconclusive("%s", describeUnconfirmedSkew(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil

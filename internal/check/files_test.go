@@ -264,3 +264,20 @@ func TestCheckFiles_WarnsThatMajorityMayNotBeIndependent(t *testing.T) {
 		writeSnapshotFile(t, "c.db", corruptRecords()),
 	).expect(t, 1, "snapshot transfer")
 }
+
+// Each pair of files has the same consistent index, and its second file has one
+// more key. The keys of both pairs must be listed.
+func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
+	t.Parallel()
+	write := func(name string, index uint64, records ...*mvccpb.KeyValue) string {
+		return clitest.WriteSnapshot(t, name, snapshottest.Contents{
+			Records:      clitest.BaseRecords(records...),
+			ExtraEntries: snapshottest.ConsistentIndexEntries(index),
+		})
+	}
+	first, second := clitest.KeyValueAt("/first", "", 12), clitest.KeyValueAt("/second", "", 13)
+	runCheck(t,
+		write("a.db", 20), write("b.db", 20, first),
+		write("c.db", 30, first), write("d.db", 30, first, second),
+	).expect(t, 3, "  /first: ", "  /second: ")
+}
