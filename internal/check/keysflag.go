@@ -153,7 +153,8 @@ func parseKeysFile(content []byte) ([]keysFileEntry, error) {
 // keys and prefixes being either nested or disjoint.
 func dropNestedRanges(ranges []kvcheck.Range) []kvcheck.Range {
 	slices.SortFunc(ranges, func(a, b kvcheck.Range) int {
-		return cmp.Or(bytes.Compare(a.Key, b.Key), bytes.Compare(b.End, a.End))
+		// Of two ranges with the same start, the larger one must come first.
+		return cmp.Or(bytes.Compare(a.Key, b.Key), compareRangeEnds(b.End, a.End))
 	})
 	disjoint := ranges[:1]
 	for _, r := range ranges[1:] {
@@ -162,4 +163,18 @@ func dropNestedRanges(ranges []kvcheck.Range) []kvcheck.Range {
 		}
 	}
 	return disjoint
+}
+
+// compareRangeEnds is like [bytes.Compare], except that the open end "\x00"
+// sorts after every other end.
+func compareRangeEnds(a, b []byte) int {
+	switch {
+	case bytes.Equal(a, b):
+		return 0
+	case bytes.Equal(a, allKeys.End):
+		return 1
+	case bytes.Equal(b, allKeys.End):
+		return -1
+	}
+	return bytes.Compare(a, b)
 }

@@ -2,6 +2,7 @@ package check
 
 import (
 	"context"
+	"encoding/base64"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -30,6 +31,7 @@ func TestCheck_KeysFlagAcceptsEveryOutputFormat(t *testing.T) {
 }
 
 func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
+	redactedAfterFF := base64.StdEncoding.EncodeToString([]byte("\xff<redacted, created at revision 812>"))
 	for name, tc := range map[string]struct {
 		content    string
 		wantRanges string
@@ -45,6 +47,10 @@ func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
 			content: `{"key":"/registry/secrets/ns/<redacted, created at revision 812>"} ` +
 				`{"key":"/registry/secrets/ns/x"}`,
 			wantRanges: `"/registry/secrets/ns/"-"/registry/secrets/ns0"`,
+		},
+		"redacted key whose range has no end": {
+			content:    `{"key":"base64:/w=="} {"key":"base64:` + redactedAfterFF + `"}`,
+			wantRanges: `"\xff"-"\x00"`,
 		},
 		"table": {
 			content: "  'it'\\''s: so': other value on C\n" +
