@@ -313,6 +313,8 @@ func (b *Bundle) addToManifest(wanted *Entry) *Entry {
 		switch info, err := b.root.Stat(entry.Path); {
 		case errors.Is(err, fs.ErrNotExist) && entry.isCollected():
 			entry.MissingReason = "was removed"
+			// The position does not apply to the file that will replace this one.
+			entry.LogPosition = LogPosition{}
 		case err == nil && !entry.isCollected():
 			// A file gets its final name only when it is complete, so the last
 			// run ended between the rename and saving the manifest.

@@ -50,6 +50,38 @@ func TestCollect_ReplacesEntriesOfUnstartedMember(t *testing.T) {
 	}
 }
 
+// A snapshot that is taken again was not taken together with the others, so it
+// must not inherit the log position of the file that it replaces.
+func TestCollect_ClearsLogPositionOfRemovedFile(t *testing.T) {
+	b, err := Open(t.TempDir(), "1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	collect := func() {
+		entry := &Entry{Path: SnapshotFileName, WriteContent: func(context.Context, io.Writer) error { return nil }}
+		if err := b.Collect(t.Context(), []*Entry{entry}); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	collect()
+	position := LogPosition{AppliedIndex: 7, CaptureID: 1}
+	b.Files[0].LogPosition = position
+	collect()
+	if got := b.Files[0].LogPosition; got != position {
+		t.Errorf("log position of the unchanged file = %+v, want %+v", got, position)
+	}
+
+	if err := os.Remove(filepath.Join(b.Path, SnapshotFileName)); err != nil {
+		t.Fatal(err)
+	}
+	collect()
+	if got := b.Files[0]; !got.isCollected() || got.LogPosition != (LogPosition{}) {
+		t.Errorf("entry = %+v, want a collected file without a log position", got)
+	}
+}
+
 // The command often runs as root, in a directory that an attacker may have
 // prepared. It must not write through a symbolic link or block on a named pipe.
 func TestBundle_RejectsPlantedSymlinksAndSpecialFiles(t *testing.T) {
