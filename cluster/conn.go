@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -224,7 +225,7 @@ func (c *endpointConn) endEpoch(netConn *net.Conn) {
 // memberProgress holds the counters in a member's response that never decrease
 // during the lifetime of its process. A counter is zero if it is unknown.
 type memberProgress struct {
-	memberID     uint64
+	memberID     quorum.MemberID
 	revision     int64
 	commitIndex  uint64
 	appliedIndex uint64
@@ -235,7 +236,7 @@ type memberProgress struct {
 func progressFromResponse(resp any) memberProgress {
 	var p memberProgress
 	if r, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok {
-		p.memberID = r.GetHeader().GetMemberId()
+		p.memberID = quorum.MemberID(r.GetHeader().GetMemberId())
 		p.revision = r.GetHeader().GetRevision()
 	}
 	if r, ok := resp.(*pb.StatusResponse); ok {

@@ -60,7 +60,7 @@ func FuzzPublishView(f *testing.F) {
 			tracker.publishView(clusterID, localList, localVoterIDs, conns)
 			for _, m := range tracker.View().Members {
 				if m.conn == nil || tracker.View().Member(m.ID) == nil {
-					t.Errorf("member %x has no connection or cannot be found by ID", m.ID)
+					t.Errorf("member %s has no connection or cannot be found by ID", m.ID)
 				}
 				m.LastProbe()
 			}

@@ -10,13 +10,15 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A Member is an etcd member in a [View]. Its fields do not change, but its
 // methods report the current state of the connection and send requests over it.
 // They are safe for concurrent use.
 type Member struct {
-	ID   uint64
+	ID   quorum.MemberID
 	Name string
 	// URL is the endpoint that requests are sent to. It is empty if the member
 	// has no usable endpoint; [Tracker.MemberProblem] then returns the reason.
@@ -93,7 +95,7 @@ func (m *Member) MarkVerified(at time.Time) {
 // members. It includes the ID because a different member may later respond at
 // the same URL.
 type verification struct {
-	memberID   uint64
+	memberID   quorum.MemberID
 	verifiedAt time.Time
 }
 
@@ -251,6 +253,6 @@ func invoke[Req any, Resp etcdResponse](
 
 	resp.Body = body
 	resp.Bytes = proto.Size(body)
-	resp.IDMismatch = body.GetHeader().GetClusterId() != m.clusterID || body.GetHeader().GetMemberId() != m.ID
+	resp.IDMismatch = body.GetHeader().GetClusterId() != m.clusterID || quorum.MemberID(body.GetHeader().GetMemberId()) != m.ID
 	return resp
 }

@@ -72,7 +72,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 // return their local list.
 func (t *Tracker) fetchMembership(
 	ctx context.Context, conns []*endpointConn, clusterID uint64,
-) (list []*pb.Member, voterIDs []uint64) {
+) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	var linearizableConns, localOnlyConns []*endpointConn
 	for _, c := range conns {
 		state := c.state.Load()
@@ -122,7 +122,7 @@ func (t *Tracker) fetchListWithoutLeader(ctx context.Context, conns []*endpointC
 //
 // If no list is confirmed, it returns the first one with nil voterIDs. The
 // members can then be found and compared, but no divergence is attributed.
-func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list []*pb.Member, voterIDs []uint64) {
+func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	for _, candidate := range linearizable {
 		if candidate == nil {
 			continue
@@ -132,7 +132,7 @@ func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list 
 		var responded, agreeing []uint64
 		for _, other := range slices.Concat(linearizable, local) {
 			id := other.GetHeader().GetMemberId()
-			if other == nil || !slices.Contains(candidateVoters, id) || slices.Contains(responded, id) {
+			if other == nil || !slices.Contains(candidateVoters, quorum.MemberID(id)) || slices.Contains(responded, id) {
 				continue
 			}
 			responded = append(responded, id)
@@ -169,7 +169,7 @@ func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list 
 // Every quorum of one of these configurations intersects every quorum of the
 // other, so a member that agrees with a real quorum is never reported as the
 // minority (the no false positives guarantee in docs/design/guarantees.md).
-func selectLocalList(conns []*endpointConn, responses []*pb.MemberListResponse) (list []*pb.Member, voterIDs []uint64) {
+func selectLocalList(conns []*endpointConn, responses []*pb.MemberListResponse) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	allAgree := true
 	var upToDateVoters []uint64
 	var maxApplied uint64
@@ -190,7 +190,7 @@ func selectLocalList(conns []*endpointConn, responses []*pb.MemberListResponse) 
 			maxApplied = applied
 		}
 		id := resp.GetHeader().GetMemberId()
-		if state.appliedPrevCommit && slices.Contains(voterIDs, id) && !slices.Contains(upToDateVoters, id) {
+		if state.appliedPrevCommit && slices.Contains(voterIDs, quorum.MemberID(id)) && !slices.Contains(upToDateVoters, id) {
 			upToDateVoters = append(upToDateVoters, id)
 		}
 	}
@@ -265,11 +265,11 @@ func oversizedListReason(resp *pb.MemberListResponse) string {
 }
 
 // sortedVoterIDs returns the IDs of the voting members in ascending order.
-func sortedVoterIDs(resp *pb.MemberListResponse) []uint64 {
-	var ids []uint64
+func sortedVoterIDs(resp *pb.MemberListResponse) []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, m := range resp.GetMembers() {
 		if !m.GetIsLearner() {
-			ids = append(ids, m.GetID())
+			ids = append(ids, quorum.MemberID(m.GetID()))
 		}
 	}
 	slices.Sort(ids)
@@ -282,7 +282,7 @@ func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, conns []*endpointCo
 	for _, m := range list {
 		// An endpoint that no longer responds may be a former address of the member.
 		isReached := slices.ContainsFunc(conns, func(c *endpointConn) bool {
-			return c.identifiesAs(m.GetID()) && !isNoResponse(c.state.Load().err)
+			return c.identifiesAs(quorum.MemberID(m.GetID())) && !isNoResponse(c.state.Load().err)
 		})
 		if isReached {
 			continue
@@ -301,8 +301,8 @@ func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, conns []*endpointCo
 }
 
 // findMember returns the entry of list with the given ID, or nil.
-func findMember(list []*pb.Member, id uint64) *pb.Member {
-	if i := slices.IndexFunc(list, func(m *pb.Member) bool { return m.GetID() == id }); i >= 0 {
+func findMember(list []*pb.Member, id quorum.MemberID) *pb.Member {
+	if i := slices.IndexFunc(list, func(m *pb.Member) bool { return quorum.MemberID(m.GetID()) == id }); i >= 0 {
 		return list[i]
 	}
 	return nil
@@ -340,7 +340,7 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 			p = c.currentProblem(clusterID)
 		case c != nil && c.state.Load().memberID != 0:
 			otherID := c.state.Load().memberID
-			otherName := cmp.Or(findMember(list, otherID).GetName(), FormatID(otherID))
+			otherName := cmp.Or(findMember(list, otherID).GetName(), otherID.String())
 			p.Kind = ProblemMemberIDMismatch
 			p.Message = fmt.Sprintf(
 				"is advertised by %s, and %s answers there: let each member advertise an address of its "+
@@ -387,14 +387,14 @@ func advertisesEndpoint(m *pb.Member, ep endpoint.Endpoint) bool {
 
 // identifiesAs reports whether the endpoint last responded as the given member
 // and is usable for shadow reads.
-func (c *endpointConn) identifiesAs(memberID uint64) bool {
+func (c *endpointConn) identifiesAs(memberID quorum.MemberID) bool {
 	state := c.state.Load()
 	return state.memberID == memberID && state.unusableReason == ""
 }
 
 // publishView builds and stores a new View, records the problems of members and
 // endpoints, and closes the connections that are no longer needed.
-func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []uint64, conns []*endpointConn) {
+func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []quorum.MemberID, conns []*endpointConn) {
 	view := &View{
 		ClusterID:         clusterID,
 		VoterIDs:          voterIDs,
@@ -404,7 +404,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []ui
 	}
 	inUse := map[string]bool{}
 	for _, entry := range list {
-		view.MemberIDs = append(view.MemberIDs, entry.GetID())
+		view.MemberIDs = append(view.MemberIDs, quorum.MemberID(entry.GetID()))
 		for _, url := range entry.GetClientURLs() {
 			inUse[redactURL(url)] = true
 			if ep, err := parseAdvertisedURL(url); err == nil {
@@ -413,7 +413,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []ui
 		}
 
 		m := &Member{
-			ID:        entry.GetID(),
+			ID:        quorum.MemberID(entry.GetID()),
 			Name:      entry.GetName(),
 			IsLearner: entry.GetIsLearner(),
 			clusterID: clusterID,
@@ -429,8 +429,8 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []ui
 			m.conn = newUnavailableEndpointConn()
 			// Other kinds of problems are recorded under the endpoint's URL.
 			if m.problem.Kind == ProblemNoAddress || m.problem.Kind == ProblemMemberIDMismatch {
-				t.recordProblem(FormatID(m.ID), m.problem)
-				inUse[FormatID(m.ID)] = true
+				t.recordProblem(m.ID.String(), m.problem)
+				inUse[m.ID.String()] = true
 			}
 		}
 		view.Members = append(view.Members, m)
@@ -468,7 +468,7 @@ func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointC
 		rank := 0
 		switch {
 		case state.unusableReason != "", c.isLoop.Load():
-		case c.identifiesAs(m.GetID()) && c.belongsTo(clusterID):
+		case c.identifiesAs(quorum.MemberID(m.GetID())) && c.belongsTo(clusterID):
 			rank = 2
 			if state.err == nil {
 				rank += 2

@@ -7,6 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
@@ -29,7 +30,7 @@ func setMemberList(fake *membertest.Member, ids ...uint64) {
 
 // hasVoters returns a condition that is true while the tracker's view has
 // exactly the given voters. No IDs means that the voters are unknown.
-func hasVoters(tracker *cluster.Tracker, ids ...uint64) func() bool {
+func hasVoters(tracker *cluster.Tracker, ids ...quorum.MemberID) func() bool {
 	return func() bool { return slices.Equal(tracker.View().VoterIDs, ids) }
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 )
 
@@ -30,8 +31,8 @@ type Metrics struct {
 
 	// These maps are keyed by member ID, and used only by the Tracker.Run
 	// goroutine.
-	firstSeenAsVoterAt map[uint64]time.Time
-	lastSeenAt         map[uint64]time.Time
+	firstSeenAsVoterAt map[quorum.MemberID]time.Time
+	lastSeenAt         map[quorum.MemberID]time.Time
 }
 
 // NewMetrics creates the collectors and registers them with r.
@@ -57,8 +58,8 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 				"`differs` from a quorum, `silent`, `leaderless`, a `learner`, `removed`: clients leave it, while "+
 				"there is another one. "+
 				"`another-cluster`, or a `loop` back to this Parallax: it gets none.", "endpoint", "reason"),
-		firstSeenAsVoterAt: map[uint64]time.Time{},
-		lastSeenAt:         map[uint64]time.Time{},
+		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
+		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
 	r.MustRegister(m.membersByRole, m.memberUp, m.unverifiedAge, m.revision, m.lagEntries, m.excludedSince)
 	m.RegisterMemberVecs(m.memberUp.MetricVec, m.unverifiedAge.MetricVec, m.revision.MetricVec, m.lagEntries.MetricVec)
@@ -112,7 +113,7 @@ func (m *Metrics) observeView(view *View, now time.Time) {
 // observeMember updates the gauges of one member. maxApplied is the highest
 // applied index of any member.
 func (m *Metrics) observeMember(member *Member, probe ProbeResult, maxApplied uint64, now time.Time) {
-	label := FormatID(member.ID)
+	label := member.ID.String()
 	up := 0.0
 	if probe.Reachable {
 		up = 1
@@ -151,7 +152,7 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 		}
 		delete(m.firstSeenAsVoterAt, id)
 		for _, vec := range m.memberVecs {
-			vec.DeletePartialMatch(prometheus.Labels{"member": FormatID(id)})
+			vec.DeletePartialMatch(prometheus.Labels{"member": id.String()})
 		}
 		if now.Sub(lastSeenAt) > staleSeriesCleanupPeriod {
 			delete(m.lastSeenAt, id)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 )
 
@@ -51,7 +52,7 @@ type probeState struct {
 	status            *pb.StatusResponse // from the last successful probe
 	statusRequestedAt time.Time
 	clusterID         uint64
-	memberID          uint64
+	memberID          quorum.MemberID
 	// leaderlessProbes counts the consecutive Status responses that reported no
 	// leader. leaderlessSince is the time of the first of them.
 	leaderlessProbes int
@@ -167,7 +168,7 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 
 // recordStatus updates s from a successful Status response.
 func (s *probeState) recordStatus(resp *pb.StatusResponse) {
-	clusterID, memberID := resp.GetHeader().GetClusterId(), resp.GetHeader().GetMemberId()
+	clusterID, memberID := resp.GetHeader().GetClusterId(), quorum.MemberID(resp.GetHeader().GetMemberId())
 	if clusterID != s.clusterID || memberID != s.memberID {
 		// A different member now responds at this URL.
 		s.voters = nil
@@ -235,7 +236,7 @@ func (s *probeState) hasOnlyLocalMemberList() bool {
 //
 // An epoch has no meaning behind a load balancer, so such an endpoint receives
 // clients but no shadow reads.
-func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, memberID uint64) string {
+func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, memberID quorum.MemberID) string {
 	for range loadBalancerTestConns {
 		extra, err := t.newEndpointConn(c.endpoint, t.timeUnit(), c.auth)
 		if err != nil {
@@ -249,8 +250,8 @@ func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, membe
 			// because the IDs in every response are checked anyway.
 			return ""
 		}
-		if id := resp.GetHeader().GetMemberId(); id != memberID {
-			return fmt.Sprintf("answers with changing member ids (%x, %x): a load balancer; name the members "+
+		if id := quorum.MemberID(resp.GetHeader().GetMemberId()); id != memberID {
+			return fmt.Sprintf("answers with changing member ids (%s, %s): a load balancer; name the members "+
 				"themselves in --endpoints, or leave --discover-members on", memberID, id)
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -75,7 +76,7 @@ func (p Problem) IsPermanent() bool {
 
 // MemberProblem returns the current problem of a member in the member list. Its
 // Kind is empty if there is none.
-func (t *Tracker) MemberProblem(id uint64) Problem {
+func (t *Tracker) MemberProblem(id quorum.MemberID) Problem {
 	switch m := t.View().Member(id); {
 	case m == nil:
 		return Problem{Kind: ProblemUnstarted, Message: "was added to the cluster, and never started"}

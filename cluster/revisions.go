@@ -15,7 +15,7 @@ type EpochRevision struct {
 // Members whose revisions have diverged cannot be compared at one revision
 // number. They are each read at their revision in this map instead, because
 // their state at that point is the result of the same log entries.
-type RevisionsAtIndex map[uint64]EpochRevision
+type RevisionsAtIndex map[quorum.MemberID]EpochRevision
 
 // Max returns the highest revision in r, or zero if r is empty. A difference
 // that is found at these revisions arose no later than that.
@@ -34,8 +34,8 @@ func (r RevisionsAtIndex) Max() int64 {
 // A member outside that majority may be rejecting writes that the others apply.
 // It may also have received a snapshot in between, in which case its earlier
 // revision no longer describes its data.
-func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []uint64 {
-	idsByAdvance := map[int64][]uint64{}
+func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []quorum.MemberID {
+	idsByAdvance := map[int64][]quorum.MemberID{}
 	for id, before := range r {
 		if after, ok := later[id]; ok && after.Epoch == before.Epoch {
 			advance := after.Revision - before.Revision
@@ -52,7 +52,7 @@ func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []uint64 {
 
 // IsSkewed reports whether the member's revision is known and is not shared by
 // a majority of the members in r.
-func (r RevisionsAtIndex) IsSkewed(id uint64) bool {
+func (r RevisionsAtIndex) IsSkewed(id quorum.MemberID) bool {
 	numEqual := 0
 	for _, observed := range r {
 		if observed.Revision == r[id].Revision {

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
@@ -190,7 +191,7 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
-func (t *Tracker) SetDivergentMembers(ids []uint64) {
+func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
 	t.routerMu.Lock()
 	changed := !slices.Equal(t.divergentIDs, ids)
 	t.divergentIDs = ids

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -366,7 +367,7 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 	startAndWaitForRotation(t, c, tracker)
 
 	divergent := c.Members[1]
-	tracker.SetDivergentMembers([]uint64{divergent.ID, 77})
+	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID, 77})
 	for _, fake := range c.Members {
 		wantReason, wantDraining := routing.ReasonNone, fake == divergent
 		if wantDraining {
@@ -425,6 +426,6 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 	waitFor(t, "no exclusions", reasonsAre("", ""))
 	c.Members[1].Update(func(m *membertest.Member) { m.IsLearner = true })
 	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "learner"))
-	tracker.SetDivergentMembers([]uint64{c.Members[0].ID})
+	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
 	waitFor(t, "the first member to be excluded as divergent", reasonsAre("differs", "learner"))
 }

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -291,7 +292,7 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 		return log.Count(plaintextURL+`"`+reason)+log.Count(plaintextURL+reason) == 1 // the URL may be quoted
 	})
 	waitForLogOnce(t, log, "cannot be used")
-	for _, id := range []uint64{2, 4} {
+	for _, id := range []quorum.MemberID{2, 4} {
 		if p := tracker.MemberProblem(id); p.Kind != cluster.ProblemNoAddress {
 			t.Errorf("MemberProblem(%d) = %+v, want ProblemNoAddress", id, p)
 		}

@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
@@ -94,7 +95,7 @@ type Tracker struct {
 
 	routerMu        sync.Mutex // guards router and divergentIDs
 	router          routing.Router
-	divergentIDs    []uint64 // set by SetDivergentMembers
+	divergentIDs    []quorum.MemberID // set by SetDivergentMembers
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
 

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -49,7 +50,7 @@ func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
 		t.Fatalf("got cluster %d with voters %v, want cluster 100 with three voters", view.ClusterID, view.VoterIDs)
 	}
 	for i, m := range view.Members {
-		if m.ID != uint64(i+1) || m.URL != c.Members[i].URL {
+		if m.ID != quorum.MemberID(i+1) || m.URL != c.Members[i].URL {
 			t.Errorf("Members[%d] has ID %d and URL %s, want %d and %s", i, m.ID, m.URL, i+1, c.Members[i].URL)
 		}
 		resp := readTestKey(t.Context(), m)
@@ -72,7 +73,7 @@ func TestTracker_CountsMemberWithTwoAddressesOnce(t *testing.T) {
 	var list []*pb.Member
 	for _, fake := range c.Members {
 		alias := "http://" + aliasOf(fake)
-		list = append(list, &pb.Member{ID: fake.ID, ClientURLs: []string{alias, fake.URL}})
+		list = append(list, &pb.Member{ID: uint64(fake.ID), ClientURLs: []string{alias, fake.URL}})
 	}
 	for _, fake := range c.Members {
 		fake.Update(func(m *membertest.Member) { m.MemberListOverride = list })

@@ -33,12 +33,12 @@ type transferCache struct {
 	mu               sync.Mutex
 	scrapeStartedAt  time.Time // the start of the last scrape of /metrics
 	scrapeFinishedAt time.Time
-	countersByMember map[uint64]snapshotCounters
+	countersByMember map[quorum.MemberID]snapshotCounters
 	observed         []quorum.SnapshotTransfer // the latest for each sender and receiver
 }
 
 // A memberPair identifies the sender and the receiver of a snapshot by ID.
-type memberPair struct{ from, to uint64 }
+type memberPair struct{ from, to quorum.MemberID }
 
 // snapshotCounters holds the snapshot metrics of one etcd process.
 type snapshotCounters struct {
@@ -79,7 +79,7 @@ func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
 	since, until := t.caughtUpPeriod()
 	// isFresh reports whether a member's counters need not be read again. No
 	// snapshots are sent while all members are caught up.
-	isFresh := func(id uint64) bool {
+	isFresh := func(id quorum.MemberID) bool {
 		last := cache.countersByMember[id]
 		switch {
 		case until.IsZero():
@@ -92,7 +92,7 @@ func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
 
 	// The minimum interval lets concurrent callers share one scrape.
 	minScrapeInterval := t.timeUnit() / 10
-	anyStale := slices.ContainsFunc(t.identifiedMemberIDs(), func(id uint64) bool { return !isFresh(id) })
+	anyStale := slices.ContainsFunc(t.identifiedMemberIDs(), func(id quorum.MemberID) bool { return !isFresh(id) })
 	if anyStale && time.Since(cache.scrapeFinishedAt) > minScrapeInterval {
 		t.scrapeCountersLocked(isFresh)
 	}
@@ -138,7 +138,7 @@ func (t *Tracker) RefreshSnapshotTransfers() (observedAt time.Time) {
 // ProcessStartTime returns when the member's etcd process started, or the zero
 // time if that is unknown. The member's counters do not include snapshot
 // transfers from before that time.
-func (t *Tracker) ProcessStartTime(memberID uint64) time.Time {
+func (t *Tracker) ProcessStartTime(memberID quorum.MemberID) time.Time {
 	t.transfers.mu.Lock()
 	defer t.transfers.mu.Unlock()
 	last := t.transfers.countersByMember[memberID]
@@ -150,8 +150,8 @@ func (t *Tracker) ProcessStartTime(memberID uint64) time.Time {
 
 // identifiedMemberIDs returns the IDs of the members that have responded at an
 // endpoint that is usable for shadow reads.
-func (t *Tracker) identifiedMemberIDs() []uint64 {
-	var ids []uint64
+func (t *Tracker) identifiedMemberIDs() []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, c := range t.allConns() {
 		state := c.state.Load()
 		if state.memberID != 0 && state.unusableReason == "" && !slices.Contains(ids, state.memberID) {
@@ -225,14 +225,14 @@ func (t *Tracker) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
 // scrapeCountersLocked reads the snapshot counters of all members for which
 // isFresh returns false, and records any new transfers. t.transfers.mu must be
 // held.
-func (t *Tracker) scrapeCountersLocked(isFresh func(id uint64) bool) {
+func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
 	cache, conns := &t.transfers, t.allConns()
 	cache.scrapeStartedAt = time.Now()
 	ctx, cancel := context.WithTimeout(context.Background(), t.timeUnit())
 	defer cancel()
 
 	type scrapeResult struct {
-		memberID uint64 // zero if the endpoint was skipped or timed out
+		memberID quorum.MemberID // zero if the endpoint was skipped or timed out
 		counters snapshotCounters
 	}
 	results := make([]scrapeResult, len(conns))
@@ -268,7 +268,7 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id uint64) bool) {
 	cache.scrapeFinishedAt = time.Now()
 
 	if cache.countersByMember == nil {
-		cache.countersByMember = map[uint64]snapshotCounters{}
+		cache.countersByMember = map[quorum.MemberID]snapshotCounters{}
 	}
 	for _, result := range results {
 		if result.memberID != 0 {
@@ -279,7 +279,7 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id uint64) bool) {
 	// Bound the memory use by dropping the counters of former members.
 	if len(cache.countersByMember) > maxMembers {
 		listed := t.View().MemberIDs
-		maps.DeleteFunc(cache.countersByMember, func(id uint64, _ snapshotCounters) bool {
+		maps.DeleteFunc(cache.countersByMember, func(id quorum.MemberID, _ snapshotCounters) bool {
 			return !slices.Contains(listed, id)
 		})
 	}
@@ -287,7 +287,7 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id uint64) bool) {
 
 // storeCounters stores a member's result of the current scrape, and records a
 // transfer for each counter that may have increased. c.mu must be held.
-func (c *transferCache) storeCounters(memberID uint64, counters snapshotCounters) {
+func (c *transferCache) storeCounters(memberID quorum.MemberID, counters snapshotCounters) {
 	prev := c.countersByMember[memberID]
 	if !counters.failedAt.IsZero() {
 		// Ignore the failure if another endpoint of the same member succeeded.
@@ -356,7 +356,7 @@ func filterMetricLines(body []byte, names ...string) io.Reader {
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
 func (t *Tracker) fetchSnapshotCounters(
-	ctx context.Context, c *endpointConn, memberID uint64,
+	ctx context.Context, c *endpointConn, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
 	body, err := t.httpGet(ctx, c, "/metrics")
 	if err != nil {
@@ -372,7 +372,7 @@ func (t *Tracker) fetchSnapshotCounters(
 	// etcd omits the snapshot counters while they are zero. Their absence means
 	// "no transfer" only in this member's own metrics, and not in those of a
 	// sidecar or of another member behind the same load balancer.
-	isMember := func(m *dto.Metric) bool { return onlyLabelValue(m) == FormatID(memberID) }
+	isMember := func(m *dto.Metric) bool { return onlyLabelValue(m) == memberID.String() }
 	if !slices.ContainsFunc(families[metricServerID].GetMetric(), isMember) {
 		return snapshotCounters{}, errors.New("the page lacks the member's " + metricServerID)
 	}
@@ -381,16 +381,16 @@ func (t *Tracker) fetchSnapshotCounters(
 	for _, m := range families[metricProcessStartTime].GetMetric() {
 		counters.processStartedAt = time.UnixMilli(int64(m.GetGauge().GetValue() * 1000))
 	}
-	addCounts := func(name string, pairWith func(peerID uint64) memberPair) {
+	addCounts := func(name string, pairWith func(peerID quorum.MemberID) memberPair) {
 		for _, m := range families[name].GetMetric() {
 			peerID, err := strconv.ParseUint(onlyLabelValue(m), 16, 64)
 			if err == nil && len(counters.numTransfers) < maxMembers {
-				counters.numTransfers[pairWith(peerID)] += m.GetCounter().GetValue()
+				counters.numTransfers[pairWith(quorum.MemberID(peerID))] += m.GetCounter().GetValue()
 			}
 		}
 	}
-	addCounts(metricSnapshotsReceived, func(peerID uint64) memberPair { return memberPair{from: peerID, to: memberID} })
-	addCounts(metricSnapshotsSent, func(peerID uint64) memberPair { return memberPair{from: memberID, to: peerID} })
+	addCounts(metricSnapshotsReceived, func(peerID quorum.MemberID) memberPair { return memberPair{from: peerID, to: memberID} })
+	addCounts(metricSnapshotsSent, func(peerID quorum.MemberID) memberPair { return memberPair{from: memberID, to: peerID} })
 	return counters, nil
 }
 

@@ -60,8 +60,8 @@ func (f *fakeMetricsServer) setMetrics(fake *membertest.Member, startTime int, s
 }
 
 // serverIDMetric returns the lines by which /metrics identifies its member.
-func serverIDMetric(id uint64) string {
-	return fmt.Sprintf("# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%x\"} 1\n", id)
+func serverIDMetric(id quorum.MemberID) string {
+	return fmt.Sprintf("# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%s\"} 1\n", id)
 }
 
 func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
@@ -98,7 +98,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 		return numRequests == before
 	})
 
-	latestTransferIs := func(from, to uint64) func() bool {
+	latestTransferIs := func(from, to quorum.MemberID) func() bool {
 		return func() bool {
 			transfers := tracker.SnapshotTransfers().Transfers
 			last := len(transfers) - 1
@@ -144,7 +144,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 		t.Errorf("transfers = %+v, want %+v", got, want)
 	}
 
-	groups := []quorum.Group{{Members: []uint64{1, 3}}, {Members: []uint64{2}}}
+	groups := []quorum.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}}
 	if winner, result := tracker.View().QuorumConfig().Tally(groups...); result != quorum.VoteLost {
 		t.Errorf("Tally() = %d, %v; want VoteLost, because members 1 and 3 count as one vote", winner, result)
 	}
@@ -167,7 +167,7 @@ func TestSnapshotTransfers_RejectsInvalidMetrics(t *testing.T) {
 
 	waitFor(t, "only the first response to be accepted", func() bool {
 		got := tracker.SnapshotTransfers()
-		return len(got.Pending) == 0 && slices.Equal(got.Unavailable, []uint64{2, 3, 4, 5})
+		return len(got.Pending) == 0 && slices.Equal(got.Unavailable, []quorum.MemberID{2, 3, 4, 5})
 	})
 }
 
@@ -205,14 +205,14 @@ func TestSnapshotTransfers_ClassifiesFailures(t *testing.T) {
 		httpGet func(ctx context.Context, url, path string) ([]byte, error)
 		want    quorum.TransferHistory
 	}{
-		"HTTP/2 frame": {nil, quorum.TransferHistory{Unavailable: []uint64{1}}},
+		"HTTP/2 frame": {nil, quorum.TransferHistory{Unavailable: []quorum.MemberID{1}}},
 		"connection closed": {
 			func(context.Context, string, string) ([]byte, error) { return nil, io.EOF },
-			quorum.TransferHistory{Unavailable: []uint64{1}},
+			quorum.TransferHistory{Unavailable: []quorum.MemberID{1}},
 		},
 		"timeout": {
 			func(context.Context, string, string) ([]byte, error) { return nil, os.ErrDeadlineExceeded },
-			quorum.TransferHistory{Pending: []uint64{1}},
+			quorum.TransferHistory{Pending: []quorum.MemberID{1}},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -243,7 +243,7 @@ func TestSnapshotTransfers_RetriesUnavailableMetricsWhileCaughtUp(t *testing.T) 
 	waitFor(t, "all members to be caught up", tracker.AllCaughtUp)
 	tracker.SnapshotTransfers()
 
-	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []uint64{1} })
+	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []quorum.MemberID{1} })
 	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.View().QuorumConfig().Transfers) == 1 })
 	if notBefore := tracker.View().QuorumConfig().Transfers[0].NotBefore; !notBefore.IsZero() {
 		t.Errorf("the transfer is dated after %v, but no earlier read succeeded", notBefore)
@@ -255,7 +255,7 @@ func TestSnapshotTransfers_RetriesUnavailableMetricsWhileCaughtUp(t *testing.T) 
 func TestSnapshotTransfers_SameCountWithoutStartTimeIsNewTransfer(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	receiver := c.Members[1]
-	receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []uint64{1} })
+	receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
 	startTracker(t, tracker)
 	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.View().QuorumConfig().Transfers) == 1 })

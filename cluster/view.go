@@ -22,11 +22,11 @@ type View struct {
 
 	// MemberIDs holds the IDs of all entries in the member list, including
 	// members that have never started.
-	MemberIDs []uint64
+	MemberIDs []quorum.MemberID
 
 	// VoterIDs holds the IDs of the voting members. It is empty if the voters
 	// could not be established, because no quorum reported the same list.
-	VoterIDs []uint64
+	VoterIDs []quorum.MemberID
 
 	memberList        []*pb.Member
 	memberByEndpoint  map[endpoint.Endpoint]*Member
@@ -43,7 +43,7 @@ func (v *View) MemberAt(ep endpoint.Endpoint) *Member { return v.memberByEndpoin
 func (v *View) MemberList() []*pb.Member { return v.memberList }
 
 // Member returns the member with the given ID, or nil if there is none.
-func (v *View) Member(id uint64) *Member {
+func (v *View) Member(id quorum.MemberID) *Member {
 	if i := slices.IndexFunc(v.Members, func(m *Member) bool { return m.ID == id }); i >= 0 {
 		return v.Members[i]
 	}
@@ -62,11 +62,11 @@ func (v *View) QuorumConfig() quorum.Config {
 	return config
 }
 
-// FormatID formats a cluster ID or member ID in hexadecimal, as etcd does.
+// FormatID formats a cluster ID or lease ID in hexadecimal, as etcd does.
 func FormatID(id uint64) string { return strconv.FormatUint(id, 16) }
 
-// An ID is a cluster ID or member ID for use in reports. It is printed and
-// encoded in hexadecimal, as by etcdctl.
+// An ID is a cluster ID for use in reports. It is printed and encoded in
+// hexadecimal, as by etcdctl.
 type ID uint64
 
 // String returns the ID in hexadecimal.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -197,7 +198,7 @@ func (c *sampledChecker) compareWithRetries(ctx context.Context, members []*clus
 			}
 		}
 		c.checker.WaitForConfirmations(ctx)
-		var stillAwaited []uint64
+		var stillAwaited []quorum.MemberID
 		if time.Now().Before(deadline) {
 			stillAwaited = awaited
 		}
@@ -252,17 +253,17 @@ type lagTracker struct {
 	mu sync.Mutex
 	// lastAwaitedAt maps the ID of each lagging member to the last time that a
 	// check waited for it.
-	lastAwaitedAt map[uint64]time.Time
+	lastAwaitedAt map[quorum.MemberID]time.Time
 }
 
 // selectAwaited returns the IDs of the members that a new check should wait
 // for. These are all members except the lagging ones that another check has
 // waited for within retryInterval.
-func (t *lagTracker) selectAwaited(members []*cluster.Member, retryInterval time.Duration) (ids []uint64) {
+func (t *lagTracker) selectAwaited(members []*cluster.Member, retryInterval time.Duration) (ids []quorum.MemberID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	// Rebuilding the map drops the members that have left the cluster.
-	updated := map[uint64]time.Time{}
+	updated := map[quorum.MemberID]time.Time{}
 	for _, m := range members {
 		awaitedAt, isLagging := t.lastAwaitedAt[m.ID]
 		if time.Since(awaitedAt) >= retryInterval {
@@ -279,7 +280,7 @@ func (t *lagTracker) selectAwaited(members []*cluster.Member, retryInterval time
 
 // recordOutcome records which of the members that a check waited for were still
 // lagging at its end. The other awaited members no longer count as lagging.
-func (t *lagTracker) recordOutcome(awaited, lagging []uint64) {
+func (t *lagTracker) recordOutcome(awaited, lagging []quorum.MemberID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, id := range awaited {

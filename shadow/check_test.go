@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -75,16 +76,16 @@ func TestLagTracker_AwaitsLaggingMemberOncePerInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tracker lagTracker
 		members := []*cluster.Member{{ID: 1}, {ID: 2}, {ID: 3}}
-		allIDs := []uint64{1, 2, 3}
-		healthyIDs := []uint64{1, 2}
-		checkAwaited := func(when string, want []uint64) {
+		allIDs := []quorum.MemberID{1, 2, 3}
+		healthyIDs := []quorum.MemberID{1, 2}
+		checkAwaited := func(when string, want []quorum.MemberID) {
 			if got := tracker.selectAwaited(members, time.Minute); !slices.Equal(got, want) {
 				t.Errorf("%s: selectAwaited() = %v, want %v", when, got, want)
 			}
 		}
 
 		checkAwaited("initially", allIDs)
-		tracker.recordOutcome(allIDs, []uint64{3})
+		tracker.recordOutcome(allIDs, []quorum.MemberID{3})
 		checkAwaited("after member 3 lagged", healthyIDs)
 		tracker.recordOutcome(healthyIDs, nil)
 		checkAwaited("after a check that did not wait for member 3", healthyIDs)

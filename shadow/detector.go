@@ -27,6 +27,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -218,7 +219,7 @@ func (d *Detector) Quarantine() *kvcheck.Quarantine { return d.quarantine }
 func (d *Detector) Guard() *guard.Guard { return d.guard }
 
 // Alarms returns the active etcd alarms. See [monitor.Monitor.Alarms].
-func (d *Detector) Alarms() map[uint64][]string { return d.monitor.Alarms() }
+func (d *Detector) Alarms() map[quorum.MemberID][]string { return d.monitor.Alarms() }
 
 // RuleCoverage returns the result of [monitor.Monitor.Coverage].
 func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Coverage() }

@@ -6,6 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -63,7 +64,7 @@ func TestDetector_QuarantinesRangeThatCrashedMember(t *testing.T) {
 // panickingMetrics is a kvcheck.Metrics that panics after each request.
 type panickingMetrics struct{ kvcheck.Metrics }
 
-func (panickingMetrics) ObserveRequest(uint64, kvcheck.ReadStatus) {
+func (panickingMetrics) ObserveRequest(quorum.MemberID, kvcheck.ReadStatus) {
 	panic("injected panic while processing a response")
 }
 

@@ -331,7 +331,7 @@ func mustMarshal(m proto.Message) []byte {
 
 // responseHeader returns the header that m sends at the given revision.
 func responseHeader(m *membertest.Member, revision int64) *pb.ResponseHeader {
-	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: m.ID, Revision: revision}
+	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: uint64(m.ID), Revision: revision}
 }
 
 // callServedBy returns a successful client call to m.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
@@ -35,7 +36,7 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 // passes the divergent members to the cluster tracker, which routes clients
 // away from them.
 func (d *Detector) newMemberPoller() func() {
-	lastEpochs := map[uint64]uint64{}
+	lastEpochs := map[quorum.MemberID]uint64{}
 	return func() {
 		view := d.members.View()
 		// VoterIDs is empty unless a quorum has confirmed the member list. An
@@ -83,7 +84,7 @@ func (d *Detector) newSnapshotTransferPoller() func() {
 func incidentMembers(view *cluster.View) []incident.Member {
 	var members []incident.Member
 	for _, listed := range view.MemberList() {
-		m := incident.Member{ID: listed.GetID(), Name: listed.GetName(), IsVoter: !listed.GetIsLearner()}
+		m := incident.Member{ID: quorum.MemberID(listed.GetID()), Name: listed.GetName(), IsVoter: !listed.GetIsLearner()}
 		if tracked := view.Member(m.ID); tracked != nil {
 			m.URL = tracked.URL
 		}

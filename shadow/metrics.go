@@ -6,7 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -94,14 +94,14 @@ func (m *Metrics) observeCheck(trigger sampler.Trigger, res kvcheck.Result, elap
 
 // ObserveRequest counts a request to a member by its outcome. It implements
 // [kvcheck.Metrics].
-func (m *Metrics) ObserveRequest(memberID uint64, status kvcheck.ReadStatus) {
-	m.memberReads.WithLabelValues(cluster.FormatID(memberID), string(status.Reason())).Inc()
+func (m *Metrics) ObserveRequest(memberID quorum.MemberID, status kvcheck.ReadStatus) {
+	m.memberReads.WithLabelValues(memberID.String(), string(status.Reason())).Inc()
 }
 
 // ObserveResponse counts the bytes in a member's response. It implements
 // [kvcheck.Metrics].
-func (m *Metrics) ObserveResponse(memberID uint64, bytes int) {
-	m.memberBytes.WithLabelValues(cluster.FormatID(memberID)).Add(float64(bytes))
+func (m *Metrics) ObserveResponse(memberID quorum.MemberID, bytes int) {
+	m.memberBytes.WithLabelValues(memberID.String()).Add(float64(bytes))
 }
 
 func (m *Metrics) setPaused(paused bool) {

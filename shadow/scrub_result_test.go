@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -43,8 +44,8 @@ func newScrubPageResult(view *cluster.View, numKeys int, revision int64,
 				Revision: revision,
 				Fields:   verify.FieldValue,
 				Groups: []verify.Group{
-					{Members: []uint64{view.Members[0].ID, view.Members[1].ID}, State: verify.State{KV: &majorityKV}},
-					{Members: []uint64{view.Members[2].ID}, State: verify.State{KV: &thirdKV}},
+					{Members: []quorum.MemberID{view.Members[0].ID, view.Members[1].ID}, State: verify.State{KV: &majorityKV}},
+					{Members: []quorum.MemberID{view.Members[2].ID}, State: verify.State{KV: &thirdKV}},
 				},
 			})
 		}
@@ -89,7 +90,7 @@ func TestDetector_ScrubResultResolvesKeysFoundEqual(t *testing.T) {
 	recordFullScan := func(res kvcheck.Result) {
 		startedAt := time.Now()
 		f.scrubber.OnResult(view, res, startedAt)
-		coverage := map[uint64]time.Time{}
+		coverage := map[quorum.MemberID]time.Time{}
 		for _, m := range view.Members {
 			coverage[m.ID] = startedAt
 		}

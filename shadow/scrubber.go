@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -47,7 +48,7 @@ func (d *Detector) newScrubber(cfg Config) *scrub.Scrubber {
 // Unlike NOSPACE, that alarm does not block the scrubber. It stays active until
 // an operator disarms it, the operator first needs to know which keys differ,
 // and etcd continues to serve reads.
-func (d *Detector) handleAlarm(_ uint64, alarmType string) {
+func (d *Detector) handleAlarm(_ quorum.MemberID, alarmType string) {
 	if alarmType == "CORRUPT" {
 		d.scrubber.Expedite("etcd raised the alarm CORRUPT")
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -194,7 +195,7 @@ type hookedMonitorSink struct {
 	hook func()
 }
 
-func (s hookedMonitorSink) OpenDivergences(rule verify.Rule) map[string][]uint64 {
+func (s hookedMonitorSink) OpenDivergences(rule verify.Rule) map[string][]quorum.MemberID {
 	s.hook()
 	return s.Sink.OpenDivergences(rule)
 }

@@ -45,7 +45,7 @@ func (s sink) RecordResult(view *cluster.View, res kvcheck.Result, requestedAt t
 }
 
 // RecordCoverage implements [scrub.IncidentTracker].
-func (s sink) RecordCoverage(since map[uint64]time.Time) {
+func (s sink) RecordCoverage(since map[quorum.MemberID]time.Time) {
 	s.Tracker.RecordCoverage(since, s.transfersIf(s.CoverageNeedsTransfers()))
 }
 
@@ -55,7 +55,7 @@ func (s sink) RecordDivergence(d verify.Divergence, at time.Time) {
 }
 
 // RecordMatch implements [monitor.Sink].
-func (s sink) RecordMatch(rule verify.Rule, subject string, members []uint64, at time.Time) {
+func (s sink) RecordMatch(rule verify.Rule, subject string, members []quorum.MemberID, at time.Time) {
 	transfers := s.transfersIf(s.MatchNeedsTransfers(rule, subject, members))
 	s.Tracker.RecordMatch(rule, subject, members, transfers, at)
 }

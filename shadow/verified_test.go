@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -87,7 +88,7 @@ func TestDetector_RevisionSkewResetsVerifiedKeys(t *testing.T) {
 	skew := verify.Divergence{Rule: verify.RuleRevision, RevisionGap: 1}
 	for i, m := range f.members.View().Members[:2] {
 		skew.Groups = append(skew.Groups, verify.Group{
-			Members: []uint64{m.ID},
+			Members: []quorum.MemberID{m.ID},
 			State:   verify.State{Revision: int64(9 - i)},
 		})
 	}

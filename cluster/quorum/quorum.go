@@ -30,7 +30,7 @@ const (
 // A Config describes the voters of a cluster and the snapshot transfers that
 // make their votes dependent on each other.
 type Config struct {
-	VoterIDs  []uint64 // empty if the voters are unknown
+	VoterIDs  []MemberID // empty if the voters are unknown
 	Transfers []SnapshotTransfer
 }
 
@@ -42,7 +42,7 @@ type Config struct {
 // transfer, because the result of applying a log entry depends on the state
 // that it is applied to.
 type SnapshotTransfer struct {
-	From, To uint64
+	From, To MemberID
 	// The transfer took place between NotBefore and ObservedAt. NotBefore is
 	// zero if no lower bound is known.
 	NotBefore, ObservedAt time.Time
@@ -55,16 +55,16 @@ type TransferHistory struct {
 	Transfers []SnapshotTransfer
 	// Pending lists the members whose snapshot counters have not been read yet,
 	// or not in time.
-	Pending []uint64
+	Pending []MemberID
 	// Unavailable lists the members whose snapshot counters cannot be read.
-	Unavailable []uint64
+	Unavailable []MemberID
 }
 
 // IsIndependentMajority reports whether members are known to be a majority of
 // voters that did not copy their data from each other. Members whose snapshot
 // counters are unknown are not counted.
-func (h TransferHistory) IsIndependentMajority(members, voters []uint64) bool {
-	known := slices.DeleteFunc(slices.Clone(members), func(id uint64) bool {
+func (h TransferHistory) IsIndependentMajority(members, voters []MemberID) bool {
+	known := slices.DeleteFunc(slices.Clone(members), func(id MemberID) bool {
 		return slices.Contains(h.Pending, id) || slices.Contains(h.Unavailable, id)
 	})
 	_, result := Config{VoterIDs: voters, Transfers: h.Transfers}.Tally(Group{Members: known})
@@ -73,7 +73,7 @@ func (h TransferHistory) IsIndependentMajority(members, voters []uint64) bool {
 
 // A Group is a set of members that returned the same data.
 type Group struct {
-	Members []uint64 // member IDs
+	Members []MemberID // member IDs
 }
 
 // IsMajority reports whether n is a majority of total.
@@ -84,7 +84,7 @@ func MajoritySize(total int) int { return total/2 + 1 }
 
 // HasMajority reports whether members includes more than half of voters. It
 // does not take snapshot transfers into account.
-func HasMajority(members, voters []uint64) bool {
+func HasMajority(members, voters []MemberID) bool {
 	n := 0
 	for _, id := range voters {
 		if slices.Contains(members, id) {
@@ -114,16 +114,16 @@ func (c Config) Tally(groups ...Group) (winner int, result VoteResult) {
 
 // IndependentVotes partitions the voters in group into sets that each count as
 // one vote, because their databases originate from the same member.
-func (c Config) IndependentVotes(group Group) [][]uint64 {
-	var votes [][]uint64
-	var counted []uint64
+func (c Config) IndependentVotes(group Group) [][]MemberID {
+	var votes [][]MemberID
+	var counted []MemberID
 	for _, id := range c.VoterIDs {
 		if !slices.Contains(group.Members, id) || slices.Contains(counted, id) {
 			continue
 		}
 		connected := c.connectedByTransfers(id)
 		counted = append(counted, connected...)
-		votes = append(votes, slices.DeleteFunc(connected, func(other uint64) bool {
+		votes = append(votes, slices.DeleteFunc(connected, func(other MemberID) bool {
 			return !slices.Contains(group.Members, other) || !slices.Contains(c.VoterIDs, other)
 		}))
 	}
@@ -132,11 +132,11 @@ func (c Config) IndependentVotes(group Group) [][]uint64 {
 
 // connectedByTransfers returns id and all members that are connected to it by a
 // chain of snapshot transfers in either direction.
-func (c Config) connectedByTransfers(id uint64) []uint64 {
-	connected := []uint64{id}
+func (c Config) connectedByTransfers(id MemberID) []MemberID {
+	connected := []MemberID{id}
 	for i := 0; i < len(connected); i++ {
 		for _, t := range c.Transfers {
-			for _, edge := range [][2]uint64{{t.From, t.To}, {t.To, t.From}} {
+			for _, edge := range [][2]MemberID{{t.From, t.To}, {t.To, t.From}} {
 				if edge[0] == connected[i] && !slices.Contains(connected, edge[1]) {
 					connected = append(connected, edge[1])
 				}

@@ -7,7 +7,7 @@ import (
 )
 
 func TestConfig_Tally(t *testing.T) {
-	group := func(ids ...uint64) Group { return Group{Members: ids} }
+	group := func(ids ...MemberID) Group { return Group{Members: ids} }
 	for _, tt := range []struct {
 		name       string
 		numVoters  int
@@ -49,7 +49,7 @@ func TestConfig_Tally(t *testing.T) {
 	} {
 		config := Config{Transfers: tt.transfers}
 		for i := range tt.numVoters {
-			config.VoterIDs = append(config.VoterIDs, uint64(i+1))
+			config.VoterIDs = append(config.VoterIDs, MemberID(i+1))
 		}
 		winner, result := config.Tally(tt.groups...)
 		if result != tt.wantResult || winner != tt.wantWinner {
@@ -64,13 +64,13 @@ func TestConfig_Tally(t *testing.T) {
 func TestConfig_TallyResultIsFinal(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var config Config
-		numVoters := uint64(rapid.IntRange(1, 7).Draw(t, "voters"))
+		numVoters := MemberID(rapid.IntRange(1, 7).Draw(t, "voters"))
 		for id := range numVoters {
 			config.VoterIDs = append(config.VoterIDs, id)
 		}
-		memberID := rapid.Uint64Range(0, numVoters-1)
+		memberID := rapid.Uint64Range(0, uint64(numVoters-1))
 		for range rapid.IntRange(0, 3).Draw(t, "transfers") {
-			transfer := SnapshotTransfer{From: memberID.Draw(t, "from"), To: memberID.Draw(t, "to")}
+			transfer := SnapshotTransfer{From: MemberID(memberID.Draw(t, "from")), To: MemberID(memberID.Draw(t, "to"))}
 			config.Transfers = append(config.Transfers, transfer)
 		}
 		withoutTransfers := Config{VoterIDs: config.VoterIDs}

@@ -36,14 +36,14 @@ type ClusterPin struct {
 // A ForeignMember is a member of a cluster other than the pinned one.
 type ForeignMember struct {
 	ClusterID uint64 `json:"cluster_id"`
-	MemberID  uint64 `json:"member_id"`
+	MemberID  uint64 `json:"member_id"` // not a quorum.MemberID, because it is stored as a number
 	// LowestRevision is the lowest revision at which its cluster was observed.
 	LowestRevision int64 `json:"revision"`
 }
 
 // A Voter is a voting member of a cluster.
 type Voter struct {
-	ID uint64 `json:"id"`
+	ID uint64 `json:"id"` // not a quorum.MemberID, because it is stored as a number
 	// Addresses holds the client URLs that the member advertises. In a
 	// [ClusterPin], it holds the endpoints where the member actually responded,
 	// because an advertised URL such as http://localhost:2379 can reach an
@@ -68,16 +68,16 @@ func (m ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
 	return m
 }
 
-func ids(voters []Voter) (all []uint64) {
+func ids(voters []Voter) (all []quorum.MemberID) {
 	for _, v := range voters {
-		all = append(all, v.ID)
+		all = append(all, quorum.MemberID(v.ID))
 	}
 	slices.Sort(all)
 	return all
 }
 
 // majority tells whether these are more than half of the voters.
-func (m ClusterPin) majority(members []uint64) bool {
+func (m ClusterPin) majority(members []quorum.MemberID) bool {
 	return quorum.HasMajority(members, ids(m.Voters))
 }
 
@@ -117,8 +117,8 @@ func (m ClusterPin) affiliationOf(a EndpointStatus) affiliation {
 	return notInMemberList
 }
 
-func without(all, some []uint64) []uint64 {
-	return slices.DeleteFunc(slices.Clone(all), func(id uint64) bool { return slices.Contains(some, id) })
+func without(all, some []quorum.MemberID) []quorum.MemberID {
+	return slices.DeleteFunc(slices.Clone(all), func(id quorum.MemberID) bool { return slices.Contains(some, id) })
 }
 
 // These durations are in seconds, scaled by Router.TimeUnit.
@@ -226,10 +226,10 @@ func (m *ClusterPin) noteStrangers(answer []EndpointStatus) {
 			}
 		case a.Revision > int64(a.CommitIndex)+1: // more data than log: from a backup, and what it was before is over
 			maps.DeleteFunc(seen, func(at endpoint.Endpoint, s ForeignMember) bool {
-				return at == a.Endpoint || s.ClusterID == a.ClusterID && s.MemberID == a.MemberID
+				return at == a.Endpoint || s.ClusterID == a.ClusterID && quorum.MemberID(s.MemberID) == a.MemberID
 			})
 		default:
-			seen[a.Endpoint] = ForeignMember{a.ClusterID, a.MemberID, m.lowestRevision(a, answer)}
+			seen[a.Endpoint] = ForeignMember{a.ClusterID, uint64(a.MemberID), m.lowestRevision(a, answer)}
 		}
 	}
 	m.ForeignMembers = seen
@@ -244,7 +244,7 @@ func (m ClusterPin) lowestRevision(a EndpointStatus, answer []EndpointStatus) in
 		}
 	}
 	for _, s := range m.ForeignMembers {
-		if s.ClusterID == a.ClusterID && (s.MemberID == a.MemberID || slices.Contains(ids(a.Voters), s.MemberID)) {
+		if s.ClusterID == a.ClusterID && (quorum.MemberID(s.MemberID) == a.MemberID || slices.Contains(ids(a.Voters), quorum.MemberID(s.MemberID))) {
 			revision = min(revision, s.LowestRevision)
 		}
 	}
@@ -298,7 +298,7 @@ func filterEndpoints(all []EndpointStatus, is func(EndpointStatus) bool) []Endpo
 	return slices.DeleteFunc(slices.Clone(all), func(a EndpointStatus) bool { return !is(a) })
 }
 
-func members(all []EndpointStatus) (ids []uint64) {
+func members(all []EndpointStatus) (ids []quorum.MemberID) {
 	for _, a := range all {
 		if !slices.Contains(ids, a.MemberID) {
 			ids = append(ids, a.MemberID)
@@ -320,7 +320,7 @@ func (r *Router) hint(now time.Time, text string) []string {
 // and otherwise once.
 func (r *Router) missing(now time.Time, all []EndpointStatus) []string {
 	var endpoints, found []string
-	var served []uint64
+	var served []quorum.MemberID
 	away := false // an endpoint is, or hides who is there: its member may be one of those that are found
 	for _, a := range all {
 		switch {
@@ -399,7 +399,7 @@ func (m *ClusterPin) refresh(answer []EndpointStatus) {
 			return slices.ContainsFunc(strangers, func(a EndpointStatus) bool { return a.Endpoint == e })
 		})
 		revision := m.Revision // of who is away
-		isVoter := func(a EndpointStatus) bool { return a.MemberID == v.ID && !m.IsForeign(a) }
+		isVoter := func(a EndpointStatus) bool { return a.MemberID == quorum.MemberID(v.ID) && !m.IsForeign(a) }
 		for _, a := range filterEndpoints(answer, isVoter) {
 			revision = a.Revision
 			if !slices.Contains(v.Addresses, a.Endpoint) {
@@ -417,7 +417,7 @@ func (m *ClusterPin) refresh(answer []EndpointStatus) {
 func clusterOf(a EndpointStatus) ClusterPin {
 	m := ClusterPin{ClusterID: a.ClusterID, Revision: a.Revision}
 	for _, id := range ids(a.Voters) {
-		m.Voters = append(m.Voters, Voter{ID: id})
+		m.Voters = append(m.Voters, Voter{ID: uint64(id)})
 	}
 	return m
 }
@@ -428,7 +428,7 @@ func (m *ClusterPin) adopt(one EndpointStatus, answer []EndpointStatus) {
 	m.ClusterID, m.Voters, m.Revision, m.ForeignMembers = of.ClusterID, of.Voters, of.Revision, nil
 	if len(m.Voters) == 0 { // it does not tell
 		for _, id := range members(filterEndpoints(answer, func(a EndpointStatus) bool { return !m.IsForeign(a) })) {
-			m.Voters = append(m.Voters, Voter{ID: id})
+			m.Voters = append(m.Voters, Voter{ID: uint64(id)})
 		}
 	}
 	m.refresh(answer)

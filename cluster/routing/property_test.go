@@ -22,7 +22,7 @@ func TestRouter_PropertyDrainsOnlyWithCause(t *testing.T) {
 	for seed := range uint64(300) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		base := newScenario()
-		for i := range uint64(3) {
+		for i := range quorum.MemberID(3) {
 			server := base.serverAt(fmt.Sprint("m", i+1))
 			server.Configured, server.Probed = true, true
 			server.IsLocal = i == 0 && rng.IntN(2) == 0
@@ -125,7 +125,7 @@ func (p *proxyInstance) randomizeLocalView(rng *rand.Rand) {
 	case 0:
 		p.partitionedSince[server.Endpoint] = p.now
 	case 1:
-		p.divergentIDs = []uint64{server.MemberID}
+		p.divergentIDs = []quorum.MemberID{server.MemberID}
 	}
 }
 
@@ -249,8 +249,8 @@ func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
 // the servers that have left it.
 type membershipSimulation struct {
 	scenario
-	voterIDs     []uint64
-	lastMemberID uint64               // the last ID that was assigned
+	voterIDs     []quorum.MemberID
+	lastMemberID quorum.MemberID      // the last ID that was assigned
 	isForeign    map[*fakeServer]bool // the server is in another cluster, regardless of its IDs
 	// hasUnobservedRestore is set while a separately restored member has not yet
 	// been observed together with a quorum of the real cluster.
@@ -322,7 +322,7 @@ func (sim *membershipSimulation) replicateWrite() {
 			server.Voters = nil
 			for _, id := range sim.voterIDs {
 				addresses := []endpoint.Endpoint{httpEndpoint("localhost")}
-				server.Voters = append(server.Voters, Voter{ID: id, Addresses: addresses})
+				server.Voters = append(server.Voters, Voter{ID: uint64(id), Addresses: addresses})
 			}
 		}
 	}
@@ -361,7 +361,7 @@ func (sim *membershipSimulation) applyRandomEvent(rng *rand.Rand, instances []*p
 	case n == 2 && canRemove:
 		event = "is removed"
 		server.downSince = sim.now
-		sim.voterIDs = slices.DeleteFunc(slices.Clone(sim.voterIDs), func(id uint64) bool {
+		sim.voterIDs = slices.DeleteFunc(slices.Clone(sim.voterIDs), func(id quorum.MemberID) bool {
 			return id == server.MemberID
 		})
 	case n == 3 && canJoin:
@@ -398,7 +398,7 @@ func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeS
 	sim.hasUnobservedRestore = true
 	sim.isForeign[server] = true
 	server.downSince, server.leaderlessSince = time.Time{}, time.Time{}
-	server.Voters = []Voter{{ID: server.MemberID}}
+	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'
@@ -443,7 +443,7 @@ func (sim *membershipSimulation) updateAndCheck(p *proxyInstance) string {
 // secrets are sent.
 func TestRouter_RoutesOnlyToConfiguredEndpoints(t *testing.T) {
 	voters := []Voter{{ID: 1}, {ID: 2}, {ID: 3}}
-	member := func(id uint64, configured bool) EndpointStatus {
+	member := func(id quorum.MemberID, configured bool) EndpointStatus {
 		return EndpointStatus{
 			Endpoint:   httpEndpoint(fmt.Sprint("m", id)),
 			Configured: configured,

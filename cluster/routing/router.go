@@ -26,6 +26,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -60,7 +61,8 @@ type EndpointStatus struct {
 
 	// The remaining fields describe the last successful response. ClusterID is
 	// zero if there has been none.
-	ClusterID, MemberID       uint64
+	ClusterID                 uint64
+	MemberID                  quorum.MemberID
 	Voters                    []Voter // from the member's own list; nil if unknown
 	IsClone                   bool    // it belongs to another cluster with the same IDs
 	IsLearner                 bool
@@ -139,7 +141,7 @@ func (r ExclusionReason) Description() string { return reasonStrings[r].descript
 // An Exclusion describes a configured endpoint that is out of rotation.
 type Exclusion struct {
 	Endpoint endpoint.Endpoint
-	MemberID uint64 // zero if unknown
+	MemberID quorum.MemberID // zero if unknown
 	Reason   ExclusionReason
 	// Since is when Reason began to apply.
 	Since time.Time
@@ -219,7 +221,7 @@ func (r *Router) seconds(n int) time.Duration {
 // statuses describes all known endpoints, with the configured ones in their
 // configured order. divergentIDs lists the members that have diverged from the
 // majority.
-func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []uint64) Decision {
+func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
 	decision := Decision{Warnings: r.updatePin(now, statuses)}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
@@ -338,7 +340,7 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 // since its clients may be connected to other members. The exception is a
 // member of a foreign cluster.
 func (r *Router) exclusionReason(
-	now time.Time, s EndpointStatus, divergentIDs []uint64, minAppliedIndex uint64,
+	now time.Time, s EndpointStatus, divergentIDs []quorum.MemberID, minAppliedIndex uint64,
 ) (reason ExclusionReason, drain bool) {
 	switch {
 	case s.IsLoop:

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -52,7 +53,7 @@ type scenario struct {
 	startedAt, now time.Time
 	servers        []*fakeServer
 	configured     []endpoint.Endpoint
-	divergentIDs   []uint64
+	divergentIDs   []quorum.MemberID
 	// partitionedSince holds the endpoints that are running but cannot be reached
 	// from this Parallax instance.
 	partitionedSince map[endpoint.Endpoint]time.Time
@@ -115,7 +116,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		s.divergentIDs = nil
 		for _, arg := range d.CmdArgs[0].Vals {
 			id, _ := strconv.Atoi(arg)
-			s.divergentIDs = append(s.divergentIDs, uint64(id))
+			s.divergentIDs = append(s.divergentIDs, quorum.MemberID(id))
 		}
 	case "write":
 		var n int
@@ -217,7 +218,7 @@ func (f *fakeServer) setRevisionOrIdentity(t *testing.T, word string) {
 		t.Fatalf("unknown observation %q", word)
 	}
 	f.ClusterID = uint64(identity[0])
-	f.MemberID = uint64(identity[1] - '0')
+	f.MemberID = quorum.MemberID(identity[1] - '0')
 	f.Voters = nil
 	for _, digit := range voters {
 		addresses := []endpoint.Endpoint{httpEndpoint("m" + string(digit))}

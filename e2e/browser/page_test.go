@@ -164,8 +164,8 @@ func testIncidentHeadlines(t *testing.T, tab *browserTab, b *fakeBackend) {
 		"one-revision": {func(tracker *incident.Tracker, at time.Time) {
 			tracker.RecordDivergence(verify.Divergence{Rule: verify.RuleRevision, RevisionGap: 1,
 				Groups: []verify.Group{
-					{Members: []uint64{memberID(0), memberID(2)}, State: verify.State{Revision: 120_417}},
-					{Members: []uint64{memberID(1)}, State: verify.State{Revision: 120_416}},
+					{Members: []quorum.MemberID{memberID(0), memberID(2)}, State: verify.State{Revision: 120_417}},
+					{Members: []quorum.MemberID{memberID(1)}, State: verify.State{Revision: 120_416}},
 				}}, quorum.TransferHistory{}, at)
 		}, "etcd-1 differs: it stays 1 revision behind"},
 		"many-keys": {func(tracker *incident.Tracker, at time.Time) {

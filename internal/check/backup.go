@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -29,13 +30,13 @@ type backupComparison struct {
 	// except for keys on which the members also disagree with each other.
 	conflicts *diffSet
 	// historyByMember accumulates the comparison of the file with each member.
-	historyByMember map[uint64]*snapshot.HistoryComparison
+	historyByMember map[quorum.MemberID]*snapshot.HistoryComparison
 	// comparedPagesByMember counts the pages that were fully compared with each
 	// member, which requires a second read to confirm every conflict.
-	comparedPagesByMember map[uint64]int
+	comparedPagesByMember map[quorum.MemberID]int
 	// minorityMatchingFile lists members that have a key exactly as in the file,
 	// while at least half of the members do not. It may contain duplicates.
-	minorityMatchingFile []uint64
+	minorityMatchingFile []quorum.MemberID
 
 	// listChanges enables collecting the keys that a restore would change.
 	listChanges bool
@@ -94,8 +95,8 @@ func newBackupComparison(file *snapshotFile, memberDiffs *diffSet, listChanges b
 	return &backupComparison{
 		file:                  file,
 		conflicts:             conflicts,
-		historyByMember:       map[uint64]*snapshot.HistoryComparison{},
-		comparedPagesByMember: map[uint64]int{},
+		historyByMember:       map[quorum.MemberID]*snapshot.HistoryComparison{},
+		comparedPagesByMember: map[quorum.MemberID]int{},
 		listChanges:           listChanges,
 	}
 }
@@ -210,7 +211,7 @@ func keysWithStatus(pages []memberPage, statuses ...snapshot.KeyStatus) [][]byte
 
 // addToHistory adds the keys of a page to its member's history comparison. A
 // conflict is added only if confirmedBy lists the member for that key.
-func (b *backupComparison) addToHistory(page memberPage, confirmedBy map[string][]uint64, atFileRevision bool) {
+func (b *backupComparison) addToHistory(page memberPage, confirmedBy map[string][]quorum.MemberID, atFileRevision bool) {
 	memberID := page.response.MemberID
 	history := b.historyByMember[memberID]
 	if history == nil {
@@ -272,8 +273,8 @@ func (b *backupComparison) compareAtFileRevision(view *cluster.View, keys [][]by
 // the file.
 func (b *backupComparison) confirmConflicts(
 	view *cluster.View, r kvcheck.Range, pages []memberPage, read rangeReader,
-) (map[string][]uint64, error) {
-	confirmedBy := map[string][]uint64{}
+) (map[string][]quorum.MemberID, error) {
+	confirmedBy := map[string][]quorum.MemberID{}
 	conflictingKeys := keysWithStatus(pages, snapshot.KeyConflict)
 	if len(conflictingKeys) == 0 {
 		return confirmedBy, nil
@@ -358,7 +359,7 @@ func narrowToKey(resp kvcheck.Response, key []byte) kvcheck.Response {
 // key that only a minority has lost does not count as changed.
 func (b *backupComparison) recordChanges(pages []memberPage) {
 	differingResponses := map[string][]kvcheck.Response{}
-	matchingMembers := map[string][]uint64{}
+	matchingMembers := map[string][]quorum.MemberID{}
 	for _, page := range pages {
 		for _, comparison := range page.keys {
 			if comparison.Status != snapshot.KeyEqual {

@@ -79,10 +79,10 @@ func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclien
 // list.
 type memberClassification struct {
 	// matching lists the members that have no conflict with the file.
-	matching []uint64
+	matching []quorum.MemberID
 	// conflicting lists the members that have a conflict, or were rolled back to a
 	// lower revision than the file's.
-	conflicting []uint64
+	conflicting []quorum.MemberID
 	// closestHistory is the comparison with the member that has the fewest
 	// conflicts. It is never nil.
 	closestHistory *snapshot.HistoryComparison
@@ -213,7 +213,7 @@ func (r *backupReporter) summarizef(format string, args ...any) {
 	res.FileSummary = text
 }
 
-func (r *backupReporter) memberNames(ids []uint64) string {
+func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
 	return strings.Join(etcdclient.MemberNames(r.view, ids), ", ")
 }
 

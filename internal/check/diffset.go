@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -34,7 +35,7 @@ type diffSet struct {
 
 	// deletionRevision, if non-nil, returns the revision at which a snapshot file
 	// deleted a key, or 0 if it is unknown. Live members do not expose this.
-	deletionRevision func(memberID uint64, key []byte) int64
+	deletionRevision func(memberID quorum.MemberID, key []byte) int64
 
 	// contentDiffs holds the keys that differ in more than their revisions, for
 	// example because they are missing or have different values.
@@ -50,7 +51,7 @@ type diffSet struct {
 	minorities map[string]bool
 	// lastMajority lists the members that formed the quorum for the most recent
 	// divergent key that had one.
-	lastMajority []uint64
+	lastMajority []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
 	sharedVoteNotes map[string]bool
@@ -125,7 +126,7 @@ func (s *diffSet) addKey(view *cluster.View, config verify.QuorumConfig, diff ve
 	if attribution.Outcome == verify.Attributed {
 		s.lastMajority = attribution.Majority()
 	}
-	formatNames := func(ids []uint64) string { return strings.Join(etcdclient.MemberNames(view, ids), " and ") }
+	formatNames := func(ids []quorum.MemberID) string { return strings.Join(etcdclient.MemberNames(view, ids), " and ") }
 	for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
 		s.sharedVoteNotes[note] = true
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -18,7 +19,7 @@ import (
 func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 3, 10)
-	c.Members[1].Update(func(m *membertest.Member) { m.SnapshotsFrom = []uint64{1} })
+	c.Members[1].Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
@@ -34,8 +35,8 @@ func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 		Revision: 12,
 		Fields:   verify.FieldModRevision,
 		Groups: []verify.Group{
-			{Members: []uint64{1, 2}, State: verify.State{KV: &kvcheck.KV{ModRevision: 11}}},
-			{Members: []uint64{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 12}}},
+			{Members: []quorum.MemberID{1, 2}, State: verify.State{KV: &kvcheck.KV{ModRevision: 11}}},
+			{Members: []quorum.MemberID{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 12}}},
 		},
 	})
 	if blamed := diffs.listedDiffs()[0].Minority; len(blamed) > 0 {

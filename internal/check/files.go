@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
@@ -200,7 +201,7 @@ func filesWithRevision(files []*snapshotFile, revision int64) []*snapshotFile {
 func viewOfFiles(files ...*snapshotFile) *cluster.View {
 	view := &cluster.View{}
 	for i, file := range files {
-		id := uint64(i + 1)
+		id := quorum.MemberID(i + 1)
 		view.Members = append(view.Members, &cluster.Member{ID: id, Name: file.Name})
 		view.VoterIDs = append(view.VoterIDs, id)
 	}
@@ -222,7 +223,7 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 			res.BytesRead += int64(resp.Bytes)
 		}
 
-		diffs.deletionRevision = func(id uint64, key []byte) int64 { return files[id-1].reader.DeletionRevision(key) }
+		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 { return files[id-1].reader.DeletionRevision(key) }
 		diffs.add(view, page.Differences...)
 	}
 }
@@ -349,17 +350,17 @@ func (r *result) addFileRevisionSkew(groups []revisionGroup, numFiles int) {
 // files do not record snapshot transfers.
 func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 	var config verify.QuorumConfig
-	for id := range uint64(numFiles) {
+	for id := range quorum.MemberID(numFiles) {
 		config.VoterIDs = append(config.VoterIDs, id)
 	}
 
 	// A file's ID is its index in names. The remaining IDs stand for the files
 	// that are in no group.
 	var names []string
-	idGroups := make([][]uint64, len(nameGroups))
+	idGroups := make([][]quorum.MemberID, len(nameGroups))
 	for i, group := range nameGroups {
 		for _, name := range group {
-			idGroups[i] = append(idGroups[i], uint64(len(names)))
+			idGroups[i] = append(idGroups[i], quorum.MemberID(len(names)))
 			names = append(names, name)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -76,7 +77,7 @@ func (o *options) compareMembers(
 	return res
 }
 
-func sortedMemberIDs(client *etcdclient.Cluster) []uint64 {
+func sortedMemberIDs(client *etcdclient.Cluster) []quorum.MemberID {
 	return slices.Sorted(slices.Values(client.View().MemberIDs))
 }
 
@@ -216,7 +217,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 			revisionGroup{Members: etcdclient.MemberNames(view, group.Members), Revision: group.Revision})
 		// The skew explains why the first scan found these members to be behind.
 		report.SkippedMembers = slices.DeleteFunc(report.SkippedMembers, func(m scrub.SkippedMember) bool {
-			return m.Reason == kvcheck.FutureRevision.Reason() && slices.Contains(group.Members, cluster.ID(m.ID))
+			return m.Reason == kvcheck.FutureRevision.Reason() && slices.Contains(group.Members, m.ID)
 		})
 	}
 

@@ -254,14 +254,14 @@ func (r *result) addMembers(client *etcdclient.Cluster, skippedMembers []scrub.S
 		r.markInconclusive("%s", client.DescribeError(problem))
 	}
 
-	skippedByID := map[uint64]scrub.SkippedMember{}
+	skippedByID := map[quorum.MemberID]scrub.SkippedMember{}
 	for _, skipped := range skippedMembers {
 		skippedByID[skipped.ID] = skipped
 	}
 	numVoters, numRespondingVoters := 0, 0
 	for _, listed := range view.MemberList() {
-		id := listed.GetID()
-		member := memberResult{ID: cluster.FormatID(id), Name: listed.GetName(), Compared: scanned}
+		id := quorum.MemberID(listed.GetID())
+		member := memberResult{ID: id.String(), Name: listed.GetName(), Compared: scanned}
 		if tracked := view.Member(id); tracked != nil {
 			member.Endpoint = tracked.URL
 		}

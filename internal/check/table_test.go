@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -23,7 +24,7 @@ var (
 // determined.
 type testDiff struct {
 	verify.Divergence
-	voterIDs []uint64
+	voterIDs []quorum.MemberID
 }
 
 // withUnknownVoters returns a copy of d in which no group can have a quorum.
@@ -37,11 +38,11 @@ func (d testDiff) withUnknownVoters() testDiff {
 func threeVoterDiff(key string, fields verify.FieldMask, majorityKV *kvcheck.KV, minorityKVs ...*kvcheck.KV) testDiff {
 	groups := []verify.Group{membersWith(majorityKV, 1, 2)}
 	for i, kv := range minorityKVs {
-		groups = append(groups, membersWith(kv, uint64(3+i)))
+		groups = append(groups, membersWith(kv, quorum.MemberID(3+i)))
 	}
 	return testDiff{
 		Divergence: verify.Divergence{Key: []byte(key), Revision: 9, Fields: fields, Groups: groups},
-		voterIDs:   []uint64{1, 2, 3},
+		voterIDs:   []quorum.MemberID{1, 2, 3},
 	}
 }
 
@@ -51,11 +52,11 @@ func fiveVoterDiff(groups ...verify.Group) testDiff {
 	fields := verify.FieldPresence | verify.FieldValue
 	return testDiff{
 		Divergence: verify.Divergence{Key: []byte("k10"), Revision: 9, Fields: fields, Groups: groups},
-		voterIDs:   []uint64{1, 2, 3, 4, 5},
+		voterIDs:   []quorum.MemberID{1, 2, 3, 4, 5},
 	}
 }
 
-func membersWith(kv *kvcheck.KV, memberIDs ...uint64) verify.Group {
+func membersWith(kv *kvcheck.KV, memberIDs ...quorum.MemberID) verify.Group {
 	return verify.Group{Members: memberIDs, State: verify.State{KV: kv}}
 }
 
@@ -65,7 +66,7 @@ func formatDiffsAsTable(maxListed int, testDiffs ...testDiff) string {
 	diffs := newDiffSet(maxListed, nil, redact.New(nil, true))
 	for _, d := range testDiffs {
 		view := &cluster.View{VoterIDs: d.voterIDs}
-		for i := range uint64(5) {
+		for i := range quorum.MemberID(5) {
 			view.Members = append(view.Members, &cluster.Member{ID: i + 1, Name: fmt.Sprint("m", i+1)})
 		}
 		diffs.add(view, d.Divergence)

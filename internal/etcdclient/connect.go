@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
@@ -341,18 +342,18 @@ func PollUntil(ctx context.Context, timeout time.Duration, condition func() bool
 
 // MemberName returns the name of the member with the given ID, escaped for
 // printing. If the name is unknown, it returns the ID in hexadecimal.
-func MemberName(view *cluster.View, id uint64) string {
+func MemberName(view *cluster.View, id quorum.MemberID) string {
 	if member := view.Member(id); member != nil && member.Name != "" {
 		return cli.EscapeText(member.Name)
 	}
-	return cluster.FormatID(id)
+	return id.String()
 }
 
 // MemberNames returns the [MemberName] of each ID, in alphabetical order.
-func MemberNames[T ~uint64](view *cluster.View, ids []T) []string {
+func MemberNames(view *cluster.View, ids []quorum.MemberID) []string {
 	var names []string
 	for _, id := range ids {
-		names = append(names, MemberName(view, uint64(id)))
+		names = append(names, MemberName(view, id))
 	}
 	slices.Sort(names)
 	return names

@@ -235,7 +235,7 @@ func (c *clusterModel) electAndReplicate() {
 		if follower.logLen+snapshotCatchUpEntries < c.logLen {
 			follower.writes = leader.writes
 			c.transfers = append(c.transfers,
-				quorum.SnapshotTransfer{From: uint64(leader.memberID), To: uint64(follower.memberID)})
+				quorum.SnapshotTransfer{From: leader.memberID, To: follower.memberID})
 		} else {
 			for n := follower.logLen; n < c.logLen; n++ {
 				follower.writes.add(n)
@@ -322,7 +322,7 @@ func agreeOnCommonLog(a, b *dataDir) bool {
 // receiver remember a snapshot transfer, so it is forgotten on the second exit.
 func (c *clusterModel) stopEtcd(h *modelHost) {
 	if h.isRunning && h.data != nil {
-		id := uint64(h.data.memberID)
+		id := h.data.memberID
 		c.transfers = slices.DeleteFunc(c.transfers, func(t quorum.SnapshotTransfer) bool {
 			if t.From != id && t.To != id {
 				return false

@@ -32,12 +32,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // ID is an etcd member ID.
-type ID = cluster.ID
+type ID = quorum.MemberID
 
 // Member describes an etcd member as observed by one run of diagnose.
 type Member struct {

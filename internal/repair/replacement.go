@@ -256,9 +256,9 @@ func (s *ClusterState) attributeDivergences() []ID {
 		attribution := verify.Attribute(verify.Partition(d.Groups...), config)
 		winner, _ := attribution.MajorityIndex()
 		for _, id := range attribution.Minority() {
-			outvoted = unionIDs(outvoted, ID(id))
+			outvoted = unionIDs(outvoted, id)
 			if !slices.ContainsFunc(d.Groups[winner], s.isMarkedForReplacement) {
-				minority = unionIDs(minority, ID(id))
+				minority = unionIDs(minority, id)
 			}
 		}
 	}
@@ -283,11 +283,11 @@ func (s *ClusterState) quorumConfig() verify.QuorumConfig {
 	config := verify.QuorumConfig{VotersUnknown: s.VotersUnknown}
 	config.Transfers = slices.Clone(s.SnapshotTransfers)
 	for _, t := range s.Progress.SnapshotTransfers {
-		config.Transfers = append(config.Transfers, quorum.SnapshotTransfer{From: uint64(t.From), To: uint64(t.To)})
+		config.Transfers = append(config.Transfers, quorum.SnapshotTransfer{From: t.From, To: t.To})
 	}
 	for _, m := range s.Members {
 		if m.isVoter() {
-			config.VoterIDs = append(config.VoterIDs, uint64(m.ID))
+			config.VoterIDs = append(config.VoterIDs, m.ID)
 		}
 	}
 	return config
@@ -315,7 +315,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 	recorded := s.Progress.SnapshotTransfers
 	s.Progress.SnapshotTransfers = slices.Clone(recorded)
 	for _, observed := range s.SnapshotTransfers {
-		transfer := SnapshotTransfer{From: ID(observed.From), To: ID(observed.To)}
+		transfer := SnapshotTransfer{From: observed.From, To: observed.To}
 		if slices.Contains(recorded, transfer) {
 			continue
 		}

@@ -153,7 +153,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	case "snapshot-sent":
 		ids := idsOf(memberNames())
 		state.SnapshotTransfers = append(state.SnapshotTransfers,
-			quorum.SnapshotTransfer{From: uint64(ids[0]), To: uint64(ids[1])})
+			quorum.SnapshotTransfer{From: ids[0], To: ids[1]})
 	case "forget-snapshots":
 		state.SnapshotTransfers = nil
 	case "snapshot-history-unknown":

@@ -13,20 +13,21 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // servingMemberID reads the key /k and returns the ID of the member that
 // responded.
-func servingMemberID(t *testing.T, kv pb.KVClient) uint64 {
+func servingMemberID(t *testing.T, kv pb.KVClient) quorum.MemberID {
 	t.Helper()
 	request := &pb.RangeRequest{Key: []byte("/k"), Revision: 10, Serializable: true}
 	response, err := kv.Range(t.Context(), request, grpc.WaitForReady(true))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return response.GetHeader().GetMemberId()
+	return quorum.MemberID(response.GetHeader().GetMemberId())
 }
 
 // exclusionReason returns the reason why the endpoint of m is out of rotation,
@@ -206,7 +207,7 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 
 	first.Update(func(m *membertest.Member) {
 		m.Revision = 1
-		m.MemberListOverride = []*pb.Member{{ID: m.ID}}
+		m.MemberListOverride = []*pb.Member{{ID: uint64(m.ID)}}
 	})
 	_, clientAddr, adminAddr := startServer(t, args...)
 	waitFor(t, "the member to be recognized as another cluster", func() bool {

@@ -92,7 +92,7 @@ const unattributed = 0
 
 // A countKey identifies one category of divergence on one member.
 type countKey struct {
-	memberID uint64
+	memberID quorum.MemberID
 	category Category
 }
 
@@ -115,7 +115,7 @@ type untrackedCount struct {
 // the given category or inferCategory.
 func (t *Tracker) countUntracked(d *divergence, category Category) {
 	t.requireScanIfUnattributed(d)
-	d.forEachMinority(t.voterIDs, func(memberID uint64, inferred Category, _ int64) {
+	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, inferred Category, _ int64) {
 		key := countKey{memberID, category}
 		if category == inferCategory {
 			key.category = inferred
@@ -136,7 +136,7 @@ func (t *Tracker) countUntracked(d *divergence, category Category) {
 
 // isLowerBound reports whether a member's count for the category omits
 // divergences that were found but are not tracked individually.
-func (t *Tracker) isLowerBound(memberID uint64, category Category) bool {
+func (t *Tracker) isLowerBound(memberID quorum.MemberID, category Category) bool {
 	count := t.untracked[countKey{memberID, category}]
 	return count != nil && count.isLowerBound
 }
@@ -146,7 +146,7 @@ func (t *Tracker) isLowerBound(memberID uint64, category Category) bool {
 // minority had such a count.
 func (t *Tracker) deductFromUntracked(d *divergence) (alreadyCounted bool) {
 	alreadyCounted = true
-	d.forEachMinority(t.voterIDs, func(memberID uint64, category Category, _ int64) {
+	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, category Category, _ int64) {
 		key := countKey{memberID, category}
 		switch count := t.untracked[key]; {
 		case count == nil || count.amount == 0:
@@ -164,9 +164,9 @@ func (t *Tracker) deductFromUntracked(d *divergence) (alreadyCounted bool) {
 
 // countsByMember sums the tracked and untracked divergences of each member.
 // Members whose counts are all zero are omitted.
-func (t *Tracker) countsByMember() map[uint64]Counts {
-	totals := map[uint64]*Counts{}
-	add := func(memberID uint64, category Category, amount int64) {
+func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
+	totals := map[quorum.MemberID]*Counts{}
+	add := func(memberID quorum.MemberID, category Category, amount int64) {
 		if totals[memberID] == nil {
 			totals[memberID] = new(Counts)
 		}
@@ -179,7 +179,7 @@ func (t *Tracker) countsByMember() map[uint64]Counts {
 		add(key.memberID, key.category, count.amount)
 	}
 
-	nonzero := map[uint64]Counts{}
+	nonzero := map[quorum.MemberID]Counts{}
 	for memberID, counts := range totals {
 		if *counts != (Counts{}) {
 			nonzero[memberID] = *counts
@@ -198,7 +198,7 @@ func (t *Tracker) summarizeMembers() []MemberSummary {
 		if id != unattributed {
 			t.mustScan[id] = true
 			summary.Name = t.lookupMember(id).displayName()
-			summary.ID = formatID(id)
+			summary.ID = id.String()
 			summary.MajorityUnverified = !t.drainable[id]
 		}
 		for c := range numCategories {
@@ -235,7 +235,7 @@ func abs(n int64) int64 {
 // everything, and the result is nil. The exception is when all of the members
 // were already being drained. Otherwise their clients would briefly return
 // whenever another voter is being replaced.
-func (t *Tracker) DivergentMembers(now time.Time) []uint64 {
+func (t *Tracker) DivergentMembers(now time.Time) []quorum.MemberID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !t.isOpen {
@@ -243,7 +243,7 @@ func (t *Tracker) DivergentMembers(now time.Time) []uint64 {
 	}
 
 	countsByMember := t.countsByMember()
-	maps.DeleteFunc(t.drainable, func(id uint64, _ bool) bool {
+	maps.DeleteFunc(t.drainable, func(id quorum.MemberID, _ bool) bool {
 		isRepaired := countsByMember[id] == Counts{} && t.drainCandidates[id].IsZero()
 		return isRepaired
 	})

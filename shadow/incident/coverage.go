@@ -20,14 +20,14 @@ import (
 // A scanCoverage holds the times since which all keys have been compared. A
 // zero time means that some keys have not been compared.
 type scanCoverage struct {
-	byMember   map[uint64]time.Time
+	byMember   map[quorum.MemberID]time.Time
 	onMajority time.Time
 }
 
 // RecordCoverage records, for each member, the time since which all of its keys
 // have been compared. A member for which there is no such time is not in the
 // map.
-func (t *Tracker) RecordCoverage(since map[uint64]time.Time, transfers *quorum.TransferHistory) {
+func (t *Tracker) RecordCoverage(since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory) {
 	coverage := scanCoverage{byMember: since, onMajority: t.majorityScannedSince(since, transfers)}
 
 	t.mu.Lock()
@@ -37,7 +37,7 @@ func (t *Tracker) RecordCoverage(since map[uint64]time.Time, transfers *quorum.T
 	}
 
 	t.resolveUntrackedKeys(coverage)
-	maps.DeleteFunc(t.drainCandidates, func(id uint64, lastDivergentAt time.Time) bool {
+	maps.DeleteFunc(t.drainCandidates, func(id quorum.MemberID, lastDivergentAt time.Time) bool {
 		return lastDivergentAt.Before(t.scannedWithoutDisputeSince(coverage, id))
 	})
 	t.verifyRepair(coverage)
@@ -59,14 +59,14 @@ func (t *Tracker) majorityScanSuffices() bool { return t.isOpen && !t.mustScanAl
 // compared on an independent majority, or zero if there is none. It requires
 // all members instead if no incident is open, or if it is unknown which members
 // diverged. It must be called without holding t.mu.
-func (t *Tracker) majorityScannedSince(since map[uint64]time.Time, transfers *quorum.TransferHistory) time.Time {
+func (t *Tracker) majorityScannedSince(since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory) time.Time {
 	t.mu.Lock()
 	ids := memberIDs(t.members)
 	majoritySuffices := t.majorityScanSuffices()
 	t.mu.Unlock()
 
 	// Add members, most recently scanned first, until there are enough.
-	slices.SortFunc(ids, func(a, b uint64) int { return since[b].Compare(since[a]) })
+	slices.SortFunc(ids, func(a, b quorum.MemberID) int { return since[b].Compare(since[a]) })
 	for i, id := range ids {
 		if i == len(ids)-1 || majoritySuffices && t.isIndependentMajority(ids[:i+1], transfers) {
 			return since[id]
@@ -78,7 +78,7 @@ func (t *Tracker) majorityScannedSince(since map[uint64]time.Time, transfers *qu
 // scannedSince returns the time since which all keys have been compared on a
 // majority and on the given members. It returns zero if there is no such time,
 // or if the scan began on a previous cluster.
-func (t *Tracker) scannedSince(coverage scanCoverage, members ...uint64) time.Time {
+func (t *Tracker) scannedSince(coverage scanCoverage, members ...quorum.MemberID) time.Time {
 	since := coverage.onMajority
 	for _, id := range members {
 		since = earlier(since, coverage.byMember[id])
@@ -93,7 +93,7 @@ func (t *Tracker) scannedSince(coverage scanCoverage, members ...uint64) time.Ti
 // zero if the member was part of an unattributed key divergence during the
 // scan. If only two members respond, the scan still compares them, but their
 // differences do not appear in either member's counts.
-func (t *Tracker) scannedWithoutDisputeSince(coverage scanCoverage, memberID uint64) time.Time {
+func (t *Tracker) scannedWithoutDisputeSince(coverage scanCoverage, memberID quorum.MemberID) time.Time {
 	if since := t.scannedSince(coverage, memberID); t.lastDisputedAt[memberID].Before(since) {
 		return since
 	}
@@ -111,7 +111,7 @@ func (t *Tracker) resolveUntrackedKeys(coverage scanCoverage) {
 		if key.memberID == unattributed {
 			// The scan must cover every member that was part of an
 			// unattributed key divergence.
-			neverDisputed := func(id uint64) bool { return t.lastDisputedAt[id].IsZero() }
+			neverDisputed := func(id quorum.MemberID) bool { return t.lastDisputedAt[id].IsZero() }
 			since = t.scannedSince(coverage, slices.DeleteFunc(t.membersToScan(), neverDisputed)...)
 		}
 		if since.IsZero() {
@@ -188,8 +188,8 @@ func (t *Tracker) requireScanIfUnattributed(d *divergence) {
 
 // membersToScan returns the members in t.mustScan that are still part of the
 // cluster.
-func (t *Tracker) membersToScan() []uint64 {
-	return slices.DeleteFunc(memberIDs(t.members), func(id uint64) bool { return !t.mustScan[id] })
+func (t *Tracker) membersToScan() []quorum.MemberID {
+	return slices.DeleteFunc(memberIDs(t.members), func(id quorum.MemberID) bool { return !t.mustScan[id] })
 }
 
 // propagationEndedBefore reports whether every revision gap and lease

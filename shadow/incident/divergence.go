@@ -48,7 +48,7 @@ type divergence struct {
 
 	// disputedPairs lists the pairs of members that are confirmed to differ
 	// while no majority has shown which of the two is in the minority.
-	disputedPairs [][2]uint64
+	disputedPairs [][2]quorum.MemberID
 }
 
 // A subject identifies what members disagree on.
@@ -94,8 +94,8 @@ func (d *divergence) splitByContent() (byContent *divergence, byRevision []*dive
 }
 
 // members returns the IDs of the members of all groups.
-func (d *divergence) members() []uint64 {
-	var ids []uint64
+func (d *divergence) members() []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, g := range d.groups {
 		ids = append(ids, g.Members...)
 	}
@@ -104,13 +104,13 @@ func (d *divergence) members() []uint64 {
 
 // differingPairs returns all pairs of members that are in different groups,
 // with the lower ID first.
-func (d *divergence) differingPairs() [][2]uint64 {
-	var pairs [][2]uint64
+func (d *divergence) differingPairs() [][2]quorum.MemberID {
+	var pairs [][2]quorum.MemberID
 	for i, g := range d.groups {
 		for _, other := range d.groups[:i] {
 			for _, a := range g.Members {
 				for _, b := range other.Members {
-					pairs = append(pairs, [2]uint64{min(a, b), max(a, b)})
+					pairs = append(pairs, [2]quorum.MemberID{min(a, b), max(a, b)})
 				}
 			}
 		}
@@ -122,7 +122,7 @@ func (d *divergence) differingPairs() [][2]uint64 {
 // subject, which must not have been merged with earlier results. A result
 // without a majority adds its pairs. A result with a majority settles each pair
 // of which either one member is in its minority or both members responded.
-func (d *divergence) updateDisputedPairs(result *divergence, voterIDs []uint64) {
+func (d *divergence) updateDisputedPairs(result *divergence, voterIDs []quorum.MemberID) {
 	majority := result.majority(voterIDs)
 	if majority == nil {
 		for _, pair := range result.differingPairs() {
@@ -135,7 +135,7 @@ func (d *divergence) updateDisputedPairs(result *divergence, voterIDs []uint64) 
 
 	responders := result.members()
 	minority := without(responders, majority.Members)
-	d.disputedPairs = slices.DeleteFunc(d.disputedPairs, func(pair [2]uint64) bool {
+	d.disputedPairs = slices.DeleteFunc(d.disputedPairs, func(pair [2]quorum.MemberID) bool {
 		return slices.Contains(minority, pair[0]) || slices.Contains(minority, pair[1]) ||
 			containsAll(responders, pair[:])
 	})
@@ -143,7 +143,7 @@ func (d *divergence) updateDisputedPairs(result *divergence, voterIDs []uint64) 
 
 // attribute counts the votes for the groups of d, using what was known about
 // the voters and about snapshot transfers when d was last confirmed.
-func (d *divergence) attribute(voterIDs []uint64) verify.Attribution {
+func (d *divergence) attribute(voterIDs []quorum.MemberID) verify.Attribution {
 	return verify.Attribute(verify.Divergence{Groups: d.groups}, verify.QuorumConfig{
 		Config:           quorum.Config{VoterIDs: voterIDs, Transfers: d.transfers.Transfers},
 		VotersUnknown:    d.votersUnknown,
@@ -154,7 +154,7 @@ func (d *divergence) attribute(voterIDs []uint64) verify.Attribution {
 
 // majority returns the element of d.groups that has a majority of the votes, or
 // nil if there is none or it cannot be determined.
-func (d *divergence) majority(voterIDs []uint64) *verify.Group {
+func (d *divergence) majority(voterIDs []quorum.MemberID) *verify.Group {
 	if i, ok := d.attribute(voterIDs).MajorityIndex(); ok {
 		return &d.groups[i]
 	}
@@ -165,7 +165,7 @@ func (d *divergence) majority(voterIDs []uint64) *verify.Group {
 // category and the amount that the divergence adds to that member's counts. If
 // there is no majority, it calls visit once with the ID unattributed. It does
 // nothing if fewer than two groups remain.
-func (d *divergence) forEachMinority(voterIDs []uint64, visit func(memberID uint64, c Category, amount int64)) {
+func (d *divergence) forEachMinority(voterIDs []quorum.MemberID, visit func(memberID quorum.MemberID, c Category, amount int64)) {
 	if len(d.groups) < 2 {
 		return
 	}
@@ -230,7 +230,7 @@ func (d *divergence) category(keyCategory Category) Category {
 // docs/design/guarantees.md). A member enters the minority only if a majority
 // disagreed with it within one comparison, and stays there until a later result
 // shows otherwise.
-func (d *divergence) mergePrevious(previous *divergence, voterIDs []uint64) {
+func (d *divergence) mergePrevious(previous *divergence, voterIDs []quorum.MemberID) {
 	oldMajority, newMajority := previous.majority(voterIDs), d.majority(voterIDs)
 	if newMajority == nil && oldMajority != nil {
 		newMajority = d.successorOfMajority(previous, oldMajority)
@@ -256,7 +256,7 @@ func (d *divergence) mergePrevious(previous *divergence, voterIDs []uint64) {
 			// Give each absent member its own group, because together they
 			// could be mistaken for a majority.
 			for _, id := range absent {
-				old.Members = []uint64{id}
+				old.Members = []quorum.MemberID{id}
 				carriedOver = append(carriedOver, old)
 			}
 		case oldMajority == nil || oldMajority == &previous.groups[i]:
@@ -291,7 +291,7 @@ func (d *divergence) successorOfMajority(previous *divergence, oldMajority *veri
 // isLessInformativeThan reports whether d is a revision gap between just two
 // members, without a majority, while existing has a majority and does not place
 // both members in the same group.
-func (d *divergence) isLessInformativeThan(existing *divergence, voterIDs []uint64) bool {
+func (d *divergence) isLessInformativeThan(existing *divergence, voterIDs []quorum.MemberID) bool {
 	if d.rule != verify.RuleRevision || len(d.members()) > 2 {
 		return false
 	}
@@ -308,7 +308,7 @@ func (d *divergence) isLessInformativeThan(existing *divergence, voterIDs []uint
 // which the members now agree. A client must have rewritten the key if its mod
 // revision is higher than any group's, and must have deleted it if the majority
 // had it and it is now gone.
-func (d *divergence) resolutionCause(current []kvcheck.KV, voterIDs []uint64) causeKind {
+func (d *divergence) resolutionCause(current []kvcheck.KV, voterIDs []quorum.MemberID) causeKind {
 	i, present := slices.BinarySearchFunc(current, d.name, func(kv kvcheck.KV, name string) int {
 		return cmp.Compare(string(kv.Key), name)
 	})

@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
@@ -65,7 +66,7 @@ type Event struct {
 // empty, it holds the counts of divergences that have no majority. Summaries
 // are compared with == to decide whether a new event is needed.
 type MemberSummary struct {
-	memberID uint64
+	memberID quorum.MemberID
 	Name     string `json:"name"`
 	ID       string `json:"id"`
 	Counts
@@ -267,7 +268,7 @@ func (t *Tracker) describeKey(d *divergence, maxKeyLen int) DivergentKey {
 	key.Key, key.KeyBase64 = escapeForDisplay(t.cfg.RedactKey(d.name, d.createRevision), maxKeyLen)
 
 	mostSevere := numCategories
-	d.forEachMinority(t.voterIDs, func(memberID uint64, c Category, _ int64) {
+	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, c Category, _ int64) {
 		if c < mostSevere {
 			mostSevere = c
 			key.Category = c.String()

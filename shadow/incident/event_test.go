@@ -15,6 +15,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -147,8 +148,8 @@ func TestEveryRule_HasOwnCounter(t *testing.T) {
 		voters := []Member{{ID: 1, IsVoter: true}, {ID: 2, IsVoter: true}, {ID: 3, IsVoter: true}}
 		tracker.SetMembers(1, voters, true, true, now)
 		tracker.RecordDivergence(verify.Divergence{Rule: info.Rule, Groups: []verify.Group{
-			{Members: []uint64{1}},
-			{Members: []uint64{2, 3}},
+			{Members: []quorum.MemberID{1}},
+			{Members: []quorum.MemberID{2, 3}},
 		}}, noTransfers, now)
 
 		event := tracker.Status(now)
@@ -187,7 +188,7 @@ func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
 		var members []Member
 		for i := range rapid.IntRange(2, 15).Draw(t, "members") {
 			members = append(members, Member{
-				ID:      1<<63 + uint64(i),
+				ID:      1<<63 + quorum.MemberID(i),
 				Name:    anyText.Draw(t, "name"),
 				URL:     "http://" + anyText.Draw(t, "url"),
 				IsVoter: true,
@@ -222,7 +223,7 @@ func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
 			validateDueEvents()
 		}
 
-		firstMember := verify.Group{Members: []uint64{members[0].ID}, State: verify.State{Revision: 1}}
+		firstMember := verify.Group{Members: []quorum.MemberID{members[0].ID}, State: verify.State{Revision: 1}}
 		otherMembers := verify.Group{State: verify.State{Revision: 2}}
 		for _, m := range members[1:] {
 			otherMembers.Members = append(otherMembers.Members, m.ID)

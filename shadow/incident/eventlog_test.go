@@ -79,7 +79,7 @@ func (p *persistentTracker) recordFullScan(presentOnMember1 bool) {
 	result.Range, result.Responses = r, responses
 
 	p.RecordResult(result, &quorum.TransferHistory{}, time.Now(), time.Now())
-	p.RecordCoverage(map[uint64]time.Time{1: start, 2: start, 3: start}, &quorum.TransferHistory{})
+	p.RecordCoverage(map[quorum.MemberID]time.Time{1: start, 2: start, 3: start}, &quorum.TransferHistory{})
 }
 
 // An incident that spans several restarts of Parallax is opened only once, and

@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // lifecycle records whether an incident is open and what has been reported
@@ -342,7 +344,7 @@ func (t *Tracker) abandonRestoredIncident(event Event, now time.Time) {
 func (t *Tracker) restoreCounts(members []MemberSummary, now time.Time) {
 	for i := range members {
 		m := &members[i]
-		m.memberID = parseID(m.ID)
+		m.memberID = quorum.MemberID(parseID(m.ID))
 		if m.memberID == unattributed {
 			t.mustScanAll = true
 		} else {

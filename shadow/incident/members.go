@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -88,7 +89,7 @@ func (t *Tracker) applyMemberList(members []Member, at time.Time) {
 // cause for the closing event.
 func (t *Tracker) pruneRemovedMembers() {
 	currentIDs := memberIDs(t.members)
-	isRemoved := func(id uint64) bool { return !slices.Contains(currentIDs, id) }
+	isRemoved := func(id quorum.MemberID) bool { return !slices.Contains(currentIDs, id) }
 
 	for _, reported := range t.lastEvent.Members {
 		if reported.memberID == unattributed || !isRemoved(reported.memberID) {
@@ -114,10 +115,10 @@ func (t *Tracker) pruneRemovedMembers() {
 	maps.DeleteFunc(t.untracked, func(key countKey, _ *untrackedCount) bool {
 		return key.memberID != unattributed && isRemoved(key.memberID)
 	})
-	maps.DeleteFunc(t.drainCandidates, func(id uint64, _ time.Time) bool { return isRemoved(id) })
-	maps.DeleteFunc(t.revisions, func(id uint64, _ revisionSample) bool { return isRemoved(id) })
-	maps.DeleteFunc(t.lastDisputedAt, func(id uint64, _ time.Time) bool { return isRemoved(id) })
-	maps.DeleteFunc(t.reconnectedAt, func(id uint64, _ time.Time) bool { return isRemoved(id) })
+	maps.DeleteFunc(t.drainCandidates, func(id quorum.MemberID, _ time.Time) bool { return isRemoved(id) })
+	maps.DeleteFunc(t.revisions, func(id quorum.MemberID, _ revisionSample) bool { return isRemoved(id) })
+	maps.DeleteFunc(t.lastDisputedAt, func(id quorum.MemberID, _ time.Time) bool { return isRemoved(id) })
+	maps.DeleteFunc(t.reconnectedAt, func(id quorum.MemberID, _ time.Time) bool { return isRemoved(id) })
 }
 
 // dropRemovedMembers removes from the groups of d all members that are not in
@@ -134,8 +135,8 @@ func (t *Tracker) dropRemovedMembers(d *divergence) (stillDiverges bool) {
 	return len(d.groups) > 1
 }
 
-func memberIDs(members []Member) []uint64 {
-	ids := make([]uint64, len(members))
+func memberIDs(members []Member) []quorum.MemberID {
+	ids := make([]quorum.MemberID, len(members))
 	for i, m := range members {
 		ids[i] = m.ID
 	}
@@ -145,7 +146,7 @@ func memberIDs(members []Member) []uint64 {
 // lookupMember returns the member with the given ID. If the member list does
 // not have it, as happens right after a restart of Parallax, the name is taken
 // from the last event.
-func (t *Tracker) lookupMember(id uint64) Member {
+func (t *Tracker) lookupMember(id quorum.MemberID) Member {
 	if i := slices.IndexFunc(t.members, func(m Member) bool { return m.ID == id }); i >= 0 {
 		return t.members[i]
 	}
@@ -159,5 +160,5 @@ func (t *Tracker) lookupMember(id uint64) Member {
 
 // displayName returns the member's escaped name, or its ID if it has no name.
 func (m Member) displayName() string {
-	return cmp.Or(escapeName(m.Name), formatID(m.ID))
+	return cmp.Or(escapeName(m.Name), m.ID.String())
 }

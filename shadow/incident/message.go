@@ -11,6 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -155,7 +156,7 @@ func (t *Tracker) describeMember(m MemberSummary) string {
 
 // describeCount returns the phrase of a message that describes one nonzero
 // count of a member.
-func (t *Tracker) describeCount(memberID uint64, c Category, count int64) string {
+func (t *Tracker) describeCount(memberID quorum.MemberID, c Category, count int64) string {
 	format := categoryInfo[c].MemberFormat
 	if memberID == unattributed {
 		format = categoryInfo[c].NoMajorityFormat
@@ -179,7 +180,7 @@ func (t *Tracker) describeCount(memberID uint64, c Category, count int64) string
 // formatExampleKey returns the first key behind a member's count in
 // parentheses, or "" if no such key is tracked. A key name helps an operator
 // more than the count alone.
-func (t *Tracker) formatExampleKey(memberID uint64, c Category, count int64) string {
+func (t *Tracker) formatExampleKey(memberID quorum.MemberID, c Category, count int64) string {
 	d := t.firstTrackedKey(memberID, c)
 	if d == nil {
 		return ""
@@ -193,13 +194,13 @@ func (t *Tracker) formatExampleKey(memberID uint64, c Category, count int64) str
 
 // firstTrackedKey returns the first tracked key that contributes to the
 // member's count for the category, or nil if there is none.
-func (t *Tracker) firstTrackedKey(memberID uint64, category Category) *divergence {
+func (t *Tracker) firstTrackedKey(memberID quorum.MemberID, category Category) *divergence {
 	if category >= RevisionOnlyKeys {
 		return nil
 	}
 	for _, d := range t.trackedKeys() {
 		contributes := false
-		d.forEachMinority(t.voterIDs, func(id uint64, c Category, _ int64) {
+		d.forEachMinority(t.voterIDs, func(id quorum.MemberID, c Category, _ int64) {
 			contributes = contributes || id == memberID && c == category
 		})
 		if contributes {

@@ -82,8 +82,8 @@ type scenario struct {
 
 	// These fields are returned by transfersIf.
 	transfers          []quorum.SnapshotTransfer
-	metricsPending     []uint64 // members whose snapshot counters have not been read yet
-	metricsUnavailable []uint64 // members whose snapshot counters cannot be read
+	metricsPending     []quorum.MemberID // members whose snapshot counters have not been read yet
+	metricsUnavailable []quorum.MemberID // members whose snapshot counters cannot be read
 }
 
 func newScenario() *scenario {
@@ -126,11 +126,11 @@ func (s *scenario) RecordDivergence(d verify.Divergence, at time.Time) {
 	s.Tracker.RecordDivergence(d, *s.transfersIf(true), at)
 }
 
-func (s *scenario) RecordMatch(rule verify.Rule, name string, members []uint64, at time.Time) {
+func (s *scenario) RecordMatch(rule verify.Rule, name string, members []quorum.MemberID, at time.Time) {
 	s.Tracker.RecordMatch(rule, name, members, s.transfersIf(s.MatchNeedsTransfers(rule, name, members)), at)
 }
 
-func (s *scenario) RecordCoverage(since map[uint64]time.Time) {
+func (s *scenario) RecordCoverage(since map[quorum.MemberID]time.Time) {
 	s.Tracker.RecordCoverage(since, s.transfersIf(s.CoverageNeedsTransfers()))
 }
 
@@ -169,8 +169,8 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 
 // coverageSince returns an argument for RecordCoverage which states that all
 // keys of the members have been compared since the given time.
-func coverageSince(since time.Time, members ...uint64) map[uint64]time.Time {
-	coverage := map[uint64]time.Time{}
+func coverageSince(since time.Time, members ...quorum.MemberID) map[quorum.MemberID]time.Time {
+	coverage := map[quorum.MemberID]time.Time{}
 	for _, id := range members {
 		coverage[id] = since
 	}
@@ -178,8 +178,8 @@ func coverageSince(since time.Time, members ...uint64) map[uint64]time.Time {
 }
 
 // parseMemberName returns the ID of a member with a name such as "m1".
-func parseMemberName(name string) uint64 {
-	return uint64(name[1] - '0')
+func parseMemberName(name string) quorum.MemberID {
+	return quorum.MemberID(name[1] - '0')
 }
 
 // commandArgs holds the arguments that several scenario commands share.
@@ -187,7 +187,7 @@ type commandArgs struct {
 	key, name string
 	rule      verify.Rule
 	revision  int64
-	members   []uint64 // from the "of" argument
+	members   []quorum.MemberID // from the "of" argument
 }
 
 func parseCommandArgs(t *testing.T, d *datadriven.TestData) commandArgs {
@@ -304,7 +304,7 @@ func (s *scenario) recordResults(t *testing.T, d *datadriven.TestData, args comm
 }
 
 // setMemberList executes the "members" command.
-func (s *scenario) setMemberList(t *testing.T, d *datadriven.TestData, ids []uint64) {
+func (s *scenario) setMemberList(t *testing.T, d *datadriven.TestData, ids []quorum.MemberID) {
 	clusterID := int64(0xc1)
 	d.MaybeScanArgs(t, "cluster", &clusterID)
 
@@ -380,7 +380,7 @@ func compareResponses(r kvcheck.Range, responses []kvcheck.Response) kvcheck.Res
 
 // parseKeyResult returns the result of comparing a key on the groups that the
 // input lines describe, and on further members on which the key does not exist.
-func parseKeyResult(input, key string, revision int64, membersWithoutKey []uint64) kvcheck.Result {
+func parseKeyResult(input, key string, revision int64, membersWithoutKey []quorum.MemberID) kvcheck.Result {
 	r := kvcheck.Range{Key: []byte(key), Revision: revision}
 	var responses []kvcheck.Response
 	for line := range strings.Lines(input) {

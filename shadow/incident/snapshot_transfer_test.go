@@ -25,7 +25,7 @@ func newTransferTest(voters int) transferTest {
 
 func (s transferTest) setVoters(n int) {
 	var members []Member
-	for id := range uint64(n) {
+	for id := range quorum.MemberID(n) {
 		members = append(members, Member{ID: id + 1, Name: fmt.Sprint("m", id+1), IsVoter: true})
 	}
 	s.SetMembers(1, members, true, true, s.now)
@@ -37,13 +37,13 @@ func (s transferTest) tick() time.Time {
 	return s.now
 }
 
-func (s transferTest) sendSnapshot(from, to uint64) {
+func (s transferTest) sendSnapshot(from, to quorum.MemberID) {
 	s.transfers = append(s.transfers, quorum.SnapshotTransfer{From: from, To: to, ObservedAt: s.tick()})
 }
 
 // recordDivergentWrite records that each group of members has a different value
 // for a key that was just written.
-func (s transferTest) recordDivergentWrite(groups ...[]uint64) {
+func (s transferTest) recordDivergentWrite(groups ...[]quorum.MemberID) {
 	d := verify.Divergence{Key: []byte("/new"), Revision: 20}
 	for n, members := range groups {
 		kv := &kvcheck.KV{Value: []byte{byte(n)}, ModRevision: 20}
@@ -56,7 +56,7 @@ func (s transferTest) recordDivergentWrite(groups ...[]uint64) {
 // recordLostLease records that m3 has a lease that is missing on m1 and m2.
 func (s transferTest) recordLostLease() {
 	s.RecordDivergence(verify.Divergence{Rule: verify.RuleLease, Subject: "7", Groups: []verify.Group{
-		{Members: []uint64{1, 2}}, {Members: []uint64{3}, State: verify.State{HasLease: true}}}}, s.tick())
+		{Members: []quorum.MemberID{1, 2}}, {Members: []quorum.MemberID{3}, State: verify.State{HasLease: true}}}}, s.tick())
 }
 
 // recordCleanScan records a full scan that found all keys equal on m1 to m3.
@@ -66,7 +66,7 @@ func (s transferTest) recordCleanScan() {
 
 // blamedAndDrained returns the members that are reported as divergent, and
 // those that are drained.
-func (s transferTest) blamedAndDrained() (blamed, drained []uint64) {
+func (s transferTest) blamedAndDrained() (blamed, drained []quorum.MemberID) {
 	s.NextEvent(s.tick()) // opens the incident
 	for _, m := range s.Status(s.now).Members {
 		if m.memberID != unattributed {
@@ -81,16 +81,16 @@ func TestTracker_SnapshotTransferIsOneVote(t *testing.T) {
 		name   string
 		voters int
 		run    func(s transferTest)
-		want   []uint64
+		want   []quorum.MemberID
 	}{
 		{"key written after the transfer", 3, func(s transferTest) {
 			s.sendSnapshot(1, 2)
-			s.recordDivergentWrite([]uint64{1, 2}, []uint64{3})
+			s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3})
 		}, nil},
 		{"key written after a chain of transfers", 5, func(s transferTest) {
 			s.sendSnapshot(1, 2)
 			s.sendSnapshot(2, 3)
-			s.recordDivergentWrite([]uint64{1, 2, 3}, []uint64{4, 5})
+			s.recordDivergentWrite([]quorum.MemberID{1, 2, 3}, []quorum.MemberID{4, 5})
 		}, nil},
 		{"keys are equal before the leases were compared", 3, func(s transferTest) {
 			s.sendSnapshot(1, 2)
@@ -103,24 +103,24 @@ func TestTracker_SnapshotTransferIsOneVote(t *testing.T) {
 			s.SetUnconfirmed(true)
 			s.recordLostLease()
 			s.SetUnconfirmed(false)
-			s.recordDivergentWrite([]uint64{1, 2}, []uint64{3})
+			s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3})
 		}, nil},
 		{"all members were found equal after the transfer", 3, func(s transferTest) {
 			s.sendSnapshot(1, 2)
 			s.recordCleanScan()
 			s.SetUnconfirmed(false)
-			s.recordDivergentWrite([]uint64{1, 2}, []uint64{3})
-		}, []uint64{3}},
+			s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3})
+		}, []quorum.MemberID{3}},
 		{"all members were found equal only before the transfer", 3, func(s transferTest) {
 			s.recordCleanScan()
 			s.sendSnapshot(1, 2)
 			s.SetUnconfirmed(false)
-			s.recordDivergentWrite([]uint64{1, 2}, []uint64{3})
+			s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3})
 		}, nil},
 		{"the others are a majority without the receiver", 5, func(s transferTest) {
 			s.sendSnapshot(1, 2)
-			s.recordDivergentWrite([]uint64{1, 2, 3, 4}, []uint64{5})
-		}, []uint64{5}},
+			s.recordDivergentWrite([]quorum.MemberID{1, 2, 3, 4}, []quorum.MemberID{5})
+		}, []quorum.MemberID{5}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := newTransferTest(tt.voters)
@@ -137,8 +137,8 @@ func TestTracker_SnapshotTransferIsOneVote(t *testing.T) {
 // unattributed while the snapshot counters of its members have not been read.
 func TestTracker_FirstMemberListDoesNotSettleTransfers(t *testing.T) {
 	s := transferTest{newScenario()}
-	s.metricsPending = []uint64{1, 2}
-	s.recordDivergentWrite([]uint64{1, 2}, []uint64{3})
+	s.metricsPending = []quorum.MemberID{1, 2}
+	s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3})
 	s.setVoters(3)
 	if blamed, drained := s.blamedAndDrained(); len(blamed)+len(drained) > 0 {
 		t.Errorf("blamed %v and drained %v, want none", blamed, drained)
@@ -146,7 +146,7 @@ func TestTracker_FirstMemberListDoesNotSettleTransfers(t *testing.T) {
 }
 
 func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
-	diverge := func(s transferTest) { s.recordDivergentWrite([]uint64{1, 2}, []uint64{3}) }
+	diverge := func(s transferTest) { s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3}) }
 	restart := func(s transferTest) {
 		s.NextEvent(s.tick())
 		last := s.Status(s.now)
@@ -157,26 +157,26 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 	const noMajority, withCaveat, drained = "no majority", "reported with a caveat", "drained"
 	for _, tt := range []struct {
 		name        string
-		unavailable []uint64
+		unavailable []quorum.MemberID
 		run         func(s transferTest)
 		want        string
 	}{
-		{"all members", []uint64{1, 2, 3}, diverge, withCaveat},
-		{"one member of the majority", []uint64{1}, diverge, withCaveat},
-		{"only the minority", []uint64{3}, diverge, drained},
-		{"only revisions differ", []uint64{1, 2}, func(s transferTest) {
+		{"all members", []quorum.MemberID{1, 2, 3}, diverge, withCaveat},
+		{"one member of the majority", []quorum.MemberID{1}, diverge, withCaveat},
+		{"only the minority", []quorum.MemberID{3}, diverge, drained},
+		{"only revisions differ", []quorum.MemberID{1, 2}, func(s transferTest) {
 			d := verify.Divergence{Key: []byte("/k"), Groups: []verify.Group{
-				{Members: []uint64{1, 2}, State: verify.State{KV: &kvcheck.KV{ModRevision: 7}}},
-				{Members: []uint64{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 8}}}}}
+				{Members: []quorum.MemberID{1, 2}, State: verify.State{KV: &kvcheck.KV{ModRevision: 7}}},
+				{Members: []quorum.MemberID{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 8}}}}}
 			result := kvcheck.Result{Verdict: kvcheck.Divergent, Differences: []verify.Divergence{d}}
 			s.RecordResult(result, s.now, s.now)
 		}, withCaveat},
-		{"metrics return without a transfer", []uint64{1, 2}, func(s transferTest) {
+		{"metrics return without a transfer", []quorum.MemberID{1, 2}, func(s transferTest) {
 			diverge(s)
 			s.metricsUnavailable = nil
 			diverge(s)
 		}, drained},
-		{"metrics return with a transfer", []uint64{1, 2}, func(s transferTest) {
+		{"metrics return with a transfer", []quorum.MemberID{1, 2}, func(s transferTest) {
 			diverge(s)
 			s.metricsUnavailable = nil
 			s.sendSnapshot(1, 2)
@@ -184,10 +184,10 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 		}, noMajority},
 		{"metrics fail after the majority was verified", nil, func(s transferTest) {
 			diverge(s)
-			s.metricsUnavailable = []uint64{1, 2}
+			s.metricsUnavailable = []quorum.MemberID{1, 2}
 			diverge(s)
 		}, drained},
-		{"restart after a report with the caveat", []uint64{1, 2}, func(s transferTest) {
+		{"restart after a report with the caveat", []quorum.MemberID{1, 2}, func(s transferTest) {
 			diverge(s)
 			restart(s)
 		}, withCaveat},
@@ -202,8 +202,8 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 			tt.run(s)
 			blamed, drainedIDs := s.blamedAndDrained()
 			caveat := s.Status(s.now).Members[0].MajorityUnverified
-			if slices.Equal(blamed, []uint64{3}) != (tt.want != noMajority) || caveat != (tt.want == withCaveat) ||
-				slices.Equal(drainedIDs, []uint64{3}) != (tt.want == drained) {
+			if slices.Equal(blamed, []quorum.MemberID{3}) != (tt.want != noMajority) || caveat != (tt.want == withCaveat) ||
+				slices.Equal(drainedIDs, []quorum.MemberID{3}) != (tt.want == drained) {
 				t.Errorf("blamed %v, caveat %v, drained %v; want: %s", blamed, caveat, drainedIDs, tt.want)
 			}
 		})
@@ -213,10 +213,10 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 // If m1 becomes equal to m2 while m3 is down, it may have been repaired. It may
 // also have sent its damage to m2.
 func TestTracker_UnverifiedMajorityResolvesNothing(t *testing.T) {
-	for _, unavailable := range [][]uint64{nil, {1, 2}} {
+	for _, unavailable := range [][]quorum.MemberID{nil, {1, 2}} {
 		s := newTransferTest(3)
 		s.metricsUnavailable = unavailable
-		s.recordDivergentWrite([]uint64{2, 3}, []uint64{1})
+		s.recordDivergentWrite([]quorum.MemberID{2, 3}, []quorum.MemberID{1})
 		at := s.tick()
 		s.RecordResult(kvcheck.Result{
 			Verdict:   kvcheck.Consistent,
@@ -240,7 +240,7 @@ func TestTracker_NilTransfersAreUnknown(t *testing.T) {
 	}
 
 	s = newTransferTest(3)
-	s.recordDivergentWrite([]uint64{2, 3}, []uint64{1})
+	s.recordDivergentWrite([]quorum.MemberID{2, 3}, []quorum.MemberID{1})
 	at = s.tick()
 	s.Tracker.RecordResult(kvcheck.Result{
 		Verdict:   kvcheck.Consistent,

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A timelineEntry is a [TimelineEntry] together with what it records. Decisions
@@ -46,7 +48,7 @@ const maxTimelineEntries = 5
 
 // RecordReconnect records when a member reconnected. If the member is later
 // found to diverge, the timeline includes that time as a possible cause.
-func (t *Tracker) RecordReconnect(memberID uint64, at time.Time) {
+func (t *Tracker) RecordReconnect(memberID quorum.MemberID, at time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.reconnectedAt[memberID] = at
@@ -115,10 +117,10 @@ func (t *Tracker) updateTimeline(members []MemberSummary, now time.Time) {
 // firstDivergedAt returns when the oldest tracked divergence of a member was
 // found, or now if it has none. That may be long before enough members
 // responded to attribute the divergence to it.
-func (t *Tracker) firstDivergedAt(memberID uint64, now time.Time) time.Time {
+func (t *Tracker) firstDivergedAt(memberID quorum.MemberID, now time.Time) time.Time {
 	first := now
 	for _, d := range t.tracked {
-		d.forEachMinority(t.voterIDs, func(id uint64, _ Category, _ int64) {
+		d.forEachMinority(t.voterIDs, func(id quorum.MemberID, _ Category, _ int64) {
 			if id == memberID && d.firstFoundAt.Before(first) {
 				first = d.firstFoundAt
 			}

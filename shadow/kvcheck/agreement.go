@@ -3,6 +3,7 @@ package kvcheck
 import (
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -26,8 +27,8 @@ func (r Result) Agreement() Agreement {
 }
 
 // Members returns the IDs of the members that responded.
-func (a Agreement) Members() []uint64 {
-	ids := make([]uint64, len(a.responses))
+func (a Agreement) Members() []quorum.MemberID {
+	ids := make([]quorum.MemberID, len(a.responses))
 	for i, resp := range a.responses {
 		ids[i] = resp.MemberID
 	}

@@ -3,6 +3,8 @@ package kvcheck
 import (
 	"slices"
 	"testing"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // In a divergent result, the keys on which all members agree count as equal.
@@ -58,7 +60,7 @@ func TestAgreement_OmitsMembersThatDidNotRespond(t *testing.T) {
 	}
 
 	agreement := res.Agreement()
-	if got, want := agreement.Members(), []uint64{2, 3}; !slices.Equal(got, want) {
+	if got, want := agreement.Members(), []quorum.MemberID{2, 3}; !slices.Equal(got, want) {
 		t.Errorf("Members() = %v, want %v", got, want)
 	}
 	if !agreement.KeyEqual(r.Key) {

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
@@ -54,7 +55,7 @@ type Checker struct {
 
 	mu sync.Mutex
 	// throttles holds each member's rate limiters and backoff, by member ID.
-	throttles map[uint64]*throttle
+	throttles map[quorum.MemberID]*throttle
 	// numConfirming is the number of comparisons that are in their second round
 	// of reads.
 	numConfirming int
@@ -65,10 +66,10 @@ type Checker struct {
 // Metrics counts the requests of a [Checker].
 type Metrics interface {
 	// ObserveRequest is called with the outcome of every RPC that was sent.
-	ObserveRequest(memberID uint64, status ReadStatus)
+	ObserveRequest(memberID quorum.MemberID, status ReadStatus)
 	// ObserveResponse is called with the size of every response to a Range
 	// request.
-	ObserveResponse(memberID uint64, bytes int)
+	ObserveResponse(memberID quorum.MemberID, bytes int)
 }
 
 // A Sink learns of a mismatch before the comparison that found it has ended.
@@ -78,7 +79,7 @@ type Sink interface {
 	// mismatch is unconfirmed, and other members may not have been read yet. It
 	// can be called several times for one comparison, and is not called by
 	// CompareAtIndex. It must not block.
-	RecordMismatch(key []byte, revision int64, memberIDs []uint64, at time.Time)
+	RecordMismatch(key []byte, revision int64, memberIDs []quorum.MemberID, at time.Time)
 }
 
 // NewChecker returns a Checker with the given per-member rate limit and
@@ -134,14 +135,14 @@ func (c *Checker) WaitForConfirmations(ctx context.Context) {
 
 // throttleFor returns the member's throttle, creating it if necessary, and
 // applies the current rate limit to it.
-func (c *Checker) throttleFor(memberID uint64) *throttle {
+func (c *Checker) throttleFor(memberID quorum.MemberID) *throttle {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.throttles[memberID]
 	if t == nil {
 		t = &throttle{readLimiter: rate.NewLimiter(0, 1), byteLimiter: rate.NewLimiter(0, 1)}
 		if c.throttles == nil {
-			c.throttles = map[uint64]*throttle{}
+			c.throttles = map[quorum.MemberID]*throttle{}
 		}
 		c.throttles[memberID] = t
 	}
@@ -176,7 +177,7 @@ type rangeRequest struct {
 	previous []Response
 	// awaited lists the IDs of the members that must have applied the revision
 	// before a verdict is reached. See [Checker.CompareAwaiting].
-	awaited []uint64
+	awaited []quorum.MemberID
 }
 
 // readMembers reads a range from one member after another, and returns the
@@ -229,7 +230,7 @@ func (c *Checker) notifyIfMismatched(r Range, first, latest Response) {
 	pair := []Response{first, latest}
 	truncateToShortest(r, pair)
 	if keys := differingKeys(SuccessfulResponses(pair)); len(keys) > 0 {
-		c.Sink.RecordMismatch(keys[0], r.Revision, []uint64{first.MemberID, latest.MemberID}, time.Now())
+		c.Sink.RecordMismatch(keys[0], r.Revision, []quorum.MemberID{first.MemberID, latest.MemberID}, time.Now())
 	}
 }
 

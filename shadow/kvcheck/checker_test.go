@@ -99,10 +99,10 @@ func TestChecker_ChargesOversizedResponseToRateLimit(t *testing.T) {
 	for _, m := range members {
 		resp := checker.ReadPage(t.Context(), m, Range{Key: []byte("a"), Revision: 7}, Options{})
 		if resp.Status != ResourceExhausted {
-			t.Errorf("member %x: status = %s, want %s", resp.MemberID, resp.Status.Reason(), ResourceExhausted.Reason())
+			t.Errorf("member %s: status = %s, want %s", resp.MemberID, resp.Status.Reason(), ResourceExhausted.Reason())
 		}
 		if tokens := checker.throttleFor(resp.MemberID).byteLimiter.Tokens(); tokens > maxTokens {
-			t.Errorf("member %x: byte limiter has %v tokens, want at most %v", resp.MemberID, tokens, maxTokens)
+			t.Errorf("member %s: byte limiter has %v tokens, want at most %v", resp.MemberID, tokens, maxTokens)
 		}
 	}
 }

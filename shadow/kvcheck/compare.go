@@ -40,6 +40,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -122,14 +123,14 @@ func (c *Checker) Compare(ctx context.Context, members []*cluster.Member, r Rang
 // lagging. The caller then retries, passing that result's Responses as
 // previous. Only the lagging members repeat the first round.
 func (c *Checker) CompareAwaiting(ctx context.Context, members []*cluster.Member, r Range, opts Options,
-	previous []Response, awaited []uint64) Result {
+	previous []Response, awaited []quorum.MemberID) Result {
 	return c.compare(ctx, members, rangeRequest{Range: r, Options: opts, previous: previous, awaited: awaited})
 }
 
 // LaggingMembers returns the IDs from memberIDs of the members that responded
 // that they have not applied the requested revision yet.
-func LaggingMembers(responses []Response, memberIDs []uint64) []uint64 {
-	return slices.DeleteFunc(slices.Clone(memberIDs), func(id uint64) bool {
+func LaggingMembers(responses []Response, memberIDs []quorum.MemberID) []quorum.MemberID {
+	return slices.DeleteFunc(slices.Clone(memberIDs), func(id quorum.MemberID) bool {
 		resp, _ := findResponse(responses, id)
 		return resp.Status != FutureRevision
 	})

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -157,9 +158,9 @@ func TestCompare_ReadsMembersInOrderOfID(t *testing.T) {
 }
 
 // sinkFunc adapts a function to the Sink interface.
-type sinkFunc func(key []byte, revision int64, memberIDs []uint64)
+type sinkFunc func(key []byte, revision int64, memberIDs []quorum.MemberID)
 
-func (f sinkFunc) RecordMismatch(key []byte, revision int64, memberIDs []uint64, _ time.Time) {
+func (f sinkFunc) RecordMismatch(key []byte, revision int64, memberIDs []quorum.MemberID, _ time.Time) {
 	f(key, revision, memberIDs)
 }
 
@@ -167,10 +168,10 @@ func TestCompare_ReportsMismatchBeforeAllMembersRespond(t *testing.T) {
 	f := newCompareFixture(t)
 	notified := make(chan struct{})
 	var once sync.Once
-	f.Sink = sinkFunc(func(key []byte, revision int64, memberIDs []uint64) {
+	f.Sink = sinkFunc(func(key []byte, revision int64, memberIDs []quorum.MemberID) {
 		slices.Sort(memberIDs)
 		once.Do(func() {
-			wantIDs := []uint64{f.members[0].ID, f.members[1].ID}
+			wantIDs := []quorum.MemberID{f.members[0].ID, f.members[1].ID}
 			if string(key) != "b" || revision != 7 || !slices.Equal(memberIDs, wantIDs) {
 				t.Errorf("got mismatch (%s, %d, %v), want (b, 7, %v)", key, revision, memberIDs, wantIDs)
 			}
@@ -276,19 +277,19 @@ func TestCompareAwaiting_RetriesOnlyLaggingMember(t *testing.T) {
 		return serveRecords(newRecord("a", "x", 3))(n, req)
 	})
 
-	pending := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, nil, []uint64{1, 2, 3})
+	pending := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, nil, []quorum.MemberID{1, 2, 3})
 	if pending.Reason != NotConfirmed || len(f.firstMemberRequests()) != 1 {
 		t.Fatalf("while awaiting member 3: got %+v, want an unconfirmed mismatch after one round", pending)
 	}
 
-	res := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []uint64{1, 2})
+	res := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2})
 	if res.Verdict != Divergent || len(res.Differences[0].Groups) != 2 {
 		t.Fatalf("without awaiting member 3: got %+v, want a divergence with two groups", res)
 	}
 
 	isLagging = false
 	numRequests := len(f.firstMemberRequests())
-	res = f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []uint64{1, 2, 3})
+	res = f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2, 3})
 	if res.Verdict != Divergent || len(res.Differences[0].Groups[0].Members) != 2 {
 		t.Fatalf("after member 3 caught up: got %+v, want a divergence with a majority of two", res)
 	}
@@ -379,12 +380,12 @@ func TestCompareAwaiting_ReusesUntruncatedResponses(t *testing.T) {
 	})
 
 	r := Range{Key: []byte("a"), End: []byte("z"), Revision: 7}
-	awaited := []uint64{1, 2, 3}
+	awaited := []quorum.MemberID{1, 2, 3}
 	res := f.CompareAwaiting(t.Context(), f.members, r, Options{Limit: 2}, nil, awaited)
 	isLagging = false
 	res = f.CompareAwaiting(t.Context(), f.members, res.Range, Options{Limit: 2}, res.Responses, awaited)
 	if res.Verdict != Divergent || len(res.Differences[0].Groups) != 2 ||
-		!slices.Equal(res.Differences[0].Groups[0].Members, []uint64{1, 3}) {
+		!slices.Equal(res.Differences[0].Groups[0].Members, []quorum.MemberID{1, 3}) {
 		t.Errorf("got %+v, want members 1 and 3 to diverge from member 2", res)
 	}
 }

@@ -32,7 +32,7 @@ const (
 type Interruption struct {
 	// Range is the entire range that was requested, regardless of any limit.
 	Range      Range
-	MemberID   uint64
+	MemberID   quorum.MemberID
 	MemberName string
 	// Repeated is true if an overlapping range had caused an interruption before.
 	// The range then stays quarantined until [Quarantine.ReleaseAll] is called.
@@ -48,7 +48,7 @@ func (in Interruption) Describe(formatRange func(key, end []byte) (from, to stri
 	if len(in.Range.End) == 0 {
 		keys = "the key " + from
 	}
-	name := cmp.Or(in.MemberName, cluster.FormatID(in.MemberID))
+	name := cmp.Or(in.MemberName, in.MemberID.String())
 	return fmt.Sprintf("the connection to %s broke while it was reading %s", name, keys)
 }
 
@@ -94,7 +94,7 @@ type quarantineEntry struct {
 // overlapping ranges on other members wait until it is released.
 type reservation struct {
 	keys     Range
-	memberID uint64
+	memberID quorum.MemberID
 	released chan struct{}
 }
 
@@ -131,7 +131,7 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 // reserve waits until all earlier reads of overlapping ranges on other members
 // have finished. The caller must record an interruption before it calls
 // release, so that the next reader sees it.
-func (q *Quarantine) reserve(ctx context.Context, memberID uint64, r Range) (release func(), err error) {
+func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID, r Range) (release func(), err error) {
 	own := &reservation{keys: r, memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
 	earlier := slices.Clone(q.reads)
@@ -183,7 +183,7 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, r Range) {
 
 	if q.logger != nil {
 		q.logger.Warn("quarantined a key range because the connection to a member broke while it was reading the range",
-			"member", m.Name, "member_id", cluster.FormatID(m.ID), "url", m.URL, "first_key", q.describeKey(r.Key),
+			"member", m.Name, "member_id", m.ID.String(), "url", m.URL, "first_key", q.describeKey(r.Key),
 			"revision", r.Revision, "repeated", entry.Repeated, "next", "parallax runbook member-lost")
 	}
 }
@@ -237,7 +237,7 @@ func assessClusterHealth(view *cluster.View) clusterHealth {
 	var health clusterHealth
 	voters := slices.DeleteFunc(slices.Clone(view.MemberList()), (*pb.Member).GetIsLearner)
 	for i, voter := range voters {
-		d := healthyFor(view.Member(voter.GetID()))
+		d := healthyFor(view.Member(quorum.MemberID(voter.GetID())))
 		if d > 0 {
 			health.healthyVoters++
 		}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
@@ -189,7 +190,7 @@ func TestQuarantine_RedactsKeyInLog(t *testing.T) {
 func TestQuarantine_ReserveExcludesOverlappingReadsOnOtherMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		q := NewOneShotQuarantine()
-		tryReserve := func(memberID uint64, r Range) bool {
+		tryReserve := func(memberID quorum.MemberID, r Range) bool {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			release, err := q.reserve(ctx, memberID, r)

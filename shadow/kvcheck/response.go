@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -98,7 +99,7 @@ func (s ReadStatus) Reason() Reason { return reasonByStatus[s] }
 
 // A Response is the outcome of reading a [Range] from one member.
 type Response struct {
-	MemberID uint64
+	MemberID quorum.MemberID
 	// Epoch identifies the connection that carried the response. It is 0 if
 	// there was no connection.
 	Epoch  uint64

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
@@ -122,7 +123,7 @@ func TestCompareResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
 	} {
 		var responses []Response
 		for i, keys := range [][]string{healthyKeys, tc.returnedKeys} {
-			resp := Response{MemberID: uint64(i + 1), Epoch: 1}
+			resp := Response{MemberID: quorum.MemberID(i + 1), Epoch: 1}
 			resp.KVs, resp.AmbiguousKeys = normalizeKVs(rangeAToD, KVsFromProto(recordsWithKeys(keys...)))
 			responses = append(responses, resp)
 		}
@@ -158,7 +159,7 @@ func FuzzCompareResponses(f *testing.F) {
 			if proto.Unmarshal(encoded, &body) != nil {
 				return // gRPC would reject this response.
 			}
-			resp := Response{MemberID: uint64(i + 1), Epoch: 1, Status: InvalidResponse}
+			resp := Response{MemberID: quorum.MemberID(i + 1), Epoch: 1, Status: InvalidResponse}
 			if isValidResponse(&body, r, limit) {
 				resp.Status = OK
 				resp.KVs, resp.AmbiguousKeys = normalizeKVs(r, KVsFromProto(body.GetKvs()))

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -128,7 +129,7 @@ func confirmedResponses(first, second []Response, key []byte) ([]Response, Reaso
 }
 
 // findResponse returns the given member's response, if there is one.
-func findResponse(responses []Response, memberID uint64) (Response, bool) {
+func findResponse(responses []Response, memberID quorum.MemberID) (Response, bool) {
 	for _, resp := range responses {
 		if resp.MemberID == memberID {
 			return resp, true
@@ -221,7 +222,7 @@ func groupByRecord(responses []Response, key []byte) (verify.Divergence, bool) {
 // addMember adds a member to the group whose record equals kv, creating that
 // group if necessary. It also adds to d.Fields the fields in which kv differs
 // from the records of the other groups.
-func addMember(d *verify.Divergence, memberID uint64, kv *KV) {
+func addMember(d *verify.Divergence, memberID quorum.MemberID, kv *KV) {
 	foundGroup := false
 	for i := range d.Groups {
 		fields := verify.DifferingFields(d.Groups[i].KV, kv)
@@ -232,7 +233,7 @@ func addMember(d *verify.Divergence, memberID uint64, kv *KV) {
 		}
 	}
 	if !foundGroup {
-		d.Groups = append(d.Groups, verify.Group{Members: []uint64{memberID}, State: verify.State{KV: kv}})
+		d.Groups = append(d.Groups, verify.Group{Members: []quorum.MemberID{memberID}, State: verify.State{KV: kv}})
 	}
 }
 

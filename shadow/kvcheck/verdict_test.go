@@ -47,7 +47,7 @@ type verdictScenario struct {
 	firstRound, secondRound []Response
 	// latestRound holds the responses at each member's own current revision.
 	latestRound []Response
-	voterIDs    []uint64
+	voterIDs    []quorum.MemberID
 }
 
 func parseScenario(t *testing.T, d *datadriven.TestData) verdictScenario {
@@ -63,7 +63,7 @@ func parseScenario(t *testing.T, d *datadriven.TestData) verdictScenario {
 	d.MaybeScanArgs(t, "voters", &voters)
 	for group := range strings.SplitSeq(voters, "|") {
 		for name := range strings.SplitSeq(group, ",") {
-			s.voterIDs = append(s.voterIDs, uint64(name[0]-'A'+1))
+			s.voterIDs = append(s.voterIDs, quorum.MemberID(name[0]-'A'+1))
 		}
 	}
 
@@ -85,13 +85,13 @@ func parseScenario(t *testing.T, d *datadriven.TestData) verdictScenario {
 }
 
 // parseMemberAndEpoch parses a word such as "A@1".
-func parseMemberAndEpoch(t *testing.T, word string) (memberID, epoch uint64) {
+func parseMemberAndEpoch(t *testing.T, word string) (memberID quorum.MemberID, epoch uint64) {
 	name, epochText, ok := strings.Cut(word, "@")
 	epoch, err := strconv.ParseUint(epochText, 10, 64)
 	if !ok || err != nil || len(name) != 1 {
 		t.Fatalf("got %q, want MEMBER@EPOCH", word)
 	}
-	return uint64(name[0] - 'A' + 1), epoch
+	return quorum.MemberID(name[0] - 'A' + 1), epoch
 }
 
 func parseResponse(t *testing.T, words []string) Response {
@@ -128,7 +128,7 @@ func parseKVs(t *testing.T, words []string) []KV {
 
 // formatResult returns the verdict and, for each divergent key, the groups of
 // members and the minority.
-func formatResult(res Result, voterIDs []uint64) string {
+func formatResult(res Result, voterIDs []quorum.MemberID) string {
 	var b strings.Builder
 	b.WriteString(res.Verdict.String())
 	if res.Reason != "" {
@@ -159,7 +159,7 @@ func formatKV(kv *KV) string {
 }
 
 // formatMemberIDs returns one letter for each member ID, such as "AB".
-func formatMemberIDs(ids []uint64) string {
+func formatMemberIDs(ids []quorum.MemberID) string {
 	var b strings.Builder
 	for _, id := range ids {
 		b.WriteByte(byte('A' + id - 1))

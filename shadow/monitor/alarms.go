@@ -5,13 +5,13 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // An alarm is an etcd alarm that is raised for a member.
 type alarm struct {
-	memberID  uint64
+	memberID  quorum.MemberID
 	alarmType string // "CORRUPT" or "NOSPACE"
 }
 
@@ -32,7 +32,7 @@ func parseAlarms(statusErrors []string) []alarm {
 		// The protobuf text format omits a member ID of zero.
 		id, err := strconv.ParseUint("0"+match[1], 10, 64)
 		if err == nil {
-			alarms = append(alarms, alarm{id, match[2]})
+			alarms = append(alarms, alarm{quorum.MemberID(id), match[2]})
 		}
 	}
 	return alarms
@@ -73,7 +73,7 @@ func (m *Monitor) reportAlarms() {
 		}
 		m.Metrics.setAlarm(a, true)
 		m.Logger.Warn("etcd has raised an alarm for a member: look into it with etcdctl alarm list",
-			"member", cluster.FormatID(a.memberID), "alarm", a.alarmType)
+			"member", a.memberID.String(), "alarm", a.alarmType)
 		if m.OnAlarm != nil {
 			m.OnAlarm(a.memberID, a.alarmType)
 		}
@@ -81,7 +81,7 @@ func (m *Monitor) reportAlarms() {
 	for a := range previous {
 		if !current[a] {
 			m.Metrics.setAlarm(a, false)
-			m.Logger.Info("an alarm of etcd is over", "member", cluster.FormatID(a.memberID), "alarm", a.alarmType)
+			m.Logger.Info("an alarm of etcd is over", "member", a.memberID.String(), "alarm", a.alarmType)
 		}
 	}
 }
@@ -89,12 +89,12 @@ func (m *Monitor) reportAlarms() {
 // Alarms returns the sorted types of the active etcd alarms, keyed by the ID of
 // the member for which they were raised. It may be called concurrently with
 // Run.
-func (m *Monitor) Alarms() map[uint64][]string {
+func (m *Monitor) Alarms() map[quorum.MemberID][]string {
 	m.init()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	byMember := map[uint64][]string{}
+	byMember := map[quorum.MemberID][]string{}
 	for a := range m.activeAlarms {
 		byMember[a.memberID] = append(byMember[a.memberID], a.alarmType)
 		slices.Sort(byMember[a.memberID])

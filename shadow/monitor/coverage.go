@@ -12,13 +12,14 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A ruleMemberKey is the map key for state that is kept per rule and member.
 type ruleMemberKey struct {
 	rule     verify.Rule
-	memberID uint64
+	memberID quorum.MemberID
 }
 
 // A ruleStatus records whether a check can query a member, and when it may try
@@ -126,7 +127,7 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 		}
 		if s.loggedError != permanentError {
 			fields := []any{
-				"rule", string(rule), "member", cluster.FormatID(member.ID), "url", member.URL,
+				"rule", string(rule), "member", member.ID.String(), "url", member.URL,
 				"reason", permanentError,
 			}
 			if cluster.IsAuthError(err) {
@@ -190,7 +191,7 @@ func describeTransientError(rule verify.Rule, err error) string {
 
 // syncRuleStatuses deletes the rule statuses of removed members, and marks
 // learners as covered only by the revision check. The caller must hold m.mu.
-func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id uint64) bool) {
+func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id quorum.MemberID) bool) {
 	for key := range m.ruleStatuses {
 		if isRemoved(key.memberID) {
 			m.Metrics.deleteMemberSeries(key.memberID)
@@ -238,7 +239,7 @@ func (m *Monitor) Coverage() []RuleCoverage {
 		s := m.ruleStatuses[key]
 		coverage = append(coverage, RuleCoverage{
 			Rule:        key.rule,
-			MemberID:    cluster.FormatID(key.memberID),
+			MemberID:    key.memberID.String(),
 			MemberName:  s.memberName,
 			SkipReason:  s.skipReason,
 			Unsupported: s.isUnsupported,

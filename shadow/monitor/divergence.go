@@ -3,18 +3,19 @@ package monitor
 import (
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A StatusSample holds the fields of one Status response that the checks use.
 type StatusSample struct {
-	MemberID     uint64
+	MemberID     quorum.MemberID
 	Epoch        uint64 // identifies the TCP connection on which the response arrived
 	Revision     int64
 	RaftIndex    uint64 // the member's commit index
 	AppliedIndex uint64
 	RaftTerm     uint64
-	LeaderID     uint64
+	LeaderID     quorum.MemberID
 	IsLearner    bool
 }
 
@@ -39,7 +40,7 @@ type groupList []verify.Group
 
 // add adds a member to the group with the given state, and creates that group
 // if necessary.
-func (l *groupList) add(memberID uint64, state verify.State) {
+func (l *groupList) add(memberID quorum.MemberID, state verify.State) {
 	i := slices.IndexFunc(*l, func(g verify.Group) bool { return g.State == state })
 	if i < 0 {
 		*l = append(*l, verify.Group{State: state})

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // FuzzStatus feeds arbitrary Status responses from two members to the revision
@@ -41,7 +42,7 @@ func FuzzStatus(f *testing.F) {
 		for _, sameOrder := range []bool{true, false} {
 			m := &Monitor{Sink: &fakeSink{}}
 			m.init()
-			record := func(memberID uint64, resp *pb.StatusResponse) {
+			record := func(memberID quorum.MemberID, resp *pb.StatusResponse) {
 				sample := newStatusSample(memberID, cluster.Response[*pb.StatusResponse]{Body: resp, Epoch: 1})
 				m.recordStatus(sample, nil, time.Now())
 			}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -32,7 +33,7 @@ import (
 // cluster they meet at the last entry. Under load, members are rarely sampled
 // at the same index, but the bounds also meet throughout any run of entries of
 // which all, or none, incremented the revision.
-type revisionHistory map[uint64]*memberHistory
+type revisionHistory map[quorum.MemberID]*memberHistory
 
 // A memberHistory holds a member's latest Status response, and the bounds on
 // its revision that were derived from recent responses.
@@ -117,7 +118,7 @@ func (h *memberHistory) revisionAt(index uint64) (revision int64, observedAt tim
 // the bounds that the members have shown since the given time. Every range of
 // indexes in which a member's revision is known starts and ends at such an
 // index, so no others need to be examined.
-func (h revisionHistory) candidateIndexes(memberIDs []uint64, since time.Time) []uint64 {
+func (h revisionHistory) candidateIndexes(memberIDs []quorum.MemberID, since time.Time) []uint64 {
 	var indexes []uint64
 	for _, id := range memberIDs {
 		if h[id] == nil {
@@ -137,12 +138,12 @@ func (h revisionHistory) candidateIndexes(memberIDs []uint64, since time.Time) [
 // members have been observed since the given time, and reports whether they
 // were equal there. observedAt is the older of the two observations. If there
 // is no such index, equal is false.
-func (h revisionHistory) equalAtCommonIndex(a, b uint64, since time.Time) (observedAt time.Time, equal bool) {
+func (h revisionHistory) equalAtCommonIndex(a, b quorum.MemberID, since time.Time) (observedAt time.Time, equal bool) {
 	if h[a] == nil || h[b] == nil {
 		return time.Time{}, false
 	}
 
-	for _, index := range h.candidateIndexes([]uint64{a, b}, since) {
+	for _, index := range h.candidateIndexes([]quorum.MemberID{a, b}, since) {
 		revisionA, observedAtA, exactA := h[a].revisionAt(index)
 		revisionB, observedAtB, exactB := h[b].revisionAt(index)
 		oldest := observedAtA
@@ -160,7 +161,7 @@ func (h revisionHistory) equalAtCommonIndex(a, b uint64, since time.Time) (obser
 // highest revision first. It uses the index at which the most members have been
 // observed since the given time, and the highest such index if there are
 // several. numMembers is the total size of the groups.
-func (h revisionHistory) groupByRevision(memberIDs []uint64, since time.Time) (groups []verify.Group, numMembers int) {
+func (h revisionHistory) groupByRevision(memberIDs []quorum.MemberID, since time.Time) (groups []verify.Group, numMembers int) {
 	memberIDs = slices.Sorted(slices.Values(memberIDs))
 	for _, index := range h.candidateIndexes(memberIDs, since) {
 		var groupsAtIndex []verify.Group

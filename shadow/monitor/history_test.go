@@ -5,12 +5,14 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 func TestRevisionHistory_EqualAtCommonIndex(t *testing.T) {
 	history := revisionHistory{}
 	now := time.Now()
-	record := func(memberID uint64, revision int64, applied, committed uint64, trusted bool) {
+	record := func(memberID quorum.MemberID, revision int64, applied, committed uint64, trusted bool) {
 		s := StatusSample{MemberID: memberID, Epoch: 1, Revision: revision, AppliedIndex: applied, RaftIndex: committed}
 		history.record(s, trusted, now)
 	}
@@ -113,10 +115,10 @@ func TestRevisionHistory_GroupByRevision(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			history := revisionHistory{}
 			for i, bounds := range tt.bounds {
-				history[uint64(i+1)] = &memberHistory{bounds: bounds}
+				history[quorum.MemberID(i+1)] = &memberHistory{bounds: bounds}
 			}
 
-			groups, _ := history.groupByRevision([]uint64{5, 4, 3, 2, 1}, now)
+			groups, _ := history.groupByRevision([]quorum.MemberID{5, 4, 3, 2, 1}, now)
 			var descriptions []string
 			for _, g := range groups {
 				descriptions = append(descriptions, fmt.Sprint(g.Revision, " ", g.Members))

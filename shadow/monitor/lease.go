@@ -13,6 +13,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -62,7 +63,7 @@ import (
 // The zero value is ready to use. A LeaseChecker is not safe for concurrent
 // use.
 type LeaseChecker struct {
-	latestSamples map[uint64]sequencedLeaseSample // by member ID
+	latestSamples map[quorum.MemberID]sequencedLeaseSample // by member ID
 	mismatches    map[leaseMismatch]*leaseEvidence
 	numSamples    uint64
 }
@@ -79,7 +80,7 @@ const requiredLeaseConfirmations = 2
 // A LeaseSample holds a member's LeaseLeases response, together with fields of
 // the Status responses immediately before and after it.
 type LeaseSample struct {
-	MemberID uint64
+	MemberID quorum.MemberID
 	Epoch    uint64 // identifies the TCP connection on which the responses arrived
 
 	// CommitIndexTrusted is the result of [RevisionChecker.CommitIndexTrusted]
@@ -103,7 +104,7 @@ type sequencedLeaseSample struct {
 // on another.
 type leaseMismatch struct {
 	leaseID              int64
-	presentOn, missingOn uint64 // member IDs
+	presentOn, missingOn quorum.MemberID // member IDs
 }
 
 // leaseEvidence tracks the progress toward confirming a lease mismatch.
@@ -146,7 +147,7 @@ func (c *LeaseChecker) Observe(s LeaseSample) []verify.Divergence {
 	}
 
 	if c.latestSamples == nil {
-		c.latestSamples = make(map[uint64]sequencedLeaseSample)
+		c.latestSamples = make(map[quorum.MemberID]sequencedLeaseSample)
 		c.mismatches = make(map[leaseMismatch]*leaseEvidence)
 	}
 	c.latestSamples[s.MemberID] = sequencedLeaseSample{s, c.numSamples}
@@ -290,7 +291,7 @@ func (c *LeaseChecker) buildDivergences(leaseIDs []int64) []verify.Divergence {
 }
 
 // Retain discards the state of all members except the given ones.
-func (c *LeaseChecker) Retain(memberIDs []uint64) {
+func (c *LeaseChecker) Retain(memberIDs []quorum.MemberID) {
 	for id := range c.latestSamples {
 		if !slices.Contains(memberIDs, id) {
 			c.removeMember(id)
@@ -300,7 +301,7 @@ func (c *LeaseChecker) Retain(memberIDs []uint64) {
 
 // removeMember discards a member's latest sample and all mismatches that
 // involve it.
-func (c *LeaseChecker) removeMember(memberID uint64) {
+func (c *LeaseChecker) removeMember(memberID quorum.MemberID) {
 	delete(c.latestSamples, memberID)
 	maps.DeleteFunc(c.mismatches, func(mismatch leaseMismatch, _ *leaseEvidence) bool {
 		return mismatch.presentOn == memberID || mismatch.missingOn == memberID
@@ -334,7 +335,7 @@ const (
 // voter in sequence, and repeats that while there are unconfirmed mismatches.
 func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 	previousSamples := m.leaseSamples
-	m.leaseSamples = map[uint64]LeaseSample{}
+	m.leaseSamples = map[quorum.MemberID]LeaseSample{}
 	members := m.eligibleVoters(view, verify.RuleLease)
 
 	bySubject := map[string]verify.Divergence{}
@@ -375,7 +376,7 @@ func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 		return cmp.Compare(a.Subject, b.Subject)
 	})
 	m.concludeRound(verify.RuleLease, divergences, numComparable)
-	m.reportMatches(verify.RuleLease, func(subject string, memberIDs []uint64) bool {
+	m.reportMatches(verify.RuleLease, func(subject string, memberIDs []quorum.MemberID) bool {
 		return membersAgreeOnLease(subject, memberIDs, previousSamples, m.leaseSamples)
 	})
 }
@@ -511,11 +512,11 @@ func (m *Monitor) fetchLeaseSample(ctx context.Context, member *cluster.Member, 
 // was on all of the members, or on none, in both the previous and the current
 // round. If subject is empty, it compares all leases of the current round. The
 // result is used only to resolve divergences, never to report one.
-func membersAgreeOnLease(subject string, memberIDs []uint64, previous, current map[uint64]LeaseSample) bool {
+func membersAgreeOnLease(subject string, memberIDs []quorum.MemberID, previous, current map[quorum.MemberID]LeaseSample) bool {
 	leaseID, err := strconv.ParseUint(subject, 16, 64)
 	if err != nil {
 		first := current[memberIDs[0]]
-		return subject == "" && !slices.ContainsFunc(memberIDs, func(id uint64) bool {
+		return subject == "" && !slices.ContainsFunc(memberIDs, func(id quorum.MemberID) bool {
 			s := current[id]
 			return !s.CommitIndexTrusted || !slices.Equal(s.LeaseIDs, first.LeaseIDs)
 		})

@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // This test simulates the worst possible client for the lease check. It grants
@@ -28,7 +30,7 @@ func TestLeaseChecker_NoFalsePositiveForRegrantedLease(t *testing.T) {
 
 		var checker LeaseChecker
 		for read := range 20 {
-			memberID := uint64(1 + read%2)
+			memberID := quorum.MemberID(1 + read%2)
 			if memberID == 1 {
 				apply(logEntry{kind: entryLeaseGrant, leaseID: 1})
 				apply(logEntry{kind: entryPut, leaseID: 1})

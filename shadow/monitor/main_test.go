@@ -11,6 +11,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -214,10 +215,10 @@ func (s *fakeSink) RecordDivergence(d verify.Divergence, _ time.Time) {
 	s.events = append(s.events, sinkEvent{Divergence: d})
 }
 
-func (s *fakeSink) OpenDivergences(rule verify.Rule) map[string][]uint64 {
+func (s *fakeSink) OpenDivergences(rule verify.Rule) map[string][]quorum.MemberID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	membersBySubject := map[string][]uint64{}
+	membersBySubject := map[string][]quorum.MemberID{}
 	for key, d := range s.open {
 		if key != divergenceKey(rule, d.Subject) {
 			continue
@@ -231,7 +232,7 @@ func (s *fakeSink) OpenDivergences(rule verify.Rule) map[string][]uint64 {
 
 func (s *fakeSink) SetUnconfirmed(bool) {}
 
-func (s *fakeSink) RecordMatch(rule verify.Rule, subject string, _ []uint64, _ time.Time) {
+func (s *fakeSink) RecordMatch(rule verify.Rule, subject string, _ []quorum.MemberID, _ time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key := divergenceKey(rule, subject)
@@ -253,8 +254,8 @@ func (h *harness) waitForEvent(description string, match func(sinkEvent) bool) {
 
 // hasMinority reports whether the divergence has a majority, assuming three
 // members, and exactly the given members are outside it.
-func (e sinkEvent) hasMinority(ids ...uint64) bool {
-	var minority []uint64
+func (e sinkEvent) hasMinority(ids ...quorum.MemberID) bool {
+	var minority []quorum.MemberID
 	hasMajority := false
 	for _, g := range e.Groups {
 		if len(g.Members) > 1 {

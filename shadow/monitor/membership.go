@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -53,7 +54,7 @@ import (
 // The zero value is ready to use. A MembershipChecker is not safe for
 // concurrent use.
 type MembershipChecker struct {
-	previousRound map[uint64]MemberListSample // by member ID
+	previousRound map[quorum.MemberID]MemberListSample // by member ID
 	mismatches    map[memberListMismatch]*memberListEvidence
 }
 
@@ -64,7 +65,7 @@ const requiredMembershipRounds = 3
 // A MemberListSample holds a member's MemberList response, together with fields
 // of the Status responses immediately before and after it.
 type MemberListSample struct {
-	MemberID uint64
+	MemberID quorum.MemberID
 	Epoch    uint64 // identifies the TCP connection on which the responses arrived
 
 	// CommitIndexTrusted is the result of [RevisionChecker.CommitIndexTrusted]
@@ -82,17 +83,17 @@ type MemberListSample struct {
 
 // MemberInfo is one entry of a MemberList response.
 type MemberInfo struct {
-	ID        cluster.ID `json:"id"`
-	Name      string     `json:"name"`
-	IsLearner bool       `json:"learner"`
-	PeerURLs  []string   `json:"peer_urls"`
+	ID        quorum.MemberID `json:"id"`
+	Name      string          `json:"name"`
+	IsLearner bool            `json:"learner"`
+	PeerURLs  []string        `json:"peer_urls"`
 }
 
 // A memberListMismatch identifies a member list entry on which two members
 // disagree.
 type memberListMismatch struct {
-	listedID         uint64 // the member that the entry describes
-	memberA, memberB uint64 // the members that disagree; memberA < memberB
+	listedID         quorum.MemberID // the member that the entry describes
+	memberA, memberB quorum.MemberID // the members that disagree; memberA < memberB
 }
 
 // memberListEvidence counts the rounds in which two members have returned the
@@ -122,7 +123,7 @@ func (c *MembershipChecker) Observe(samples []MemberListSample, minIndex uint64)
 	samples = slices.SortedFunc(slices.Values(samples), func(a, b MemberListSample) int {
 		return cmp.Compare(a.MemberID, b.MemberID)
 	})
-	c.previousRound = make(map[uint64]MemberListSample, len(samples))
+	c.previousRound = make(map[quorum.MemberID]MemberListSample, len(samples))
 	for _, s := range samples {
 		c.previousRound[s.MemberID] = s
 	}
@@ -145,7 +146,7 @@ func (c *MembershipChecker) Observe(samples []MemberListSample, minIndex uint64)
 // An entryDifference identifies a member list entry that differs between
 // members, either in its presence or role, or only in its peer URLs.
 type entryDifference struct {
-	listedID     uint64
+	listedID     quorum.MemberID
 	peerURLsOnly bool
 }
 
@@ -167,7 +168,7 @@ func buildMembershipDivergences(confirmed map[entryDifference]*groupList) []veri
 		})
 		divergences = append(divergences, verify.Divergence{
 			Rule:    verify.RuleMembership,
-			Subject: cluster.FormatID(diff.listedID),
+			Subject: diff.listedID.String(),
 			Groups:  *groups,
 		})
 	}
@@ -246,18 +247,18 @@ func noMembershipChangeBetween(a, b MemberListSample) bool {
 
 // listedMemberIDs returns the sorted IDs of all members that either sample
 // lists.
-func listedMemberIDs(a, b MemberListSample) []uint64 {
-	var ids []uint64
+func listedMemberIDs(a, b MemberListSample) []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, entry := range slices.Concat(a.Members, b.Members) {
-		ids = append(ids, uint64(entry.ID))
+		ids = append(ids, entry.ID)
 	}
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
 
 // findEntry returns the member list entry with the given ID, or nil.
-func (s MemberListSample) findEntry(id uint64) *MemberInfo {
-	i := slices.IndexFunc(s.Members, func(entry MemberInfo) bool { return entry.ID == cluster.ID(id) })
+func (s MemberListSample) findEntry(id quorum.MemberID) *MemberInfo {
+	i := slices.IndexFunc(s.Members, func(entry MemberInfo) bool { return entry.ID == id })
 	if i < 0 {
 		return nil
 	}
@@ -265,7 +266,7 @@ func (s MemberListSample) findEntry(id uint64) *MemberInfo {
 }
 
 // role returns the role that the sample lists for the member with the given ID.
-func (s MemberListSample) role(id uint64) verify.Role {
+func (s MemberListSample) role(id quorum.MemberID) verify.Role {
 	switch entry := s.findEntry(id); {
 	case entry == nil:
 		return verify.NotListed
@@ -277,7 +278,7 @@ func (s MemberListSample) role(id uint64) verify.Role {
 
 // peerURLs returns the sorted, comma-separated peer URLs of the member with the
 // given ID, or "" if the sample does not list it.
-func (s MemberListSample) peerURLs(id uint64) string {
+func (s MemberListSample) peerURLs(id quorum.MemberID) string {
 	entry := s.findEntry(id)
 	if entry == nil {
 		return ""
@@ -321,7 +322,7 @@ func (m *Monitor) checkMemberLists(ctx context.Context, view *cluster.View) {
 	// Do not require the members to have applied maxCommitIndex. Under load,
 	// some member is always behind what another reported a moment ago.
 	m.concludeRound(verify.RuleMembership, m.membershipChecker.Observe(samples, 0), numComparable)
-	m.reportMatches(verify.RuleMembership, func(subject string, memberIDs []uint64) bool {
+	m.reportMatches(verify.RuleMembership, func(subject string, memberIDs []quorum.MemberID) bool {
 		return membersAgreeOnEntry(subject, memberIDs, samples, maxCommitIndex)
 	})
 }
@@ -357,7 +358,7 @@ func (m *Monitor) fetchMemberListSample(
 	onResponse := func(resp *pb.MemberListResponse) {
 		for _, entry := range resp.GetMembers() {
 			list = append(list, MemberInfo{
-				ID:        cluster.ID(entry.GetID()),
+				ID:        quorum.MemberID(entry.GetID()),
 				Name:      entry.GetName(),
 				IsLearner: entry.GetIsLearner(),
 				PeerURLs:  slices.Sorted(slices.Values(entry.GetPeerURLs())),
@@ -417,7 +418,7 @@ func equalMemberInfo(a, b MemberInfo) bool {
 // membersAgreeOnEntry reports whether all of the given members have applied
 // minIndex and return the same member list entry, or none, for the hexadecimal
 // ID in subject. If subject is empty, it compares their entire lists.
-func membersAgreeOnEntry(subject string, memberIDs []uint64, samples []MemberListSample, minIndex uint64) bool {
+func membersAgreeOnEntry(subject string, memberIDs []quorum.MemberID, samples []MemberListSample, minIndex uint64) bool {
 	relevantEntries := func(s MemberListSample) []MemberInfo {
 		return slices.DeleteFunc(slices.Clone(s.Members), func(entry MemberInfo) bool {
 			return subject != "" && entry.ID.String() != subject

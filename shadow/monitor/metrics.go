@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -73,28 +73,28 @@ func (m *Metrics) observeRound(rule verify.Rule, v verdict) {
 	m.rounds.WithLabelValues(string(rule), string(v)).Inc()
 }
 
-func (m *Metrics) observeRequest(rule verify.Rule, memberID uint64, err error, responseBytes int) {
+func (m *Metrics) observeRequest(rule verify.Rule, memberID quorum.MemberID, err error, responseBytes int) {
 	result := "ok"
 	if err != nil {
 		result = "failed"
 	}
-	m.requests.WithLabelValues(string(rule), cluster.FormatID(memberID), result).Inc()
-	m.responseBytes.WithLabelValues(string(rule), cluster.FormatID(memberID)).Add(float64(responseBytes))
+	m.requests.WithLabelValues(string(rule), memberID.String(), result).Inc()
+	m.responseBytes.WithLabelValues(string(rule), memberID.String()).Add(float64(responseBytes))
 }
 
-func (m *Metrics) setCoverage(rule verify.Rule, memberID uint64, covered bool) {
+func (m *Metrics) setCoverage(rule verify.Rule, memberID quorum.MemberID, covered bool) {
 	value := 0.0
 	if covered {
 		value = 1
 	}
-	m.coverage.WithLabelValues(string(rule), cluster.FormatID(memberID)).Set(value)
+	m.coverage.WithLabelValues(string(rule), memberID.String()).Set(value)
 }
 
 // deleteMemberSeries deletes the time series of a member that has left the
 // cluster. Its alarm series are kept until setAlarm deletes them, because the
 // alarms of a removed member stay in effect in etcd.
-func (m *Metrics) deleteMemberSeries(memberID uint64) {
-	labels := prometheus.Labels{"member": cluster.FormatID(memberID)}
+func (m *Metrics) deleteMemberSeries(memberID quorum.MemberID) {
+	labels := prometheus.Labels{"member": memberID.String()}
 	m.coverage.DeletePartialMatch(labels)
 	m.requests.DeletePartialMatch(labels)
 	m.responseBytes.DeletePartialMatch(labels)
@@ -102,8 +102,8 @@ func (m *Metrics) deleteMemberSeries(memberID uint64) {
 
 func (m *Metrics) setAlarm(a alarm, active bool) {
 	if active {
-		m.alarms.WithLabelValues(cluster.FormatID(a.memberID), a.alarmType).Set(1)
+		m.alarms.WithLabelValues(a.memberID.String(), a.alarmType).Set(1)
 	} else {
-		m.alarms.DeleteLabelValues(cluster.FormatID(a.memberID), a.alarmType)
+		m.alarms.DeleteLabelValues(a.memberID.String(), a.alarmType)
 	}
 }

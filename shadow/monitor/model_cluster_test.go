@@ -1,11 +1,15 @@
 package monitor
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
 
 // A replica models one etcd member. It learns the commit index, applies
 // entries, persists its state with a delay, and can crash and restart.
 type replica struct {
-	id        uint64
+	id        quorum.MemberID
 	epoch     uint64 // incremented at each start
 	isLearner bool
 	isRunning bool
@@ -80,7 +84,7 @@ func newModelCluster(numReplicas int, rng *randomizer) *modelCluster {
 	c := &modelCluster{correctStore: storeState{revision: 1}}
 	c.correctMembership.roles[0] = roleVoter
 	for i := range numReplicas {
-		r := &replica{id: uint64(i + 1), isLearner: i == 3, membershipFromBackend: rng.IntN(2) == 0}
+		r := &replica{id: quorum.MemberID(i + 1), isLearner: i == 3, membershipFromBackend: rng.IntN(2) == 0}
 		r.disk = diskImage{store: c.correctStore.clone(), membership: c.correctMembership}
 		c.replicas = append(c.replicas, r)
 		c.startReplica(r)

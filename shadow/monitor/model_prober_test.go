@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -42,7 +43,7 @@ type prober struct {
 
 	numStatuses  int // number of Status responses received so far
 	unconfirmed  []*unconfirmedViolation
-	latestStatus map[uint64]StatusSample // by member ID
+	latestStatus map[quorum.MemberID]StatusSample // by member ID
 
 	// These fields describe the current round of the membership check.
 	memberListSamples  []MemberListSample
@@ -69,7 +70,7 @@ func newProber(c *modelCluster, rng *randomizer) *prober {
 		modelCluster: c,
 		randomizer:   rng,
 		now:          time.Unix(0, 0),
-		latestStatus: make(map[uint64]StatusSample),
+		latestStatus: make(map[quorum.MemberID]StatusSample),
 	}
 }
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -184,7 +184,7 @@ func (m membershipState) memberList() []MemberInfo {
 	for i, role := range m.roles {
 		if role == roleLearner || role == roleVoter {
 			members = append(members, MemberInfo{
-				ID:        cluster.ID(i + 1),
+				ID:        quorum.MemberID(i + 1),
 				IsLearner: role == roleLearner,
 				PeerURLs:  []string{strconv.Itoa(int(m.peerURLs[i]))},
 			})

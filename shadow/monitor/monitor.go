@@ -62,6 +62,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -91,7 +92,7 @@ type Monitor struct {
 
 	// OnAlarm, if non-nil, is called once each time etcd raises an alarm
 	// (CORRUPT or NOSPACE) for a member. It must not block.
-	OnAlarm func(memberID uint64, alarm string)
+	OnAlarm func(memberID quorum.MemberID, alarm string)
 
 	// PollInterval is the time between polls while the cluster receives writes.
 	// An idle cluster is polled a third as often. Zero means one second.
@@ -118,7 +119,7 @@ type Monitor struct {
 
 	// The following fields are accessed only by the goroutine that polls.
 	leaseChecker LeaseChecker
-	leaseSamples map[uint64]LeaseSample // from the latest round, by member ID
+	leaseSamples map[quorum.MemberID]LeaseSample // from the latest round, by member ID
 	// mismatchedLeases holds the leases that were on only some members in the
 	// baseline round and in every round since. The baseline is the first round
 	// in which leaseBaselineSize members responded.
@@ -127,7 +128,7 @@ type Monitor struct {
 	membershipChecker MembershipChecker
 	memberListSamples []MemberListSample // the latest sample from each member
 	nextRoundAt       map[verify.Rule]time.Time
-	lastEpochs        map[uint64]uint64 // each member's connection epoch in the previous poll
+	lastEpochs        map[quorum.MemberID]uint64 // each member's connection epoch in the previous poll
 
 	// mu guards the following fields, which are updated by concurrent requests
 	// to different members.
@@ -150,11 +151,11 @@ type Sink interface {
 	// OpenDivergences returns the subjects of the rule's unresolved
 	// divergences, each with the IDs of the members to compare. The empty
 	// subject stands for everything that the rule compares.
-	OpenDivergences(rule verify.Rule) map[string][]uint64
+	OpenDivergences(rule verify.Rule) map[string][]quorum.MemberID
 
 	// RecordMatch records that the given members agreed on a subject that was
 	// returned by OpenDivergences.
-	RecordMatch(rule verify.Rule, subject string, members []uint64, at time.Time)
+	RecordMatch(rule verify.Rule, subject string, members []quorum.MemberID, at time.Time)
 
 	// SetUnconfirmed is called with true as soon as members' responses differ
 	// or a member reconnects, and with false at the end of a poll that found no
@@ -166,12 +167,12 @@ type Sink interface {
 // A MemberPair identifies two members. In the pair of a [Violation], A is the
 // member with the higher revision. Elsewhere the order has no meaning.
 type MemberPair struct {
-	A cluster.ID `json:"a"`
-	B cluster.ID `json:"b"`
+	A quorum.MemberID `json:"a"`
+	B quorum.MemberID `json:"b"`
 }
 
-func newMemberPair(a, b uint64) MemberPair {
-	return MemberPair{cluster.ID(a), cluster.ID(b)}
+func newMemberPair(a, b quorum.MemberID) MemberPair {
+	return MemberPair{a, b}
 }
 
 const (
@@ -216,7 +217,7 @@ func (m *Monitor) init() {
 
 		m.triggerCh = make(chan struct{}, 1)
 		m.nextRoundAt = map[verify.Rule]time.Time{}
-		m.lastEpochs = map[uint64]uint64{}
+		m.lastEpochs = map[quorum.MemberID]uint64{}
 		m.pendingViolations = map[MemberPair]Violation{}
 		m.history = revisionHistory{}
 		m.ruleStatuses = map[ruleMemberKey]ruleStatus{}
@@ -365,7 +366,7 @@ func (m *Monitor) scheduleIfDue(rule verify.Rule, interval time.Duration) bool {
 
 // pruneRemovedMembers discards the state of members that have left the cluster.
 func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
-	ids := make([]uint64, len(view.Members))
+	ids := make([]quorum.MemberID, len(view.Members))
 	numVoters := 0
 	for i, member := range view.Members {
 		ids[i] = member.ID
@@ -373,10 +374,10 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 			numVoters++
 		}
 	}
-	isRemoved := func(id uint64) bool { return !slices.Contains(ids, id) }
+	isRemoved := func(id quorum.MemberID) bool { return !slices.Contains(ids, id) }
 
-	maps.DeleteFunc(m.leaseSamples, func(id uint64, _ LeaseSample) bool { return isRemoved(id) })
-	maps.DeleteFunc(m.lastEpochs, func(id, _ uint64) bool { return isRemoved(id) })
+	maps.DeleteFunc(m.leaseSamples, func(id quorum.MemberID, _ LeaseSample) bool { return isRemoved(id) })
+	maps.DeleteFunc(m.lastEpochs, func(id quorum.MemberID, _ uint64) bool { return isRemoved(id) })
 	m.leaseBaselineSize = min(m.leaseBaselineSize, numVoters) // learners do not serve lease requests
 	m.leaseChecker.Retain(ids)
 
@@ -386,7 +387,7 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 	maps.DeleteFunc(m.pendingViolations, func(_ MemberPair, v Violation) bool {
 		return isRemoved(v.AheadID) || isRemoved(v.BehindID)
 	})
-	maps.DeleteFunc(m.history, func(id uint64, _ *memberHistory) bool { return isRemoved(id) })
+	maps.DeleteFunc(m.history, func(id quorum.MemberID, _ *memberHistory) bool { return isRemoved(id) })
 	m.syncRuleStatuses(view.Members, isRemoved)
 }
 
@@ -414,9 +415,9 @@ func (m *Monitor) recordRound(rule verify.Rule, v verdict, divergences ...verify
 
 // reportMatches reports to the sink, for each open divergence of the rule,
 // which members now agree on its subject.
-func (m *Monitor) reportMatches(rule verify.Rule, equal func(subject string, members []uint64) bool) {
+func (m *Monitor) reportMatches(rule verify.Rule, equal func(subject string, members []quorum.MemberID) bool) {
 	for subject, members := range m.Sink.OpenDivergences(rule) {
-		matching := largestEqualSubset(members, func(subset []uint64) bool { return equal(subject, subset) })
+		matching := largestEqualSubset(members, func(subset []quorum.MemberID) bool { return equal(subject, subset) })
 		if len(matching) > 0 {
 			m.Sink.RecordMatch(rule, subject, matching, time.Now())
 		}
@@ -428,15 +429,15 @@ func (m *Monitor) reportMatches(rule verify.Rule, equal func(subject string, mem
 // and returns nil if there is none. Subsets matter because a member may be down
 // or lag indefinitely. The sink decides whether a subset is enough to resolve a
 // divergence.
-func largestEqualSubset(members []uint64, equal func([]uint64) bool) []uint64 {
+func largestEqualSubset(members []quorum.MemberID, equal func([]quorum.MemberID) bool) []quorum.MemberID {
 	members = slices.Compact(slices.Sorted(slices.Values(members)))
 	if len(members) > 0 && equal(members) {
 		return members
 	}
 
-	var largest []uint64
+	var largest []quorum.MemberID
 	for i, first := range members {
-		subset := []uint64{first}
+		subset := []quorum.MemberID{first}
 		for _, id := range members[i+1:] {
 			if extended := append(slices.Clone(subset), id); equal(extended) {
 				subset = extended

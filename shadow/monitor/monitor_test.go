@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -163,7 +164,7 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 	reported := make(chan string, 100)
 	h := newHarness(t, 3, func(h *harness) {
-		h.OnAlarm = func(_ uint64, alarm string) { reported <- alarm }
+		h.OnAlarm = func(_ quorum.MemberID, alarm string) { reported <- alarm }
 	})
 	h.warmUp()
 	setStatusErrors := func(errors ...string) {

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -171,8 +172,8 @@ func TestCheckers_DetectEveryInjectedFault(t *testing.T) {
 // groups that both consist of healthy members. That is a false positive even if
 // a third member is corrupted.
 func (p *prober) assertHealthyMembersAgree(t *rapid.T) {
-	allHealthy := func(memberIDs []uint64) bool {
-		return !slices.ContainsFunc(memberIDs, func(id uint64) bool { return p.replicas[id-1].isCorrupted })
+	allHealthy := func(memberIDs []quorum.MemberID) bool {
+		return !slices.ContainsFunc(memberIDs, func(id quorum.MemberID) bool { return p.replicas[id-1].isCorrupted })
 	}
 
 	for _, d := range p.divergences {

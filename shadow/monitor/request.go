@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -149,7 +150,7 @@ func (m *Monitor) consumeExternalStatuses(ctx context.Context) {
 // status page displays these responses, and must not call the cluster
 // consistent while they show otherwise.
 func (m *Monitor) recordExternalStatus(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
-	member := m.Members.View().Member(resp.Body.GetHeader().GetMemberId())
+	member := m.Members.View().Member(quorum.MemberID(resp.Body.GetHeader().GetMemberId()))
 	if member == nil || resp.EpochChanged || member.Epoch() != resp.Epoch {
 		return
 	}
@@ -158,7 +159,7 @@ func (m *Monitor) recordExternalStatus(resp cluster.Response[*pb.StatusResponse]
 	}
 }
 
-func newStatusSample(memberID uint64, resp cluster.Response[*pb.StatusResponse]) StatusSample {
+func newStatusSample(memberID quorum.MemberID, resp cluster.Response[*pb.StatusResponse]) StatusSample {
 	return StatusSample{
 		MemberID:     memberID,
 		Epoch:        resp.Epoch,
@@ -166,7 +167,7 @@ func newStatusSample(memberID uint64, resp cluster.Response[*pb.StatusResponse])
 		RaftIndex:    resp.Body.GetRaftIndex(),
 		AppliedIndex: resp.Body.GetRaftAppliedIndex(),
 		RaftTerm:     resp.Body.GetRaftTerm(),
-		LeaderID:     resp.Body.GetLeader(),
+		LeaderID:     quorum.MemberID(resp.Body.GetLeader()),
 		IsLearner:    resp.Body.GetIsLearner(),
 	}
 }
@@ -241,7 +242,7 @@ func (m *Monitor) verifyCommitIndexes(ctx context.Context, view *cluster.View) {
 }
 
 // commitIndexTrusted calls [RevisionChecker.CommitIndexTrusted] under m.mu.
-func (m *Monitor) commitIndexTrusted(memberID, epoch uint64) bool {
+func (m *Monitor) commitIndexTrusted(memberID quorum.MemberID, epoch uint64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.revisionChecker.CommitIndexTrusted(memberID, epoch)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -52,7 +53,7 @@ import (
 // The zero value is ready to use. A RevisionChecker is not safe for concurrent
 // use.
 type RevisionChecker struct {
-	incarnations      map[uint64]*incarnation // the current one of each member, by member ID
+	incarnations      map[quorum.MemberID]*incarnation // the current one of each member, by member ID
 	lastIncarnationID uint64
 }
 
@@ -82,9 +83,9 @@ const maxRevisionFloors = 64
 // A Violation is a revision mismatch between two members that has not yet been
 // confirmed by [RevisionChecker.Confirm].
 type Violation struct {
-	AheadID     uint64 // the member with the higher revision
-	BehindID    uint64 // the member with the lower revision
-	RevisionGap int64  // lower bound on the difference between their revisions
+	AheadID     quorum.MemberID // the member with the higher revision
+	BehindID    quorum.MemberID // the member with the lower revision
+	RevisionGap int64           // lower bound on the difference between their revisions
 
 	// These fields hold each member's latest response and incarnation ID at the
 	// time when the violation was found.
@@ -100,7 +101,7 @@ type Violation struct {
 // ObserveLinearizableRead records that a member has served a linearizable read,
 // after which its commit index is trusted. It has no effect unless the member's
 // latest Status response has the same connection epoch.
-func (c *RevisionChecker) ObserveLinearizableRead(memberID, epoch uint64) {
+func (c *RevisionChecker) ObserveLinearizableRead(memberID quorum.MemberID, epoch uint64) {
 	if inc := c.incarnations[memberID]; inc != nil && inc.latest.Epoch == epoch {
 		inc.commitIndexTrusted = true
 	}
@@ -170,7 +171,7 @@ func (inc *incarnation) impliesSnapshot(s StatusSample) bool {
 // proxy may have kept the connection open while the member restarted.
 func (c *RevisionChecker) startIncarnation(s StatusSample) {
 	if c.incarnations == nil {
-		c.incarnations = make(map[uint64]*incarnation)
+		c.incarnations = make(map[quorum.MemberID]*incarnation)
 	}
 	c.lastIncarnationID++
 	c.incarnations[s.MemberID] = &incarnation{id: c.lastIncarnationID, firstRevision: s.Revision, latest: s}
@@ -246,7 +247,7 @@ func findViolation(ahead, behind *incarnation) (Violation, bool) {
 // CommitIndexTrusted reports whether the commit index that a member returns in
 // the given connection epoch is known to cover every log entry that its state
 // reflects.
-func (c *RevisionChecker) CommitIndexTrusted(memberID, epoch uint64) bool {
+func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uint64) bool {
 	inc := c.incarnations[memberID]
 	return inc != nil && inc.latest.Epoch == epoch && inc.commitIndexTrusted
 }
@@ -278,8 +279,8 @@ func (c *RevisionChecker) Confirm(v Violation, aheadStatus, behindStatus StatusS
 	return verify.Divergence{
 		Rule: verify.RuleRevision,
 		Groups: []verify.Group{
-			{Members: []uint64{v.AheadID}, State: aheadState},
-			{Members: []uint64{v.BehindID}, State: behindState},
+			{Members: []quorum.MemberID{v.AheadID}, State: aheadState},
+			{Members: []quorum.MemberID{v.BehindID}, State: behindState},
 		},
 		RevisionGap: v.RevisionGap,
 	}, true
@@ -294,7 +295,7 @@ func (v Violation) connectionsUnchanged(view *cluster.View) bool {
 }
 
 // Retain discards the state of all members except the given ones.
-func (c *RevisionChecker) Retain(memberIDs []uint64) {
+func (c *RevisionChecker) Retain(memberIDs []quorum.MemberID) {
 	for id := range c.incarnations {
 		if !slices.Contains(memberIDs, id) {
 			delete(c.incarnations, id)
@@ -402,11 +403,11 @@ func withVoterGroup(d verify.Divergence, voters verify.Group) verify.Divergence 
 // and returns the total size of the groups. Members that have not responded on
 // their current connection are excluded.
 func (m *Monitor) groupByRevision(
-	view *cluster.View, memberIDs []uint64, since time.Time,
+	view *cluster.View, memberIDs []quorum.MemberID, since time.Time,
 ) (groups []verify.Group, numMembers int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	memberIDs = slices.DeleteFunc(slices.Clone(memberIDs), func(id uint64) bool {
+	memberIDs = slices.DeleteFunc(slices.Clone(memberIDs), func(id quorum.MemberID) bool {
 		return !m.hasCurrentHistory(view, id)
 	})
 	return m.history.groupByRevision(memberIDs, since)
@@ -420,7 +421,7 @@ func (m *Monitor) groupByRevision(
 func (m *Monitor) RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
 	m.init()
 	view := m.Members.View()
-	var voterIDs []uint64
+	var voterIDs []quorum.MemberID
 	for _, member := range members {
 		if !member.IsLearner {
 			voterIDs = append(voterIDs, member.ID)
@@ -452,8 +453,8 @@ func (m *Monitor) RevisionsAtIndex(ctx context.Context, members []*cluster.Membe
 // trustedLearners returns the IDs of the learners among members whose commit
 // index is trusted. A learner serves no linearizable reads, so this requires
 // that it has been seen to apply a write.
-func (m *Monitor) trustedLearners(members []*cluster.Member) []uint64 {
-	var ids []uint64
+func (m *Monitor) trustedLearners(members []*cluster.Member) []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, member := range members {
 		if member.IsLearner && m.commitIndexTrusted(member.ID, member.Epoch()) {
 			ids = append(ids, member.ID)
@@ -466,7 +467,7 @@ func (m *Monitor) trustedLearners(members []*cluster.Member) []uint64 {
 // entry at which all of them have been observed since the given time, or nil if
 // there is no such entry.
 func (m *Monitor) revisionsAtCommonIndex(
-	view *cluster.View, memberIDs []uint64, since time.Time,
+	view *cluster.View, memberIDs []quorum.MemberID, since time.Time,
 ) cluster.RevisionsAtIndex {
 	groups, numMembers := m.groupByRevision(view, memberIDs, since)
 	if numMembers < len(memberIDs) {
@@ -484,7 +485,7 @@ func (m *Monitor) revisionsAtCommonIndex(
 
 // hasCurrentHistory reports whether the member's latest Status response arrived
 // on its current connection. The caller must hold m.mu.
-func (m *Monitor) hasCurrentHistory(view *cluster.View, memberID uint64) bool {
+func (m *Monitor) hasCurrentHistory(view *cluster.View, memberID quorum.MemberID) bool {
 	member, history := view.Member(memberID), m.history[memberID]
 	return member != nil && history != nil && history.latest.Epoch == member.Epoch()
 }
@@ -575,7 +576,7 @@ func (m *Monitor) confirmViolations(
 
 	var involved []*cluster.Member
 	for _, v := range violations {
-		for _, id := range []uint64{v.AheadID, v.BehindID} {
+		for _, id := range []quorum.MemberID{v.AheadID, v.BehindID} {
 			if member := view.Member(id); member != nil && !slices.Contains(involved, member) {
 				involved = append(involved, member)
 			}
@@ -586,7 +587,7 @@ func (m *Monitor) confirmViolations(
 	})
 	// Looking up a member that did not respond yields a zero sample, which
 	// Confirm rejects.
-	statusByID := map[uint64]StatusSample{}
+	statusByID := map[quorum.MemberID]StatusSample{}
 	for _, s := range statuses {
 		statusByID[s.MemberID] = s
 	}
@@ -630,7 +631,7 @@ func (m *Monitor) reportRevisionMatches(view *cluster.View) {
 		// Report recent matches first. A larger set of members may have matched
 		// only before the divergence was last confirmed, which resolves nothing.
 		for _, maxAge := range []time.Duration{recentMatchAge, maxMatchAge} {
-			matching := largestEqualSubset(members, func(subset []uint64) bool {
+			matching := largestEqualSubset(members, func(subset []quorum.MemberID) bool {
 				oldest, equal := m.oldestRevisionMatch(view, subset, since)
 				return equal && time.Since(oldest) <= maxAge
 			})
@@ -645,7 +646,7 @@ func (m *Monitor) reportRevisionMatches(view *cluster.View) {
 // observed at equal revisions since the given time, on their current
 // connections. If so, oldest is the time of the oldest of these observations.
 func (m *Monitor) oldestRevisionMatch(
-	view *cluster.View, memberIDs []uint64, since time.Time,
+	view *cluster.View, memberIDs []quorum.MemberID, since time.Time,
 ) (oldest time.Time, allEqual bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -70,7 +70,7 @@ func runRevisionScenario(t *testing.T, lines []string) (output []string) {
 		words := strings.Fields(line)
 		switch words[0] {
 		case "retain":
-			var ids []uint64
+			var ids []quorum.MemberID
 			for name := range strings.SplitSeq(words[1], ",") {
 				ids = append(ids, memberIDFromName(name))
 			}
@@ -182,7 +182,7 @@ func parseMemberInfo(word string) MemberInfo {
 	if urls == "" {
 		urls = name
 	}
-	return MemberInfo{ID: cluster.ID(memberIDFromName(name)), IsLearner: isLearner, PeerURLs: strings.Split(urls, ",")}
+	return MemberInfo{ID: memberIDFromName(name), IsLearner: isLearner, PeerURLs: strings.Split(urls, ",")}
 }
 
 // formatDivergence returns the output lines for a divergence that was reported
@@ -207,12 +207,12 @@ func formatDivergence(position int, d verify.Divergence) []string {
 	return lines
 }
 
-func memberNameFromID(id uint64) string { return string(rune('A' + id - 1)) }
+func memberNameFromID(id quorum.MemberID) string { return string(rune('A' + id - 1)) }
 
-func memberIDFromName(name string) uint64 { return uint64(name[0]-'A') + 1 }
+func memberIDFromName(name string) quorum.MemberID { return quorum.MemberID(name[0]-'A') + 1 }
 
 // parseMemberAndEpoch parses a member name and connection epoch such as "A@2".
-func parseMemberAndEpoch(t *testing.T, word string) (memberID, epoch uint64) {
+func parseMemberAndEpoch(t *testing.T, word string) (memberID quorum.MemberID, epoch uint64) {
 	name, epochText, ok := strings.Cut(word, "@")
 	if !ok || len(name) != 1 {
 		t.Fatalf("got %q, want MEMBER@EPOCH", word)
@@ -246,7 +246,7 @@ func parseStatusSample(t *testing.T, words []string) StatusSample {
 		if committed, applied, ok := strings.Cut(word, "/"); ok {
 			s.RaftIndex, s.AppliedIndex = mustParseUint(t, committed), mustParseUint(t, applied)
 		} else if leader, ok := strings.CutPrefix(word, "leader="); ok {
-			s.LeaderID = uint64(strings.IndexByte("-ABCDEFG", leader[0]))
+			s.LeaderID = quorum.MemberID(strings.IndexByte("-ABCDEFG", leader[0]))
 		} else if term, ok := strings.CutPrefix(word, "term="); ok {
 			s.RaftTerm = mustParseUint(t, term)
 		} else if word == "learner" {

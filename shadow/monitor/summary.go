@@ -3,6 +3,8 @@ package monitor
 import (
 	"context"
 	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A Summary describes what a [Monitor] has observed apart from confirmed
@@ -11,12 +13,12 @@ import (
 type Summary struct {
 	// LatestStatus holds the latest Status response that each member returned
 	// on its current connection, by member ID.
-	LatestStatus map[uint64]StatusSample
+	LatestStatus map[quorum.MemberID]StatusSample
 
 	// UntrustedMembers lists the members for which it is unknown which log
 	// entries their state reflects, because they have neither been seen to
 	// apply a write nor served a linearizable read.
-	UntrustedMembers []uint64
+	UntrustedMembers []quorum.MemberID
 
 	// UnverifiedPairs lists the pairs of members that could not be shown to
 	// have the same revision after the same log entry. That does not prove that
@@ -24,14 +26,14 @@ type Summary struct {
 	UnverifiedPairs []MemberPair
 
 	// LeaseCounts holds the number of leases on each member, by member ID.
-	LeaseCounts map[uint64]int
+	LeaseCounts map[quorum.MemberID]int
 
 	// LeasesEqual reports whether every lease from the first round has at some
 	// point been found on either all members or none.
 	LeasesEqual bool
 
 	// MemberLists holds the member list that each member returned, by member ID.
-	MemberLists map[uint64][]MemberInfo
+	MemberLists map[quorum.MemberID][]MemberInfo
 }
 
 // RevisionsDiffer reports whether the members' latest Status responses have
@@ -72,9 +74,9 @@ func (m *Monitor) Summary() Summary {
 	m.init()
 	statuses := m.latestStatuses(m.Members.View(), time.Time{})
 	summary := Summary{
-		LatestStatus: map[uint64]StatusSample{},
-		LeaseCounts:  map[uint64]int{},
-		MemberLists:  map[uint64][]MemberInfo{},
+		LatestStatus: map[quorum.MemberID]StatusSample{},
+		LeaseCounts:  map[quorum.MemberID]int{},
+		MemberLists:  map[quorum.MemberID][]MemberInfo{},
 	}
 
 	m.mu.Lock()

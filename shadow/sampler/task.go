@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -83,7 +84,7 @@ type Task struct {
 	// Method is the full gRPC method name of the call.
 	Method string
 	// ServedBy is the ID of the member that served the call, or 0 if unknown.
-	ServedBy uint64
+	ServedBy quorum.MemberID
 	// ObservedAt is when the proxy saw the call complete.
 	ObservedAt time.Time
 
@@ -228,7 +229,7 @@ func tasksForRange(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Range:    kvcheck.Range{Key: bytes.Clone(kvs[0].Key), Revision: requested.Revision},
 		Trigger:  TriggerRead,
 		Method:   call.Method,
-		ServedBy: header.GetMemberId(),
+		ServedBy: quorum.MemberID(header.GetMemberId()),
 	}
 	if !isSingleKey {
 		task.End = kvcheck.NextKey(kvs[len(kvs)-1].Key)
@@ -317,7 +318,7 @@ func tasksForWatch(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Range:    kvcheck.Range{Key: kv.GetKey(), Revision: kv.GetModRevision()},
 		Trigger:  TriggerWatch,
 		Method:   call.Method,
-		ServedBy: resp.GetHeader().GetMemberId(),
+		ServedBy: quorum.MemberID(resp.GetHeader().GetMemberId()),
 	}
 	task.addKeyVersion(kv.GetKey(), kv.GetModRevision())
 	return []*Task{task}, ""

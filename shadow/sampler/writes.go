@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -79,7 +80,7 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Range:    kvcheck.Range{Revision: revision},
 		Trigger:  TriggerWrite,
 		Method:   call.Method,
-		ServedBy: header.GetMemberId(),
+		ServedBy: quorum.MemberID(header.GetMemberId()),
 	}
 	readTask := writeTask
 	readTask.Trigger = TriggerRead

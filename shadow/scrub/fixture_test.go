@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -276,7 +277,7 @@ func (f *scanFixture) compactAllMembers() {
 
 // waitForProbedRevision waits until a status probe of the member has returned
 // the given revision.
-func (f *scanFixture) waitForProbedRevision(t *testing.T, memberID uint64, revision int64) {
+func (f *scanFixture) waitForProbedRevision(t *testing.T, memberID quorum.MemberID, revision int64) {
 	t.Helper()
 	if !pollUntil(func() bool { return revisionOf(f.Members.View().Member(memberID)) == revision }) {
 		t.Fatalf("timed out waiting for member %d to report revision %d", memberID, revision)

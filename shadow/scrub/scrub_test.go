@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -45,7 +46,7 @@ type scrubHarness struct {
 	rescanAfter time.Time
 	hasMismatch bool
 	// coverage is the latest argument of RecordCoverage.
-	coverage map[uint64]time.Time
+	coverage map[quorum.MemberID]time.Time
 	// lastDivergentAt holds, by key, when the key was last reported as divergent.
 	lastDivergentAt map[string]time.Time
 	// lastReadAt holds, by member URL and key, when the key was last read.
@@ -74,7 +75,7 @@ func (h *scrubHarness) HasMismatch() bool {
 
 func (h *scrubHarness) HasMismatchIn(kvcheck.Range) bool { return false }
 
-func (h *scrubHarness) RecordCoverage(since map[uint64]time.Time) {
+func (h *scrubHarness) RecordCoverage(since map[quorum.MemberID]time.Time) {
 	h.withLock(func() { h.coverage = since })
 }
 
@@ -702,7 +703,7 @@ func TestRun_CompletesScanDespiteContinuousTriggers(t *testing.T) {
 // discardSink is a monitor.Sink that records nothing.
 type discardSink struct{}
 
-func (discardSink) RecordDivergence(verify.Divergence, time.Time)        {}
-func (discardSink) RecordMatch(verify.Rule, string, []uint64, time.Time) {}
-func (discardSink) OpenDivergences(verify.Rule) map[string][]uint64      { return nil }
-func (discardSink) SetUnconfirmed(bool)                                  {}
+func (discardSink) RecordDivergence(verify.Divergence, time.Time)                 {}
+func (discardSink) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
+func (discardSink) OpenDivergences(verify.Rule) map[string][]quorum.MemberID      { return nil }
+func (discardSink) SetUnconfirmed(bool)                                           {}

@@ -118,7 +118,7 @@ func (a Attribution) MajorityIndex() (index int, ok bool) {
 
 // Majority returns the IDs of the members of the majority group, including
 // learners. It returns nil if there is no majority.
-func (a Attribution) Majority() []uint64 {
+func (a Attribution) Majority() []quorum.MemberID {
 	if a.Outcome != Attributed {
 		return nil
 	}
@@ -127,11 +127,11 @@ func (a Attribution) Majority() []uint64 {
 
 // Minority returns the sorted IDs of the members outside the majority group,
 // including learners. It returns nil if there is no majority.
-func (a Attribution) Minority() []uint64 {
+func (a Attribution) Minority() []quorum.MemberID {
 	if a.Outcome != Attributed {
 		return nil
 	}
-	var ids []uint64
+	var ids []quorum.MemberID
 	for i, g := range a.groups {
 		if i != a.majority {
 			ids = append(ids, g.Members...)
@@ -143,8 +143,8 @@ func (a Attribution) Minority() []uint64 {
 
 // SharedVotes returns each set of two or more voters that are in the same group
 // and count as one vote, because they are connected by snapshot transfers.
-func (a Attribution) SharedVotes() [][]uint64 {
-	var shared [][]uint64
+func (a Attribution) SharedVotes() [][]quorum.MemberID {
+	var shared [][]quorum.MemberID
 	for _, g := range a.groups {
 		for _, ids := range a.votes.IndependentVotes(quorum.Group{Members: g.Members}) {
 			if len(ids) > 1 {

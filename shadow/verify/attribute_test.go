@@ -10,12 +10,12 @@ import (
 )
 
 type (
-	ids       = []uint64
+	ids       = []quorum.MemberID
 	transfers = []quorum.SnapshotTransfer
 )
 
 // withVoters returns a config in which the members 1 to n are the voters.
-func withVoters(n uint64, known ...quorum.SnapshotTransfer) QuorumConfig {
+func withVoters(n quorum.MemberID, known ...quorum.SnapshotTransfer) QuorumConfig {
 	config := QuorumConfig{Config: quorum.Config{Transfers: known}}
 	for id := range n {
 		config.VoterIDs = append(config.VoterIDs, id+1)
@@ -23,7 +23,7 @@ func withVoters(n uint64, known ...quorum.SnapshotTransfer) QuorumConfig {
 	return config
 }
 
-func transfer(from, to uint64) quorum.SnapshotTransfer {
+func transfer(from, to quorum.MemberID) quorum.SnapshotTransfer {
 	return quorum.SnapshotTransfer{From: from, To: to}
 }
 

@@ -10,6 +10,12 @@
 // therefore described as differing, never as corrupt.
 package verify
 
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
 // A Divergence is a confirmed difference between the states of two or more
 // groups of members. [Attribute] identifies its minority.
 //
@@ -44,7 +50,7 @@ type Divergence struct {
 type Group struct {
 	// Members holds the member IDs. The checks report them in ascending order,
 	// but a group that was merged from several results need not be sorted.
-	Members []uint64
+	Members []quorum.MemberID
 	State
 }
 
@@ -111,12 +117,10 @@ const (
 
 // Partition returns a divergence that has one group for each list of member
 // IDs, and no other details. That is all that [Attribute] needs.
-func Partition[ID ~uint64](groups ...[]ID) Divergence {
+func Partition(groups ...[]quorum.MemberID) Divergence {
 	d := Divergence{Groups: make([]Group, len(groups))}
 	for i, ids := range groups {
-		for _, id := range ids {
-			d.Groups[i].Members = append(d.Groups[i].Members, uint64(id))
-		}
+		d.Groups[i].Members = slices.Clone(ids)
 	}
 	return d
 }

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
@@ -160,7 +161,7 @@ type fetchFunc func(ctx context.Context, m *cluster.Member, w io.Writer) error
 // memberEntry returns the bundle entry for a file in a member's subdirectory.
 // fetch is called only if the member is reachable when the file is collected.
 func memberEntry(client *etcdclient.Cluster, listed *pb.Member, fileName string, fetch fetchFunc) *bundle.Entry {
-	id := listed.GetID()
+	id := quorum.MemberID(listed.GetID())
 	return &bundle.Entry{
 		Path:       bundle.MemberDir(listed) + "/" + fileName,
 		MemberName: etcdclient.MemberName(client.View(), id),

@@ -173,7 +173,7 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 	for i := range obs.Members {
 		m := &obs.Members[i]
 		isAccountedFor[m.URL] = true
-		problem := c.MemberProblem(uint64(m.ID))
+		problem := c.MemberProblem(m.ID)
 		if m.SkipReason == "" || problem.Kind == "" {
 			continue
 		}

@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -29,7 +30,7 @@ import (
 func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 	obs := diagnosis.Observations{
 		ClusterID:   0x5c6e5a5cfbe981f6,
-		Voters:      []cluster.ID{0x1a, 0x2b, 0x3c},
+		Voters:      []quorum.MemberID{0x1a, 0x2b, 0x3c},
 		LeasesEqual: true,
 		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, StoppedAtKey: "/registry/pods/default/web-0"},
 		Commands: diagnosis.SuggestedCommands{
@@ -64,8 +65,8 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
 	divergent.Divergences = []diagnosis.Divergence{{Rule: "REV", RevisionGap: 1, Groups: []diagnosis.Group{
-		{Members: []cluster.ID{0x1a, 0x3c}, State: "revision 62", Revision: 62},
-		{Members: []cluster.ID{0x2b}, State: "revision 61", Revision: 61},
+		{Members: []quorum.MemberID{0x1a, 0x3c}, State: "revision 62", Revision: 62},
+		{Members: []quorum.MemberID{0x2b}, State: "revision 61", Revision: 61},
 	}}}
 	divergent.Hashes = []diagnosis.MemberHash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, CompactRevision: 12},
 		{Member: 0x2b, FailureReason: "permission denied"}}

@@ -12,7 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
@@ -64,7 +64,7 @@ func (o *options) findRebootstrapped(
 					"or a reset of one member. Nobody but you can tell which of the two goes on: "+
 					"parallax runbook membership", m.ClientURL)
 			}
-			m.ID = cluster.ID(soleMember.GetID())
+			m.ID = quorum.MemberID(soleMember.GetID())
 			m.Name = soleMember.GetName()
 			mu.Lock()
 			defer mu.Unlock()

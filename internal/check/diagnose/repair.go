@@ -93,7 +93,7 @@ func (o *options) planAndReport(
 // of this run. It ignores members that are divergent or already being replaced:
 // they may crash on every run, which must not block their replacement.
 func mayHaveCrashedKeptMember(report diagnosis.Report, resumed *repairFile) bool {
-	return slices.ContainsFunc(report.Observations.KeyScan.DisconnectedMembers, func(id cluster.ID) bool {
+	return slices.ContainsFunc(report.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
 		isBeingReplaced := resumed != nil && slices.Contains(resumed.Progress.ToReplace, id)
 		return !isBeingReplaced && !slices.Contains(report.Conclusion.DivergentMembers, id)
 	})
@@ -173,7 +173,7 @@ func (o *options) suggestReplacingDownMembers(obs diagnosis.Observations) []stri
 }
 
 // displayName returns a member's escaped name, or its ID if it has no name.
-func displayName(name string, id cluster.ID) string {
+func displayName(name string, id quorum.MemberID) string {
 	return cmp.Or(cli.EscapeText(name), id.String())
 }
 
@@ -285,7 +285,7 @@ func checkPlanPreconditions(
 	c *etcdclient.Cluster, obs *diagnosis.Observations, state repair.ClusterState, hasLeader bool,
 ) error {
 	for _, m := range state.Members {
-		problem := c.MemberProblem(uint64(m.ID))
+		problem := c.MemberProblem(m.ID)
 		isHandledByPlan := problem.Kind == cluster.ProblemUnstarted || problem.Kind == cluster.ProblemForeignCluster
 		if !m.Reachable && problem.IsPermanent() && !isHandledByPlan {
 			return fmt.Errorf("%s may run, and cannot be asked: %s. That comes before any repair",
@@ -323,7 +323,7 @@ func newClusterState(c *etcdclient.Cluster, report *diagnosis.Report) repair.Clu
 	// of the divergences.
 	for _, t := range obs.SnapshotTransfers {
 		state.SnapshotTransfers = append(state.SnapshotTransfers,
-			quorum.SnapshotTransfer{From: uint64(t.From), To: uint64(t.To)})
+			quorum.SnapshotTransfer{From: t.From, To: t.To})
 	}
 
 	for _, listed := range c.View().MemberList() {
@@ -359,7 +359,7 @@ func newClusterState(c *etcdclient.Cluster, report *diagnosis.Report) repair.Clu
 // status of that member.
 func newRepairMember(listed *pb.Member, obs *diagnosis.Observations) repair.Member {
 	m := repair.Member{
-		ID:        cluster.ID(listed.GetID()),
+		ID:        quorum.MemberID(listed.GetID()),
 		Name:      listed.GetName(),
 		IsLearner: listed.GetIsLearner(),
 		PeerURL:   strings.Join(listed.GetPeerURLs(), ","),
@@ -416,7 +416,7 @@ func (o *options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 		return nil, err
 	}
 	for _, arg := range o.stoppedMembers {
-		var id cluster.ID
+		var id quorum.MemberID
 		if err := id.UnmarshalText([]byte(arg)); err != nil {
 			return nil, cli.UsageErrorf("--stopped: %s is no id, as diagnose prints it", endpoint.QuoteRedacted(arg))
 		}
@@ -475,8 +475,8 @@ func hasSnapshotOfKeptMember(bundleDir string, state repair.ClusterState) (bool,
 
 // resolveKeepFlag returns the IDs of the members that --keep gives by name or
 // ID. Each value must match exactly one of members.
-func (o *options) resolveKeepFlag(members []repair.Member) ([]cluster.ID, error) {
-	var ids []cluster.ID
+func (o *options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, error) {
+	var ids []quorum.MemberID
 	for _, arg := range o.keepMembers {
 		matches := func(m repair.Member) bool { return m.Name == arg || m.ID.String() == arg }
 		i := slices.IndexFunc(members, matches)

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/smallfile"
@@ -206,7 +207,7 @@ func (o *options) lastKnownEndpoints(file *repairFile) ([]endpoint.Endpoint, err
 
 // clientURLsExcept returns the distinct client URLs of the members whose IDs
 // are not in excluded.
-func clientURLsExcept(members []repair.Member, excluded []cluster.ID) []string {
+func clientURLsExcept(members []repair.Member, excluded []quorum.MemberID) []string {
 	var urls []string
 	for _, m := range members {
 		if m.ClientURL != "" && !slices.Contains(excluded, m.ID) && !slices.Contains(urls, m.ClientURL) {

@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
@@ -419,8 +419,8 @@ func TestDiagnose_ReportsInvalidRepairFile(t *testing.T) {
 				}
 				for _, m := range sim.Members() {
 					file.Progress.KnownMembers = append(file.Progress.KnownMembers,
-						repair.Member{ID: repair.ID(m.ID), ClientURL: m.URL})
-					file.Progress.LastMemberList = append(file.Progress.LastMemberList, repair.ID(m.ID))
+						repair.Member{ID: m.ID, ClientURL: m.URL})
+					file.Progress.LastMemberList = append(file.Progress.LastMemberList, m.ID)
 					m.Kill()
 				}
 				invalidate(&file.Progress)
@@ -504,8 +504,8 @@ func TestSuggestReplacingDownMembers_RequiresQuorumInSync(t *testing.T) {
 	t.Parallel()
 	o := &options{}
 	o.Flags = pflag.NewFlagSet("diagnose", pflag.ContinueOnError)
-	for _, leaderOf2 := range []cluster.ID{1, 0} {
-		obs := diagnosis.Observations{Voters: []cluster.ID{1, 2, 3}, Members: []diagnosis.Member{
+	for _, leaderOf2 := range []quorum.MemberID{1, 0} {
+		obs := diagnosis.Observations{Voters: []quorum.MemberID{1, 2, 3}, Members: []diagnosis.Member{
 			{ID: 1, Leader: 1}, {ID: 2, Leader: leaderOf2}, {ID: 3, SkipReason: "it does not answer"}}}
 		if offered := o.suggestReplacingDownMembers(obs) != nil; offered != (leaderOf2 == 1) {
 			t.Errorf("member 2 follows member %d; replacing member 3 is offered: %v", leaderOf2, offered)

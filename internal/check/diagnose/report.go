@@ -8,7 +8,7 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
@@ -121,7 +121,7 @@ func writeSection(b *strings.Builder, title string, lines []string) {
 
 // formatMembers returns a comma-separated list of ids, each as "name (ID)" if
 // members has a name for it.
-func formatMembers(members []diagnosis.Member, ids ...cluster.ID) string {
+func formatMembers(members []diagnosis.Member, ids ...quorum.MemberID) string {
 	var labels []string
 	for _, id := range ids {
 		label := id.String()
@@ -272,7 +272,7 @@ func (p *savedPlan) format(rerunCommand string) string {
 
 // formatKnownMembers returns a comma-separated list of ids, each as "name (ID)"
 // if the repair file has a name for it.
-func (p *savedPlan) formatKnownMembers(ids []cluster.ID) string {
+func (p *savedPlan) formatKnownMembers(ids []quorum.MemberID) string {
 	var labels []string
 	for _, id := range ids {
 		label := id.String()

@@ -22,6 +22,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -82,7 +83,7 @@ type simulatedOperator struct {
 	// originalMembers maps each peer URL to the first member that had it.
 	originalMembers map[string]*simulation.Member
 	// movedAside lists the members whose data a stop step has moved aside.
-	movedAside []uint64
+	movedAside []quorum.MemberID
 	// nextArgs holds additional flags for the next run of diagnose.
 	nextArgs []string
 	// trace describes what has happened, for failure messages.
@@ -90,9 +91,9 @@ type simulatedOperator struct {
 }
 
 // findMember returns the member with the given ID, or nil.
-func (o *simulatedOperator) findMember(id cluster.ID) *simulation.Member {
+func (o *simulatedOperator) findMember(id quorum.MemberID) *simulation.Member {
 	for _, m := range o.Members() {
-		if m.ID == uint64(id) {
+		if m.ID == id {
 			return m
 		}
 	}
@@ -218,7 +219,7 @@ func (o *simulatedOperator) performStep(step repair.Step) {
 // member in bundleDir.
 func (o *simulatedOperator) createEmptySnapshotFiles(bundleDir string) {
 	for _, m := range o.Members() {
-		dir := filepath.Join(bundleDir, bundle.MemberDir(&pb.Member{ID: m.ID, Name: m.Name}))
+		dir := filepath.Join(bundleDir, bundle.MemberDir(&pb.Member{ID: uint64(m.ID), Name: m.Name}))
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			o.Fatal(err)
 		}
@@ -247,7 +248,7 @@ func (o *simulatedOperator) checkAndPromote(learner *simulation.Member) {
 func (o *simulatedOperator) pickChoice(step repair.Step, m *simulation.Member) {
 	isFaulty := func(nameOrID string) bool {
 		return slices.ContainsFunc(o.Members(), func(m *simulation.Member) bool {
-			return (m.Name == nameOrID || fmt.Sprintf("%x", m.ID) == nameOrID) && m.HasInjectedFault()
+			return (m.Name == nameOrID || m.ID.String() == nameOrID) && m.HasInjectedFault()
 		})
 	}
 	numKept := 0

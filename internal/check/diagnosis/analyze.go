@@ -63,7 +63,7 @@ type Conclusion struct {
 	Summary string `json:"summary"`
 	// DivergentMembers lists the members that disagree with a quorum. This does
 	// not prove that their data is the wrong version.
-	DivergentMembers []cluster.ID `json:"differs,omitempty"`
+	DivergentMembers []quorum.MemberID `json:"differs,omitempty"`
 	// Evidence describes the observations that support the verdict.
 	Evidence []string `json:"because,omitempty"`
 	// NotChecked lists what the diagnosis did not or could not verify.
@@ -158,8 +158,8 @@ func (o *Observations) describeDifferentInitialData() string {
 // quorum in any divergence. They are not necessarily wrong: a check proves only
 // that groups disagree, and in etcd #18667 it is the minority whose state
 // matches the response that the client received.
-func (o *Observations) divergentMembers() []cluster.ID {
-	var ids []cluster.ID
+func (o *Observations) divergentMembers() []quorum.MemberID {
+	var ids []quorum.MemberID
 	for _, d := range o.Divergences {
 		ids = append(ids, o.Minority(d)...)
 	}
@@ -169,22 +169,22 @@ func (o *Observations) divergentMembers() []cluster.ID {
 
 // Minority returns the members that disagree with a quorum in d. The result is
 // empty if no group has a quorum of independent votes.
-func (o *Observations) Minority(d Divergence) []cluster.ID {
-	return convertIDs[cluster.ID](o.attribute(d).Minority())
+func (o *Observations) Minority(d Divergence) []quorum.MemberID {
+	return o.attribute(d).Minority()
 }
 
 // attribute counts the votes in d. A diagnosis does not wait for members whose
 // snapshot counters are unknown; see [Observations.TransferCaveat].
 func (o *Observations) attribute(d Divergence) verify.Attribution {
-	config := quorum.Config{VoterIDs: convertIDs[uint64](o.Voters)}
+	config := quorum.Config{VoterIDs: o.Voters}
 	// The times of the transfers are unknown and are left unset, so any
 	// divergence may have been copied by any transfer.
 	for _, transfer := range o.SnapshotTransfers {
 		config.Transfers = append(config.Transfers,
-			quorum.SnapshotTransfer{From: uint64(transfer.From), To: uint64(transfer.To)})
+			quorum.SnapshotTransfer{From: transfer.From, To: transfer.To})
 	}
 
-	var groups [][]cluster.ID
+	var groups [][]quorum.MemberID
 	for _, group := range d.Groups {
 		groups = append(groups, group.Members)
 	}
@@ -228,8 +228,8 @@ const corruptAlarmCaveat = "etcd lets its leader judge, right or wrong"
 
 // describeCorruptAlarm lists the members that etcd's CORRUPT alarm blames, and
 // points out any of them that in fact agree with the quorum.
-func (o *Observations) describeCorruptAlarm(divergent []cluster.ID) string {
-	var wronglyBlamed []cluster.ID
+func (o *Observations) describeCorruptAlarm(divergent []quorum.MemberID) string {
+	var wronglyBlamed []quorum.MemberID
 	for _, m := range o.majorityVoters(divergent) {
 		if slices.Contains(o.CorruptAlarmMembers, m.ID) {
 			wronglyBlamed = append(wronglyBlamed, m.ID)
@@ -323,7 +323,7 @@ func (o *Observations) detectForeignEndpoint() healthProblem {
 // members follow different leaders.
 func (o *Observations) detectLeaderDisagreement() healthProblem {
 	p := healthProblem{cause: CauseReplication}
-	leaders := map[cluster.ID]bool{}
+	leaders := map[quorum.MemberID]bool{}
 	for _, m := range o.respondingMembers() {
 		leaders[m.Leader] = true
 		state := "follows " + o.memberNames(m.Leader)
@@ -403,7 +403,7 @@ func (o *Observations) detectMemberListMismatch() healthProblem {
 // A memberListGroup is a member list and the members that reported it.
 type memberListGroup struct {
 	list       []monitor.MemberInfo // sorted by ID
-	reportedBy []cluster.ID
+	reportedBy []quorum.MemberID
 }
 
 // groupByMemberList returns a group for each distinct member list. The order of

@@ -6,12 +6,13 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-type memberIDs = []cluster.ID
+type memberIDs = []quorum.MemberID
 
 // memberGroups returns one group of agreeing members for each list of IDs.
 func memberGroups(lists ...memberIDs) []Group {
@@ -79,7 +80,7 @@ var analyzeTests = []struct {
 
 	wantVerdict   Verdict
 	wantCause     Cause
-	wantDivergent []cluster.ID
+	wantDivergent []quorum.MemberID
 	// wantEvidence is a substring of the conclusion's evidence.
 	wantEvidence string
 	// wantNextStep is a substring of the conclusion's next steps.

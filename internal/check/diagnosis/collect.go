@@ -33,6 +33,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -105,10 +106,10 @@ func (c *collector) recordMembers() {
 	obs := &c.observations
 	view := c.Members.View()
 	obs.ClusterID = cluster.ID(view.ClusterID)
-	obs.Voters = convertIDs[cluster.ID](view.VoterIDs)
+	obs.Voters = slices.Clone(view.VoterIDs)
 
 	for _, id := range view.MemberIDs {
-		member := Member{ID: cluster.ID(id), SkipReason: "it never started"}
+		member := Member{ID: id, SkipReason: "it never started"}
 		if tracked := view.Member(id); tracked != nil {
 			member.Name = tracked.Name
 			member.URL = tracked.URL
@@ -130,7 +131,7 @@ func (c *collector) recordMembers() {
 // It excludes members that were added after the diagnosis started.
 func (c *collector) membersToQuery() []*cluster.Member {
 	return slices.DeleteFunc(slices.Clone(c.Members.View().Members), func(tracked *cluster.Member) bool {
-		member := c.observations.member(cluster.ID(tracked.ID))
+		member := c.observations.member(tracked.ID)
 		return member == nil || member.SkipReason != ""
 	})
 }
@@ -139,7 +140,7 @@ func (c *collector) membersToQuery() []*cluster.Member {
 func (m *Member) updateFromStatus(resp *pb.StatusResponse) {
 	m.SkipReason = ""
 	m.Version = resp.GetVersion()
-	m.Leader = cluster.ID(resp.GetLeader())
+	m.Leader = quorum.MemberID(resp.GetLeader())
 	m.RaftTerm = resp.GetRaftTerm()
 	m.CommitIndex = resp.GetRaftIndex()
 	m.AppliedIndex = resp.GetRaftAppliedIndex()
@@ -156,14 +157,14 @@ func (c *collector) requestHashes(ctx context.Context) {
 	members := c.membersToQuery()
 	var minRevision int64
 	for _, m := range members {
-		revision := c.observations.member(cluster.ID(m.ID)).Revision
+		revision := c.observations.member(m.ID).Revision
 		if minRevision == 0 || revision < minRevision {
 			minRevision = revision
 		}
 	}
 
 	for _, m := range members {
-		result := MemberHash{Member: cluster.ID(m.ID), Revision: minRevision}
+		result := MemberHash{Member: m.ID, Revision: minRevision}
 		if resp, err := requestHashKV(ctx, m, minRevision); err != nil {
 			result.FailureReason = status.Convert(err).Message()
 		} else {

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -256,7 +257,7 @@ func TestCollect_DetectsMemberListsWithDifferentPeerURLs(t *testing.T) {
 		var list []*pb.Member
 		for _, listed := range c.Members {
 			list = append(list, &pb.Member{
-				ID: listed.ID, Name: "x", ClientURLs: []string{listed.URL},
+				ID: uint64(listed.ID), Name: "x", ClientURLs: []string{listed.URL},
 				PeerURLs: []string{fmt.Sprintf("http://10.0.0.%d:2380", i/2)},
 			})
 		}
@@ -386,7 +387,7 @@ func TestCollect_RecordsSnapshotTransferDuringSecondKeyScan(t *testing.T) {
 			if !strings.HasPrefix(phase, "comparing keys again") {
 				return
 			}
-			receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []uint64{1} })
+			receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 			receiver.Restart(t)
 			testkit.Eventually(t, "the transfer to be visible", func() bool {
 				return len(tracker.View().QuorumConfig().Transfers) > 0

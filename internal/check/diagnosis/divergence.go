@@ -1,7 +1,7 @@
 package diagnosis
 
 import (
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -39,7 +39,7 @@ type Divergence struct {
 // A Group is a set of members that returned the same state.
 type Group struct {
 	// Members holds the member IDs in ascending order.
-	Members []cluster.ID `json:"members"`
+	Members []quorum.MemberID `json:"members"`
 
 	// State briefly describes what the members returned, such as "has the
 	// lease".
@@ -59,7 +59,7 @@ func newDivergence(d verify.Divergence) Divergence {
 	reported := Divergence{Rule: d.Rule, Subject: d.Subject, RevisionGap: d.RevisionGap}
 	for _, g := range d.Groups {
 		reported.Groups = append(reported.Groups, Group{
-			Members:  convertIDs[cluster.ID](g.Members),
+			Members:  g.Members,
 			State:    describe.State(d.Rule, g.State),
 			Revision: g.Revision,
 		})

@@ -134,7 +134,7 @@ func (c *collector) recordScanSummary(report scrub.Report, nextKey []byte, err e
 	}
 
 	for _, skipped := range report.SkippedMembers {
-		id := cluster.ID(skipped.ID)
+		id := skipped.ID
 		if !skipped.ComparedAtOldRevision {
 			scan.SkippedMembers = append(scan.SkippedMembers, id)
 		}
@@ -156,7 +156,7 @@ func (c *collector) recordScanSummary(report scrub.Report, nextKey []byte, err e
 	for _, interruption := range c.Quarantine.Interruptions() {
 		scan.Complete = false
 		scan.Interruptions = append(scan.Interruptions, interruption.Describe(c.formatRange))
-		scan.DisconnectedMembers = append(scan.DisconnectedMembers, cluster.ID(interruption.MemberID))
+		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.MemberID)
 	}
 }
 

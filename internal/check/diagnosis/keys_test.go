@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -24,8 +25,8 @@ func newOfflineCollector() *collector {
 // even if the other members have an older version of the key.
 func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 	// group returns a group of one member. It has no key if modRevision is 0.
-	group := func(memberID uint64, modRevision int64) verify.Group {
-		g := verify.Group{Members: []uint64{memberID}}
+	group := func(memberID quorum.MemberID, modRevision int64) verify.Group {
+		g := verify.Group{Members: []quorum.MemberID{memberID}}
 		if modRevision > 0 {
 			g.KV = &kvcheck.KV{Key: []byte("/a"), ModRevision: modRevision}
 		}
@@ -34,7 +35,7 @@ func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 	for name, tc := range map[string]struct {
 		fields    verify.FieldMask
 		groups    []verify.Group
-		wantNewer []cluster.ID
+		wantNewer []quorum.MemberID
 	}{
 		"key is missing on one member": {
 			verify.FieldPresence, []verify.Group{group(1, 0), group(2, 5)}, memberIDs{2},
@@ -56,7 +57,7 @@ func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 		c.recordKeyDivergence(verify.Divergence{
 			Rule: verify.RuleKey, Key: []byte("/a"), Fields: tc.fields, Groups: tc.groups,
 		})
-		var got []cluster.ID
+		var got []quorum.MemberID
 		for _, g := range c.observations.Divergences[0].Groups {
 			if g.HasNewerWrite {
 				got = append(got, g.Members...)
@@ -78,8 +79,8 @@ func TestRecordKeyDivergence_ReportsNewPatternAboveLimit(t *testing.T) {
 			Key:    []byte(key),
 			Fields: verify.FieldPresence,
 			Groups: []verify.Group{
-				{Members: []uint64{1, 2}, State: verify.State{KV: majorityKV}},
-				{Members: []uint64{3}, State: verify.State{KV: minorityKV}},
+				{Members: []quorum.MemberID{1, 2}, State: verify.State{KV: majorityKV}},
+				{Members: []quorum.MemberID{3}, State: verify.State{KV: minorityKV}},
 			},
 		})
 	}
@@ -124,8 +125,8 @@ func TestRetryingRevisionSource_SharesDeadlineAcrossCalls(t *testing.T) {
 // Values are never printed, so groups whose values have the same size and
 // revision would otherwise look identical in the report.
 func TestRecordKeyDivergence_LabelsGroupWithDifferentValue(t *testing.T) {
-	group := func(memberID uint64, value string) verify.Group {
-		return verify.Group{Members: []uint64{memberID}, State: verify.State{KV: &kvcheck.KV{Value: []byte(value)}}}
+	group := func(memberID quorum.MemberID, value string) verify.Group {
+		return verify.Group{Members: []quorum.MemberID{memberID}, State: verify.State{KV: &kvcheck.KV{Value: []byte(value)}}}
 	}
 	c := newOfflineCollector()
 	c.recordKeyDivergence(verify.Divergence{

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A KnownIssue is an etcd bug that can make members diverge.
@@ -15,7 +15,7 @@ type KnownIssue struct {
 	// UpgradeTo names the etcd versions that fix the bug.
 	UpgradeTo string `json:"upgrade"`
 	// AffectedMembers lists the members that run a version with the bug.
-	AffectedMembers []cluster.ID `json:"members"`
+	AffectedMembers []quorum.MemberID `json:"members"`
 	// MatchesSymptoms is true if the bug can explain the divergence that was
 	// found.
 	MatchesSymptoms bool `json:"fits"`

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -42,24 +43,24 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.sourceMonitor = mon
 	obs.Divergences = append(divergences, obs.Divergences...)
 	obs.LeasesEqual = summary.LeasesEqual
-	obs.UnverifiedMembers = convertIDs[cluster.ID](summary.UntrustedMembers)
+	obs.UnverifiedMembers = slices.Clone(summary.UntrustedMembers)
 	obs.UnverifiedPairs = summary.UnverifiedPairs
 	obs.recordSnapshotTransfers(c.Members)
 
 	for id, alarms := range mon.Alarms() {
 		if slices.Contains(alarms, "CORRUPT") {
-			obs.CorruptAlarmMembers = append(obs.CorruptAlarmMembers, cluster.ID(id))
+			obs.CorruptAlarmMembers = append(obs.CorruptAlarmMembers, id)
 		}
 	}
 	slices.Sort(obs.CorruptAlarmMembers)
 
 	for _, tracked := range c.membersToQuery() {
-		member := obs.member(cluster.ID(tracked.ID))
+		member := obs.member(tracked.ID)
 		if status := tracked.LastProbe().Status; status != nil {
 			member.updateFromStatus(status)
 		}
 		if sample, ok := summary.LatestStatus[tracked.ID]; ok {
-			member.Leader = cluster.ID(sample.LeaderID)
+			member.Leader = sample.LeaderID
 			member.RaftTerm = sample.RaftTerm
 			member.CommitIndex = sample.RaftIndex
 			member.AppliedIndex = sample.AppliedIndex
@@ -73,7 +74,7 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 		}
 		member.MemberList = summary.MemberLists[tracked.ID]
 		for _, check := range coverage {
-			if check.MemberID == cluster.FormatID(tracked.ID) && check.SkipReason != "" && !tracked.IsLearner {
+			if check.MemberID == tracked.ID.String() && check.SkipReason != "" && !tracked.IsLearner {
 				member.FailedChecks = append(member.FailedChecks,
 					FailedCheck{Rule: check.Rule, Reason: check.SkipReason, Unsupported: check.Unsupported})
 			}
@@ -144,7 +145,7 @@ func (o *Observations) RevisionsAtIndex(ctx context.Context, members []*cluster.
 // RevisionSkew returns the groups of members that are at different revisions
 // after applying the same raft log entries, and the members that disagree with
 // a quorum. groups is nil unless such a difference has been confirmed.
-func (o *Observations) RevisionSkew() (groups []Group, minority []cluster.ID) {
+func (o *Observations) RevisionSkew() (groups []Group, minority []quorum.MemberID) {
 	i := slices.IndexFunc(o.Divergences, isRevisionDivergence)
 	if i < 0 {
 		return nil, nil
@@ -190,11 +191,11 @@ func countGroupedMembers(d Divergence) int {
 
 // OpenDivergences returns nil, because a one-time diagnosis does not track
 // divergences until they are resolved.
-func (l *divergenceList) OpenDivergences(verify.Rule) map[string][]uint64 { return nil }
+func (l *divergenceList) OpenDivergences(verify.Rule) map[string][]quorum.MemberID { return nil }
 
 // RecordMatch does nothing, because a one-time diagnosis never marks a
 // divergence as resolved.
-func (l *divergenceList) RecordMatch(verify.Rule, string, []uint64, time.Time) {}
+func (l *divergenceList) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
 
 // SetUnconfirmed does nothing. Unconfirmed mismatches are read from the
 // [monitor.Summary] at the end of the run.

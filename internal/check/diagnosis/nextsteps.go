@@ -3,7 +3,7 @@ package diagnosis
 import (
 	"slices"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // nextSteps returns the actions to recommend to the operator when package
@@ -34,7 +34,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 
 // runbookVariables returns shell commands that set the runbook's variables: the
 // URLs of all members and, if a quorum agrees, the URL of one member to keep.
-func (o *Observations) runbookVariables(divergent []cluster.ID) string {
+func (o *Observations) runbookVariables(divergent []quorum.MemberID) string {
 	var allURLs []string
 	for _, m := range o.Members {
 		if m.URL != "" {
@@ -51,7 +51,7 @@ func (o *Observations) runbookVariables(divergent []cluster.ID) string {
 // majorityVoters returns the responding voters that were seen to agree with a
 // quorum and are not listed in divergent. Members that were not compared are
 // excluded, because they may have diverged too.
-func (o *Observations) majorityVoters(divergent []cluster.ID) []Member {
+func (o *Observations) majorityVoters(divergent []quorum.MemberID) []Member {
 	if o.remainingMembersDisagree(divergent) {
 		return nil
 	}
@@ -75,8 +75,8 @@ func (o *Observations) majorityVoters(divergent []cluster.ID) []Member {
 // remainingMembersDisagree reports whether the members that are not listed in
 // divergent disagree with each other on anything. If so, removing the divergent
 // members would leave no way to decide which of the others is correct.
-func (o *Observations) remainingMembersDisagree(divergent []cluster.ID) bool {
-	isRemaining := func(id cluster.ID) bool { return !slices.Contains(divergent, id) }
+func (o *Observations) remainingMembersDisagree(divergent []quorum.MemberID) bool {
+	isRemaining := func(id quorum.MemberID) bool { return !slices.Contains(divergent, id) }
 	return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {
 		numGroups := 0
 		for _, group := range d.Groups {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -44,7 +45,7 @@ type Observations struct {
 	ClusterID cluster.ID `json:"cluster_id"`
 	// Voters lists the voting members. It is empty if they cannot be determined
 	// reliably, as with etcd before 3.5.
-	Voters []cluster.ID `json:"voters,omitempty"`
+	Voters []quorum.MemberID `json:"voters,omitempty"`
 	// SnapshotTransfers lists the raft snapshots that members have sent to each
 	// other. etcd forgets them when it restarts, so the list may be incomplete.
 	SnapshotTransfers []SnapshotTransfer `json:"copies,omitempty"`
@@ -63,7 +64,7 @@ type Observations struct {
 
 	// UnverifiedMembers lists the members that neither applied a write nor served
 	// a linearizable read. Their revisions cannot be tied to a raft index.
-	UnverifiedMembers []cluster.ID `json:"unsure,omitempty"`
+	UnverifiedMembers []quorum.MemberID `json:"unsure,omitempty"`
 	// UnverifiedPairs lists the pairs of members that were never seen at the same
 	// revision after the same raft log entry. This does not prove a divergence.
 	UnverifiedPairs []monitor.MemberPair `json:"unequal,omitempty"`
@@ -77,7 +78,7 @@ type Observations struct {
 	Divergences []Divergence `json:"found,omitempty"`
 	// CorruptAlarmMembers lists the members for which etcd has raised a CORRUPT
 	// alarm. The alarm can blame a healthy member.
-	CorruptAlarmMembers []cluster.ID `json:"corrupt,omitempty"`
+	CorruptAlarmMembers []quorum.MemberID `json:"corrupt,omitempty"`
 
 	Commands SuggestedCommands `json:"-"`
 
@@ -101,24 +102,24 @@ type SuggestedCommands struct {
 
 // Member is the last observed state of an etcd member.
 type Member struct {
-	ID      cluster.ID `json:"id"`
-	Name    string     `json:"name"`
-	URL     string     `json:"url"`
-	Learner bool       `json:"learner"`
+	ID      quorum.MemberID `json:"id"`
+	Name    string          `json:"name"`
+	URL     string          `json:"url"`
+	Learner bool            `json:"learner"`
 	// SkipReason explains why the member's status is unavailable. It is empty if
 	// the member responded.
 	SkipReason string `json:"not_asked,omitempty"`
 
 	// The following fields are copied from the member's Status response.
-	Version      string     `json:"version"`
-	Leader       cluster.ID `json:"leader"`
-	RaftTerm     uint64     `json:"raft_term"`
-	CommitIndex  uint64     `json:"raft_index"`
-	AppliedIndex uint64     `json:"raft_applied_index"`
-	Revision     int64      `json:"revision"`
-	DBSize       int64      `json:"db_size"`
-	DBSizeInUse  int64      `json:"db_size_in_use"`
-	Alarms       []string   `json:"errors,omitempty"`
+	Version      string          `json:"version"`
+	Leader       quorum.MemberID `json:"leader"`
+	RaftTerm     uint64          `json:"raft_term"`
+	CommitIndex  uint64          `json:"raft_index"`
+	AppliedIndex uint64          `json:"raft_applied_index"`
+	Revision     int64           `json:"revision"`
+	DBSize       int64           `json:"db_size"`
+	DBSizeInUse  int64           `json:"db_size_in_use"`
+	Alarms       []string        `json:"errors,omitempty"`
 
 	// ProcessStartedAt is when the etcd process started, or nil if the member's
 	// metrics do not report it.
@@ -162,8 +163,8 @@ type UnusableEndpoint struct {
 // snapshot from another. The snapshot includes any corruption, so the two
 // members count as a single vote when they agree.
 type SnapshotTransfer struct {
-	From cluster.ID `json:"from"`
-	To   cluster.ID `json:"to"`
+	From quorum.MemberID `json:"from"`
+	To   quorum.MemberID `json:"to"`
 }
 
 // A ScanSummary describes how much of the key space was compared.
@@ -178,11 +179,11 @@ type ScanSummary struct {
 	// Interruptions describes each read during which a connection broke.
 	Interruptions []string `json:"interruptions,omitempty"`
 	// DisconnectedMembers lists the members whose connection broke during a read.
-	DisconnectedMembers []cluster.ID `json:"disconnected_members,omitempty"`
+	DisconnectedMembers []quorum.MemberID `json:"disconnected_members,omitempty"`
 
 	// SkippedMembers lists the members that were excluded from the comparison of
 	// at least some keys.
-	SkippedMembers []cluster.ID `json:"-"`
+	SkippedMembers []quorum.MemberID `json:"-"`
 	// ComparedAtOldRevision is true if keys were compared at a past revision
 	// because a member is behind the others.
 	ComparedAtOldRevision bool `json:"-"`
@@ -191,16 +192,16 @@ type ScanSummary struct {
 // MemberHash is one member's response to HashKV. Healthy members can return
 // different hashes, so a mismatch alone never counts as a divergence.
 type MemberHash struct {
-	Member          cluster.ID `json:"member"`
-	Hash            uint32     `json:"hash"`
-	Revision        int64      `json:"hash_revision"`
-	CompactRevision int64      `json:"compact_revision"`
+	Member          quorum.MemberID `json:"member"`
+	Hash            uint32          `json:"hash"`
+	Revision        int64           `json:"hash_revision"`
+	CompactRevision int64           `json:"compact_revision"`
 	// FailureReason is the error message if the request failed.
 	FailureReason string `json:"not_given,omitempty"`
 }
 
 // member returns the member with the given ID, or nil if it is not listed.
-func (o *Observations) member(id cluster.ID) *Member {
+func (o *Observations) member(id quorum.MemberID) *Member {
 	i := slices.IndexFunc(o.Members, func(m Member) bool { return m.ID == id })
 	if i < 0 {
 		return nil
@@ -221,7 +222,7 @@ func (o *Observations) respondingMembers() []Member {
 
 // memberNames returns the names of the given members, sorted and separated by
 // commas. A member without a name is shown by its ID.
-func (o *Observations) memberNames(ids ...cluster.ID) string {
+func (o *Observations) memberNames(ids ...quorum.MemberID) string {
 	var names []string
 	for _, id := range ids {
 		name := id.String()
@@ -232,14 +233,4 @@ func (o *Observations) memberNames(ids ...cluster.ID) string {
 	}
 	slices.Sort(names)
 	return strings.Join(names, ", ")
-}
-
-// convertIDs converts member IDs between cluster.ID, which reports use, and
-// uint64, which package quorum uses.
-func convertIDs[To, From ~uint64](ids []From) []To {
-	converted := make([]To, len(ids))
-	for i, id := range ids {
-		converted[i] = To(id)
-	}
-	return converted
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -92,7 +92,7 @@ func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 // at the same revision after the same raft log entry.
 func (o *Observations) revisionInconclusiveReasons() []string {
 	var reasons []string
-	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.UnverifiedMembers), func(id cluster.ID) bool {
+	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.UnverifiedMembers), func(id quorum.MemberID) bool {
 		m := o.member(id)
 		return m == nil || m.Learner
 	})
@@ -164,7 +164,7 @@ func reportedMemberList(m Member) bool { return len(m.MemberList) > 0 }
 // which hasData is false, or nil if there are none. Learners are ignored,
 // because they reject requests for their leases and member list.
 func (o *Observations) describeMissingData(dataName string, hasData func(Member) bool) []string {
-	var missingFrom []cluster.ID
+	var missingFrom []quorum.MemberID
 	for _, m := range o.respondingMembers() {
 		if !hasData(m) && !m.Learner {
 			missingFrom = append(missingFrom, m.ID)

@@ -3,13 +3,13 @@ package diagnosis
 import (
 	"slices"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // Leader returns the leader of the highest raft term in which a member reported
 // one, or 0 if none did. A member that is partitioned from its peers reports an
 // earlier leader, possibly itself, until its election timeout expires.
-func (o *Observations) Leader() (leader cluster.ID) {
+func (o *Observations) Leader() (leader quorum.MemberID) {
 	var term uint64
 	for _, m := range o.respondingMembers() {
 		if m.Leader != 0 && m.RaftTerm >= term {
@@ -22,7 +22,7 @@ func (o *Observations) Leader() (leader cluster.ID) {
 // IsInSync reports whether a member was seen to follow the leader and to be
 // caught up. Responding to Status shows neither, because a member serves it
 // from local state even while it is partitioned from its peers.
-func (o *Observations) IsInSync(id cluster.ID) bool {
+func (o *Observations) IsInSync(id quorum.MemberID) bool {
 	m := o.member(id)
 	if m == nil || m.SkipReason != "" || m.Leader == 0 || m.Leader != o.Leader() {
 		return false

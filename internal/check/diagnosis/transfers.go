@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -15,10 +16,10 @@ func (o *Observations) recordSnapshotTransfers(members *cluster.Tracker) {
 	o.SnapshotTransfers = nil
 	for _, transfer := range members.SnapshotTransfers().Transfers {
 		o.SnapshotTransfers = append(o.SnapshotTransfers,
-			SnapshotTransfer{From: cluster.ID(transfer.From), To: cluster.ID(transfer.To)})
+			SnapshotTransfer{From: transfer.From, To: transfer.To})
 	}
 	for i := range o.Members {
-		if startedAt := members.ProcessStartTime(uint64(o.Members[i].ID)); !startedAt.IsZero() {
+		if startedAt := members.ProcessStartTime(o.Members[i].ID); !startedAt.IsZero() {
 			o.Members[i].ProcessStartedAt = &startedAt
 		}
 	}
@@ -27,7 +28,7 @@ func (o *Observations) recordSnapshotTransfers(members *cluster.Tracker) {
 // FormatSharedVotes returns a sentence for each set of members within a group
 // that count as a single vote, because a raft snapshot copied the database from
 // one of them to the others.
-func FormatSharedVotes(attribution verify.Attribution, formatNames func([]uint64) string) []string {
+func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum.MemberID) string) []string {
 	var lines []string
 	for _, ids := range attribution.SharedVotes() {
 		lines = append(lines, formatNames(ids)+
@@ -59,7 +60,7 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 // DescribeSharedVotes returns a sentence for each set of members that agree in
 // a divergence but count as one vote because of snapshot transfers.
 func (o *Observations) DescribeSharedVotes() []string {
-	formatNames := func(ids []uint64) string { return o.memberNames(convertIDs[cluster.ID](ids)...) }
+	formatNames := func(ids []quorum.MemberID) string { return o.memberNames(ids...) }
 	var lines []string
 	for _, d := range o.Divergences {
 		lines = append(lines, FormatSharedVotes(o.attribute(d), formatNames)...)
@@ -71,7 +72,7 @@ func (o *Observations) DescribeSharedVotes() []string {
 // TransferCaveat returns the warning of [FormatTransferCaveat] for the majority
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
-	isInAnyMinority := func(id cluster.ID) bool {
+	isInAnyMinority := func(id quorum.MemberID) bool {
 		return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {
 			return slices.Contains(o.Minority(d), id)
 		})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -127,7 +128,7 @@ func readKeyIfEqual(files []*File, keyRange kvcheck.Range) ([]kvcheck.Response, 
 		if len(resp.KVs) != 1 {
 			return nil, nil
 		}
-		resp.MemberID = uint64(i + 1)
+		resp.MemberID = quorum.MemberID(i + 1)
 		responses[i] = resp
 
 		kv, first := resp.KVs[0], responses[0].KVs[0]
@@ -155,7 +156,7 @@ func ForEachPage(
 			if err != nil {
 				return err
 			}
-			resp.MemberID = uint64(i + 1)
+			resp.MemberID = quorum.MemberID(i + 1)
 			responses[i] = resp
 		}
 

@@ -9,6 +9,8 @@ import (
 	"strconv"
 
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // Metadata is the state other than keys that a snapshot file contains. etcd
@@ -108,11 +110,11 @@ func parseLeaseTTL(b []byte) (seconds int64) {
 
 // MemberIDs returns the sorted IDs of the members that the file lists. Removed
 // members are not included.
-func (m *Metadata) MemberIDs() []uint64 {
-	var ids []uint64
+func (m *Metadata) MemberIDs() []quorum.MemberID {
+	var ids []quorum.MemberID
 	for hexID, member := range m.members {
 		if id, err := strconv.ParseUint(hexID, 16, 64); err == nil && !member.isRemoved {
-			ids = append(ids, id)
+			ids = append(ids, quorum.MemberID(id))
 		}
 	}
 	slices.Sort(ids)
@@ -148,7 +150,7 @@ func (m *Metadata) MembershipMismatches() MembershipMismatches {
 	}
 	memberIDs := m.MemberIDs()
 	for _, voterID := range m.confState.Voters {
-		if !slices.Contains(memberIDs, voterID) {
+		if !slices.Contains(memberIDs, quorum.MemberID(voterID)) {
 			return found
 		}
 	}
@@ -160,13 +162,13 @@ func (m *Metadata) MembershipMismatches() MembershipMismatches {
 	}
 
 	for _, id := range memberIDs {
-		hexID := strconv.FormatUint(id, 16)
+		hexID := strconv.FormatUint(uint64(id), 16)
 		member := m.members[hexID]
 		name := cmp.Or(member.Name, hexID)
-		switch isVoter := slices.Contains(m.confState.Voters, id); {
+		switch isVoter := slices.Contains(m.confState.Voters, uint64(id)); {
 		case isVoter && member.IsLearner:
 			found.VotersListedAsLearners = append(found.VotersListedAsLearners, name)
-		case isVoter || slices.Contains(m.confState.Learners, id):
+		case isVoter || slices.Contains(m.confState.Learners, uint64(id)):
 			// The member is in both lists.
 		case confStateIsCurrent:
 			found.Removed = append(found.Removed, name)
@@ -227,18 +229,18 @@ func FromDifferentClusters(a, b *File) bool {
 // which etcd derives from the IDs of the initial members (RaftCluster.genID).
 // So the result is true only if no subset of the file's members yields
 // clusterID.
-func (m *Metadata) IsOtherCluster(clusterID uint64, memberIDs []uint64) bool {
+func (m *Metadata) IsOtherCluster(clusterID uint64, memberIDs []quorum.MemberID) bool {
 	// With more current and removed members than this, trying all subsets would
 	// take too long, and the result is false.
 	const maxMembers = 16
 
-	var fileMemberIDs []uint64
+	var fileMemberIDs []quorum.MemberID
 	for hexID := range m.members {
 		id, err := strconv.ParseUint(hexID, 16, 64)
-		if err != nil || slices.Contains(memberIDs, id) {
+		if err != nil || slices.Contains(memberIDs, quorum.MemberID(id)) {
 			return false
 		}
-		fileMemberIDs = append(fileMemberIDs, id)
+		fileMemberIDs = append(fileMemberIDs, quorum.MemberID(id))
 	}
 	if len(fileMemberIDs) == 0 || len(fileMemberIDs) > maxMembers || len(memberIDs) == 0 {
 		return false
@@ -250,7 +252,7 @@ func (m *Metadata) IsOtherCluster(clusterID uint64, memberIDs []uint64) bool {
 		var encodedIDs []byte
 		for i, id := range fileMemberIDs {
 			if subset&(1<<i) != 0 {
-				encodedIDs = binary.BigEndian.AppendUint64(encodedIDs, id)
+				encodedIDs = binary.BigEndian.AppendUint64(encodedIDs, uint64(id))
 			}
 		}
 		hash := sha1.Sum(encodedIDs) //nolint:gosec // etcd derives cluster IDs with SHA-1.

@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -369,14 +370,14 @@ func TestIsOtherCluster_DistinguishesRestoreFromMemberReplacement(t *testing.T) 
 	}))
 	for name, tc := range map[string]struct {
 		clusterID uint64
-		memberIDs []uint64
+		memberIDs []quorum.MemberID
 		want      bool
 	}{
-		"one original member remains":       {newClusterID, []uint64{0x26d395456bad89dc, 8}, false},
-		"all members were replaced":         {originalClusterID, []uint64{8, 9}, false},
-		"restored with a new token":         {newClusterID, []uint64{8, 9}, true},
+		"one original member remains":       {newClusterID, []quorum.MemberID{0x26d395456bad89dc, 8}, false},
+		"all members were replaced":         {originalClusterID, []quorum.MemberID{8, 9}, false},
+		"restored with a new token":         {newClusterID, []quorum.MemberID{8, 9}, true},
 		"current members are unknown":       {newClusterID, nil, false},
-		"restored with a removed member ID": {newClusterID, []uint64{0x92a7b957a3a577ce}, false},
+		"restored with a removed member ID": {newClusterID, []quorum.MemberID{0x92a7b957a3a577ce}, false},
 	} {
 		if got := f.IsOtherCluster(tc.clusterID, tc.memberIDs); got != tc.want {
 			t.Errorf("%s: IsOtherCluster() = %v, want %v", name, got, tc.want)

@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A Cluster describes an etcd cluster and its members.
@@ -62,7 +63,7 @@ const (
 // DescribeCluster returns the last known state of each member in the tracker's
 // member list, sorted by name. alarms returns the active alarms by member ID.
 // The Name of the result is left empty.
-func DescribeCluster(tracker *cluster.Tracker, alarms func() map[uint64][]string) Cluster {
+func DescribeCluster(tracker *cluster.Tracker, alarms func() map[quorum.MemberID][]string) Cluster {
 	view := tracker.View()
 	alarmsByMember := alarms()
 	c := Cluster{Members: []Member{}}
@@ -77,8 +78,8 @@ func DescribeCluster(tracker *cluster.Tracker, alarms func() map[uint64][]string
 
 	var leaderID, highestTerm uint64
 	for _, entry := range memberList {
-		id := entry.GetID()
-		m := Member{ID: cluster.FormatID(id), Name: entry.GetName(), Role: roleVoter, Alarms: []string{}}
+		id := quorum.MemberID(entry.GetID())
+		m := Member{ID: id.String(), Name: entry.GetName(), Role: roleVoter, Alarms: []string{}}
 		if entry.GetIsLearner() {
 			m.Role = roleLearner
 		}

@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
@@ -42,7 +43,8 @@ type Cluster struct {
 // while the member is serving.
 type Member struct {
 	sync.Mutex
-	ID, ClusterID uint64
+	ID        quorum.MemberID
+	ClusterID uint64
 	// Revision is returned in every response header. A read at a higher revision
 	// fails with [ErrFutureRev].
 	Revision int64
@@ -51,7 +53,7 @@ type Member struct {
 	RaftIndex    uint64
 	AppliedIndex uint64
 	IsLearner    bool
-	LeaderID     uint64 // zero if the member has no leader
+	LeaderID     quorum.MemberID // zero if the member has no leader
 	Version      string
 	StatusErrors []string // the Errors field, which etcd uses for alarms
 
@@ -105,7 +107,7 @@ type Member struct {
 
 	// SnapshotsFrom lists the IDs of the members that have sent this member a
 	// snapshot, as reported in its /metrics.
-	SnapshotsFrom []uint64
+	SnapshotsFrom []quorum.MemberID
 	// NoMetrics makes the port serve only gRPC. A TLS member never serves
 	// /metrics.
 	NoMetrics bool
@@ -155,7 +157,7 @@ func randomLoopbackHost() string {
 func startCluster(t testing.TB, n int, revision int64, host string, tlsConfig *tls.Config) *Cluster {
 	c := &Cluster{ID: 100, tlsConfig: tlsConfig}
 	for i := range n {
-		m := &Member{ID: uint64(i + 1), ClusterID: c.ID, Revision: revision, LeaderID: 1, cluster: c}
+		m := &Member{ID: quorum.MemberID(i + 1), ClusterID: c.ID, Revision: revision, LeaderID: 1, cluster: c}
 		c.Members = append(c.Members, m)
 	}
 	// Start the servers only once c.Members is complete, because they read it.
@@ -305,7 +307,7 @@ func (m *Member) Addr() string {
 }
 
 func (m *Member) responseHeaderLocked() *pb.ResponseHeader {
-	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: m.ID, Revision: m.Revision, RaftTerm: 2}
+	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: uint64(m.ID), Revision: m.Revision, RaftTerm: 2}
 }
 
 // Status implements the Maintenance service. It reports the member's fields.
@@ -325,7 +327,7 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}
 	return &pb.StatusResponse{
 		Header:           m.responseHeaderLocked(),
-		Leader:           m.LeaderID,
+		Leader:           uint64(m.LeaderID),
 		IsLearner:        m.IsLearner,
 		Version:          m.Version,
 		Errors:           m.StatusErrors,
@@ -394,7 +396,7 @@ func (m *Member) MemberList(_ context.Context, req *pb.MemberListRequest) (*pb.M
 		other.Lock()
 		if !other.Removed {
 			resp.Members = append(resp.Members,
-				&pb.Member{ID: other.ID, Name: string(rune('A' + other.ID - 1)), ClientURLs: []string{other.URL},
+				&pb.Member{ID: uint64(other.ID), Name: string(rune('A' + other.ID - 1)), ClientURLs: []string{other.URL},
 					IsLearner: other.IsLearner})
 		}
 		other.Unlock()

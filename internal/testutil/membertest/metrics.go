@@ -47,9 +47,9 @@ func (m *Member) metricsHTTPResponse() (response string, served bool) {
 	b.WriteString("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
 	b.WriteString("# TYPE etcd_network_snapshot_receive_success counter\n")
 	for _, from := range m.SnapshotsFrom {
-		fmt.Fprintf(&b, "etcd_network_snapshot_receive_success{From=\"%x\"} 1\n", from)
+		fmt.Fprintf(&b, "etcd_network_snapshot_receive_success{From=\"%s\"} 1\n", from)
 	}
-	fmt.Fprintf(&b, "# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%x\"} 1\n", m.ID)
+	fmt.Fprintf(&b, "# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%s\"} 1\n", m.ID)
 	return cmp.Or(m.MetricsResponse, b.String()), !m.NoMetrics
 }
 

@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -36,7 +37,7 @@ type verdictAuditor struct {
 	// lastLists holds the latest lease list and member list from each URL.
 	lastLists map[string]recordedRPC
 	// lastStatus holds the latest Status RPC to each member, by member ID.
-	lastStatus      map[uint64]recordedRPC
+	lastStatus      map[quorum.MemberID]recordedRPC
 	revisionChecker monitor.RevisionChecker
 	// epochs assigns each origin the unique number that revisionChecker needs.
 	epochs map[responseOrigin]uint64
@@ -104,7 +105,7 @@ func newVerdictAuditor(h *harness) *verdictAuditor {
 		h:                  h,
 		rangeResponses:     map[string][]recordedRPC{},
 		lastLists:          map[string]recordedRPC{},
-		lastStatus:         map[uint64]recordedRPC{},
+		lastStatus:         map[quorum.MemberID]recordedRPC{},
 		epochs:             map[responseOrigin]uint64{},
 		contradictionAdded: make(chan struct{}, 1),
 		violations:         map[string]string{},

@@ -35,6 +35,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A Cluster is a set of simulated etcd members that apply the same raft log.
@@ -58,7 +60,7 @@ type Cluster struct {
 	conns   []*Conn
 	// numMembersCreated is used to derive the ID, name and URLs of a new
 	// member.
-	numMembersCreated uint64
+	numMembersCreated quorum.MemberID
 }
 
 // A raftLog is one history of the cluster. Restoring the cluster from a backup
@@ -271,8 +273,8 @@ func (c *Cluster) memberList() []*pb.Member {
 	return c.log.correctStore.stateAt(c.log.lastIndex()).members
 }
 
-func (c *Cluster) isVoter(id uint64) bool {
-	return slices.ContainsFunc(c.memberList(), func(m *pb.Member) bool { return m.ID == id && !m.IsLearner })
+func (c *Cluster) isVoter(id quorum.MemberID) bool {
+	return slices.ContainsFunc(c.memberList(), func(m *pb.Member) bool { return quorum.MemberID(m.ID) == id && !m.IsLearner })
 }
 
 // hasQuorum reports whether a majority of the voters are active.

@@ -178,7 +178,7 @@ func (h *harness) serveMetrics(_ context.Context, url, _ string) ([]byte, error)
 
 	h.cluster.mu.Lock()
 	defer h.cluster.mu.Unlock()
-	return fmt.Appendf(nil, "etcd_server_id{server_id=%q} 1\n", cluster.FormatID(members[i].ID)), nil
+	return fmt.Appendf(nil, "etcd_server_id{server_id=%q} 1\n", members[i].ID.String()), nil
 }
 
 // newTracker returns a tracker that is configured with the endpoints of members

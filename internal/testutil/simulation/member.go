@@ -6,11 +6,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A Member is a simulated etcd process with its data directory.
 type Member struct {
-	ID   uint64
+	ID   quorum.MemberID
 	Name string
 	// URL is the member's client URL.
 	URL     string
@@ -131,7 +133,7 @@ func (c *Cluster) newMember() *Member {
 
 func (m *Member) memberListEntry(isLearner bool) *pb.Member {
 	return &pb.Member{
-		ID: m.ID, Name: m.Name, PeerURLs: []string{m.peerURL}, ClientURLs: []string{m.URL}, IsLearner: isLearner,
+		ID: uint64(m.ID), Name: m.Name, PeerURLs: []string{m.peerURL}, ClientURLs: []string{m.URL}, IsLearner: isLearner,
 	}
 }
 
@@ -472,14 +474,14 @@ func (m *Member) IsRunning() bool {
 // from it.
 func (m *Member) isRemovedAt(index uint64) bool {
 	memberList := m.log.correctStore.stateAt(index).members
-	return !slices.ContainsFunc(memberList, func(entry *pb.Member) bool { return entry.ID == m.ID })
+	return !slices.ContainsFunc(memberList, func(entry *pb.Member) bool { return quorum.MemberID(entry.ID) == m.ID })
 }
 
 // isRemoved reports whether the member's removal has been committed.
 func (m *Member) isRemoved() bool { return m.isRemovedAt(m.log.lastIndex()) }
 
 // knownLeaderID returns the ID of the leader that the member follows, or zero.
-func (m *Member) knownLeaderID() uint64 {
+func (m *Member) knownLeaderID() quorum.MemberID {
 	if m.log.leader == nil || m.isPartitioned || m.isRemoved() {
 		return 0
 	}
@@ -495,6 +497,6 @@ func (m *Member) canPropose() bool {
 // isLearner reports whether the member is a learner in its own member list.
 func (m *Member) isLearner() bool {
 	return slices.ContainsFunc(m.currentState().members, func(entry *pb.Member) bool {
-		return entry.ID == m.ID && entry.IsLearner
+		return quorum.MemberID(entry.ID) == m.ID && entry.IsLearner
 	})
 }

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // proposeMembershipChange acquires the lock and commits change. It reports
@@ -77,7 +79,7 @@ func (c *Cluster) forgetMember(m *Member) {
 func (c *Cluster) Promote(m *Member) bool {
 	return c.proposeMembershipChange(func(list []*pb.Member) []*pb.Member {
 		for i, entry := range list {
-			if entry.ID == m.ID {
+			if quorum.MemberID(entry.ID) == m.ID {
 				list[i] = m.memberListEntry(false)
 			}
 		}
@@ -91,14 +93,14 @@ func (c *Cluster) Promote(m *Member) bool {
 func (c *Cluster) Remove(m *Member) bool {
 	c.mu.Lock()
 	hasOtherVoter := slices.ContainsFunc(c.memberList(), func(entry *pb.Member) bool {
-		return entry.ID != m.ID && !entry.IsLearner
+		return quorum.MemberID(entry.ID) != m.ID && !entry.IsLearner
 	})
 	c.mu.Unlock()
 	if !hasOtherVoter {
 		return false
 	}
 	return c.proposeMembershipChange(func(list []*pb.Member) []*pb.Member {
-		return slices.DeleteFunc(list, func(entry *pb.Member) bool { return entry.ID == m.ID })
+		return slices.DeleteFunc(list, func(entry *pb.Member) bool { return quorum.MemberID(entry.ID) == m.ID })
 	})
 }
 
@@ -116,7 +118,7 @@ func (c *Cluster) Destroy(m *Member) {
 func (c *Cluster) UpdatePeerURL(m *Member, peerURL string) bool {
 	return c.proposeMembershipChange(func(list []*pb.Member) []*pb.Member {
 		for i, entry := range list {
-			if entry.ID == m.ID {
+			if quorum.MemberID(entry.ID) == m.ID {
 				m.peerURL = peerURL
 				list[i] = m.memberListEntry(entry.IsLearner)
 			}

@@ -15,7 +15,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -31,9 +31,9 @@ type replayer struct {
 	membershipChecker monitor.MembershipChecker
 
 	// lastSample holds the latest status of each member, by member ID.
-	lastSample map[uint64]monitor.StatusSample
+	lastSample map[quorum.MemberID]monitor.StatusSample
 	// lastStatusAt holds the time at which each of those samples arrived.
-	lastStatusAt map[uint64]time.Time
+	lastStatusAt map[quorum.MemberID]time.Time
 	// unconfirmed holds the revision violations that await newer samples.
 	unconfirmed []*unconfirmedViolation
 	// pendingLists holds the lists that await their member's next status.
@@ -67,8 +67,8 @@ type pendingList struct {
 // clock, on randomness or on goroutine scheduling.
 func replay(rpcs []recordedRPC) []string {
 	r := &replayer{
-		lastSample:   map[uint64]monitor.StatusSample{},
-		lastStatusAt: map[uint64]time.Time{},
+		lastSample:   map[quorum.MemberID]monitor.StatusSample{},
+		lastStatusAt: map[quorum.MemberID]time.Time{},
 		divergences:  map[string]bool{},
 	}
 	// The checks need epochs that are unique across all URLs.
@@ -107,14 +107,14 @@ func replay(rpcs []recordedRPC) []string {
 }
 
 // responderID returns the member ID in the header of the response.
-func (r recordedRPC) responderID() uint64 {
-	return r.response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetMemberId()
+func (r recordedRPC) responderID() quorum.MemberID {
+	return quorum.MemberID(r.response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetMemberId())
 }
 
 func (r *replayer) recordDivergence(d verify.Divergence) {
 	description := string(d.Rule) + " " + d.Subject
 	for _, group := range d.Groups {
-		description += fmt.Sprintf(" %x", group.Members)
+		description += fmt.Sprintf(" %s", group.Members)
 	}
 	r.divergences[description] = true
 }
@@ -133,7 +133,7 @@ func (r *replayer) replayStatus(call recordedRPC, resp *pb.StatusResponse) {
 		RaftIndex:    resp.GetRaftIndex(),
 		AppliedIndex: resp.GetRaftAppliedIndex(),
 		RaftTerm:     resp.GetRaftTerm(),
-		LeaderID:     resp.GetLeader(),
+		LeaderID:     quorum.MemberID(resp.GetLeader()),
 		IsLearner:    resp.GetIsLearner(),
 	}
 	r.lastSample[id] = sample
@@ -199,7 +199,7 @@ func (r *replayer) replayList(list pendingList, after monitor.StatusSample) {
 		}
 		for _, m := range resp.GetMembers() {
 			sample.Members = append(sample.Members, monitor.MemberInfo{
-				ID: cluster.ID(m.GetID()), Name: m.GetName(), IsLearner: m.GetIsLearner(), PeerURLs: m.GetPeerURLs(),
+				ID: quorum.MemberID(m.GetID()), Name: m.GetName(), IsLearner: m.GetIsLearner(), PeerURLs: m.GetPeerURLs(),
 			})
 		}
 		// A second list from the same member marks the start of a new round.
@@ -249,7 +249,7 @@ func (r *replayer) replayKey(key kvcheck.Range, calls []recordedRPC) {
 	}
 
 	for split := range responses {
-		firstRound, secondRound := map[uint64]kvcheck.Response{}, map[uint64]kvcheck.Response{}
+		firstRound, secondRound := map[quorum.MemberID]kvcheck.Response{}, map[quorum.MemberID]kvcheck.Response{}
 		for i, response := range responses {
 			_, hasSecond := secondRound[response.MemberID]
 			if i <= split {
@@ -262,14 +262,14 @@ func (r *replayer) replayKey(key kvcheck.Range, calls []recordedRPC) {
 		for _, d := range result.Differences {
 			description := fmt.Sprintf("%s %s", verify.RuleKey, d.Key)
 			for _, group := range d.Groups {
-				description += fmt.Sprintf(" %x", group.Members)
+				description += fmt.Sprintf(" %s", group.Members)
 			}
 			r.divergences[description] = true
 		}
 	}
 }
 
-func sortedByMember(responses map[uint64]kvcheck.Response) []kvcheck.Response {
+func sortedByMember(responses map[quorum.MemberID]kvcheck.Response) []kvcheck.Response {
 	return slices.SortedFunc(maps.Values(responses), func(a, b kvcheck.Response) int {
 		return cmp.Compare(a.MemberID, b.MemberID)
 	})

@@ -23,7 +23,7 @@ func (m *Member) responseHeader(revision int64) *pb.ResponseHeader {
 		revision = m.currentState().revision
 	}
 	return &pb.ResponseHeader{
-		ClusterId: m.cluster.clusterID, MemberId: m.ID, Revision: revision, RaftTerm: m.appliedTerm(),
+		ClusterId: m.cluster.clusterID, MemberId: uint64(m.ID), Revision: revision, RaftTerm: m.appliedTerm(),
 	}
 }
 
@@ -78,7 +78,7 @@ func (r *rpc) serveStatus(resp *pb.StatusResponse) {
 	m.withCurrentState(func(time.Time) {
 		resp.Header = m.responseHeader(0)
 		resp.Version = m.cluster.Version
-		resp.Leader = m.knownLeaderID()
+		resp.Leader = uint64(m.knownLeaderID())
 		resp.Errors = m.alarms
 		if resp.Leader == 0 {
 			resp.Errors = append(slices.Clone(resp.Errors), "etcdserver: no leader")
