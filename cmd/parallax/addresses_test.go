@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -73,13 +73,11 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 			if isSocket {
 				adminURL = adminListenURL
 			}
-			adminEndpoints, err := endpoint.ParseList(endpoint.Server, []string{adminURL})
-			if err != nil {
-				t.Fatal(err)
-			}
-			waitFor(t, "readiness", func() bool { return probeInstance(t.Context(), adminEndpoints, "/readyz") == nil })
+			waitFor(t, "readiness", func() bool {
+				return clitest.Execute(t.Context(), command.NewHealthcheck(nil), "--admin", adminURL) == nil
+			})
 
-			for _, command := range []struct {
+			for _, call := range []struct {
 				cmd  *cobra.Command
 				args []string
 			}{
@@ -87,15 +85,15 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 					[]string{"--wait=1m", "--endpoints", endpoints}},
 				{diagnose.Command(etcdclient.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", endpoints}},
-				{newHealthcheckCommand(nil), []string{"--livez", "--admin", adminURL + ", " + adminURL}},
+				{command.NewHealthcheck(nil), []string{"--livez", "--admin", adminURL + ", " + adminURL}},
 			} {
 				// A single member cannot be compared with anything, so a
 				// command that connects may return an ExitError, but one
 				// without a cause.
-				err := clitest.Execute(t.Context(), command.cmd, command.args...)
+				err := clitest.Execute(t.Context(), call.cmd, call.args...)
 				exitErr, isExitErr := errors.AsType[cli.ExitError](err)
 				if err != nil && (!isExitErr || exitErr.Err != nil) {
-					t.Errorf("%s %q: %v", command.cmd.Name(), command.args, err)
+					t.Errorf("%s %q: %v", call.cmd.Name(), call.args, err)
 				}
 			}
 		})

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -90,7 +91,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"evidence", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
-				run(t.Context(), append(args, "--endpoints="+c.URLs()[0], "--wait=1s"), nil, &output, &output)
+				command.Run(t.Context(), append(args, "--endpoints="+c.URLs()[0], "--wait=1s"), nil, &output, &output)
 				servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
 				allOutput.WriteString(output.String())
 			}
@@ -108,7 +109,7 @@ func TestConnectionErrorEscapesTextFromEtcd(t *testing.T) {
 		m.StatusErr = status.Error(codes.Internal, servetest.HostileText)
 	})
 	var output testkit.LogBuffer
-	code := run(t.Context(), []string{"check", "--endpoints=" + c.URLs()[0]}, nil, &output, &output)
+	code := command.Run(t.Context(), []string{"check", "--endpoints=" + c.URLs()[0]}, nil, &output, &output)
 	if code != cli.ExitInconclusive || !strings.Contains(output.String(), "INJECTED") {
 		t.Errorf("exit code %d, want %d with the member's error:\n%s", code, cli.ExitInconclusive, &output)
 	}

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -22,23 +23,23 @@ func TestHealthcheck(t *testing.T) {
 	}
 	var output testkit.LogBuffer
 	healthcheck := func(args ...string) int {
-		return run(t.Context(), append([]string{"healthcheck"}, args...), environ, &output, &output)
+		return command.Run(t.Context(), append([]string{"healthcheck"}, args...), environ, &output, &output)
 	}
 
-	waitFor(t, "readiness", func() bool { return healthcheck() == exitOK })
+	waitFor(t, "readiness", func() bool { return healthcheck() == command.ExitOK })
 	c.Members[0].Stop()
-	waitFor(t, "readiness to fail without the member", func() bool { return healthcheck() == exitFailure })
+	waitFor(t, "readiness to fail without the member", func() bool { return healthcheck() == command.ExitFailure })
 	const want = "/readyz answers 503: [+]listening ok; [-]member-reachable failed: no member answered its last probe"
 	if got := output.String(); !strings.Contains(got, want) {
 		t.Errorf("output = %q, want it to contain %q", got, want)
 	}
-	if code := healthcheck("--livez"); code != exitOK {
-		t.Errorf("--livez: exit code = %d, want %d", code, exitOK)
+	if code := healthcheck("--livez"); code != command.ExitOK {
+		t.Errorf("--livez: exit code = %d, want %d", code, command.ExitOK)
 	}
 
 	environ = nil
-	if code := healthcheck("--livez", "--admin=http://127.0.0.1:1,http://"+adminAddr); code != exitOK {
-		t.Errorf("explicit --admin: exit code = %d, want %d: %s", code, exitOK, output.String())
+	if code := healthcheck("--livez", "--admin=http://127.0.0.1:1,http://"+adminAddr); code != command.ExitOK {
+		t.Errorf("explicit --admin: exit code = %d, want %d: %s", code, command.ExitOK, output.String())
 	}
 	code := healthcheck("--admin=")
 	if code != cli.ExitUsage || !strings.Contains(output.String(), "--admin is empty") {

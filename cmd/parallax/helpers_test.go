@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -57,11 +58,11 @@ func startServerWithAdminURL(
 	divergenceLog = new(testkit.LogBuffer)
 	ctx, cancel := context.WithCancel(context.Background())
 	exitCode := make(chan int, 1)
-	go func() { exitCode <- run(ctx, args, nil, divergenceLog, &log) }()
+	go func() { exitCode <- command.Run(ctx, args, nil, divergenceLog, &log) }()
 	t.Cleanup(func() {
 		cancel()
-		if code := <-exitCode; code != exitOK {
-			t.Errorf("exit code = %d, want %d", code, exitOK)
+		if code := <-exitCode; code != command.ExitOK {
+			t.Errorf("exit code = %d, want %d", code, command.ExitOK)
 		}
 		if t.Failed() {
 			t.Logf("operational log: %.20000s", log.String())

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -94,10 +95,12 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 		{"serve", "--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + file, "--key-file=" + file},
 	} {
 		var stderr strings.Builder
-		code := run(t.Context(), args, nil, io.Discard, &stderr)
+		code := command.Run(t.Context(), args, nil, io.Discard, &stderr)
 		message := stderr.String()
-		if code != exitFailure || !strings.Contains(message, file) || !strings.Contains(message, "does not answer") {
-			t.Errorf("%s: exit code = %d, want %d and a timeout for the file: %s", args, code, exitFailure, message)
+		if code != command.ExitFailure || !strings.Contains(message, file) ||
+			!strings.Contains(message, "does not answer") {
+			t.Errorf("%s: exit code = %d, want %d and a timeout for the file: %s",
+				args, code, command.ExitFailure, message)
 		}
 	}
 }

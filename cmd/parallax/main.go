@@ -2,8 +2,7 @@
 // reads every member at the same revision, and reports keys that differ. Run
 // "parallax help" for a list of its commands.
 //
-// This package assembles the command line. Apart from small commands such as
-// healthcheck, the commands are implemented in the packages below internal.
+// This package only sets up the process. Package command defines the commands.
 package main
 
 import (
@@ -17,6 +16,8 @@ import (
 	// contains nothing but this binary.
 	_ "golang.org/x/crypto/x509roots/fallback"
 	"google.golang.org/grpc/grpclog"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 )
 
 func main() {
@@ -35,5 +36,5 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop)
 
-	os.Exit(run(ctx, os.Args[1:], os.Environ(), os.Stdout, os.Stderr))
+	os.Exit(command.Run(ctx, os.Args[1:], os.Environ(), os.Stdout, os.Stderr))
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -38,7 +39,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 			{"diagnose", endpoints, "--duration=1s", "--dir=" + t.TempDir()},
 		} {
 			var stdout strings.Builder
-			code := run(t.Context(), args, []string{variable}, &stdout, io.Discard)
+			code := command.Run(t.Context(), args, []string{variable}, &stdout, io.Discard)
 			if code != cli.ExitUsage || stdout.Len() > 0 {
 				t.Errorf("%s: %s: exit code %d with %d bytes of output, want %d and none", name, args[0], code,
 					stdout.Len(), cli.ExitUsage)

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -52,8 +53,8 @@ func TestServe_StopsWhileReadingConfig(t *testing.T) {
 	cancel()
 
 	var stderr strings.Builder
-	code := run(ctx, []string{"serve", "--config", pipe}, nil, io.Discard, &stderr)
-	if code != exitFailure || !strings.Contains(stderr.String(), "stopped before clients were served") {
-		t.Errorf("exit code = %d, want %d and an explanation: %s", code, exitFailure, stderr.String())
+	code := command.Run(ctx, []string{"serve", "--config", pipe}, nil, io.Discard, &stderr)
+	if code != command.ExitFailure || !strings.Contains(stderr.String(), "stopped before clients were served") {
+		t.Errorf("exit code = %d, want %d and an explanation: %s", code, command.ExitFailure, stderr.String())
 	}
 }

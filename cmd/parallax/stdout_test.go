@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -75,12 +76,12 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 		"check " + clusterFlags:                  cli.ExitDivergent,
 		"check --output=ndjson " + clusterFlags:  cli.ExitDivergent,
 		"diagnose --duration=1s " + clusterFlags: cli.ExitDivergent,
-		"runbook":                                exitOK,
-		"runbook evidence":                       exitOK,
-		"help serve":                             exitOK,
-		"config print":                           exitOK,
-		"version --output=json":                  exitOK,
-		"completion bash":                        exitOK,
+		"runbook":                                command.ExitOK,
+		"runbook evidence":                       command.ExitOK,
+		"help serve":                             command.ExitOK,
+		"config print":                           command.ExitOK,
+		"version --output=json":                  command.ExitOK,
+		"completion bash":                        command.ExitOK,
 	} {
 		reader, writer, err := os.Pipe()
 		if err != nil {
@@ -131,8 +132,8 @@ func TestRunbook_WrapsToTerminalWidth(t *testing.T) {
 	}
 
 	stdout := &capturedTerminal{File: terminal}
-	code := run(t.Context(), []string{"runbook", "apply"}, nil, stdout, io.Discard)
-	if code != exitOK || !strings.Contains(stdout.String(), "\nThe members have the same log, but one\n") {
+	code := command.Run(t.Context(), []string{"runbook", "apply"}, nil, stdout, io.Discard)
+	if code != command.ExitOK || !strings.Contains(stdout.String(), "\nThe members have the same log, but one\n") {
 		t.Errorf("exit code %d; want 0 and output that is wrapped at 40 columns:\n%s", code, stdout.String())
 	}
 }

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -19,9 +20,9 @@ func TestServe_FailsIfCRLFileIsMissing(t *testing.T) {
 	}
 
 	var output testkit.LogBuffer
-	code := run(t.Context(), args, nil, &output, &output)
-	if code != exitFailure || !strings.Contains(output.String(), "revocation list file /none does not exist") {
-		t.Errorf("exit code = %d, want %d and an error about the file: %s", code, exitFailure, output.String())
+	code := command.Run(t.Context(), args, nil, &output, &output)
+	if code != command.ExitFailure || !strings.Contains(output.String(), "revocation list file /none does not exist") {
+		t.Errorf("exit code = %d, want %d and an error about the file: %s", code, command.ExitFailure, output.String())
 	}
 }
 

@@ -1,4 +1,4 @@
-package main
+package command
 
 import (
 	"io"
@@ -12,8 +12,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
-// newServeCommand returns the "parallax serve" command.
-func newServeCommand(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
+// newServe returns the "parallax serve" command.
+func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Relay clients to the members, and check what the members hold",

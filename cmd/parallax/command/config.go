@@ -1,4 +1,4 @@
-package main
+package command
 
 import (
 	"github.com/spf13/cobra"
@@ -7,9 +7,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
-// newConfigCommand returns the "parallax config" command, whose subcommand
+// newConfig returns the "parallax config" command, whose subcommand
 // "print" validates and prints the effective configuration of serve.
-func newConfigCommand(environ []string) *cobra.Command {
+func newConfig(environ []string) *cobra.Command {
 	cmd := asCommandGroup(&cobra.Command{Use: "config", Short: "Look at the configuration"})
 	printCmd := &cobra.Command{
 		Use:   "print",

@@ -1,4 +1,4 @@
-package main
+package command
 
 import (
 	"context"
@@ -21,9 +21,9 @@ import (
 // timeoutSeconds.
 const healthcheckTimeout = 5 * time.Second
 
-// newHealthcheckCommand returns the "parallax healthcheck" command, which
-// checks the readiness or liveness of a running instance for exec probes.
-func newHealthcheckCommand(environ []string) *cobra.Command {
+// NewHealthcheck returns the "parallax healthcheck" command, which checks
+// the readiness or liveness of a running instance for exec probes.
+func NewHealthcheck(environ []string) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "healthcheck",
 		Short: "Ask a running Parallax of this machine whether it is ready, for probes that run a command",

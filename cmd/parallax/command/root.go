@@ -1,4 +1,11 @@
-package main
+// Package command defines the command line of parallax, with one file for each
+// command. A file declares the command's flags and help text, validates them,
+// and calls the package below internal that implements the command. Only small
+// commands such as healthcheck are implemented here.
+//
+// The package is separate from main so that the tests of other packages can run
+// the commands.
+package command
 
 import (
 	"context"
@@ -25,8 +32,8 @@ import (
 
 // Exit codes that all commands share. Package cli defines the others.
 const (
-	exitOK      = 0
-	exitFailure = 1 // the command failed at run time
+	ExitOK      = 0
+	ExitFailure = 1 // the command failed at run time
 )
 
 // stderrFlushTimeout is how long the process waits at exit for a slow reader of
@@ -60,18 +67,18 @@ func (w cancelOnEPIPEWriter) Fd() uintptr {
 	return ^uintptr(0)
 }
 
-// run executes the command line args and returns the process exit code.
-func run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) int {
+// Run executes the command line args and returns the process exit code.
+func Run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) int {
 	asyncStderr := server.NewAsyncWriter(stderr)
 	defer asyncStderr.Close(stderrFlushTimeout)
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	root := newRootCommand(environ, stdout, cancelOnEPIPEWriter{stdout, cancel}, asyncStderr)
+	root := newRoot(environ, stdout, cancelOnEPIPEWriter{stdout, cancel}, asyncStderr)
 	root.SetArgs(append([]string{}, args...)) // cobra would replace nil with os.Args
 	err := root.ExecuteContext(ctx)
 	if err == nil {
-		return exitOK
+		return ExitOK
 	}
 
 	// An ExitError without a cause means that the command has already printed
@@ -87,13 +94,13 @@ func run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) 
 	if isExitErr {
 		return exitErr.Code
 	}
-	return exitFailure
+	return ExitFailure
 }
 
-// newRootCommand returns the parallax command with all of its subcommands. The
+// newRoot returns the parallax command with all of its subcommands. The
 // serve command writes to rawStdout, because it handles write errors itself.
 // All other commands write to stdout.
-func newRootCommand(environ []string, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
+func newRoot(environ []string, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	root := asCommandGroup(&cobra.Command{
 		Use:   "parallax",
 		Short: "Parallax relays the traffic of etcd clients, and names the keys on which the members differ",
@@ -101,7 +108,7 @@ func newRootCommand(environ []string, rawStdout, stdout io.Writer, stderr *serve
 forwards their traffic unchanged, and asks every member, beside the traffic, what it holds for the keys that it saw go
 by. When two members differ at one revision, it says so: which key, which members, which revision, what differs.`,
 		Version:       server.ReadVersion().String(),
-		SilenceErrors: true, // run prints the error and chooses the exit code
+		SilenceErrors: true, // Run prints the error and chooses the exit code
 		SilenceUsage:  true,
 	})
 	root.SetOut(stdout)
@@ -115,7 +122,7 @@ by. When two members differ at one revision, it says so: which key, which member
 		withWrappedUsage(diagnose.Command(system, stdout, stderr)),
 		withWrappedUsage(collect.Command(system, stdout, stderr)),
 		runbook.NewCommand(stdout),
-		newServeCommand(environ, rawStdout, stderr),
+		newServe(environ, rawStdout, stderr),
 	}
 	const mainGroupID = "main"
 	root.AddGroup(&cobra.Group{ID: mainGroupID, Title: "Commands:"})
@@ -125,7 +132,7 @@ by. When two members differ at one revision, it says so: which key, which member
 		cmd.Flags().SortFlags = false
 	}
 	root.AddCommand(mainCommands...)
-	root.AddCommand(newConfigCommand(environ), withWrappedUsage(newHealthcheckCommand(environ)), newVersionCommand())
+	root.AddCommand(newConfig(environ), withWrappedUsage(NewHealthcheck(environ)), newVersion())
 
 	root.SetGlobalNormalizationFunc(resolveEtcdctlFlagAlias)
 	return root

@@ -1,4 +1,4 @@
-package main
+package command
 
 import (
 	"fmt"
@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
-// newVersionCommand returns the "parallax version" command.
-func newVersionCommand() *cobra.Command {
+// newVersion returns the "parallax version" command.
+func newVersion() *cobra.Command {
 	var format string
 	cmd := &cobra.Command{
 		Use:   "version",
