@@ -8,11 +8,11 @@ package runbook
 import (
 	"fmt"
 	"io"
+	"iter"
 	"regexp"
 	"strings"
 	"unicode/utf8"
 
-	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -49,35 +49,22 @@ func (c chapter) summary() string {
 	return strings.TrimSuffix(strings.TrimSpace(sentence), ".")
 }
 
-// NewCommand returns the "parallax runbook" command, which writes to stdout.
-func NewCommand(stdout io.Writer) *cobra.Command {
-	return &cobra.Command{
-		Use:   "runbook [CHAPTER | ALERT | ISSUE]",
-		Short: "Print what to do when members differ, or about an alert, offline",
-		Long: `Print what to do when members differ, or about an alert.
-A chapter is found by its name, by an alert of deploy/prometheus, or by the number of an issue of etcd.
-Without an argument, all chapters, one line each. The text is docs/runbook.md.`,
-		Example: `  parallax runbook apply
-  parallax runbook ParallaxMembersDiffer
-  parallax runbook 18667`,
-		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-			var names []string
-			for _, c := range parseChapters() {
-				if len(args) == 0 {
-					names = append(names, cobra.CompletionWithDesc(c.name, c.summary()))
-				}
+// Chapters yields the name and a one-sentence summary of each chapter, in
+// document order.
+func Chapters() iter.Seq2[string, string] {
+	return func(yield func(name, summary string) bool) {
+		for _, c := range parseChapters() {
+			if !yield(c.name, c.summary()) {
+				return
 			}
-			return names, cobra.ShellCompDirectiveNoFileComp
-		},
-		RunE: func(_ *cobra.Command, args []string) error {
-			return printRunbook(stdout, args)
-		},
+		}
 	}
 }
 
-// printRunbook prints the chapter that args selects, or the list of chapters if
-// args is empty.
-func printRunbook(w io.Writer, args []string) error {
+// Run prints the chapter that args selects, or the list of chapters if args is
+// empty. A chapter is selected by one argument: its name, the name of an alert,
+// or the number of an etcd issue. Anything else is a usage error.
+func Run(w io.Writer, args []string) error {
 	chapters := parseChapters()
 	if len(args) == 0 {
 		return printChapterList(w, chapters)

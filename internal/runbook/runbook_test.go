@@ -1,7 +1,6 @@
 package runbook
 
 import (
-	"context"
 	"os"
 	"regexp"
 	"slices"
@@ -16,7 +15,7 @@ import (
 
 func runRunbook(args ...string) (string, error) {
 	var out strings.Builder
-	err := clitest.Execute(context.Background(), NewCommand(&out), args...)
+	err := Run(&out, args)
 	return out.String(), err
 }
 

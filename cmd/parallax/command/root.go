@@ -26,7 +26,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/runbook"
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
@@ -121,7 +120,7 @@ by. When two members differ at one revision, it says so: which key, which member
 		withWrappedUsage(check.Command(system, stdout, stderr)),
 		withWrappedUsage(diagnose.Command(system, stdout, stderr)),
 		withWrappedUsage(collect.Command(system, stdout, stderr)),
-		runbook.NewCommand(stdout),
+		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 	}
 	const mainGroupID = "main"
