@@ -10,8 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/check"
-	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
@@ -81,9 +79,9 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 				cmd  *cobra.Command
 				args []string
 			}{
-				{check.Command(etcdclient.System{}, io.Discard, io.Discard),
+				{command.NewCheck(etcdclient.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--endpoints", endpoints}},
-				{diagnose.Command(etcdclient.System{}, io.Discard, io.Discard),
+				{command.NewDiagnose(etcdclient.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", endpoints}},
 				{command.NewHealthcheck(nil), []string{"--livez", "--admin", adminURL + ", " + adminURL}},
 			} {

@@ -19,22 +19,26 @@ import (
 // openBundle opens the snapshots in a diagnostic bundle, and names each after
 // its member. A missing snapshot, and any file that does not match the
 // manifest's checksum, is returned as an additional file whose Problem is set.
-func (o *options) openBundle(ctx context.Context, dir string, progress *cli.Progress) ([]*snapshotFile, error) {
+// wasDivergent is true if the live members were found to be divergent when the
+// bundle was collected. The caller must call closeFiles.
+func (o *Options) openBundle(
+	ctx context.Context, dir string, progress *cli.Progress,
+) (files []*snapshotFile, wasDivergent bool, err error) {
 	root, err := os.OpenRoot(dir)
 	if err != nil {
-		return nil, cli.UsageErrorf("%w", err)
+		return nil, false, cli.UsageErrorf("%w", err)
 	}
 	defer root.Close()
 
 	manifest, err := bundle.ReadManifest(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, cli.UsageErrorf("%s is a folder, and holds no evidence: name snapshot files, "+
+		return nil, false, cli.UsageErrorf("%s is a folder, and holds no evidence: name snapshot files, "+
 			"or a folder of `parallax evidence`", cli.EscapeText(dir))
 	case err != nil:
-		return nil, cli.UsageErrorf("%w", err)
+		return nil, false, cli.UsageErrorf("%w", err)
 	case o.Flags.Changed("endpoints"):
-		return nil, cli.UsageErrorf("the snapshots in %s are compared with each other, and not with a cluster: "+
+		return nil, false, cli.UsageErrorf("the snapshots in %s are compared with each other, and not with a cluster: "+
 			"leave out --endpoints", cli.EscapeText(dir))
 	}
 
@@ -74,11 +78,11 @@ func (o *options) openBundle(ctx context.Context, dir string, progress *cli.Prog
 			case checksum != entry.SHA256:
 				addProblem(entry.Path, "is not as it was taken")
 			case entry.Path == bundle.CheckResultFileName:
-				o.bundleRecordsDivergence = savedResultIsDivergent(root)
+				wasDivergent = savedResultIsDivergent(root)
 			}
 		}
 	}
-	return append(snapshots, problemFiles...), nil
+	return append(snapshots, problemFiles...), wasDivergent, nil
 }
 
 // savedResultIsDivergent reports whether the check result in a bundle shows that
@@ -114,14 +118,14 @@ func WriteJSON(
 	ctx context.Context, client *etcdclient.Cluster, w io.Writer, bytesPerSecond int64, maxListed int,
 	progress *cli.Progress,
 ) (headline string, err error) {
-	o := options{
+	o := Options{
 		Target:         *client.Target,
 		RedactionFlags: cli.RedactionFlags{ShowSecrets: true},
-		bytesPerSecond: defaultBytesPerSecond,
-		maxListed:      maxListed,
+		BytesPerSecond: DefaultBytesPerSecond,
+		MaxListed:      maxListed,
 	}
 	if bytesPerSecond > 0 {
-		o.bytesPerSecond = min(o.bytesPerSecond, bytesPerSecond)
+		o.BytesPerSecond = min(o.BytesPerSecond, bytesPerSecond)
 	}
 	diffs, err := o.newDiffSet(w)
 	if err != nil {

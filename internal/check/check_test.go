@@ -16,7 +16,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
@@ -38,7 +37,7 @@ func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 		"      C: 14 bytes, hash ",
 		"DIVERGENT: 2 keys differ of 1,000 compared on 3 members, each on C")
 	_, diagnoseFlags, _ := strings.Cut(table.stdout, "Members differ. What to do next: parallax diagnose ")
-	err := diagnose.Command(etcdclient.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(diagnoseFlags))
+	err := DiagnoseCommand(etcdclient.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(diagnoseFlags))
 	if err != nil || !strings.Contains(diagnoseFlags, "--duration=30s") {
 		t.Errorf("want a valid diagnose command with --duration=30s, got error %v for:\n%s", err, table.stdout)
 	}

@@ -21,7 +21,10 @@ import (
 
 // checkFiles compares snapshot files with each other, without contacting a
 // cluster, and prints the result.
-func (o *options) checkFiles(ctx context.Context, files []*snapshotFile, stdout io.Writer) error {
+//
+// wasDivergent is true if the files come from a diagnostic bundle, and the live
+// members were found to be divergent when it was collected.
+func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDivergent bool, stdout io.Writer) error {
 	if _, err := config.ApplyEnv(o.Flags, o.Environ, "redact-keys"); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
@@ -50,12 +53,12 @@ func (o *options) checkFiles(ctx context.Context, files []*snapshotFile, stdout 
 		res.setKeyDiffs(diffs)
 		res.Verdict = verdict
 	}
-	res.setScope(o.selection, nil, diffs.redactor)
+	res.setScope(o.Selection, nil, diffs.redactor)
 	if err != nil {
 		res.markInconclusive("%s", failureReason(ctx, err))
 	}
 
-	if o.bundleRecordsDivergence {
+	if wasDivergent {
 		if res.isConsistent() {
 			res.markInconclusive(
 				"the members differed when this was taken, as %s says, and their snapshots do not show it",
@@ -74,13 +77,13 @@ func (o *options) checkFiles(ctx context.Context, files []*snapshotFile, stdout 
 			"and any --prefix or --from-key")
 	}
 	res.checkFileIntegrity(diffs.redactor)
-	return res.printWithExitStatus(stdout, o.outputFormat, diffs.streamErr)
+	return res.printWithExitStatus(stdout, o.OutputFormat, diffs.streamErr)
 }
 
 // A fileComparison holds the state of one comparison of snapshot files with
 // each other.
 type fileComparison struct {
-	opts *options
+	opts *Options
 	// files lists the readable snapshot files, in the order they were given.
 	files []*snapshotFile
 
@@ -106,8 +109,8 @@ func (c *fileComparison) compare(ctx context.Context) error {
 		}
 	}
 
-	selection := c.opts.selection
-	if len(selection.prefix) == 0 && len(selection.fromKey) == 0 {
+	selection := c.opts.Selection
+	if len(selection.Prefix) == 0 && len(selection.FromKey) == 0 {
 		c.result.compareFileMetadata(c.files)
 	}
 	// Count these keys now, before the files are positioned at older revisions.
@@ -147,7 +150,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 // newest, in descending order, and compares all files that have each revision.
 // byRevision must be sorted in ascending order of revision.
 func (c *fileComparison) compareAtCommonRevisions(ctx context.Context, byRevision []*snapshotFile) error {
-	keys := c.opts.selection.keyRange()
+	keys := c.opts.Selection.keyRange()
 	for _, file := range slices.Backward(byRevision[:len(byRevision)-1]) {
 		group := filesWithRevision(c.files, file.Revision)
 		if len(group) < 2 || file.Revision == keys.Revision {
@@ -232,7 +235,7 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 // two of them, a and b, come from different clusters, whose revisions are
 // unrelated.
 func (c *fileComparison) compareValuesOnly(ctx context.Context, a, b *snapshotFile) error {
-	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.selection.keyRange(), true,
+	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.Selection.keyRange(), true,
 		c.newPageRecorder(c.files, c.diffs))
 	c.result.Revision = 0
 	c.result.addNote(fmt.Sprintf("%s and %s have no member in common: they are of two clusters, or the "+
@@ -265,7 +268,7 @@ func haveSameConsistentIndex(a, b *snapshotFile) bool {
 // different logs, the differences are only recorded as unconfirmed.
 func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error {
 	compareLatest := func(files []*snapshotFile, diffs *diffSet) error {
-		return snapshot.CompareLatest(ctx, fileReaders(files), c.opts.selection.keyRange(), false,
+		return snapshot.CompareLatest(ctx, fileReaders(files), c.opts.Selection.keyRange(), false,
 			c.newPageRecorder(files, diffs))
 	}
 
@@ -393,7 +396,7 @@ func describeUnconfirmedSkew(groups []revisionGroup, file *snapshotFile) string 
 // This happens when a restore reuses revisions, or when a member skips a raft
 // log entry and assigns different revisions to all later writes.
 func (c *fileComparison) detectForks(ctx context.Context, newest *snapshotFile) error {
-	keys := c.opts.selection.keyRange()
+	keys := c.opts.Selection.keyRange()
 	for _, file := range c.files {
 		keys.Revision = min(file.Revision, newest.Revision)
 		// compareAcrossCompaction has already examined files without a common
@@ -466,11 +469,11 @@ func (c *fileComparison) compareAcrossCompaction(ctx context.Context, file, newe
 			return err
 		}
 	}
-	keys := c.opts.selection.keyRange()
+	keys := c.opts.Selection.keyRange()
 	keys.Revision = newer.Revision
 	view := viewOfFiles(newer)
 
-	backup := newBackupComparison(file, c.diffs, c.opts.listChanges)
+	backup := newBackupComparison(file, c.diffs, c.opts.ListChanges)
 	backup.fileRevisionUnavailable = true
 	backup.newerFile = newer
 	comparePage := func(page kvcheck.Range, responses []kvcheck.Response) error {

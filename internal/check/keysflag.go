@@ -35,13 +35,13 @@ type keysFileEntry struct {
 // has printed.
 var tableKeyPattern = regexp.MustCompile(`(?m)^  ('(?:[^'\n]|'\\'')*'|[A-Za-z0-9/._:@%+=,-]+): `)
 
-// readKeysFile reads the file that --keys names, or stdin if path is "-". The
+// ReadKeysFile reads the file that --keys names, or stdin if path is "-". The
 // file holds the output of an earlier check in any format, or divergence log
 // events.
 //
 // It returns the keys in the file as sorted ranges that do not overlap. A
 // redacted key stands for all keys that start with its visible prefix.
-func readKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
+func ReadKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 	content, err := readKeysFileContent(ctx, path)
 	if err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func readKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 			}
 		}
 		if prefix, isRedacted := redact.VisiblePrefix(string(key)); isRedacted {
-			ranges = append(ranges, keySelection{prefix: []byte(prefix)}.keyRange())
+			ranges = append(ranges, KeySelection{Prefix: []byte(prefix)}.keyRange())
 		} else if len(key) > 0 {
 			ranges = append(ranges, kvcheck.Range{Key: key, End: kvcheck.NextKey(key)})
 		}

@@ -69,7 +69,7 @@ func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
 		"empty file":     {content: "", wantErr: "names no key that differs"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			ranges, err := readKeysFile(t.Context(), clitest.WriteFile(t, "report", tc.content))
+			ranges, err := ReadKeysFile(t.Context(), clitest.WriteFile(t, "report", tc.content))
 			if tc.wantErr != "" {
 				if err == nil || !strings.Contains(err.Error(), tc.wantErr) {
 					t.Errorf("error = %v, want %q", err, tc.wantErr)
@@ -98,7 +98,7 @@ func TestReadKeysFile_CanBeCanceledWhileBlockedOnPipe(t *testing.T) {
 	pipe := testkit.IdlePipe(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := readKeysFile(ctx, pipe); err == nil || !strings.Contains(err.Error(), "interrupted") {
+	if _, err := ReadKeysFile(ctx, pipe); err == nil || !strings.Contains(err.Error(), "interrupted") {
 		t.Errorf("error = %v, want an interruption", err)
 	}
 }

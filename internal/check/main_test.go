@@ -1,75 +1,20 @@
-package check
+package check_test
 
 import (
-	"encoding/json"
-	"strings"
 	"testing"
-	"time"
 
 	"go.uber.org/goleak"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/check"
 )
 
 // Most tests in this package use fake members that are real gRPC servers,
 // because they cover TLS, etcd's errors and connection failures. They therefore
 // run in real time, and in parallel. Tests that depend only on timing use a
 // simulated cluster and clock instead; see simulation_test.go.
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
-
-// A checkRun is the outcome of one invocation of "parallax check".
-type checkRun struct {
-	exitCode int
-	stdout   string
-	// stderr and elapsed are recorded only for a simulated cluster.
-	stderr  string
-	elapsed time.Duration
-}
-
-// runCheck runs "parallax check" with the given arguments.
-func runCheck(t *testing.T, args ...string) checkRun {
-	t.Helper()
-	exitCode, stdout := clitest.Run(t, Command, args...)
-	return checkRun{exitCode: exitCode, stdout: stdout}
-}
-
-// expect verifies the exit code, and that stdout contains every substring.
-func (r checkRun) expect(t *testing.T, wantExitCode int, wantSubstrings ...string) {
-	t.Helper()
-	if r.exitCode != wantExitCode {
-		t.Errorf("exit code = %d, want %d:\n%s%s", r.exitCode, wantExitCode, r.stderr, r.stdout)
-	}
-	for _, want := range wantSubstrings {
-		if !strings.Contains(r.stdout, want) {
-			t.Errorf("output does not contain %q:\n%s%s", want, r.stderr, r.stdout)
-		}
-	}
-}
-
-// expectNotInOutput verifies that stdout contains none of the substrings.
-func (r checkRun) expectNotInOutput(t *testing.T, substrings ...string) {
-	t.Helper()
-	for _, unwanted := range substrings {
-		if strings.Contains(r.stdout, unwanted) {
-			t.Errorf("output unexpectedly contains %q:\n%s", unwanted, r.stdout)
-		}
-	}
-}
-
-// expectUsageError verifies that the command exited with code 2 and no output.
-func (r checkRun) expectUsageError(t *testing.T) {
-	t.Helper()
-	if r.exitCode != 2 || r.stdout != "" {
-		t.Errorf("got exit code %d and output %q, want 2 and no output", r.exitCode, r.stdout)
-	}
-}
-
-// decodeResult parses the output of a run with --output=json.
-func (r checkRun) decodeResult(t *testing.T) *result {
-	t.Helper()
-	var res result
-	if err := json.Unmarshal([]byte(r.stdout), &res); err != nil {
-		t.Fatalf("invalid JSON with exit code %d: %v\n%s", r.exitCode, err, r.stdout)
-	}
-	return &res
+func TestMain(m *testing.M) {
+	check.Command = command.NewCheck
+	check.DiagnoseCommand = command.NewDiagnose
+	goleak.VerifyTestMain(m)
 }

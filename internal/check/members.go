@@ -17,7 +17,7 @@ import (
 
 // A memberComparison holds the state of one comparison of live members.
 type memberComparison struct {
-	opts     *options
+	opts     *Options
 	client   *etcdclient.Cluster
 	progress *cli.Progress
 	scrubber *scrub.Scrubber
@@ -38,7 +38,7 @@ type memberComparison struct {
 // compareMembers compares the selected keys on all members, adds the divergent
 // ones to diffs, and returns the result. If backup is non-nil, each page is
 // also compared with its snapshot file.
-func (o *options) compareMembers(
+func (o *Options) compareMembers(
 	ctx context.Context, client *etcdclient.Cluster, diffs *diffSet, backup *backupComparison, progress *cli.Progress,
 ) *result {
 	res := newResult()
@@ -46,7 +46,7 @@ func (o *options) compareMembers(
 	if len(initialMemberIDs) < 2 && backup == nil {
 		res.markInconclusive("the cluster has one member: there is nothing to compare it with")
 		res.addMembers(client, nil, false)
-		res.setScope(o.selection, nil, diffs.redactor)
+		res.setScope(o.Selection, nil, diffs.redactor)
 		return res
 	}
 
@@ -88,13 +88,13 @@ func (c *memberComparison) newScrubber(ctx context.Context) *scrub.Scrubber {
 		memberTimeout = min(memberTimeout, time.Second)
 	}
 
-	checker := scrub.NewChecker(c.opts.bytesPerSecond, c.client.Quarantine)
+	checker := scrub.NewChecker(c.opts.BytesPerSecond, c.client.Quarantine)
 	return &scrub.Scrubber{
 		Members:        c.client.Tracker,
 		Checker:        checker,
 		MemberTimeout:  memberTimeout,
 		ReportAllPages: c.backup != nil,
-		Ranges:         c.opts.selection.ranges,
+		Ranges:         c.opts.Selection.Ranges,
 		OnResult: func(view *cluster.View, page kvcheck.Result, _ time.Time) {
 			c.diffs.add(view, page.Differences...)
 			if c.backup != nil {
@@ -107,8 +107,8 @@ func (c *memberComparison) newScrubber(ctx context.Context) *scrub.Scrubber {
 // scanKeys compares the selected keys once, and displays its progress.
 func (c *memberComparison) scanKeys(ctx context.Context) {
 	scan := func() {
-		selection := c.opts.selection
-		c.scanReport, c.resumeKey, c.scanErr = c.scrubber.ScanOnce(ctx, selection.fromKey, selection.prefix)
+		selection := c.opts.Selection
+		c.scanReport, c.resumeKey, c.scanErr = c.scrubber.ScanOnce(ctx, selection.FromKey, selection.Prefix)
 	}
 	c.progress.RunWithUpdates(scan, c.updateProgress)
 	c.result.Revision = c.scanReport.MaxRevision
@@ -138,13 +138,13 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 		return true // The error already makes the result inconclusive.
 	}
 
-	selection := c.opts.selection
-	reportMetadata := selection.ranges == nil && len(selection.prefix) == 0 && c.backup == nil
+	selection := c.opts.Selection
+	reportMetadata := selection.Ranges == nil && len(selection.Prefix) == 0 && c.backup == nil
 	if hasLaggingMember || reportMetadata {
 		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, hasLaggingMember)
 		resolved := c.resolveRevisionMismatch(ctx)
 		if reportMetadata && ctx.Err() == nil {
-			c.result.addMetadataResults(c.client.View(), &c.metadata, c.opts.maxListed)
+			c.result.addMetadataResults(c.client.View(), &c.metadata, c.opts.MaxListed)
 		}
 		if hasLaggingMember && !resolved {
 			return false
@@ -188,7 +188,7 @@ func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
 // common raft index. Unlike the first scan, this includes the newest writes. It
 // reports whether all selected keys were compared.
 func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete bool) {
-	res, report, selection := c.result, &c.scanReport, c.opts.selection
+	res, report, selection := c.result, &c.scanReport, c.opts.Selection
 	groups, minority := c.metadata.RevisionSkew()
 	if c.diffs.count() > 0 {
 		res.addNote(fmt.Sprintf(
@@ -200,13 +200,13 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		Members:       c.client.Tracker,
 		Checker:       c.scrubber.Checker,
 		MemberTimeout: c.scrubber.MemberTimeout,
-		Ranges:        selection.ranges,
+		Ranges:        selection.Ranges,
 		Revisions:     &c.metadata,
 		OnResult: func(view *cluster.View, page kvcheck.Result, _ time.Time) {
 			c.diffs.add(view, page.Differences...)
 		},
 	}
-	rescanReport, _, err := scrubber.ScanOnce(ctx, selection.fromKey, selection.prefix)
+	rescanReport, _, err := scrubber.ScanOnce(ctx, selection.FromKey, selection.Prefix)
 	// The two scans saw mostly the same keys, so their counts are not added.
 	report.Keys = max(report.Keys, rescanReport.Keys)
 
@@ -240,7 +240,7 @@ func (c *memberComparison) addScanToResult() {
 	res.NumPages = c.scanReport.Segments
 	res.BytesRead = c.scanReport.Bytes
 	res.addMembers(c.client, c.scanReport.SkippedMembers, true)
-	res.setScope(c.opts.selection, c.resumeKey, diffs.redactor)
+	res.setScope(c.opts.Selection, c.resumeKey, diffs.redactor)
 
 	res.setKeyDiffs(diffs)
 	if n := diffs.contentDiffs.count; n > 1 && n == res.NumKeys && res.Scope == "" {

@@ -166,7 +166,7 @@ func (m *metadataResult) addIfFilesDisagree(id string, groups []metadataGroup, n
 	diff.Minority = minorityFileNames(nameGroups, numFiles)
 
 	m.NumDiffs++
-	if len(m.Diffs) < defaultMaxListed {
+	if len(m.Diffs) < DefaultMaxListed {
 		m.Diffs = append(m.Diffs, diff)
 	}
 }

@@ -73,7 +73,7 @@ func TestResult_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.NumKeys = 1
 	skipped := []scrub.SkippedRange{{From: first, To: second}, {From: second}}
 	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped}, redactor)
-	res.setScope(keySelection{prefix: first, fromKey: second}, []byte(string(second)+"\x00"), redactor)
+	res.setScope(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"), redactor)
 
 	wantRanges := []status.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
 	if !slices.Equal(res.SkippedRanges, wantRanges) {

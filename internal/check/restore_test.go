@@ -21,7 +21,7 @@ import (
 // been compared with members whose highest revision is maxMemberRevision.
 func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevision int64) *backupComparison {
 	t.Helper()
-	file := new(options).openFile(t.Context(), clitest.WriteSnapshot(t, "backup.db", contents), nil, nil)
+	file := new(Options).openFile(t.Context(), clitest.WriteSnapshot(t, "backup.db", contents), nil, nil)
 	if file.reader == nil {
 		t.Fatal(file.Problem)
 	}

@@ -360,8 +360,8 @@ func (r *result) addSkippedRanges(report scrub.Report, redactor *redact.Redactor
 
 // setScope records which part of the key space was compared. resumeKey is the
 // key before which an unfinished scan stopped, or nil if the scan finished.
-func (r *result) setScope(selection keySelection, resumeKey []byte, redactor *redact.Redactor) {
-	if selection.ranges != nil {
+func (r *result) setScope(selection KeySelection, resumeKey []byte, redactor *redact.Redactor) {
+	if selection.Ranges != nil {
 		r.Scope = "the keys of --keys"
 		return
 	}
@@ -371,11 +371,11 @@ func (r *result) setScope(selection keySelection, resumeKey []byte, redactor *re
 	}
 
 	var parts []string
-	if len(selection.prefix) > 0 {
-		parts = append(parts, "keys that begin with "+cli.ShellQuote(formatBound(selection.prefix)))
+	if len(selection.Prefix) > 0 {
+		parts = append(parts, "keys that begin with "+cli.ShellQuote(formatBound(selection.Prefix)))
 	}
-	if len(selection.fromKey) > 0 {
-		parts = append(parts, "from "+cli.ShellQuote(formatBound(selection.fromKey))+" on")
+	if len(selection.FromKey) > 0 {
+		parts = append(parts, "from "+cli.ShellQuote(formatBound(selection.FromKey))+" on")
 	}
 	if resumeKey != nil && r.NumKeys > 0 {
 		r.ResumeKey = formatBound(resumeKey)

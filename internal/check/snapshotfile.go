@@ -4,15 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"runtime/debug"
 	"slices"
 	"time"
 
-	"github.com/spf13/cobra"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -69,35 +65,19 @@ func (f *snapshotFile) describe() string {
 		f.displayName(), cli.Plural(f.NumKeys, "key"), f.Revision, cli.FormatSize(f.Size), details)
 }
 
-// requireExistingFiles rejects arguments that are not existing files. The usual
-// mistake is to pass a key, as one would to etcdctl.
-func requireExistingFiles(cmd *cobra.Command, args []string) error {
-	for _, path := range args {
-		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			return cli.UsageErrorf("there is no file %s: %s takes snapshot files, keys as --prefix=KEY, "+
-				"and addresses as --endpoints=URL,URL", endpoint.QuoteRedacted(path), cmd.CommandPath())
-		}
-	}
-	return nil
-}
-
-// openFiles opens the snapshot files at paths, or the snapshots in a diagnostic
-// bundle if the only path is a directory. The caller must call closeFiles.
-func (o *options) openFiles(ctx context.Context, paths []string, progress *cli.Progress) ([]*snapshotFile, error) {
-	if len(paths) == 1 && isDir(paths[0]) {
-		return o.openBundle(ctx, paths[0], progress)
-	}
+// openFiles opens the snapshot files at paths. The caller must call closeFiles.
+func (o *Options) openFiles(ctx context.Context, paths []string, progress *cli.Progress) []*snapshotFile {
 	var files []*snapshotFile
 	for _, path := range paths {
 		files = append(files, o.openFile(ctx, path, files, progress))
 	}
-	return files, nil
+	return files
 }
 
 // openFile opens and indexes a snapshot file. If that fails, the result has its
 // Problem set. To save memory, key names are shared with the first readable
 // file in alreadyOpen.
-func (o *options) openFile(
+func (o *Options) openFile(
 	ctx context.Context, path string, alreadyOpen []*snapshotFile, progress *cli.Progress,
 ) *snapshotFile {
 	// Most of the heap is the key index, which never becomes garbage, so letting
@@ -127,7 +107,7 @@ func (o *options) openFile(
 		HasChecksum: reader.HasChecksum,
 		reader:      reader,
 	}
-	file.firstOrphanedLeaseKey, file.numOrphanedLeaseKeys = reader.OrphanedLeaseKeys(o.selection.keyRange())
+	file.firstOrphanedLeaseKey, file.numOrphanedLeaseKeys = reader.OrphanedLeaseKeys(o.Selection.keyRange())
 	return file
 }
 

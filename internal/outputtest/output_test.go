@@ -22,8 +22,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/etcd-parallax/parallax/internal/check"
-	"github.com/etcd-parallax/parallax/internal/check/diagnose"
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
@@ -91,17 +90,17 @@ func testCommand(t *testing.T, s scenario, command, format, goldenPath string) {
 	}
 }
 
-// runCommand sets up the scenario and runs the command. It returns the exit
-// code, stdout and stderr as one text, with the varying fields masked.
-func runCommand(t *testing.T, s scenario, command, format string) string {
+// runCommand sets up the scenario and runs the named command. It returns the
+// exit code, stdout and stderr as one text, with the varying fields masked.
+func runCommand(t *testing.T, s scenario, name, format string) string {
 	f := &fixture{tempDir: t.TempDir()}
 	s.setUp(t, f)
 	// An empty root directory hides any etcd that is installed on this machine.
 	f.system.RootDir = t.TempDir()
 
-	newCommand, args := check.Command, f.args
-	if command == "diagnose" {
-		newCommand = diagnose.Command
+	newCommand, args := command.NewCheck, f.args
+	if name == "diagnose" {
+		newCommand = command.NewDiagnose
 		args = append(args, "--dir="+f.tempDir)
 	}
 	if format == "json" {
@@ -112,7 +111,7 @@ func runCommand(t *testing.T, s scenario, command, format string) string {
 	err := clitest.Execute(t.Context(), newCommand(f.system, &stdout, &stderr), args...)
 	// An ExitError without a cause means that the command printed its result.
 	if exitErr, ok := errors.AsType[cli.ExitError](err); err != nil && (!ok || exitErr.Err != nil) {
-		t.Fatalf("%s failed: %v\n%s", command, err, &stderr)
+		t.Fatalf("%s failed: %v\n%s", name, err, &stderr)
 	}
 
 	output := fmt.Sprintf("exit code: %d\n-- stdout --\n%s-- stderr --\n%s", clitest.ExitCode(err), &stdout, &stderr)

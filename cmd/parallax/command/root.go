@@ -20,9 +20,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/check"
-	"github.com/etcd-parallax/parallax/internal/check/collect"
-	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -117,9 +114,9 @@ by. When two members differ at one revision, it says so: which key, which member
 
 	system := etcdclient.System{Environ: environ}
 	mainCommands := []*cobra.Command{
-		withWrappedUsage(check.Command(system, stdout, stderr)),
-		withWrappedUsage(diagnose.Command(system, stdout, stderr)),
-		withWrappedUsage(collect.Command(system, stdout, stderr)),
+		withWrappedUsage(NewCheck(system, stdout, stderr)),
+		withWrappedUsage(NewDiagnose(system, stdout, stderr)),
+		withWrappedUsage(NewEvidence(system, stdout, stderr)),
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 	}

@@ -16,14 +16,12 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/check"
@@ -34,17 +32,22 @@ import (
 	"github.com/etcd-parallax/parallax/internal/httpget"
 )
 
-// options holds the flags of "parallax evidence".
-type options struct {
+// Options configures [Run]. It must not be copied after flags have been bound
+// to it, because a run fills in the unset flags from the environment.
+type Options struct {
 	etcdclient.Target
-	// bytesPerSecond limits the rate of reads from a member. Zero means no limit.
-	bytesPerSecond int64
-	// adminURLs are the admin addresses of running Parallax instances.
-	adminURLs []string
+
+	// BytesPerSecond limits the rate of reads from a member. Zero means no limit.
+	BytesPerSecond int64
+	// AdminURLs are the admin addresses of running Parallax instances. If empty,
+	// the incident is not collected.
+	AdminURLs []string
 }
 
+// DefaultBytesPerSecond is the recommended value for [Options.BytesPerSecond].
+const DefaultBytesPerSecond = 32 << 20
+
 const (
-	defaultBytesPerSecond = 32 << 20
 	// responseTimeout limits the wait for a response, and for each chunk of a
 	// snapshot.
 	responseTimeout = 30 * time.Second
@@ -53,60 +56,11 @@ const (
 	maxListedKeys = 10_000
 )
 
-// Command returns the "parallax evidence" command.
-func Command(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	opts := options{bytesPerSecond: defaultBytesPerSecond}
-	cmd := &cobra.Command{
-		Use:   "evidence DIR",
-		Short: "Keep what every member holds, before anything is repaired",
-		Long: `Keep what every member holds in a folder, before anything is repaired: what is lost first comes first.
-
-  1. of each member its status with its alarms, its own member list, leases, version and metrics: some seconds
-  2. the incident, with --admin: the divergence log of a Parallax, and the keys that differ
-  3. of each member a snapshot of its database, one after the other, at --rate. Until it is through,
-     that member cannot use freed space again
-  4. a check of all keys, as by "parallax check"
-
-manifest.json has a checksum of each file, and why one is missing. "parallax check DIR" compares the snapshots with
-each other: offline, and on any machine. What was taken is never taken again. So the same command goes on where it was
-cut off, and fetches a member that was away. Once all is there, it begins anew in DIR-2. Use a folder for each
-incident: a snapshot that is older than the damage does not show it.
-
-The folder holds ALL SECRETS of the cluster: its files are for their owner alone, and a folder of another user is
-refused. A snapshot is taken only where as much again stays free on the disk. The members are only read; with --user,
-a login appends an entry to the raft log. Snapshots want the root role where etcd's authentication is on.
-
-ENVIRONMENT
-  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, as by "parallax check".
-
-EXIT CODES
-  0  all of it is there
-  2  the command line is wrong
-  3  something is missing: the last line says what`,
-		Example: `  parallax evidence --endpoints https://10.0.0.1:2379 --cacert ca.crt \
-    --cert client.crt --key client.key /var/tmp/evidence-monday
-  parallax check /var/tmp/evidence-monday`,
-	}
-	cmd.Flags().Var(config.ByteSizeValue(&opts.bytesPerSecond, 0), "rate",
-		"how much is read from a member in a second at most; 0: as much as it sends")
-	cmd.Flags().StringSliceVar(&opts.adminURLs, "admin", nil,
-		"admin address of a Parallax that has the incident, http://127.0.0.1:PORT or unix:///PATH; of several the "+
-			"first that answers")
-	opts.AddFlags(cmd.Flags(), system)
-
-	cmd.Args = func(_ *cobra.Command, args []string) error {
-		if len(args) != 1 || args[0] == "" {
-			return cli.UsageErrorf("name one folder for the evidence: parallax evidence DIR")
-		}
-		return nil
-	}
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return opts.run(cmd.Context(), args[0], stdout, stderr)
-	}
-	return cmd
-}
-
-func (o *options) run(ctx context.Context, dir string, stdout, stderr io.Writer) error {
+// Run collects a diagnostic bundle from the cluster at o.Target into dir, or
+// continues an incomplete bundle there. It writes a summary to stdout and
+// progress messages to stderr. It returns an error unless the bundle is
+// complete.
+func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
 		return err
 	}
@@ -265,11 +219,11 @@ func download(ctx context.Context, from endpoint.Endpoint, path string, tlsFiles
 // incidentEntries returns the bundle entries for the divergence log and the
 // divergent keys of a running Parallax instance. It returns nil without
 // --admin.
-func (o *options) incidentEntries() ([]*bundle.Entry, error) {
-	if len(o.adminURLs) == 0 {
+func (o *Options) incidentEntries() ([]*bundle.Entry, error) {
+	if len(o.AdminURLs) == 0 {
 		return nil, nil
 	}
-	endpoints, err := cli.ParseEndpoints("--admin", o.adminURLs, tlsreload.ClientOptions{})
+	endpoints, err := cli.ParseEndpoints("--admin", o.AdminURLs, tlsreload.ClientOptions{})
 	if err != nil {
 		return nil, err
 	}
@@ -314,7 +268,7 @@ func downloadFromAny(
 
 // snapshotEntries returns the bundle entry for each member's snapshot. When an
 // entry is collected, it adds its member to sources.
-func (o *options) snapshotEntries(
+func (o *Options) snapshotEntries(
 	client *etcdclient.Cluster, members []*pb.Member, bundleDir string, progress *cli.Progress, sources snapshotSources,
 ) []*bundle.Entry {
 	var entries []*bundle.Entry
@@ -329,7 +283,7 @@ func (o *options) snapshotEntries(
 
 			progress.PrintOnce(fmt.Sprintf("%s: a snapshot of %s", name, cli.FormatSize(dbSize)))
 			sources[path] = snapshotSource{member: m, statusBefore: requestStatus(ctx, m)}
-			return downloadSnapshot(ctx, m, w, o.bytesPerSecond, func(received int64) {
+			return downloadSnapshot(ctx, m, w, o.BytesPerSecond, func(received int64) {
 				progress.Update(fmt.Sprintf("%s: %s of %s", name, cli.FormatSize(received), cli.FormatSize(dbSize)))
 			})
 		}
@@ -473,9 +427,9 @@ func downloadSnapshot(
 // checkResultEntry returns the bundle entry for a comparison of all keys on the
 // live members. A later run does not repeat it for members that were
 // unreachable, because their snapshots can be compared instead.
-func (o *options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress, stdout io.Writer) *bundle.Entry {
+func (o *Options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress, stdout io.Writer) *bundle.Entry {
 	return &bundle.Entry{Path: bundle.CheckResultFileName, WriteContent: func(ctx context.Context, w io.Writer) error {
-		headline, err := check.WriteJSON(ctx, client, w, o.bytesPerSecond, maxListedKeys, progress)
+		headline, err := check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
 		if headline != "" {
 			// A closed stdout must not prevent the file from being saved.
 			escape.Fprintf(stdout, "%s\n", headline)

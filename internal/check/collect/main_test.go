@@ -1,9 +1,16 @@
-package collect
+package collect_test
 
 import (
 	"testing"
 
 	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/check/collect"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	collect.Command = command.NewEvidence
+	collect.CheckCommand = command.NewCheck
+	goleak.VerifyTestMain(m)
+}

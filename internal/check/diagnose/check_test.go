@@ -7,7 +7,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
@@ -26,7 +25,7 @@ func TestDiagnose_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
 		clitest.WriteFile(t, "password", "wrong\n")}
-	code, out := clitest.Run(t, check.Command, append(args, "--rate", "0")...)
+	code, out := clitest.Run(t, CheckCommand, append(args, "--rate", "0")...)
 	if code != 3 || strings.Count(out, " is not asked: cannot log in as root: ") != 3 ||
 		!strings.Contains(out, "0 of 3 members") {
 		t.Errorf("exit %d\n%s", code, out)
@@ -70,14 +69,14 @@ func TestDiagnose_ReportsEndpointOfRemovedMember(t *testing.T) {
 	c.Members[2].Stop()
 	const want = ", and no member is listed there: was it removed, and is to come back?"
 	args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
-	if code, out := clitest.Run(t, check.Command, args...); code != 3 || !strings.Contains(out, want) {
+	if code, out := clitest.Run(t, CheckCommand, args...); code != 3 || !strings.Contains(out, want) {
 		t.Errorf("check: exit %d\n%s", code, out)
 	}
 	if out, err := runDiagnose(t, append(args, "--duration", "1s")...); clitest.ExitCode(err) != 3 ||
 		!strings.Contains(out, want) {
 		t.Errorf("diagnose: %v\n%s", err, out)
 	}
-	if code, out := clitest.Run(t, check.Command, "--endpoints", c.URLs()[0]); code != 0 {
+	if code, out := clitest.Run(t, CheckCommand, "--endpoints", c.URLs()[0]); code != 0 {
 		t.Errorf("check without the removed endpoint: exit %d\n%s", code, out)
 	}
 }
@@ -98,11 +97,11 @@ func TestDiagnose_RedactsSecretNamesLikeCheck(t *testing.T) {
 	file := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{Records: divergentRecords})
 	for source, getOutput := range map[string]func() string{
 		"check": func() string {
-			_, out := clitest.Run(t, check.Command, "--endpoints", endpoint)
+			_, out := clitest.Run(t, CheckCommand, "--endpoints", endpoint)
 			return out
 		},
 		"check with a snapshot file": func() string {
-			_, out := clitest.Run(t, check.Command, "--endpoints", endpoint, file)
+			_, out := clitest.Run(t, CheckCommand, "--endpoints", endpoint, file)
 			return out
 		},
 		"diagnose": func() string {

@@ -1,5 +1,5 @@
-// Package diagnose implements the "parallax diagnose" command: its flags, its
-// report, and the repair file.
+// Package diagnose implements the "parallax diagnose" command: its report and
+// the repair file.
 //
 // A run collects observations from the members (package diagnosis) and prints a
 // report. If the members have diverged, it also prints a repair plan with one
@@ -8,6 +8,7 @@
 package diagnose
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,99 +16,44 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spf13/cobra"
-
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// options holds the flags of the diagnose command.
-type options struct {
+// Options configures [Run]. It must not be copied after flags have been bound
+// to it, because a run fills in the unset flags from the environment.
+type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
-	monitorDuration time.Duration
-	requestHashes   bool
-	outputFormat    string
 
-	// keepMembers holds the names or IDs of the members that a repair keeps.
-	keepMembers []string
-	// stoppedMembers holds the IDs of members that the operator confirms will
+	// MonitorDuration is how long revisions, leases and member lists are
+	// monitored. Above [DefaultMonitorDuration], all keys are compared too. If
+	// zero, Run uses that default, or a shorter time during a repair.
+	MonitorDuration time.Duration
+	// RequestHashes enables HashKV requests, which make each member scan all of
+	// its keys.
+	RequestHashes bool
+	// OutputFormat is "text" or "json".
+	OutputFormat string
+
+	// KeepMembers holds the names or IDs of the members that a repair keeps.
+	KeepMembers []string
+	// StoppedMembers holds the IDs of members that the operator confirms will
 	// not restart on their own.
-	stoppedMembers []string
-	// stateDir is the directory for the repair file and the diagnostic bundle.
-	stateDir string
+	StoppedMembers []string
+	// StateDir is the directory for the repair file and the diagnostic bundle.
+	StateDir string
 }
 
-// These constants are the default and the limits of the --duration flag.
-const (
-	defaultMonitorDuration = 20 * time.Second
-	minMonitorDuration     = time.Second
-	maxMonitorDuration     = 10 * time.Minute
-)
+// DefaultMonitorDuration is the default for [Options.MonitorDuration].
+const DefaultMonitorDuration = 20 * time.Second
 
-// Command returns the diagnose command. It writes the report to stdout and
-// progress messages to stderr.
-func Command(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	var o options
-	cmd := &cobra.Command{
-		Use:   "diagnose",
-		Short: "Look at a cluster for half a minute: do its members differ, where lies it, what to do",
-		Long: `Look at a cluster for half a minute, and print a page: who the members are, whether they differ,
-what kind of damage it is, and the repair: one list for this cluster, with one next step that can be pasted
-as it stands.
-
-Run it again after each step, on the same machine and in the same folder: it ticks off what is done, and prints the
-next one. A small file in --dir remembers the repair (repair-*.json; no keys, no values). It executes nothing itself.
-
-It asks the members directly, needs no proxy, and only reads: Status some hundred times a second while it watches
-revisions, leases and member lists, and the keys in their order for five seconds (all of them with --duration=30s),
-8 MiB of each member in a second at most. With --user, a login appends an entry to the raft log. For every key of a
-large cluster use "parallax check". Names of Secrets are hidden unless --show-secret-names.
-
-etcd exits when any client reads a key whose record is missing from its database. If that happens, this command reports
-the member and the range, and stops reading keys before a second member is affected: see "parallax runbook member-lost".
-
-What it calls divergent is proved (docs/design/detection.md). It names who differs from a quorum, and not who is
-wrong. Ctrl-C ends it with what was seen so far. --output json is the same page (schema parallax.diagnose/v1:
-conclusion, bugs, facts, repair), with ids in hex.
-
-ENVIRONMENT
-  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, or found on a control-plane node, as by
-  "parallax check".
-
-EXIT CODES
-  0  nothing was found
-  1  members differ
-  2  the command line is wrong
-  3  inconclusive: too little could be compared, and why is on the page`,
-		Example: `  parallax diagnose
-  parallax diagnose --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
-  parallax diagnose --keep etcd-1,etcd-3`,
-	}
-	cmd.Flags().DurationVar(&o.monitorDuration, "duration", defaultMonitorDuration,
-		"how long revisions, leases and member lists are watched, 1s to 10m; where nobody writes, a difference is "+
-			"proved only after 12s. Over 20s all keys are compared, too, however long that takes")
-	cmd.Flags().BoolVar(&o.requestHashes, "hash", false,
-		"also ask for HashKV, which blocks each member for a scan of all its keys, wants root, and is no evidence by "+
-			"itself")
-	cli.AddOutputFlag(cmd, &o.outputFormat, "form of the page", "text", "json")
-	o.addRepairFlags(cmd.Flags())
-	o.RedactionFlags.AddFlags(cmd.Flags())
-	o.Target.AddFlags(cmd.Flags(), system)
-	cmd.Args = cli.RejectArgs
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return o.run(cmd.Context(), stdout, stderr)
-	}
-	return cmd
-}
-
-func (o *options) run(ctx context.Context, stdout, stderr io.Writer) error {
-	if o.monitorDuration < minMonitorDuration || o.monitorDuration > maxMonitorDuration {
-		return cli.UsageErrorf("--duration is %s: use %s to %s",
-			o.monitorDuration, minMonitorDuration, maxMonitorDuration)
-	}
+// Run diagnoses the cluster at o.Target. It writes the report to stdout and
+// progress messages to stderr. Unless the members are consistent, it returns an
+// error, which carries the exit code as a [cli.ExitError].
+func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
 		return err
 	}
@@ -116,6 +62,7 @@ func (o *options) run(ctx context.Context, stdout, stderr io.Writer) error {
 		return err
 	}
 	resumed, resumeErr := o.resumeRepair(ctx)
+	o.MonitorDuration = cmp.Or(o.MonitorDuration, DefaultMonitorDuration)
 
 	startedAt := time.Now()
 	progress := cli.NewProgress(stderr)
@@ -139,10 +86,10 @@ func (o *options) run(ctx context.Context, stdout, stderr io.Writer) error {
 	observations := diagnosis.Collect(ctx, diagnosis.Options{
 		Members:         c.Tracker,
 		Quarantine:      c.Quarantine,
-		MonitorDuration: o.monitorDuration,
-		RequestHashes:   o.requestHashes,
+		MonitorDuration: o.MonitorDuration,
+		RequestHashes:   o.RequestHashes,
 		FormatKey:       redactor.QuotedKey,
-		ScanAllKeys:     resumed.needsFullScan() || o.monitorDuration > defaultMonitorDuration,
+		ScanAllKeys:     resumed.needsFullScan() || o.MonitorDuration > DefaultMonitorDuration,
 		OnProgress: func(activity string) {
 			// A failure to print progress must not end the run.
 			_, _ = fmt.Fprintf(stderr, "parallax: %s\n", activity)
@@ -156,7 +103,7 @@ func (o *options) run(ctx context.Context, stdout, stderr io.Writer) error {
 
 // suggestedCommands returns the command lines that the report may suggest. They
 // repeat the connection flags of this run.
-func (o *options) suggestedCommands(startedAt time.Time) diagnosis.SuggestedCommands {
+func (o *Options) suggestedCommands(startedAt time.Time) diagnosis.SuggestedCommands {
 	diagnoseOnlyFlags := []string{"duration", "hash", "output", "keep", "stopped", "dir"}
 	evidenceCommand := o.CommandLine("evidence", append(diagnoseOnlyFlags, "redact-keys", "show-secret-names")...)
 	return diagnosis.SuggestedCommands{

@@ -1,9 +1,16 @@
-package diagnose
+package diagnose_test
 
 import (
 	"testing"
 
 	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	diagnose.Command = command.NewDiagnose
+	diagnose.CheckCommand = command.NewCheck
+	goleak.VerifyTestMain(m)
+}

@@ -28,7 +28,7 @@ import (
 // If such a process still has data of this cluster, it was restored or reset on
 // purpose and may be the one that should survive. The method then returns an
 // error, because only the operator can decide that.
-func (o *options) findRebootstrapped(
+func (o *Options) findRebootstrapped(
 	ctx context.Context, c *etcdclient.Cluster, state repair.ClusterState,
 ) ([]repair.Member, error) {
 	// The timeout matters for addresses that drop packets instead of refusing
@@ -80,7 +80,7 @@ func (o *options) findRebootstrapped(
 // of its cluster. It returns nil otherwise, or if the keys of either cluster
 // cannot be read. sharesData is true if the member has a write in common with
 // the diagnosed cluster, which shows that it was not wiped.
-func (o *options) probeSingleMemberCluster(
+func (o *Options) probeSingleMemberCluster(
 	ctx context.Context, diagnosed *etcdclient.Cluster, url string,
 ) (soleMember *pb.Member, sharesData bool) {
 	e, err := endpoint.Parse(endpoint.Server, url)

@@ -14,7 +14,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -39,18 +38,10 @@ type savedPlan struct {
 	file *repairFile
 }
 
-func (o *options) addRepairFlags(flags *pflag.FlagSet) {
-	flags.StringSliceVar(&o.keepMembers, "keep", nil, "names or ids of all members that stay, "+
-		"where no quorum agrees, or one of them never starts again")
-	flags.StringSliceVar(&o.stoppedMembers, "stopped", nil, "ids of members that do not start again by themselves, "+
-		"as somebody saw on their machines")
-	flags.StringVar(&o.stateDir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
-}
-
 // planAndReport plans a repair if one is needed, and prints the report. A plan
 // takes the place of the report's own next steps. resumed is the repair in
 // progress, if any, and resumeErr is the error from loading it.
-func (o *options) planAndReport(
+func (o *Options) planAndReport(
 	ctx context.Context, stdout io.Writer, c *etcdclient.Cluster,
 	resumed *repairFile, resumeErr error, report diagnosis.Report,
 ) error {
@@ -101,7 +92,7 @@ func mayHaveCrashedKeptMember(report diagnosis.Report, resumed *repairFile) bool
 
 // reportUnreachableCluster continues a repair when no member is reachable, for
 // example after a power failure. It plans from the last known member list.
-func (o *options) reportUnreachableCluster(
+func (o *Options) reportUnreachableCluster(
 	ctx context.Context, stdout io.Writer, resumed *repairFile, cause etcdclient.UnreachableError,
 ) error {
 	state := repair.ClusterState{
@@ -140,7 +131,7 @@ func (o *options) reportUnreachableCluster(
 // suggestReplacingDownMembers returns a next step that shows how to replace the
 // voters that are down, or nil. Such a repair is never begun automatically,
 // because only the operator can know that those members are lost for good.
-func (o *options) suggestReplacingDownMembers(obs diagnosis.Observations) []string {
+func (o *Options) suggestReplacingDownMembers(obs diagnosis.Observations) []string {
 	var reachableIDs, downNames []string
 	numInSync := 0
 	for _, m := range obs.Members {
@@ -184,7 +175,7 @@ func displayName(name string, id quorum.MemberID) string {
 // themselves lead to a plan. An error explains why no step can be recommended.
 // If a repair has become unnecessary, the method ends it and may add a next
 // step to report.
-func (o *options) planRepairIfNeeded(
+func (o *Options) planRepairIfNeeded(
 	ctx context.Context, c *etcdclient.Cluster, resumed *repairFile, report *diagnosis.Report,
 ) (*savedPlan, error) {
 	obs := &report.Observations
@@ -207,7 +198,7 @@ func (o *options) planRepairIfNeeded(
 	state := newClusterState(c, report)
 	state.Progress = file.Progress
 	verdict, cause := report.Conclusion.Verdict, report.Conclusion.Cause
-	inProgress := file.path != "" || len(o.keepMembers) > 0
+	inProgress := file.path != "" || len(o.KeepMembers) > 0
 	isRepairable := verdict == diagnosis.Divergent &&
 		cause != diagnosis.CauseRestore && cause != diagnosis.CauseMembership
 	if inProgress || isRepairable || cause == diagnosis.CauseMembership {
@@ -218,7 +209,7 @@ func (o *options) planRepairIfNeeded(
 		}
 	}
 
-	if len(o.keepMembers) == 0 && len(state.Rebootstrapped) == 0 && !isRepairable {
+	if len(o.KeepMembers) == 0 && len(state.Rebootstrapped) == 0 && !isRepairable {
 		if !inProgress {
 			return nil, nil
 		}
@@ -240,7 +231,7 @@ func (o *options) planRepairIfNeeded(
 }
 
 // newRepairFile returns the unsaved state of a repair that begins with report.
-func (o *options) newRepairFile(report *diagnosis.Report) *repairFile {
+func (o *Options) newRepairFile(report *diagnosis.Report) *repairFile {
 	file := &repairFile{Schema: repairFileSchema, ClusterID: report.Observations.ClusterID, StartedAt: report.StartedAt}
 	for _, e := range o.Seeds {
 		file.Endpoints = append(file.Endpoints, e.String())
@@ -409,20 +400,20 @@ func kubernetesObjectName(quotedKey string) string {
 
 // planAndSave applies the --keep and --stopped flags to state, plans the next
 // step, and saves the resulting progress in file.
-func (o *options) planAndSave(c *etcdclient.Cluster, file *repairFile, state repair.ClusterState) (*savedPlan, error) {
+func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state repair.ClusterState) (*savedPlan, error) {
 	var err error
 	state.Keep, err = o.resolveKeepFlag(state.Members)
 	if err != nil {
 		return nil, err
 	}
-	for _, arg := range o.stoppedMembers {
+	for _, arg := range o.StoppedMembers {
 		var id quorum.MemberID
 		if err := id.UnmarshalText([]byte(arg)); err != nil {
 			return nil, cli.UsageErrorf("--stopped: %s is no id, as diagnose prints it", endpoint.QuoteRedacted(arg))
 		}
 		state.Stopped = append(state.Stopped, id)
 	}
-	bundleDir := filepath.Join(o.stateDir, file.StartedAt.Format(bundleDirNameLayout))
+	bundleDir := filepath.Join(o.StateDir, file.StartedAt.Format(bundleDirNameLayout))
 	if state.Progress.SnapshotDir == "" {
 		hasSnapshot, err := hasSnapshotOfKeptMember(bundleDir, state)
 		if err != nil {
@@ -441,7 +432,7 @@ func (o *options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	state.Progress = progress
 	state.RenderCommands(&plan, o.commandEnvironment(c, file, bundleDir))
 
-	file.path = cmp.Or(file.path, filepath.Join(o.stateDir, file.StartedAt.Format(repairFileNameLayout)))
+	file.path = cmp.Or(file.path, filepath.Join(o.StateDir, file.StartedAt.Format(repairFileNameLayout)))
 	file.Progress = progress
 	file.Ended = plan.NextStep.Action == repair.ActionDone
 	if err := file.save(); err != nil {
@@ -475,9 +466,9 @@ func hasSnapshotOfKeptMember(bundleDir string, state repair.ClusterState) (bool,
 
 // resolveKeepFlag returns the IDs of the members that --keep gives by name or
 // ID. Each value must match exactly one of members.
-func (o *options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, error) {
+func (o *Options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, error) {
 	var ids []quorum.MemberID
-	for _, arg := range o.keepMembers {
+	for _, arg := range o.KeepMembers {
 		matches := func(m repair.Member) bool { return m.Name == arg || m.ID.String() == arg }
 		i := slices.IndexFunc(members, matches)
 		if i < 0 {
@@ -495,7 +486,7 @@ func (o *options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, e
 // commandEnvironment returns the environment for the commands of a plan, which
 // connect to the members with the same options as this run. It stores the local
 // etcd installation in file unless an earlier run has detected it.
-func (o *options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bundleDir string) repair.Environment {
+func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bundleDir string) repair.Environment {
 	detected := c.LocalInstallation()
 	if file.Installation.DataDir == "" {
 		file.Installation = detected
@@ -540,6 +531,6 @@ func reachableURLs(c *etcdclient.Cluster) []string {
 // rerunCommand returns the command line that produces the next plan. It omits
 // the flags that apply only to this run: the repair file records their effects,
 // and whether the next run has to compare all keys.
-func (o *options) rerunCommand() string {
+func (o *Options) rerunCommand() string {
 	return o.CommandLine("diagnose", "duration", "output", "keep", "stopped")
 }

@@ -137,8 +137,8 @@ func (f *repairFile) mentionsEndpoint(e endpoint.Endpoint) bool {
 // resumeRepair returns the unfinished repair of the cluster at the configured
 // endpoints, or nil if there is none. If the members to keep have been decided,
 // it also changes o to connect only to those members and to make the run short.
-func (o *options) resumeRepair(ctx context.Context) (*repairFile, error) {
-	file, err := findUnfinishedRepair(o.stateDir, func(f *repairFile) bool {
+func (o *Options) resumeRepair(ctx context.Context) (*repairFile, error) {
+	file, err := findUnfinishedRepair(o.StateDir, func(f *repairFile) bool {
 		return slices.ContainsFunc(o.Seeds, f.mentionsEndpoint) && !o.endpointsLeadToOtherCluster(ctx, f)
 	})
 	if file == nil {
@@ -152,7 +152,7 @@ func (o *options) resumeRepair(ctx context.Context) (*repairFile, error) {
 		return nil, fmt.Errorf("%s holds a repair of %s that has not ended. The same incident? touch it. "+
 			"Otherwise move it away", file.path, file.StartedAt.Format(time.DateOnly))
 	}
-	if len(file.Progress.ToReplace) == 0 && len(o.keepMembers) == 0 {
+	if len(file.Progress.ToReplace) == 0 && len(o.KeepMembers) == 0 {
 		return file, nil
 	}
 
@@ -166,8 +166,8 @@ func (o *options) resumeRepair(ctx context.Context) (*repairFile, error) {
 		// Do not wait long for members that are known to be down.
 		o.WaitTimeout = resumedMonitorDuration / 2
 	}
-	if !o.Flags.Changed("duration") && !file.needsFullScan() {
-		o.monitorDuration = resumedMonitorDuration
+	if o.MonitorDuration == 0 && !file.needsFullScan() {
+		o.MonitorDuration = resumedMonitorDuration
 	}
 	return file, nil
 }
@@ -176,7 +176,7 @@ func (o *options) resumeRepair(ctx context.Context) (*repairFile, error) {
 // to a different cluster than the one in file, as the local end of a tunnel
 // can. A member that was wiped and runs at a known peer URL does not count as a
 // different cluster.
-func (o *options) endpointsLeadToOtherCluster(ctx context.Context, file *repairFile) bool {
+func (o *Options) endpointsLeadToOtherCluster(ctx context.Context, file *repairFile) bool {
 	ctx, cancel := context.WithTimeout(ctx, resumedMonitorDuration)
 	defer cancel()
 	c := o.TryConnect(ctx, o.Seeds...)
@@ -200,7 +200,7 @@ func (o *options) endpointsLeadToOtherCluster(ctx context.Context, file *repairF
 
 // lastKnownEndpoints returns the client endpoints of the last member list in
 // file. It omits wiped members, which may have bootstrapped a new cluster.
-func (o *options) lastKnownEndpoints(file *repairFile) ([]endpoint.Endpoint, error) {
+func (o *Options) lastKnownEndpoints(file *repairFile) ([]endpoint.Endpoint, error) {
 	urls := clientURLsExcept(file.Progress.LastKnownMembers(), file.Progress.Wiped)
 	return cli.ParseEndpoints("the repair's memory", urls, o.TLSOptions)
 }

@@ -169,7 +169,7 @@ func TestNewClusterState_MonitorCompleteIgnoresOtherPhases(t *testing.T) {
 
 func TestPlanRepairIfNeeded_RejectsInterruptedRun(t *testing.T) {
 	r := diagnosis.Report{Observations: diagnosis.Observations{Interrupted: true}}
-	if plan, err := new(options).planRepairIfNeeded(t.Context(), nil, nil, &r); plan != nil || err == nil {
+	if plan, err := new(Options).planRepairIfNeeded(t.Context(), nil, nil, &r); plan != nil || err == nil {
 		t.Errorf("got plan %v and error %v, want only an error", plan, err)
 	}
 }
@@ -221,7 +221,7 @@ func TestRepairSubject_NamesKubernetesObjects(t *testing.T) {
 func TestResolveKeepFlag_RejectsAmbiguousAndUnknownNames(t *testing.T) {
 	members := []repair.Member{{ID: 0xa1, Name: "node"}, {ID: 0xb2, Name: "node"}, {ID: 0xc3, Name: "c3"}}
 	for keep, want := range map[string][]repair.ID{"a1": {0xa1}, "c3": {0xc3}, "node": nil, "d4": nil} {
-		got, err := (&options{keepMembers: []string{keep}}).resolveKeepFlag(members)
+		got, err := (&Options{KeepMembers: []string{keep}}).resolveKeepFlag(members)
 		if !slices.Equal(got, want) || (err != nil) != (want == nil) {
 			t.Errorf("--keep=%s: got %v, %v; want %v", keep, got, err, want)
 		}
@@ -502,7 +502,7 @@ func TestDiagnose_DoesNotStopMemberWhileVoterIsOutOfSync(t *testing.T) {
 // Member 3 is down. Replacing it needs a quorum of members that are in sync.
 func TestSuggestReplacingDownMembers_RequiresQuorumInSync(t *testing.T) {
 	t.Parallel()
-	o := &options{}
+	o := &Options{}
 	o.Flags = pflag.NewFlagSet("diagnose", pflag.ContinueOnError)
 	for _, leaderOf2 := range []quorum.MemberID{1, 0} {
 		obs := diagnosis.Observations{Voters: []quorum.MemberID{1, 2, 3}, Members: []diagnosis.Member{

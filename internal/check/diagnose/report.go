@@ -17,7 +17,7 @@ import (
 
 // printReport writes the report, followed by the repair plan if saved is not
 // nil. It returns the error that determines the exit code.
-func (o *options) printReport(stdout io.Writer, report diagnosis.Report, saved *savedPlan) error {
+func (o *Options) printReport(stdout io.Writer, report diagnosis.Report, saved *savedPlan) error {
 	var plan *repair.Plan
 	planText := ""
 	if saved != nil {
@@ -26,7 +26,7 @@ func (o *options) printReport(stdout io.Writer, report diagnosis.Report, saved *
 	}
 
 	var err error
-	if o.outputFormat == "json" {
+	if o.OutputFormat == "json" {
 		err = cli.NewJSONEncoder(stdout, "  ").Encode(struct {
 			diagnosis.Report
 			Repair *repair.Plan `json:"repair,omitempty"`

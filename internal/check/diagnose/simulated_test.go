@@ -23,7 +23,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
@@ -232,7 +231,7 @@ func (o *simulatedOperator) createEmptySnapshotFiles(bundleDir string) {
 // checkAndPromote runs "parallax check", and promotes learner if the cluster is
 // consistent or removes it if the cluster is divergent.
 func (o *simulatedOperator) checkAndPromote(learner *simulation.Member) {
-	cmd := check.Command(simulatedSystem(o.Cluster), io.Discard, io.Discard)
+	cmd := CheckCommand(simulatedSystem(o.Cluster), io.Discard, io.Discard)
 	switch clitest.ExitCode(clitest.Execute(o.Context(), cmd, "--wait=10m", "--endpoints="+o.URLs()[0])) {
 	case 0:
 		o.Promote(learner)

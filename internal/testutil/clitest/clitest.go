@@ -36,12 +36,15 @@ func ExitCode(err error) int {
 	return 0
 }
 
+// A Constructor creates a command that writes to the given streams. System is
+// always etcdclient.System. It is a type parameter because the tests of that
+// package import this one.
+type Constructor[System any] = func(system System, stdout, stderr io.Writer) *cobra.Command
+
 // Run creates a command with a zero System, which has no environment variables,
 // and runs it with args. It returns the exit code and stdout, and discards
 // stderr.
-func Run[System any](
-	t *testing.T, newCommand func(System, io.Writer, io.Writer) *cobra.Command, args ...string,
-) (code int, stdout string) {
+func Run[System any](t *testing.T, newCommand Constructor[System], args ...string) (code int, stdout string) {
 	t.Helper()
 	var (
 		out        strings.Builder

@@ -1,0 +1,67 @@
+package check
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+)
+
+// A checkRun is the outcome of one invocation of "parallax check".
+type checkRun struct {
+	exitCode int
+	stdout   string
+	// stderr and elapsed are recorded only for a simulated cluster.
+	stderr  string
+	elapsed time.Duration
+}
+
+// runCheck runs "parallax check" with the given arguments.
+func runCheck(t *testing.T, args ...string) checkRun {
+	t.Helper()
+	exitCode, stdout := clitest.Run(t, Command, args...)
+	return checkRun{exitCode: exitCode, stdout: stdout}
+}
+
+// expect verifies the exit code, and that stdout contains every substring.
+func (r checkRun) expect(t *testing.T, wantExitCode int, wantSubstrings ...string) {
+	t.Helper()
+	if r.exitCode != wantExitCode {
+		t.Errorf("exit code = %d, want %d:\n%s%s", r.exitCode, wantExitCode, r.stderr, r.stdout)
+	}
+	for _, want := range wantSubstrings {
+		if !strings.Contains(r.stdout, want) {
+			t.Errorf("output does not contain %q:\n%s%s", want, r.stderr, r.stdout)
+		}
+	}
+}
+
+// expectNotInOutput verifies that stdout contains none of the substrings.
+func (r checkRun) expectNotInOutput(t *testing.T, substrings ...string) {
+	t.Helper()
+	for _, unwanted := range substrings {
+		if strings.Contains(r.stdout, unwanted) {
+			t.Errorf("output unexpectedly contains %q:\n%s", unwanted, r.stdout)
+		}
+	}
+}
+
+// expectUsageError verifies that the command exited with code 2 and no output.
+func (r checkRun) expectUsageError(t *testing.T) {
+	t.Helper()
+	if r.exitCode != 2 || r.stdout != "" {
+		t.Errorf("got exit code %d and output %q, want 2 and no output", r.exitCode, r.stdout)
+	}
+}
+
+// decodeResult parses the output of a run with --output=json.
+func (r checkRun) decodeResult(t *testing.T) *result {
+	t.Helper()
+	var res result
+	if err := json.Unmarshal([]byte(r.stdout), &res); err != nil {
+		t.Fatalf("invalid JSON with exit code %d: %v\n%s", r.exitCode, err, r.stdout)
+	}
+	return &res
+}
