@@ -24,7 +24,8 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	}
 
 	var wg sync.WaitGroup
-	for _, poll := range []func(){d.newMemberPoller(), d.quarantine.Refresh, d.newSnapshotTransferPoller()} {
+	polls := []func(){d.newMemberPoller(), d.quarantine.Refresh, d.newSnapshotTransferPoller(), d.pruneRateLimiters}
+	for _, poll := range polls {
 		wg.Go(func() { runPeriodically(ctx, d.guard, time.Second, poll) })
 	}
 	wg.Wait()
@@ -61,6 +62,16 @@ func (d *Detector) newMemberPoller() func() {
 				d.incident.RecordReconnect(m.ID, time.Now().Add(-m.ConnectedFor()))
 			}
 		}
+	}
+}
+
+// pruneRateLimiters discards the checkers' state for removed members. It needs
+// a member list that a quorum has confirmed, because a member that is wrongly
+// omitted would have its rate limit reset.
+func (d *Detector) pruneRateLimiters() {
+	if view := d.members.View(); len(view.VoterIDs) > 0 {
+		d.sampled.checker.RetainMembers(view.MemberIDs)
+		d.scrubber.Checker.RetainMembers(view.MemberIDs)
 	}
 }
 

@@ -7,10 +7,40 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
+
+// Both checkers must forget a removed member, but not the remaining ones. An
+// exhausted rate limit shows whether a checker still has state for a member.
+func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
+	f := newDetectorFixture(t)
+	f.setRecordOnAll(defaultRecord())
+	members := f.members.View().Members
+	remaining, removed := members[0], members[2]
+	isRateLimited := func(c *kvcheck.Checker, m *cluster.Member) bool {
+		r := kvcheck.Range{Key: []byte("a"), Revision: 7}
+		return c.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.RateLimited
+	}
+	checkers := []*kvcheck.Checker{f.sampled.checker, f.scrubber.Checker}
+	for _, c := range checkers {
+		c.SetRateLimit(kvcheck.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
+		f.waitFor("the rate limits to be exhausted", func() bool {
+			return isRateLimited(c, remaining) && isRateLimited(c, removed)
+		})
+	}
+
+	f.cluster.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
+	for _, c := range checkers {
+		f.waitFor("the removed member's limiter to be discarded", func() bool { return !isRateLimited(c, removed) })
+		if !isRateLimited(c, remaining) {
+			t.Error("the rate limiter of a remaining member was discarded")
+		}
+	}
+}
 
 // A hookedRedactor calls onKey whenever its Key method is called.
 type hookedRedactor struct {

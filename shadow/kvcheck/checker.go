@@ -3,6 +3,7 @@ package kvcheck
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -154,6 +155,15 @@ func (c *Checker) throttleFor(memberID quorum.MemberID) *throttle {
 	setLimit(t.readLimiter, limit.ReadsPerSecond, max(1, int(limit.ReadsPerSecond/burstsPerSecond)))
 	setLimit(t.byteLimiter, limit.BytesPerSecond, max(1, int(limit.BytesPerSecond)))
 	return t
+}
+
+// RetainMembers discards the rate limiters and backoffs of all members whose
+// IDs are not listed. A comparison that is still in progress may recreate them,
+// so a long-running caller has to call it periodically.
+func (c *Checker) RetainMembers(ids []quorum.MemberID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.throttles, func(id quorum.MemberID, _ *throttle) bool { return !slices.Contains(ids, id) })
 }
 
 // ReadPage reads r from a single member, once. Callers use the response to
