@@ -4,6 +4,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -284,6 +285,32 @@ func TestMonitor_DeletesMetricsOfRemovedMemberWhilePaused(t *testing.T) {
 	eventually(t, "the member's metrics to be deleted", func() bool {
 		return h.numCovered("REV") == 2 && h.numRequests("3") == 0
 	})
+}
+
+// RevisionsAtIndex runs concurrently with the polls, so a poll may discard the
+// history of a removed member while verifyCommitIndexes is reading from it.
+func TestVerifyCommitIndexes_ToleratesMemberRemovedDuringRead(t *testing.T) {
+	var wasRead atomic.Bool
+	h := newHarness(t, 2, func(h *harness) {
+		h.Guard = nil // A panic must fail the test.
+		h.updateMember(1, func(m *membertest.Member) {
+			m.MutateResponse = func(resp any) {
+				read, ok := resp.(*pb.RangeResponse)
+				if !ok {
+					return
+				}
+				read.Header.MemberId++ // This makes the read fail.
+				h.mu.Lock()
+				defer h.mu.Unlock()
+				delete(h.history, m.ID)
+				wasRead.Store(true)
+			}
+		})
+	})
+
+	eventually(t, "a linearizable read", wasRead.Load)
+	before := h.numPolls()
+	eventually(t, "the next poll", func() bool { return h.numPolls() > before })
 }
 
 // A member that reports an alarm and then stops responding cannot report that

@@ -229,13 +229,17 @@ func (m *Monitor) verifyCommitIndexes(ctx context.Context, view *cluster.View) {
 
 		m.mu.Lock()
 		defer m.mu.Unlock()
+		history := m.history[member.ID]
 		switch {
+		case history == nil:
+			// The member was removed during the read, and a concurrent poll has
+			// discarded its state.
 		case ok:
 			m.revisionChecker.ObserveLinearizableRead(member.ID, resp.Epoch)
 		case describePermanentError(resp.Err) != "":
-			m.history[member.ID].retryReadAt = now.Add(permanentErrorBackoff)
+			history.retryReadAt = now.Add(permanentErrorBackoff)
 		default:
-			m.history[member.ID].retryReadAt = now.Add(maxBackoff)
+			history.retryReadAt = now.Add(maxBackoff)
 		}
 		return struct{}{}, ok
 	})
