@@ -12,6 +12,16 @@ func (p *Proxy) protectFromEviction(c *conn) {
 	p.conns.Protect(c)
 }
 
+// protectIfResponded protects c from eviction if the member has responded to a
+// request. It is called after the request tracker has seen bytes from the
+// member and before they are written, so that c is already protected when
+// the client receives its first response.
+func (c *conn) protectIfResponded() {
+	if !c.protected && c.hasResponse() {
+		c.proxy.protectFromEviction(c)
+	}
+}
+
 // hasResponse reports whether the member has responded to a request of the
 // client.
 func (c *conn) hasResponse() bool {

@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"net"
 	"testing"
+	"testing/synctest"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
@@ -79,6 +80,41 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 			verifyNoLeaks(t, p)
 		})
 	}
+}
+
+// While a GOAWAY is waiting for the end of a frame, the rest of that frame takes
+// a different path to the client. If it is the first response, it must protect
+// the connection all the same.
+func TestEviction_ResponseProtectsDrainingConn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := &Proxy{Metrics: NewMetrics(nil)}
+		client, member := servePipes(t, p)
+		go discardAll(client)
+		go discardAll(member)
+		send := func(c net.Conn, b []byte) {
+			if _, err := c.Write(b); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+		}
+
+		const splitAt = 4 // inside the frame header
+		response := encodeFrame(t, writeData)
+		send(client, newClientFrames().openStream(1, unaryMethod).bytes())
+		send(member, encodeFrame(t, writeSettings))
+		send(member, response[:splitAt])
+		c := p.openConns()[0]
+		c.drain(stateDraining)
+		synctest.Wait()
+		if c.protected {
+			t.Fatal("the connection is protected before it has received a response")
+		}
+
+		send(member, response[splitAt:])
+		if !c.protected {
+			t.Error("the connection can be evicted although it has received a response")
+		}
+	})
 }
 
 // readUntilFrame reads frames from c up to and including the first of type

@@ -156,11 +156,7 @@ func (c *conn) writeToClient(b []byte) error {
 	if c.http2 != nil {
 		c.http2.feed(tap.ServerToClient, b)
 	}
-	// Protect the connection before writing, so that it is already exempt from
-	// eviction when the client receives b.
-	if !c.protected && c.hasResponse() {
-		c.proxy.protectFromEviction(c)
-	}
+	c.protectIfResponded()
 
 	if closeAfterWrite {
 		c.client.Cork()
@@ -183,6 +179,7 @@ func (c *conn) writeToClient(b []byte) error {
 // position, it writes all of b.
 func (c *conn) insertGoAway(b []byte) (rest []byte, err error) {
 	offset, found := c.http2.findGoAwayOffset(b)
+	c.protectIfResponded()
 	if offset > 0 {
 		if _, err := c.client.Write(b[:offset]); err != nil {
 			return nil, err
