@@ -90,7 +90,8 @@ func writeHeadline(b *strings.Builder, report diagnosis.Report, planReplacesMemb
 	}
 
 	attribution := "No quorum is known to agree"
-	if divergent := conclusion.DivergentMembers; len(divergent) > 0 {
+	divergent := conclusion.DivergentMembers
+	if len(divergent) > 0 && report.Observations.HasAgreeingQuorum(divergent) {
 		verb := " differs"
 		if len(divergent) > 1 {
 			verb = " differ"

@@ -61,8 +61,9 @@ type Conclusion struct {
 	// Cause is empty if no specific problem was identified.
 	Cause   Cause  `json:"layer,omitempty"`
 	Summary string `json:"summary"`
-	// DivergentMembers lists the members that disagree with a quorum. This does
-	// not prove that their data is the wrong version.
+	// DivergentMembers lists the members that disagree with a quorum in at least
+	// one divergence. This does not prove that their data is the wrong version, or
+	// that the others form a quorum; see [Observations.HasAgreeingQuorum].
 	DivergentMembers []quorum.MemberID `json:"differs,omitempty"`
 	// Evidence describes the observations that support the verdict.
 	Evidence []string `json:"because,omitempty"`

@@ -450,6 +450,21 @@ var analyzeTests = []struct {
 		wantEvidence:  "The alarm is wrong: the quorum that agrees has m2, m3 in it",
 	},
 	{
+		name:    "each key has a majority, but no two members agree on all keys",
+		version: "3.7.3",
+		modify: func(obs *Observations) {
+			obs.CorruptAlarmMembers = memberIDs{1}
+			obs.Divergences = []Divergence{
+				{Rule: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+				{Rule: verify.RuleKey, Subject: "b", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
+			}
+		},
+		wantVerdict:   Divergent,
+		wantCause:     CauseStorage,
+		wantDivergent: memberIDs{2, 3},
+		wantEvidence:  "names m1; " + corruptAlarmCaveat,
+	},
+	{
 		name:    "the CORRUPT alarm blames one of two members while the third is down",
 		version: "3.7.3",
 		modify: func(obs *Observations) {

@@ -52,7 +52,7 @@ func (o *Observations) runbookVariables(divergent []quorum.MemberID) string {
 // quorum and are not listed in divergent. Members that were not compared are
 // excluded, because they may have diverged too.
 func (o *Observations) majorityVoters(divergent []quorum.MemberID) []Member {
-	if o.remainingMembersDisagree(divergent) {
+	if !o.HasAgreeingQuorum(divergent) {
 		return nil
 	}
 	for _, d := range o.Divergences {
@@ -70,6 +70,19 @@ func (o *Observations) majorityVoters(divergent []quorum.MemberID) []Member {
 		return voters
 	}
 	return nil
+}
+
+// HasAgreeingQuorum reports whether the voters that are not listed in divergent
+// form a majority and have no divergence among them. It can be false even
+// though every divergence has a majority, because those majorities may differ.
+func (o *Observations) HasAgreeingQuorum(divergent []quorum.MemberID) bool {
+	numRemaining := 0
+	for _, id := range o.Voters {
+		if !slices.Contains(divergent, id) {
+			numRemaining++
+		}
+	}
+	return quorum.IsMajority(numRemaining, len(o.Voters)) && !o.remainingMembersDisagree(divergent)
 }
 
 // remainingMembersDisagree reports whether the members that are not listed in
