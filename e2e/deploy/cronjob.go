@@ -77,7 +77,7 @@ func (r runner) testCronJob(ctx context.Context) error {
 	}
 	if !bytes.Contains(out, []byte("found the etcd of kubeadm: --endpoints=https://127.0.0.1:2379 ")) ||
 		!bytes.Contains(out, []byte("the cluster has one member")) {
-		return fmt.Errorf("unexpected output from the CronJob's command: %w\n%s", runErr, out)
+		return errors.Join(runErr, fmt.Errorf("unexpected output from the CronJob's command:\n%s", out))
 	}
 	command.Logf("the CronJob's command found etcd and its certificates")
 	return r.runDocumented(ctx, "kubectl -n kube-system delete job", "parallax-check-now")
@@ -153,6 +153,9 @@ func (r runner) unpackImage(ctx context.Context, archive, root string) (entrypoi
 			}
 		}
 		doc, err = readOCIDocument(blobPath(digest))
+	}
+	if err != nil {
+		return nil, err
 	}
 
 	for _, layer := range doc.Layers {

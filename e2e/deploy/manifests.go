@@ -29,8 +29,11 @@ func (r runner) testManifests(ctx context.Context) error {
 		return err
 	}
 	kustomizations, err := filepath.Glob(filepath.Join(repoManifestDir, "*", "kustomization.yaml"))
-	if err != nil || len(kustomizations) == 0 {
-		return fmt.Errorf("found no kustomizations in %s: %w", repoManifestDir, err)
+	if err != nil {
+		return err
+	}
+	if len(kustomizations) == 0 {
+		return fmt.Errorf("found no kustomizations in %s", repoManifestDir)
 	}
 
 	for _, path := range append(kustomizations, sidecarExample) {

@@ -184,8 +184,11 @@ func (r runner) testRollout(ctx context.Context) error {
 		}
 		wantFlag := "--" + step.arg[1] + "=" + step.arg[2]
 		flags, err := etcdServersFlags()
-		if err != nil || !slices.Contains(flags, wantFlag) {
-			return fmt.Errorf("kubeadm passes %q to kube-apiserver, want %s: %w", flags, wantFlag, err)
+		if err != nil {
+			return err
+		}
+		if !slices.Contains(flags, wantFlag) {
+			return fmt.Errorf("kubeadm passes %q to kube-apiserver, want %s", flags, wantFlag)
 		}
 		if err := r.waitForAPIServer(ctx); err != nil {
 			return err
