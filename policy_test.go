@@ -54,10 +54,15 @@ func TestGuaranteesAreTested(t *testing.T) {
 }
 
 // "go test -run" succeeds if no test matches, so renaming a test would silently
-// disable the make target that selects it.
-func TestMakefileSelectsExistingTests(t *testing.T) {
+// disable the make target that selects it. Likewise, a workflow would stop
+// skipping a test that cannot run on its hosts.
+func TestMakefilesAndWorkflowsNameExistingTests(t *testing.T) {
+	workflows, err := filepath.Glob(".github/workflows/*.yml")
+	if err != nil || len(workflows) == 0 {
+		t.Fatalf("found no workflows: %v", err)
+	}
 	existingTests := listTestNames(t)
-	for _, path := range []string{"Makefile", "e2e/lab.mk"} {
+	for _, path := range append(workflows, "Makefile", "e2e/lab.mk") {
 		for _, name := range regexp.MustCompile(`\bTest[A-Z]\w*`).FindAllString(readFile(t, path), -1) {
 			if !existingTests[name] {
 				t.Errorf("%s names %s, which does not exist", path, name)
