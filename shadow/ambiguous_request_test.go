@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // encodeBytesField returns the wire encoding of a length-delimited protobuf
@@ -87,7 +87,7 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 				Responses: [][]byte{mustMarshal(resp)},
 			})
 
-			got := f.waitAndCountChecks(tc.wantChecks, tc.wantTrigger, kvcheck.Consistent, "")
+			got := f.waitAndCountChecks(tc.wantChecks, tc.wantTrigger, verify.Consistent, "")
 			if got != float64(tc.wantChecks) || f.hasDivergence() {
 				t.Errorf("got %v consistent checks and divergent keys %+v, want %d and none",
 					got, f.divergentKeys(), tc.wantChecks)

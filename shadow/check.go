@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 const (
@@ -57,14 +58,14 @@ func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 	view := c.members.View()
 	startedAt := time.Now()
 	res, isMemberBehind := c.compareWithRetries(ctx, view.Members, task.Range)
-	if res.Verdict == kvcheck.Inconclusive && isMemberBehind {
+	if res.Verdict == verify.Inconclusive && isMemberBehind {
 		c.monitor.Trigger()
 		// The other members may only seem to lag because the revision of the
 		// member that served the client has run ahead. Any extra data on that
 		// member is also visible at the highest revision that all have reached.
 		atCommonRevision := kvcheck.Range{Key: task.Key, End: task.End}
 		retry, _ := c.compareWithRetries(ctx, view.Members, atCommonRevision)
-		if retry.Verdict == kvcheck.Divergent {
+		if retry.Verdict == verify.Divergent {
 			res = retry
 		}
 	}
@@ -74,13 +75,13 @@ func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 	}
 
 	c.metrics.observeCheck(task.Trigger, res, time.Since(task.ObservedAt))
-	if res.Verdict != kvcheck.Divergent && shouldDefer(task, res) {
+	if res.Verdict != verify.Divergent && shouldDefer(task, res) {
 		c.deferredTasks.Add(string(task.Key), &deferredTask{Task: task})
 	}
-	if res.Verdict == kvcheck.Divergent || !kvcheck.HasMismatch(res.Responses) {
+	if res.Verdict == verify.Divergent || !kvcheck.HasMismatch(res.Responses) {
 		c.sink.RecordResult(view, res, startedAt)
 	}
-	if res.Verdict == kvcheck.Consistent {
+	if res.Verdict == verify.Consistent {
 		c.markTaskVerified(task, view, res)
 	}
 }
@@ -143,7 +144,7 @@ func (c *sampledChecker) checkDeferredTasks(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		if res.Verdict == kvcheck.Inconclusive && res.Reason == kvcheck.FutureRevision.Reason() {
+		if res.Verdict == verify.Inconclusive && res.Reason == kvcheck.FutureRevision.Reason() {
 			// The members could not be observed at a common log index, because
 			// clients are writing or a member is unreachable.
 			return
@@ -151,17 +152,17 @@ func (c *sampledChecker) checkDeferredTasks(ctx context.Context) {
 
 		// An inconclusive result may be transient, so it is retried even on the same
 		// connections, unless there were too few members.
-		if res.Verdict != kvcheck.Inconclusive || res.Reason == kvcheck.TooFewMembers {
+		if res.Verdict != verify.Inconclusive || res.Reason == kvcheck.TooFewMembers {
 			task.comparedEpochs = epochs
 		}
 		// A consistent result is not final while a member is disconnected,
 		// because that member may be the divergent one.
-		isConsistentOnAll := res.Verdict == kvcheck.Consistent && len(connected) == len(connectable)
-		if res.Verdict == kvcheck.Divergent || isConsistentOnAll {
+		isConsistentOnAll := res.Verdict == verify.Consistent && len(connected) == len(connectable)
+		if res.Verdict == verify.Divergent || isConsistentOnAll {
 			c.deferredTasks.Remove(key)
 		}
 		c.metrics.observeCheck(sampler.TriggerRecheck, res, time.Since(task.ObservedAt))
-		if res.Verdict == kvcheck.Divergent {
+		if res.Verdict == verify.Divergent {
 			c.sink.RecordResult(view, res, startedAt)
 		}
 	}
@@ -237,7 +238,7 @@ func (c *sampledChecker) compareWithRetries(ctx context.Context, members []*clus
 // needsNewerRevision reports whether a comparison failed because of a
 // compaction and could succeed at a newer revision.
 func needsNewerRevision(res kvcheck.Result, usesCommonRevision bool) bool {
-	if res.Verdict != kvcheck.Inconclusive || res.Reason != kvcheck.Compacted.Reason() {
+	if res.Verdict != verify.Inconclusive || res.Reason != kvcheck.Compacted.Reason() {
 		return false
 	}
 	// If even the highest common revision was already compacted in the first

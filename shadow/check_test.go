@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestDetector_WaitsForMemberToCatchUp(t *testing.T) {
@@ -26,7 +27,7 @@ func TestDetector_WaitsForMemberToCatchUp(t *testing.T) {
 	f.waitFor("two reads of the lagging member", func() bool { return f.numReads(2) >= 2 })
 	f.cluster.Members[2].Update(func(m *membertest.Member) { m.Revision = 7 })
 
-	if f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Consistent, "") != 1 {
+	if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "") != 1 {
 		t.Fatal("the check is not consistent, although the member caught up")
 	}
 	if got := f.numReads(0); got != 1 {
@@ -37,7 +38,7 @@ func TestDetector_WaitsForMemberToCatchUp(t *testing.T) {
 func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 	f := newFixtureWithLaggingMember(t, 2)
 	f.Sampler().Observe(f.putCall())
-	if f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Inconclusive, kvcheck.FutureRevision.Reason()) != 1 {
+	if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, kvcheck.FutureRevision.Reason()) != 1 {
 		t.Fatal("the check was not counted as inconclusive because of lag")
 	}
 	if got := f.numReads(2); got > 8 {
@@ -50,11 +51,11 @@ func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 func TestDetector_ReadsKnownLaggingMemberOncePerCheck(t *testing.T) {
 	f := newFixtureWithLaggingMember(t, 2, func(d *Detector) { d.sampled.lagRetryInterval = time.Hour })
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Inconclusive, kvcheck.FutureRevision.Reason())
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, kvcheck.FutureRevision.Reason())
 
 	readsBefore := f.numReads(2)
 	f.Sampler().Observe(f.putCall())
-	numChecks := f.waitAndCountChecks(2, sampler.TriggerWrite, kvcheck.Inconclusive, kvcheck.FutureRevision.Reason())
+	numChecks := f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Inconclusive, kvcheck.FutureRevision.Reason())
 	if newReads := f.numReads(2) - readsBefore; numChecks != 2 || newReads != 1 {
 		t.Errorf("got %v inconclusive checks and %d new reads of the lagging member, want 2 and 1", numChecks, newReads)
 	}
@@ -66,7 +67,7 @@ func TestLagTracker_IgnoresShortenedDeadline(t *testing.T) {
 	f := newFixtureWithLaggingMember(t, 2)
 	f.sampled.lagWaitBytes.Add(maxLagWaitBytes)
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Inconclusive, kvcheck.FutureRevision.Reason())
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, kvcheck.FutureRevision.Reason())
 	if awaited := f.sampled.lagTracker.selectAwaited(f.members.View().Members, time.Hour); len(awaited) != 3 {
 		t.Errorf("the next check waits for %v, want all three members", awaited)
 	}

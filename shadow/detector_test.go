@@ -10,6 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
@@ -19,7 +20,7 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 	for range 5 {
 		f.Sampler().Observe(f.putCall())
 	}
-	f.waitAndCountChecks(5, sampler.TriggerWrite, kvcheck.Divergent, "")
+	f.waitAndCountChecks(5, sampler.TriggerWrite, verify.Divergent, "")
 
 	f.checkOnlyDivergentKey("a", "C")
 	if got := f.divergentKeys()[0].Category; got != "different" {
@@ -40,12 +41,12 @@ func TestDetector_QuarantinesRangeThatCrashedMember(t *testing.T) {
 	})
 	f.Sampler().Observe(f.putCall())
 	// Let the check complete, so that all of its reads have been counted.
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Inconclusive, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, "")
 	f.waitFor("the range to be quarantined", func() bool { return f.quarantine.Len() == 1 })
 
 	readsBefore := f.numReads(0)
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(2, sampler.TriggerWrite, kvcheck.Inconclusive, kvcheck.Quarantined.Reason())
+	f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Inconclusive, kvcheck.Quarantined.Reason())
 	if f.numReads(0) != readsBefore {
 		t.Error("the quarantined range was read on another member")
 	}
@@ -57,7 +58,7 @@ func TestDetector_QuarantinesRangeThatCrashedMember(t *testing.T) {
 	f.SetPaused(false)
 	f.waitFor("the range to be read again", func() bool {
 		f.Sampler().Observe(f.putCall())
-		return f.waitAndCountChecks(3, sampler.TriggerWrite, kvcheck.Consistent, "") > 0
+		return f.waitAndCountChecks(3, sampler.TriggerWrite, verify.Consistent, "") > 0
 	})
 }
 
@@ -82,7 +83,7 @@ func TestDetector_RecoversFromPanics(t *testing.T) {
 	}
 
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Consistent, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
 }
 
 func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
@@ -100,7 +101,7 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 
 	f.SetPaused(false)
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Consistent, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
 }
 
 // A triggerRecorder is a revisionMonitor that reports each call to Trigger on a

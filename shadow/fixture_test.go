@@ -23,6 +23,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -164,7 +165,7 @@ func (f *detectorFixture) checkOnlyDivergentKey(key, memberName string) {
 
 // waitAndCountChecks waits until at least minTotal checks have completed. It
 // returns the number of checks with the given trigger, verdict and reason.
-func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict kvcheck.Verdict,
+func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict verify.Verdict,
 	reason kvcheck.Reason) float64 {
 	f.t.Helper()
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {

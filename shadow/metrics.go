@@ -9,6 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Metrics holds the Prometheus metrics of the sampled checks. Every completed
@@ -87,7 +88,7 @@ func (m *Metrics) observeLagRetry() { m.lagRetries.Inc() }
 func (m *Metrics) observeCheck(trigger sampler.Trigger, res kvcheck.Result, elapsed time.Duration) {
 	m.checks.WithLabelValues(string(trigger), res.Verdict.String(), string(res.Reason)).Inc()
 	m.checkDuration.Observe(elapsed.Seconds())
-	if res.Verdict != kvcheck.Inconclusive {
+	if res.Verdict != verify.Inconclusive {
 		m.numConclusive.Add(1)
 	}
 }

@@ -10,15 +10,15 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Consistent, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
 	numSeries := func() int {
 		return testutil.CollectAndCount(f.metrics.memberReads) + testutil.CollectAndCount(f.metrics.memberBytes)
 	}

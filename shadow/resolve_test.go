@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A key that no member has is not divergent, but that cannot be established
@@ -27,7 +28,7 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	f.cluster.Members[2].Stop()
 	f.setRecordOnAll(nil)
 	numFailedRechecks := func() float64 {
-		return f.waitAndCountChecks(1, sampler.TriggerRecheck, kvcheck.Inconclusive, kvcheck.Unreachable.Reason())
+		return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, kvcheck.Unreachable.Reason())
 	}
 	before := numFailedRechecks()
 	f.waitFor("two rechecks without the stopped member", func() bool {

@@ -18,7 +18,7 @@ import (
 func newScrubPageResult(view *cluster.View, numKeys int, revision int64,
 	isDeleted, isDivergent func(i int) bool) kvcheck.Result {
 	res := kvcheck.Result{
-		Verdict: kvcheck.Consistent,
+		Verdict: verify.Consistent,
 		Range:   kvcheck.Range{Key: []byte("/"), End: []byte("0"), Revision: revision},
 	}
 	for _, m := range view.Members {
@@ -38,7 +38,7 @@ func newScrubPageResult(view *cluster.View, numKeys int, revision int64,
 		thirdKV := majorityKV
 		if isDivergent(i) {
 			thirdKV.Value = []byte("other")
-			res.Verdict = kvcheck.Divergent
+			res.Verdict = verify.Divergent
 			res.Differences = append(res.Differences, verify.Divergence{
 				Key:      majorityKV.Key,
 				Revision: revision,

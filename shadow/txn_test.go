@@ -5,8 +5,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Transactions spread corruption, because a member with a different value for a
@@ -69,7 +69,7 @@ func TestDetector_ChecksRejectedWriteFourTimes(t *testing.T) {
 			RequestRange: &pb.RangeRequest{Key: []byte("k1"), Revision: 1e6},
 		}},
 	))
-	if got := f.waitAndCountChecks(4, sampler.TriggerFailedWrite, kvcheck.Consistent, ""); got != 4 {
+	if got := f.waitAndCountChecks(4, sampler.TriggerFailedWrite, verify.Consistent, ""); got != 4 {
 		t.Errorf("got %v consistent checks, want 4 at the highest common revision", got)
 	}
 }

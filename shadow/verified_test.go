@@ -33,7 +33,7 @@ func TestDetector_DivergentCheckMarksNoMemberVerified(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Divergent, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Divergent, "")
 	if got := f.numVerifiedMembers(); got != 0 {
 		t.Errorf("%d members are marked as verified, want 0", got)
 	}
@@ -48,7 +48,7 @@ func TestDetector_ChecksRepeatedReadOnlyOnce(t *testing.T) {
 	f.waitFor("999 duplicate tasks to be dropped", func() bool {
 		return f.numDropped(sampler.DropRecentlyVerified) == 999
 	})
-	numChecks := f.waitAndCountChecks(1, sampler.TriggerRead, kvcheck.Consistent, "")
+	numChecks := f.waitAndCountChecks(1, sampler.TriggerRead, verify.Consistent, "")
 	if numChecks != 1 || f.numReads(1) != 1 {
 		t.Errorf("got %v consistent checks and %d reads, want 1 and 1", numChecks, f.numReads(1))
 	}
@@ -61,7 +61,7 @@ func TestDetector_DeduplicatesReadsWhileMemberIsDown(t *testing.T) {
 	f.setRecordOnAll(defaultRecord())
 	f.cluster.Members[2].Stop()
 	f.Sampler().Observe(f.getCall())
-	f.waitAndCountChecks(1, sampler.TriggerRead, kvcheck.Inconclusive, kvcheck.Unreachable.Reason())
+	f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, kvcheck.Unreachable.Reason())
 
 	// Allow one more read, because the broken connection changes the epoch.
 	maxReads := f.numReads(1) + 1
@@ -83,7 +83,7 @@ func TestDetector_RevisionSkewResetsVerifiedKeys(t *testing.T) {
 	f := newDetectorFixture(t, withRecheckInterval(20*time.Millisecond))
 	f.setRecordOnAll(defaultRecord())
 	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, kvcheck.Consistent, "")
+	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
 
 	skew := verify.Divergence{Rule: verify.RuleRevision, RevisionGap: 1}
 	for i, m := range f.members.View().Members[:2] {

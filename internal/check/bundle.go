@@ -13,7 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // openBundle opens the snapshots in a diagnostic bundle, and names each after
@@ -95,11 +95,11 @@ func savedResultIsDivergent(root *os.Root) bool {
 	}
 	defer file.Close()
 
-	var saved struct{ Verdict string }
+	var saved struct{ Verdict verify.Verdict }
 	if err := json.NewDecoder(io.LimitReader(file, maxSize)).Decode(&saved); err != nil {
 		return false
 	}
-	return saved.Verdict == kvcheck.Divergent.String()
+	return saved.Verdict == verify.Divergent
 }
 
 func isDir(path string) bool {

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
@@ -45,7 +46,7 @@ func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 	document := runCheck(t, append(args, "--output", "json")...)
 	document.expect(t, 1)
 	res := document.decodeResult(t)
-	if res.Verdict != "divergent" || res.NumKeys != 1000 || res.NumDivergentKeys != 2 || len(res.KeyDiffs) != 2 ||
+	if res.Verdict != verify.Divergent || res.NumKeys != 1000 || res.NumDivergentKeys != 2 || len(res.KeyDiffs) != 2 ||
 		len(res.Members) != 3 {
 		t.Errorf("want 2 of 1000 keys to be divergent on 3 members:\n%s", document.stdout)
 	}
@@ -180,7 +181,7 @@ func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 	run.expect(t, 3)
 
 	res := run.decodeResult(t)
-	if res.Verdict != "inconclusive" || !slices.Equal(res.InconclusiveReasons, []string{"interrupted"}) {
+	if res.Verdict != verify.Inconclusive || !slices.Equal(res.InconclusiveReasons, []string{"interrupted"}) {
 		t.Errorf("want an inconclusive result whose only reason is the interruption:\n%s", run.stdout)
 	}
 	if res.NumKeys == 0 || res.NumKeys >= 1000 {

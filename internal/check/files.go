@@ -39,7 +39,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	if len(c.files) < 2 {
 		// A single valid file does not show that anything is consistent.
 		res.FileSummary = "there are no two files to compare"
-		res.Verdict = kvcheck.Inconclusive.String()
+		res.Verdict = verify.Inconclusive
 	} else {
 		err = c.compare(ctx)
 	}

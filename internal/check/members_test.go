@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // setRevisionOfEmptyRange overrides the header revision of resp if it is an
@@ -200,7 +201,7 @@ func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
 	run.expect(t, 3)
 	res := run.decodeResult(t)
-	if res.Verdict != "inconclusive" || res.NumKeys != 1000 || res.Members[1].SkipReason != "" {
+	if res.Verdict != verify.Inconclusive || res.NumKeys != 1000 || res.Members[1].SkipReason != "" {
 		t.Errorf("want an inconclusive result in which the running members were compared:\n%s", run.stdout)
 	}
 	if stopped := res.Members[2]; stopped.ProblemKind != "silent" || stopped.Compared {

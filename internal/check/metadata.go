@@ -8,7 +8,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -68,10 +67,10 @@ func (r *result) compareFileMetadata(files []*snapshotFile) {
 			continue
 		}
 		if haveSameEntries {
-			metadata.Verdict = kvcheck.Divergent.String()
+			metadata.Verdict = verify.Divergent
 			r.markDivergent()
 		} else {
-			metadata.Verdict = kvcheck.Inconclusive.String()
+			metadata.Verdict = verify.Inconclusive
 			r.markInconclusive("%s: not the same in all files. If nobody changed that in between, a member differs",
 				metadata.Subject)
 		}

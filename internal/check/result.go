@@ -26,7 +26,7 @@ import (
 type result struct {
 	Schema string `json:"schema"`
 	// Verdict is "consistent", "inconclusive" or "divergent".
-	Verdict string `json:"verdict"`
+	Verdict verify.Verdict `json:"verdict"`
 	// Scope describes which keys were compared. It is empty if all keys were.
 	Scope string `json:"part,omitempty"`
 	// InconclusiveReasons explains what could not be established. A divergent
@@ -99,7 +99,7 @@ type metadataResult struct {
 	// Verdict applies to this subject only. If it is "inconclusive", the reason
 	// is in result.InconclusiveReasons, or in result.Notes if etcd is too old
 	// for the check. No reason is given for revisions.
-	Verdict string `json:"verdict"`
+	Verdict verify.Verdict `json:"verdict"`
 	// NumDiffs counts the items, such as leases, on which the members disagree.
 	NumDiffs int `json:"differing"`
 	// Diffs has the details of the first of these items.
@@ -145,23 +145,23 @@ type memberResult struct {
 func newResult() *result {
 	return &result{
 		Schema:    "parallax.check/v1",
-		Verdict:   kvcheck.Consistent.String(),
+		Verdict:   verify.Consistent,
 		Members:   []memberResult{},
 		startedAt: time.Now(),
 	}
 }
 
-func (r *result) isConsistent() bool { return r.Verdict == kvcheck.Consistent.String() }
-func (r *result) isDivergent() bool  { return r.Verdict == kvcheck.Divergent.String() }
+func (r *result) isConsistent() bool { return r.Verdict == verify.Consistent }
+func (r *result) isDivergent() bool  { return r.Verdict == verify.Divergent }
 
-func (r *result) markDivergent() { r.Verdict = kvcheck.Divergent.String() }
+func (r *result) markDivergent() { r.Verdict = verify.Divergent }
 
 // markInconclusive records a reason why something could not be established. A
 // consistent verdict becomes inconclusive, and a divergent one is unchanged.
 func (r *result) markInconclusive(format string, args ...any) {
 	r.InconclusiveReasons = append(r.InconclusiveReasons, fmt.Sprintf(format, args...))
 	if r.isConsistent() {
-		r.Verdict = kvcheck.Inconclusive.String()
+		r.Verdict = verify.Inconclusive
 	}
 }
 
@@ -186,16 +186,16 @@ func (r *result) addMetadataResults(view *cluster.View, obs *diagnosis.Observati
 		metadata := metadataResult{
 			rule:     check.Rule,
 			Subject:  check.Subject,
-			Verdict:  kvcheck.Consistent.String(),
+			Verdict:  verify.Consistent,
 			NumDiffs: len(check.Divergences),
 			Diffs:    []metadataDiff{},
 		}
 		switch {
 		case len(check.Divergences) > 0:
-			metadata.Verdict = kvcheck.Divergent.String()
+			metadata.Verdict = verify.Divergent
 			r.markDivergent()
 		case check.InconclusiveReasons != nil:
-			metadata.Verdict = kvcheck.Inconclusive.String()
+			metadata.Verdict = verify.Inconclusive
 		}
 
 		// Revisions need no further details. A member that stays behind is already

@@ -13,7 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A snapshotFile is a snapshot that is being checked, and its entry in the JSON
@@ -138,7 +138,7 @@ func (r *result) checkFileIntegrity(redactor *redact.Redactor) {
 		switch {
 		case file.Problem != "" && len(r.Files) == 1:
 			r.FileSummary = file.displayName() + " " + file.Problem
-			r.Verdict = kvcheck.Inconclusive.String()
+			r.Verdict = verify.Inconclusive
 		case file.Problem != "":
 			r.markInconclusive("%s %s", file.displayName(), file.Problem)
 		case !file.HasChecksum:

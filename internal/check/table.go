@@ -10,7 +10,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -75,7 +74,7 @@ func (r *result) writeRevisionGroups(b *strings.Builder) {
 
 // headline returns the verdict and a one-line summary of the result.
 func (r *result) headline() string {
-	line := strings.ToUpper(r.Verdict) + ": "
+	line := strings.ToUpper(r.Verdict.String()) + ": "
 	if r.Scope != "" {
 		line += "of a part, " + r.Scope + ": "
 	}
@@ -87,13 +86,13 @@ func (r *result) headline() string {
 	}
 
 	sources := r.describeComparedSources()
-	divergentMetadata := r.formatMetadataSubjects(kvcheck.Divergent)
+	divergentMetadata := r.formatMetadataSubjects(verify.Divergent)
 	if r.NumDivergentKeys == 0 {
 		line += cli.Plural(r.NumKeys, "key") + " compared on " + sources + ", and none differs"
 		if divergentMetadata != "" {
 			return line + ", but " + divergentMetadata + " do"
 		}
-		if consistentMetadata := r.formatMetadataSubjects(kvcheck.Consistent); consistentMetadata != "" {
+		if consistentMetadata := r.formatMetadataSubjects(verify.Consistent); consistentMetadata != "" {
 			return line + "; " + consistentMetadata + " are alike, too"
 		}
 		return line
@@ -110,7 +109,7 @@ func (r *result) headline() string {
 	// Different revisions usually accompany divergent keys, so they are not
 	// mentioned on their own.
 	divergesBeyondRevisions := slices.ContainsFunc(r.Metadata, func(m metadataResult) bool {
-		return m.Verdict == kvcheck.Divergent.String() && m.rule != verify.RuleRevision
+		return m.Verdict == verify.Divergent && m.rule != verify.RuleRevision
 	})
 	if divergesBeyondRevisions {
 		line += "; " + divergentMetadata + " differ, too"
@@ -149,10 +148,10 @@ func (r *result) describeComparedSources() string {
 
 // formatMetadataSubjects lists the kinds of metadata that have the given
 // verdict, as in "revisions, leases and member lists".
-func (r *result) formatMetadataSubjects(verdict kvcheck.Verdict) string {
+func (r *result) formatMetadataSubjects(verdict verify.Verdict) string {
 	var subjects []string
 	for _, metadata := range r.Metadata {
-		if metadata.Verdict == verdict.String() {
+		if metadata.Verdict == verdict {
 			subjects = append(subjects, metadata.Subject)
 		}
 	}

@@ -71,7 +71,7 @@ func formatDiffsAsTable(maxListed int, testDiffs ...testDiff) string {
 		}
 		diffs.add(view, d.Divergence)
 	}
-	res := result{Verdict: "divergent", NumKeys: 1000}
+	res := result{Verdict: verify.Divergent, NumKeys: 1000}
 	res.setKeyDiffs(diffs)
 	return res.formatTable()
 }

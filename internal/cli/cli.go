@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Exit codes of the commands that compare members. Code 0 means that no
@@ -58,12 +58,12 @@ func UsageErrorf(format string, args ...any) error {
 }
 
 // ExitErrorFor returns the [ExitError] for a divergent or inconclusive verdict,
-// and nil for any other verdict.
-func ExitErrorFor(verdict string) error {
+// and nil for a consistent one.
+func ExitErrorFor(verdict verify.Verdict) error {
 	switch verdict {
-	case kvcheck.Divergent.String():
+	case verify.Divergent:
 		return ExitError{Code: ExitDivergent}
-	case kvcheck.Inconclusive.String():
+	case verify.Inconclusive:
 		return ExitError{Code: ExitInconclusive}
 	}
 	return nil

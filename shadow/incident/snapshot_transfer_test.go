@@ -50,7 +50,7 @@ func (s transferTest) recordDivergentWrite(groups ...[]quorum.MemberID) {
 		d.Groups = append(d.Groups, verify.Group{Members: members, State: verify.State{KV: kv}})
 	}
 	at := s.tick()
-	s.RecordResult(kvcheck.Result{Verdict: kvcheck.Divergent, Differences: []verify.Divergence{d}}, at, at)
+	s.RecordResult(kvcheck.Result{Verdict: verify.Divergent, Differences: []verify.Divergence{d}}, at, at)
 }
 
 // recordLostLease records that m3 has a lease that is missing on m1 and m2.
@@ -168,7 +168,7 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 			d := verify.Divergence{Key: []byte("/k"), Groups: []verify.Group{
 				{Members: []quorum.MemberID{1, 2}, State: verify.State{KV: &kvcheck.KV{ModRevision: 7}}},
 				{Members: []quorum.MemberID{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 8}}}}}
-			result := kvcheck.Result{Verdict: kvcheck.Divergent, Differences: []verify.Divergence{d}}
+			result := kvcheck.Result{Verdict: verify.Divergent, Differences: []verify.Divergence{d}}
 			s.RecordResult(result, s.now, s.now)
 		}, withCaveat},
 		{"metrics return without a transfer", []quorum.MemberID{1, 2}, func(s transferTest) {
@@ -219,7 +219,7 @@ func TestTracker_UnverifiedMajorityResolvesNothing(t *testing.T) {
 		s.recordDivergentWrite([]quorum.MemberID{2, 3}, []quorum.MemberID{1})
 		at := s.tick()
 		s.RecordResult(kvcheck.Result{
-			Verdict:   kvcheck.Consistent,
+			Verdict:   verify.Consistent,
 			Range:     kvcheck.Range{Key: []byte("/new"), Revision: 20},
 			Responses: []kvcheck.Response{{MemberID: 1, Epoch: 1}, {MemberID: 2, Epoch: 1}},
 		}, at, at)
@@ -243,7 +243,7 @@ func TestTracker_NilTransfersAreUnknown(t *testing.T) {
 	s.recordDivergentWrite([]quorum.MemberID{2, 3}, []quorum.MemberID{1})
 	at = s.tick()
 	s.Tracker.RecordResult(kvcheck.Result{
-		Verdict:   kvcheck.Consistent,
+		Verdict:   verify.Consistent,
 		Range:     kvcheck.Range{Key: []byte("/new"), Revision: 20},
 		Responses: []kvcheck.Response{{MemberID: 1, Epoch: 1}, {MemberID: 2, Epoch: 1}},
 	}, nil, at, at)

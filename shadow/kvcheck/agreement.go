@@ -8,7 +8,7 @@ import (
 )
 
 // An Agreement says which members responded to a comparison, and on which keys
-// they agreed. Unlike a [Verdict], it makes no claim about the members that did
+// they agreed. Unlike a [verify.Verdict], it makes no claim about the members that did
 // not respond. The zero value has no members and no equal keys.
 type Agreement struct {
 	keys      Range
@@ -20,7 +20,7 @@ type Agreement struct {
 // compared. It is empty if those responses have a mismatch that was not
 // confirmed for any key.
 func (r Result) Agreement() Agreement {
-	if r.Verdict == Inconclusive && HasMismatch(r.Responses) {
+	if r.Verdict == verify.Inconclusive && HasMismatch(r.Responses) {
 		return Agreement{}
 	}
 	return Agreement{keys: r.Range, responses: SuccessfulResponses(r.Responses), keysOnly: r.keysOnly}

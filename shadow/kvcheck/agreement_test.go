@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // In a divergent result, the keys on which all members agree count as equal.
@@ -35,7 +36,7 @@ func TestAgreement_KeyEqualInDivergentRange(t *testing.T) {
 	for name, mutate := range map[string]func(*Result){
 		"only one member responded": func(res *Result) { res.Responses[1].Status = Timeout },
 		"values were not read":      func(res *Result) { res.keysOnly = true },
-		"mismatch is unconfirmed":   func(res *Result) { res.Verdict = Inconclusive },
+		"mismatch is unconfirmed":   func(res *Result) { res.Verdict = verify.Inconclusive },
 	} {
 		if got := equalKeysAfter(mutate); got != "" {
 			t.Errorf("%s: equal keys = %q, want none", name, got)
@@ -55,8 +56,8 @@ func TestAgreement_OmitsMembersThatDidNotRespond(t *testing.T) {
 	res := CompareResponses(r, responses, nil)
 	res.Range = r
 	res.Responses = responses
-	if res.Verdict != Inconclusive {
-		t.Errorf("verdict = %v, want %v", res.Verdict, Inconclusive)
+	if res.Verdict != verify.Inconclusive {
+		t.Errorf("verdict = %v, want %v", res.Verdict, verify.Inconclusive)
 	}
 
 	agreement := res.Agreement()

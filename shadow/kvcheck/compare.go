@@ -22,13 +22,13 @@
 //
 // # Verdicts
 //
-//   - [Consistent]: all queried members returned identical, complete records
+//   - [verify.Consistent]: all queried members returned identical, complete records
 //     at the same revision. If a member does not respond, the verdict is
 //     inconclusive instead.
-//   - [Divergent]: members differ in a way that lag, elections, compaction,
+//   - [verify.Divergent]: members differ in a way that lag, elections, compaction,
 //     restarts and restores of healthy members cannot explain. The verdict does
 //     not identify the faulty member; see [verify.Attribute].
-//   - [Inconclusive]: the range could not be compared, for the given [Reason].
+//   - [verify.Inconclusive]: the range could not be compared, for the given [Reason].
 //     This is not evidence against any member, and a later attempt may succeed.
 //
 // The scenarios in testdata/verdicts.txt illustrate these rules, and
@@ -75,7 +75,7 @@ type Options struct {
 
 // A Result is the outcome of comparing one key range across members.
 type Result struct {
-	Verdict Verdict
+	Verdict verify.Verdict
 	// Reason explains an inconclusive verdict. With a divergent verdict, it
 	// explains why mismatches on other keys could not be confirmed, if any.
 	Reason Reason
@@ -229,7 +229,7 @@ func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member,
 	}
 
 	res := c.compare(ctx, members, rangeRequest{Range: r, Options: opts, memberRevisions: revisions})
-	if res.Verdict != Divergent {
+	if res.Verdict != verify.Divergent {
 		return res
 	}
 	stableIDs := revisions.AdvancedEqually(revisionsAtIndex(ctx, members))
@@ -242,7 +242,7 @@ func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member,
 	members = slices.DeleteFunc(members, func(m *cluster.Member) bool { return !slices.Contains(stableIDs, m.ID) })
 	if len(members) > 1 {
 		res = c.CompareAtIndex(ctx, members, r, opts, revisionsAtIndex)
-		if res.Verdict == Divergent {
+		if res.Verdict == verify.Divergent {
 			return res
 		}
 	}
@@ -283,9 +283,9 @@ func (req rangeRequest) buildResult(compared Range, first, second []Response) Re
 	res.Range = compared
 	res.Responses = first
 	res.keysOnly = req.KeysOnly
-	if req.KeysOnly && res.Verdict == Consistent {
+	if req.KeysOnly && res.Verdict == verify.Consistent {
 		// The values were not read, so they may still differ.
-		res.Verdict = Inconclusive
+		res.Verdict = verify.Inconclusive
 		res.Reason = ResourceExhausted.Reason()
 	}
 	return res

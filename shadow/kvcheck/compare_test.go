@@ -100,7 +100,7 @@ func TestCompare_RereadsOnlyMismatchedKeys(t *testing.T) {
 	f.setRecords(2, newRecord("a", "x", 3), newRecord("b", "y", 4))
 
 	res := f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != Divergent || len(res.Differences) != 1 {
+	if res.Verdict != verify.Divergent || len(res.Differences) != 1 {
 		t.Fatalf("got %+v, want one divergent key", res)
 	}
 	if d := res.Differences[0]; string(d.Key) != "b" || d.DiffersOnlyInRevisions() || d.Revision != 7 {
@@ -201,13 +201,13 @@ func TestCompare_IgnoresRecordThatChangesOnReread(t *testing.T) {
 		return serveRecords(newRecord("a", fmt.Sprint(n), 3))(n, req)
 	})
 	res := f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != Inconclusive || res.Reason != ChangedOnReread {
+	if res.Verdict != verify.Inconclusive || res.Reason != ChangedOnReread {
 		t.Fatalf("got %+v, want an inconclusive result with reason %s", res, ChangedOnReread)
 	}
 
 	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "missing on other members", 5))
 	res = f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != Divergent || res.Reason != ChangedOnReread ||
+	if res.Verdict != verify.Divergent || res.Reason != ChangedOnReread ||
 		len(res.Differences) != 1 || string(res.Differences[0].Key) != "b" {
 		t.Fatalf("got %+v, want only key b to be divergent, with reason %s", res, ChangedOnReread)
 	}
@@ -235,7 +235,7 @@ func TestCompare_ClassifiesRevisionSkew(t *testing.T) {
 		})
 
 		res := f.compareAllMembers(t, rangeAToC, Options{})
-		if res.Verdict != Divergent || !res.Differences[0].DiffersOnlyInRevisions() ||
+		if res.Verdict != verify.Divergent || !res.Differences[0].DiffersOnlyInRevisions() ||
 			res.Differences[0].Revision != 10 {
 			t.Fatalf("with latency %v: got %+v, want a revision-only difference at revision 10", latency, res)
 		}
@@ -249,7 +249,7 @@ func TestCompare_EndsAtShortestResponse(t *testing.T) {
 	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
 	f.setRecords(2, newRecord("a", "x", 3), newRecord("aa", "extra", 4), newRecord("b", "x", 4))
 	res := f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-	if res.Verdict != Divergent || string(res.Range.End) != "aa\x00" ||
+	if res.Verdict != verify.Divergent || string(res.Range.End) != "aa\x00" ||
 		len(res.Differences) != 1 || string(res.Differences[0].Key) != "aa" {
 		t.Fatalf("got %+v, want the comparison to end with the divergent key aa", res)
 	}
@@ -258,7 +258,7 @@ func TestCompare_EndsAtShortestResponse(t *testing.T) {
 		return &pb.RangeResponse{Count: 5}, nil
 	})
 	res = f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-	if res.Verdict != Inconclusive || res.Reason != InvalidResponse.Reason() {
+	if res.Verdict != verify.Inconclusive || res.Reason != InvalidResponse.Reason() {
 		t.Fatalf("got %+v, want a response with a count but no records to be invalid", res)
 	}
 }
@@ -283,14 +283,14 @@ func TestCompareAwaiting_RetriesOnlyLaggingMember(t *testing.T) {
 	}
 
 	res := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2})
-	if res.Verdict != Divergent || len(res.Differences[0].Groups) != 2 {
+	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups) != 2 {
 		t.Fatalf("without awaiting member 3: got %+v, want a divergence with two groups", res)
 	}
 
 	isLagging = false
 	numRequests := len(f.firstMemberRequests())
 	res = f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2, 3})
-	if res.Verdict != Divergent || len(res.Differences[0].Groups[0].Members) != 2 {
+	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups[0].Members) != 2 {
 		t.Fatalf("after member 3 caught up: got %+v, want a divergence with a majority of two", res)
 	}
 	if next := f.firstMemberRequests()[numRequests]; string(next.GetKey()) != "a" || len(next.GetRangeEnd()) != 0 {
@@ -312,20 +312,20 @@ func TestCompare_ComparesMetadataOfOversizedValue(t *testing.T) {
 		f.setRecords(i, oversizedRecord(4))
 	}
 	res := f.compareAllMembers(t, singleKey, Options{})
-	if res.Verdict != Inconclusive || res.Reason != ResourceExhausted.Reason() {
+	if res.Verdict != verify.Inconclusive || res.Reason != ResourceExhausted.Reason() {
 		t.Fatalf("got %+v, want an inconclusive result, because the values were not read", res)
 	}
 
 	f.setRecords(1, oversizedRecord(5))
 	res = f.compareAllMembers(t, singleKey, Options{})
-	if res.Verdict != Divergent || res.Differences[0].Fields != verify.FieldModRevision {
+	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldModRevision {
 		t.Fatalf("got %+v, want a divergent mod revision", res)
 	}
 
 	f.setRecords(1)
 	rangeAToB := Range{Key: []byte("a"), End: []byte("b"), Revision: 7}
 	res = f.compareAllMembers(t, rangeAToB, Options{KeysOnly: true, Limit: 1})
-	if res.Verdict != Divergent || res.Differences[0].Fields != verify.FieldPresence {
+	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldPresence {
 		t.Fatalf("got %+v, want a missing key", res)
 	}
 }
@@ -341,7 +341,7 @@ func TestCompare_ConfirmsOnlyFirstOfTwoHugeKeys(t *testing.T) {
 	f.setRecords(2)
 
 	res := f.compareAllMembers(t, Range{Key: []byte("k"), End: []byte("l"), Revision: 7}, Options{})
-	if res.Verdict != Divergent || len(res.Differences) != 1 || string(res.Range.End) != hugeKey("1")+"\x00" {
+	if res.Verdict != verify.Divergent || len(res.Differences) != 1 || string(res.Range.End) != hugeKey("1")+"\x00" {
 		t.Fatalf("got %v with %d differences and a range end of %d bytes, want only the first key to be divergent",
 			res.Verdict, len(res.Differences), len(res.Range.End))
 	}
@@ -359,7 +359,7 @@ func TestCompare_OversizedResponseDoesNotHideOtherDivergence(t *testing.T) {
 	f.setRecords(2, newRecord("a", "y", 3))
 
 	res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 7}, Options{})
-	if res.Verdict != Divergent || res.Differences[0].Fields != verify.FieldValue {
+	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldValue {
 		t.Errorf("got %+v, want a divergent value", res)
 	}
 }
@@ -384,7 +384,7 @@ func TestCompareAwaiting_ReusesUntruncatedResponses(t *testing.T) {
 	res := f.CompareAwaiting(t.Context(), f.members, r, Options{Limit: 2}, nil, awaited)
 	isLagging = false
 	res = f.CompareAwaiting(t.Context(), f.members, res.Range, Options{Limit: 2}, res.Responses, awaited)
-	if res.Verdict != Divergent || len(res.Differences[0].Groups) != 2 ||
+	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups) != 2 ||
 		!slices.Equal(res.Differences[0].Groups[0].Members, []quorum.MemberID{1, 3}) {
 		t.Errorf("got %+v, want members 1 and 3 to diverge from member 2", res)
 	}
@@ -409,24 +409,24 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 		isSecondMemberDown bool
 		// updateRevisions changes the revisions after each query.
 		updateRevisions func(cluster.RevisionsAtIndex)
-		want            Verdict
+		want            verify.Verdict
 	}{
 		"all members advance equally": {
 			updateRevisions: advance(0),
-			want:            Divergent,
+			want:            verify.Divergent,
 		},
 		"a snapshot transfer removes the skew": {
 			updateRevisions: advance(-1),
-			want:            Inconclusive,
+			want:            verify.Inconclusive,
 		},
 		"later revisions are unknown": {
 			updateRevisions: func(revisions cluster.RevisionsAtIndex) { clear(revisions) },
-			want:            Inconclusive,
+			want:            verify.Inconclusive,
 		},
 		"one member is unreachable": {
 			isSecondMemberDown: true,
 			updateRevisions:    advance(0),
-			want:               Divergent,
+			want:               verify.Divergent,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -453,7 +453,7 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 			if res.Verdict != tc.want {
 				t.Fatalf("got %+v, want the verdict %s", res, tc.want)
 			}
-			if res.Verdict == Divergent && (len(res.Differences) != 1 || res.Differences[0].Revision != 11) {
+			if res.Verdict == verify.Divergent && (len(res.Differences) != 1 || res.Differences[0].Revision != 11) {
 				t.Errorf("got %+v, want one difference at revision 11", res.Differences)
 			}
 		})

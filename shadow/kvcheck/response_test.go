@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 var rangeAToD = Range{Key: []byte("a"), End: []byte("d"), Revision: 7}
@@ -172,7 +173,7 @@ func FuzzCompareResponses(f *testing.F) {
 
 		res := CompareResponses(r, responses, responses)
 		for _, resp := range responses {
-			if resp.Status != OK && res.Verdict == Consistent {
+			if resp.Status != OK && res.Verdict == verify.Consistent {
 				t.Errorf("verdict is consistent, although the response of member %d is invalid", resp.MemberID)
 			}
 		}
@@ -181,10 +182,10 @@ func FuzzCompareResponses(f *testing.F) {
 				t.Errorf("key %q is reported as divergent, but was not requested", d.Key)
 			}
 		}
-		if slices.Equal(encodedA, encodedB) && res.Verdict == Divergent {
+		if slices.Equal(encodedA, encodedB) && res.Verdict == verify.Divergent {
 			t.Error("identical responses are reported as divergent")
 		}
-		if res.Verdict == Divergent && (responses[0].Status != OK || responses[1].Status != OK) {
+		if res.Verdict == verify.Divergent && (responses[0].Status != OK || responses[1].Status != OK) {
 			t.Error("a divergence is based on an invalid response")
 		}
 	})

@@ -8,24 +8,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A Verdict is the conclusion of a comparison. The zero value is Inconclusive,
-// so that an unset verdict is never mistaken for divergence or consistency.
-type Verdict uint8
-
-const (
-	// Inconclusive means that the range could not be compared on all members.
-	Inconclusive Verdict = iota
-	// Consistent means that all queried members returned identical records.
-	Consistent
-	// Divergent means that a mismatch was confirmed for at least one key.
-	Divergent
-)
-
-// String returns the name of the verdict in lower case.
-func (v Verdict) String() string {
-	return [...]string{"inconclusive", "consistent", "divergent"}[v]
-}
-
 func inconclusiveResult(reason Reason) Result { return Result{Reason: reason} }
 
 // CompareResponses returns the verdict on two rounds of responses for r. It
@@ -66,7 +48,7 @@ func CompareResponses(r Range, first, second []Response) Result {
 	if len(differences) == 0 {
 		return inconclusiveResult(unconfirmedReason)
 	}
-	return Result{Verdict: Divergent, Reason: unconfirmedReason, Differences: differences}
+	return Result{Verdict: verify.Divergent, Reason: unconfirmedReason, Differences: differences}
 }
 
 // HasMismatch reports whether the successful responses of a first round differ
@@ -88,7 +70,7 @@ func resultWithoutMismatch(all, successful []Response) Result {
 	if len(successful) < 2 {
 		return inconclusiveResult(TooFewMembers)
 	}
-	return Result{Verdict: Consistent}
+	return Result{Verdict: verify.Consistent}
 }
 
 // SuccessfulResponses returns the responses that can be compared, which are the

@@ -157,7 +157,7 @@ func (h *harness) numRequests(labelValues ...string) float64 {
 }
 
 // numRounds returns how many rounds of a check have ended with the verdict.
-func (h *harness) numRounds(rule string, v verdict) float64 {
+func (h *harness) numRounds(rule string, v verify.Verdict) float64 {
 	return h.sumMetric("parallax_probe_rounds_total", rule, string(v))
 }
 
@@ -181,9 +181,9 @@ func (h *harness) warmUp() {
 // the members consistent.
 func (h *harness) waitForConsistentRounds(rule string) {
 	h.t.Helper()
-	before := h.numRounds(rule, verdictConsistent)
+	before := h.numRounds(rule, verify.Consistent)
 	eventually(h.t, "consistent rounds of "+rule, func() bool {
-		return h.numRounds(rule, verdictConsistent) >= before+3
+		return h.numRounds(rule, verify.Consistent) >= before+3
 	})
 }
 

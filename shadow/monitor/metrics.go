@@ -19,17 +19,6 @@ type Metrics struct {
 	alarms        *prometheus.GaugeVec
 }
 
-// A verdict is the outcome of one round of a check. Every round ends with one,
-// so that a round that could not compare members is not mistaken for a success
-// (the explicit outcomes guarantee in docs/design/guarantees.md).
-type verdict string
-
-const (
-	verdictConsistent   verdict = "consistent"
-	verdictDivergent    verdict = "divergent"
-	verdictInconclusive verdict = "inconclusive"
-)
-
 // NewMetrics creates the monitor's collectors and registers them with r.
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
@@ -69,8 +58,11 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	return m
 }
 
-func (m *Metrics) observeRound(rule verify.Rule, v verdict) {
-	m.rounds.WithLabelValues(string(rule), string(v)).Inc()
+// observeRound counts a round of a check. Every round ends with a verdict, so
+// that a round that could not compare members is not mistaken for a success
+// (the explicit outcomes guarantee in docs/design/guarantees.md).
+func (m *Metrics) observeRound(rule verify.Rule, v verify.Verdict) {
+	m.rounds.WithLabelValues(string(rule), v.String()).Inc()
 }
 
 func (m *Metrics) observeRequest(rule verify.Rule, memberID quorum.MemberID, err error, responseBytes int) {

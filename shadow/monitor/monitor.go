@@ -396,17 +396,17 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 func (m *Monitor) concludeRound(rule verify.Rule, divergences []verify.Divergence, numComparable int) {
 	switch {
 	case len(divergences) > 0:
-		m.recordRound(rule, verdictDivergent, divergences...)
+		m.recordRound(rule, verify.Divergent, divergences...)
 	case numComparable < 2:
-		m.recordRound(rule, verdictInconclusive)
+		m.recordRound(rule, verify.Inconclusive)
 	default:
-		m.recordRound(rule, verdictConsistent)
+		m.recordRound(rule, verify.Consistent)
 	}
 }
 
 // recordRound passes the divergences of a round to the sink and counts the
 // round's verdict.
-func (m *Monitor) recordRound(rule verify.Rule, v verdict, divergences ...verify.Divergence) {
+func (m *Monitor) recordRound(rule verify.Rule, v verify.Verdict, divergences ...verify.Divergence) {
 	for _, d := range divergences {
 		m.Sink.RecordDivergence(d, time.Now())
 	}

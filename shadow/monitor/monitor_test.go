@@ -71,7 +71,7 @@ func TestMonitor_ManyLostLeasesHaveBoundedCost(t *testing.T) {
 			return n
 		}
 		numRounds := func() float64 {
-			return h.numRounds("LEASE", verdictConsistent) + h.numRounds("LEASE", verdictDivergent)
+			return h.numRounds("LEASE", verify.Consistent) + h.numRounds("LEASE", verify.Divergent)
 		}
 		eventually(t, "three conclusive rounds", func() bool { return numRounds() >= 3 })
 

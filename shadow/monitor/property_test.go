@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // These are the actions that a property test interleaves at random.
@@ -271,17 +272,17 @@ func (p *prober) verifyKeyCheck(t *rapid.T, a, b *replica) {
 	for revision := int64(2); revision <= max(a.store.revision, b.store.revision); revision++ {
 		responses := []kvcheck.Response{a.rangeAt(revision), b.rangeAt(revision)}
 		bothSucceeded := responses[0].Status == kvcheck.OK && responses[1].Status == kvcheck.OK
-		want := kvcheck.Inconclusive
+		want := verify.Inconclusive
 		if bothSucceeded && equalKVs(responses[0].KVs, responses[1].KVs) {
-			want = kvcheck.Consistent
+			want = verify.Consistent
 		} else if bothSucceeded {
-			want = kvcheck.Divergent
+			want = verify.Divergent
 		}
 
 		if got := kvcheck.CompareResponses(allKeysAt(revision), responses, responses).Verdict; got != want {
 			t.Fatalf("revision %d: got verdict %v, want %v; responses: %+v", revision, got, want, responses)
 		}
-		if kvcheck.CompareResponses(allKeysAt(revision), responses, nil).Verdict == kvcheck.Divergent {
+		if kvcheck.CompareResponses(allKeysAt(revision), responses, nil).Verdict == verify.Divergent {
 			t.Fatalf("revision %d: divergent verdict without a second round of reads", revision)
 		}
 	}

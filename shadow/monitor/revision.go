@@ -340,11 +340,11 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) (hasMi
 	divergences, hasUnconfirmed := m.confirmViolations(ctx, view)
 	switch {
 	case len(divergences) > 0:
-		m.recordRound(verify.RuleRevision, verdictDivergent, m.groupAllMembers(ctx, view, divergences))
+		m.recordRound(verify.RuleRevision, verify.Divergent, m.groupAllMembers(ctx, view, divergences))
 	case hasUnconfirmed || !allEqual:
-		m.recordRound(verify.RuleRevision, verdictInconclusive)
+		m.recordRound(verify.RuleRevision, verify.Inconclusive)
 	default:
-		m.recordRound(verify.RuleRevision, verdictConsistent)
+		m.recordRound(verify.RuleRevision, verify.Consistent)
 	}
 	return hasUnconfirmed || len(divergences) > 0
 }

@@ -83,7 +83,7 @@ func TestMonitor_NoFalsePositivesWithLagAndRestarts(t *testing.T) {
 		h.waitForConsistentRounds(rule)
 	}
 	h.assertNoDivergence()
-	if n := h.numRounds("REV", verdictDivergent); n != 0 {
+	if n := h.numRounds("REV", verify.Divergent); n != 0 {
 		t.Errorf("got %v divergent rounds, want 0", n)
 	}
 }

@@ -219,8 +219,8 @@ func (h *scrubHarness) waitUntilDivergent(t *testing.T, timeout time.Duration) t
 	return h.waitForStatus(t, "a divergent verdict", timeout, isDivergent)
 }
 
-func isConsistent(s *Status) bool { return s.Verdict == Consistent }
-func isDivergent(s *Status) bool  { return s.Verdict == Divergent }
+func isConsistent(s *Status) bool { return s.Verdict == verify.Consistent }
+func isDivergent(s *Status) bool  { return s.Verdict == verify.Divergent }
 
 // killMember kills m. If that happens to interrupt a read, it releases the
 // quarantine, so that the outcome of a test does not depend on the timing.
@@ -369,9 +369,9 @@ func TestRun_SkipsPermanentlyQuarantinedRange(t *testing.T) {
 		time.Sleep(lagTolerance)
 
 		s := h.Status()
-		if s.Verdict != InProgress || len(s.SkippedRanges) == 0 ||
+		if s.Verdict != verify.Inconclusive || len(s.SkippedRanges) == 0 ||
 			s.SkippedRanges[0].Reason != kvcheck.Quarantined.Reason() {
-			t.Errorf("status = %+v, want %s with a quarantined range", s, InProgress)
+			t.Errorf("status = %+v, want %s with a quarantined range", s, verify.Inconclusive)
 		}
 		if n := h.numMembersComparedSince(time.Time{}); n > 0 {
 			t.Errorf("%d members are reported as fully compared, want 0", n)

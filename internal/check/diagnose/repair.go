@@ -64,12 +64,12 @@ func (o *Options) planAndReport(
 	switch {
 	case plan != nil:
 		conclusion.NextSteps = nil
-	case resumeErr != nil && conclusion.Verdict != diagnosis.Divergent:
+	case resumeErr != nil && conclusion.Verdict != verify.Divergent:
 		// The unfinished repair may have removed a member without replacing it,
 		// so the cluster must not be reported as consistent.
 		conclusion.NextSteps = append([]string{resumeErr.Error()}, conclusion.NextSteps...)
-		if conclusion.Verdict == diagnosis.Consistent {
-			conclusion.Verdict = diagnosis.Inconclusive
+		if conclusion.Verdict == verify.Consistent {
+			conclusion.Verdict = verify.Inconclusive
 			conclusion.Summary = "nothing was found, but a repair has not ended"
 		}
 	case planErr != nil:
@@ -104,7 +104,7 @@ func (o *Options) reportUnreachableCluster(
 		Schema:    diagnosis.Schema,
 		StartedAt: state.Now.UTC(),
 		Conclusion: diagnosis.Conclusion{
-			Verdict:  diagnosis.Inconclusive,
+			Verdict:  verify.Inconclusive,
 			Summary:  "no member answers",
 			Evidence: strings.Split(string(cause), "\n  "),
 		},
@@ -199,7 +199,7 @@ func (o *Options) planRepairIfNeeded(
 	state.Progress = file.Progress
 	verdict, cause := report.Conclusion.Verdict, report.Conclusion.Cause
 	inProgress := file.path != "" || len(o.KeepMembers) > 0
-	isRepairable := verdict == diagnosis.Divergent &&
+	isRepairable := verdict == verify.Divergent &&
 		cause != diagnosis.CauseRestore && cause != diagnosis.CauseMembership
 	if inProgress || isRepairable || cause == diagnosis.CauseMembership {
 		var err error
@@ -213,7 +213,7 @@ func (o *Options) planRepairIfNeeded(
 		if !inProgress {
 			return nil, nil
 		}
-		if verdict == diagnosis.Consistent && state.IsResolvedWithoutRepair() {
+		if verdict == verify.Consistent && state.IsResolvedWithoutRepair() {
 			return nil, endUnneededRepair(file, report)
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A divergent cluster gets one repair file and a plan with exactly one next
@@ -178,16 +179,16 @@ func TestPlanRepairIfNeeded_RejectsInterruptedRun(t *testing.T) {
 // would stop there while a member is still missing.
 func TestFormatReport_HeadlineShowsRepairProgress(t *testing.T) {
 	for want, tt := range map[string]struct {
-		verdict diagnosis.Verdict
+		verdict verify.Verdict
 		plan    *repair.Plan
 	}{
-		"DIVERGENT: ":     {diagnosis.Divergent, &repair.Plan{}},
-		"NOTHING FOUND: ": {diagnosis.Consistent, nil},
+		"DIVERGENT: ":     {verify.Divergent, &repair.Plan{}},
+		"NOTHING FOUND: ": {verify.Consistent, nil},
 		"THE REPAIR HAS NOT ENDED: step 3 of 4 is next": {
-			diagnosis.Consistent, &repair.Plan{CompletedSteps: make([]repair.Step, 2),
+			verify.Consistent, &repair.Plan{CompletedSteps: make([]repair.Step, 2),
 				LaterSteps: make([]repair.Step, 1)},
 		},
-		"THE CLUSTER IS WHOLE\n": {diagnosis.Consistent,
+		"THE CLUSTER IS WHOLE\n": {verify.Consistent,
 			&repair.Plan{NextStep: repair.Step{Action: repair.ActionDone}}},
 	} {
 		report := diagnosis.Report{Conclusion: diagnosis.Conclusion{Verdict: tt.verdict}}

@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // printReport writes the report, followed by the repair plan if saved is not
@@ -39,12 +40,12 @@ func (o *Options) printReport(stdout io.Writer, report diagnosis.Report, saved *
 	}
 
 	if plan == nil {
-		return cli.ExitErrorFor(string(report.Conclusion.Verdict))
+		return cli.ExitErrorFor(report.Conclusion.Verdict)
 	}
 	if plan.NextStep.Action != repair.ActionDone {
 		// An unfinished repair counts as divergent even if the running members
 		// agree.
-		return cli.ExitErrorFor(string(diagnosis.Divergent))
+		return cli.ExitErrorFor(verify.Divergent)
 	}
 	return nil
 }
@@ -67,7 +68,7 @@ func formatReport(report diagnosis.Report, plan *repair.Plan) string {
 	writeHashes(&b, obs)
 	writeSection(&b, "NOT KNOWN", conclusion.NotChecked)
 
-	if plan == nil || conclusion.Verdict == diagnosis.Divergent {
+	if plan == nil || conclusion.Verdict == verify.Divergent {
 		return b.String()
 	}
 	_, body, _ := strings.Cut(b.String(), "\n")
@@ -79,13 +80,13 @@ func formatReport(report diagnosis.Report, plan *repair.Plan) string {
 // from the majority does not prove a member wrong.
 func writeHeadline(b *strings.Builder, report diagnosis.Report, planReplacesMembers bool) {
 	conclusion := report.Conclusion
-	labels := map[diagnosis.Verdict]string{
-		diagnosis.Divergent:    "DIVERGENT",
-		diagnosis.Inconclusive: "INCONCLUSIVE",
-		diagnosis.Consistent:   "NOTHING FOUND",
+	labels := map[verify.Verdict]string{
+		verify.Divergent:    "DIVERGENT",
+		verify.Inconclusive: "INCONCLUSIVE",
+		verify.Consistent:   "NOTHING FOUND",
 	}
 	escape.Fprintf(b, "%s: %s\n", labels[conclusion.Verdict], conclusion.Summary)
-	if conclusion.Verdict != diagnosis.Divergent {
+	if conclusion.Verdict != verify.Divergent {
 		return
 	}
 
@@ -197,7 +198,7 @@ func writeKnownIssues(b *strings.Builder, report diagnosis.Report) {
 		return
 	}
 	b.WriteString("\nKNOWN BUGS of these versions (github.com/etcd-io/etcd/issues/…)")
-	if report.Conclusion.Verdict == diagnosis.Divergent {
+	if report.Conclusion.Verdict == verify.Divergent {
 		b.WriteString(". * may be the cause. Repair first, then upgrade")
 	}
 	b.WriteString("\n")

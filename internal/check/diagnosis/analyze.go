@@ -12,20 +12,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// Verdict is the overall outcome of a diagnosis.
-type Verdict string
-
-const (
-	// Consistent means that all members responded and no difference was found.
-	// The key scan may still have been incomplete; see [ScanSummary].
-	Consistent Verdict = "consistent"
-	// Divergent means that a difference between members was confirmed.
-	Divergent Verdict = "divergent"
-	// Inconclusive means that no difference was confirmed, but a check could not
-	// be completed or the cluster has another problem. No member is blamed.
-	Inconclusive Verdict = "inconclusive"
-)
-
 // Cause classifies a failure. Each value is the name of the section of
 // docs/runbook.md that explains how to repair it.
 type Cause string
@@ -57,7 +43,7 @@ const (
 
 // A Conclusion is the interpretation of a set of [Observations].
 type Conclusion struct {
-	Verdict Verdict `json:"verdict"`
+	Verdict verify.Verdict `json:"verdict"`
 	// Cause is empty if no specific problem was identified.
 	Cause   Cause  `json:"layer,omitempty"`
 	Summary string `json:"summary"`
@@ -92,7 +78,7 @@ func Analyze(obs Observations) Conclusion {
 const maxDescribedDivergences = 12
 
 func (o *Observations) analyzeDivergences() Conclusion {
-	c := Conclusion{Verdict: Divergent, DivergentMembers: o.divergentMembers()}
+	c := Conclusion{Verdict: verify.Divergent, DivergentMembers: o.divergentMembers()}
 	if o.CorruptAlarmMembers != nil {
 		c.Evidence = append(c.Evidence, o.describeCorruptAlarm(c.DivergentMembers))
 	}
@@ -276,13 +262,13 @@ func (o *Observations) analyzeWithoutDivergence() Conclusion {
 	}
 	for _, detect := range detectors {
 		if p := detect(); p.evidence != nil {
-			return Conclusion{Verdict: Inconclusive, Cause: p.cause, Summary: p.summary, Evidence: p.evidence}
+			return Conclusion{Verdict: verify.Inconclusive, Cause: p.cause, Summary: p.summary, Evidence: p.evidence}
 		}
 	}
 
 	if gaps := o.describeCoverageGaps(); gaps != nil {
 		return Conclusion{
-			Verdict:  Inconclusive,
+			Verdict:  verify.Inconclusive,
 			Summary:  "nothing was found, and not enough could be compared",
 			Evidence: gaps,
 		}
@@ -295,7 +281,7 @@ func (o *Observations) analyzeWithoutDivergence() Conclusion {
 		}
 	}
 	return Conclusion{
-		Verdict: Consistent,
+		Verdict: verify.Consistent,
 		Summary: fmt.Sprintf("no difference in %s and %d keys", strings.Join(compared, ", "), o.KeyScan.NumCompared),
 	}
 }

@@ -78,7 +78,7 @@ var analyzeTests = []struct {
 	// modify turns the observations of a healthy cluster into the test's input.
 	modify func(*Observations)
 
-	wantVerdict   Verdict
+	wantVerdict   verify.Verdict
 	wantCause     Cause
 	wantDivergent []quorum.MemberID
 	// wantEvidence is a substring of the conclusion's evidence.
@@ -92,7 +92,7 @@ var analyzeTests = []struct {
 		name:         "healthy cluster with writes",
 		version:      "3.7.3",
 		modify:       func(*Observations) {},
-		wantVerdict:  Consistent,
+		wantVerdict:  verify.Consistent,
 		wantNextStep: "parallax check",
 	},
 	{
@@ -102,7 +102,7 @@ var analyzeTests = []struct {
 			obs.updateAllMembers(func(m *Member) { m.Revision = 1 })
 			obs.KeyScan = ScanSummary{Complete: true}
 		},
-		wantVerdict: Consistent,
+		wantVerdict: verify.Consistent,
 	},
 	{
 		name:    "etcd 13766: one member skipped entries",
@@ -110,7 +110,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 7)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 		wantEvidence:  "REV: m1, m2: ahead",
@@ -122,7 +122,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{2, 3}, memberIDs{1}, 4)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{1},
 		wantIssues:    []int{14571, 14685, 17780, 18667, 18799},
@@ -141,7 +141,7 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict: Divergent,
+		wantVerdict: verify.Divergent,
 		wantCause:   CauseRestore,
 	},
 	{
@@ -151,7 +151,7 @@ var analyzeTests = []struct {
 			obs.Members = append(obs.Members, Member{ID: 4, Learner: true, Leader: 1, AppliedIndex: 2})
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 7)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 	},
@@ -165,7 +165,7 @@ var analyzeTests = []struct {
 					Groups: memberGroups(memberIDs{1}, memberIDs{2}, memberIDs{3})},
 			}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{3},
 	},
@@ -178,7 +178,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
 			}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{1},
 	},
@@ -188,7 +188,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{2}, memberIDs{1, 3}, 1)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{2},
 		wantEvidence:  "REV:",
@@ -200,7 +200,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1}, 2)}
 		},
-		wantVerdict: Divergent,
+		wantVerdict: verify.Divergent,
 		wantCause:   CauseApply,
 		wantIssues:  []int{17780, 18667, 18799},
 	},
@@ -214,7 +214,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: `"a" (value)`, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
 			}
 		},
-		wantVerdict: Divergent,
+		wantVerdict: verify.Divergent,
 		wantCause:   CauseApply,
 		wantIssues:  []int{11651, 12535, 17780, 18667},
 	},
@@ -230,7 +230,7 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{3},
 		wantEvidence:  `key "a" (value)`,
@@ -248,7 +248,7 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseLease,
 		wantDivergent: memberIDs{2},
 		wantEvidence:  "LEASE ffffffffffffffff",
@@ -266,7 +266,7 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseMembership,
 		wantDivergent: memberIDs{1},
 		wantIssues:    []int{19557, 20967},
@@ -284,7 +284,7 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict:  Divergent,
+		wantVerdict:  verify.Divergent,
 		wantCause:    CauseApply,
 		wantEvidence: `key "a" (mod_revision)`,
 	},
@@ -297,7 +297,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
 			}
 		},
-		wantVerdict:  Divergent,
+		wantVerdict:  verify.Divergent,
 		wantCause:    CauseStorage,
 		wantEvidence: "m1, m3 count as one",
 		wantIssues:   []int{18667},
@@ -314,7 +314,7 @@ var analyzeTests = []struct {
 				Groups: memberGroups(memberIDs{1, 2, 3}, memberIDs{4}, memberIDs{5}),
 			}}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{4, 5},
 	},
@@ -325,7 +325,7 @@ var analyzeTests = []struct {
 			obs.Voters, obs.Members = obs.Voters[:2], obs.Members[:2]
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{2}, memberIDs{1}, 1)}
 		},
-		wantVerdict: Divergent,
+		wantVerdict: verify.Divergent,
 		wantCause:   CauseApply,
 	},
 	{
@@ -337,7 +337,7 @@ var analyzeTests = []struct {
 				Member{ID: 5, SkipReason: "unreachable"})
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2, 4}, 1)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 	},
@@ -349,7 +349,7 @@ var analyzeTests = []struct {
 			obs.Members = append(obs.Members, Member{ID: 4, Learner: true, Leader: 1, AppliedIndex: 200})
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 1)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 	},
@@ -360,7 +360,7 @@ var analyzeTests = []struct {
 			obs.Members[2].SkipReason = "it stopped answering"
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 1)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 	},
@@ -371,7 +371,7 @@ var analyzeTests = []struct {
 			obs.Members[0].SkipReason = "it stopped answering"
 			obs.Divergences = []Divergence{revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 1)}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 		wantNextStep:  "KEEP=http://10.0.0.2:2379",
@@ -386,7 +386,7 @@ var analyzeTests = []struct {
 				Reason:    "belongs to cluster d, the others to c: take it out of --endpoints",
 			}}
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseMembership,
 		wantEvidence: "belongs to cluster d",
 	},
@@ -394,7 +394,7 @@ var analyzeTests = []struct {
 		name:         "a member has no leader",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Members[2].Leader = 0 },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
 		wantEvidence: "m3 knows of no leader",
 	},
@@ -402,7 +402,7 @@ var analyzeTests = []struct {
 		name:         "members follow different leaders",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Members[2].Leader = 3 },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
 		wantEvidence: "m3 follows m3",
 	},
@@ -412,7 +412,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Members[1].AppliedIndex, obs.Members[1].InitialAppliedIndex = 90, 90
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
 		wantEvidence: "m2 has applied 90 of the log and does not move; others had 120",
 	},
@@ -422,7 +422,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Members[1].AppliedIndex, obs.Members[1].InitialAppliedIndex = 110, 20
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
 		wantEvidence: "catching up",
 	},
@@ -430,7 +430,7 @@ var analyzeTests = []struct {
 		name:         "CORRUPT alarm without a divergence",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.CorruptAlarmMembers = memberIDs{3} },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseAlarm,
 		wantEvidence: "it names m3, which proves nothing",
 		wantNextStep: "parallax runbook alarm",
@@ -444,7 +444,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
 			}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{1},
 		wantEvidence:  "The alarm is wrong: the quorum that agrees has m2, m3 in it",
@@ -459,7 +459,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: "b", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
 			}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{2, 3},
 		wantEvidence:  "names m1; " + corruptAlarmCaveat,
@@ -474,7 +474,7 @@ var analyzeTests = []struct {
 				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2}, memberIDs{1})},
 			}
 		},
-		wantVerdict:  Divergent,
+		wantVerdict:  verify.Divergent,
 		wantCause:    CauseStorage,
 		wantEvidence: "names m2; etcd lets its leader judge",
 	},
@@ -490,7 +490,7 @@ var analyzeTests = []struct {
 				Groups: memberGroups(memberIDs{3, 4, 5}, memberIDs{1}),
 			}}
 		},
-		wantVerdict:   Divergent,
+		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{1},
 	},
@@ -500,13 +500,13 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Members[1].Alarms = []string{"memberID:3 alarm:NOSPACE "}
 		},
-		wantVerdict: Consistent,
+		wantVerdict: verify.Consistent,
 	},
 	{
 		name:         "a member disconnected during a read",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.KeyScan.Interruptions = []string{"m2 was lost"} },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseMemberLost,
 		wantEvidence: "m2",
 		wantNextStep: "parallax runbook member-lost",
@@ -518,7 +518,7 @@ var analyzeTests = []struct {
 			learner := monitor.MemberInfo{ID: 9, IsLearner: true}
 			obs.Members[2].MemberList = append(slices.Clone(obs.Members[2].MemberList), learner)
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseMembership,
 		wantEvidence: "m3 lists 1, 2, 3, 9 (learner)",
 	},
@@ -526,14 +526,14 @@ var analyzeTests = []struct {
 		name:         "a member is unreachable",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Members[2].SkipReason = "unreachable" },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "m3 could not be asked: unreachable",
 	},
 	{
 		name:         "the cluster has one member",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Voters, obs.Members = obs.Voters[:1], obs.Members[:1] },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "fewer than two members",
 	},
 	{
@@ -542,14 +542,14 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.KeyScan = ScanSummary{SkipReasons: []string{"permission-denied"}}
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "keys: permission-denied",
 	},
 	{
 		name:         "an idle cluster rejects linearizable reads",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.UnverifiedMembers = memberIDs{1, 2} },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "no write was seen at m1, m2, and no linearizable read",
 	},
 	{
@@ -558,7 +558,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.UnverifiedPairs = []monitor.MemberPair{{A: 1, B: 2}}
 		},
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "never seen at the same revision after the same entry of the log: m1 with m2",
 	},
 	{
@@ -567,7 +567,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Members[2].Learner, obs.UnverifiedMembers = true, memberIDs{3}
 		},
-		wantVerdict: Consistent,
+		wantVerdict: verify.Consistent,
 	},
 	{
 		name:    "one voter with learners that do not list leases",
@@ -578,13 +578,13 @@ var analyzeTests = []struct {
 				obs.Members[i+1].Learner, obs.Members[i+1].NumLeases = true, nil
 			}
 		},
-		wantVerdict: Consistent,
+		wantVerdict: verify.Consistent,
 	},
 	{
 		name:         "the diagnosis was interrupted",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Interrupted = true },
-		wantVerdict:  Inconclusive,
+		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "interrupted",
 	},
 }
@@ -643,7 +643,7 @@ func TestAnalyze_NeverDivergentWithoutConfirmedDifference(t *testing.T) {
 			if len(obs.Members) == 3 {
 				addSecond(&obs)
 			}
-			if c := Analyze(obs); c.Verdict == Divergent || len(c.DivergentMembers) > 0 {
+			if c := Analyze(obs); c.Verdict == verify.Divergent || len(c.DivergentMembers) > 0 {
 				t.Fatalf("false positive: %+v", c)
 			}
 		}

@@ -16,7 +16,7 @@
 // members that agree on it. Revision skew means that members have applied the
 // same raft log entries but are at different revisions.
 //
-// Only a divergence makes the verdict [Divergent]. Lag, elections, alarms and
+// Only a divergence makes the verdict [verify.Divergent]. Lag, elections, alarms and
 // differing hashes do not prove that members have diverged, so they are
 // reported without blaming any member (the no false positives guarantee in
 // docs/design/guarantees.md).

@@ -140,7 +140,7 @@ func evidenceContains(c Conclusion, substring string) bool {
 func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
 	t.Parallel()
 	diagnoseUntil(t, startTrackerAndWrites(t, startFakeCluster(t, 3)), func(obs Observations, got Conclusion) bool {
-		if got.Verdict == Divergent {
+		if got.Verdict == verify.Divergent {
 			t.Fatalf("false positive: %+v", obs.Divergences)
 		}
 		for _, m := range obs.Members {
@@ -149,7 +149,7 @@ func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
 			}
 		}
 		return obs.KeyScan.NumCompared == 160 && obs.KeyScan.Complete && obs.ClusterID == 100 &&
-			got.Verdict == Consistent
+			got.Verdict == verify.Consistent
 	})
 }
 
@@ -160,10 +160,10 @@ func TestCollect_DetectsMemberWithLowerRevision(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
 		if slices.Contains(got.DivergentMembers, 1) || slices.Contains(got.DivergentMembers, 2) ||
-			got.Verdict == Consistent {
+			got.Verdict == verify.Consistent {
 			t.Fatalf("the conclusion is consistent or blames a healthy member: %+v", got)
 		}
-		return got.Verdict == Divergent && got.Cause == CauseApply && slices.Equal(got.DivergentMembers, memberIDs{3})
+		return got.Verdict == verify.Divergent && got.Cause == CauseApply && slices.Equal(got.DivergentMembers, memberIDs{3})
 	})
 }
 
@@ -176,7 +176,7 @@ func TestCollect_DetectsKeyPresentOnOneMember(t *testing.T) {
 	setServedKVs(c.Members[1], append([]*mvccpb.KeyValue{extraKey}, sampleKVs()...))
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
-		return got.Verdict == Divergent && got.Cause == CauseStorage &&
+		return got.Verdict == verify.Divergent && got.Cause == CauseStorage &&
 			slices.Equal(got.DivergentMembers, memberIDs{2}) && evidenceContains(got, `aaa" (present)`)
 	})
 }
@@ -187,7 +187,7 @@ func TestCollect_InconclusiveWithStoppedMember(t *testing.T) {
 	c.Members[2].Stop()
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
-		return got.Verdict == Inconclusive && evidenceContains(got, "C could not be asked") &&
+		return got.Verdict == verify.Inconclusive && evidenceContains(got, "C could not be asked") &&
 			obs.KeyScan.NumCompared > 0
 	})
 }
@@ -245,7 +245,7 @@ func TestCollect_InconclusiveWhenAllMembersStop(t *testing.T) {
 	}
 
 	obs := Collect(t.Context(), opts)
-	if got := Analyze(obs); got.Verdict != Inconclusive || obs.KeyScan.NumCompared == 0 {
+	if got := Analyze(obs); got.Verdict != verify.Inconclusive || obs.KeyScan.NumCompared == 0 {
 		t.Errorf("got %+v, want an inconclusive verdict after comparing keys\n%+v", got, obs)
 	}
 }
@@ -265,7 +265,7 @@ func TestCollect_DetectsMemberListsWithDifferentPeerURLs(t *testing.T) {
 	}
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
-		if got.Verdict == Consistent {
+		if got.Verdict == verify.Consistent {
 			t.Fatalf("the mismatch was not detected: %+v", got)
 		}
 		return got.Cause == CauseMembership
@@ -282,7 +282,7 @@ func TestCollect_InconclusiveWithoutReadPermission(t *testing.T) {
 	}
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
-		return got.Verdict == Inconclusive && evidenceContains(got, "refuses the read")
+		return got.Verdict == verify.Inconclusive && evidenceContains(got, "refuses the read")
 	})
 }
 
@@ -302,7 +302,7 @@ func TestCollect_StopsKeyScanWhenReadCrashesMember(t *testing.T) {
 
 		obs := Collect(t.Context(), testOptions(startTrackerAndWrites(t, c), time.Millisecond))
 		got := Analyze(obs)
-		if got.Verdict == Divergent || obs.KeyScan.NumCompared != 0 {
+		if got.Verdict == verify.Divergent || obs.KeyScan.NumCompared != 0 {
 			t.Fatalf("got %+v and key scan %+v, want no divergence and no compared keys", got, obs.KeyScan)
 		}
 		if len(obs.KeyScan.Interruptions) == 1 && got.Cause == CauseMemberLost {
@@ -330,7 +330,7 @@ func TestCollect_ReturnsPromptlyWhenCanceled(t *testing.T) {
 
 	select {
 	case obs := <-result:
-		if got := Analyze(obs); !obs.Interrupted || got.Verdict != Inconclusive || obs.KeyScan.NumCompared == 0 {
+		if got := Analyze(obs); !obs.Interrupted || got.Verdict != verify.Inconclusive || obs.KeyScan.NumCompared == 0 {
 			t.Errorf("got %+v, want an interrupted, inconclusive diagnosis that has compared keys", obs)
 		}
 	case <-time.After(2 * time.Second):
@@ -368,7 +368,7 @@ func TestCollect_BlamesNoMemberWhenAllRevisionsDiffer(t *testing.T) {
 		if len(got.DivergentMembers) > 0 && obs.KeyScan.NumCompared > 0 && hasRevisionSkew {
 			t.Fatalf("blamed %s without a majority: %+v", obs.memberNames(got.DivergentMembers...), obs.Divergences)
 		}
-		return got.Verdict == Divergent && hasRevisionSkew && obs.hasDivergence(verify.RuleKey)
+		return got.Verdict == verify.Divergent && hasRevisionSkew && obs.hasDivergence(verify.RuleKey)
 	})
 }
 

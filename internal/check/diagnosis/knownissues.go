@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A KnownIssue is an etcd bug that can make members diverge.
@@ -118,7 +119,7 @@ func findKnownIssues(members []Member, c Conclusion) []KnownIssue {
 			}
 		}
 		if len(issue.AffectedMembers) > 0 {
-			issue.MatchesSymptoms = c.Verdict == Divergent && issue.canProduce(c.Cause)
+			issue.MatchesSymptoms = c.Verdict == verify.Divergent && issue.canProduce(c.Cause)
 			issues = append(issues, issue)
 		}
 	}

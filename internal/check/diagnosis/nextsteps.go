@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // nextSteps returns the actions to recommend to the operator when package
@@ -16,7 +17,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 			"find out why the member disconnected, and bring it back: parallax runbook " + string(CauseMemberLost),
 			"only when all members are healthy, run this command again",
 		}
-	case c.Verdict == Divergent:
+	case c.Verdict == verify.Divergent:
 		return []string{
 			"keep evidence before anything is changed: " + o.Commands.Evidence,
 			"see which keys: " + checkCommand,
@@ -25,7 +26,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 		}
 	case c.Cause != "":
 		return []string{"parallax runbook " + string(c.Cause), "when that is mended: " + checkCommand}
-	case c.Verdict == Inconclusive:
+	case c.Verdict == verify.Inconclusive:
 		return []string{"see why not all could be asked, and look again; or " + checkCommand}
 	default:
 		return []string{"to be certain of every key: " + checkCommand}

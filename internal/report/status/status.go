@@ -101,7 +101,8 @@ func (s *Server) buildCoverage() Coverage {
 		RoutingNotes:  append([]string{}, s.RoutingNotes()...),
 		LogLocation:   s.LogLocation(),
 	}
-	c.Verdict, c.Reason = s.decideVerdict(now, cluster, rules)
+	verdict, reason := s.decideVerdict(now, cluster, rules)
+	c.Verdict, c.Reason = verdictLabels[verdict], reason
 	return c
 }
 
@@ -114,14 +115,14 @@ func (s *Server) SummaryLines() []string {
 		lines = append(lines, check.Scope+": "+check.Description)
 	}
 	lines = append(lines, c.RoutingNotes...)
-	return append(lines, "scrub: "+c.Scrub.Text, string(c.Verdict)+": "+c.Reason, c.LogLocation)
+	return append(lines, "scrub: "+c.Scrub.Text, c.Verdict+": "+c.Reason, c.LogLocation)
 }
 
 // Coverage is the status document that /v1/coverage returns.
 type Coverage struct {
 	Time    time.Time `json:"time"`
-	Verdict Verdict   `json:"verdict"`
-	Reason  string    `json:"why"` // explains the verdict
+	Verdict string    `json:"verdict"` // see verdictLabels
+	Reason  string    `json:"why"`     // explains the verdict
 	Cluster
 	Checks        []CheckSummary `json:"compared"`
 	Scrub         ScrubSummary   `json:"scrub"`
@@ -260,51 +261,43 @@ func (s *Server) summarizeScrub(now time.Time) ScrubSummary {
 	status := s.ScrubStatus()
 	if status == nil {
 		// Summary accepts a nil receiver.
-		return ScrubSummary{State: string(scrub.InProgress), Text: status.Summary(now)}
+		return ScrubSummary{State: scrub.StateName(verify.Inconclusive), Text: status.Summary(now)}
 	}
 	return ScrubSummary{
-		State:         string(status.Verdict),
+		State:         scrub.StateName(status.Verdict),
 		Text:          status.Summary(now),
 		Progress:      min(1, status.Progress),
 		SkippedRanges: RedactSkippedRanges(status.SkippedRanges, s.RedactRange),
 	}
 }
 
-// A Verdict is the overall assessment of the cluster's consistency.
-type Verdict string
-
-const (
-	// Consistent means that all members are being compared and no difference is
-	// known.
-	Consistent Verdict = "well"
-
-	// Divergent means that an incident is open.
-	Divergent Verdict = "divergent"
-
-	// Inconclusive means that no divergence is confirmed, but the comparison is
-	// incomplete or has found an unconfirmed mismatch.
-	Inconclusive Verdict = "unknown"
-)
+// verdictLabels holds the word that the status document uses for each verdict.
+var verdictLabels = map[verify.Verdict]string{
+	verify.Consistent:   "well",
+	verify.Divergent:    "divergent",
+	verify.Inconclusive: "unknown",
+}
 
 // maxListedReasons limits the number of reasons that are spelled out for an
 // inconclusive verdict.
 const maxListedReasons = 3
 
-// decideVerdict returns the overall verdict and its explanation. A member that
-// could not be compared is never assumed to be consistent.
-func (s *Server) decideVerdict(now time.Time, c Cluster, rules []monitor.RuleCoverage) (Verdict, string) {
+// decideVerdict returns the overall verdict and its explanation. The verdict is
+// divergent while an incident is open. A member that could not be compared is
+// never assumed to be consistent.
+func (s *Server) decideVerdict(now time.Time, c Cluster, rules []monitor.RuleCoverage) (verify.Verdict, string) {
 	if event := s.IncidentStatus(); event.Type != incident.EventClosed {
-		return Divergent, event.Message
+		return verify.Divergent, event.Message
 	}
 
 	reasons := s.inconclusiveReasons(now, c, rules)
 	if len(reasons) == 0 {
-		return Consistent, fmt.Sprintf("all %d members answer, and nothing is known to differ", len(c.Members))
+		return verify.Consistent, fmt.Sprintf("all %d members answer, and nothing is known to differ", len(c.Members))
 	}
 	if omitted := len(reasons) - maxListedReasons; omitted > 0 {
 		reasons = append(reasons[:maxListedReasons], fmt.Sprintf("and %d more", omitted))
 	}
-	return Inconclusive, strings.Join(reasons, "; ")
+	return verify.Inconclusive, strings.Join(reasons, "; ")
 }
 
 // inconclusiveReasons returns the reasons, if any, why the cluster cannot be
@@ -357,7 +350,7 @@ func (s *Server) inconclusiveReasons(now time.Time, c Cluster, rules []monitor.R
 
 	// A scan is also in progress after a member has reconnected, because it may
 	// have restarted with different data.
-	if scan := s.summarizeScrub(now); len(reasons) == 0 && scan.State == string(scrub.InProgress) {
+	if scan := s.summarizeScrub(now); len(reasons) == 0 && scan.State == scrub.StateName(verify.Inconclusive) {
 		add("not all keys are compared yet: %s", scan.Text)
 	}
 	return reasons

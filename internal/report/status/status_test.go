@@ -39,7 +39,7 @@ func newFixture() *fixture {
 	f := &fixture{
 		cluster:        Cluster{ID: "64"},
 		incidentStatus: incident.Event{Type: incident.EventClosed},
-		scrubStatus:    &scrub.Status{Verdict: scrub.Consistent},
+		scrubStatus:    &scrub.Status{Verdict: verify.Consistent},
 		now:            time.Now(),
 	}
 	for i, name := range []string{"m0", "m1", "m2"} {
@@ -122,70 +122,70 @@ func TestServer_Verdict(t *testing.T) {
 	for _, tt := range []struct {
 		name        string
 		modify      func(*fixture)
-		wantVerdict Verdict
+		wantVerdict verify.Verdict
 		wantReason  string
 	}{
-		{"healthy", func(*fixture) {}, Consistent, "all 3 members answer, and nothing is known to differ"},
+		{"healthy", func(*fixture) {}, verify.Consistent, "all 3 members answer, and nothing is known to differ"},
 		{"open incident", func(f *fixture) {
 			f.incidentStatus.Type = incident.EventChanged
 			f.incidentStatus.Message = "Cluster prod is not whole: m1 lacks 1 key."
 			f.cluster.Members[0].Reachable = false
-		}, Divergent, "Cluster prod is not whole: m1 lacks 1 key."},
+		}, verify.Divergent, "Cluster prod is not whole: m1 lacks 1 key."},
 		{"unconfirmed mismatch", func(f *fixture) {
 			f.hasMismatch = true
-		}, Inconclusive, "some answers differ: members are being compared again"},
+		}, verify.Inconclusive, "some answers differ: members are being compared again"},
 		{"no members", func(f *fixture) {
 			f.cluster.Members = nil
-		}, Inconclusive, "no member has told who the members are: check --endpoints"},
+		}, verify.Inconclusive, "no member has told who the members are: check --endpoints"},
 		{"single member", func(f *fixture) {
 			f.cluster.Members = f.cluster.Members[:1]
-		}, Inconclusive, "there is one member only, and nobody to compare it with"},
+		}, verify.Inconclusive, "there is one member only, and nobody to compare it with"},
 		{"quarantined range", func(f *fixture) {
 			f.quarantinedRanges = []string{"m1 was lost"}
-		}, Inconclusive, "a range is quarantined: m1 was lost"},
+		}, verify.Inconclusive, "a range is quarantined: m1 was lost"},
 		{"paused", func(f *fixture) {
 			f.isPaused = true
-		}, Inconclusive, "the shadow is paused"},
+		}, verify.Inconclusive, "the shadow is paused"},
 		{"unreachable member is reported once", func(f *fixture) {
 			f.cluster.Members[1].Reachable = false
 			f.ruleCoverage[1].SkipReason = "does not answer"
-		}, Inconclusive, "m1 does not answer"},
+		}, verify.Inconclusive, "m1 does not answer"},
 		{"member without a usable endpoint", func(f *fixture) {
 			f.cluster.Members[2].Endpoint = ""
 			f.cluster.Members[2].Reachable = false
 			f.cluster.Members[2].ConnError = "http://localhost:2379 is advertised by m2, and m0 answers there"
-		}, Inconclusive, "m2: http://localhost:2379 is advertised by m2, and m0 answers there"},
+		}, verify.Inconclusive, "m2: http://localhost:2379 is advertised by m2, and m0 answers there"},
 		{"check skips a voter", func(f *fixture) {
 			f.ruleCoverage[1].SkipReason = "permission denied"
-		}, Inconclusive, "revisions of m1 are not compared: permission denied"},
+		}, verify.Inconclusive, "revisions of m1 are not compared: permission denied"},
 		{"check skips a learner", func(f *fixture) {
 			f.cluster.Members[1].Role = roleLearner
 			f.ruleCoverage[4].SkipReason = "a learner, which answers nothing but Status"
-		}, Consistent, "all 3 members answer, and nothing is known to differ"},
+		}, verify.Consistent, "all 3 members answer, and nothing is known to differ"},
 		{"member never verified", func(f *fixture) {
 			f.cluster.Members[0].LastVerifiedAt = time.Time{}
-		}, Inconclusive, "no key of m0 was compared yet"},
+		}, verify.Inconclusive, "no key of m0 was compared yet"},
 		{"member verified too long ago", func(f *fixture) {
 			f.cluster.Members[0].LastVerifiedAt = f.now.Add(-49 * time.Hour)
-		}, Inconclusive, "no key of m0 was found equal to others' for 49h0m0s"},
+		}, verify.Inconclusive, "no key of m0 was found equal to others' for 49h0m0s"},
 		{"scan in progress", func(f *fixture) {
-			f.scrubStatus = &scrub.Status{Verdict: scrub.InProgress, Progress: 0.4, Trigger: "m2 came back"}
-		}, Inconclusive, "not all keys are compared yet: 40 % compared since m2 came back"},
+			f.scrubStatus = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4, Trigger: "m2 came back"}
+		}, verify.Inconclusive, "not all keys are compared yet: 40 % compared since m2 came back"},
 		{"CORRUPT alarm", func(f *fixture) {
 			f.cluster.Members[0].Alarms = []string{"CORRUPT"}
-		}, Inconclusive, "etcd itself has raised the alarm CORRUPT for m0"},
+		}, verify.Inconclusive, "etcd itself has raised the alarm CORRUPT for m0"},
 		{"long list of reasons is truncated", func(f *fixture) {
 			f.isPaused = true
 			for i := range f.cluster.Members {
 				f.cluster.Members[i].Reachable = false
 			}
-		}, Inconclusive, "the shadow is paused; m0 does not answer; m1 does not answer; and 1 more"},
+		}, verify.Inconclusive, "the shadow is paused; m0 does not answer; m1 does not answer; and 1 more"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFixture()
 			tt.modify(f)
-			if got := f.buildCoverage(); got.Verdict != tt.wantVerdict || got.Reason != tt.wantReason {
-				t.Errorf("got %s: %q, want %s: %q", got.Verdict, got.Reason, tt.wantVerdict, tt.wantReason)
+			if got := f.buildCoverage(); got.Verdict != verdictLabels[tt.wantVerdict] || got.Reason != tt.wantReason {
+				t.Errorf("got %s: %q, want %s: %q", got.Verdict, got.Reason, verdictLabels[tt.wantVerdict], tt.wantReason)
 			}
 		})
 	}
@@ -219,14 +219,14 @@ func TestServer_ScrubSummary(t *testing.T) {
 		nil,
 		`{"state":"comparing","text":"did not begin yet","progress":0}`,
 	}, {
-		&scrub.Status{Verdict: scrub.InProgress, Progress: 0.62, Trigger: "etcd-3 came back"},
+		&scrub.Status{Verdict: verify.Inconclusive, Progress: 0.62, Trigger: "etcd-3 came back"},
 		`{"state":"comparing","text":"62 % compared since etcd-3 came back","progress":0.62}`,
 	}, {
-		&scrub.Status{Verdict: scrub.Consistent, OldestComparisonAt: f.now.Add(-time.Minute), BlockedBy: paused},
+		&scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: f.now.Add(-time.Minute), BlockedBy: paused},
 		`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; ` +
 			`waits: the shadow is paused","progress":0}`,
 	}, {
-		&scrub.Status{Verdict: scrub.Consistent, SkippedRanges: []scrub.SkippedRange{
+		&scrub.Status{Verdict: verify.Consistent, SkippedRanges: []scrub.SkippedRange{
 			{From: []byte("/big"), To: []byte("/big\x00"), Reason: paused},
 			{From: []byte("/hidden/name"), Reason: paused},
 		}},
@@ -234,7 +234,7 @@ func TestServer_ScrubSummary(t *testing.T) {
 			`"gaps":[{"from":"/big","to":"/big\u0000","reason":"the shadow is paused"},` +
 			`{"from":"/hidden/","reason":"the shadow is paused"}]}`,
 	}, {
-		&scrub.Status{Verdict: scrub.Divergent, DivergentKeys: 2, Progress: 1.1},
+		&scrub.Status{Verdict: verify.Divergent, DivergentKeys: 2, Progress: 1.1},
 		`{"state":"differs","text":"some keys differ","progress":1}`,
 	}} {
 		f.scrubStatus = tt.status

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // inconclusiveScenarios pairs each reason for an inconclusive key check with a
@@ -168,7 +169,7 @@ func (h *harness) countInconclusive(reason kvcheck.Reason) int {
 	n := 0
 	for _, family := range h.gatherMetrics() {
 		for _, m := range family.GetMetric() {
-			if labelValue(m, "verdict") == kvcheck.Inconclusive.String() && labelValue(m, "reason") == string(reason) {
+			if labelValue(m, "verdict") == verify.Inconclusive.String() && labelValue(m, "reason") == string(reason) {
 				n += int(m.GetCounter().GetValue())
 			}
 		}

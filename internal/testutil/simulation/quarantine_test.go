@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // putThrough writes a new value of key through m, and ignores the result.
@@ -204,7 +204,7 @@ func TestUnreadRange_IsNotReportedConsistent(t *testing.T) {
 			t.Errorf("the log reports consistency: %q", h.allClearMessages)
 		}
 		h.mu.Unlock()
-		if state := h.detector.ScrubStatus(); state.Verdict == scrub.Consistent {
+		if state := h.detector.ScrubStatus(); state.Verdict == verify.Consistent {
 			t.Errorf("the scrub reports consistency: %s", state.Summary(time.Now()))
 		}
 		if err := h.waitForKeyBlamedOn("k1", h.cluster.Members()[2], 5*time.Minute); err != nil {
