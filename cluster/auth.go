@@ -74,14 +74,11 @@ type authSession struct {
 
 func (t *Tracker) newAuthSession() *authSession {
 	s := &authSession{
-		credentials:    t.Credentials,
-		logWarning:     func(string, ...any) {},
-		runWithRecover: t.runWithRecover,
+		credentials:    t.cfg.Credentials,
+		logWarning:     t.cfg.Logger.Warn,
+		runWithRecover: t.cfg.runWithRecover,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	if t.Logger != nil {
-		s.logWarning = t.Logger.Warn
-	}
 	s.onPermissionDenied = func() {
 		t.permissionWarning.Do(func() {
 			s.logWarning(

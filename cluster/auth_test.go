@@ -57,8 +57,8 @@ func startLoggedInTracker(
 	enableAuth(c)
 	fake := c.Members[0]
 	fake.Update(configure)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
-	log := startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
+	tracker, log := startTracker(t, cfg)
 	waitFor(t, "the member to be in the view and in rotation", func() bool {
 		return tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonNone && len(tracker.View().Members) == 1
 	})
@@ -107,9 +107,9 @@ func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
 	// The second member's login never completes. The tracker must still shut
 	// down without leaking a goroutine, which TestMain checks.
 	c.Members[1].Update(func(m *membertest.Member) { m.LoginGate = make(chan struct{}) })
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
-	tracker.SetTimeUnit(shortSecond)
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
+	cfg.SetTimeUnit(shortSecond)
+	tracker, _ := startTracker(t, cfg)
 
 	waitFor(t, "probes to time out", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > 2 })
 	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable(true)
@@ -153,9 +153,9 @@ func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 	enableAuth(c)
 	fake := c.Members[0]
 	credentials := credentialsWithPasswordFile(t, "not-this-one")
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Credentials: credentials}
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentials}
 	startedAt := time.Now()
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cfg)
 
 	waitFor(t, "a second login attempt", func() bool { return numLogins(fake) >= 2 })
 	numProbes := numCalls(fake, pb.Maintenance_Status_FullMethodName)
@@ -179,8 +179,8 @@ func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 
 func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
 	c := membertest.Start(t, 1, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "not-this-one")}
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "not-this-one")}
+	tracker, _ := startTracker(t, cfg)
 	waitForMembers(t, tracker, 1)
 
 	enableAuth(c)
@@ -240,11 +240,10 @@ func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
 	} {
 		c := membertest.Start(t, 1, 7)
 		enableAuth(c)
-		tracker := &cluster.Tracker{
+		_, log := startTracker(t, cluster.Config{
 			Endpoints:   c.Endpoints(),
 			Credentials: &cluster.Credentials{User: "parallax", PasswordFile: tt.path},
-		}
-		log := startTracker(t, tracker)
+		})
 		waitForLogOnce(t, log, tt.wantLog)
 		if n := numLogins(c.Members[0]); n != 0 {
 			t.Errorf("%s: got %d logins without a password, want 0", tt.path, n)
@@ -255,8 +254,7 @@ func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
 func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
 	c := membertest.Start(t, 1, 7)
 	enableAuth(c)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
 	waitForLogOnce(t, log, "authentication is on, give the shadow a user")
 	if tracker.NumReachable(true) != 1 || log.Count("does not answer") != 0 {
@@ -288,8 +286,8 @@ func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
 	enableAuth(c)
 	c.Members[1].Update(func(m *membertest.Member) { m.Password = "token-another" })
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
-	log := startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
+	tracker, log := startTracker(t, cfg)
 	waitFor(t, "one successful and one failed login", func() bool {
 		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone && log.Count("cannot log in") == 1
 	})

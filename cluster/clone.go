@@ -34,11 +34,11 @@ func (t *Tracker) detectClones(ctx context.Context, conns []*endpointConn, clust
 		m := t.memberDueForCloneCheck(c, clusterID, list)
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
-			if err != nil || t.wouldDowngradeTLS(ep) {
+			if err != nil || t.cfg.wouldDowngradeTLS(ep) {
 				continue
 			}
 			group.Go(func() error {
-				t.runWithRecover(func() {
+				t.cfg.runWithRecover(func() {
 					if !t.haveDifferentRaftLogs(ctx, c, ep) {
 						return
 					}
@@ -83,7 +83,7 @@ func (t *Tracker) memberDueForCloneCheck(c *endpointConn, clusterID uint64, list
 	}
 
 	schedule.lastCheckedAt = time.Now()
-	schedule.interval = min(max(2*schedule.interval, t.timeUnit()), maxCloneCheckSeconds*t.timeUnit())
+	schedule.interval = min(max(2*schedule.interval, t.cfg.timeUnit), maxCloneCheckSeconds*t.cfg.timeUnit)
 	return m
 }
 
@@ -118,12 +118,12 @@ func (c *endpointConn) setCloneReason(reason string) {
 func (t *Tracker) chooseBetweenClones(conns []*endpointConn, clusterID uint64) {
 	view := t.View()
 	rank := func(c *endpointConn) int {
-		position := slices.Index(t.Endpoints, c.endpoint)
+		position := slices.Index(t.cfg.Endpoints, c.endpoint)
 		if position < 0 {
-			position = len(t.Endpoints)
+			position = len(t.cfg.Endpoints)
 		}
 		if m := view.Member(c.state.Load().memberID); m == nil || m.conn != c {
-			position += len(t.Endpoints) + 1
+			position += len(t.cfg.Endpoints) + 1
 		}
 		return position
 	}
@@ -150,9 +150,9 @@ func (t *Tracker) chooseBetweenClones(conns []*endpointConn, clusterID uint64) {
 // raft indexes of a running process never decrease, so if one of them decreases
 // between consecutive responses, otherEndpoint is a different process.
 func (t *Tracker) haveDifferentRaftLogs(ctx context.Context, c *endpointConn, otherEndpoint endpoint.Endpoint) bool {
-	ctx, cancel := context.WithTimeout(ctx, t.timeUnit())
+	ctx, cancel := context.WithTimeout(ctx, t.cfg.timeUnit)
 	defer cancel()
-	other, err := t.newEndpointConn(otherEndpoint, t.timeUnit(), c.auth)
+	other, err := t.newEndpointConn(otherEndpoint, t.cfg.timeUnit, c.auth)
 	if err != nil {
 		return false
 	}

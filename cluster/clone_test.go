@@ -71,15 +71,14 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 					original.Members[i].Stop()
 				}
 			}
-			tracker := &cluster.Tracker{
+			tracker, _ := startTracker(t, cluster.Config{
 				Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
 				DiscoverMembers: true,
-			}
-			startTracker(t, tracker)
+			})
 			waitForFirstView(t, tracker)
 
 			numClones := 0
-			for _, ep := range tracker.Endpoints {
+			for _, ep := range tracker.Endpoints() {
 				if isReportedAsClone(tracker, ep) {
 					numClones++
 				}
@@ -136,11 +135,10 @@ func TestTracker_RetriesInconclusiveCloneCheck(t *testing.T) {
 			original, clone := startOriginalAndClone(t)
 			tt.hideClone(original, clone)
 			cloneEndpoint := clone.Members[1].Endpoint()
-			tracker := &cluster.Tracker{
+			tracker, _ := startTracker(t, cluster.Config{
 				Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), cloneEndpoint},
 				DiscoverMembers: true,
-			}
-			startTracker(t, tracker)
+			})
 			waitForFirstView(t, tracker)
 			if isReportedAsClone(tracker, cloneEndpoint) {
 				t.Error("the endpoint is reported as a clone without proof")
@@ -161,13 +159,12 @@ func TestTracker_HungMemberDoesNotDelayOtherCloneChecks(t *testing.T) {
 		fake.Update(advanceRaftLog)
 	}
 	original.Members[2].Update(func(m *membertest.Member) { m.HangStatus = true })
-	tracker := &cluster.Tracker{
+	tracker, _ := startTracker(t, cluster.Config{
 		Endpoints: []endpoint.Endpoint{
 			original.Members[0].Endpoint(), clone.Members[2].Endpoint(), clone.Members[1].Endpoint(),
 		},
 		DiscoverMembers: true,
-	}
-	startTracker(t, tracker)
+	})
 	waitForFirstView(t, tracker)
 
 	if !isReportedAsClone(tracker, clone.Members[1].Endpoint()) {
@@ -181,8 +178,8 @@ func TestTracker_SwitchesToCloneWhenOriginalStops(t *testing.T) {
 	original, clone := startOriginalAndClone(t)
 	clone.Members[0].Update(advanceRaftLog)
 	originalEndpoint, cloneEndpoint := original.Members[1].Endpoint(), clone.Members[0].Endpoint()
-	tracker := &cluster.Tracker{Endpoints: []endpoint.Endpoint{originalEndpoint, cloneEndpoint}, DiscoverMembers: true}
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: []endpoint.Endpoint{originalEndpoint, cloneEndpoint}, DiscoverMembers: true}
+	tracker, _ := startTracker(t, cfg)
 	waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, cloneEndpoint) })
 	waitFor(t, "reads to use the original", readsFromCluster(tracker, original))
 
@@ -211,11 +208,10 @@ func TestTracker_ClearsCloneMarkWhenOriginalMemberTakesOverAddress(t *testing.T)
 	original, clone := startOriginalAndClone(t)
 	clone.Members[1].Update(advanceRaftLog)
 	ep := clone.Members[1].Endpoint()
-	tracker := &cluster.Tracker{
+	tracker, _ := startTracker(t, cluster.Config{
 		Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), ep},
 		DiscoverMembers: true,
-	}
-	startTracker(t, tracker)
+	})
 	waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, ep) })
 
 	clone.Members[1].Stop()
@@ -228,10 +224,9 @@ func TestTracker_ClearsCloneMarkWhenOriginalMemberTakesOverAddress(t *testing.T)
 // The clone check dials advertised URLs, so it must not run without discovery.
 func TestTracker_SkipsCloneCheckWithoutDiscovery(t *testing.T) {
 	original, clone := startOriginalAndClone(t)
-	tracker := &cluster.Tracker{
+	startTracker(t, cluster.Config{
 		Endpoints: []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
-	}
-	startTracker(t, tracker)
+	})
 	waitForMemberListCalls(t, original.Members[:1], 3)
 
 	unconfigured := []*membertest.Member{original.Members[1], original.Members[2], clone.Members[0], clone.Members[2]}

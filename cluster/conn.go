@@ -98,28 +98,25 @@ func (t *Tracker) newEndpointConn(
 		epochCounter:  &t.epochCounter,
 		statusHandler: &t.statusHandler,
 		loopToken:     newLoopToken(),
-		dialContext:   t.DialContext,
+		dialContext:   t.cfg.DialContext,
 		onStateChange: func() {},
 	}
-	if c.dialContext == nil {
-		c.dialContext = new(net.Dialer).DialContext
-	}
 	if ep.UsesTLS() {
-		if t.TLSConfigFor == nil {
+		if t.cfg.TLSConfigFor == nil {
 			return nil, errors.New("it is https, and Parallax has no TLS towards the members")
 		}
-		c.tlsConfig = func() *tls.Config { return t.TLSConfigFor(ep.Host(), "h2", string(c.loopToken)) }
+		c.tlsConfig = func() *tls.Config { return t.cfg.TLSConfigFor(ep.Host(), "h2", string(c.loopToken)) }
 	}
 	c.state.Store(&probeState{})
 
-	if t.NewConn != nil {
+	if t.cfg.NewConn != nil {
 		onOpened := func() { c.recordNewConn(nil) }
 		onLost := func() {
 			c.endedEpoch.Store(c.epoch.Load())
 			c.numBroken.Add(1)
 			c.onStateChange()
 		}
-		c.client = restartDetectingConn{Conn: t.NewConn(c.url, onOpened, onLost), owner: c, tracker: t}
+		c.client = restartDetectingConn{Conn: t.cfg.NewConn(c.url, onOpened, onLost), owner: c, tracker: t}
 		return c, nil
 	}
 

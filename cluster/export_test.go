@@ -9,7 +9,7 @@ import (
 )
 
 // SetTimeUnit scales the Tracker's timeouts so that unit replaces one second.
-func (t *Tracker) SetTimeUnit(unit time.Duration) { t.timeUnitOverride = unit }
+func (c *Config) SetTimeUnit(unit time.Duration) { c.timeUnit = unit }
 
 // MinLoginInterval is the minimum time between two logins at one endpoint.
 const MinLoginInterval = minLoginInterval

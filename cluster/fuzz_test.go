@@ -40,12 +40,12 @@ func FuzzPublishView(f *testing.F) {
 			return
 		}
 
-		tracker := &Tracker{Endpoints: []endpoint.Endpoint{
+		tracker := NewTracker(Config{Endpoints: []endpoint.Endpoint{
 			{Scheme: "http", Address: "127.0.0.1:1"},
 			{Scheme: "http", Address: "127.0.0.1:2"},
-		}}
+		}})
 		defer tracker.closeAllConns()
-		for _, ep := range tracker.Endpoints {
+		for _, ep := range tracker.Endpoints() {
 			state := probeState{probedAt: time.Now()}
 			state.recordStatus(&status)
 			state.recordStatus(&status)

@@ -29,14 +29,15 @@ const shortSecond = 250 * time.Millisecond
 // waitFor waits until a condition is true, and fails the test on a timeout.
 var waitFor = testkit.Eventually
 
-// startTracker runs tracker with a short probe interval until the test ends,
-// and returns its log.
-func startTracker(t *testing.T, tracker *cluster.Tracker) *testkit.LogBuffer {
+// startTracker runs a tracker with a short probe interval until the test ends,
+// and returns it and its log.
+func startTracker(t *testing.T, cfg cluster.Config) (*cluster.Tracker, *testkit.LogBuffer) {
 	log := &testkit.LogBuffer{}
-	tracker.Logger = log.Logger()
-	tracker.ProbeInterval = 20 * time.Millisecond
+	cfg.Logger = log.Logger()
+	cfg.ProbeInterval = 20 * time.Millisecond
+	tracker := cluster.NewTracker(cfg)
 	runUntilCleanup(t, tracker)
-	return log
+	return tracker, log
 }
 
 // runUntilCleanup calls tracker.Run in a goroutine that ends with the test.

@@ -31,9 +31,9 @@ func TestTracker_RejectsOversizedMemberList(t *testing.T) {
 	} {
 		c := membertest.Start(t, 3, 7)
 		c.Members[0].Update(func(m *membertest.Member) { m.MemberListOverride = list })
-		tracker := &cluster.Tracker{Endpoints: c.Endpoints(), DiscoverMembers: true}
+		cfg := cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true}
 		goroutinesBefore := runtime.NumGoroutine()
-		log := startTracker(t, tracker)
+		tracker, log := startTracker(t, cfg)
 		waitFor(t, "three members and the warning "+wantLog, func() bool {
 			return log.Count(wantLog) > 0 && len(tracker.View().Members) == 3
 		})
@@ -52,11 +52,10 @@ func TestTracker_ReportsProblemIfOnlyMemberListIsOversized(t *testing.T) {
 	c.Members[0].Update(func(m *membertest.Member) {
 		m.MemberListOverride = slices.Repeat([]*pb.Member{{ID: 1}}, 10_000)
 	})
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "the problem to be reported", func() bool {
 		return log.Count("lists 10000 members") == 1 &&
-			tracker.EndpointProblem(tracker.Endpoints[0]).Kind == cluster.ProblemUnsupportedEndpoint
+			tracker.EndpointProblem(tracker.Endpoints()[0]).Kind == cluster.ProblemUnsupportedEndpoint
 	})
 }
 
@@ -76,8 +75,7 @@ func TestTracker_ToleratesMalformedMemberListEntries(t *testing.T) {
 			}
 		})
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1], DiscoverMembers: true}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
 	waitFor(t, "members 1 and 2", func() bool {
 		return tracker.View().Member(1) != nil && tracker.View().Member(2) != nil
 	})

@@ -12,8 +12,7 @@ import (
 
 func TestMember_LeaseLeasesSizeLimit(t *testing.T) {
 	c := membertest.Start(t, 1, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 1)
 
 	member := tracker.View().Members[0]

@@ -25,7 +25,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 	if clusterID == 0 {
 		// No endpoint has identified a cluster, so the previous View still applies.
 		t.recordConnProblems(conns, t.View().ClusterID)
-		t.Metrics.observeView(t.View(), time.Now())
+		t.cfg.Metrics.observeView(t.View(), time.Now())
 		return
 	}
 
@@ -44,7 +44,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 		return
 	case list == nil:
 		list, voterIDs = prev.memberList, prev.VoterIDs
-	case t.DiscoverMembers:
+	case t.cfg.DiscoverMembers:
 		if t.detectClones(ctx, conns, clusterID, list) {
 			refetch()
 		}
@@ -52,7 +52,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 			// Probe the new endpoints without waiting for the next round. With
 			// them, a quorum may be able to confirm the list.
 			for _, c := range added {
-				t.probe(ctx, c, t.timeUnit())
+				t.probe(ctx, c, t.cfg.timeUnit)
 			}
 			conns = append(conns, added...)
 			refetch()
@@ -210,7 +210,7 @@ func (t *Tracker) fetchMemberLists(
 	var group errgroup.Group
 	for i, c := range conns {
 		group.Go(func() error {
-			t.runWithRecover(func() { responses[i] = t.fetchMemberList(ctx, c, req, clusterID) })
+			t.cfg.runWithRecover(func() { responses[i] = t.fetchMemberList(ctx, c, req, clusterID) })
 			return nil
 		})
 	}
@@ -224,7 +224,7 @@ func (t *Tracker) fetchMemberLists(
 func (t *Tracker) fetchMemberList(
 	ctx context.Context, c *endpointConn, req *pb.MemberListRequest, clusterID uint64,
 ) *pb.MemberListResponse {
-	ctx, cancel := context.WithTimeout(ctx, t.timeUnit())
+	ctx, cancel := context.WithTimeout(ctx, t.cfg.timeUnit)
 	defer cancel()
 	resp, err := pb.NewClusterClient(c.client).MemberList(ctx, req)
 	if err != nil || resp.GetHeader().GetClusterId() != clusterID {
@@ -289,7 +289,7 @@ func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, conns []*endpointCo
 		}
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
-			if err != nil || t.wouldDowngradeTLS(ep) || t.connTo(ep) != nil {
+			if err != nil || t.cfg.wouldDowngradeTLS(ep) || t.connTo(ep) != nil {
 				continue
 			}
 			if c := t.ensureConn(ep); c != nil {
@@ -306,19 +306,6 @@ func findMember(list []*pb.Member, id quorum.MemberID) *pb.Member {
 		return list[i]
 	}
 	return nil
-}
-
-// wouldDowngradeTLS reports whether ep is plaintext although the operator has
-// configured an https endpoint. Such a URL is not dialed merely because a
-// member advertises it, since values and passwords would be sent unencrypted
-// (the confidentiality guarantee in docs/design/guarantees.md).
-func (t *Tracker) wouldDowngradeTLS(ep endpoint.Endpoint) bool {
-	return !ep.UsesTLS() && t.hasTLSEndpoint()
-}
-
-// hasTLSEndpoint reports whether any configured endpoint uses https.
-func (t *Tracker) hasTLSEndpoint() bool {
-	return slices.ContainsFunc(t.Endpoints, endpoint.Endpoint.UsesTLS)
 }
 
 // tlsDowngradeMessage explains why an advertised plaintext URL is not used.
@@ -346,9 +333,9 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 				"is advertised by %s, and %s answers there: let each member advertise an address of its "+
 					"own, or name all members in --endpoints", m.GetName(), otherName)
 			return p
-		case t.wouldDowngradeTLS(ep):
+		case t.cfg.wouldDowngradeTLS(ep):
 			p.Message = tlsDowngradeMessage
-		case !t.DiscoverMembers:
+		case !t.cfg.DiscoverMembers:
 			p.Message = "is not among --endpoints, and --discover-members is off"
 		default:
 			p.Message = "cannot be reached"
@@ -447,10 +434,9 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 	}
 
 	if prev := t.view.Swap(view); prev == nil {
-		t.Ready() // creates t.ready if necessary
 		close(t.ready)
 	}
-	t.Metrics.observeView(view, time.Now())
+	t.cfg.Metrics.observeView(view, time.Now())
 	t.closeUnusedConns(inUse)
 }
 
@@ -473,10 +459,10 @@ func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointC
 			if state.err == nil {
 				rank += 2
 			}
-			if slices.Contains(t.Endpoints, c.endpoint) {
+			if slices.Contains(t.cfg.Endpoints, c.endpoint) {
 				rank++
 			}
-		case t.DiscoverMembers && state.memberID == 0 && advertisesEndpoint(m, c.endpoint):
+		case t.cfg.DiscoverMembers && state.memberID == 0 && advertisesEndpoint(m, c.endpoint):
 			rank = 1
 		}
 		if rank > bestRank || rank == bestRank && rank > 0 && c.url < best.url {

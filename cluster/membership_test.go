@@ -40,8 +40,7 @@ func hasVoters(tracker *cluster.Tracker, ids ...quorum.MemberID) func() bool {
 func TestTracker_Etcd34VotersRequireAgreementAndCaughtUpQuorum(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	simulateEtcd34(c)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 
 	// One member has applied a membership change that the others have not.
@@ -69,8 +68,7 @@ func TestTracker_Etcd34VotersUnknownIfOnlyMinorityIsReachable(t *testing.T) {
 	for _, fake := range c.Members {
 		setMemberList(fake, 1, 2, 3, 4, 5)
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 
 	waitForMemberListCalls(t, c.Members, 5)
@@ -86,8 +84,7 @@ func TestTracker_PrefersLinearizableMemberList(t *testing.T) {
 	simulateEtcd34(c)
 	setMemberList(c.Members[0], 1, 2) // an outdated list
 	c.Members[1].Update(func(m *membertest.Member) { m.Version = "3.5.35" })
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 
 	for range 50 {
@@ -102,8 +99,7 @@ func TestTracker_PrefersLinearizableMemberList(t *testing.T) {
 // size or take the place of a real member.
 func TestTracker_IgnoresVoterListedByOnlyOneMember(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 
 	for _, fake := range c.Members {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 // staleSeriesCleanupPeriod is how long the series of a departed member continue
@@ -162,12 +163,11 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 
 // observeExclusions exports, for each configured endpoint and each exclusion
 // reason, the Unix time since which that reason has applied, or zero.
-func (m *Metrics) observeExclusions(t *Tracker) {
+func (m *Metrics) observeExclusions(endpoints []endpoint.Endpoint, exclusions []routing.Exclusion) {
 	if m == nil {
 		return
 	}
-	exclusions := t.RoutingDecision().Exclusions
-	for _, ep := range t.Endpoints {
+	for _, ep := range endpoints {
 		for _, reason := range routing.ExclusionReasons() {
 			matches := func(e routing.Exclusion) bool { return e.Endpoint == ep && e.Reason == reason }
 			since := 0.0

@@ -37,11 +37,11 @@ func metricByMember(t *testing.T, registry *prometheus.Registry, name string) ma
 func TestMetrics_ReportsRevisionLagAndUnverifiedAge(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
 	for i, fake := range c.Members {
 		fake.Update(func(m *membertest.Member) { m.AppliedIndex, m.Revision = uint64(100-10*i), int64(50-i) })
 	}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cfg)
 
 	waitFor(t, "the revision of each member", func() bool {
 		got := metricByMember(t, registry, "parallax_member_revision")
@@ -76,9 +76,9 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	reads := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "reads"}, []string{"member"})
 	registry.MustRegister(reads)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
-	tracker.Metrics.RegisterMemberVecs(reads.MetricVec)
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
+	cfg.Metrics.RegisterMemberVecs(reads.MetricVec)
+	startTracker(t, cfg)
 
 	hasSeriesExactlyFor := func(ids ...string) bool {
 		for _, name := range []string{
@@ -130,8 +130,7 @@ func TestMetrics_OmitsUnverifiedAgeOfLearner(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	c.Members[2].Update(func(m *membertest.Member) { m.IsLearner = true })
 	registry := prometheus.NewRegistry()
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
-	startTracker(t, tracker)
+	startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	waitFor(t, "three members", func() bool { return len(metricByMember(t, registry, "parallax_member_up")) == 3 })
 	if got := metricByMember(t, registry, unverifiedAgeMetric); len(got) != 2 {
 		t.Errorf("unverified ages = %v, want only the two voters", got)

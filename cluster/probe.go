@@ -92,9 +92,9 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	next := *prev
 	next.liveness = livenessNoResponse
 	var livenessCheck sync.WaitGroup
-	if prev.consecutiveMisses > 0 && t.NewConn == nil {
+	if prev.consecutiveMisses > 0 && t.cfg.NewConn == nil {
 		livenessCheck.Go(func() {
-			t.runWithRecover(func() { next.liveness = c.checkLiveness(livenessCtx) })
+			t.cfg.runWithRecover(func() { next.liveness = c.checkLiveness(livenessCtx) })
 		})
 	}
 	resp, err := pb.NewMaintenanceClient(c.client).Status(probeCtx, &pb.StatusRequest{})
@@ -238,7 +238,7 @@ func (s *probeState) hasOnlyLocalMemberList() bool {
 // clients but no shadow reads.
 func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, memberID quorum.MemberID) string {
 	for range loadBalancerTestConns {
-		extra, err := t.newEndpointConn(c.endpoint, t.timeUnit(), c.auth)
+		extra, err := t.newEndpointConn(c.endpoint, t.cfg.timeUnit, c.auth)
 		if err != nil {
 			return err.Error()
 		}

@@ -146,12 +146,10 @@ func (t *Tracker) recordProblem(key string, p Problem) {
 	if changed && !throttled {
 		record.lastLogged = p
 		record.lastLoggedAt = time.Now()
-		switch {
-		case t.Logger == nil:
-		case p.Kind == "":
-			t.Logger.Info("member answers", "url", p.URL)
-		default:
-			t.Logger.Warn("member cannot be compared", "url", p.URL, "reason", p.Message)
+		if p.Kind == "" {
+			t.cfg.Logger.Info("member answers", "url", p.URL)
+		} else {
+			t.cfg.Logger.Warn("member cannot be compared", "url", p.URL, "reason", p.Message)
 		}
 	}
 	t.problems[key] = record

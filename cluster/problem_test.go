@@ -89,12 +89,11 @@ func TestProblem_IsPermanent(t *testing.T) {
 			ca := testkit.NewCA(t.TempDir())
 			certs.current.Store(ca.ClientTLS(ca.Issue("first")))
 			ep := tt.startServer(t)
-			tracker := &cluster.Tracker{
+			tracker, _ := startTracker(t, cluster.Config{
 				Endpoints:    []endpoint.Endpoint{ep},
 				TLSConfigFor: certs.configFor,
 				Credentials:  &cluster.Credentials{User: "parallax", Password: "secret"},
-			}
-			startTracker(t, tracker)
+			})
 
 			waitFor(t, "the problem to be reported", func() bool {
 				return strings.Contains(tracker.EndpointProblem(ep).Message, tt.wantMessage)

@@ -82,7 +82,7 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := membertest.Start(t, 3, 7)
-			tracker := &cluster.Tracker{
+			cfg := cluster.Config{
 				Endpoints:       c.Endpoints()[:1],
 				DiscoverMembers: true,
 				Credentials:     tt.credentials,
@@ -90,7 +90,7 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 			if tt.authEnabled {
 				enableAuth(c)
 			}
-			startTracker(t, tracker)
+			tracker, _ := startTracker(t, cfg)
 			if tt.authEnabled && tt.credentials == nil {
 				waitFor(t, "several probes", func() bool {
 					return numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName) > 3
@@ -121,8 +121,7 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 
 func TestResponse_ReportsErrorIDMismatchAndNewEpoch(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 	fake, member := c.Members[0], tracker.View().Members[0]
 
@@ -158,8 +157,7 @@ func TestEpoch_ChangesWhenRevisionOrIndexDecreases(t *testing.T) {
 	for _, fake := range c.Members {
 		fake.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 200, 200 })
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 3)
 	fake, member, other := c.Members[0], tracker.View().Members[0], tracker.View().Members[1]
 
@@ -224,8 +222,7 @@ func TestEpoch_ChangesWhenRevisionOrIndexDecreases(t *testing.T) {
 func TestEpoch_StaysZeroForDisconnectedMembers(t *testing.T) {
 	c := membertest.Start(t, 3, 100)
 	c.Members[2].Stop() // before it is ever reached
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 3)
 	members := tracker.View().Members
 	waitFor(t, "the first member to respond", func() bool { return members[0].Status(t.Context()).Err == nil })
@@ -247,8 +244,7 @@ func TestEpoch_StaysZeroForDisconnectedMembers(t *testing.T) {
 // connected only since its first response.
 func TestMember_ConnectedForResetsWhenMemberIDChanges(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "member 1 to be connected for 200 ms", func() bool {
 		m := tracker.View().Member(1)
 		return m != nil && m.ConnectedFor() > 200*time.Millisecond

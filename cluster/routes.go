@@ -26,43 +26,41 @@ func (t *Tracker) updateRoutes() {
 
 	// Configured endpoints come first, even if they have no connection.
 	var statuses []routing.EndpointStatus
-	for _, ep := range t.Endpoints {
+	for _, ep := range t.cfg.Endpoints {
 		status := routing.EndpointStatus{Endpoint: ep}
 		if c := t.connTo(ep); c != nil {
-			status = c.routingStatus(t.timeUnit())
+			status = c.routingStatus(t.cfg.timeUnit)
 		}
 		status.Configured = true
 		statuses = append(statuses, status)
 	}
 	for _, c := range conns {
-		if !slices.Contains(t.Endpoints, c.endpoint) {
-			statuses = append(statuses, c.routingStatus(t.timeUnit()))
+		if !slices.Contains(t.cfg.Endpoints, c.endpoint) {
+			statuses = append(statuses, c.routingStatus(t.cfg.timeUnit))
 		}
 	}
 
-	t.router.TimeUnit = t.timeUnitOverride
+	t.router.TimeUnit = t.cfg.timeUnit
 	decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
 	for _, c := range conns {
-		c.isForeign.Store(t.router.Pin.IsForeign(c.routingStatus(t.timeUnit())))
+		c.isForeign.Store(t.router.Pin.IsForeign(c.routingStatus(t.cfg.timeUnit)))
 	}
 	t.lastDecision.Store(&decision)
 	t.servedClusterID.Store(t.router.Pin.ClusterID)
-	if t.SavePin != nil && t.router.Pin.ClusterID != 0 {
-		t.SavePin(t.router.Pin)
+	if t.cfg.SavePin != nil && t.router.Pin.ClusterID != 0 {
+		t.cfg.SavePin(t.router.Pin)
 	}
 
-	if t.OnRoutes == nil {
+	if t.cfg.OnRoutes == nil {
 		return // without clients, routing changes are not worth logging
 	}
-	if t.Logger != nil {
-		for _, message := range decision.Warnings {
-			t.Logger.Warn(message)
-		}
-		for _, message := range decision.Recoveries {
-			t.Logger.Info(message)
-		}
+	for _, message := range decision.Warnings {
+		t.cfg.Logger.Warn(message)
 	}
-	t.OnRoutes(decision.Routes)
+	for _, message := range decision.Recoveries {
+		t.cfg.Logger.Info(message)
+	}
+	t.cfg.OnRoutes(decision.Routes)
 }
 
 // routingStatus converts the endpoint's probe state to the router's input.
@@ -156,7 +154,7 @@ func (t *Tracker) ServedClusterID() uint64 { return t.servedClusterID.Load() }
 func (t *Tracker) RestorePin(pin routing.ClusterPin) {
 	t.routerMu.Lock()
 	defer t.routerMu.Unlock()
-	t.router.Pin = pin.ForEndpoints(t.Endpoints)
+	t.router.Pin = pin.ForEndpoints(t.cfg.Endpoints)
 	t.servedClusterID.Store(t.router.Pin.ClusterID)
 }
 
@@ -164,7 +162,7 @@ func (t *Tracker) RestorePin(pin routing.ClusterPin) {
 // voters. Until a cluster is pinned, it returns the addresses of the voters
 // that any endpoint has listed. It returns nil if discovery is disabled.
 func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
-	if !t.DiscoverMembers {
+	if !t.cfg.DiscoverMembers {
 		return nil
 	}
 
@@ -180,7 +178,7 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 	var endpoints []endpoint.Endpoint
 	for _, voter := range voters {
 		for _, ep := range voter.Addresses {
-			if !t.wouldDowngradeTLS(ep) && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
+			if !t.cfg.wouldDowngradeTLS(ep) && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
 				endpoints = append(endpoints, ep)
 			}
 		}
@@ -215,7 +213,7 @@ func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
 func (t *Tracker) NumReachable(routableOnly bool) int {
 	n := 0
 	for _, c := range t.allConns() {
-		if routableOnly && (!slices.Contains(t.Endpoints, c.endpoint) || c.isForeign.Load()) {
+		if routableOnly && (!slices.Contains(t.cfg.Endpoints, c.endpoint) || c.isForeign.Load()) {
 			continue
 		}
 		if c.state.Load().isReachable() {

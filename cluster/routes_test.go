@@ -22,16 +22,18 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-// startAndWaitForRotation starts tracker with all endpoints of c, waits until
-// they are all in rotation, and returns the tracker's log.
-func startAndWaitForRotation(t *testing.T, c *membertest.Cluster, tracker *cluster.Tracker) *testkit.LogBuffer {
+// startAndWaitForRotation starts a tracker with all endpoints of c, waits until
+// they are all in rotation, and returns the tracker and its log.
+func startAndWaitForRotation(
+	t *testing.T, c *membertest.Cluster, cfg cluster.Config,
+) (*cluster.Tracker, *testkit.LogBuffer) {
 	t.Helper()
-	tracker.Endpoints = c.Endpoints()
-	log := startTracker(t, tracker)
+	cfg.Endpoints = c.Endpoints()
+	tracker, log := startTracker(t, cfg)
 	for _, fake := range c.Members {
 		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 	}
-	return log
+	return tracker, log
 }
 
 // isDraining reports whether clients are being drained from the member.
@@ -93,9 +95,9 @@ func TestRouting_DrainsHungMember(t *testing.T) {
 	for name, c := range map[string]*membertest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			tracker := &cluster.Tracker{TLSConfigFor: certs.configFor}
-			tracker.SetTimeUnit(shortSecond)
-			startAndWaitForRotation(t, c, tracker)
+			cfg := cluster.Config{TLSConfigFor: certs.configFor}
+			cfg.SetTimeUnit(shortSecond)
+			tracker, _ := startAndWaitForRotation(t, c, cfg)
 
 			fake := c.Members[1]
 			fake.Stop()
@@ -132,9 +134,9 @@ func TestRouting_DoesNotDrainSlowMember(t *testing.T) {
 	for name, c := range map[string]*membertest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			tracker := &cluster.Tracker{TLSConfigFor: certs.configFor}
-			tracker.SetTimeUnit(shortSecond)
-			log := startAndWaitForRotation(t, c, tracker)
+			cfg := cluster.Config{TLSConfigFor: certs.configFor}
+			cfg.SetTimeUnit(shortSecond)
+			tracker, log := startAndWaitForRotation(t, c, cfg)
 
 			fake := c.Members[1]
 			fake.Update(func(m *membertest.Member) { m.HangStatus = true })
@@ -158,9 +160,9 @@ func TestRouting_DoesNotDrainSlowMember(t *testing.T) {
 
 func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{}
-	tracker.SetTimeUnit(shortSecond)
-	startAndWaitForRotation(t, c, tracker)
+	cfg := cluster.Config{}
+	cfg.SetTimeUnit(shortSecond)
+	tracker, _ := startAndWaitForRotation(t, c, cfg)
 
 	fake := c.Members[0]
 	fake.Stop()
@@ -171,9 +173,9 @@ func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
 
 func TestRouting_DrainsLeaderlessMemberAfterGracePeriod(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{}
-	tracker.SetTimeUnit(shortSecond)
-	startAndWaitForRotation(t, c, tracker)
+	cfg := cluster.Config{}
+	cfg.SetTimeUnit(shortSecond)
+	tracker, _ := startAndWaitForRotation(t, c, cfg)
 
 	fake := c.Members[1]
 	lostLeaderAt := time.Now()
@@ -190,9 +192,9 @@ func TestRouting_DrainsLeaderlessMemberAfterGracePeriod(t *testing.T) {
 // Several short elections must not add up to five seconds without a leader.
 func TestRouting_NewLeaderResetsLeaderlessGracePeriod(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{}
-	tracker.SetTimeUnit(shortSecond)
-	startAndWaitForRotation(t, c, tracker)
+	cfg := cluster.Config{}
+	cfg.SetTimeUnit(shortSecond)
+	tracker, _ := startAndWaitForRotation(t, c, cfg)
 
 	fake := c.Members[1]
 	for range 4 {
@@ -209,8 +211,7 @@ func TestRouting_NewLeaderResetsLeaderlessGracePeriod(t *testing.T) {
 
 func TestRouting_DrainsLearnerUntilPromoted(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{}
-	startAndWaitForRotation(t, c, tracker)
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[1]
 	fake.Update(func(m *membertest.Member) { m.IsLearner = true })
@@ -222,8 +223,7 @@ func TestRouting_DrainsLearnerUntilPromoted(t *testing.T) {
 // The removed member keeps running and still reports a leader.
 func TestRouting_DrainsRemovedMember(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{}
-	startAndWaitForRotation(t, c, tracker)
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[1]
 	fake.Update(func(m *membertest.Member) { m.Removed = true })
@@ -237,8 +237,8 @@ func TestRouting_DrainsRemovedMember(t *testing.T) {
 func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
 	fake := c.Members[0]
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1]} // the second member is never probed
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints()[:1]} // the second member is never probed
+	tracker, _ := startTracker(t, cfg)
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 
 	fake.Update(func(m *membertest.Member) { m.Removed = true })
@@ -253,8 +253,7 @@ func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 // probes are.
 func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c)}}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c)}})
 	waitForLogOnce(t, log, "load balancer")
 
 	for _, fake := range c.Members {
@@ -274,12 +273,12 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 	wiped, wipedEndpoint := c.Members[2], c.Members[2].Endpoint()
 	excluded := make(chan struct{})
 	signalExcluded := sync.OnceFunc(func() { close(excluded) })
-	tracker := &cluster.Tracker{OnRoutes: func(routes endpoint.Routes) {
+	cfg := cluster.Config{OnRoutes: func(routes endpoint.Routes) {
 		if slices.Contains(routes.Excluded, wipedEndpoint) {
 			signalExcluded()
 		}
 	}}
-	log := startAndWaitForRotation(t, c, tracker)
+	tracker, log := startAndWaitForRotation(t, c, cfg)
 
 	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
 	<-excluded
@@ -311,8 +310,7 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 // foreign until it has caught up with the member list.
 func TestRouting_RereadsOutdatedMemberList(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{}
-	startAndWaitForRotation(t, c, tracker)
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[2]
 	fake.Update(func(m *membertest.Member) { m.MemberListOverride = []*pb.Member{{ID: 3}, {ID: 8}, {ID: 9}} })
@@ -331,10 +329,11 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c, _, certs := startTLSCluster(t, 1)
 			c.Members[0].Update(func(m *membertest.Member) { m.StatusErr = statusErr })
-			tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
+			cfg := cluster.Config{Endpoints: c.Endpoints()}
 
+			var tracker *cluster.Tracker
 			var numConns, numLoops, numUpdates, numUpdatesWithLoop atomic.Int64
-			tracker.TLSConfigFor = func(host string, protos ...string) *tls.Config {
+			cfg.TLSConfigFor = func(host string, protos ...string) *tls.Config {
 				// Simulate another Parallax instance that sends the probe connection and
 				// the first load balancer check back here, and the rest to a member.
 				if numConns.Add(1) <= 2 {
@@ -343,13 +342,15 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 				}
 				return certs.configFor(host, protos...)
 			}
-			tracker.OnRoutes = func(routes endpoint.Routes) {
+			cfg.OnRoutes = func(routes endpoint.Routes) {
 				numUpdates.Add(1)
 				if len(routes.Excluded) > 0 {
 					numUpdatesWithLoop.Add(1)
 				}
 			}
-			startTracker(t, tracker)
+			cfg.ProbeInterval = 20 * time.Millisecond
+			tracker = cluster.NewTracker(cfg)
+			runUntilCleanup(t, tracker)
 
 			// Each detected loop causes one update, and so does each probe.
 			waitFor(t, "two probes", func() bool { return numUpdates.Load() >= numLoops.Load()+2 })
@@ -363,8 +364,7 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 // Divergence is a property of the member ID, not of the endpoint.
 func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{}
-	startAndWaitForRotation(t, c, tracker)
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	divergent := c.Members[1]
 	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID, 77})
@@ -391,9 +391,9 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
 	registry := prometheus.NewRegistry()
-	tracker := &cluster.Tracker{Metrics: cluster.NewMetrics(registry)}
+	cfg := cluster.Config{Metrics: cluster.NewMetrics(registry)}
 	earliest := time.Now().Add(-time.Second)
-	startAndWaitForRotation(t, c, tracker)
+	tracker, _ := startAndWaitForRotation(t, c, cfg)
 
 	// exportedReasons concatenates the reason labels of the member's nonzero
 	// series.

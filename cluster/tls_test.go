@@ -26,7 +26,7 @@ type reloadableTLSConfig struct {
 	numHandshakes atomic.Int64
 }
 
-// configFor has the signature of Tracker.TLSConfigFor.
+// configFor has the signature of Config.TLSConfigFor.
 func (r *reloadableTLSConfig) configFor(_ string, protos ...string) *tls.Config {
 	r.numHandshakes.Add(1)
 	config := r.current.Load()
@@ -55,8 +55,8 @@ func waitForConnection(t *testing.T, tracker *cluster.Tracker, fake *membertest.
 
 func TestTLS_ReadsConfiguredAndDiscoveredMembers(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 3)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
+	tracker, _ := startTracker(t, cfg)
 
 	checkAllReadsSucceed(t, tracker)
 	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
@@ -66,8 +66,7 @@ func TestTLS_ReadsConfiguredAndDiscoveredMembers(t *testing.T) {
 
 func TestTLS_LogsHTTPSEndpointWithoutTLSConfig(t *testing.T) {
 	c, _, _ := startTLSCluster(t, 1)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
 	waitForLogOnce(t, log, "no TLS towards the members")
 	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
@@ -80,8 +79,7 @@ func TestTLS_LogsHTTPSEndpointWithoutTLSConfig(t *testing.T) {
 func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
 	c, ca, certs := startTLSCluster(t, 1)
 	fake := c.Members[0]
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, fake)
 	firstEpoch := epochAtEndpoint(tracker, fake.Endpoint())
 	sawCommonName := func(name string) (seen bool) {
@@ -110,8 +108,7 @@ func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
 // appear to reconnect with each attempt.
 func TestTLS_FailedHandshakeHasNoEpoch(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, c.Members[0])
 
 	certs.current.Store(testkit.NewCA(t.TempDir()).ClientTLS())
@@ -134,8 +131,7 @@ func TestTLS_FailedHandshakeHasNoEpoch(t *testing.T) {
 func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 	c, ca, certs := startTLSCluster(t, 1)
 	fake := c.Members[0]
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, fake)
 	member, firstEpoch := tracker.View().Members[0], epochAtEndpoint(tracker, fake.Endpoint())
 	for range 5 {
@@ -181,8 +177,7 @@ func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 
 func TestTLS_ReportsConnLostIfMemberDiesDuringRead(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, c.Members[0])
 
 	crashOnRead(c.Members[0])
@@ -194,9 +189,9 @@ func TestTLS_ReportsConnLostIfMemberDiesDuringRead(t *testing.T) {
 func TestTLS_MissingCertificatesDoNotMakeMemberUnreachable(t *testing.T) {
 	c, ca, certs := startTLSCluster(t, 1)
 	certs.current.Store(nil)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	tracker.SetTimeUnit(shortSecond)
-	log := startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
+	cfg.SetTimeUnit(shortSecond)
+	tracker, log := startTracker(t, cfg)
 
 	waitForLogOnce(t, log, "no TLS material")
 	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
@@ -221,7 +216,7 @@ func TestTLS_SendsHTTPSSchemeHeader(t *testing.T) {
 
 	certs := &reloadableTLSConfig{}
 	certs.current.Store(ca.ClientTLS(ca.Issue("parallax")))
-	startTracker(t, &cluster.Tracker{
+	startTracker(t, cluster.Config{
 		Endpoints:    []endpoint.Endpoint{{Scheme: "https", Address: listener.Addr().String()}},
 		TLSConfigFor: certs.configFor,
 	})
@@ -283,8 +278,8 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 			}
 		})
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
-	log := startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
+	tracker, log := startTracker(t, cfg)
 
 	waitFor(t, "the member that also advertises https", func() bool { return tracker.View().Member(3) != nil })
 	waitFor(t, "a warning about the member that advertises only http", func() bool {
@@ -311,12 +306,11 @@ func TestTLS_WithholdsPasswordFromPlaintextEndpoint(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
 	plaintext := membertest.Start(t, 2, 7)
 	enableAuth(plaintext)
-	tracker := &cluster.Tracker{
+	_, log := startTracker(t, cluster.Config{
 		Endpoints:    append(c.Endpoints(), plaintext.Members[1].Endpoint()),
 		TLSConfigFor: certs.configFor,
 		Credentials:  credentialsWithPasswordFile(t, "secret"),
-	}
-	log := startTracker(t, tracker)
+	})
 
 	waitForLogOnce(t, log, "the password is not sent in clear text")
 	if n := numLogins(plaintext.Members[1]); n != 0 {
@@ -336,12 +330,11 @@ func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
 			{ID: 2, ClientURLs: []string{stopped.URL}},
 		}
 	})
-	tracker := &cluster.Tracker{
+	tracker, log := startTracker(t, cluster.Config{
 		Endpoints:       append(c.Endpoints(), stopped.Endpoint()),
 		DiscoverMembers: true,
 		TLSConfigFor:    certs.configFor,
-	}
-	log := startTracker(t, tracker)
+	})
 
 	waitForLogOnce(t, log, "does not answer")
 	if tracker.View().Member(2) == nil || log.Count("clear text") != 0 {

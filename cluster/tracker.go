@@ -1,12 +1,8 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
-	"crypto/tls"
-	"log/slog"
 	"maps"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -20,72 +16,12 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// defaultDialTimeout is used if Tracker.DialTimeout is zero.
-const defaultDialTimeout = 2 * time.Second
-
 // A Tracker follows the membership and health of one etcd cluster, starting
 // from a list of configured endpoints.
 //
-// Exported fields must be set before [Tracker.Run] is called and must not be
-// modified afterwards. Methods are safe for concurrent use.
+// Its methods are safe for concurrent use.
 type Tracker struct {
-	// Endpoints lists the client URLs that the operator configured.
-	Endpoints []endpoint.Endpoint
-
-	// DiscoverMembers makes the Tracker also connect to the client URLs in the
-	// cluster's member list. If false, it connects only to Endpoints.
-	DiscoverMembers bool
-
-	// DialTimeout limits each connection attempt. Zero means two seconds.
-	DialTimeout time.Duration
-
-	// TLSConfigFor returns the TLS configuration for a connection to host that
-	// offers the given ALPN protocols. It is called for every handshake, so that
-	// reloaded certificates take effect. If nil, https endpoints cannot be used.
-	TLSConfigFor func(host string, protos ...string) *tls.Config
-
-	// Credentials are used if the cluster has authentication enabled.
-	// If nil, the Tracker never logs in.
-	Credentials *Credentials
-
-	// ProbeInterval is the time between two probes of an endpoint.
-	// Zero means one second.
-	ProbeInterval time.Duration
-
-	// Logger receives changes in the state of the endpoints.
-	// If nil, nothing is logged.
-	Logger *slog.Logger
-
-	// Metrics holds the Prometheus collectors to update. It may be nil.
-	Metrics *Metrics
-
-	// OnRoutes is called with the endpoints that should receive client
-	// connections, after each probe and whenever a connection ends or the
-	// divergent members change. It is nil if Parallax does not serve clients.
-	OnRoutes func(endpoint.Routes)
-
-	// SavePin, if non-nil, is called after each probe with the identity of the
-	// pinned cluster, once there is one. It must not block.
-	SavePin func(routing.ClusterPin)
-
-	// RunWithRecover calls its argument and recovers from a panic in it, so that
-	// a bug in the Tracker cannot stop client traffic (the fault isolation
-	// guarantee in docs/design/guarantees.md). If nil, panics are not recovered.
-	RunWithRecover func(func())
-
-	// DialContext opens the network connections to the members.
-	// If nil, a zero [net.Dialer] is used.
-	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
-
-	// NewConn replaces the gRPC client connection to url, for simulations that
-	// have no network. The returned Conn must call opened before it sends the
-	// first byte on a new transport, and lost when a transport breaks.
-	// If nil, real gRPC connections are used.
-	NewConn func(url string, opened, lost func()) Conn
-
-	// HTTPGet returns the body that the member at url serves at path, for
-	// simulations that have no network. If nil, a real HTTP request is sent.
-	HTTPGet func(ctx context.Context, url, path string) ([]byte, error)
+	cfg *Config
 
 	mu    sync.Mutex // guards conns and problems
 	conns map[endpoint.Endpoint]*endpointConn
@@ -106,13 +42,36 @@ type Tracker struct {
 
 	epochCounter      atomic.Uint64 // the last epoch assigned to any connection
 	permissionWarning sync.Once     // logs only the first denied shadow read
-	timeUnitOverride  time.Duration // replaces one second in tests; see timeUnit
 
 	statusHandler atomic.Pointer[statusHandler] // set by OnStatus
 	view          atomic.Pointer[View]
-	readyInit     sync.Once
 	ready         chan struct{} // closed when the first View is published
 }
+
+// NewTracker returns a Tracker for the cluster that cfg describes. It does not
+// connect to any endpoint until [Tracker.Run] is called.
+func NewTracker(cfg Config) *Tracker {
+	cfg.setDefaults()
+	return &Tracker{cfg: &cfg, ready: make(chan struct{})}
+}
+
+// A Recoverer keeps a panic from terminating the process.
+type Recoverer interface {
+	// RunWithRecover calls fn, and returns normally even if fn panics.
+	RunWithRecover(fn func())
+}
+
+// SetRecoverer makes the Tracker do its work through r, so that a bug in the
+// Tracker cannot stop client traffic (the fault isolation guarantee in
+// docs/design/guarantees.md). By default, panics are not recovered. It must be
+// called before [Tracker.Run].
+func (t *Tracker) SetRecoverer(r Recoverer) { t.cfg.recoverer = r }
+
+// Endpoints returns the configured endpoints. The caller must not modify them.
+func (t *Tracker) Endpoints() []endpoint.Endpoint { return t.cfg.Endpoints }
+
+// Metrics returns the collectors that the Tracker updates, which may be nil.
+func (t *Tracker) Metrics() *Metrics { return t.cfg.Metrics }
 
 // A statusHandler receives a successful Status response and the time at which
 // the request was sent.
@@ -128,10 +87,7 @@ func (t *Tracker) OnStatus(fn func(resp Response[*pb.StatusResponse], requestedA
 }
 
 // Ready returns a channel that is closed when the first [View] is published.
-func (t *Tracker) Ready() <-chan struct{} {
-	t.readyInit.Do(func() { t.ready = make(chan struct{}) })
-	return t.ready
-}
+func (t *Tracker) Ready() <-chan struct{} { return t.ready }
 
 // View returns the latest view of the cluster. It never returns nil; the view
 // has no members until a member list has been read.
@@ -149,13 +105,12 @@ func (t *Tracker) View() *View {
 // shadow's queues and rate limits (the fault isolation guarantee in
 // docs/design/guarantees.md).
 func (t *Tracker) Run(ctx context.Context) error {
-	interval := cmp.Or(t.ProbeInterval, time.Second)
 	defer t.closeAllConns()
 
-	ticker := time.NewTicker(interval)
+	ticker := time.NewTicker(t.cfg.ProbeInterval)
 	defer ticker.Stop()
 	for {
-		t.runWithRecover(func() { t.runProbeRound(ctx, interval) })
+		t.cfg.runWithRecover(func() { t.runProbeRound(ctx) })
 		select {
 		case <-ctx.Done():
 			return nil
@@ -164,20 +119,11 @@ func (t *Tracker) Run(ctx context.Context) error {
 	}
 }
 
-// runWithRecover calls fn, through t.RunWithRecover if that is set.
-func (t *Tracker) runWithRecover(fn func()) {
-	if t.RunWithRecover == nil {
-		fn()
-		return
-	}
-	t.RunWithRecover(fn)
-}
-
 // runProbeRound probes all endpoints and then refreshes the membership. The
 // probes run concurrently, so hung members delay the round by only one probe
 // timeout.
-func (t *Tracker) runProbeRound(ctx context.Context, interval time.Duration) {
-	for _, ep := range slices.Concat(t.Endpoints, t.knownVoterEndpoints()) {
+func (t *Tracker) runProbeRound(ctx context.Context) {
+	for _, ep := range slices.Concat(t.cfg.Endpoints, t.knownVoterEndpoints()) {
 		t.ensureConn(ep)
 	}
 
@@ -185,8 +131,8 @@ func (t *Tracker) runProbeRound(ctx context.Context, interval time.Duration) {
 	var group errgroup.Group
 	for _, c := range conns {
 		group.Go(func() error {
-			t.runWithRecover(func() { t.probe(ctx, c, max(interval, t.timeUnit())) })
-			t.runWithRecover(t.updateRoutes)
+			t.cfg.runWithRecover(func() { t.probe(ctx, c, max(t.cfg.ProbeInterval, t.cfg.timeUnit)) })
+			t.cfg.runWithRecover(t.updateRoutes)
 			return nil
 		})
 	}
@@ -194,13 +140,9 @@ func (t *Tracker) runProbeRound(ctx context.Context, interval time.Duration) {
 
 	if ctx.Err() == nil {
 		t.refreshMembership(ctx, conns)
-		t.Metrics.observeExclusions(t)
+		t.cfg.Metrics.observeExclusions(t.cfg.Endpoints, t.RoutingDecision().Exclusions)
 	}
 }
-
-// timeUnit returns one second, or a shorter duration in tests. Most timeouts
-// in this package are multiples of it.
-func (t *Tracker) timeUnit() time.Duration { return cmp.Or(t.timeUnitOverride, time.Second) }
 
 // connTo returns the connection to ep, or nil if there is none.
 func (t *Tracker) connTo(ep endpoint.Endpoint) *endpointConn {
@@ -225,13 +167,13 @@ func (t *Tracker) ensureConn(ep endpoint.Endpoint) *endpointConn {
 	}
 
 	auth := t.newAuthSession()
-	auth.wouldDowngradeTLS = ep.Scheme == "http" && t.hasTLSEndpoint()
-	c, err := t.newEndpointConn(ep, cmp.Or(t.DialTimeout, defaultDialTimeout), auth)
+	auth.wouldDowngradeTLS = ep.Scheme == "http" && t.cfg.hasTLSEndpoint()
+	c, err := t.newEndpointConn(ep, t.cfg.DialTimeout, auth)
 	if err != nil {
 		t.recordProblem(ep.String(), Problem{Kind: ProblemCertificate, URL: ep.String(), Message: err.Error()})
 		return nil
 	}
-	c.onStateChange = func() { t.runWithRecover(t.updateRoutes) }
+	c.onStateChange = func() { t.cfg.runWithRecover(t.updateRoutes) }
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -246,7 +188,7 @@ func (t *Tracker) ensureConn(ep endpoint.Endpoint) *endpointConn {
 // endpoints, to known voters and to the URLs in inUse. inUse also holds the
 // keys of the recorded problems that still apply. It is modified.
 func (t *Tracker) closeUnusedConns(inUse map[string]bool) {
-	for _, ep := range slices.Concat(t.Endpoints, t.knownVoterEndpoints()) {
+	for _, ep := range slices.Concat(t.cfg.Endpoints, t.knownVoterEndpoints()) {
 		inUse[ep.String()] = true
 	}
 	t.closeConnsExcept(func(url string) bool { return inUse[url] })

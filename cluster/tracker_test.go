@@ -26,7 +26,7 @@ import (
 // is also taken out of rotation until it has been probed again.
 func TestTracker_EpochEndsWithConnection(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), ProbeInterval: time.Hour} // probes only once
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), ProbeInterval: time.Hour}) // probes only once
 	runUntilCleanup(t, tracker)
 	waitForMembers(t, tracker, 2)
 	member := tracker.View().Members[0]
@@ -41,8 +41,7 @@ func TestTracker_EpochEndsWithConnection(t *testing.T) {
 
 func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[1:2], DiscoverMembers: true}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[1:2], DiscoverMembers: true})
 	waitForMembers(t, tracker, 3)
 
 	view := tracker.View()
@@ -81,8 +80,7 @@ func TestTracker_CountsMemberWithTwoAddressesOnce(t *testing.T) {
 
 	alias := endpoint.Endpoint{Scheme: "http", Address: aliasOf(c.Members[1])}
 	for _, endpoints := range [][]endpoint.Endpoint{c.Endpoints()[:1], c.Endpoints(), append(c.Endpoints(), alias)} {
-		tracker := &cluster.Tracker{Endpoints: endpoints, DiscoverMembers: true}
-		startTracker(t, tracker)
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: endpoints, DiscoverMembers: true})
 		waitForMembers(t, tracker, 3)
 		view := tracker.View()
 		if len(view.MemberIDs) != 3 || len(view.VoterIDs) != 3 || view.Members[0].URL != c.Members[0].URL {
@@ -94,8 +92,7 @@ func TestTracker_CountsMemberWithTwoAddressesOnce(t *testing.T) {
 
 func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:2]}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:2]})
 	waitForFirstView(t, tracker)
 
 	// The third member must still count as a voter, or the quorum would be wrong.
@@ -116,8 +113,7 @@ func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
 
 func TestResponse_ConnLostOnlyIfMemberDiesDuringRead(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 
 	crashOnRead(c.Members[0])
@@ -133,8 +129,7 @@ func TestResponse_ConnLostOnlyIfMemberDiesDuringRead(t *testing.T) {
 func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	balancer := startLoadBalancer(t, c)
-	tracker := &cluster.Tracker{Endpoints: []endpoint.Endpoint{balancer}, DiscoverMembers: true}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{balancer}, DiscoverMembers: true})
 	waitFor(t, "three members at their own URLs", func() bool {
 		n := 0
 		for _, m := range tracker.View().Members {
@@ -160,8 +155,8 @@ func TestTracker_IgnoresKineAndForeignEndpoints(t *testing.T) {
 	kine.Update(func(m *membertest.Member) { m.ID, m.ClusterID = 0, 0 })
 	foreign := membertest.Start(t, 1, 7).Members[0]
 	foreign.Update(func(m *membertest.Member) { m.ID, m.ClusterID = 9, 200 })
-	tracker := &cluster.Tracker{Endpoints: append(c.Endpoints(), kine.Endpoint(), foreign.Endpoint())}
-	log := startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: append(c.Endpoints(), kine.Endpoint(), foreign.Endpoint())}
+	tracker, log := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
 
 	waitFor(t, "one warning about each endpoint", func() bool {
@@ -182,12 +177,12 @@ func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
 		m.StatusErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
 	})
 	healthy := c.Members[0]
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), ProbeInterval: 20 * time.Millisecond})
 	if reason := tracker.ExclusionReason(healthy.Endpoint()); reason != routing.ReasonUnidentified {
 		t.Errorf("exclusion reason before the first probe = %v, want %v", reason, routing.ReasonUnidentified)
 	}
 
-	startTracker(t, tracker)
+	runUntilCleanup(t, tracker)
 	for i, want := range []routing.ExclusionReason{
 		routing.ReasonNone, routing.ReasonLearner, routing.ReasonNoLeader, routing.ReasonUnidentified,
 	} {
@@ -207,9 +202,9 @@ func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
 
 func TestTracker_KeepsUnreachableMemberInView(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1], DiscoverMembers: true}
+	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true}
 	c.Members[2].Stop() // before it is ever reached
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
 
 	waitForLogOnce(t, log, "does not answer")
@@ -221,8 +216,7 @@ func TestTracker_KeepsUnreachableMemberInView(t *testing.T) {
 // The bounded load guarantee allows one shadow request in flight per member.
 func TestMember_AllowsOneRequestInFlight(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 
 	var inFlight, maxInFlight atomic.Int64
@@ -272,8 +266,7 @@ func TestMember_AllowsOneRequestInFlight(t *testing.T) {
 func TestTracker_ReportsWhenAllMembersAreUnreachable(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
-	log := startTracker(t, tracker)
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	numUp := func() (sum float64) {
 		for _, value := range metricByMember(t, registry, "parallax_member_up") {
 			sum += value
@@ -337,8 +330,7 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 					}
 				})
 			}
-			tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:1], DiscoverMembers: true}
-			log := startTracker(t, tracker)
+			tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
 			waitForFirstView(t, tracker)
 
 			m := tracker.View().Member(2)
@@ -377,8 +369,7 @@ func TestTracker_FindsMembersWithoutQuorum(t *testing.T) {
 	for _, fake := range c.Members[2:] {
 		fake.Stop()
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()[:2], DiscoverMembers: true}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:2], DiscoverMembers: true})
 	waitForMembers(t, tracker, 5)
 
 	view := tracker.View()

@@ -87,11 +87,11 @@ func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
 		case last.failedAt.IsZero():
 			return last.validAt.After(since)
 		}
-		return last.failedAt.After(since) && time.Since(last.failedAt) < metricsRetrySeconds*t.timeUnit()
+		return last.failedAt.After(since) && time.Since(last.failedAt) < metricsRetrySeconds*t.cfg.timeUnit
 	}
 
 	// The minimum interval lets concurrent callers share one scrape.
-	minScrapeInterval := t.timeUnit() / 10
+	minScrapeInterval := t.cfg.timeUnit / 10
 	anyStale := slices.ContainsFunc(t.identifiedMemberIDs(), func(id quorum.MemberID) bool { return !isFresh(id) })
 	if anyStale && time.Since(cache.scrapeFinishedAt) > minScrapeInterval {
 		t.scrapeCountersLocked(isFresh)
@@ -228,7 +228,7 @@ func (t *Tracker) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
 func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
 	cache, conns := &t.transfers, t.allConns()
 	cache.scrapeStartedAt = time.Now()
-	ctx, cancel := context.WithTimeout(context.Background(), t.timeUnit())
+	ctx, cancel := context.WithTimeout(context.Background(), t.cfg.timeUnit)
 	defer cancel()
 
 	type scrapeResult struct {
@@ -244,7 +244,7 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
 		}
 		counters := cache.countersByMember[state.memberID]
 		group.Go(func() error {
-			t.runWithRecover(func() {
+			t.cfg.runWithRecover(func() {
 				if isFresh(state.memberID) {
 					return
 				}
@@ -407,10 +407,10 @@ func onlyLabelValue(m *dto.Metric) string {
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
 func (t *Tracker) httpGet(ctx context.Context, c *endpointConn, path string) ([]byte, error) {
-	if t.HTTPGet != nil {
-		return t.HTTPGet(ctx, c.url, path)
+	if t.cfg.HTTPGet != nil {
+		return t.cfg.HTTPGet(ctx, c.url, path)
 	}
-	if t.NewConn != nil {
+	if t.cfg.NewConn != nil {
 		return nil, errors.New("there is no network")
 	}
 
@@ -428,7 +428,7 @@ func (t *Tracker) httpGet(ctx context.Context, c *endpointConn, path string) ([]
 		_ = conn.SetDeadline(deadline)
 	}
 	if c.tlsConfig != nil {
-		config := t.TLSConfigFor(c.endpoint.Host(), "http/1.1")
+		config := t.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
 		if config == nil {
 			return nil, errors.Join(errNoTLSConfig, conn.Close())
 		}

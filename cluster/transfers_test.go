@@ -19,7 +19,7 @@ import (
 )
 
 // fakeMetricsServer provides the /metrics responses of members through
-// Tracker.HTTPGet.
+// Config.HTTPGet.
 type fakeMetricsServer struct {
 	mu        sync.Mutex
 	bodyByURL map[string]string
@@ -74,8 +74,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 		metrics.setMetrics(fake, 1000, "", 0)
 	}
 	metrics.bodyByURL[c.Members[2].URL] = serverIDMetric(3) // no start time, as on a system without /proc
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet})
 	waitForMembers(t, tracker, 3)
 	waitFor(t, "all members to be caught up", tracker.AllCaughtUp)
 
@@ -161,8 +160,7 @@ func TestSnapshotTransfers_RejectsInvalidMetrics(t *testing.T) {
 		c.Members[3].URL: "a 1\nb 2\nc 3\n",                        // from another program
 		c.Members[4].URL: serverIDMetric(1),                        // from another member
 	}}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet})
 	waitForMembers(t, tracker, 5)
 
 	waitFor(t, "only the first response to be accepted", func() bool {
@@ -179,9 +177,9 @@ func TestSnapshotTransfers_RetriesAfterFailedRead(t *testing.T) {
 		fake.Update(func(m *membertest.Member) { m.AppliedIndex, m.RaftIndex = 9, 9 })
 	}
 	metrics := &fakeMetricsServer{bodyByURL: map[string]string{}}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet}
-	tracker.SetTimeUnit(50 * time.Millisecond)
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet}
+	cfg.SetTimeUnit(50 * time.Millisecond)
+	tracker, _ := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
 	if got := tracker.SnapshotTransfers(); len(got.Pending)+len(got.Unavailable) != 3 {
 		t.Errorf("got %+v, want the counters of all members unknown", got)
@@ -216,8 +214,7 @@ func TestSnapshotTransfers_ClassifiesFailures(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			tracker := &cluster.Tracker{Endpoints: c.Endpoints(), HTTPGet: tt.httpGet}
-			startTracker(t, tracker)
+			tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: tt.httpGet})
 			waitForMembers(t, tracker, 1)
 			waitFor(t, "the failure to be classified", func() bool {
 				return reflect.DeepEqual(tracker.SnapshotTransfers(), tt.want)
@@ -236,9 +233,9 @@ func TestSnapshotTransfers_RetriesUnavailableMetricsWhileCaughtUp(t *testing.T) 
 			m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n"
 		})
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	tracker.SetTimeUnit(100 * time.Millisecond)
-	startTracker(t, tracker)
+	cfg := cluster.Config{Endpoints: c.Endpoints()}
+	cfg.SetTimeUnit(100 * time.Millisecond)
+	tracker, _ := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
 	waitFor(t, "all members to be caught up", tracker.AllCaughtUp)
 	tracker.SnapshotTransfers()
@@ -256,8 +253,7 @@ func TestSnapshotTransfers_SameCountWithoutStartTimeIsNewTransfer(t *testing.T) 
 	c := membertest.Start(t, 3, 7)
 	receiver := c.Members[1]
 	receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
-	startTracker(t, tracker)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.View().QuorumConfig().Transfers) == 1 })
 	first := tracker.View().QuorumConfig().Transfers[0]
 

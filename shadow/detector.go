@@ -119,8 +119,8 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		isScrubDisabled: cfg.DisableScrub,
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.observePanic)
-	tracker.RunWithRecover = d.guard.RunWithRecover
-	tracker.Metrics.RegisterMemberVecs(d.metrics.memberVecs()...)
+	tracker.SetRecoverer(d.guard)
+	tracker.Metrics().RegisterMemberVecs(d.metrics.memberVecs()...)
 
 	d.quarantine.SetLogger(cfg.Logger, func(key []byte) string { return cfg.Redactor.QuotedKey(key, 0) })
 	d.metrics.quarantine.Store(d.quarantine)

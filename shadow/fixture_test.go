@@ -77,9 +77,17 @@ func startDetector(t *testing.T, fake *membertest.Cluster, configure ...func(*De
 // startDetectorWithRedactor is like startDetector, but uses the given Redactor.
 func startDetectorWithRedactor(t *testing.T, fake *membertest.Cluster, redactor Redactor,
 	configure ...func(*Detector)) *detectorFixture {
+	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()}, redactor, configure...)
+}
+
+// startDetectorWithTracker is like startDetectorWithRedactor, but creates the
+// cluster tracker from trackerConfig.
+func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerConfig cluster.Config, redactor Redactor,
+	configure ...func(*Detector)) *detectorFixture {
 	f := &detectorFixture{t: t, cluster: fake, registry: prometheus.NewRegistry()}
-	tracker := &cluster.Tracker{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond}
-	tracker.Metrics = cluster.NewMetrics(prometheus.NewRegistry())
+	trackerConfig.ProbeInterval = 50 * time.Millisecond
+	trackerConfig.Metrics = cluster.NewMetrics(prometheus.NewRegistry())
+	tracker := cluster.NewTracker(trackerConfig)
 	f.Detector = New(Config{
 		Limits:     Limits{Sampled: unlimitedRates},
 		Redactor:   redactor,

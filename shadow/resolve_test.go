@@ -8,8 +8,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -68,10 +70,11 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 // The divergent member is identified, and removing it resolves the divergence.
 func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 	fake := membertest.Start(t, 3, 10)
-	f := startDetector(t, fake, withRecheckInterval(20*time.Millisecond), func(d *Detector) {
-		d.members.DiscoverMembers = true
-		d.members.Endpoints = []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}}
-	})
+	cfg := cluster.Config{
+		Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
+		DiscoverMembers: true,
+	}
+	f := startDetectorWithTracker(t, fake, cfg, redact.New(nil, false), withRecheckInterval(20*time.Millisecond))
 	f.waitFor("three reachable members", func() bool { return f.members.NumReachable(false) == 3 })
 
 	f.dropKeysOnThirdMember()
@@ -258,9 +261,12 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 	fake := membertest.Start(t, 3, 10)
 	f := new(restartableFixture)
 	f.startNewDetector = func() {
-		f.detectorFixture = startDetector(t, fake, withRecheckInterval(20*time.Millisecond), func(d *Detector) {
-			d.members.Endpoints = append(d.members.Endpoints, extraEndpoints...)
-			d.members.SavePin = func(pin routing.ClusterPin) { f.savedClusterPin.Store(&pin) }
+		cfg := cluster.Config{
+			Endpoints: append(fake.Endpoints(), extraEndpoints...),
+			SavePin:   func(pin routing.ClusterPin) { f.savedClusterPin.Store(&pin) },
+		}
+		f.detectorFixture = startDetectorWithTracker(t, fake, cfg, redact.New(nil, false), func(d *Detector) {
+			d.sampled.recheckInterval = 20 * time.Millisecond
 			if f.lastEvent != nil {
 				d.members.RestorePin(*f.savedClusterPin.Load())
 				d.incident.Restore(*f.lastEvent, time.Now())

@@ -22,7 +22,7 @@ func (d *Detector) newScrubber(cfg Config) *scrub.Scrubber {
 		// recent, so its timestamp is not exported.
 		cfg.Registerer.Unregister(metrics.OldestComparison())
 	}
-	d.members.Metrics.RegisterMemberVecs(metrics.MemberVecs()...)
+	d.members.Metrics().RegisterMemberVecs(metrics.MemberVecs()...)
 
 	checker := scrub.NewChecker(cfg.Limits.ScrubBytesPerSecond, d.quarantine)
 	checker.ReadTimeout = cmp.Or(cfg.ScrubReadTimeout, checker.ReadTimeout)

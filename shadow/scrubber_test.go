@@ -31,11 +31,11 @@ func runAllComponents(
 	t *testing.T, c *membertest.Cluster, scrubInterval time.Duration, hooks ...func(*Detector),
 ) (*Detector, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
-	tracker := &cluster.Tracker{
+	tracker := cluster.NewTracker(cluster.Config{
 		Endpoints:     c.Endpoints(),
 		ProbeInterval: 50 * time.Millisecond,
 		Metrics:       cluster.NewMetrics(registry),
-	}
+	})
 	d := New(Config{
 		Limits:        Limits{Sampled: unlimitedRates, ScrubBytesPerSecond: config.Default().ScrubMaxBytesPerSecond},
 		ScrubInterval: scrubInterval,

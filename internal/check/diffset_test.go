@@ -20,7 +20,7 @@ func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 3, 10)
 	c.Members[1].Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints()}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints()})
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
 	wg.Go(func() { _ = tracker.Run(t.Context()) })

@@ -244,7 +244,7 @@ func newMetadataDiff(view *cluster.View, obs *diagnosis.Observations, divergence
 func (r *result) addMembers(client *etcdclient.Cluster, skippedMembers []scrub.SkippedMember, scanned bool) {
 	view := client.View()
 	r.ClusterID = cluster.FormatID(view.ClusterID)
-	for _, endpoint := range client.Endpoints {
+	for _, endpoint := range client.Endpoints() {
 		// With endpoints of two clusters, it is unclear which the user meant.
 		if problem := client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
 			r.markInconclusive("%s", client.DescribeError(problem))

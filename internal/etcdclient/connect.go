@@ -116,19 +116,20 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		return nil, cli.UsageErrorf("%w", err)
 	}
 
-	c := &Cluster{
-		Target: t,
-		Tracker: &cluster.Tracker{
-			Endpoints:       t.Seeds,
-			DiscoverMembers: true,
-			TLSConfigFor:    tlsFiles.Config,
-			NewConn:         t.DialMember,
-		},
-		Quarantine: kvcheck.NewOneShotQuarantine(),
-		TLSFiles:   tlsFiles,
+	cfg := cluster.Config{
+		Endpoints:       t.Seeds,
+		DiscoverMembers: true,
+		TLSConfigFor:    tlsFiles.Config,
+		NewConn:         t.DialMember,
 	}
 	if t.user != "" {
-		c.Credentials = &cluster.Credentials{User: t.user, PasswordFile: t.passwordFile, Password: t.password}
+		cfg.Credentials = &cluster.Credentials{User: t.user, PasswordFile: t.passwordFile, Password: t.password}
+	}
+	c := &Cluster{
+		Target:     t,
+		Tracker:    cluster.NewTracker(cfg),
+		Quarantine: kvcheck.NewOneShotQuarantine(),
+		TLSFiles:   tlsFiles,
 	}
 
 	trackerCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -164,7 +165,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 		return time.Since(startedAt) < c.WaitTimeout
 	}
 	PollUntil(ctx, max(c.WaitTimeout, discoveryTimeout), func() bool {
-		return isDiscovered() || !slices.ContainsFunc(c.Endpoints, mayStillRespond)
+		return isDiscovered() || !slices.ContainsFunc(c.Endpoints(), mayStillRespond)
 	})
 	if !isDiscovered() {
 		return c.discoveryError()
@@ -175,7 +176,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 	isInOtherCluster := func(e endpoint.Endpoint) bool {
 		return c.EndpointProblem(e).Kind == cluster.ProblemForeignCluster
 	}
-	if slices.ContainsFunc(c.Endpoints, isInOtherCluster) {
+	if slices.ContainsFunc(c.Endpoints(), isInOtherCluster) {
 		PollUntil(ctx, clusterChoiceTimeout, func() bool { return c.ServedClusterID() == c.View().ClusterID })
 	}
 	return nil
@@ -238,7 +239,7 @@ func (c *Cluster) DescribeUnreachable() []string {
 		}
 	}
 
-	for _, e := range c.Endpoints {
+	for _, e := range c.Endpoints() {
 		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
 			descriptions = append(descriptions, c.DescribeError(problem))
 		}
@@ -276,7 +277,7 @@ func (c *Cluster) UnreachableNonMembers() []cluster.Problem {
 	}
 
 	var problems []cluster.Problem
-	for _, e := range c.Endpoints {
+	for _, e := range c.Endpoints() {
 		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
 			problem.Message += ", and no member is listed there: was it removed, and is to come back?"
 			problems = append(problems, problem)
@@ -376,7 +377,7 @@ func (c *Cluster) LocalInstallation() config.LocalInstallation {
 // all members.
 func (c *Cluster) knownURLs() []string {
 	var urls []string
-	for _, e := range c.Endpoints {
+	for _, e := range c.Endpoints() {
 		urls = append(urls, e.String())
 	}
 	for _, member := range c.View().MemberList() {

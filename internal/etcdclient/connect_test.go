@@ -136,7 +136,7 @@ func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
 	ca := testkit.NewCA(t.TempDir())
 	for name, want := range map[string]string{"talos": repair.Talos, "root": ""} {
 		pair := ca.Issue(name, testkit.WithCommonName(name))
-		c := Cluster{Tracker: &cluster.Tracker{}, Target: &Target{System: System{RootDir: t.TempDir()}}}
+		c := Cluster{Tracker: cluster.NewTracker(cluster.Config{}), Target: &Target{System: System{RootDir: t.TempDir()}}}
 		c.TLSOptions.Cert, c.TLSOptions.Key = pair.CertFile, pair.KeyFile
 		if got := c.LocalInstallation(); got.Installer != want || got.ManagesEtcd() != (want != "") {
 			t.Errorf("%s: %+v", name, got)

@@ -24,7 +24,7 @@ func (e UnreachableError) Error() string { return string(e) }
 func (c *Cluster) discoveryError() error {
 	var reasons []string
 	isPermanent := c.detectionErr != nil
-	for _, e := range c.Endpoints {
+	for _, e := range c.Endpoints() {
 		problem := c.EndpointProblem(e)
 		isPermanent = isPermanent || problem.IsPermanent()
 		if problem.Kind == "" {

@@ -173,7 +173,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			}
 			defer c.Close()
 			err = c.discoverMembers(t.Context(), cli.NewProgress(io.Discard))
-			if kind := c.EndpointProblem(c.Endpoints[0]).Kind; err == nil || kind != tt.kind ||
+			if kind := c.EndpointProblem(c.Endpoints()[0]).Kind; err == nil || kind != tt.kind ||
 				!strings.Contains(err.Error(), tt.want) || strings.Contains(err.Error(), "\n") {
 				t.Errorf("got  %s: %v\nwant %s: %s", kind, err, tt.kind, tt.want)
 			}

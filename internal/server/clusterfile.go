@@ -28,7 +28,7 @@ type clusterFile struct {
 }
 
 // loadClusterFile passes the pin that a previous run saved to the cluster
-// tracker, and subscribes to later changes of the pin.
+// tracker.
 func (s *server) loadClusterFile() {
 	s.members.RestorePin(routing.ClusterPin{})
 	if s.cfg.DataDir == "" {
@@ -56,9 +56,10 @@ func (s *server) loadClusterFile() {
 		s.members.RestorePin(pin)
 	default:
 	}
-
-	s.members.SavePin = func(pin routing.ClusterPin) { s.clusterFile.latestPin.Store(&pin) }
 }
+
+// setPin records the pin that runWriter saves next. It does not block.
+func (f *clusterFile) setPin(pin routing.ClusterPin) { f.latestPin.Store(&pin) }
 
 // revisionSaveInterval is the minimum time between writes of the cluster file
 // when only the revision has changed.

@@ -48,7 +48,6 @@ func (s *server) initProxy(ctx context.Context) error {
 		Logger:              s.log,
 		Metrics:             proxy.NewMetrics(s.registerer),
 	}
-	s.members.OnRoutes = s.proxy.SetRoutes
 	if s.cfg.Shadow {
 		s.proxy.Observer = tapObserver{s.detector.Sampler()}
 	}

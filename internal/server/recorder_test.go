@@ -25,7 +25,7 @@ func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
 	cfg := config.Default()
 	cfg.DataDir = dataDir
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
-	s.members = &cluster.Tracker{}
+	s.members = cluster.NewTracker(cluster.Config{})
 	s.redactor = redact.New(nil, false)
 	s.detector = s.newDetector()
 	r := s.newRecorder()

@@ -38,6 +38,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -157,14 +158,14 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	} else {
 		// Members are probed even without the shadow, and a panic in a probe
 		// must not take down the client connections.
-		s.members.RunWithRecover = guard.New(s.log, nil).RunWithRecover
+		s.members.SetRecoverer(guard.New(s.log, nil))
 	}
 	return s, s.initProxy(ctx)
 }
 
 func (s *server) newClusterTracker() *cluster.Tracker {
 	buffers := &rawconn.BufferPool{}
-	tracker := &cluster.Tracker{
+	cfg := cluster.Config{
 		Endpoints:       s.cfg.Endpoints,
 		DiscoverMembers: s.cfg.DiscoverMembers && s.cfg.Shadow,
 		DialTimeout:     proxy.DefaultDialTimeout,
@@ -184,11 +185,18 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		},
 	}
 	if user := cmp.Or(s.cfg.ShadowUser, s.cfg.User); user != "" {
-		tracker.Credentials = &cluster.Credentials{
+		cfg.Credentials = &cluster.Credentials{
 			User: user, PasswordFile: s.cfg.ShadowPasswordFile, Password: s.cfg.Password,
 		}
 	}
-	return tracker
+	if len(s.cfg.ListenClientURLs) > 0 {
+		// The proxy is created later, but before the tracker runs.
+		cfg.OnRoutes = func(routes endpoint.Routes) { s.proxy.SetRoutes(routes) }
+	}
+	if s.cfg.DataDir != "" {
+		cfg.SavePin = s.clusterFile.setPin
+	}
+	return cluster.NewTracker(cfg)
 }
 
 // logConfigWarnings logs the warnings from loading cfg, such as those about

@@ -24,7 +24,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // from.
 func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *membertest.Cluster, []*cluster.Member) {
 	fake := membertest.Start(t, 3, 10)
-	tracker := &cluster.Tracker{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })

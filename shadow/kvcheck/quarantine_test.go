@@ -31,12 +31,13 @@ const probeDelay = 10 * time.Second
 func runWithQuarantine(t *testing.T, size int, test func(f quarantineFixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		sim := simulation.New(1, size)
-		tracker := &cluster.Tracker{DiscoverMembers: true, ProbeInterval: probeDelay / 4,
+		cfg := cluster.Config{DiscoverMembers: true, ProbeInterval: probeDelay / 4,
 			NewConn: func(url string, opened, lost func()) cluster.Conn { return sim.Connect(url, opened, lost) }}
 		for _, url := range sim.URLs() {
-			tracker.Endpoints = append(tracker.Endpoints,
+			cfg.Endpoints = append(cfg.Endpoints,
 				endpoint.Endpoint{Scheme: "http", Address: strings.TrimPrefix(url, "http://")})
 		}
+		tracker := cluster.NewTracker(cfg)
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		defer wg.Wait()

@@ -46,11 +46,11 @@ func newHarness(t *testing.T, numMembers int, configure func(*harness)) *harness
 		m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 1000, 1000 })
 	}
 	h.Monitor = &Monitor{
-		Members: &cluster.Tracker{
+		Members: cluster.NewTracker(cluster.Config{
 			Endpoints:     h.Endpoints(),
 			ProbeInterval: 100 * time.Millisecond,
 			Logger:        logger,
-		},
+		}),
 		Sink:               h.sink,
 		Metrics:            NewMetrics(h.registry),
 		Logger:             logger,

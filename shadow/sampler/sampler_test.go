@@ -24,7 +24,7 @@ var unlimitedRates = Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 // newTestSampler returns a Sampler that has no members and is not running.
 func newTestSampler(rates Rates, configure ...func(*Config)) *Sampler {
 	cfg := Config{
-		Members: &cluster.Tracker{},
+		Members: cluster.NewTracker(cluster.Config{}),
 		Metrics: NewMetrics(prometheus.NewRegistry()),
 		Rates:   rates,
 		OnTask:  func(*Task) {},

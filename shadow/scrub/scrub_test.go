@@ -146,14 +146,14 @@ func runSimulatedScrubWithRate(t *testing.T, numKeys int, bytesPerSecond int64, 
 			address := strings.TrimPrefix(url, "http://")
 			endpoints = append(endpoints, endpoint.Endpoint{Scheme: "http", Address: address})
 		}
-		tracker := &cluster.Tracker{
+		tracker := cluster.NewTracker(cluster.Config{
 			Endpoints:       endpoints,
 			DiscoverMembers: true,
 			ProbeInterval:   probeInterval,
 			NewConn: func(url string, onOpened, onLost func()) cluster.Conn {
 				return recordingConn{sim.Connect(url, onOpened, onLost), h, url}
 			},
-		}
+		})
 		h.Scrubber = &Scrubber{
 			Members:  tracker,
 			Checker:  NewChecker(bytesPerSecond, kvcheck.NewQuarantine(tracker)),

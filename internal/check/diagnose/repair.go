@@ -120,7 +120,8 @@ func (o *Options) reportUnreachableCluster(
 			diagnosis.Member{ID: m.ID, Name: m.Name, URL: m.ClientURL, SkipReason: skipReason})
 	}
 
-	unconnected := &etcdclient.Cluster{Target: &o.Target, Tracker: &cluster.Tracker{Endpoints: o.Seeds}}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: o.Seeds})
+	unconnected := &etcdclient.Cluster{Target: &o.Target, Tracker: tracker}
 	plan, err := o.planAndSave(unconnected, resumed, state)
 	if err != nil {
 		return err

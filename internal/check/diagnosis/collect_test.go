@@ -64,7 +64,7 @@ func setServedKVs(m *membertest.Member, kvs []*mvccpb.KeyValue) {
 // until the test ends.
 func startTrackerAndWrites(t *testing.T, c *membertest.Cluster) *cluster.Tracker {
 	t.Helper()
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), DiscoverMembers: true}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true})
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })

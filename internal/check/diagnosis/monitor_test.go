@@ -18,7 +18,7 @@ func TestRevisionsAtIndex_IncludesLearnerAfterWritesStop(t *testing.T) {
 	for _, m := range c.Members {
 		m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex, m.IsLearner = 200, 200, m.ID == 3 })
 	}
-	tracker := &cluster.Tracker{Endpoints: c.Endpoints(), DiscoverMembers: true}
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true})
 	var running, writer sync.WaitGroup
 	t.Cleanup(running.Wait)
 	running.Go(func() { _ = tracker.Run(t.Context()) })

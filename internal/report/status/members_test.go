@@ -35,11 +35,11 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
 	}
 
-	tracker := &cluster.Tracker{
+	tracker := cluster.NewTracker(cluster.Config{
 		Endpoints:       fakeCluster.Endpoints()[:1],
 		DiscoverMembers: true,
 		ProbeInterval:   20 * time.Millisecond,
-	}
+	})
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })
@@ -86,7 +86,7 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 // Before any member has responded, the member list must be encoded as an empty
 // JSON array rather than null.
 func TestDescribeCluster_EncodesEmptyMemberListAsArray(t *testing.T) {
-	tracker := &cluster.Tracker{}
+	tracker := cluster.NewTracker(cluster.Config{})
 	f := newFixture()
 	f.ClusterStatus = func() Cluster { return DescribeCluster(tracker, func() map[quorum.MemberID][]string { return nil }) }
 

@@ -328,8 +328,8 @@ func TestDetector_GRPCConnectionScenarios(t *testing.T) {
 			n := &grpcNetwork{listenersByURL: map[string]*memberListener{}}
 			useGRPC := func(h *harness) {
 				n.harness = h
-				h.tracker.NewConn = nil
-				h.tracker.DialContext = n.dial
+				h.trackerConfig.NewConn = nil
+				h.trackerConfig.DialContext = n.dial
 			}
 			simulate(t, 1, 3, func(h *harness) {
 				c := h.newClient(0)

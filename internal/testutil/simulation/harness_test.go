@@ -58,10 +58,11 @@ type harness struct {
 	// clonedCluster, if not nil, is a second cluster with the same IDs.
 	clonedCluster *Cluster
 
-	tracker  *cluster.Tracker
-	registry *prometheus.Registry
-	recorder *rpcRecorder
-	auditor  *verdictAuditor
+	trackerConfig cluster.Config // may be modified before start creates tracker
+	tracker       *cluster.Tracker
+	registry      *prometheus.Registry
+	recorder      *rpcRecorder
+	auditor       *verdictAuditor
 
 	isScrubDisabled bool
 	// scrubReadTimeout, if not zero, replaces the default.
@@ -162,8 +163,8 @@ func newHarness(seed uint64, numMembers int) *harness {
 		reapplyDegradation: func() {},
 	}
 	h.auditor = newVerdictAuditor(h)
-	h.tracker = h.newTracker(true, h.cluster.Members()...)
-	h.tracker.HTTPGet = h.serveMetrics
+	h.trackerConfig = h.newTrackerConfig(true, h.cluster.Members()...)
+	h.trackerConfig.HTTPGet = h.serveMetrics
 	return h
 }
 
@@ -181,20 +182,20 @@ func (h *harness) serveMetrics(_ context.Context, url, _ string) ([]byte, error)
 	return fmt.Appendf(nil, "etcd_server_id{server_id=%q} 1\n", members[i].ID.String()), nil
 }
 
-// newTracker returns a tracker that is configured with the endpoints of members
-// and whose RPCs are recorded.
-func (h *harness) newTracker(discoverMembers bool, members ...*Member) *cluster.Tracker {
-	tracker := &cluster.Tracker{DiscoverMembers: discoverMembers, NewConn: h.newRecordingConn}
+// newTrackerConfig returns the configuration of a tracker that has the
+// endpoints of members and whose RPCs are recorded.
+func (h *harness) newTrackerConfig(discoverMembers bool, members ...*Member) cluster.Config {
+	cfg := cluster.Config{DiscoverMembers: discoverMembers, NewConn: h.newRecordingConn}
 	for _, m := range members {
-		tracker.Endpoints = append(tracker.Endpoints, m.endpoint())
+		cfg.Endpoints = append(cfg.Endpoints, m.endpoint())
 	}
-	return tracker
+	return cfg
 }
 
 // startSeparateTracker starts an additional tracker, such as a run of "parallax
 // check" with the endpoints of members would use.
 func (h *harness) startSeparateTracker(discoverMembers bool, members ...*Member) *cluster.Tracker {
-	tracker := h.newTracker(discoverMembers, members...)
+	tracker := cluster.NewTracker(h.newTrackerConfig(discoverMembers, members...))
 	h.wg.Go(func() { _ = tracker.Run(h.ctx) })
 	return tracker
 }
@@ -206,6 +207,7 @@ func (m *Member) endpoint() endpoint.Endpoint {
 // start creates the detector, and runs it and the auditor until ctx ends.
 func (h *harness) start(ctx context.Context) {
 	h.ctx = ctx
+	h.tracker = cluster.NewTracker(h.trackerConfig)
 	h.detector = shadow.New(shadow.Config{
 		Limits:           defaultLimits,
 		ScrubInterval:    24 * time.Hour,

@@ -1,0 +1,111 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A Config holds the settings and dependencies of a [Tracker].
+type Config struct {
+	// Endpoints lists the client URLs that the operator configured.
+	Endpoints []endpoint.Endpoint
+
+	// DiscoverMembers makes the Tracker also connect to the client URLs in the
+	// cluster's member list. If false, it connects only to Endpoints.
+	DiscoverMembers bool
+
+	// DialTimeout limits each connection attempt. Zero means two seconds.
+	DialTimeout time.Duration
+
+	// TLSConfigFor returns the TLS configuration for a connection to host that
+	// offers the given ALPN protocols. It is called for every handshake, so that
+	// reloaded certificates take effect. If nil, https endpoints cannot be used.
+	TLSConfigFor func(host string, protos ...string) *tls.Config
+
+	// Credentials are used if the cluster has authentication enabled.
+	// If nil, the Tracker never logs in.
+	Credentials *Credentials
+
+	// ProbeInterval is the time between two probes of an endpoint.
+	// Zero means one second.
+	ProbeInterval time.Duration
+
+	// Logger receives changes in the state of the endpoints.
+	// If nil, nothing is logged.
+	Logger *slog.Logger
+
+	// Metrics holds the Prometheus collectors to update. It may be nil.
+	Metrics *Metrics
+
+	// OnRoutes is called with the endpoints that should receive client
+	// connections, after each probe and whenever a connection ends or the
+	// divergent members change. It is nil if Parallax does not serve clients.
+	OnRoutes func(endpoint.Routes)
+
+	// SavePin, if non-nil, is called after each probe with the identity of the
+	// pinned cluster, once there is one. It must not block.
+	SavePin func(routing.ClusterPin)
+
+	// DialContext opens the network connections to the members.
+	// If nil, a zero [net.Dialer] is used.
+	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
+
+	// NewConn replaces the gRPC client connection to url, for simulations that
+	// have no network. The returned Conn must call opened before it sends the
+	// first byte on a new transport, and lost when a transport breaks.
+	// If nil, real gRPC connections are used.
+	NewConn func(url string, opened, lost func()) Conn
+
+	// HTTPGet returns the body that the member at url serves at path, for
+	// simulations that have no network. If nil, a real HTTP request is sent.
+	HTTPGet func(ctx context.Context, url, path string) ([]byte, error)
+
+	// timeUnit is one second, or a shorter duration in tests. Most timeouts in
+	// this package are multiples of it.
+	timeUnit time.Duration
+
+	recoverer Recoverer // set by Tracker.SetRecoverer; may be nil
+}
+
+// setDefaults replaces the zero values that stand for a default.
+func (c *Config) setDefaults() {
+	c.DialTimeout = cmp.Or(c.DialTimeout, 2*time.Second)
+	c.ProbeInterval = cmp.Or(c.ProbeInterval, time.Second)
+	c.timeUnit = cmp.Or(c.timeUnit, time.Second)
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.DialContext == nil {
+		c.DialContext = new(net.Dialer).DialContext
+	}
+}
+
+// runWithRecover calls fn, through c.recoverer if there is one.
+func (c *Config) runWithRecover(fn func()) {
+	if c.recoverer == nil {
+		fn()
+		return
+	}
+	c.recoverer.RunWithRecover(fn)
+}
+
+// wouldDowngradeTLS reports whether ep is plaintext although the operator has
+// configured an https endpoint. Such a URL is not dialed merely because a
+// member advertises it, since values and passwords would be sent unencrypted
+// (the confidentiality guarantee in docs/design/guarantees.md).
+func (c *Config) wouldDowngradeTLS(ep endpoint.Endpoint) bool {
+	return !ep.UsesTLS() && c.hasTLSEndpoint()
+}
+
+// hasTLSEndpoint reports whether any configured endpoint uses https.
+func (c *Config) hasTLSEndpoint() bool {
+	return slices.ContainsFunc(c.Endpoints, endpoint.Endpoint.UsesTLS)
+}
