@@ -53,9 +53,6 @@ type Config struct {
 	ScrubInterval time.Duration
 	// ScrubReadTimeout, if not zero, replaces the timeout of the scrubber's reads.
 	ScrubReadTimeout time.Duration
-	// DisableScrub prevents all scans, so that an incident never closes. It is
-	// for tests of what the other sources detect on their own.
-	DisableScrub bool
 
 	// Redactor formats keys for events and logs. It is required.
 	Redactor Redactor
@@ -98,8 +95,6 @@ type Detector struct {
 	sampled  *sampledChecker
 	monitor  *monitor.Monitor
 	scrubber *scrub.Scrubber
-
-	isScrubDisabled bool
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -113,10 +108,9 @@ type Detector struct {
 // in a bounded buffer, and are dropped if it is full.
 func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d := &Detector{
-		members:         tracker,
-		metrics:         NewMetrics(cfg.Registerer),
-		quarantine:      kvcheck.NewQuarantine(tracker),
-		isScrubDisabled: cfg.DisableScrub,
+		members:    tracker,
+		metrics:    NewMetrics(cfg.Registerer),
+		quarantine: kvcheck.NewQuarantine(tracker),
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.observePanic)
 	tracker.SetRecoverer(d.guard)
@@ -161,10 +155,7 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 		d.incident.SetHashKey(hashKey)
 	}
 
-	tasks := []func(context.Context) error{d.pollCluster, d.sampled.run, d.monitor.Run}
-	if !d.isScrubDisabled {
-		tasks = append(tasks, d.scrubber.Run)
-	}
+	tasks := []func(context.Context) error{d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run}
 	var wg sync.WaitGroup
 	for _, task := range tasks {
 		wg.Go(func() { _ = d.guard.Supervise(ctx, task) })

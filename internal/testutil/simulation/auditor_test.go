@@ -403,7 +403,7 @@ func (h *harness) statusPageLines() []string {
 		TrafficCounts:     func() status.TrafficCounts { return status.TrafficCounts{} },
 		MaxVerifiedAge:    10 * time.Minute,
 	}
-	if !h.isScrubDisabled {
+	if h.scrubInterval != 0 {
 		server.ScrubStatus = h.detector.ScrubStatus
 	}
 	return server.SummaryLines()

@@ -64,7 +64,8 @@ type harness struct {
 	recorder      *rpcRecorder
 	auditor       *verdictAuditor
 
-	isScrubDisabled bool
+	// scrubInterval is zero if the scrubber scans only on demand.
+	scrubInterval time.Duration
 	// scrubReadTimeout, if not zero, replaces the default.
 	scrubReadTimeout time.Duration
 	// detector and incidents are nil until the configure functions have run.
@@ -130,9 +131,9 @@ func simulate(t *testing.T, seed uint64, numMembers int, run func(h *harness), c
 	})
 }
 
-// withoutScrub disables the background scan, so that only sampled client
-// traffic and the periodic checks can reveal a divergence.
-func withoutScrub(h *harness) { h.isScrubDisabled = true }
+// withoutScrub disables periodic scans, as --scrub-interval=0 does, so that
+// only sampled client traffic and the monitor can open an incident.
+func withoutScrub(h *harness) { h.scrubInterval = 0 }
 
 // newScenarioRNG returns a generator for the parameters of a test. It is
 // independent of the generators of the harness and the cluster.
@@ -153,6 +154,7 @@ func exponentialDuration(rng *rand.Rand, mean time.Duration) time.Duration {
 
 func newHarness(seed uint64, numMembers int) *harness {
 	h := &harness{
+		scrubInterval:      24 * time.Hour,
 		seed:               seed,
 		rng:                rand.New(rand.NewPCG(seed, 0)),
 		cluster:            New(seed, numMembers),
@@ -210,9 +212,8 @@ func (h *harness) start(ctx context.Context) {
 	h.tracker = cluster.NewTracker(h.trackerConfig)
 	h.detector = shadow.New(shadow.Config{
 		Limits:           defaultLimits,
-		ScrubInterval:    24 * time.Hour,
+		ScrubInterval:    h.scrubInterval,
 		ScrubReadTimeout: h.scrubReadTimeout,
-		DisableScrub:     h.isScrubDisabled,
 		Redactor:         redact.New(nil, false),
 		Registerer:       h.registry,
 		Logger:           slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),

@@ -68,7 +68,7 @@ func TestQuarantine_FatalKeysNeverCostQuorum(t *testing.T) {
 				keys := h.setUpCrashKeys(c)
 				run := func(d time.Duration) {
 					for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(10 * time.Second) {
-						if h.isScrubDisabled {
+						if h.scrubInterval == 0 {
 							c.putThrough(members[2], keys[0])
 							c.putThrough(members[2], keys[1])
 						}
