@@ -95,6 +95,8 @@ type Detector struct {
 	sampled  *sampledChecker
 	monitor  *monitor.Monitor
 	scrubber *scrub.Scrubber
+	// scrubConfig holds the scrubber's dependencies.
+	scrubConfig scrub.Config
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -136,7 +138,8 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		OnAlarm: d.handleAlarm,
 	}
 	d.sampled = d.newSampledChecker(cfg.Limits.Sampled)
-	d.scrubber = d.newScrubber(cfg)
+	d.scrubConfig = d.newScrubConfig(cfg)
+	d.scrubber = scrub.New(d.scrubConfig)
 	return d
 }
 
@@ -177,7 +180,7 @@ func (d *Detector) EmitEvents(ctx context.Context, write func(incident.Event)) e
 func (d *Detector) SetLimits(limits Limits) {
 	d.sampled.sampler.SetRates(limits.Sampled)
 	d.sampled.checker.SetRateLimit(kvcheck.RateLimit(limits.Sampled))
-	d.scrubber.Checker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
+	d.scrubConfig.Checker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
 }
 
 // SetPaused pauses or resumes all comparisons. Polling for snapshot transfers

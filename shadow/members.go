@@ -71,7 +71,7 @@ func (d *Detector) newMemberPoller() func() {
 func (d *Detector) pruneRateLimiters() {
 	if view := d.members.View(); len(view.VoterIDs) > 0 {
 		d.sampled.checker.RetainMembers(view.MemberIDs)
-		d.scrubber.Checker.RetainMembers(view.MemberIDs)
+		d.scrubConfig.Checker.RetainMembers(view.MemberIDs)
 	}
 }
 

@@ -25,7 +25,7 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 		r := kvcheck.Range{Key: []byte("a"), Revision: 7}
 		return c.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.RateLimited
 	}
-	checkers := []*kvcheck.Checker{f.sampled.checker, f.scrubber.Checker}
+	checkers := []*kvcheck.Checker{f.sampled.checker, f.scrubConfig.Checker}
 	for _, c := range checkers {
 		c.SetRateLimit(kvcheck.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
 		f.waitFor("the rate limits to be exhausted", func() bool {

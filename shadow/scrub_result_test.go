@@ -89,7 +89,7 @@ func TestDetector_ScrubResultResolvesKeysFoundEqual(t *testing.T) {
 	}
 	recordFullScan := func(res kvcheck.Result) {
 		startedAt := time.Now()
-		f.scrubber.OnResult(view, res, startedAt)
+		f.scrubConfig.Sink.RecordResult(view, res, startedAt)
 		coverage := map[quorum.MemberID]time.Time{}
 		for _, m := range view.Members {
 			coverage[m.ID] = startedAt
@@ -98,16 +98,16 @@ func TestDetector_ScrubResultResolvesKeysFoundEqual(t *testing.T) {
 	}
 
 	firstScanAt := time.Now()
-	f.scrubber.OnResult(view, page(5, noKeys, allKeys), firstScanAt)
+	f.scrubConfig.Sink.RecordResult(view, page(5, noKeys, allKeys), firstScanAt)
 	if got := numDivergentKeys(); got != lowerBound {
 		t.Fatalf("got %d divergent keys, want %d", got, lowerBound)
 	}
 
 	withoutThirdMember := page(6, noKeys, noKeys)
 	withoutThirdMember.Responses = slices.Delete(withoutThirdMember.Responses, 2, 3)
-	f.scrubber.OnResult(view, withoutThirdMember, time.Now())
-	f.scrubber.OnResult(view, page(6, noKeys, noKeys), firstScanAt)
-	f.scrubber.OnResult(view, page(4, noKeys, noKeys), time.Now())
+	f.scrubConfig.Sink.RecordResult(view, withoutThirdMember, time.Now())
+	f.scrubConfig.Sink.RecordResult(view, page(6, noKeys, noKeys), firstScanAt)
+	f.scrubConfig.Sink.RecordResult(view, page(4, noKeys, noKeys), time.Now())
 	if got := numDivergentKeys(); got != lowerBound {
 		t.Errorf("after incomplete and outdated results: got %d divergent keys, want %d", got, lowerBound)
 	}

@@ -12,9 +12,9 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
-// newScrubber returns the scrubber for d and registers its metrics. d.sink and
-// d.monitor must be set.
-func (d *Detector) newScrubber(cfg Config) *scrub.Scrubber {
+// newScrubConfig returns the configuration of d's scrubber and registers its
+// metrics. d.sink and d.monitor must be set.
+func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	isOnDemand := cfg.ScrubInterval == 0
 	metrics := scrub.NewMetrics(cfg.Registerer)
 	if isOnDemand {
@@ -30,10 +30,10 @@ func (d *Detector) newScrubber(cfg Config) *scrub.Scrubber {
 	checker.Metrics = metrics
 	checker.Sink = d.sink
 
-	return &scrub.Scrubber{
+	return scrub.Config{
 		Members:   d.members,
 		Checker:   checker,
-		OnResult:  d.sink.RecordResult,
+		Sink:      d.sink,
 		Incident:  d.sink,
 		Gate:      &scrubGate{detector: d, isOnDemand: isOnDemand},
 		Revisions: skewedRevisions{sink: d.sink, monitor: d.monitor},

@@ -99,7 +99,7 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 	statusContains := func(text string) func() bool {
 		return func() bool { return strings.Contains(d.ScrubStatus().Summary(time.Now()), text) }
 	}
-	isBlocked := func() bool { return d.scrubber.Gate.WaitUntilAllowed(t.Context()) != "" }
+	isBlocked := func() bool { return d.scrubConfig.Gate.WaitUntilAllowed(t.Context()) != "" }
 	const blockedStatus = "waits: etcd has raised the alarm NOSPACE"
 
 	testkit.Eventually(t, "the first scan", completedScans(1))
@@ -218,15 +218,16 @@ func TestDetector_RecoversFromPanicsInScrubberAndMonitor(t *testing.T) {
 		}
 	}
 	injectPanics := func(d *Detector) {
-		d.scrubber.Gate = hookedGate{d.scrubber.Gate, newPanicFunc()}
-		d.scrubber.Revisions = hookedRevisionSource{d.scrubber.Revisions, newPanicFunc()}
+		d.scrubConfig.Gate = hookedGate{d.scrubConfig.Gate, newPanicFunc()}
+		d.scrubConfig.Revisions = hookedRevisionSource{d.scrubConfig.Revisions, newPanicFunc()}
 		d.monitor.Sink = hookedMonitorSink{d.monitor.Sink, newPanicFunc()}
 
-		panicInOnResult, onResult := newPanicFunc(), d.scrubber.OnResult
-		d.scrubber.OnResult = func(view *cluster.View, result kvcheck.Result, requestedAt time.Time) {
-			panicInOnResult()
-			onResult(view, result, requestedAt)
-		}
+		panicInSink := newPanicFunc()
+		d.scrubConfig.Sink = scrub.SinkFunc(func(view *cluster.View, result kvcheck.Result, requestedAt time.Time) {
+			panicInSink()
+			d.sink.RecordResult(view, result, requestedAt)
+		})
+		d.scrubber = scrub.New(d.scrubConfig)
 	}
 	_, registry := runAllComponents(t, servetest.StartDivergentCluster(t, "/a"), 24*time.Hour, injectPanics)
 

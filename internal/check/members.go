@@ -20,7 +20,8 @@ type memberComparison struct {
 	opts     *Options
 	client   *etcdclient.Cluster
 	progress *cli.Progress
-	scrubber *scrub.Scrubber
+	checker  *kvcheck.Checker
+	scanner  *scrub.Scanner
 	// backup is nil unless the members are also compared with a snapshot file.
 	backup *backupComparison
 
@@ -31,7 +32,6 @@ type memberComparison struct {
 
 	// These fields hold the outcome of the last call to scanKeys.
 	scanReport scrub.Report
-	resumeKey  []byte
 	scanErr    error
 }
 
@@ -51,7 +51,8 @@ func (o *Options) compareMembers(
 	}
 
 	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, diffs: diffs, result: res}
-	c.scrubber = c.newScrubber(ctx)
+	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Quarantine)
+	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
 	c.scanKeys(ctx)
 	coveredLatestWrites := c.checkMetadataAndLag(ctx)
 	progress.Clear()
@@ -81,41 +82,49 @@ func sortedMemberIDs(client *etcdclient.Cluster) []quorum.MemberID {
 	return slices.Sorted(slices.Values(client.View().MemberIDs))
 }
 
-func (c *memberComparison) newScrubber(ctx context.Context) *scrub.Scrubber {
-	memberTimeout := max(c.opts.WaitTimeout, 1)
+// memberTimeout returns how long a scan retries an unreachable member.
+func (c *memberComparison) memberTimeout() time.Duration {
+	timeout := max(c.opts.WaitTimeout, 1)
 	if !c.client.CaughtUp {
 		// The full --wait has already been spent on the member that is missing.
-		memberTimeout = min(memberTimeout, time.Second)
+		return min(timeout, time.Second)
 	}
+	return timeout
+}
 
-	checker := scrub.NewChecker(c.opts.BytesPerSecond, c.client.Quarantine)
-	return &scrub.Scrubber{
-		Members:        c.client.Tracker,
-		Checker:        checker,
-		MemberTimeout:  memberTimeout,
-		ReportAllPages: c.backup != nil,
-		Ranges:         c.opts.Selection.Ranges,
-		OnResult: func(view *cluster.View, page kvcheck.Result, _ time.Time) {
-			c.diffs.add(view, page.Differences...)
-			if c.backup != nil {
-				c.backup.compareScannedPage(ctx, checker, view, page)
-			}
-		},
+// scanRanges returns the selected keys in the form that a scan takes.
+func (s KeySelection) scanRanges() []kvcheck.Range {
+	if s.Ranges != nil {
+		return s.Ranges
 	}
+	return scrub.SelectKeys(s.FromKey, s.Prefix)
+}
+
+// RecordResult implements [scrub.Sink] by collecting the divergent keys.
+func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
+	c.diffs.add(view, page.Differences...)
 }
 
 // scanKeys compares the selected keys once, and displays its progress.
 func (c *memberComparison) scanKeys(ctx context.Context) {
+	ranges := c.opts.Selection.scanRanges()
 	scan := func() {
-		selection := c.opts.Selection
-		c.scanReport, c.resumeKey, c.scanErr = c.scrubber.ScanOnce(ctx, selection.FromKey, selection.Prefix)
+		if c.backup == nil {
+			c.scanReport, c.scanErr = c.scanner.Scan(ctx, ranges, c)
+			return
+		}
+		sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, requestedAt time.Time) {
+			c.RecordResult(view, page, requestedAt)
+			c.backup.compareScannedPage(ctx, c.checker, view, page)
+		})
+		c.scanReport, c.scanErr = c.scanner.ScanAllPages(ctx, ranges, sink)
 	}
 	c.progress.RunWithUpdates(scan, c.updateProgress)
 	c.result.Revision = c.scanReport.MaxRevision
 }
 
 func (c *memberComparison) updateProgress() {
-	status := c.scrubber.Status()
+	status := c.scanner.Status()
 	if status == nil {
 		return
 	}
@@ -177,7 +186,7 @@ func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
 	// This is long enough for every member to be probed again.
 	const probeTimeout = 2 * time.Second
 	etcdclient.PollUntil(ctx, probeTimeout, func() bool {
-		c.scrubber.DropCaughtUp(&c.scanReport)
+		c.scanner.DropCaughtUp(&c.scanReport)
 		return !c.scanReport.HasLaggingMember()
 	})
 	return !c.scanReport.HasLaggingMember()
@@ -196,17 +205,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	}
 
 	view := c.client.View()
-	scrubber := &scrub.Scrubber{
-		Members:       c.client.Tracker,
-		Checker:       c.scrubber.Checker,
-		MemberTimeout: c.scrubber.MemberTimeout,
-		Ranges:        selection.Ranges,
-		Revisions:     &c.metadata,
-		OnResult: func(view *cluster.View, page kvcheck.Result, _ time.Time) {
-			c.diffs.add(view, page.Differences...)
-		},
-	}
-	rescanReport, _, err := scrubber.ScanOnce(ctx, selection.FromKey, selection.Prefix)
+	rescanReport, err := c.scanner.ScanAtIndex(ctx, selection.scanRanges(), &c.metadata, c)
 	// The two scans saw mostly the same keys, so their counts are not added.
 	report.Keys = max(report.Keys, rescanReport.Keys)
 
@@ -240,7 +239,7 @@ func (c *memberComparison) addScanToResult() {
 	res.NumPages = c.scanReport.Segments
 	res.BytesRead = c.scanReport.Bytes
 	res.addMembers(c.client, c.scanReport.SkippedMembers, true)
-	res.setScope(c.opts.Selection, c.resumeKey, diffs.redactor)
+	res.setScope(c.opts.Selection, c.scanReport.ResumeKey, diffs.redactor)
 
 	res.setKeyDiffs(diffs)
 	if n := diffs.contentDiffs.count; n > 1 && n == res.NumKeys && res.Scope == "" {

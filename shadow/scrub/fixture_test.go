@@ -179,16 +179,16 @@ func (s *fakeStore) corruptValue(key string) {
 	s.modifyRecord(key, func(kv *mvccpb.KeyValue) { kv.Value = []byte("corrupt") })
 }
 
-// A scanFixture is a Scrubber for three fake members that start at revision
-// 100.
+// A scanFixture is a Scanner for three fake members that start at revision
+// 100. It is also the Sink of its scans.
 type scanFixture struct {
-	*Scrubber
+	*Scanner
 	cluster *membertest.Cluster
 	stores  [3]*fakeStore
 	// divergentKeys lists the keys that were reported as divergent, in ascending
 	// order.
 	divergentKeys []string
-	// pageResults lists the results that were passed to OnResult.
+	// pageResults lists the results that were passed to RecordResult.
 	pageResults []kvcheck.Result
 }
 
@@ -212,20 +212,21 @@ func newScanFixture(t testing.TB) *scanFixture {
 		t.Fatal("timed out waiting for three members")
 	}
 
-	f.Scrubber = &Scrubber{
-		Members: tracker,
-		Checker: NewChecker(0, kvcheck.NewOneShotQuarantine()),
-		OnResult: func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
-			for _, d := range res.Differences {
-				f.divergentKeys = append(f.divergentKeys, string(d.Key))
-			}
-			slices.Sort(f.divergentKeys)
-			f.divergentKeys = slices.Compact(f.divergentKeys)
-			f.pageResults = append(f.pageResults, res)
-		},
-	}
+	f.Scanner = NewScanner(tracker, NewChecker(0, kvcheck.NewOneShotQuarantine()), 0)
 	return f
 }
+
+func (f *scanFixture) RecordResult(_ *cluster.View, res kvcheck.Result, _ time.Time) {
+	for _, d := range res.Differences {
+		f.divergentKeys = append(f.divergentKeys, string(d.Key))
+	}
+	slices.Sort(f.divergentKeys)
+	f.divergentKeys = slices.Compact(f.divergentKeys)
+	f.pageResults = append(f.pageResults, res)
+}
+
+// allKeys selects the whole key space.
+var allKeys = SelectKeys(nil, nil)
 
 // resetStores gives all members the same records and discards earlier results.
 func (f *scanFixture) resetStores(kvs []*mvccpb.KeyValue) {
@@ -236,12 +237,12 @@ func (f *scanFixture) resetStores(kvs []*mvccpb.KeyValue) {
 	}
 }
 
-// mustScan calls ScanOnce and fails the test if the scan does not complete.
+// mustScan calls Scan and fails the test if the scan does not complete.
 func (f *scanFixture) mustScan(t testing.TB, from, prefix string) Report {
 	t.Helper()
-	report, next, err := f.ScanOnce(t.Context(), []byte(from), []byte(prefix))
-	if err != nil || next != nil {
-		t.Fatalf("scan stopped at %q: %v", next, err)
+	report, err := f.Scan(t.Context(), SelectKeys([]byte(from), []byte(prefix)), f)
+	if err != nil || report.ResumeKey != nil {
+		t.Fatalf("scan stopped at %q: %v", report.ResumeKey, err)
 	}
 	return report
 }
@@ -279,7 +280,7 @@ func (f *scanFixture) compactAllMembers() {
 // the given revision.
 func (f *scanFixture) waitForProbedRevision(t *testing.T, memberID quorum.MemberID, revision int64) {
 	t.Helper()
-	if !pollUntil(func() bool { return revisionOf(f.Members.View().Member(memberID)) == revision }) {
+	if !pollUntil(func() bool { return revisionOf(f.members.View().Member(memberID)) == revision }) {
 		t.Fatalf("timed out waiting for member %d to report revision %d", memberID, revision)
 	}
 }

@@ -126,16 +126,16 @@ func (f *scanFixture) injectRandomFaults(rt *rapid.T, t *testing.T) (willRestart
 			// A connection that was accepted just before the restart breaks too. Read
 			// until that has been noticed, so that it does not affect the next scan.
 			isReadable := func() bool {
-				f.Checker.Quarantine.ReleaseAll()
-				m := f.Members.View().Members[restartedMember]
+				f.checker.Quarantine.ReleaseAll()
+				m := f.members.View().Members[restartedMember]
 				r := kvcheck.Range{Key: minKey, Revision: 100}
-				return m.Epoch() != 0 && f.Checker.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.OK
+				return m.Epoch() != 0 && f.checker.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.OK
 			}
 			if !pollUntil(isReadable) {
 				rt.Fatal("timed out waiting for the restarted member to respond")
 			}
 		}
-		f.Checker.Quarantine.ReleaseAll()
+		f.checker.Quarantine.ReleaseAll()
 	}
 }
 
@@ -146,32 +146,32 @@ func TestScanOnce_FindsExactlyTheInjectedDivergences(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		records := newRecords(drawRandomKeys(rt), rapid.IntRange(0, 200).Draw(rt, "value size"))
 		f.resetStores(records)
-		f.pageKeysOverride = rapid.Int64Range(1, 40).Draw(rt, "page size")
+		f.maxPageKeys = rapid.Int64Range(1, 40).Draw(rt, "page size")
 		want := injectRandomDivergences(rt, f, records)
 		willRestart, cleanup := f.injectRandomFaults(rt, t)
 		defer cleanup()
-		allKeys := map[string]bool{}
+		distinctKeys := map[string]bool{}
 		for _, s := range f.stores {
 			for _, kv := range s.kvs {
-				allKeys[string(kv.Key)] = true
+				distinctKeys[string(kv.Key)] = true
 			}
 		}
 
-		report, next, err := f.ScanOnce(t.Context(), nil, nil)
+		report, err := f.Scan(t.Context(), allKeys, f)
 		if willRestart && errors.Is(err, ErrSuspended) { // The restart interrupted a read.
 			if slices.ContainsFunc(f.divergentKeys, func(key string) bool { return !slices.Contains(want, key) }) {
 				rt.Errorf("found %q, want a subset of %q", f.divergentKeys, want)
 			}
 			return
 		}
-		if err != nil || next != nil || report.NumSkippedRanges != 0 || len(report.SkippedMembers) != 0 {
+		if err != nil || report.ResumeKey != nil || report.NumSkippedRanges != 0 || len(report.SkippedMembers) != 0 {
 			rt.Fatalf("got %+v, %v, want a complete scan", report, err)
 		}
 		if !slices.Equal(f.divergentKeys, want) || report.DivergentKeys != int64(len(want)) {
 			rt.Errorf("found %q, want %q", f.divergentKeys, want)
 		}
-		if report.Keys != int64(len(allKeys)) {
-			rt.Errorf("compared %d keys, want %d", report.Keys, len(allKeys))
+		if report.Keys != int64(len(distinctKeys)) {
+			rt.Errorf("compared %d keys, want %d", report.Keys, len(distinctKeys))
 		}
 	})
 }

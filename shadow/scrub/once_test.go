@@ -74,7 +74,7 @@ func TestScanOnce_IgnoresConcurrentWrites(t *testing.T) {
 	}
 	// Members advance only when they are read, so do not wait for them to catch
 	// up.
-	f.MemberTimeout = time.Millisecond
+	f.memberTimeout = time.Millisecond
 
 	report := f.mustScan(t, "", "")
 	if report.NumSkippedRanges != 0 {
@@ -91,7 +91,7 @@ func TestScanOnce_ContinuesAfterMemberRestartsBetweenReads(t *testing.T) {
 	f.stores[1].corruptValue("/k/05900")
 	f.stores[1].beforeFirstReadOf("/k/01500", func() {
 		// Hold the member's request slot, so that no read is in flight on it.
-		m := f.Members.View().Members[2]
+		m := f.members.View().Members[2]
 		release, err := m.AcquireRequestSlot(t.Context())
 		if err != nil {
 			t.Error(err)
@@ -109,7 +109,7 @@ func TestScanOnce_ContinuesAfterMemberRestartsBetweenReads(t *testing.T) {
 
 func TestScanOnce_SkipsUnreachableMember(t *testing.T) {
 	f := newScanFixture(t)
-	f.MemberTimeout = time.Millisecond
+	f.memberTimeout = time.Millisecond
 	f.resetStores(newRecords(numberedKeys(1000), 10))
 	f.stores[0].corruptValue("/k/00900")
 	f.cluster.Members[2].Stop()
@@ -121,8 +121,8 @@ func TestScanOnce_SkipsUnreachableMember(t *testing.T) {
 	f.checkDivergentKeys(t, "/k/00900")
 
 	f.cluster.Members[1].Stop()
-	if report, next, err := f.ScanOnce(t.Context(), nil, nil); err == nil || next == nil {
-		t.Errorf("with one member left: got %+v, %q, %v, want an error and a resume key", report, next, err)
+	if report, err := f.Scan(t.Context(), allKeys, f); err == nil || report.ResumeKey == nil {
+		t.Errorf("with one member left: got %+v, %v, want an error and a resume key", report, err)
 	}
 }
 
@@ -131,7 +131,7 @@ func TestScanOnce_SkipsUnreachableMember(t *testing.T) {
 // writes on the other members.
 func TestScanOnce_ReportsStuckMemberAndComparesLaterWrites(t *testing.T) {
 	f := newScanFixture(t)
-	f.MemberTimeout = 200 * time.Millisecond
+	f.memberTimeout = 200 * time.Millisecond
 	records := newRecords(numberedKeys(100), 10)
 	records[60].ModRevision = 95
 	f.resetStores(records)
@@ -173,7 +173,7 @@ func TestScanOnce_StopsWhenMemberDisconnectsDuringRead(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(5000), 10))
 	f.stores[0].beforeFirstReadOf("/k/02000", func() { <-restartAsync(t, f.cluster.Members[0]) })
-	if _, _, err := f.ScanOnce(t.Context(), nil, nil); !errors.Is(err, ErrSuspended) {
+	if _, err := f.Scan(t.Context(), allKeys, f); !errors.Is(err, ErrSuspended) {
 		t.Errorf("error = %v, want ErrSuspended", err)
 	}
 	for i, s := range f.stores[1:] {
@@ -318,7 +318,7 @@ func TestScanOnce_ReportsLaggingMemberWhenContextExpires(t *testing.T) {
 	f := newFixtureWithLaggingMember(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	if report, _, err := f.ScanOnce(ctx, nil, nil); err == nil && !report.HasLaggingMember() {
+	if report, err := f.Scan(ctx, allKeys, f); err == nil && !report.HasLaggingMember() {
 		t.Errorf("report = %+v, want an error or a lagging member", report)
 	}
 }
@@ -327,7 +327,7 @@ func TestScanOnce_ReportsLaggingMemberWhenContextExpires(t *testing.T) {
 // the other members diverge in the same range.
 func TestScanOnce_SkipsMemberWithInvalidResponses(t *testing.T) {
 	f := newScanFixture(t)
-	f.MemberTimeout = 20 * time.Millisecond
+	f.memberTimeout = 20 * time.Millisecond
 	f.resetStores(newRecords(numberedKeys(20), 10))
 	f.stores[0].corruptValue("/k/00005")
 	f.cluster.Members[2].Update(func(m *membertest.Member) {
@@ -378,17 +378,15 @@ func TestScanOnce_ReportsPendingDivergenceWhenCanceled(t *testing.T) {
 		return nil
 	}
 
-	if _, _, err := f.ScanOnce(ctx, nil, nil); err == nil {
-		t.Error("ScanOnce succeeded, want it to be canceled")
+	if _, err := f.Scan(ctx, allKeys, f); err == nil {
+		t.Error("Scan succeeded, want it to be canceled")
 	}
 	f.checkDivergentKeys(t, "/k/00005")
 }
 
-// With ReportAllPages, each page is reported once and in key order, even if
-// some reads fail.
-func TestScanOnce_ReportAllPagesKeepsKeyOrder(t *testing.T) {
+// Each page is reported once and in key order, even if some reads fail.
+func TestScanAllPages_KeepsKeyOrder(t *testing.T) {
 	f := newScanFixture(t)
-	f.ReportAllPages = true
 	f.resetStores(newRecords(append(numberedKeys(3000), "\xffz"), 10))
 	var numReads atomic.Int64
 	for _, s := range f.stores {
@@ -400,7 +398,11 @@ func TestScanOnce_ReportAllPagesKeepsKeyOrder(t *testing.T) {
 		}
 	}
 
-	f.checkCompleteReport(t, f.mustScan(t, "", ""), 3001)
+	report, err := f.ScanAllPages(t.Context(), allKeys, f)
+	if err != nil || report.ResumeKey != nil {
+		t.Fatalf("scan stopped at %q: %v", report.ResumeKey, err)
+	}
+	f.checkCompleteReport(t, report, 3001)
 	wantStart := minKey
 	for _, page := range f.pageResults {
 		if !bytes.Equal(page.Range.Key, wantStart) {
@@ -423,7 +425,7 @@ func TestScanOnce_ReadsMembersConcurrentlyOnlyWithoutRateLimit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newScanFixture(t)
-			f.Checker = NewChecker(tc.bytesPerSecond, f.Checker.Quarantine)
+			f.checker = NewChecker(tc.bytesPerSecond, f.checker.Quarantine)
 			var keys []string
 			for i := range 1000 {
 				keys = append(keys, fmt.Sprintf("/k/%04d", i))

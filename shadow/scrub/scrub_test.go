@@ -154,18 +154,18 @@ func runSimulatedScrubWithRate(t *testing.T, numKeys int, bytesPerSecond int64, 
 				return recordingConn{sim.Connect(url, onOpened, onLost), h, url}
 			},
 		})
-		h.Scrubber = &Scrubber{
+		h.Scrubber = New(Config{
 			Members:  tracker,
 			Checker:  NewChecker(bytesPerSecond, kvcheck.NewQuarantine(tracker)),
 			Incident: h,
-			OnResult: func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
+			Sink: SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
 				h.mu.Lock()
 				defer h.mu.Unlock()
 				for _, d := range res.Differences {
 					h.lastDivergentAt[string(d.Key)] = time.Now()
 				}
-			},
-		}
+			}),
+		})
 
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
@@ -240,7 +240,7 @@ func (h *scrubHarness) releaseQuarantine() {
 	// A read in flight fails only after its simulated network delay, which is at
 	// most about 4 ms. This sleep is in simulated time.
 	time.Sleep(10 * time.Millisecond)
-	h.Checker.Quarantine.ReleaseAll()
+	h.cfg.Checker.Quarantine.ReleaseAll()
 }
 
 // injectFault applies the simulation fault with the given name to m.
@@ -549,41 +549,33 @@ func TestScanOnce_FindsSkippedLastWriteWithRevisionsAtIndex(t *testing.T) {
 		h.waitUntilConsistent(t, time.Minute)
 		// t.Context was created outside the synctest bubble.
 		ctx := context.Background()
-		atCommonRevision := &Scrubber{
-			Members:  h.Members,
-			Checker:  h.Checker,
-			OnResult: func(*cluster.View, kvcheck.Result, time.Time) {},
-		}
+		scanner := NewScanner(h.cfg.Members, h.cfg.Checker, 0)
+		discard := SinkFunc(func(*cluster.View, kvcheck.Result, time.Time) {})
 		time.Sleep(5 * time.Second)
-		report, next, err := atCommonRevision.ScanOnce(ctx, nil, nil)
-		if err != nil || next != nil || report.HasLaggingMember() || report.Keys != 300 {
-			t.Errorf("before the fault: got %+v, %q, %v, want a complete scan of 300 keys", report, next, err)
+		report, err := scanner.Scan(ctx, allKeys, discard)
+		if err != nil || report.ResumeKey != nil || report.HasLaggingMember() || report.Keys != 300 {
+			t.Errorf("before the fault: got %+v, %v, want a complete scan of 300 keys", report, err)
 		}
 
 		h.injectFault(t, faultSkippedEntry, h.thirdMember)
 		mustPut(t, h.newClient(), key, "newer")
 		time.Sleep(5 * time.Second)
-		report, _, err = atCommonRevision.ScanOnce(ctx, nil, nil)
+		report, err = scanner.Scan(ctx, allKeys, discard)
 		if err != nil || !report.HasLaggingMember() || report.SkippedMembers[0].ID != h.thirdMember.ID ||
 			report.DivergentKeys != 0 {
 			t.Errorf("after the fault: got %+v, %v, want a lagging third member and no divergent keys", report, err)
 		}
 
 		var found []verify.Divergence
-		revisionMonitor := &monitor.Monitor{Members: h.Members, Sink: discardSink{}}
-		atOwnRevisions := &Scrubber{
-			Members:   h.Members,
-			Checker:   h.Checker,
-			Revisions: revisionMonitor,
-			OnResult: func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
-				found = append(found, res.Differences...)
-			},
-		}
-		_, _, err = atOwnRevisions.ScanOnce(ctx, nil, nil)
+		revisionMonitor := &monitor.Monitor{Members: h.cfg.Members, Sink: discardSink{}}
+		collect := SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
+			found = append(found, res.Differences...)
+		})
+		_, err = scanner.ScanAtIndex(ctx, allKeys, revisionMonitor, collect)
 		if err != nil || len(found) != 1 || string(found[0].Key) != key {
 			t.Errorf("got %v, %v, want one difference in %s", found, err, key)
 		}
-		atCommonRevision.DropCaughtUp(&report)
+		scanner.DropCaughtUp(&report)
 		if !report.HasLaggingMember() {
 			t.Error("DropCaughtUp removed a member that is still behind")
 		}
@@ -592,14 +584,14 @@ func TestScanOnce_FindsSkippedLastWriteWithRevisionsAtIndex(t *testing.T) {
 		// must not be reported at the outdated revision from that probe.
 		time.Sleep(5 * time.Second)
 		mustPut(t, h.newClient(), key, "newer")
-		_, _, err = atOwnRevisions.ScanOnce(ctx, nil, nil)
+		_, err = scanner.ScanAtIndex(ctx, allKeys, revisionMonitor, collect)
 		if err != nil || len(found) != 2 || found[1].Revision < found[1].Groups[0].KV.ModRevision {
 			t.Errorf("got %v, %v, want a second difference at or after the key's mod revision", found, err)
 		}
 
 		h.repairMember(h.thirdMember)
 		time.Sleep(5 * time.Second)
-		atCommonRevision.DropCaughtUp(&report)
+		scanner.DropCaughtUp(&report)
 		if report.HasLaggingMember() {
 			t.Error("DropCaughtUp kept a member that has caught up")
 		}

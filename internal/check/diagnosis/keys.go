@@ -99,35 +99,33 @@ func (c *collector) scanKeys(ctx context.Context, revisions scrub.RevisionSource
 
 	seed := maphash.MakeSeed()
 	reportedKeyHashes := map[uint64]bool{}
-	scrubber := &scrub.Scrubber{
-		Members:       c.Members,
-		Checker:       checker,
-		MemberTimeout: time.Second,
-		Revisions:     revisions,
-		OnResult: func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
-			for _, diff := range result.Differences {
-				// Keep only the first result for a key, which covers the most members.
-				if hash := maphash.Bytes(seed, diff.Key); !reportedKeyHashes[hash] {
-					reportedKeyHashes[hash] = true
-					c.recordKeyDivergence(diff)
-				}
+	sink := scrub.SinkFunc(func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
+		for _, diff := range result.Differences {
+			// Keep only the first result for a key, which covers the most members.
+			if hash := maphash.Bytes(seed, diff.Key); !reportedKeyHashes[hash] {
+				reportedKeyHashes[hash] = true
+				c.recordKeyDivergence(diff)
 			}
-		},
+		}
+	})
+	scanner := scrub.NewScanner(c.Members, checker, time.Second)
+	allKeys := scrub.SelectKeys(nil, nil)
+	if revisions == nil {
+		c.recordScanSummary(scanner.Scan(ctx, allKeys, sink))
+	} else {
+		c.recordScanSummary(scanner.ScanAtIndex(ctx, allKeys, revisions, sink))
 	}
-	report, nextKey, err := scrubber.ScanOnce(ctx, nil, nil)
-	c.recordScanSummary(report, nextKey, err)
 }
 
 // recordScanSummary records how far a key scan got, and which members and
-// ranges it skipped. Its arguments are the results of
-// [scrub.Scrubber.ScanOnce].
-func (c *collector) recordScanSummary(report scrub.Report, nextKey []byte, err error) {
+// ranges it skipped. Its arguments are the results of the scan.
+func (c *collector) recordScanSummary(report scrub.Report, err error) {
 	scan := &c.observations.KeyScan
 	scan.NumCompared = report.Keys
 	scan.Complete = err == nil && report.NumSkippedRanges == 0
 	scan.ComparedAtOldRevision = report.HasLaggingMember()
-	if nextKey != nil && scan.NumCompared > 0 {
-		scan.StoppedAtKey = c.FormatKey(nextKey, 0)
+	if report.ResumeKey != nil && scan.NumCompared > 0 {
+		scan.StoppedAtKey = c.FormatKey(report.ResumeKey, 0)
 	}
 	if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 		scan.SkipReasons = append(scan.SkipReasons, err.Error())

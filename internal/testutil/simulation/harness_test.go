@@ -441,14 +441,12 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Divergence, error
 	}
 
 	var found []verify.Divergence
-	scrubber := &scrub.Scrubber{
-		Members: tracker,
-		OnResult: func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
-			found = append(found, result.Differences...)
-		},
-		Checker: scrub.NewChecker(0, h.detector.Quarantine()),
-	}
-	report, _, err := scrubber.ScanOnce(ctx, nil, nil)
+	sink := scrub.SinkFunc(func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
+		found = append(found, result.Differences...)
+	})
+	scanner := scrub.NewScanner(tracker, scrub.NewChecker(0, h.detector.Quarantine()), 0)
+	allKeys := scrub.SelectKeys(nil, nil)
+	report, err := scanner.Scan(ctx, allKeys, sink)
 	if err != nil || !report.HasLaggingMember() {
 		return found, err
 	}
@@ -456,8 +454,7 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Divergence, error
 	// If a member only appears to lag because its revisions have diverged, scan
 	// again with each member at its own revision for the same raft index.
 	if metadata := diagnosis.CheckMetadata(ctx, tracker, true); len(metadata.Divergences) > 0 {
-		scrubber.Revisions = &metadata
-		_, _, err = scrubber.ScanOnce(ctx, nil, nil)
+		_, err = scanner.ScanAtIndex(ctx, allKeys, &metadata, sink)
 	}
 	return found, err
 }
