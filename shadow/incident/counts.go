@@ -115,6 +115,7 @@ type untrackedCount struct {
 // the given category or inferCategory.
 func (t *Tracker) countUntracked(d *divergence, category Category) {
 	t.requireScanIfUnattributed(d)
+	t.requireScanOfMinority(d)
 	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, inferred Category, _ int64) {
 		key := countKey{memberID, category}
 		if category == inferCategory {
@@ -189,14 +190,12 @@ func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
 }
 
 // summarizeMembers returns the summaries of up to maxMembersPerEvent members
-// with nonzero counts, most severe first. As a side effect, it adds every
-// member with nonzero counts to t.mustScan.
+// with nonzero counts, most severe first.
 func (t *Tracker) summarizeMembers() []MemberSummary {
 	var summaries []MemberSummary
 	for id, counts := range t.countsByMember() {
 		summary := MemberSummary{memberID: id, Counts: counts}
 		if id != unattributed {
-			t.mustScan[id] = true
 			summary.Name = t.lookupMember(id).displayName()
 			summary.ID = id.String()
 			summary.MajorityUnverified = !t.drainable[id]

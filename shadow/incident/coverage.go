@@ -186,6 +186,16 @@ func (t *Tracker) requireScanIfUnattributed(d *divergence) {
 	}
 }
 
+// requireScanOfMinority adds the minority of d to t.mustScan. It must be called
+// whenever the attribution of d may have changed.
+func (t *Tracker) requireScanOfMinority(d *divergence) {
+	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, _ Category, _ int64) {
+		if memberID != unattributed {
+			t.mustScan[memberID] = true
+		}
+	})
+}
+
 // membersToScan returns the members in t.mustScan that are still part of the
 // cluster.
 func (t *Tracker) membersToScan() []quorum.MemberID {

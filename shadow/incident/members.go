@@ -77,6 +77,7 @@ func (t *Tracker) applyMemberList(members []Member, at time.Time) {
 	// A different set of voters can turn a group into a majority.
 	for _, d := range t.tracked {
 		t.markDrainable(d)
+		t.requireScanOfMinority(d)
 	}
 	if len(members) < 2 {
 		t.abandon(at, closeCause{kind: causeTooFewMembers})

@@ -107,6 +107,7 @@ func (t *Tracker) hasRoomFor(d *divergence) bool {
 func (t *Tracker) addTracked(d *divergence) {
 	d.firstFoundAt = d.confirmedAt
 	d.updateDisputedPairs(d, t.voterIDs)
+	t.requireScanOfMinority(d)
 
 	i, _ := searchSubject(t.tracked, d.subject)
 	t.tracked = slices.Insert(t.tracked, i, d)
@@ -183,5 +184,6 @@ func (t *Tracker) updateTracked(existing, result *divergence) {
 	existing.votersUnknown = result.votersUnknown
 	existing.transfers = result.transfers
 	existing.transfersPending = result.transfersPending
+	t.requireScanOfMinority(existing)
 	t.notify() // the counts may have changed
 }
