@@ -65,13 +65,14 @@ func (c *Counts) affectsReads() bool {
 }
 
 // CategoryFor returns the category under which the divergences of a rule are
-// counted. The rule must be one of [monitor.PeriodicRules].
-func CategoryFor(rule verify.Rule) Category {
+// counted. It returns false unless the rule is one of [monitor.PeriodicRules].
+// In particular, the category of a divergent key depends on how it differs.
+func CategoryFor(rule verify.Rule) (_ Category, ok bool) {
 	i := slices.IndexFunc(monitor.PeriodicRules, func(info monitor.RuleInfo) bool { return info.Rule == rule })
 	if i < 0 {
-		panic("incident: rule " + string(rule) + " is not in monitor.PeriodicRules")
+		return 0, false
 	}
-	return RevisionGap + Category(i)
+	return RevisionGap + Category(i), true
 }
 
 func (c Category) countsKeys() bool {

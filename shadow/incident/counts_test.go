@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A member that has diverged must be scanned before the incident closes, even
@@ -38,5 +39,29 @@ func TestTracker_RequiresScanOfBrieflyDivergentMember(t *testing.T) {
 		} else if !closesAfterScanOf(1, 2, 3, 4, 5) {
 			t.Errorf("status read: %t: the incident is still open after a scan of all members", readStatus)
 		}
+	}
+}
+
+// The methods that take a rule must accept the key rule, which has no category
+// of its own. A match under that rule must not stand in for a full scan.
+func TestTracker_AcceptsKeyRule(t *testing.T) {
+	s := newTransferTest(3)
+	all := []quorum.MemberID{1, 2, 3}
+	s.RecordResult(parseKeyResult("m1 red 4\nm2,m3 red 5", "/revisions", 7, nil), s.now, s.now)
+	s.RecordDivergence(parseKeyResult("m2,m3 red", "/missing", 7, all[:1]).Differences[0], s.tick())
+
+	if open := s.OpenDivergences(verify.RuleKey); len(open) > 0 {
+		t.Errorf("OpenDivergences returned %v, want nothing", open)
+	}
+	if s.MatchNeedsTransfers(verify.RuleKey, "", all[:2]) {
+		t.Error("transfers are needed for a match that resolves nothing")
+	}
+	for range 2 {
+		s.RecordMatch(verify.RuleKey, "", all, s.tick())
+	}
+
+	want := Counts{MissingKeys: 1, RevisionOnlyKeys: 1}
+	if got := s.Status(s.now).Members; len(got) != 1 || got[0].Counts != want {
+		t.Errorf("got members %+v, want one with %+v", got, want)
 	}
 }

@@ -215,10 +215,10 @@ func (d *divergence) countAmount(revision, reference int64) int64 {
 // category returns keyCategory if the subject is a key, and otherwise the
 // category of the rule that found the divergence.
 func (d *divergence) category(keyCategory Category) Category {
-	if d.isKey() {
-		return keyCategory
+	if category, ok := CategoryFor(d.rule); ok {
+		return category
 	}
-	return CategoryFor(d.rule)
+	return keyCategory
 }
 
 // mergePrevious adds to d the members that were part of the previous result for

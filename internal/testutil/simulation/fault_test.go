@@ -300,10 +300,12 @@ func (ft *faultTrial) compareNewStates() {
 			ft.everDiverged[incident.RevisionGap] = true
 		}
 		if !slices.Equal(a.leases, b.leases) {
-			ft.everDiverged[incident.CategoryFor(verify.RuleLease)] = true
+			category, _ := incident.CategoryFor(verify.RuleLease)
+			ft.everDiverged[category] = true
 		}
 		if len(a.members) != len(b.members) {
-			ft.everDiverged[incident.CategoryFor(verify.RuleMembership)] = true
+			category, _ := incident.CategoryFor(verify.RuleMembership)
+			ft.everDiverged[category] = true
 		}
 	}
 	ft.nextIndexToCompare = index
