@@ -141,7 +141,7 @@ func (f *scanFixture) injectRandomFaults(rt *rapid.T, t *testing.T) (willRestart
 
 // For random key spaces, page sizes, divergences and faults, a scan must report
 // exactly the injected divergences and count each key once.
-func TestScanOnce_FindsExactlyTheInjectedDivergences(t *testing.T) {
+func TestScan_FindsExactlyTheInjectedDivergences(t *testing.T) {
 	f := newScanFixture(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		records := newRecords(drawRandomKeys(rt), rapid.IntRange(0, 200).Draw(rt, "value size"))

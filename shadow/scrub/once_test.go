@@ -27,7 +27,7 @@ func (f *scanFixture) checkDivergentKeys(t *testing.T, want ...string) {
 	}
 }
 
-func TestScanOnce_EmptyStoreIsConsistent(t *testing.T) {
+func TestScan_EmptyStoreIsConsistent(t *testing.T) {
 	f := newScanFixture(t)
 	f.checkCompleteReport(t, f.mustScan(t, "", ""), 0)
 
@@ -38,7 +38,7 @@ func TestScanOnce_EmptyStoreIsConsistent(t *testing.T) {
 	f.checkCompleteReport(t, f.mustScan(t, "", ""), 0)
 }
 
-func TestScanOnce_HonorsStartKeyAndPrefix(t *testing.T) {
+func TestScan_HonorsStartKeyAndPrefix(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords([]string{"/a", "/b/1", "/b/2", "/b/3", "/b/\xff\xff", "/c"}, 1))
 	for _, key := range []string{"/a", "/b/1", "/b/3", "/c"} {
@@ -55,7 +55,7 @@ func TestScanOnce_HonorsStartKeyAndPrefix(t *testing.T) {
 
 // Writes during a scan are not reported as divergence, whichever member applies
 // them first.
-func TestScanOnce_IgnoresConcurrentWrites(t *testing.T) {
+func TestScan_IgnoresConcurrentWrites(t *testing.T) {
 	const corruptKey = "/k/02900" // It is written at revision 200.
 	f := newScanFixture(t)
 	records := newRecords(numberedKeys(3000), 10)
@@ -85,7 +85,7 @@ func TestScanOnce_IgnoresConcurrentWrites(t *testing.T) {
 	}
 }
 
-func TestScanOnce_ContinuesAfterMemberRestartsBetweenReads(t *testing.T) {
+func TestScan_ContinuesAfterMemberRestartsBetweenReads(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(6000), 10))
 	f.stores[1].corruptValue("/k/05900")
@@ -107,7 +107,7 @@ func TestScanOnce_ContinuesAfterMemberRestartsBetweenReads(t *testing.T) {
 	f.checkCompleteReport(t, f.mustScan(t, "", ""), 6000, "/k/05900")
 }
 
-func TestScanOnce_SkipsUnreachableMember(t *testing.T) {
+func TestScan_SkipsUnreachableMember(t *testing.T) {
 	f := newScanFixture(t)
 	f.memberTimeout = time.Millisecond
 	f.resetStores(newRecords(numberedKeys(1000), 10))
@@ -129,7 +129,7 @@ func TestScanOnce_SkipsUnreachableMember(t *testing.T) {
 // A member whose revision is stuck agrees with the others at the revisions that
 // it has. It must still be reported, and must not hide a divergence in later
 // writes on the other members.
-func TestScanOnce_ReportsStuckMemberAndComparesLaterWrites(t *testing.T) {
+func TestScan_ReportsStuckMemberAndComparesLaterWrites(t *testing.T) {
 	f := newScanFixture(t)
 	f.memberTimeout = 200 * time.Millisecond
 	records := newRecords(numberedKeys(100), 10)
@@ -152,7 +152,7 @@ func TestScanOnce_ReportsStuckMemberAndComparesLaterWrites(t *testing.T) {
 }
 
 // A record that changes with every read is no evidence of divergence.
-func TestScanOnce_SkipsRangeThatChangesOnReread(t *testing.T) {
+func TestScan_SkipsRangeThatChangesOnReread(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(100), 10))
 	var numReads byte
@@ -169,7 +169,7 @@ func TestScanOnce_SkipsRangeThatChangesOnReread(t *testing.T) {
 	f.checkDivergentKeys(t)
 }
 
-func TestScanOnce_StopsWhenMemberDisconnectsDuringRead(t *testing.T) {
+func TestScan_StopsWhenMemberDisconnectsDuringRead(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(5000), 10))
 	f.stores[0].beforeFirstReadOf("/k/02000", func() { <-restartAsync(t, f.cluster.Members[0]) })
@@ -187,7 +187,7 @@ func TestScanOnce_StopsWhenMemberDisconnectsDuringRead(t *testing.T) {
 
 // The store has values and keys close to etcd's size limit, and more data than
 // fits into one response.
-func TestScanOnce_HandlesLargeKeysAndValues(t *testing.T) {
+func TestScan_HandlesLargeKeysAndValues(t *testing.T) {
 	f := newScanFixture(t)
 	records := newRecords(numberedKeys(300), 10)
 	for i, kv := range records {
@@ -212,7 +212,7 @@ func TestScanOnce_HandlesLargeKeysAndValues(t *testing.T) {
 
 // All extra keys must be found, whether or not the member that has them is read
 // first and so determines where the segments end.
-func TestScanOnce_FindsThousandsOfExtraKeysOnAnyMember(t *testing.T) {
+func TestScan_FindsThousandsOfExtraKeysOnAnyMember(t *testing.T) {
 	f := newScanFixture(t)
 	for _, s := range f.stores {
 		f.resetStores(newRecords(numberedKeys(100), 10))
@@ -224,7 +224,7 @@ func TestScanOnce_FindsThousandsOfExtraKeysOnAnyMember(t *testing.T) {
 // If the key field of a record is corrupt while the member's index still has
 // the original key, the original key is reported as divergent. The scan must
 // finish whatever the corrupt key is.
-func TestScanOnce_ReportsRecordWithCorruptKey(t *testing.T) {
+func TestScan_ReportsRecordWithCorruptKey(t *testing.T) {
 	const originalKey = "/k/00500"
 	f := newScanFixture(t)
 	corruptKeyOnThirdMember := func(key, corruptKey string) {
@@ -253,7 +253,7 @@ func TestScanOnce_ReportsRecordWithCorruptKey(t *testing.T) {
 
 // A value that is too large to read is listed as skipped, but its revisions and
 // all other keys are still compared.
-func TestScanOnce_SkipsOnlyOversizedValues(t *testing.T) {
+func TestScan_SkipsOnlyOversizedValues(t *testing.T) {
 	f := newScanFixture(t)
 	records := newRecords(numberedKeys(2000), 10)
 	valueSizes := map[int]int{
@@ -308,13 +308,13 @@ func newFixtureWithLaggingMember(t *testing.T) *scanFixture {
 
 // The first pass uses the lagging member's old revision. The later write must
 // still be compared if that member catches up during the scan.
-func TestScanOnce_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
+func TestScan_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
 	f := newFixtureWithLaggingMember(t)
 	f.stores[1].beforeFirstReadOf("/k/00099", func() { f.setRevision(1, 100) })
 	f.checkCompleteReport(t, f.mustScan(t, "", ""), 100, "/k/00060")
 }
 
-func TestScanOnce_ReportsLaggingMemberWhenContextExpires(t *testing.T) {
+func TestScan_ReportsLaggingMemberWhenContextExpires(t *testing.T) {
 	f := newFixtureWithLaggingMember(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
@@ -325,7 +325,7 @@ func TestScanOnce_ReportsLaggingMemberWhenContextExpires(t *testing.T) {
 
 // A member that returns invalid responses must be listed as skipped, even if
 // the other members diverge in the same range.
-func TestScanOnce_SkipsMemberWithInvalidResponses(t *testing.T) {
+func TestScan_SkipsMemberWithInvalidResponses(t *testing.T) {
 	f := newScanFixture(t)
 	f.memberTimeout = 20 * time.Millisecond
 	f.resetStores(newRecords(numberedKeys(20), 10))
@@ -345,7 +345,7 @@ func TestScanOnce_SkipsMemberWithInvalidResponses(t *testing.T) {
 
 // A member that once reports the latest revision as compacted must be read
 // again, even if no write ever creates a newer revision.
-func TestScanOnce_RetriesAfterSpuriousCompactionError(t *testing.T) {
+func TestScan_RetriesAfterSpuriousCompactionError(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(20), 10))
 	f.stores[0].corruptValue("/k/00005")
@@ -361,7 +361,7 @@ func TestScanOnce_RetriesAfterSpuriousCompactionError(t *testing.T) {
 
 // A divergence between two members must be reported even if the scan is
 // canceled while it is retrying the third member.
-func TestScanOnce_ReportsPendingDivergenceWhenCanceled(t *testing.T) {
+func TestScan_ReportsPendingDivergenceWhenCanceled(t *testing.T) {
 	f := newScanFixture(t)
 	f.resetStores(newRecords(numberedKeys(20), 10))
 	f.stores[0].corruptValue("/k/00005")
@@ -415,7 +415,7 @@ func TestScanAllPages_KeepsKeyOrder(t *testing.T) {
 // A rate-limited scan reads one of three members at a time, so that it never
 // loads a quorum. An unlimited scan, as with "parallax check --rate 0", reads
 // members concurrently.
-func TestScanOnce_ReadsMembersConcurrentlyOnlyWithoutRateLimit(t *testing.T) {
+func TestScan_ReadsMembersConcurrentlyOnlyWithoutRateLimit(t *testing.T) {
 	for name, tc := range map[string]struct {
 		bytesPerSecond int64
 		wantConcurrent bool

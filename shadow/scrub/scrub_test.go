@@ -543,7 +543,7 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 // One member skips the last write to an idle cluster. Nothing differs at the
 // revision that all members have, so the key is found only by reading each
 // member at its own revision.
-func TestScanOnce_FindsSkippedLastWriteWithRevisionsAtIndex(t *testing.T) {
+func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 	const key = "/k/00100"
 	runSimulatedScrub(t, 300, func(h *scrubHarness) {
 		h.waitUntilConsistent(t, time.Minute)
