@@ -23,8 +23,8 @@ import (
 type regressionScenario struct {
 	name       string
 	numMembers int
-	// withScrub enables the background scan. It is disabled in scenarios that
-	// test another way of finding a divergence, because it would find it too.
+	// withScrub enables periodic scans. They are disabled in scenarios that test
+	// another way of finding a divergence, because they would find it too.
 	withScrub bool
 	// run is called once the cluster has the keys k0 to k19 and has been idle
 	// for two minutes. m3 is the third member.
