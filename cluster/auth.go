@@ -72,15 +72,15 @@ type authSession struct {
 	loginInterval time.Duration // the minimum time until the next one
 }
 
-func (t *Tracker) newAuthSession() *authSession {
+func (p *connPool) newAuthSession() *authSession {
 	s := &authSession{
-		credentials:    t.cfg.Credentials,
-		logWarning:     t.cfg.Logger.Warn,
-		runWithRecover: t.cfg.runWithRecover,
+		credentials:    p.cfg.Credentials,
+		logWarning:     p.cfg.Logger.Warn,
+		runWithRecover: p.cfg.runWithRecover,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.onPermissionDenied = func() {
-		t.permissionWarning.Do(func() {
+		p.permissionWarning.Do(func() {
 			s.logWarning(
 				"a member refuses shadow reads for want of permission; checks of such keys are inconclusive: " +
 					"grant the shadow's user READ on all keys")

@@ -152,7 +152,7 @@ func (t *Tracker) chooseBetweenClones(conns []*endpointConn, clusterID uint64) {
 func (t *Tracker) haveDifferentRaftLogs(ctx context.Context, c *endpointConn, otherEndpoint endpoint.Endpoint) bool {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.timeUnit)
 	defer cancel()
-	other, err := t.newEndpointConn(otherEndpoint, t.cfg.timeUnit, c.auth)
+	other, err := t.conns.newEndpointConn(otherEndpoint, t.cfg.timeUnit, c.auth)
 	if err != nil {
 		return false
 	}

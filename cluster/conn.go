@@ -63,7 +63,7 @@ type endpointConn struct {
 	// epochCounter is shared by all connections of a Tracker, so that no two of
 	// them ever have the same epoch.
 	epochCounter  *atomic.Uint64
-	statusHandler *atomic.Pointer[statusHandler] // points into the Tracker
+	statusHandler *atomic.Pointer[statusHandler] // points into the connPool
 	numBroken     atomic.Uint64                  // counts established connections that broke
 	endedEpoch    atomic.Uint64                  // the latest epoch whose connection has ended
 
@@ -85,9 +85,9 @@ type Conn interface {
 	Close() error
 }
 
-// newEndpointConn returns a connection to ep. It does not dial until the first
-// request is sent.
-func (t *Tracker) newEndpointConn(
+// newEndpointConn returns a connection to ep. It does not add it to the pool,
+// and does not dial until the first request is sent.
+func (p *connPool) newEndpointConn(
 	ep endpoint.Endpoint, dialTimeout time.Duration, auth *authSession,
 ) (*endpointConn, error) {
 	c := &endpointConn{
@@ -95,28 +95,28 @@ func (t *Tracker) newEndpointConn(
 		url:           ep.String(),
 		auth:          auth,
 		requestSlot:   make(chan struct{}, 1),
-		epochCounter:  &t.epochCounter,
-		statusHandler: &t.statusHandler,
+		epochCounter:  &p.epochCounter,
+		statusHandler: &p.statusHandler,
 		loopToken:     newLoopToken(),
-		dialContext:   t.cfg.DialContext,
+		dialContext:   p.cfg.DialContext,
 		onStateChange: func() {},
 	}
 	if ep.UsesTLS() {
-		if t.cfg.TLSConfigFor == nil {
+		if p.cfg.TLSConfigFor == nil {
 			return nil, errors.New("it is https, and Parallax has no TLS towards the members")
 		}
-		c.tlsConfig = func() *tls.Config { return t.cfg.TLSConfigFor(ep.Host(), "h2", string(c.loopToken)) }
+		c.tlsConfig = func() *tls.Config { return p.cfg.TLSConfigFor(ep.Host(), "h2", string(c.loopToken)) }
 	}
 	c.state.Store(&probeState{})
 
-	if t.cfg.NewConn != nil {
+	if p.cfg.NewConn != nil {
 		onOpened := func() { c.recordNewConn(nil) }
 		onLost := func() {
 			c.endedEpoch.Store(c.epoch.Load())
 			c.numBroken.Add(1)
 			c.onStateChange()
 		}
-		c.client = restartDetectingConn{Conn: t.cfg.NewConn(c.url, onOpened, onLost), owner: c, tracker: t}
+		c.client = restartDetectingConn{Conn: p.cfg.NewConn(c.url, onOpened, onLost), owner: c, pool: p}
 		return c, nil
 	}
 
@@ -152,7 +152,7 @@ func (t *Tracker) newEndpointConn(
 	if err != nil {
 		return nil, err
 	}
-	c.client = restartDetectingConn{Conn: client, owner: c, tracker: t}
+	c.client = restartDetectingConn{Conn: client, owner: c, pool: p}
 	return c, nil
 }
 
@@ -264,8 +264,8 @@ func (p memberProgress) isBehind(other memberProgress) bool {
 // show no sign of it.
 type restartDetectingConn struct {
 	Conn
-	owner   *endpointConn
-	tracker *Tracker
+	owner *endpointConn
+	pool  *connPool
 }
 
 func (d restartDetectingConn) Invoke(
@@ -282,7 +282,7 @@ func (d restartDetectingConn) Invoke(
 
 	reported := progressFromResponse(reply)
 	if c.epoch.Load() == epoch && reported.memberID == before.memberID && reported.isBehind(before) {
-		for _, other := range d.tracker.allConns() {
+		for _, other := range d.pool.all() {
 			other.startEpochIfConnected()
 		}
 	}

@@ -17,13 +17,13 @@ const MinLoginInterval = minLoginInterval
 // AllCaughtUp reports whether every member that has responded has a leader and
 // is keeping up with the raft log.
 func (t *Tracker) AllCaughtUp() bool {
-	_, until := t.caughtUpPeriod()
+	_, until := t.transfers.caughtUpPeriod()
 	return !until.IsZero()
 }
 
 // ExclusionReason returns why ep is out of rotation, or routing.ReasonNone.
 func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason {
-	decision := t.lastDecision.Load()
+	decision := t.routes.lastDecision.Load()
 	if decision == nil {
 		return routing.ReasonUnidentified
 	}

@@ -52,7 +52,7 @@ func FuzzPublishView(f *testing.F) {
 			tracker.ensureConn(ep).state.Store(&state)
 		}
 
-		conns, clusterID := tracker.allConns(), status.GetHeader().GetClusterId()
+		conns, clusterID := tracker.conns.all(), status.GetHeader().GetClusterId()
 		for _, responses := range [][]*pb.MemberListResponse{lists, {lists[0], nil}, {nil, lists[1]}} {
 			list, voterIDs := selectLinearizableList(responses, responses)
 			localList, localVoterIDs := selectLocalList(conns, responses)
@@ -65,6 +65,6 @@ func FuzzPublishView(f *testing.F) {
 				m.LastProbe()
 			}
 		}
-		tracker.updateRoutes()
+		tracker.routes.update()
 	})
 }

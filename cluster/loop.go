@@ -40,7 +40,7 @@ func (c *endpointConn) prefaceWithLoopToken() []byte {
 func (t *Tracker) IsSelfConnection(prefix []byte) bool {
 	const maxSearchBytes = 4 << 10 // longer than a TLS ClientHello
 	prefix = prefix[:min(len(prefix), maxSearchBytes)]
-	for _, c := range t.allConns() {
+	for _, c := range t.conns.all() {
 		if bytes.Contains(prefix, c.loopToken) {
 			c.isLoop.Store(true)
 			c.onStateChange()

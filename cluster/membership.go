@@ -19,9 +19,7 @@ import (
 // refreshMembership reads the member list, connects to newly discovered
 // members, and publishes a new View. It runs after each round of probes.
 func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) {
-	t.routerMu.Lock()
-	clusterID := t.router.ClusterID()
-	t.routerMu.Unlock()
+	clusterID := t.routes.clusterID()
 	if clusterID == 0 {
 		// No endpoint has identified a cluster, so the previous View still applies.
 		t.recordConnProblems(conns, t.View().ClusterID)
@@ -59,7 +57,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 		}
 	}
 
-	t.updateCaughtUp(conns, clusterID)
+	t.transfers.updateCaughtUp(conns, clusterID)
 	t.publishView(clusterID, list, voterIDs, conns)
 }
 
@@ -289,7 +287,7 @@ func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, conns []*endpointCo
 		}
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
-			if err != nil || t.cfg.wouldDowngradeTLS(ep) || t.connTo(ep) != nil {
+			if err != nil || t.cfg.wouldDowngradeTLS(ep) || t.conns.get(ep) != nil {
 				continue
 			}
 			if c := t.ensureConn(ep); c != nil {
@@ -318,7 +316,7 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 	p := Problem{Kind: ProblemNoAddress, Message: "advertises no address for clients"}
 	for _, url := range m.GetClientURLs() {
 		ep, err := parseAdvertisedURL(url)
-		c := t.connTo(ep)
+		c := t.conns.get(ep)
 		p = Problem{Kind: ProblemNoAddress, URL: redactURL(url)}
 		switch {
 		case err != nil:
@@ -416,7 +414,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 			m.conn = newUnavailableEndpointConn()
 			// Other kinds of problems are recorded under the endpoint's URL.
 			if m.problem.Kind == ProblemNoAddress || m.problem.Kind == ProblemMemberIDMismatch {
-				t.recordProblem(m.ID.String(), m.problem)
+				t.problems.record(m.ID.String(), m.problem)
 				inUse[m.ID.String()] = true
 			}
 		}
@@ -433,9 +431,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 		}
 	}
 
-	if prev := t.view.Swap(view); prev == nil {
-		close(t.ready)
-	}
+	t.views.publish(view)
 	t.cfg.Metrics.observeView(view, time.Now())
 	t.closeUnusedConns(inUse)
 }
@@ -475,7 +471,7 @@ func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointC
 // recordConnProblems records the current problem of each endpoint in conns.
 func (t *Tracker) recordConnProblems(conns []*endpointConn, clusterID uint64) {
 	for _, c := range conns {
-		t.recordProblem(c.url, c.currentProblem(clusterID))
+		t.problems.record(c.url, c.currentProblem(clusterID))
 	}
 }
 

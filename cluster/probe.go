@@ -59,7 +59,7 @@ type probeState struct {
 	leaderlessSince  time.Time
 
 	// caughtUpSince is the time since which the member has been caught up during
-	// caughtUpEpoch, or zero if it is not. See Tracker.updateCaughtUp.
+	// caughtUpEpoch, or zero if it is not. See updateCaughtUp.
 	caughtUpSince time.Time
 	caughtUpEpoch uint64
 
@@ -238,7 +238,7 @@ func (s *probeState) hasOnlyLocalMemberList() bool {
 // clients but no shadow reads.
 func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, memberID quorum.MemberID) string {
 	for range loadBalancerTestConns {
-		extra, err := t.newEndpointConn(c.endpoint, t.cfg.timeUnit, c.auth)
+		extra, err := t.conns.newEndpointConn(c.endpoint, t.cfg.timeUnit, c.auth)
 		if err != nil {
 			return err.Error()
 		}

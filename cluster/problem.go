@@ -6,10 +6,13 @@ import (
 	"crypto/x509"
 	"errors"
 	"io"
+	"log/slog"
+	"maps"
 	"net"
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -83,7 +86,7 @@ func (t *Tracker) MemberProblem(id quorum.MemberID) Problem {
 	case m.problem.Kind != "":
 		return m.problem
 	default:
-		return t.problemForURL(m.URL)
+		return t.problems.get(m.URL)
 	}
 }
 
@@ -95,28 +98,21 @@ func (t *Tracker) CannotConnect(m *Member) bool {
 
 // EndpointProblem returns the current problem of a configured endpoint. Its
 // Kind is empty if there is none.
-func (t *Tracker) EndpointProblem(ep endpoint.Endpoint) Problem { return t.problemForURL(ep.String()) }
-
-func (t *Tracker) problemForURL(url string) Problem {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.problems[url].Problem
-}
+func (t *Tracker) EndpointProblem(ep endpoint.Endpoint) Problem { return t.problems.get(ep.String()) }
 
 // Problems returns the current problems of all endpoints, and of the members
 // that have no usable endpoint, sorted by URL.
-func (t *Tracker) Problems() []Problem {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (t *Tracker) Problems() []Problem { return t.problems.list() }
 
-	var problems []Problem
-	for _, record := range t.problems {
-		if record.Kind != "" {
-			problems = append(problems, record.Problem)
-		}
-	}
-	slices.SortFunc(problems, func(a, b Problem) int { return cmp.Compare(a.URL, b.URL) })
-	return problems
+// A problemLog holds the current problems, and logs changes to them. It is safe
+// for concurrent use.
+type problemLog struct {
+	logger *slog.Logger
+
+	mu sync.Mutex
+	// records is keyed by URL, or by member ID for a member that has no usable
+	// endpoint.
+	records map[string]problemRecord
 }
 
 // A problemRecord holds the current problem of an endpoint or member and the
@@ -127,15 +123,37 @@ type problemRecord struct {
 	lastLoggedAt time.Time
 }
 
-// recordProblem stores p under key, which is a URL or a formatted member ID,
-// and logs it if its message has changed.
-func (t *Tracker) recordProblem(key string, p Problem) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.problems == nil {
-		t.problems = map[string]problemRecord{}
+func newProblemLog(logger *slog.Logger) *problemLog {
+	return &problemLog{logger: logger, records: map[string]problemRecord{}}
+}
+
+func (l *problemLog) get(key string) Problem {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.records[key].Problem
+}
+
+// list returns all current problems, sorted by URL.
+func (l *problemLog) list() []Problem {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	var problems []Problem
+	for _, record := range l.records {
+		if record.Kind != "" {
+			problems = append(problems, record.Problem)
+		}
 	}
-	record := t.problems[key]
+	slices.SortFunc(problems, func(a, b Problem) int { return cmp.Compare(a.URL, b.URL) })
+	return problems
+}
+
+// record stores p under key, which is a URL or a formatted member ID, and
+// logs it if its message has changed.
+func (l *problemLog) record(key string, p Problem) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	record := l.records[key]
 	record.Problem = p
 
 	// A single cause can produce alternating errors: a rejected certificate shows
@@ -147,12 +165,19 @@ func (t *Tracker) recordProblem(key string, p Problem) {
 		record.lastLogged = p
 		record.lastLoggedAt = time.Now()
 		if p.Kind == "" {
-			t.cfg.Logger.Info("member answers", "url", p.URL)
+			l.logger.Info("member answers", "url", p.URL)
 		} else {
-			t.cfg.Logger.Warn("member cannot be compared", "url", p.URL, "reason", p.Message)
+			l.logger.Warn("member cannot be compared", "url", p.URL, "reason", p.Message)
 		}
 	}
-	t.problems[key] = record
+	l.records[key] = record
+}
+
+// retain drops the problems of all keys for which keep returns false.
+func (l *problemLog) retain(keep func(key string) bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	maps.DeleteFunc(l.records, func(key string, _ problemRecord) bool { return !keep(key) })
 }
 
 // Connection failures for which the standard library has no error type.

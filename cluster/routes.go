@@ -5,6 +5,8 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -14,53 +16,126 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// updateRoutes passes the state of all endpoints to the router and publishes
-// its decision. It is called after each probe, when a connection ends, and when
-// the set of divergent members changes.
-func (t *Tracker) updateRoutes() {
-	t.routerMu.Lock()
-	defer t.routerMu.Unlock()
+// A routeUpdater runs the routing policy of package routing on the state of the
+// connections, and publishes its decisions. It is safe for concurrent use.
+type routeUpdater struct {
+	cfg   *Config
+	conns *connPool
 
-	conns := t.allConns()
+	// mu guards router and divergentIDs. It is held while the callbacks in cfg
+	// run, so that they receive the decisions in order.
+	mu           sync.Mutex
+	router       routing.Router
+	divergentIDs []quorum.MemberID
+
+	// These fields are written with mu held, and can be read without it.
+	lastDecision    atomic.Pointer[routing.Decision]
+	servedClusterID atomic.Uint64 // zero until a cluster is pinned
+}
+
+func newRouteUpdater(cfg *Config, conns *connPool) *routeUpdater {
+	return &routeUpdater{cfg: cfg, conns: conns, router: routing.Router{TimeUnit: cfg.timeUnit}}
+}
+
+// update passes the state of all endpoints to the router and publishes its
+// decision. It is called after each probe, when a connection ends, and when the
+// set of divergent members changes.
+func (r *routeUpdater) update() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	conns := r.conns.all()
 	slices.SortFunc(conns, func(a, b *endpointConn) int { return strings.Compare(a.url, b.url) })
 
 	// Configured endpoints come first, even if they have no connection.
 	var statuses []routing.EndpointStatus
-	for _, ep := range t.cfg.Endpoints {
+	for _, ep := range r.cfg.Endpoints {
 		status := routing.EndpointStatus{Endpoint: ep}
-		if c := t.connTo(ep); c != nil {
-			status = c.routingStatus(t.cfg.timeUnit)
+		if c := r.conns.get(ep); c != nil {
+			status = c.routingStatus(r.cfg.timeUnit)
 		}
 		status.Configured = true
 		statuses = append(statuses, status)
 	}
 	for _, c := range conns {
-		if !slices.Contains(t.cfg.Endpoints, c.endpoint) {
-			statuses = append(statuses, c.routingStatus(t.cfg.timeUnit))
+		if !slices.Contains(r.cfg.Endpoints, c.endpoint) {
+			statuses = append(statuses, c.routingStatus(r.cfg.timeUnit))
 		}
 	}
 
-	t.router.TimeUnit = t.cfg.timeUnit
-	decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
+	decision := r.router.Update(time.Now(), statuses, r.divergentIDs)
 	for _, c := range conns {
-		c.isForeign.Store(t.router.Pin.IsForeign(c.routingStatus(t.cfg.timeUnit)))
+		c.isForeign.Store(r.router.Pin.IsForeign(c.routingStatus(r.cfg.timeUnit)))
 	}
-	t.lastDecision.Store(&decision)
-	t.servedClusterID.Store(t.router.Pin.ClusterID)
-	if t.cfg.SavePin != nil && t.router.Pin.ClusterID != 0 {
-		t.cfg.SavePin(t.router.Pin)
+	r.lastDecision.Store(&decision)
+	r.servedClusterID.Store(r.router.Pin.ClusterID)
+	if r.cfg.SavePin != nil && r.router.Pin.ClusterID != 0 {
+		r.cfg.SavePin(r.router.Pin)
 	}
 
-	if t.cfg.OnRoutes == nil {
+	if r.cfg.OnRoutes == nil {
 		return // without clients, routing changes are not worth logging
 	}
 	for _, message := range decision.Warnings {
-		t.cfg.Logger.Warn(message)
+		r.cfg.Logger.Warn(message)
 	}
 	for _, message := range decision.Recoveries {
-		t.cfg.Logger.Info(message)
+		r.cfg.Logger.Info(message)
 	}
-	t.cfg.OnRoutes(decision.Routes)
+	r.cfg.OnRoutes(decision.Routes)
+}
+
+// clusterID returns the ID of the cluster that the router follows, or zero if
+// no endpoint has identified one.
+func (r *routeUpdater) clusterID() uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.router.ClusterID()
+}
+
+func (r *routeUpdater) restorePin(pin routing.ClusterPin) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.router.Pin = pin.ForEndpoints(r.cfg.Endpoints)
+	r.servedClusterID.Store(r.router.Pin.ClusterID)
+}
+
+func (r *routeUpdater) setDivergentMembers(ids []quorum.MemberID) {
+	r.mu.Lock()
+	changed := !slices.Equal(r.divergentIDs, ids)
+	r.divergentIDs = ids
+	r.mu.Unlock()
+	if changed {
+		r.update()
+	}
+}
+
+// knownVoterEndpoints returns the known addresses of the pinned cluster's
+// voters. Until a cluster is pinned, it returns the addresses of the voters
+// that any endpoint has listed. It returns nil if discovery is disabled.
+func (r *routeUpdater) knownVoterEndpoints() []endpoint.Endpoint {
+	if !r.cfg.DiscoverMembers {
+		return nil
+	}
+
+	r.mu.Lock()
+	voters := slices.Clone(r.router.Pin.Voters)
+	r.mu.Unlock()
+	if r.servedClusterID.Load() == 0 {
+		for _, c := range r.conns.all() {
+			voters = append(voters, c.state.Load().voters...)
+		}
+	}
+
+	var endpoints []endpoint.Endpoint
+	for _, voter := range voters {
+		for _, ep := range voter.Addresses {
+			if !r.cfg.wouldDowngradeTLS(ep) && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
+				endpoints = append(endpoints, ep)
+			}
+		}
+	}
+	return endpoints
 }
 
 // routingStatus converts the endpoint's probe state to the router's input.
@@ -139,7 +214,7 @@ func (c *endpointConn) belongsTo(clusterID uint64) bool {
 // RoutingDecision returns the latest decision on which endpoints receive
 // clients, including the reasons for excluding the others. It never blocks.
 func (t *Tracker) RoutingDecision() routing.Decision {
-	if decision := t.lastDecision.Load(); decision != nil {
+	if decision := t.routes.lastDecision.Load(); decision != nil {
 		return *decision
 	}
 	return routing.Decision{}
@@ -147,62 +222,21 @@ func (t *Tracker) RoutingDecision() routing.Decision {
 
 // ServedClusterID returns the ID of the pinned cluster, to which clients are
 // routed. It returns zero if no cluster has been pinned yet.
-func (t *Tracker) ServedClusterID() uint64 { return t.servedClusterID.Load() }
+func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Load() }
 
 // RestorePin sets the pinned cluster from the state that an earlier run has
 // saved. It must be called before [Tracker.Run].
-func (t *Tracker) RestorePin(pin routing.ClusterPin) {
-	t.routerMu.Lock()
-	defer t.routerMu.Unlock()
-	t.router.Pin = pin.ForEndpoints(t.cfg.Endpoints)
-	t.servedClusterID.Store(t.router.Pin.ClusterID)
-}
-
-// knownVoterEndpoints returns the known addresses of the pinned cluster's
-// voters. Until a cluster is pinned, it returns the addresses of the voters
-// that any endpoint has listed. It returns nil if discovery is disabled.
-func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
-	if !t.cfg.DiscoverMembers {
-		return nil
-	}
-
-	t.routerMu.Lock()
-	voters := slices.Clone(t.router.Pin.Voters)
-	t.routerMu.Unlock()
-	if t.servedClusterID.Load() == 0 {
-		for _, c := range t.allConns() {
-			voters = append(voters, c.state.Load().voters...)
-		}
-	}
-
-	var endpoints []endpoint.Endpoint
-	for _, voter := range voters {
-		for _, ep := range voter.Addresses {
-			if !t.cfg.wouldDowngradeTLS(ep) && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
-				endpoints = append(endpoints, ep)
-			}
-		}
-	}
-	return endpoints
-}
+func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
 
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
-func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
-	t.routerMu.Lock()
-	changed := !slices.Equal(t.divergentIDs, ids)
-	t.divergentIDs = ids
-	t.routerMu.Unlock()
-	if changed {
-		t.updateRoutes()
-	}
-}
+func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) { t.routes.setDivergentMembers(ids) }
 
 // IsReachable reports whether ep responded to its last probe, even if only with
 // an error or an HTTP/2 handshake.
 func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
-	c := t.connTo(ep)
+	c := t.conns.get(ep)
 	return c != nil && c.state.Load().isReachable()
 }
 
@@ -212,7 +246,7 @@ func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
 // can be relayed to, which are configured and not foreign.
 func (t *Tracker) NumReachable(routableOnly bool) int {
 	n := 0
-	for _, c := range t.allConns() {
+	for _, c := range t.conns.all() {
 		if routableOnly && (!slices.Contains(t.cfg.Endpoints, c.endpoint) || c.isForeign.Load()) {
 			continue
 		}

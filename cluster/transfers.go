@@ -25,16 +25,34 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A transferCache records the raft snapshot transfers between members. etcd
+// A transferWatcher records the raft snapshot transfers between members. etcd
 // sends a snapshot of its database to a member that is too far behind to replay
 // the log. The sender and the receiver both count transfers in /metrics, but
-// only since their process started, so the cache retains what it has seen.
-type transferCache struct {
+// only since their process started, so the watcher retains what it has seen.
+type transferWatcher struct {
+	cfg   *Config
+	conns *connPool
+	views *viewPublisher
+
+	// prevMaxApplied is the highest applied index of any member in the previous
+	// probe round. Only the Tracker.Run goroutine uses it.
+	prevMaxApplied uint64
+
+	// mu guards the following fields, and is held during a scrape.
 	mu               sync.Mutex
 	scrapeStartedAt  time.Time // the start of the last scrape of /metrics
 	scrapeFinishedAt time.Time
 	countersByMember map[quorum.MemberID]snapshotCounters
 	observed         []quorum.SnapshotTransfer // the latest for each sender and receiver
+}
+
+func newTransferWatcher(cfg *Config, conns *connPool, views *viewPublisher) *transferWatcher {
+	return &transferWatcher{
+		cfg:              cfg,
+		conns:            conns,
+		views:            views,
+		countersByMember: map[quorum.MemberID]snapshotCounters{},
+	}
 }
 
 // A memberPair identifies the sender and the receiver of a snapshot by ID.
@@ -72,50 +90,7 @@ const maxMetricsBytes = 8 << 20
 // have reported earlier, and the members whose counters are unknown. It reads
 // /metrics if necessary, which takes up to a second.
 func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
-	cache := &t.transfers
-	cache.mu.Lock()
-	defer cache.mu.Unlock()
-
-	since, until := t.caughtUpPeriod()
-	// isFresh reports whether a member's counters need not be read again. No
-	// snapshots are sent while all members are caught up.
-	isFresh := func(id quorum.MemberID) bool {
-		last := cache.countersByMember[id]
-		switch {
-		case until.IsZero():
-			return false
-		case last.failedAt.IsZero():
-			return last.validAt.After(since)
-		}
-		return last.failedAt.After(since) && time.Since(last.failedAt) < metricsRetrySeconds*t.cfg.timeUnit
-	}
-
-	// The minimum interval lets concurrent callers share one scrape.
-	minScrapeInterval := t.cfg.timeUnit / 10
-	anyStale := slices.ContainsFunc(t.identifiedMemberIDs(), func(id quorum.MemberID) bool { return !isFresh(id) })
-	if anyStale && time.Since(cache.scrapeFinishedAt) > minScrapeInterval {
-		t.scrapeCountersLocked(isFresh)
-	}
-
-	// Include listed members that have not responded yet, because they may soon.
-	memberIDs := slices.Concat(t.identifiedMemberIDs(), t.View().MemberIDs)
-	slices.Sort(memberIDs)
-	var history quorum.TransferHistory
-	for _, id := range slices.Compact(memberIDs) {
-		last := cache.countersByMember[id]
-		lastResultAt := maxTime(last.validAt, last.failedAt)
-		switch {
-		case !isFresh(id) && lastResultAt.Before(cache.scrapeStartedAt), lastResultAt.IsZero():
-			history.Pending = append(history.Pending, id)
-		case !last.failedAt.IsZero():
-			history.Unavailable = append(history.Unavailable, id)
-		case isFresh(id):
-			last.validAt = maxTime(last.validAt, until)
-			cache.countersByMember[id] = last
-		}
-	}
-	history.Transfers = slices.Clone(cache.observed)
-	return history
+	return t.transfers.history()
 }
 
 // RefreshSnapshotTransfers reads the members' snapshot counters once all
@@ -126,7 +101,7 @@ func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
 // It returns when the latest transfer was observed, or the zero time if there
 // was none or a member is not caught up.
 func (t *Tracker) RefreshSnapshotTransfers() (observedAt time.Time) {
-	if _, until := t.caughtUpPeriod(); until.IsZero() {
+	if _, until := t.transfers.caughtUpPeriod(); until.IsZero() {
 		return time.Time{}
 	}
 	for _, transfer := range t.SnapshotTransfers().Transfers {
@@ -139,9 +114,61 @@ func (t *Tracker) RefreshSnapshotTransfers() (observedAt time.Time) {
 // time if that is unknown. The member's counters do not include snapshot
 // transfers from before that time.
 func (t *Tracker) ProcessStartTime(memberID quorum.MemberID) time.Time {
-	t.transfers.mu.Lock()
-	defer t.transfers.mu.Unlock()
-	last := t.transfers.countersByMember[memberID]
+	return t.transfers.processStartTime(memberID)
+}
+
+// history implements [Tracker.SnapshotTransfers].
+func (w *transferWatcher) history() quorum.TransferHistory {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+
+	since, until := w.caughtUpPeriod()
+	// isFresh reports whether a member's counters need not be read again. No
+	// snapshots are sent while all members are caught up.
+	isFresh := func(id quorum.MemberID) bool {
+		last := w.countersByMember[id]
+		switch {
+		case until.IsZero():
+			return false
+		case last.failedAt.IsZero():
+			return last.validAt.After(since)
+		}
+		return last.failedAt.After(since) && time.Since(last.failedAt) < metricsRetrySeconds*w.cfg.timeUnit
+	}
+
+	// The minimum interval lets concurrent callers share one scrape.
+	minScrapeInterval := w.cfg.timeUnit / 10
+	anyStale := slices.ContainsFunc(w.identifiedMemberIDs(), func(id quorum.MemberID) bool { return !isFresh(id) })
+	if anyStale && time.Since(w.scrapeFinishedAt) > minScrapeInterval {
+		w.scrapeCountersLocked(isFresh)
+	}
+
+	// Include listed members that have not responded yet, because they may soon.
+	memberIDs := slices.Concat(w.identifiedMemberIDs(), w.views.latest().MemberIDs)
+	slices.Sort(memberIDs)
+	var history quorum.TransferHistory
+	for _, id := range slices.Compact(memberIDs) {
+		last := w.countersByMember[id]
+		lastResultAt := maxTime(last.validAt, last.failedAt)
+		switch {
+		case !isFresh(id) && lastResultAt.Before(w.scrapeStartedAt), lastResultAt.IsZero():
+			history.Pending = append(history.Pending, id)
+		case !last.failedAt.IsZero():
+			history.Unavailable = append(history.Unavailable, id)
+		case isFresh(id):
+			last.validAt = maxTime(last.validAt, until)
+			w.countersByMember[id] = last
+		}
+	}
+	history.Transfers = slices.Clone(w.observed)
+	return history
+}
+
+// processStartTime implements [Tracker.ProcessStartTime].
+func (w *transferWatcher) processStartTime(memberID quorum.MemberID) time.Time {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	last := w.countersByMember[memberID]
 	if !last.failedAt.IsZero() {
 		return time.Time{} // it may have restarted since the last successful read
 	}
@@ -150,9 +177,9 @@ func (t *Tracker) ProcessStartTime(memberID quorum.MemberID) time.Time {
 
 // identifiedMemberIDs returns the IDs of the members that have responded at an
 // endpoint that is usable for shadow reads.
-func (t *Tracker) identifiedMemberIDs() []quorum.MemberID {
+func (w *transferWatcher) identifiedMemberIDs() []quorum.MemberID {
 	var ids []quorum.MemberID
-	for _, c := range t.allConns() {
+	for _, c := range w.conns.all() {
 		state := c.state.Load()
 		if state.memberID != 0 && state.unusableReason == "" && !slices.Contains(ids, state.memberID) {
 			ids = append(ids, state.memberID)
@@ -164,9 +191,9 @@ func (t *Tracker) identifiedMemberIDs() []quorum.MemberID {
 // caughtUpPeriod returns the period during which all members that have ever
 // responded are known to have been caught up, so that none of them needed a
 // snapshot. Both times are zero if one of them is not caught up now.
-func (t *Tracker) caughtUpPeriod() (since, until time.Time) {
-	clusterID := t.View().ClusterID
-	for _, c := range t.allConns() {
+func (w *transferWatcher) caughtUpPeriod() (since, until time.Time) {
+	clusterID := w.views.latest().ClusterID
+	for _, c := range w.conns.all() {
 		switch state := c.state.Load(); {
 		case state.err != nil && state.clusterID == clusterID && !c.isForeign.Load():
 			// The member failed its last probe, but may have returned since.
@@ -200,9 +227,9 @@ func (s *probeState) respondedAsMemberOf(clusterID uint64) bool {
 // updateCaughtUp records for each member since when it has been caught up. A
 // member is caught up if it has a leader and has reached the highest applied
 // index of the previous probe round. A new epoch restarts the period.
-func (t *Tracker) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
-	target := t.prevMaxApplied
-	t.prevMaxApplied = 0
+func (w *transferWatcher) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
+	target := w.prevMaxApplied
+	w.prevMaxApplied = 0
 	for _, c := range conns {
 		next, epoch := *c.state.Load(), c.epoch.Load()
 		if !next.respondedAsMemberOf(clusterID) || c.isForeign.Load() {
@@ -210,7 +237,7 @@ func (t *Tracker) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
 		}
 
 		applied := next.status.GetRaftAppliedIndex()
-		t.prevMaxApplied = max(t.prevMaxApplied, applied)
+		w.prevMaxApplied = max(w.prevMaxApplied, applied)
 		switch {
 		case next.leaderlessProbes > 0 || target == 0 || applied < target:
 			next.caughtUpSince = time.Time{}
@@ -223,12 +250,11 @@ func (t *Tracker) updateCaughtUp(conns []*endpointConn, clusterID uint64) {
 }
 
 // scrapeCountersLocked reads the snapshot counters of all members for which
-// isFresh returns false, and records any new transfers. t.transfers.mu must be
-// held.
-func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
-	cache, conns := &t.transfers, t.allConns()
-	cache.scrapeStartedAt = time.Now()
-	ctx, cancel := context.WithTimeout(context.Background(), t.cfg.timeUnit)
+// isFresh returns false, and records any new transfers. w.mu must be held.
+func (w *transferWatcher) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
+	conns := w.conns.all()
+	w.scrapeStartedAt = time.Now()
+	ctx, cancel := context.WithTimeout(context.Background(), w.cfg.timeUnit)
 	defer cancel()
 
 	type scrapeResult struct {
@@ -242,22 +268,22 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
 		if state.memberID == 0 || state.unusableReason != "" {
 			continue
 		}
-		counters := cache.countersByMember[state.memberID]
+		counters := w.countersByMember[state.memberID]
 		group.Go(func() error {
-			t.cfg.runWithRecover(func() {
+			w.cfg.runWithRecover(func() {
 				if isFresh(state.memberID) {
 					return
 				}
-				fetched, err := t.fetchSnapshotCounters(ctx, c, state.memberID)
+				fetched, err := w.fetchSnapshotCounters(ctx, c, state.memberID)
 				switch {
 				case err == nil:
 					counters = fetched
-					counters.validAt = cache.scrapeStartedAt
+					counters.validAt = w.scrapeStartedAt
 				case ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded):
 					// Leave the member pending. It may be busy installing a snapshot.
 					return
 				default:
-					counters.failedAt = cache.scrapeStartedAt
+					counters.failedAt = w.scrapeStartedAt
 				}
 				results[i] = scrapeResult{state.memberID, counters}
 			})
@@ -265,66 +291,63 @@ func (t *Tracker) scrapeCountersLocked(isFresh func(id quorum.MemberID) bool) {
 		})
 	}
 	_ = group.Wait()
-	cache.scrapeFinishedAt = time.Now()
+	w.scrapeFinishedAt = time.Now()
 
-	if cache.countersByMember == nil {
-		cache.countersByMember = map[quorum.MemberID]snapshotCounters{}
-	}
 	for _, result := range results {
 		if result.memberID != 0 {
-			cache.storeCounters(result.memberID, result.counters)
+			w.storeCounters(result.memberID, result.counters)
 		}
 	}
 
 	// Bound the memory use by dropping the counters of former members.
-	if len(cache.countersByMember) > maxMembers {
-		listed := t.View().MemberIDs
-		maps.DeleteFunc(cache.countersByMember, func(id quorum.MemberID, _ snapshotCounters) bool {
+	if len(w.countersByMember) > maxMembers {
+		listed := w.views.latest().MemberIDs
+		maps.DeleteFunc(w.countersByMember, func(id quorum.MemberID, _ snapshotCounters) bool {
 			return !slices.Contains(listed, id)
 		})
 	}
 }
 
 // storeCounters stores a member's result of the current scrape, and records a
-// transfer for each counter that may have increased. c.mu must be held.
-func (c *transferCache) storeCounters(memberID quorum.MemberID, counters snapshotCounters) {
-	prev := c.countersByMember[memberID]
+// transfer for each counter that may have increased. w.mu must be held.
+func (w *transferWatcher) storeCounters(memberID quorum.MemberID, counters snapshotCounters) {
+	prev := w.countersByMember[memberID]
 	if !counters.failedAt.IsZero() {
 		// Ignore the failure if another endpoint of the same member succeeded.
-		if !prev.validAt.Equal(c.scrapeStartedAt) {
-			c.countersByMember[memberID] = counters
+		if !prev.validAt.Equal(w.scrapeStartedAt) {
+			w.countersByMember[memberID] = counters
 		}
 		return
 	}
 
 	for pair, n := range counters.numTransfers {
 		if n > 0 && (!counters.isSameProcess(prev) || n != prev.numTransfers[pair]) {
-			c.recordTransfer(quorum.SnapshotTransfer{
+			w.recordTransfer(quorum.SnapshotTransfer{
 				From:       pair.from,
 				To:         pair.to,
 				NotBefore:  prev.validAt,
-				ObservedAt: c.scrapeStartedAt,
+				ObservedAt: w.scrapeStartedAt,
 			})
 		}
 	}
-	c.countersByMember[memberID] = counters
+	w.countersByMember[memberID] = counters
 }
 
-// recordTransfer adds transfer to the cache, replacing any earlier one with the
-// same sender and receiver. If both members report it in the same scrape, the
-// later of their lower bounds applies. c.mu must be held.
-func (c *transferCache) recordTransfer(transfer quorum.SnapshotTransfer) {
-	c.observed = slices.DeleteFunc(c.observed, func(known quorum.SnapshotTransfer) bool {
+// recordTransfer adds transfer to w.observed, replacing any earlier one with
+// the same sender and receiver. If both members report it in the same scrape,
+// the later of their lower bounds applies. w.mu must be held.
+func (w *transferWatcher) recordTransfer(transfer quorum.SnapshotTransfer) {
+	w.observed = slices.DeleteFunc(w.observed, func(known quorum.SnapshotTransfer) bool {
 		samePair := known.From == transfer.From && known.To == transfer.To
 		if samePair && known.ObservedAt.Equal(transfer.ObservedAt) {
 			transfer.NotBefore = maxTime(known.NotBefore, transfer.NotBefore)
 		}
 		return samePair
 	})
-	c.observed = append(c.observed, transfer)
+	w.observed = append(w.observed, transfer)
 
 	// Bound the memory use by dropping the oldest transfers.
-	c.observed = c.observed[max(0, len(c.observed)-maxMembers):]
+	w.observed = w.observed[max(0, len(w.observed)-maxMembers):]
 }
 
 // Names of the etcd metrics that are needed to detect snapshot transfers.
@@ -355,10 +378,10 @@ func filterMetricLines(body []byte, names ...string) io.Reader {
 
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
-func (t *Tracker) fetchSnapshotCounters(
+func (w *transferWatcher) fetchSnapshotCounters(
 	ctx context.Context, c *endpointConn, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
-	body, err := t.httpGet(ctx, c, "/metrics")
+	body, err := w.httpGet(ctx, c, "/metrics")
 	if err != nil {
 		return snapshotCounters{}, err
 	}
@@ -406,11 +429,11 @@ func onlyLabelValue(m *dto.Metric) string {
 // httpGet returns the body that the endpoint serves at path over HTTP/1.1. It
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
-func (t *Tracker) httpGet(ctx context.Context, c *endpointConn, path string) ([]byte, error) {
-	if t.cfg.HTTPGet != nil {
-		return t.cfg.HTTPGet(ctx, c.url, path)
+func (w *transferWatcher) httpGet(ctx context.Context, c *endpointConn, path string) ([]byte, error) {
+	if w.cfg.HTTPGet != nil {
+		return w.cfg.HTTPGet(ctx, c.url, path)
 	}
-	if t.cfg.NewConn != nil {
+	if w.cfg.NewConn != nil {
 		return nil, errors.New("there is no network")
 	}
 
@@ -428,7 +451,7 @@ func (t *Tracker) httpGet(ctx context.Context, c *endpointConn, path string) ([]
 		_ = conn.SetDeadline(deadline)
 	}
 	if c.tlsConfig != nil {
-		config := t.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
+		config := w.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
 		if config == nil {
 			return nil, errors.Join(errNoTLSConfig, conn.Close())
 		}

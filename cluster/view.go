@@ -3,6 +3,7 @@ package cluster
 import (
 	"slices"
 	"strconv"
+	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -60,6 +61,29 @@ func (v *View) QuorumConfig() quorum.Config {
 		config.Transfers = v.snapshotTransfers().Transfers
 	}
 	return config
+}
+
+// A viewPublisher holds the latest View. Only the Tracker.Run goroutine
+// publishes views, but any goroutine may read them.
+type viewPublisher struct {
+	view  atomic.Pointer[View]
+	ready chan struct{} // closed when the first View is published
+}
+
+func newViewPublisher() *viewPublisher { return &viewPublisher{ready: make(chan struct{})} }
+
+// latest returns the latest View, or an empty one if none has been published.
+func (p *viewPublisher) latest() *View {
+	if view := p.view.Load(); view != nil {
+		return view
+	}
+	return &View{}
+}
+
+func (p *viewPublisher) publish(view *View) {
+	if prev := p.view.Swap(view); prev == nil {
+		close(p.ready)
+	}
 }
 
 // FormatID formats a cluster ID or lease ID in hexadecimal, as etcd does.
