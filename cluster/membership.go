@@ -381,11 +381,10 @@ func (c *endpointConn) identifiesAs(memberID quorum.MemberID) bool {
 // endpoints, and closes the connections that are no longer needed.
 func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []quorum.MemberID, conns []*endpointConn) {
 	view := &View{
-		ClusterID:         clusterID,
-		VoterIDs:          voterIDs,
-		memberList:        list,
-		memberByEndpoint:  map[endpoint.Endpoint]*Member{},
-		snapshotTransfers: t.SnapshotTransfers,
+		ClusterID:        clusterID,
+		VoterIDs:         voterIDs,
+		memberList:       list,
+		memberByEndpoint: map[endpoint.Endpoint]*Member{},
 	}
 	inUse := map[string]bool{}
 	for _, entry := range list {

@@ -93,6 +93,13 @@ func (t *Tracker) SnapshotTransfers() quorum.TransferHistory {
 	return t.transfers.history()
 }
 
+// QuorumConfig returns the voters in view together with the snapshot transfers
+// that are currently known, which determine whether their votes are
+// independent. Like [Tracker.SnapshotTransfers], it may read /metrics.
+func (t *Tracker) QuorumConfig(view *View) quorum.Config {
+	return quorum.Config{VoterIDs: view.VoterIDs, Transfers: t.SnapshotTransfers().Transfers}
+}
+
 // RefreshSnapshotTransfers reads the members' snapshot counters once all
 // members have caught up again, so that the time of each transfer is known
 // closely. It should be called every second by a process that may call

@@ -82,7 +82,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 	if n := metrics.numRequests(); n > 0 {
 		t.Errorf("/metrics was read %d times before any caller needed it", n)
 	}
-	if config := tracker.View().QuorumConfig(); len(config.VoterIDs) != 3 || config.Transfers != nil {
+	if config := tracker.QuorumConfig(tracker.View()); len(config.VoterIDs) != 3 || config.Transfers != nil {
 		t.Fatalf("QuorumConfig() = %+v, want three voters and no transfers", config)
 	}
 	start1, start3 := tracker.ProcessStartTime(1), tracker.ProcessStartTime(3)
@@ -144,7 +144,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 	}
 
 	groups := []quorum.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}}
-	if winner, result := tracker.View().QuorumConfig().Tally(groups...); result != quorum.VoteLost {
+	if winner, result := tracker.QuorumConfig(tracker.View()).Tally(groups...); result != quorum.VoteLost {
 		t.Errorf("Tally() = %d, %v; want VoteLost, because members 1 and 3 count as one vote", winner, result)
 	}
 }
@@ -241,8 +241,8 @@ func TestSnapshotTransfers_RetriesUnavailableMetricsWhileCaughtUp(t *testing.T) 
 	tracker.SnapshotTransfers()
 
 	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []quorum.MemberID{1} })
-	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.View().QuorumConfig().Transfers) == 1 })
-	if notBefore := tracker.View().QuorumConfig().Transfers[0].NotBefore; !notBefore.IsZero() {
+	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.SnapshotTransfers().Transfers) == 1 })
+	if notBefore := tracker.SnapshotTransfers().Transfers[0].NotBefore; !notBefore.IsZero() {
 		t.Errorf("the transfer is dated after %v, but no earlier read succeeded", notBefore)
 	}
 }
@@ -254,11 +254,11 @@ func TestSnapshotTransfers_SameCountWithoutStartTimeIsNewTransfer(t *testing.T) 
 	receiver := c.Members[1]
 	receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
-	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.View().QuorumConfig().Transfers) == 1 })
-	first := tracker.View().QuorumConfig().Transfers[0]
+	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.SnapshotTransfers().Transfers) == 1 })
+	first := tracker.SnapshotTransfers().Transfers[0]
 
 	receiver.Restart(t)
 	waitFor(t, "the second transfer to be observed", func() bool {
-		return tracker.View().QuorumConfig().Transfers[0].ObservedAt.After(first.ObservedAt)
+		return tracker.SnapshotTransfers().Transfers[0].ObservedAt.After(first.ObservedAt)
 	})
 }

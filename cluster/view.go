@@ -12,6 +12,7 @@ import (
 )
 
 // A View is an immutable description of the cluster's membership at one time.
+// None of its methods blocks or performs I/O.
 type View struct {
 	// ClusterID is zero until a member list has been read.
 	ClusterID uint64
@@ -29,9 +30,8 @@ type View struct {
 	// could not be established, because no quorum reported the same list.
 	VoterIDs []quorum.MemberID
 
-	memberList        []*pb.Member
-	memberByEndpoint  map[endpoint.Endpoint]*Member
-	snapshotTransfers func() quorum.TransferHistory // called by QuorumConfig
+	memberList       []*pb.Member
+	memberByEndpoint map[endpoint.Endpoint]*Member
 }
 
 // MemberAt returns the member that responds at ep. It returns nil if ep does
@@ -49,18 +49,6 @@ func (v *View) Member(id quorum.MemberID) *Member {
 		return v.Members[i]
 	}
 	return nil
-}
-
-// QuorumConfig returns the voters together with the snapshot transfers that are
-// currently known, which determine whether their votes are independent. It
-// calls [Tracker.SnapshotTransfers], so it may read the members' /metrics if a
-// snapshot can have been sent since they were last read.
-func (v *View) QuorumConfig() quorum.Config {
-	config := quorum.Config{VoterIDs: v.VoterIDs}
-	if v.snapshotTransfers != nil {
-		config.Transfers = v.snapshotTransfers().Transfers
-	}
-	return config
 }
 
 // A viewPublisher holds the latest View. Only the Tracker.Run goroutine

@@ -239,7 +239,7 @@ func (r *backupReporter) skewedSourceMembers() []string {
 // member, and the others have a quorum.
 func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
 	res, matching, conflicting := r.result, r.members.matching, r.members.conflicting
-	config := verify.QuorumConfig{Config: r.view.QuorumConfig()}
+	config := r.resultDiffs.quorumConfig(r.view)
 	minority := verify.Attribute(verify.Partition(matching, conflicting), config).Minority()
 	isFromDivergentMember := len(matching) == 1 && slices.Equal(minority, matching)
 

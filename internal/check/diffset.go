@@ -22,6 +22,10 @@ import (
 // A diffSet collects the keys on which members or snapshot files disagree. It
 // counts every such key once, and keeps the details of the first maxListed.
 type diffSet struct {
+	// tracker supplies the snapshot transfers between live members, which affect
+	// how their votes are counted. It is nil if only files are compared.
+	tracker *cluster.Tracker
+
 	// maxListed limits the number of keys with details. Zero means no limit.
 	maxListed int
 	// hmacKey is the secret with which values are hashed for the output.
@@ -101,13 +105,22 @@ func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffS
 // settings as s. The new set does not stream its keys.
 func (s *diffSet) newEmptyCopy() *diffSet { return newDiffSet(s.maxListed, s.hmacKey, s.redactor) }
 
+// quorumConfig returns the configuration for a vote among the members of view.
+// It may read the members' /metrics.
+func (s *diffSet) quorumConfig(view *cluster.View) verify.QuorumConfig {
+	if s.tracker == nil {
+		return verify.QuorumConfig{Config: quorum.Config{VoterIDs: view.VoterIDs}}
+	}
+	return verify.QuorumConfig{Config: s.tracker.QuorumConfig(view)}
+}
+
 // add records differences between the members of view. Keys that have already
 // been recorded are ignored.
 func (s *diffSet) add(view *cluster.View, diffs ...verify.Divergence) {
 	if len(diffs) == 0 {
 		return
 	}
-	config := verify.QuorumConfig{Config: view.QuorumConfig()}
+	config := s.quorumConfig(view)
 	for _, diff := range diffs {
 		s.addKey(view, config, diff)
 	}

@@ -25,11 +25,12 @@ func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 	t.Cleanup(wg.Wait)
 	wg.Go(func() { _ = tracker.Run(t.Context()) })
 	testkit.Eventually(t, "the transfer to be seen", func() bool {
-		config := tracker.View().QuorumConfig()
+		config := tracker.QuorumConfig(tracker.View())
 		return len(config.VoterIDs) == 3 && len(config.Transfers) == 1
 	})
 
 	diffs := newDiffSet(0, []byte("key"), redact.New(nil, false))
+	diffs.tracker = tracker
 	diffs.add(tracker.View(), verify.Divergence{
 		Key:      []byte("/new"),
 		Revision: 12,

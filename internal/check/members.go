@@ -50,6 +50,10 @@ func (o *Options) compareMembers(
 		return res
 	}
 
+	diffs.tracker = client.Tracker
+	if backup != nil {
+		backup.conflicts.tracker = client.Tracker
+	}
 	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, diffs: diffs, result: res}
 	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Quarantine)
 	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())

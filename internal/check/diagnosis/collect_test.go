@@ -390,7 +390,7 @@ func TestCollect_RecordsSnapshotTransferDuringSecondKeyScan(t *testing.T) {
 			receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 			receiver.Restart(t)
 			testkit.Eventually(t, "the transfer to be visible", func() bool {
-				return len(tracker.View().QuorumConfig().Transfers) > 0
+				return len(tracker.QuorumConfig(tracker.View()).Transfers) > 0
 			})
 		}
 		if obs := Collect(t.Context(), opts); obs.hasDivergence(verify.RuleRevision) {
