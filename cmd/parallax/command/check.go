@@ -97,7 +97,7 @@ EXIT CODES
 			"divergence log; - is stdin")
 	cmd.Flags().Var(config.ByteSizeValue(&f.BytesPerSecond, 0), "rate",
 		"how much is read from each member in a second at most; 0: as much as it answers")
-	cli.AddOutputFlag(cmd, &f.OutputFormat,
+	addOutputFlag(cmd, &f.OutputFormat,
 		"json is one document, ndjson each key that differs as it is found, and the result in "+
 			"the last line", "table", "json", "ndjson")
 	cmd.Flags().IntVar(&f.MaxListed, "limit", check.DefaultMaxListed,

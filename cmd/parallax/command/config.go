@@ -4,7 +4,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
 // newConfig returns the "parallax config" command, whose subcommand
@@ -18,7 +17,7 @@ func newConfig(environ []string) *cobra.Command {
 What is printed is a YAML file for --config.
 Nothing is started, so this also checks a configuration: exit code 2 if it is wrong.`,
 		Example: `  parallax config print --config /etc/parallax.yaml`,
-		Args:    cli.RejectArgs,
+		Args:    rejectArgs,
 	}
 	addServeFlags(printCmd)
 	printCmd.RunE = func(cmd *cobra.Command, _ []string) error {

@@ -62,7 +62,7 @@ EXIT CODES
 	cmd.Flags().BoolVar(&o.RequestHashes, "hash", false,
 		"also ask for HashKV, which blocks each member for a scan of all its keys, wants root, and is no evidence by "+
 			"itself")
-	cli.AddOutputFlag(cmd, &o.OutputFormat, "form of the page", "text", "json")
+	addOutputFlag(cmd, &o.OutputFormat, "form of the page", "text", "json")
 	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil, "names or ids of all members that stay, "+
 		"where no quorum agrees, or one of them never starts again")
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil, "ids of members that do not start again by themselves, "+
@@ -70,7 +70,7 @@ EXIT CODES
 	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
 	o.RedactionFlags.AddFlags(cmd.Flags())
 	o.Target.AddFlags(cmd.Flags(), system)
-	cmd.Args = cli.RejectArgs
+	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if duration < minMonitorDuration || duration > maxMonitorDuration {
 			return cli.UsageErrorf("--duration is %s: use %s to %s", duration, minMonitorDuration, maxMonitorDuration)

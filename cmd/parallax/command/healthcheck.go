@@ -38,7 +38,7 @@ EXIT CODES
   2  the command line is wrong`,
 		Example: `  parallax healthcheck
   parallax healthcheck --admin http://127.0.0.1:23794`,
-		Args: cli.RejectArgs,
+		Args: rejectArgs,
 	}
 	addresses := cmd.Flags().StringSlice("admin", defaultAdminURLs(environ),
 		"one of --listen-admin-urls or --listen-metrics-urls; of several the first that answers decides; the default "+

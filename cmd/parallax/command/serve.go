@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
@@ -49,7 +48,7 @@ EXIT CODES
 		Example: `  parallax serve --listen-client-urls http://127.0.0.1:23790 \
     --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
   parallax serve --config /etc/parallax.yaml`,
-		Args: cli.RejectArgs,
+		Args: rejectArgs,
 	}
 	addServeFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

@@ -15,7 +15,7 @@ func newVersion() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "version",
 		Short: "Print the version of Parallax and of Go",
-		Args:  cli.RejectArgs,
+		Args:  rejectArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if format == "json" {
 				return cli.NewJSONEncoder(cmd.OutOrStdout(), "  ").Encode(server.ReadVersion())
@@ -24,6 +24,6 @@ func newVersion() *cobra.Command {
 			return err
 		},
 	}
-	cli.AddOutputFlag(cmd, &format, "form of the version", "text", "json")
+	addOutputFlag(cmd, &format, "form of the version", "text", "json")
 	return cmd
 }

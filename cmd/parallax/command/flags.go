@@ -1,0 +1,44 @@
+package command
+
+import (
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/cli"
+)
+
+// rejectArgs is a [cobra.PositionalArgs] function for commands that take only
+// flags. Its error includes a hint for the usual causes of a stray argument: an
+// address without its flag, a space in a list, or "--shadow false".
+func rejectArgs(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 {
+		return nil
+	}
+	hint := "write lists with commas and no blanks, and bools as --shadow=false"
+	for _, flag := range []string{"admin", "endpoints"} {
+		if strings.Contains(args[0], "://") && cmd.Flags().Lookup(flag) != nil {
+			hint = "write addresses as --" + flag + "=URL,URL without blanks"
+		}
+	}
+	return cli.UsageErrorf("unexpected argument %s: %s takes only flags; %s",
+		endpoint.QuoteRedacted(args[0]), cmd.CommandPath(), hint)
+}
+
+// addOutputFlag adds the flag --output (-o) to cmd, and stores its value in
+// format. The flag accepts the given formats, of which the first is the
+// default, and offers them for shell completion.
+func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...string) {
+	*format = formats[0]
+	value := config.EnumValue(format, strings.Join(formats, "|"), formats...)
+	cmd.Flags().VarP(value, "output", "o", usage)
+
+	// A flag can have only one shorthand, so etcdctl's -w is a hidden flag that
+	// sets the same value.
+	cmd.Flags().VarPF(value, "w", "w", "what etcdctl calls -o").Hidden = true
+
+	// Registration fails only for an unknown flag or a duplicate.
+	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
+}
