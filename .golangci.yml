@@ -70,6 +70,14 @@ linters:
             - github.com/etcd-parallax/parallax/cluster/quorum
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: verify imports only cluster/quorum}
+        # Commands are defined in cmd/parallax/command. The packages that implement
+        # them, such as internal/check and internal/runbook, have a plain API.
+        commands:
+          list-mode: lax
+          files: ["${base-path}/internal/**", "!$test", "!${base-path}/internal/testutil/**"]
+          deny:
+            - {pkg: github.com/spf13/cobra, desc: define commands in cmd/parallax/command}
+            - {pkg: github.com/etcd-parallax/parallax/cmd, desc: imports point downward only}
         # Everything that is linked into the parallax binary.
         product:
           list-mode: lax
