@@ -91,8 +91,8 @@ const (
 	DefaultMaxListed      = 1000
 )
 
-// RunCluster compares the members of the live cluster at o.Target. It writes the
-// result to stdout and progress messages to stderr. Unless the members are
+// RunCluster compares the members of the live cluster at o.Target. It writes
+// the result to stdout and progress messages to stderr. Unless the members are
 // consistent, it returns an error, which carries the exit code as a
 // [cli.ExitError].
 func RunCluster(ctx context.Context, o *Options, stdout, stderr io.Writer) error {

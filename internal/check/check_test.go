@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -86,6 +87,16 @@ func TestCheck_RejectsInvalidArguments(t *testing.T) {
 		"key instead of a file":     {"key"},
 	} {
 		t.Run(name, func(t *testing.T) { runCheck(t, args...).expectUsageError(t) })
+	}
+}
+
+// A comparison of files would ignore the ranges, but name them as its scope.
+func TestRunSnapshots_RejectsKeyRanges(t *testing.T) {
+	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	o := &Options{Selection: KeySelection{Ranges: []kvcheck.Range{allKeys}}}
+	var out strings.Builder
+	if err := RunSnapshots(t.Context(), o, []string{file, file}, &out, io.Discard); err == nil || out.Len() > 0 {
+		t.Errorf("got error %v and output %q, want an error and no output", err, &out)
 	}
 }
 
