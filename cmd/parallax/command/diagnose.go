@@ -65,7 +65,8 @@ EXIT CODES
 	addOutputFlag(cmd, &o.OutputFormat, "form of the page", "text", "json")
 	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil, "names or ids of all members that stay, "+
 		"where no quorum agrees, or one of them never starts again")
-	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil, "ids of members that do not start again by themselves, "+
+	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
+		"ids of members that do not start again by themselves, "+
 		"as somebody saw on their machines")
 	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
 	o.RedactionFlags.AddFlags(cmd.Flags())
