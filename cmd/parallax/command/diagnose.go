@@ -66,8 +66,7 @@ EXIT CODES
 	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil, "names or ids of all members that stay, "+
 		"where no quorum agrees, or one of them never starts again")
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
-		"ids of members that do not start again by themselves, "+
-		"as somebody saw on their machines")
+		"ids of members that do not start again by themselves, as somebody saw on their machines")
 	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
 	o.RedactionFlags.AddFlags(cmd.Flags())
 	o.Target.AddFlags(cmd.Flags(), system)
