@@ -51,14 +51,13 @@ linters:
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: proxy imports only config}
             - {pkg: go.etcd.io, desc: the proxy does not decode etcd messages}
-        # internal/escape is allowed because shadow/incident formats the text of its events.
+        # The shadow returns typed results, which internal/report puts into words.
         shadow:
           list-mode: lax
           files: ["${base-path}/shadow/**", "!$test"]
           allow:
             - github.com/etcd-parallax/parallax/cluster
             - github.com/etcd-parallax/parallax/config
-            - github.com/etcd-parallax/parallax/internal/escape
             - github.com/etcd-parallax/parallax/shadow
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: shadow imports only cluster and config}

@@ -105,7 +105,7 @@ func readUntilReported(t *testing.T, p *parallax.Process, key string) {
 // readEventLog returns the contents of the divergence log in a data directory.
 func readEventLog(t *testing.T, dir string) []byte {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join(dir, "divergence-log", "divergence.jsonl"))
+	text, err := os.ReadFile(filepath.Join(dir, "divergence-log", "state.json"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -38,13 +38,6 @@ import (
 
 // Config configures a [Detector].
 type Config struct {
-	// ClusterName is the cluster's display name. If it is empty, events use the
-	// cluster ID.
-	ClusterName string
-	// DiagnoseFlags are added to the "parallax diagnose" command that events
-	// suggest.
-	DiagnoseFlags []string
-
 	// Limits holds the initial rate limits. See [Detector.SetLimits].
 	Limits Limits
 	// ScrubInterval is the time within which the scrubber should compare every
@@ -54,9 +47,10 @@ type Config struct {
 	// ScrubReadTimeout, if not zero, replaces the timeout of the scrubber's reads.
 	ScrubReadTimeout time.Duration
 
-	// Redactor formats keys for events and logs. It is required.
+	// Redactor formats keys for logs. It is required.
 	Redactor Redactor
-	// Registerer receives the metrics of all components. It is required.
+	// Registerer receives the metrics of all components except the incident. It
+	// is required.
 	Registerer prometheus.Registerer
 	// Logger receives panics, alarms, rejected requests and quarantined ranges.
 	// If nil, nothing is logged.
@@ -75,9 +69,7 @@ type Limits struct {
 // A Redactor hides the confidential parts of keys. createRevision is the
 // revision at which the key was created, or 0 if that is unknown.
 type Redactor interface {
-	// Key returns the key's name as it may appear in output.
-	Key(key string, createRevision int64) string
-	// QuotedKey is like Key, but formats the name for use within a sentence.
+	// QuotedKey returns the key's name as it may appear within a sentence.
 	QuotedKey(key []byte, createRevision int64) string
 }
 
@@ -121,12 +113,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.quarantine.SetLogger(cfg.Logger, func(key []byte) string { return cfg.Redactor.QuotedKey(key, 0) })
 	d.metrics.quarantine.Store(d.quarantine)
 
-	d.incident = incident.New(incident.Config{
-		ClusterName:   cfg.ClusterName,
-		DiagnoseFlags: cfg.DiagnoseFlags,
-		RedactKey:     cfg.Redactor.Key,
-	})
-	cfg.Registerer.MustRegister(d.incident)
+	d.incident = incident.New(incident.Config{})
 	d.sink = sink{Tracker: d.incident, members: tracker}
 
 	d.monitor = &monitor.Monitor{

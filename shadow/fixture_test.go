@@ -18,9 +18,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -71,18 +71,12 @@ func newFixtureWithLaggingMember(t *testing.T, lagging int, configure ...func(*D
 // startDetector starts a Detector for an existing fake cluster. The configure
 // functions are applied before it runs.
 func startDetector(t *testing.T, fake *membertest.Cluster, configure ...func(*Detector)) *detectorFixture {
-	return startDetectorWithRedactor(t, fake, redact.New(nil, false), configure...)
+	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()}, configure...)
 }
 
-// startDetectorWithRedactor is like startDetector, but uses the given Redactor.
-func startDetectorWithRedactor(t *testing.T, fake *membertest.Cluster, redactor Redactor,
-	configure ...func(*Detector)) *detectorFixture {
-	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()}, redactor, configure...)
-}
-
-// startDetectorWithTracker is like startDetectorWithRedactor, but creates the
-// cluster tracker from trackerConfig.
-func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerConfig cluster.Config, redactor Redactor,
+// startDetectorWithTracker is like startDetector, but creates the cluster
+// tracker from trackerConfig.
+func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerConfig cluster.Config,
 	configure ...func(*Detector)) *detectorFixture {
 	f := &detectorFixture{t: t, cluster: fake, registry: prometheus.NewRegistry()}
 	trackerConfig.ProbeInterval = 50 * time.Millisecond
@@ -90,7 +84,7 @@ func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerCon
 	tracker := cluster.NewTracker(trackerConfig)
 	f.Detector = New(Config{
 		Limits:     Limits{Sampled: unlimitedRates},
-		Redactor:   redactor,
+		Redactor:   redact.New(nil, false),
 		Registerer: f.registry,
 	}, tracker)
 	f.sampled.recheckInterval = time.Hour
@@ -149,10 +143,10 @@ func (f *detectorFixture) hasDivergence() bool {
 }
 
 // divergentKeys returns the keys that the incident tracker lists as divergent.
-func (f *detectorFixture) divergentKeys() (keys []incident.DivergentKey) {
+func (f *detectorFixture) divergentKeys() (keys []incidentlog.DivergentKey) {
 	f.t.Helper()
-	for line := range f.incident.DivergentKeysJSON() {
-		var key incident.DivergentKey
+	for line := range (incidentlog.Renderer{}).KeysJSON(f.incident.DivergentKeys()) {
+		var key incidentlog.DivergentKey
 		if err := json.Unmarshal(line, &key); err != nil {
 			f.t.Fatalf("failed to decode %s: %v", line, err)
 		}

@@ -1,15 +1,14 @@
 package shadow
 
 import (
+	"reflect"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -42,34 +41,11 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 	}
 }
 
-// A hookedRedactor calls onKey whenever its Key method is called.
-type hookedRedactor struct {
-	Redactor
-	onKey func()
-}
-
-func (r hookedRedactor) Key(key string, createRevision int64) string {
-	r.onKey()
-	return r.Redactor.Key(key, createRevision)
-}
-
 // Routing decisions must stay available and up to date while the incident
 // tracker is blocked, so that a fault in the checks cannot delay clients (the
 // fault isolation guarantee in docs/design/guarantees.md).
 func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
-	blocked := make(chan struct{})
-	unblock := make(chan struct{})
-	blockOnce := sync.OnceFunc(func() {
-		close(blocked)
-		<-unblock
-	})
-	var shouldBlock atomic.Bool
-	redactor := hookedRedactor{Redactor: redact.New(nil, false), onKey: func() {
-		if shouldBlock.Load() {
-			blockOnce()
-		}
-	}}
-	f := startDetectorWithRedactor(t, membertest.Start(t, 3, 10), redactor)
+	f := startDetector(t, membertest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
 	f.dropKeysOnThirdMember()
 	divergent := f.cluster.Members[2]
@@ -86,12 +62,12 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 	})
 	f.waitFor("the member to be excluded from routing", isExcludedAsDivergent)
 
-	shouldBlock.Store(true)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	defer close(unblock)
-	wg.Go(func() { f.incident.Status(time.Now()) })
-	<-blocked // The goroutine now holds the incident tracker's lock.
+	// The tracker calls no other code while it is locked, so the only way to
+	// block it is to take its lock.
+	mu := reflect.ValueOf(f.incident).Elem().FieldByName("mu").Addr()
+	lock := reflect.NewAt(mu.Type().Elem(), mu.UnsafePointer()).Interface().(sync.Locker)
+	lock.Lock()
+	defer lock.Unlock()
 
 	if !isExcludedAsDivergent() {
 		t.Error("the divergent member is no longer excluded from routing")

@@ -11,7 +11,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -74,7 +73,7 @@ func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 		Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
 		DiscoverMembers: true,
 	}
-	f := startDetectorWithTracker(t, fake, cfg, redact.New(nil, false), withRecheckInterval(20*time.Millisecond))
+	f := startDetectorWithTracker(t, fake, cfg, withRecheckInterval(20*time.Millisecond))
 	f.waitFor("three reachable members", func() bool { return f.members.NumReachable(false) == 3 })
 
 	f.dropKeysOnThirdMember()
@@ -197,7 +196,7 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 			f.waitFor("the incident to be abandoned", func() bool {
 				event := f.pollEvent()
 				return event != nil && event.Type == incident.EventClosed &&
-					event.Reason == incident.ReasonAbandoned && event.ClusterID == "64"
+					event.Closure.Reason == incident.ReasonAbandoned && event.ClusterID == 0x64
 			})
 		})
 	}
@@ -265,11 +264,11 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 			Endpoints: append(fake.Endpoints(), extraEndpoints...),
 			SavePin:   func(pin routing.ClusterPin) { f.savedClusterPin.Store(&pin) },
 		}
-		f.detectorFixture = startDetectorWithTracker(t, fake, cfg, redact.New(nil, false), func(d *Detector) {
+		f.detectorFixture = startDetectorWithTracker(t, fake, cfg, func(d *Detector) {
 			d.sampled.recheckInterval = 20 * time.Millisecond
 			if f.lastEvent != nil {
 				d.members.RestorePin(*f.savedClusterPin.Load())
-				d.incident.Restore(*f.lastEvent, time.Now())
+				d.incident.Restore(f.lastEvent.State(), time.Now())
 			}
 		})
 	}

@@ -149,20 +149,25 @@ func TestDetector_OnDemandScrubClosesIncident(t *testing.T) {
 		t.Error("the scrubber ran although no incident is open")
 	}
 
-	d.incident.Restore(incident.Event{
-		ClusterID: "64",
-		Type:      incident.EventOpened,
-		Time:      "2026-01-01T00:00:00.000Z",
-		Members:   []incident.MemberSummary{{ID: "1", Counts: incident.Counts{MissingKeys: 3}}},
+	openedAt := time.Now().Add(-time.Hour)
+	d.incident.Restore(incident.State{
+		ClusterID:     0x64,
+		IsOpen:        true,
+		Time:          openedAt,
+		FirstOpenedAt: openedAt,
+		LastOpenedAt:  openedAt,
+		Members: []incident.MemberSummary{
+			{MemberRef: incident.MemberRef{ID: 1}, Counts: incident.Counts{MissingKeys: 3}},
+		},
 	}, time.Now())
 
 	var event *incident.Event
 	testkit.Eventually(t, "the incident to be resolved", func() bool {
 		event, _ = d.incident.NextEvent(time.Now())
-		return event != nil && event.Type == incident.EventClosed && event.Reason == incident.ReasonResolved
+		return event != nil && event.Type == incident.EventClosed && event.Closure.Reason == incident.ReasonResolved
 	})
-	if !strings.Contains(event.Message, "is whole again") {
-		t.Errorf("the closing event does not report the resolution: %s", event.Message)
+	if !event.FirstOpenedAt.Equal(openedAt) {
+		t.Errorf("the closing event does not belong to the restored incident: %+v", event)
 	}
 	testkit.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScrub() && numScans() > 0 })
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -84,7 +84,7 @@ type keyDiff struct {
 	// Minority names the members that disagree with a quorum, if there is one.
 	Minority []string `json:"differs,omitempty"`
 	// Groups has an entry for each set of members that agree on the key.
-	Groups []incident.Group `json:"sides"`
+	Groups []incidentlog.Group `json:"sides"`
 	// DeletionRevisions maps the name of each snapshot file that has a tombstone
 	// for the key to the revision of that tombstone.
 	DeletionRevisions map[string]int64 `json:"deleted_at,omitempty"`
@@ -183,12 +183,12 @@ func (s *diffSet) newKeyDiff(view *cluster.View, diff verify.Divergence, minorit
 // nil if they do not have it. The value is replaced by its size and an HMAC,
 // which shows whether two values are equal but does not allow short values to
 // be guessed (the confidentiality guarantee in docs/design/guarantees.md).
-func (s *diffSet) newRedactedGroup(members []string, kv *kvcheck.KV) incident.Group {
+func (s *diffSet) newRedactedGroup(members []string, kv *kvcheck.KV) incidentlog.Group {
 	if kv == nil {
-		return incident.Group{Members: members}
+		return incidentlog.Group{Members: members}
 	}
 	digest := verify.DigestValue(kv.Value, s.hmacKey)
-	return incident.Group{
+	return incidentlog.Group{
 		Members:        members,
 		Present:        true,
 		Size:           digest.Size,

@@ -9,7 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -217,7 +217,7 @@ func (d *keyDiff) writeRows(b *strings.Builder) {
 // Each minority group is compared with the majority, never with another
 // minority.
 func (d *keyDiff) summarize() string {
-	majorityIndex := slices.IndexFunc(d.Groups, func(group incident.Group) bool {
+	majorityIndex := slices.IndexFunc(d.Groups, func(group incidentlog.Group) bool {
 		return len(d.Minority) > 0 && !slices.Contains(d.Minority, group.Members[0])
 	})
 	if majorityIndex < 0 {
@@ -258,7 +258,7 @@ func (d *keyDiff) summarize() string {
 // fields differ, without blaming any member.
 func (d *keyDiff) summarizeWithoutMajority() string {
 	var (
-		groupsWithKey        []incident.Group
+		groupsWithKey        []incidentlog.Group
 		presentOn, missingOn []string
 	)
 	for _, group := range d.Groups {
@@ -293,7 +293,7 @@ func (d *keyDiff) summarizeWithoutMajority() string {
 
 // differingFields names the fields in which two different versions of a key
 // differ. Revisions are named only if nothing else differs.
-func differingFields(a, b incident.Group) []string {
+func differingFields(a, b incidentlog.Group) []string {
 	var fields []string
 	if a.Hash != b.Hash || a.Size != b.Size {
 		fields = append(fields, "value")

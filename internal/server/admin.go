@@ -10,10 +10,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/internal/server/statuspage"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // minVerificationValidity is the minimum time for which the status API treats a
@@ -44,7 +44,7 @@ func (s *server) newAdminServer() *admin.Server {
 		statusServer := s.newStatusServer()
 		adminServer.Coverage = statusServer.SummaryLines
 		adminServer.RegisterHandlers = func(mux *http.ServeMux) {
-			s.recorder.eventLog.RegisterHandlers(mux, s.detector.Incident().DivergentKeysJSON)
+			s.recorder.eventLog.RegisterHandlers(mux, s.recorder.divergentKeysJSON)
 			statusServer.RegisterHandlers(mux)
 			statuspage.RegisterHandlers(mux)
 		}
@@ -80,7 +80,7 @@ func (s *server) newStatusServer() *status.Server {
 		IsPaused:          d.IsPaused,
 		QuarantinedRanges: func() []string { return d.Quarantine().Describe(cli.RangeQuoter(redactor)) },
 		RedactRange:       cli.RangeFormatter(redactor),
-		IncidentStatus:    func() incident.Event { return d.Incident().Status(time.Now()) },
+		IncidentStatus:    func() incidentlog.Event { return s.recorder.incidentStatus() },
 		HasMismatch:       d.Incident().HasMismatch,
 		RoutingNotes:      s.describeExcludedEndpoints,
 		LogLocation:       func() string { return s.recorder.describeLogLocation(s.cfg.DataDir) },

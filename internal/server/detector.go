@@ -2,6 +2,7 @@ package server
 
 import (
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -9,15 +10,15 @@ import (
 // newDetector returns the detector for s.members. It does not access the data
 // directory, so it can be called before the first client connects.
 func (s *server) newDetector() *shadow.Detector {
-	return shadow.New(shadow.Config{
-		ClusterName:   s.cfg.ClusterName,
-		DiagnoseFlags: diagnoseFlags(s.cfg),
+	detector := shadow.New(shadow.Config{
 		Limits:        detectorLimits(s.cfg),
 		ScrubInterval: s.cfg.ScrubInterval,
 		Redactor:      s.redactor,
 		Registerer:    s.registerer,
 		Logger:        s.log,
 	}, s.members)
+	s.registerer.MustRegister(incidentlog.Collector{Tracker: detector.Incident()})
+	return detector
 }
 
 // meanBytesPerRead is the average response size that the byte rate limit of the

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"iter"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -22,6 +24,7 @@ import (
 // log. It repeats the most important events in the operational log.
 type recorder struct {
 	eventLog *eventlog.Log
+	renderer incidentlog.Renderer
 
 	// output receives a copy of every event. It is outputFile if
 	// --divergence-log is set. Otherwise it is stdout, and outputFile is nil.
@@ -44,10 +47,16 @@ type recorder struct {
 // log in --data-dir. An unusable data directory is logged and is not fatal.
 func (s *server) newRecorder() *recorder {
 	r := &recorder{server: s, output: s.stdout}
+	r.renderer = incidentlog.Renderer{
+		ClusterName:   s.cfg.ClusterName,
+		RedactKey:     s.redactor.Key,
+		DiagnoseFlags: diagnoseFlags(s.cfg),
+	}
 	r.eventLog = eventlog.New(eventlog.Options{
 		Dir:       s.cfg.DataDir,
-		Schema:    incident.Schema,
+		Schema:    incidentlog.Schema,
 		OnRecover: r.restoreIncident,
+		OnDamaged: r.logDamagedState,
 		OnError: s.failureLogger(
 			"the divergence log in --data-dir has a problem; clients are served, and its lines stay in memory and on "+
 				"stdout or in the file",
@@ -179,15 +188,25 @@ func (r *recorder) stop() error {
 	return err
 }
 
-// writeEvent appends event to the divergence log.
-//
-// It also writes the event's message to the operational log if the incident
+// writeEvent appends event to the divergence log, which saves the state of the
+// incident along with it.
+func (r *recorder) writeEvent(event incident.Event) {
+	rendered := r.renderer.Event(event)
+	r.server.detector.Incident().MarkReported(event.Keys[:len(rendered.Keys)])
+
+	state, err := json.Marshal(event.State())
+	if err != nil {
+		r.server.log.Error("failed to encode the incident state", "error", err)
+	}
+	r.eventLog.Append(rendered.JSON, state)
+	r.logEvent(rendered)
+}
+
+// logEvent writes the event's message to the operational log if the incident
 // closes, or if the event is the first of the incident to name a member, or the
 // first to name a key of that member. The key often becomes known shortly after
 // the member does.
-func (r *recorder) writeEvent(event incident.Event) {
-	r.eventLog.Append(event.JSON)
-
+func (r *recorder) logEvent(event incidentlog.Event) {
 	if event.Type != incident.EventChanged || r.loggedFindings == nil {
 		r.loggedFindings = map[string]bool{}
 	}
@@ -196,7 +215,7 @@ func (r *recorder) writeEvent(event incident.Event) {
 		r.loggedFindings[member.Name] = true
 
 		// The entry without a name stands for the keys that have no majority.
-		belongsToMember := func(key incident.DivergentKey) bool {
+		belongsToMember := func(key incidentlog.DivergentKey) bool {
 			return slices.Contains(key.Members, member.Name) || member.Name == "" && len(key.Members) == 0
 		}
 		if slices.ContainsFunc(event.Keys, belongsToMember) {
@@ -212,20 +231,39 @@ func (r *recorder) writeEvent(event incident.Event) {
 	}
 }
 
-// restoreIncident restores the incident from line, which is the last event that
-// a previous run wrote to the data directory.
-func (r *recorder) restoreIncident(line []byte) {
-	var event incident.Event
-	if err := json.Unmarshal(line, &event); err != nil {
-		r.server.log.Error("the newest line of the divergence log in --data-dir cannot be read: "+
-			"what it says is found anew", "error", err)
+// restoreIncident restores the incident from the state that a previous run
+// saved in the data directory, together with the line of its last event.
+func (r *recorder) restoreIncident(line, encodedState []byte) {
+	var state incident.State
+	err := json.Unmarshal(encodedState, &state)
+	if err == nil {
+		err = state.Validate()
+	}
+	if err != nil {
+		r.logDamagedState(err)
 		return
 	}
-	if event.Type != incident.EventClosed {
-		// Repeat the message for operators who read only this run's log.
+
+	// Repeat the message for operators who read only this run's log.
+	var event incidentlog.Event
+	if state.IsOpen && json.Unmarshal(line, &event) == nil {
 		r.server.log.Error(event.Message, "next", event.NextCommand)
 	}
-	r.server.detector.Incident().Restore(event, time.Now())
+	r.server.detector.Incident().Restore(state, time.Now())
+}
+
+func (r *recorder) logDamagedState(err error) {
+	r.server.log.Error("ignoring damaged incident state", "data_dir", r.server.cfg.DataDir, "error", err)
+}
+
+// incidentStatus renders the current state of the incident.
+func (r *recorder) incidentStatus() incidentlog.Event {
+	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()))
+}
+
+// divergentKeysJSON yields one line of JSON for each divergent key.
+func (r *recorder) divergentKeysJSON() iter.Seq[[]byte] {
+	return r.renderer.KeysJSON(r.server.detector.Incident().DivergentKeys())
 }
 
 // describeLogLocation returns a line for the status API that states whether the

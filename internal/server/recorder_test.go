@@ -6,14 +6,18 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -65,35 +69,55 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 
 	// Each finding has the form "MEMBER" or "MEMBER KEY". The member is empty
 	// for a key that has no majority.
-	writeEvent := func(eventType, message string, findings ...string) {
-		event := incident.Event{Schema: incident.Schema, ClusterID: "64", Type: eventType, Message: message}
+	var messages []string
+	writeEvent := func(eventType incident.EventType, findings ...string) {
+		now := time.Now()
+		event := incident.Event{Type: eventType}
+		event.Snapshot = incident.Snapshot{ClusterID: 0x64, Time: now, FirstOpenedAt: now, LastOpenedAt: now}
+		if eventType == incident.EventClosed {
+			event.Closure = &incident.Closure{Reason: incident.ReasonResolved, At: now}
+		}
 		for _, finding := range findings {
 			name, key, hasKey := strings.Cut(finding, " ")
-			event.Members = append(event.Members, incident.MemberSummary{
-				Name: name, ID: strings.Trim(name, "e"), Counts: incident.Counts{RevisionGap: -1},
-			})
+			var member incident.DivergentMember
+			var minority []incident.MemberRef
+			if name != "" {
+				member.MemberRef = incident.MemberRef{ID: quorum.MemberID(name[1] - '0'), Name: name}
+				minority = append(minority, member.MemberRef)
+			}
+			member.MissingKeys = int64(len(messages) + 1) // makes each message unique
+			event.Members = append(event.Members, member)
 			if hasKey {
-				event.Keys = append(event.Keys, incident.DivergentKey{Key: key, Members: strings.Fields(name)})
+				event.Keys = append(event.Keys, incident.DivergentKey{Key: []byte(key), Minority: minority})
 			}
 		}
+		messages = append(messages, r.renderer.Event(event).Message)
 		r.writeEvent(event)
 	}
+	var want []string
+	expectLogged := func(level string) { want = append(want, level+" "+messages[len(messages)-1]) }
 
-	writeEvent(incident.EventOpened, "e2 is behind", "e2")
-	writeEvent(incident.EventChanged, "e2 is missing /a", "e2 /a")
+	writeEvent(incident.EventOpened, "e2")
+	expectLogged("ERROR")
+	writeEvent(incident.EventChanged, "e2 /a")
+	expectLogged("ERROR")
 	for range 100 {
-		writeEvent(incident.EventChanged, "e2 is missing more keys", "e2 /b")
+		writeEvent(incident.EventChanged, "e2 /b")
 	}
-	writeEvent(incident.EventChanged, "e3 is behind, too", "e2 /b", "e3")
-	writeEvent(incident.EventChanged, "no majority agrees on /c", "e2 /b", "e3", " /c")
-	writeEvent(incident.EventChanged, "e2 is still behind", "e2")
+	writeEvent(incident.EventChanged, "e2 /b", "e3")
+	expectLogged("ERROR")
+	writeEvent(incident.EventChanged, "e2 /b", "e3", " /c")
+	expectLogged("ERROR")
+	writeEvent(incident.EventChanged, "e2")
 	if err := r.stop(); err != nil {
 		t.Error(err)
 	}
 
 	// After a restart, the last event of the open incident is logged again.
 	r = startRecorder(t, dataDir, log.Logger())
-	writeEvent(incident.EventClosed, "the cluster is consistent")
+	expectLogged("ERROR")
+	writeEvent(incident.EventClosed)
+	expectLogged("INFO")
 	if err := r.stop(); err != nil {
 		t.Error(err)
 	}
@@ -102,14 +126,46 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	for _, match := range regexp.MustCompile(`level=(\w+) msg="([^"]+)`).FindAllStringSubmatch(log.String(), -1) {
 		entries = append(entries, match[1]+" "+match[2])
 	}
-	const want = `ERROR e2 is behind
-ERROR e2 is missing /a
-ERROR e3 is behind, too
-ERROR no majority agrees on /c
-ERROR e2 is still behind
-INFO the cluster is consistent`
-	if got := strings.Join(entries, "\n"); got != want {
-		t.Errorf("operational log:\n%s\nwant:\n%s", got, want)
+	if !slices.Equal(entries, want) {
+		t.Errorf("operational log:\n%s\nwant:\n%s", strings.Join(entries, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+// A damaged state file is reported, restores nothing, and is replaced by the
+// next event.
+func TestRecorder_IgnoresDamagedState(t *testing.T) {
+	withState := func(state string) string {
+		return `{"schema":"` + incidentlog.Schema + `","seq":7,"line":"{}\n","state":` + state + `}`
+	}
+	for _, content := range []string{
+		withState(`{"open":tr`),
+		withState(`{"open":true,"cluster_id":"100","members":7}`),
+		withState(`{"open":true,"cluster_id":"100"}`),
+		withState(`null`),
+	} {
+		dataDir := t.TempDir()
+		path := filepath.Join(dataDir, "divergence-log", "state.json")
+		if err := os.Mkdir(filepath.Dir(path), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		var log testkit.LogBuffer
+		r := startRecorder(t, dataDir, log.Logger())
+		waitFor(t, "the damage to be reported", func() bool { return strings.Contains(log.String(), "damaged") })
+		status := r.server.detector.Incident().Status(time.Now())
+		if status.IsOpen() {
+			t.Errorf("an incident was restored from %s", content)
+		}
+		r.writeEvent(incident.Event{Type: incident.EventClosed, Snapshot: status})
+		if err := r.stop(); err != nil {
+			t.Error(err)
+		}
+		if got, err := os.ReadFile(path); err != nil || string(got) == content {
+			t.Errorf("the file %s was not replaced: %v", content, err)
+		}
 	}
 }
 

@@ -62,7 +62,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		t.Error(err)
 	}
 	outputs["operational log"] = log.String()
-	persisted, err := os.ReadFile(filepath.Join(dataDir, "divergence-log", "divergence.jsonl"))
+	persisted, err := os.ReadFile(filepath.Join(dataDir, "divergence-log", "state.json"))
 	if err != nil {
 		t.Error(err)
 	}

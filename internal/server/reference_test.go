@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -86,7 +87,7 @@ func metricTables(t *testing.T) string {
 	w := &metricTableWriter{t: t}
 
 	w.startTable("Incident")
-	w.MustRegister(incident.New(incident.Config{}))
+	w.MustRegister(incidentlog.Collector{Tracker: incident.New(incident.Config{})})
 	r := &recorder{eventLog: eventlog.New(eventlog.Options{})}
 	w.MustRegister(r.collectors()...)
 

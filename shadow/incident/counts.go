@@ -26,11 +26,20 @@ const (
 	RevisionGap                      // the member's revision minus the majority's, at the same log index
 )
 
-var numCategories = Category(len(categoryInfo))
+// NumCategories is the number of categories.
+var NumCategories = RevisionGap + Category(len(monitor.PeriodicRules))
+
+// String returns the category's name in events and metric labels.
+func (c Category) String() string {
+	if c.countsKeys() {
+		return [...]string{"missing", "different", "extra", "revisions"}[c]
+	}
+	return c.ruleInfo().Counter.Name
+}
 
 // inferCategory is passed to countUntracked in place of a category, to derive
 // the category from the divergence.
-var inferCategory = numCategories
+var inferCategory = NumCategories
 
 // Counts holds a member's divergence count for each [Category].
 type Counts struct {
@@ -56,7 +65,7 @@ func (c *Counts) Field(category Category) *int64 {
 // entry can persist for months, and once it has an effect, keys or revisions
 // diverge as well.
 func (c *Counts) affectsReads() bool {
-	for category := range numCategories {
+	for category := range NumCategories {
 		if *c.Field(category) != 0 && category.ruleInfo().AffectsReads {
 			return true
 		}
@@ -195,25 +204,24 @@ func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
 func (t *Tracker) summarizeMembers() []MemberSummary {
 	var summaries []MemberSummary
 	for id, counts := range t.countsByMember() {
-		summary := MemberSummary{memberID: id, Counts: counts}
+		summary := MemberSummary{Counts: counts}
 		if id != unattributed {
-			summary.Name = t.lookupMember(id).displayName()
-			summary.ID = id.String()
+			summary.MemberRef = t.lookupMember(id)
 			summary.MajorityUnverified = !t.drainable[id]
 		}
-		for c := range numCategories {
+		for c := range NumCategories {
 			summary.IsLowerBound = summary.IsLowerBound || t.isLowerBound(id, c)
 		}
 		summaries = append(summaries, summary)
 	}
 
 	slices.SortFunc(summaries, func(a, b MemberSummary) int {
-		for c := range numCategories {
+		for c := range NumCategories {
 			if order := cmp.Compare(abs(*b.Field(c)), abs(*a.Field(c))); order != 0 {
 				return order
 			}
 		}
-		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.memberID, b.memberID))
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
 	return summaries[:min(len(summaries), maxMembersPerEvent)]
 }

@@ -1,10 +1,11 @@
-package incident
+package incident_test
 
 import (
 	"testing"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	. "github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 

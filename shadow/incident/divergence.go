@@ -304,11 +304,11 @@ func (d *divergence) isLessInformativeThan(existing *divergence, voterIDs []quor
 }
 
 // resolutionCause returns why a divergent key is now equal, for use in the
-// closing event, or causeUnknown. current holds the sorted key-value pairs on
+// closing event, or CauseUnknown. current holds the sorted key-value pairs on
 // which the members now agree. A client must have rewritten the key if its mod
 // revision is higher than any group's, and must have deleted it if the majority
 // had it and it is now gone.
-func (d *divergence) resolutionCause(current []kvcheck.KV, voterIDs []quorum.MemberID) causeKind {
+func (d *divergence) resolutionCause(current []kvcheck.KV, voterIDs []quorum.MemberID) CauseKind {
 	i, present := slices.BinarySearchFunc(current, d.name, func(kv kvcheck.KV, name string) int {
 		return cmp.Compare(string(kv.Key), name)
 	})
@@ -317,11 +317,11 @@ func (d *divergence) resolutionCause(current []kvcheck.KV, voterIDs []quorum.Mem
 
 	switch {
 	case d.confirmedRevision == 0: // reset by Tracker.RecordRevision
-		return causeRestored
+		return CauseRestored
 	case present && !slices.ContainsFunc(d.groups, hadCurrentRevision):
-		return causeKeyRewritten
+		return CauseKeyRewritten
 	case !present && majority != nil && majority.KV != nil:
-		return causeKeyDeleted
+		return CauseKeyDeleted
 	}
-	return causeUnknown
+	return CauseUnknown
 }

@@ -1,4 +1,4 @@
-package incident
+package incident_test
 
 import (
 	"bytes"
@@ -15,7 +15,9 @@ import (
 	"github.com/cockroachdb/datadriven"
 	"go.yaml.in/yaml/v4"
 
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	. "github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // TestIncidentExamples_AreUpToDate generates docs/design/incidents.md from the
@@ -53,7 +55,7 @@ func TestIncidentExamples_AreUpToDate(t *testing.T) {
 // of Markdown fragments. Each event of an open incident is also returned in
 // openEvents, and is followed by an empty fragment as a placeholder for its
 // headline and alerts.
-func runExampleScript(t *testing.T) (fragments []string, openEvents []Event) {
+func runExampleScript(t *testing.T) (fragments []string, openEvents []incidentlog.Event) {
 	add := func(format string, args ...any) { fragments = append(fragments, fmt.Sprintf(format, args...)) }
 	var s *scenario
 	sawRescanEvent := false
@@ -81,9 +83,9 @@ func runExampleScript(t *testing.T) (fragments []string, openEvents []Event) {
 			}
 			sawRescanEvent = sawRescanEvent || isRescanEvent
 
-			label := "**" + event.Type + "**"
+			label := "**" + string(event.Type) + "**"
 			if event.Reason != "" {
-				label += " (" + event.Reason + ")"
+				label += " (" + string(event.Reason) + ")"
 			}
 			timeOfDay := event.Time[len("2006-01-02T"):len("2006-01-02T15:04:05")]
 			add("- %s %s %s\n", timeOfDay, label, event.Message)
@@ -100,7 +102,7 @@ func runExampleScript(t *testing.T) (fragments []string, openEvents []Event) {
 // fillInHeadlinesAndAlerts replaces each empty fragment with the status page
 // headline and the alerts for the next element of openEvents. It omits lines
 // that already appear in the same section.
-func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []Event) {
+func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []incidentlog.Event) {
 	headlines := statusPageHeadlines(t, openEvents)
 	seenInSection := map[string]bool{}
 	next := 0
@@ -125,7 +127,7 @@ func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []Eve
 
 // statusPageHeadlines runs the status page's JavaScript in Node.js and returns
 // the headline that it displays for each event.
-func statusPageHeadlines(t *testing.T, events []Event) []string {
+func statusPageHeadlines(t *testing.T, events []incidentlog.Event) []string {
 	node := testkit.RequireProgram(t, "node")
 	dir := t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS("../../internal/server/statuspage/assets")); err != nil {
@@ -160,7 +162,7 @@ func statusPageHeadlines(t *testing.T, events []Event) []string {
 
 // renderAlerts returns the summaries of the Prometheus alerts for an event, as
 // Markdown list items. The tests in deploy/prometheus cover when they fire.
-func renderAlerts(t *testing.T, event Event) (lines []string) {
+func renderAlerts(t *testing.T, event incidentlog.Event) (lines []string) {
 	rulesYAML, err := os.ReadFile("../../deploy/prometheus/parallax.rules.yaml")
 	if err != nil {
 		t.Fatal(err)

@@ -1,208 +1,237 @@
 package incident
 
 import (
-	"bytes"
-	"encoding/hex"
-	"encoding/json"
 	"iter"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// Schema identifies the JSON format of an [Event], which is documented in
-// docs/divergence-log.md.
-const Schema = "parallax.divergence/v1"
+// An Event reports that the incident has opened, changed or closed. It holds
+// the complete state, so a consumer does not need the earlier events.
+type Event struct {
+	Type EventType
+	Snapshot
+}
+
+// An EventType says what has happened to the incident.
+type EventType string
 
 // These are the values of [Event.Type].
 const (
-	EventOpened  = "opened"
-	EventChanged = "changed"
-	EventClosed  = "closed"
+	EventOpened  EventType = "opened"
+	EventChanged EventType = "changed"
+	EventClosed  EventType = "closed"
 )
 
-// These are the values of [Event.Reason] in a closing event.
-const (
-	// ReasonResolved means that the members were found to be consistent.
-	ReasonResolved = "equal"
+// A Snapshot describes the incident at one point in time. Names and keys are
+// neither escaped nor redacted, so it must not be logged or stored as it is.
+// The caller must not modify it.
+type Snapshot struct {
+	Time           time.Time
+	ClusterID      uint64
+	ClusterMembers []Member
 
-	// ReasonAbandoned means that the members can no longer be compared, because
-	// the cluster was replaced or fewer than two members remain.
-	ReasonAbandoned = "left"
-)
+	// FirstOpenedAt identifies the incident, and LastOpenedAt is when it was
+	// last opened or reopened. They are zero until an incident has opened.
+	FirstOpenedAt, LastOpenedAt time.Time
 
-// An Event describes the complete state of the incident at one point in time.
-// It is written to the divergence log as one line of JSON.
-type Event struct {
-	Schema string `json:"schema"`
-	Seq    int64  `json:"seq"` // sequence number assigned by the event log
-	Time   string `json:"time"`
+	// Members lists up to 10 members that diverge from the majority, most severe
+	// first. It may include an entry for unattributed divergences.
+	Members []DivergentMember
 
-	// Synced points to false if the event should have been written to disk but
-	// has not been yet. Otherwise it is nil.
-	Synced *bool `json:"synced,omitempty"`
+	// Keys is a sample of up to 20 divergent keys. Keys that have not been
+	// passed to [Tracker.MarkReported] come first, and otherwise newer keys
+	// precede older ones.
+	Keys []DivergentKey
 
-	Level       string `json:"level"`
-	Type        string `json:"event"`
-	Reason      string `json:"reason,omitempty"` // set only in closing events
-	Message     string `json:"message"`
-	ClusterID   string `json:"cluster_id"`
-	ClusterName string `json:"cluster_name"`
-	OpenedAt    string `json:"opened,omitempty"`
+	// Timeline has up to five entries, which are sorted by time.
+	Timeline []TimelineEntry
 
-	// Members lists only the members that diverge from the majority, most
-	// severe first. It may include an entry for unattributed divergences.
-	Members []MemberSummary `json:"members"`
-
-	Keys        []DivergentKey  `json:"keys"` // a sample of the divergent keys
-	Timeline    []TimelineEntry `json:"timeline"`
-	NextCommand string          `json:"next"` // the command that the operator should run
+	// Closure is nil while the cluster is divergent. Otherwise, Members and Keys
+	// are empty.
+	Closure *Closure
 }
 
-// A MemberSummary holds the divergence counts of one member. If Name and ID are
-// empty, it holds the counts of divergences that have no majority. Summaries
-// are compared with == to decide whether a new event is needed.
+// IsOpen reports whether an incident is open, or will be opened by the next
+// event.
+func (s Snapshot) IsOpen() bool { return s.Closure == nil }
+
+// A MemberRef identifies a member. The zero value stands for the divergences
+// that have no majority.
+type MemberRef struct {
+	ID   quorum.MemberID `json:"id"`
+	Name string          `json:"name"` // empty if unknown
+}
+
+// IsUnattributed reports whether m stands for the divergences that have no
+// majority.
+func (m MemberRef) IsUnattributed() bool { return m.ID == unattributed }
+
+// Matches reports whether m and other are the same member, or one has replaced
+// the other under the same name.
+func (m MemberRef) Matches(other MemberRef) bool {
+	return m.ID == other.ID || m.Name != "" && m.Name == other.Name
+}
+
+// A MemberSummary holds the divergence counts of one member, or of the
+// divergences that have no majority. Summaries are compared with == to decide
+// whether a new event is needed.
 type MemberSummary struct {
-	memberID quorum.MemberID
-	Name     string `json:"name"`
-	ID       string `json:"id"`
+	MemberRef
 	Counts
 
 	// IsLowerBound is set if at least one of the counts is only a lower bound.
-	IsLowerBound bool `json:"at_least,omitempty"`
+	IsLowerBound bool `json:"lower_bound"`
 
 	// MajorityUnverified is set if a snapshot transfer between the members that
 	// agree against this one cannot be ruled out. The member is not drained.
-	MajorityUnverified bool `json:"majority_unverified,omitempty"`
+	MajorityUnverified bool `json:"majority_unverified"`
+}
+
+// A DivergentMember is a [MemberSummary] with details about each count.
+type DivergentMember struct {
+	MemberSummary
+
+	// LowerBounds lists the categories whose counts are only lower bounds.
+	LowerBounds []Category
+
+	// FirstKeys holds the lowest tracked key of each category that has one.
+	FirstKeys map[Category]DivergentKey
 }
 
 // A DivergentKey describes a key on which members disagree.
 type DivergentKey struct {
-	Key       string   `json:"key"`
-	KeyBase64 string   `json:"key_base64,omitempty"` // set if Key had to be escaped
-	Category  string   `json:"differs"`              // the most severe way in which the key differs
-	Members   []string `json:"members"`              // names of the minority members in that category
+	Key            []byte
+	CreateRevision int64 // the highest among the groups
+	Revision       int64 // the highest revision at which the divergence was confirmed
 
-	// Revision is the highest revision at which the divergence was confirmed.
-	// Revision and Groups are set by [Tracker.DivergentKeysJSON], and omitted
-	// from events.
-	Revision int64   `json:"seen,omitempty"`
-	Groups   []Group `json:"sides,omitempty"`
+	// Category is the most severe way in which the key differs, and Minority
+	// lists the members that differ in that way. Minority is empty if there is no
+	// majority. Neither is set if only one group remains, because the members of
+	// the others have left the cluster.
+	Category Category
+	Minority []MemberRef
+
+	Groups []Group
 }
 
 // A Group describes the version of a divergent key that a set of members
-// stores.
+// stores. It holds no value; see [verify.Group.WithoutValue].
 type Group struct {
-	Members        []string `json:"members"`
-	Present        bool     `json:"present"`
-	Size           int      `json:"size,omitempty"`
-	Hash           string   `json:"hash,omitempty"` // truncated HMAC-SHA-256 of the value
-	CreateRevision int64    `json:"create_revision,omitempty"`
-	ModRevision    int64    `json:"mod_revision,omitempty"`
-	Version        int64    `json:"version,omitempty"`
-	Lease          string   `json:"lease,omitempty"`
+	Members []MemberRef
+	verify.State
 }
 
-// A TimelineEntry records a notable point in the history of an incident.
-type TimelineEntry struct {
-	Time    string `json:"time"`
-	Message string `json:"message"`
+// A Closure explains why no incident is open.
+type Closure struct {
+	Reason CloseReason
+	Cause  CloseCause
+	At     time.Time // zero if no incident has closed
+
+	// NumVoters is less than NumVotersAtOpen if a member was removed and has not
+	// been replaced. NumVotersAtOpen is zero if it is unknown.
+	NumVoters, NumVotersAtOpen int
+
+	// UnscannedMembers lists the members that the final scan did not cover.
+	UnscannedMembers []MemberRef
 }
+
+// A CloseReason says whether a closed incident was resolved.
+type CloseReason string
+
+const (
+	// ReasonResolved means that the members were found to be consistent.
+	ReasonResolved CloseReason = "equal"
+
+	// ReasonAbandoned means that the members can no longer be compared, because
+	// the cluster was replaced or fewer than two members remain.
+	ReasonAbandoned CloseReason = "left"
+)
 
 const (
 	maxKeysPerEvent    = 20
 	maxMembersPerEvent = 10
-
-	// maxEventBytes limits the size of an encoded event, because CRI-O splits
-	// log lines that exceed 8 KiB.
-	maxEventBytes = 8000
-
-	// maxSeq is an upper bound on sequence numbers, which is used to reserve
-	// space for one in an event.
-	maxSeq = 1 << 53
 )
 
-// JSON encodes the event as a newline-terminated line with the given sequence
-// number. If synced is false, the line states that it is not yet on disk.
-func (e Event) JSON(seq int64, synced bool) []byte {
-	e.Seq = seq
-	if !synced {
-		e.Synced = &synced
-	}
-	return encodeJSONLine(e)
-}
-
-func encodeJSONLine(v any) []byte {
-	var buf bytes.Buffer
-	encoder := json.NewEncoder(&buf)
-	encoder.SetEscapeHTML(false)
-	if err := encoder.Encode(v); err != nil {
-		// The types in this package contain nothing that can fail to encode.
-		panic("incident: a line cannot be encoded: " + err.Error())
-	}
-	return escape.JSON(buf.Bytes())
-}
-
-// Status returns an event that describes the current state, without emitting it
-// or opening or closing the incident. Its type is [EventChanged] while the
-// cluster is divergent and [EventClosed] otherwise.
-func (t *Tracker) Status(now time.Time) Event {
+// Status returns the current state, without emitting an event or opening or
+// closing the incident.
+func (t *Tracker) Status(now time.Time) Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	members := t.summarizeMembers()
-	if t.isDivergent(members) {
-		return t.buildEvent(EventChanged, "", members, now)
+	if members := t.summarizeMembers(); t.isOpen || len(members) > 0 {
+		return t.openSnapshot(members, now)
 	}
-	return t.buildEvent(EventClosed, ReasonResolved, nil, now)
+	return t.closedSnapshot(ReasonResolved, now)
 }
 
-// isDivergent reports whether an incident is open, or will be opened by the
-// next event.
-func (t *Tracker) isDivergent(members []MemberSummary) bool {
-	return t.isOpen || len(members) > 0
+// baseSnapshot returns the fields that open and closed snapshots share.
+func (t *Tracker) baseSnapshot(now time.Time) Snapshot {
+	return Snapshot{
+		Time:           now,
+		ClusterID:      t.clusterID,
+		ClusterMembers: slices.Clone(t.members),
+		FirstOpenedAt:  t.firstOpenedAt,
+		LastOpenedAt:   t.lastOpenedAt,
+	}
 }
 
-// buildEvent returns an event for the current state. Unless it is a closing
-// event, it includes as many divergent keys as fit within maxEventBytes.
-func (t *Tracker) buildEvent(eventType, reason string, members []MemberSummary, now time.Time) Event {
-	event := Event{
-		Schema:      Schema,
-		Time:        formatTimestamp(now),
-		Level:       "error",
-		Type:        eventType,
-		Reason:      reason,
-		Message:     t.formatMessage(eventType, reason, members),
-		ClusterID:   formatID(t.clusterID),
-		ClusterName: t.cfg.ClusterName,
-		Members:     append([]MemberSummary{}, members...),
-		Keys:        []DivergentKey{},
-		Timeline:    t.timelineForEvent(eventType),
-		NextCommand: t.diagnoseCommand(),
-	}
-	if !t.firstOpenedAt.IsZero() {
-		event.OpenedAt = formatTimestamp(t.firstOpenedAt)
-	}
-	if eventType == EventClosed {
-		event.Level = "info"
-		event.NextCommand = ""
-		return event
-	}
-
-	remainingBytes := maxEventBytes - len(event.JSON(maxSeq, false))
+// openSnapshot returns the state of a divergent cluster.
+func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot {
+	s := t.baseSnapshot(now)
+	s.Timeline = sortedByTime(t.timeline)
 	for _, d := range t.keysForEvent() {
-		key := t.describeKey(d, maxEventKeyLen)
-		// The encoded key's trailing newline accounts for the separating comma.
-		remainingBytes -= len(encodeJSONLine(key))
-		if remainingBytes <= 0 {
-			break
-		}
-		event.Keys = append(event.Keys, key)
+		s.Keys = append(s.Keys, t.describeKey(d))
 	}
-	return event
+
+	firstKeys := t.firstKeyPerCount()
+	for _, summary := range members {
+		m := DivergentMember{MemberSummary: summary, FirstKeys: map[Category]DivergentKey{}}
+		for c := range NumCategories {
+			if t.isLowerBound(m.ID, c) {
+				m.LowerBounds = append(m.LowerBounds, c)
+			}
+			if d := firstKeys[countKey{m.ID, c}]; d != nil {
+				m.FirstKeys[c] = t.describeKey(d)
+			}
+		}
+		s.Members = append(s.Members, m)
+	}
+	return s
+}
+
+// closedSnapshot returns the state of a cluster without an open incident.
+func (t *Tracker) closedSnapshot(reason CloseReason, now time.Time) Snapshot {
+	s := t.baseSnapshot(now)
+	s.Timeline = t.closingTimeline()
+	s.Closure = &Closure{
+		Reason:           reason,
+		Cause:            t.closeCause,
+		At:               t.closedAt,
+		NumVoters:        len(t.voterIDs),
+		NumVotersAtOpen:  t.numVotersAtOpen,
+		UnscannedMembers: t.lookupMembers(t.unscannedMembers),
+	}
+
+	// If no voter is missing, a member that was removed has since been replaced.
+	hasAllVoters := t.numVotersAtOpen > 0 && len(t.voterIDs) >= t.numVotersAtOpen
+	if t.closeCause.Kind == CauseMemberRemoved && hasAllVoters {
+		s.Closure.Cause.Kind = CauseMemberReplaced
+	}
+	return s
+}
+
+// firstKeyPerCount returns the lowest tracked key that contributes to each
+// count.
+func (t *Tracker) firstKeyPerCount() map[countKey]*divergence {
+	first := map[countKey]*divergence{}
+	for _, d := range slices.Backward(t.trackedKeys()) {
+		d.forEachMinority(t.voterIDs, func(id quorum.MemberID, c Category, _ int64) { first[countKey{id, c}] = d })
+	}
+	return first
 }
 
 // keysForEvent returns the keys to list in the next event. Keys that have not
@@ -221,17 +250,29 @@ func (t *Tracker) keysForEvent() []*divergence {
 	return keys[:min(len(keys), maxKeysPerEvent)]
 }
 
-// DivergentKeysJSON yields each tracked key in ascending order, as a
-// [DivergentKey] that is encoded as one line of JSON. The tracker is not locked
-// while the consumer runs, so a slow consumer cannot block it.
-func (t *Tracker) DivergentKeysJSON() iter.Seq[[]byte] {
-	return func(yield func([]byte) bool) {
+// MarkReported records that keys have been shown to the operator, so that later
+// events list other keys first. It is up to the consumer of an event to call it,
+// because the output may not have room for all of the event's keys.
+func (t *Tracker) MarkReported(keys []DivergentKey) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, key := range keys {
+		if d := t.findTracked(subject{name: string(key.Key)}); d != nil {
+			d.wasReported = true
+		}
+	}
+}
+
+// DivergentKeys yields each tracked key in ascending order. The tracker is not
+// locked while the consumer runs, so a slow consumer cannot block it.
+func (t *Tracker) DivergentKeys() iter.Seq[DivergentKey] {
+	return func(yield func(DivergentKey) bool) {
 		var cursor subject
 		for hasMore := true; hasMore; {
-			var lines [][]byte
-			lines, cursor, hasMore = t.encodeKeysAfter(cursor)
-			for _, line := range lines {
-				if !yield(line) {
+			var batch []DivergentKey
+			batch, cursor, hasMore = t.keysAfter(cursor)
+			for _, key := range batch {
+				if !yield(key) {
 					return
 				}
 			}
@@ -239,10 +280,9 @@ func (t *Tracker) DivergentKeysJSON() iter.Seq[[]byte] {
 	}
 }
 
-// encodeKeysAfter encodes a batch of the tracked keys that follow cursor, and
-// returns the cursor for the next batch. It must be called without holding
-// t.mu.
-func (t *Tracker) encodeKeysAfter(cursor subject) (lines [][]byte, next subject, hasMore bool) {
+// keysAfter returns a batch of the tracked keys that follow cursor, and the
+// cursor for the next batch. It must be called without holding t.mu.
+func (t *Tracker) keysAfter(cursor subject) (batch []DivergentKey, next subject, hasMore bool) {
 	const batchSize = maxKeysPerEvent
 
 	t.mu.Lock()
@@ -256,83 +296,28 @@ func (t *Tracker) encodeKeysAfter(cursor subject) (lines [][]byte, next subject,
 	remaining := keys[start:]
 	for _, d := range remaining[:min(len(remaining), batchSize)] {
 		cursor = d.subject
-		lines = append(lines, encodeJSONLine(t.describeKeyWithGroups(d)))
+		batch = append(batch, t.describeKey(d))
 	}
-	return lines, cursor, len(remaining) > batchSize
+	return batch, cursor, len(remaining) > batchSize
 }
 
-// describeKey returns the short description of a key that events use. The name
-// is redacted, escaped and truncated to about maxKeyLen bytes.
-func (t *Tracker) describeKey(d *divergence, maxKeyLen int) DivergentKey {
-	key := DivergentKey{Members: []string{}}
-	key.Key, key.KeyBase64 = escapeForDisplay(t.cfg.RedactKey(d.name, d.createRevision), maxKeyLen)
+// describeKey returns the exported form of a key divergence.
+func (t *Tracker) describeKey(d *divergence) DivergentKey {
+	key := DivergentKey{Key: []byte(d.name), CreateRevision: d.createRevision, Revision: d.confirmedRevision}
+	for _, g := range d.groups {
+		key.Groups = append(key.Groups, Group{Members: t.lookupMembers(g.Members), State: g.State})
+	}
 
-	mostSevere := numCategories
+	mostSevere := NumCategories
 	d.forEachMinority(t.voterIDs, func(memberID quorum.MemberID, c Category, _ int64) {
 		if c < mostSevere {
 			mostSevere = c
-			key.Category = c.String()
-			key.Members = []string{}
+			key.Category = c
+			key.Minority = nil
 		}
 		if c == mostSevere && memberID != unattributed {
-			key.Members = append(key.Members, t.lookupMember(memberID).displayName())
+			key.Minority = append(key.Minority, t.lookupMember(memberID))
 		}
 	})
-	slices.Sort(key.Members)
 	return key
-}
-
-// describeKeyWithGroups returns the full description of a key, including what
-// each group of members stores.
-func (t *Tracker) describeKeyWithGroups(d *divergence) DivergentKey {
-	// Allow for every byte of the name to be escaped.
-	key := t.describeKey(d, len(d.name)*len(`\x00`))
-	key.Revision = d.confirmedRevision
-
-	for _, g := range d.groups {
-		group := Group{ModRevision: g.Revision}
-		if kv := g.KV; kv != nil {
-			group.Present = true
-			group.Size = g.Digest.Size
-			group.Hash = hex.EncodeToString(g.Digest.Hash[:])
-			group.CreateRevision = kv.CreateRevision
-			group.Version = kv.Version
-			if kv.Lease != 0 {
-				group.Lease = formatID(uint64(kv.Lease))
-			}
-		}
-		for _, id := range g.Members {
-			group.Members = append(group.Members, t.lookupMember(id).displayName())
-		}
-		slices.Sort(group.Members)
-		key.Groups = append(key.Groups, group)
-	}
-	return key
-}
-
-const timestampLayout = "2006-01-02T15:04:05.000Z"
-
-func formatTimestamp(t time.Time) string {
-	return t.UTC().Format(timestampLayout)
-}
-
-// parseTimestamp parses a timestamp from a saved event. It returns now if the
-// timestamp is invalid, or is in the future because the clock was set back.
-func parseTimestamp(s string, now time.Time) time.Time {
-	t, err := time.Parse(timestampLayout, s)
-	if err != nil || t.After(now) {
-		return now
-	}
-	return t
-}
-
-func formatID(id uint64) string {
-	return strconv.FormatUint(id, 16)
-}
-
-// parseID parses a hexadecimal member or cluster ID. It returns zero for an
-// empty or malformed string.
-func parseID(s string) uint64 {
-	id, _ := strconv.ParseUint(s, 16, 64)
-	return id
 }

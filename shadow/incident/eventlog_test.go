@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -26,22 +27,29 @@ type persistentTracker struct {
 
 func startPersistentTracker(t *testing.T, dataDir string) *persistentTracker {
 	p := &persistentTracker{
-		Tracker: incident.New(incident.Config{ClusterName: "prod", HashKey: []byte("a key for tests")}),
+		Tracker: incident.New(incident.Config{HashKey: []byte("a key for tests")}),
 	}
-	restore := func(line []byte) {
-		var event incident.Event
-		if err := json.Unmarshal(line, &event); err != nil {
+	restore := func(_, encodedState []byte) {
+		var state incident.State
+		if err := json.Unmarshal(encodedState, &state); err != nil {
 			t.Error(err)
 		}
-		p.Restore(event, time.Now())
+		p.Restore(state, time.Now())
 	}
-	p.log = eventlog.New(eventlog.Options{Dir: dataDir, Schema: incident.Schema, OnRecover: restore})
+	write := func(e incident.Event) {
+		state, err := json.Marshal(e.State())
+		if err != nil {
+			t.Error(err)
+		}
+		p.log.Append(incidentlog.Renderer{}.Event(e).JSON, state)
+	}
+	p.log = eventlog.New(eventlog.Options{Dir: dataDir, Schema: incidentlog.Schema, OnRecover: restore})
 
 	var trackerWG, logWG sync.WaitGroup
 	trackerCtx, stopTracker := context.WithCancel(t.Context())
 	logCtx, stopLog := context.WithCancel(t.Context())
 	logWG.Go(func() { _ = p.log.Run(logCtx) })
-	trackerWG.Go(func() { _ = p.Run(trackerCtx, func(e incident.Event) { p.log.Append(e.JSON) }) })
+	trackerWG.Go(func() { _ = p.Run(trackerCtx, write) })
 	p.stop = func() {
 		// The tracker stops first, so that the log can persist its last event.
 		stopTracker()
@@ -103,7 +111,7 @@ func TestTracker_KeepsOneIncidentAcrossRestarts(t *testing.T) {
 		lines, _, _ := p.log.Since(0)
 		var got []string
 		for _, line := range lines {
-			var event incident.Event
+			var event incidentlog.Event
 			if err := json.Unmarshal(line, &event); err != nil {
 				t.Fatal(err)
 			}

@@ -4,8 +4,6 @@ import (
 	"context"
 	"slices"
 	"time"
-
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // lifecycle records whether an incident is open and what has been reported
@@ -16,44 +14,48 @@ type lifecycle struct {
 	lastOpenedAt  time.Time
 	closedAt      time.Time
 
-	lastEvent   Event // the last event that was emitted or restored
-	lastEventAt time.Time
-	numEvents   int // number of events since firstOpenedAt; selects the delay of the next one
+	// reportedMembers and lastEventAt describe the last event that was emitted
+	// or restored.
+	reportedMembers []MemberSummary
+	lastEventAt     time.Time
+
+	numEvents int // number of events since firstOpenedAt; selects the delay of the next one
 
 	trackedChanged  bool       // the set of tracked divergences has changed since the last event
 	numVotersAtOpen int        // zero if unknown
-	closeCause      closeCause // explanation for the message of the closing event
-	timeline        []timelineEntry
+	closeCause      CloseCause // reported by the closing event
+	timeline        []TimelineEntry
 
 	// abandonedEvents holds the closing events of abandoned incidents that have
 	// not been emitted yet.
 	abandonedEvents []Event
 }
 
-// A closeCause records why an incident ends. The zero value means that the
+// A CloseCause records why an incident ends. The zero value means that the
 // cause is unknown.
-type closeCause struct {
-	kind         causeKind
-	memberName   string // set for causeMemberReplaced and causeMemberRemoved
-	newClusterID uint64 // set for causeClusterReplaced
+type CloseCause struct {
+	Kind         CauseKind
+	Member       MemberRef // set for CauseMemberReplaced and CauseMemberRemoved
+	NewClusterID uint64    // set for CauseClusterReplaced
 }
 
-// A causeKind classifies a closeCause.
-type causeKind uint8
+// A CauseKind classifies a [CloseCause].
+type CauseKind uint8
 
+// These are the values of [CloseCause.Kind].
 const (
-	causeUnknown causeKind = iota
+	CauseUnknown CauseKind = iota
 
 	// These causes resolve an incident.
-	causeRestored // the members went back to an earlier revision
-	causeKeyRewritten
-	causeKeyDeleted
-	causeMemberReplaced
-	causeMemberRemoved
+	CauseRestored // the members went back to an earlier revision
+	CauseKeyRewritten
+	CauseKeyDeleted
+	CauseMemberReplaced
+	CauseMemberRemoved
 
 	// These causes abandon an incident.
-	causeClusterReplaced
-	causeTooFewMembers
+	CauseClusterReplaced
+	CauseTooFewMembers
 )
 
 const (
@@ -128,11 +130,11 @@ func (t *Tracker) NextEvent(now time.Time) (event *Event, retryAt time.Time) {
 		return t.nextEventWhileOpen(members, now)
 	case len(members) > 0:
 		t.openIncident(now)
-		return t.emitEvent(EventOpened, "", members, now), now
-	case t.lastEvent.Type == "" && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
+		return t.emitEvent(EventOpened, members, now), now
+	case !t.hasReported() && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
 		// This process has no saved state. Report once that the cluster is
 		// consistent, which ends any incident that an earlier process opened.
-		return t.emitEvent(EventClosed, ReasonResolved, nil, now), now
+		return t.emitEvent(EventClosed, nil, now), now
 	}
 	return nil, time.Time{}
 }
@@ -145,12 +147,12 @@ func (t *Tracker) nextEventWhileOpen(members []MemberSummary, now time.Time) (ev
 		}
 		if t.repairVerifiedAt.After(t.lastDivergenceAt) && !t.hasUnconfirmedMismatch() {
 			t.closeIncident(now)
-			return t.emitEvent(EventClosed, ReasonResolved, nil, now), now
+			return t.emitEvent(EventClosed, nil, now), now
 		}
 	}
 
 	if t.hasNewNonzeroCount(members) {
-		return t.emitEvent(EventChanged, "", members, now), now
+		return t.emitEvent(EventChanged, members, now), now
 	}
 	if !t.hasUnreportedChanges(members) {
 		return nil, time.Time{}
@@ -161,7 +163,7 @@ func (t *Tracker) nextEventWhileOpen(members []MemberSummary, now time.Time) (ev
 	if now.Before(dueAt) && !clockWentBack {
 		return nil, dueAt
 	}
-	return t.emitEvent(EventChanged, "", members, now), now
+	return t.emitEvent(EventChanged, members, now), now
 }
 
 // openIncident opens a new incident, or reopens the previous one if it closed
@@ -202,13 +204,19 @@ func (t *Tracker) flushDelayedEvent(now time.Time) *Event {
 	if !t.isOpen || len(members) == 0 || !t.hasUnreportedChanges(members) {
 		return nil
 	}
-	return t.emitEvent(EventChanged, "", members, now)
+	return t.emitEvent(EventChanged, members, now)
+}
+
+// hasReported reports whether an event has been emitted or restored for the
+// current cluster.
+func (t *Tracker) hasReported() bool {
+	return !t.lastEventAt.IsZero()
 }
 
 // hasUnreportedChanges reports whether the tracked divergences or the members'
 // counts have changed since the last event.
 func (t *Tracker) hasUnreportedChanges(members []MemberSummary) bool {
-	return t.trackedChanged || !slices.Equal(members, t.lastEvent.Members)
+	return t.trackedChanged || !slices.Equal(members, t.reportedMembers)
 }
 
 // hasNewNonzeroCount reports whether a member has a nonzero count that was zero
@@ -217,11 +225,11 @@ func (t *Tracker) hasUnreportedChanges(members []MemberSummary) bool {
 func (t *Tracker) hasNewNonzeroCount(members []MemberSummary) bool {
 	return slices.ContainsFunc(members, func(current MemberSummary) bool {
 		var previous Counts
-		i := slices.IndexFunc(t.lastEvent.Members, func(m MemberSummary) bool { return m.ID == current.ID })
+		i := slices.IndexFunc(t.reportedMembers, func(m MemberSummary) bool { return m.ID == current.ID })
 		if i >= 0 {
-			previous = t.lastEvent.Members[i].Counts
+			previous = t.reportedMembers[i].Counts
 		}
-		for c := range numCategories {
+		for c := range NumCategories {
 			if *previous.Field(c) == 0 && *current.Field(c) != 0 {
 				return true
 			}
@@ -231,140 +239,33 @@ func (t *Tracker) hasNewNonzeroCount(members []MemberSummary) bool {
 }
 
 // emitEvent builds an event and records it as the last reported event.
-func (t *Tracker) emitEvent(eventType, reason string, members []MemberSummary, now time.Time) *Event {
+func (t *Tracker) emitEvent(eventType EventType, members []MemberSummary, now time.Time) *Event {
 	t.updateTimeline(members, now)
-	event := t.buildEvent(eventType, reason, members, now)
-	for _, d := range t.keysForEvent()[:len(event.Keys)] {
-		d.wasReported = true
+	event := &Event{Type: eventType}
+	if eventType == EventClosed {
+		event.Snapshot = t.closedSnapshot(ReasonResolved, now)
+		t.closeCause = CloseCause{}
+	} else {
+		event.Snapshot = t.openSnapshot(members, now)
 	}
 
-	t.lastEvent = event
+	t.reportedMembers = members
 	t.lastEventAt = now
 	t.numEvents++
 	t.trackedChanged = false
-	if eventType == EventClosed {
-		t.closeCause = closeCause{}
-	}
-	return &event
+	return event
 }
 
 // abandon discards all divergences because their members can no longer be
 // compared. If an incident is open, it queues a closing event with the given
 // cause.
-func (t *Tracker) abandon(at time.Time, cause closeCause) {
+func (t *Tracker) abandon(at time.Time, cause CloseCause) {
 	if t.isOpen {
 		t.closeCause = cause
 		t.isOpen = false
 		t.closedAt = at
-		t.abandonedEvents = append(t.abandonedEvents, t.buildEvent(EventClosed, ReasonAbandoned, nil, at))
+		t.abandonedEvents = append(t.abandonedEvents, Event{EventClosed, t.closedSnapshot(ReasonAbandoned, at)})
 	}
 	t.reset()
 	t.ignoreBefore = at
-}
-
-// Restore loads the state from the last event that a previous Parallax process
-// wrote. An event holds counts but not all keys, so the divergences remain
-// untracked until they are found again.
-func (t *Tracker) Restore(event Event, now time.Time) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	clusterID := parseID(event.ClusterID)
-	switch {
-	case clusterID == 0:
-		return
-	case t.clusterID != 0 && t.clusterID != clusterID && t.isServedCluster:
-		t.abandonRestoredIncident(event, now)
-		return
-	case t.clusterID != clusterID:
-		// The members that were seen so far may belong to a foreign cluster,
-		// which must not end the saved incident.
-		t.reset()
-		t.members, t.voterIDs = nil, nil
-	}
-
-	eventAt := parseTimestamp(event.Time, now)
-	openedAt := parseTimestamp(event.OpenedAt, now)
-	if t.lastEvent.Type != "" && !eventAt.After(t.lastEventAt) {
-		// This process has already emitted a newer event. Adopt only the
-		// earlier opening time.
-		if t.isOpen && event.Type != EventClosed && openedAt.Before(t.firstOpenedAt) {
-			t.firstOpenedAt = openedAt
-			t.lastOpenedAt = event.lastOpenedTime(openedAt)
-			t.trackedChanged = true
-			t.notify()
-		}
-		return
-	}
-
-	t.clusterID = clusterID
-	t.firstOpenedAt = openedAt
-	t.lastEvent = event
-	t.lastEventAt = eventAt
-	t.numEvents = max(t.numEvents, len(eventBackoff))
-	if event.Type == EventClosed {
-		// If this process has already found divergences, they reopen it.
-		t.isOpen = false
-		t.closedAt = eventAt
-		t.notify()
-		return
-	}
-
-	t.isOpen = true
-	t.lastOpenedAt = event.lastOpenedTime(openedAt)
-	t.lastDivergenceAt = later(t.lastDivergenceAt, eventAt)
-	t.timeline = restoreTimeline(event.Timeline)
-	t.rescanAfter = now
-	t.restoreCounts(t.lastEvent.Members, now)
-	if len(t.voterIDs) > 0 {
-		// The member list arrived first, and may no longer include every member
-		// in the event.
-		t.pruneRemovedMembers()
-	}
-	t.notify()
-}
-
-// abandonRestoredIncident handles a saved event of a cluster that was replaced
-// while Parallax was not running. If its incident was open, a closing event is
-// queued.
-func (t *Tracker) abandonRestoredIncident(event Event, now time.Time) {
-	old := New(t.cfg)
-	old.Restore(event, now)
-	old.abandon(now, closeCause{kind: causeClusterReplaced, newClusterID: t.clusterID})
-	t.abandonedEvents = append(t.abandonedEvents, old.abandonedEvents...)
-
-	// The next process restores the last event, so if the current cluster has
-	// an open incident, it must be reported again afterwards.
-	t.trackedChanged = true
-	t.notify()
-}
-
-// restoreCounts turns the counts of a saved event into untracked divergences.
-// It also fills in the numeric ID of each element of members.
-func (t *Tracker) restoreCounts(members []MemberSummary, now time.Time) {
-	for i := range members {
-		m := &members[i]
-		m.memberID = quorum.MemberID(parseID(m.ID))
-		if m.memberID == unattributed {
-			t.mustScanAll = true
-		} else {
-			t.mustScan[m.memberID] = true
-			t.drainable[m.memberID] = t.drainable[m.memberID] || !m.MajorityUnverified
-		}
-
-		for c := range numCategories {
-			if amount := *m.Field(c); amount != 0 {
-				t.untracked[countKey{m.memberID, c}] = &untrackedCount{
-					amount:       amount,
-					isLowerBound: m.IsLowerBound && c != RevisionGap,
-					confirmedAt:  now,
-				}
-			}
-		}
-	}
-
-	// Do not count twice what this process has already found.
-	for _, d := range t.tracked {
-		t.deductFromUntracked(d)
-	}
 }

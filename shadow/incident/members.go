@@ -1,7 +1,6 @@
 package incident
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -30,7 +29,7 @@ func (t *Tracker) SetMembers(clusterID uint64, members []Member, hasQuorum, isSe
 		if !hasQuorum || !isServedCluster {
 			return
 		}
-		t.abandon(at, closeCause{kind: causeClusterReplaced, newClusterID: clusterID})
+		t.abandon(at, CloseCause{Kind: CauseClusterReplaced, NewClusterID: clusterID})
 		t.clusterID = clusterID
 		t.members, t.voterIDs = nil, nil
 	}
@@ -80,7 +79,7 @@ func (t *Tracker) applyMemberList(members []Member, at time.Time) {
 		t.requireScanOfMinority(d)
 	}
 	if len(members) < 2 {
-		t.abandon(at, closeCause{kind: causeTooFewMembers})
+		t.abandon(at, CloseCause{Kind: CauseTooFewMembers})
 	}
 }
 
@@ -92,14 +91,14 @@ func (t *Tracker) pruneRemovedMembers() {
 	currentIDs := memberIDs(t.members)
 	isRemoved := func(id quorum.MemberID) bool { return !slices.Contains(currentIDs, id) }
 
-	for _, reported := range t.lastEvent.Members {
-		if reported.memberID == unattributed || !isRemoved(reported.memberID) {
+	for _, reported := range t.reportedMembers {
+		if reported.ID == unattributed || !isRemoved(reported.ID) {
 			continue
 		}
-		if slices.ContainsFunc(t.members, func(m Member) bool { return m.displayName() == reported.Name }) {
-			t.closeCause = closeCause{kind: causeMemberReplaced, memberName: reported.Name}
+		if slices.ContainsFunc(t.members, func(m Member) bool { return reported.Matches(m.ref()) }) {
+			t.closeCause = CloseCause{Kind: CauseMemberReplaced, Member: reported.MemberRef}
 		} else {
-			t.closeCause = closeCause{kind: causeMemberRemoved, memberName: reported.Name}
+			t.closeCause = CloseCause{Kind: CauseMemberRemoved, Member: reported.MemberRef}
 		}
 	}
 
@@ -108,7 +107,7 @@ func (t *Tracker) pruneRemovedMembers() {
 	for _, d := range slices.Clone(t.tracked) {
 		t.dropRemovedMembers(d)
 		if len(d.groups) == 0 {
-			t.removeTracked(d, time.Time{}, causeUnknown)
+			t.removeTracked(d, time.Time{}, CauseUnknown)
 		}
 	}
 
@@ -147,19 +146,26 @@ func memberIDs(members []Member) []quorum.MemberID {
 // lookupMember returns the member with the given ID. If the member list does
 // not have it, as happens right after a restart of Parallax, the name is taken
 // from the last event.
-func (t *Tracker) lookupMember(id quorum.MemberID) Member {
+func (t *Tracker) lookupMember(id quorum.MemberID) MemberRef {
 	if i := slices.IndexFunc(t.members, func(m Member) bool { return m.ID == id }); i >= 0 {
-		return t.members[i]
+		return t.members[i].ref()
 	}
-	for _, reported := range t.lastEvent.Members {
-		if reported.memberID == id {
-			return Member{ID: id, Name: reported.Name}
+	for _, reported := range t.reportedMembers {
+		if reported.ID == id {
+			return reported.MemberRef
 		}
 	}
-	return Member{ID: id}
+	return MemberRef{ID: id}
 }
 
-// displayName returns the member's escaped name, or its ID if it has no name.
-func (m Member) displayName() string {
-	return cmp.Or(escapeName(m.Name), m.ID.String())
+func (t *Tracker) lookupMembers(ids []quorum.MemberID) []MemberRef {
+	var members []MemberRef
+	for _, id := range ids {
+		members = append(members, t.lookupMember(id))
+	}
+	return members
+}
+
+func (m Member) ref() MemberRef {
+	return MemberRef{ID: m.ID, Name: m.Name}
 }

@@ -1,7 +1,8 @@
-package incident
+package incident_test
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -14,6 +15,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	. "github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -77,8 +81,8 @@ type scenario struct {
 	startedAt, now time.Time
 	scanStartedAt  time.Time
 
-	savedEvent Event   // the last emitted event, which a restart restores
-	events     []Event // all emitted events
+	savedState State               // the state of the last event, which a restart restores
+	events     []incidentlog.Event // all emitted events
 
 	// These fields are returned by transfersIf.
 	transfers          []quorum.SnapshotTransfer
@@ -96,17 +100,19 @@ func newScenario() *scenario {
 // replaceTracker replaces the Tracker with an empty one, as a restart of
 // Parallax would.
 func (s *scenario) replaceTracker() {
-	s.Tracker = New(Config{
-		ClusterName:   "prod",
-		HashKey:       []byte("a key for tests"),
-		DiagnoseFlags: []string{"--cacert=/etc/etcd/ca.crt", "--key=/my key"},
-		RedactKey: func(key string, _ int64) string {
-			if prefix, _, isSecret := strings.Cut(key, "/secrets/"); isSecret {
-				return prefix + "/secrets/<redacted>"
-			}
-			return key
-		},
-	})
+	s.Tracker = New(Config{HashKey: []byte("a key for tests")})
+}
+
+// renderer renders the events of a scenario.
+var renderer = incidentlog.Renderer{
+	ClusterName:   "prod",
+	DiagnoseFlags: []string{"--cacert=/etc/etcd/ca.crt", "--key=/my key"},
+	RedactKey: func(key string, _ int64) string {
+		if prefix, _, isSecret := strings.Cut(key, "/secrets/"); isSecret {
+			return prefix + "/secrets/<redacted>"
+		}
+		return key
+	},
 }
 
 // transfersIf returns the scripted snapshot transfers if they are needed. Like
@@ -139,10 +145,12 @@ func (s *scenario) RecordCoverage(since map[quorum.MemberID]time.Time) {
 func (s *scenario) emitDueEvents(t *testing.T) string {
 	var out strings.Builder
 	for range 10 {
-		event, _ := s.NextEvent(s.now)
-		if event == nil {
+		typed, _ := s.NextEvent(s.now)
+		if typed == nil {
 			return out.String()
 		}
+		event := renderer.Event(*typed)
+		s.MarkReported(typed.Keys[:len(event.Keys)])
 
 		elapsed := s.now.Sub(s.startedAt)
 		fmt.Fprintf(&out, "%v %s: %s", elapsed, event.Type, event.Message)
@@ -155,16 +163,25 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 		}
 		fmt.Fprintln(&out)
 
-		line := event.JSON(elapsed.Milliseconds(), true)
-		requireValidLogLine(t, line)
-		s.savedEvent = Event{}
-		if err := json.Unmarshal(line, &s.savedEvent); err != nil {
-			t.Fatal(err)
-		}
-		s.events = append(s.events, s.savedEvent)
+		incidentlogtest.RequireValidLine(t, event.JSON(elapsed.Milliseconds(), true))
+		event.Seq = elapsed.Milliseconds()
+		s.events = append(s.events, event)
+		s.saveState(t, typed.State())
 	}
 	t.Fatal("NextEvent does not stop returning events")
 	return ""
+}
+
+// saveState passes state through its JSON encoding, as a restart would.
+func (s *scenario) saveState(t *testing.T, state State) {
+	encoded, err := json.Marshal(state)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.savedState = State{}
+	if err := errors.Join(json.Unmarshal(encoded, &s.savedState), state.Validate()); err != nil {
+		t.Fatal(err)
+	}
 }
 
 // coverageSince returns an argument for RecordCoverage which states that all
@@ -255,19 +272,15 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "restart":
 		s.replaceTracker()
 		if !d.HasArg("no-state") && !d.HasArg("restore-later") {
-			s.Restore(s.savedEvent, s.now)
+			s.Restore(s.savedState, s.now)
 		}
 	case "restore":
 		if d.HasArg("closed") {
 			s.now = s.now.Add(time.Second)
-			s.savedEvent = Event{
-				ClusterID: "c1",
-				Type:      EventClosed,
-				Time:      formatTimestamp(s.now),
-				OpenedAt:  formatTimestamp(s.now.Add(-time.Minute)),
-			}
+			openedAt := s.now.Add(-time.Minute)
+			s.savedState = State{ClusterID: 0xc1, Time: s.now, FirstOpenedAt: openedAt, LastOpenedAt: openedAt}
 		}
-		s.Restore(s.savedEvent, s.now)
+		s.Restore(s.savedState, s.now)
 	default:
 		output = s.runPrintCommand(t, d.Cmd, args)
 	}
@@ -348,7 +361,7 @@ func (s *scenario) runPrintCommand(t *testing.T, command string, args commandArg
 	var out strings.Builder
 	switch command {
 	case "keys":
-		for line := range s.DivergentKeysJSON() {
+		for line := range renderer.KeysJSON(s.DivergentKeys()) {
 			out.Write(line)
 		}
 	case "recheck":
@@ -358,7 +371,7 @@ func (s *scenario) runPrintCommand(t *testing.T, command string, args commandArg
 	case "drained":
 		fmt.Fprintln(&out, s.DivergentMembers(s.now))
 	case "json":
-		indented, err := json.MarshalIndent(s.savedEvent, "", " ")
+		indented, err := json.MarshalIndent(s.events[len(s.events)-1], "", " ")
 		if err != nil {
 			t.Fatal(err)
 		}

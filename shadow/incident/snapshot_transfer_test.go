@@ -1,4 +1,4 @@
-package incident
+package incident_test
 
 import (
 	"fmt"
@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	. "github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -69,8 +70,8 @@ func (s transferTest) recordCleanScan() {
 func (s transferTest) blamedAndDrained() (blamed, drained []quorum.MemberID) {
 	s.NextEvent(s.tick()) // opens the incident
 	for _, m := range s.Status(s.now).Members {
-		if m.memberID != unattributed {
-			blamed = append(blamed, m.memberID)
+		if !m.IsUnattributed() {
+			blamed = append(blamed, m.ID)
 		}
 	}
 	return blamed, s.DivergentMembers(s.now)
@@ -149,7 +150,7 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 	diverge := func(s transferTest) { s.recordDivergentWrite([]quorum.MemberID{1, 2}, []quorum.MemberID{3}) }
 	restart := func(s transferTest) {
 		s.NextEvent(s.tick())
-		last := s.Status(s.now)
+		last := s.Status(s.now).State()
 		s.replaceTracker()
 		s.Restore(last, s.tick())
 		s.setVoters(3)

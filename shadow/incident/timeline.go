@@ -1,48 +1,38 @@
 package incident
 
 import (
-	"cmp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A timelineEntry is a [TimelineEntry] together with what it records. Decisions
-// depend on kind and memberName, never on the message.
-type timelineEntry struct {
-	TimelineEntry
-	kind       timelineKind
-	memberName string // empty unless the entry is about a member
+// A TimelineEntry records a notable point in the history of an incident.
+type TimelineEntry struct {
+	Time time.Time    `json:"time"`
+	Kind TimelineKind `json:"kind"`
+
+	// Member is set for EntryReconnected, and for EntryFirstFound unless the
+	// divergence has no majority.
+	Member MemberRef `json:"member,omitzero"`
 }
 
-// A timelineKind identifies what a timeline entry records.
-type timelineKind uint8
+// A TimelineKind identifies what a timeline entry records.
+type TimelineKind string
 
+// These are the values of [TimelineEntry.Kind].
 const (
-	entryUnknown       timelineKind = iota // restored from an event, and not recognized
-	entryAllConsistent                     // a full scan found all members equal
-	entryReconnected                       // the member reconnected
-	entryFirstFound                        // the member was first found to diverge
+	EntryAllConsistent TimelineKind = "all_consistent" // a full scan found all members equal
+	EntryReconnected   TimelineKind = "reconnected"    // the member restarted or lost its connection
+	EntryFirstFound    TimelineKind = "first_found"    // the member was first found to diverge
+	EntryLastFound     TimelineKind = "last_found"     // the last divergence of a closed incident was confirmed
 )
 
-// These are the messages of timeline entries. The two suffixes follow a
-// member's name. Saved events hold only the messages, so changing one affects
-// restoreTimeline.
-const (
-	timelineConsistent = "all members found equal"
-
-	// This wording is vague because it is unknown whether the member restarted
-	// or only lost its connection.
-	timelineReconnectedSuffix = " came back"
-
-	timelineFirstFoundSuffix = " first found different"
-)
-
-// unattributedName takes the place of a member's name in the timeline entry for
-// divergences that have no majority.
-const unattributedName = "members"
+// IsAbout reports whether the entry concerns m, or another member that had the
+// same name.
+func (e TimelineEntry) IsAbout(m MemberRef) bool {
+	return (e.Kind == EntryReconnected || e.Kind == EntryFirstFound) && e.Member.Matches(m)
+}
 
 const maxTimelineEntries = 5
 
@@ -56,37 +46,8 @@ func (t *Tracker) RecordReconnect(memberID quorum.MemberID, at time.Time) {
 
 // addTimelineEntry appends an entry to the timeline. If the timeline is full,
 // the new entry replaces the last one.
-func (t *Tracker) addTimelineEntry(at time.Time, kind timelineKind, memberName string) {
-	entry := timelineEntry{kind: kind, memberName: memberName}
-	entry.Time = formatTimestamp(at)
-	switch kind {
-	case entryAllConsistent:
-		entry.Message = timelineConsistent
-	case entryReconnected:
-		entry.Message = memberName + timelineReconnectedSuffix
-	case entryFirstFound:
-		entry.Message = memberName + timelineFirstFoundSuffix
-	}
-	t.timeline = append(t.timeline[:min(len(t.timeline), maxTimelineEntries-1)], entry)
-}
-
-// restoreTimeline recovers what the entries of a saved event record. This is the
-// only place where a message is parsed, because the format of the divergence log
-// has no field for the kind or the member.
-func restoreTimeline(saved []TimelineEntry) []timelineEntry {
-	var timeline []timelineEntry
-	for _, s := range saved {
-		entry := timelineEntry{TimelineEntry: s}
-		if s.Message == timelineConsistent {
-			entry.kind = entryAllConsistent
-		} else if name, ok := strings.CutSuffix(s.Message, timelineReconnectedSuffix); ok {
-			entry.kind, entry.memberName = entryReconnected, name
-		} else if name, ok := strings.CutSuffix(s.Message, timelineFirstFoundSuffix); ok {
-			entry.kind, entry.memberName = entryFirstFound, name
-		}
-		timeline = append(timeline, entry)
-	}
-	return timeline
+func (t *Tracker) addTimelineEntry(at time.Time, kind TimelineKind, member MemberRef) {
+	t.timeline = append(t.timeline[:min(len(t.timeline), maxTimelineEntries-1)], TimelineEntry{at, kind, member})
 }
 
 // updateTimeline adds entries for each member that was not in the last event:
@@ -94,23 +55,22 @@ func restoreTimeline(saved []TimelineEntry) []timelineEntry {
 // empty timeline first receives the time when all members were last consistent.
 func (t *Tracker) updateTimeline(members []MemberSummary, now time.Time) {
 	if len(t.timeline) == 0 && len(members) > 0 && !t.lastConsistentAt.IsZero() {
-		t.addTimelineEntry(t.lastConsistentAt, entryAllConsistent, "")
+		t.addTimelineEntry(t.lastConsistentAt, EntryAllConsistent, MemberRef{})
 	}
 
 	for _, m := range members {
-		if slices.ContainsFunc(t.lastEvent.Members, func(reported MemberSummary) bool { return reported.ID == m.ID }) {
+		if slices.ContainsFunc(t.reportedMembers, func(reported MemberSummary) bool { return reported.ID == m.ID }) {
 			continue
 		}
-		name := cmp.Or(m.Name, unattributedName)
-		foundAt := t.firstDivergedAt(m.memberID, now)
+		foundAt := t.firstDivergedAt(m.ID, now)
 
 		// Remove entries from an earlier divergence of this member, or of a
 		// replaced member that had the same name.
-		t.timeline = slices.DeleteFunc(t.timeline, func(entry timelineEntry) bool { return entry.memberName == name })
-		if at := t.reconnectedAt[m.memberID]; at.After(t.lastConsistentAt) && !at.After(foundAt) {
-			t.addTimelineEntry(at, entryReconnected, name)
+		t.timeline = slices.DeleteFunc(t.timeline, func(entry TimelineEntry) bool { return entry.IsAbout(m.MemberRef) })
+		if at := t.reconnectedAt[m.ID]; at.After(t.lastConsistentAt) && !at.After(foundAt) {
+			t.addTimelineEntry(at, EntryReconnected, m.MemberRef)
 		}
-		t.addTimelineEntry(foundAt, entryFirstFound, name)
+		t.addTimelineEntry(foundAt, EntryFirstFound, m.MemberRef)
 	}
 }
 
@@ -129,52 +89,19 @@ func (t *Tracker) firstDivergedAt(memberID quorum.MemberID, now time.Time) time.
 	return first
 }
 
-// lastOpenedTime estimates when the event's incident was last opened or
-// reopened. Events do not store that time, so it is derived from the first
-// divergence in the timeline, which is sorted by time.
-func (e Event) lastOpenedTime(firstOpenedAt time.Time) time.Time {
-	for _, entry := range restoreTimeline(e.Timeline) {
-		at, err := time.Parse(timestampLayout, entry.Time)
-		if err == nil && entry.kind == entryFirstFound {
-			return later(at, firstOpenedAt)
-		}
+// closingTimeline returns the timeline of a closed incident, which includes the
+// time of the last confirmed divergence.
+func (t *Tracker) closingTimeline() []TimelineEntry {
+	if t.firstOpenedAt.IsZero() || t.lastDivergenceAt.IsZero() {
+		return sortedByTime(t.timeline)
 	}
-	return firstOpenedAt
+	kept := slices.Clip(t.timeline[:min(len(t.timeline), maxTimelineEntries-1)])
+	return sortedByTime(append(kept, TimelineEntry{Time: t.lastDivergenceAt, Kind: EntryLastFound}))
 }
 
-// timelineForEvent returns a sorted copy of the timeline. For a closing event,
-// it adds the time of the last confirmed divergence.
-func (t *Tracker) timelineForEvent(eventType string) []TimelineEntry {
-	entries := make([]TimelineEntry, len(t.timeline))
-	for i, entry := range t.timeline {
-		entries[i] = entry.TimelineEntry
-	}
-	if eventType == EventClosed && !t.firstOpenedAt.IsZero() && !t.lastDivergenceAt.IsZero() {
-		entries = entries[:min(len(entries), maxTimelineEntries-1)]
-		entries = append(entries, TimelineEntry{formatTimestamp(t.lastDivergenceAt), "last found different"})
-	}
-	slices.SortStableFunc(entries, func(a, b TimelineEntry) int { return cmp.Compare(a.Time, b.Time) })
-	return entries
-}
-
-// describeOnset returns the part of a message that states since when the named
-// member has diverged. It gives the time of the member's reconnect if all
-// members were consistent before that, and otherwise the time when the
-// divergence was first found.
-func (t *Tracker) describeOnset(name string) string {
-	text := ""
-	for _, entry := range t.timeline {
-		if entry.memberName != name {
-			continue
-		}
-		at, _ := time.Parse(timestampLayout, entry.Time)
-		formatted := at.Format("2006-01-02 15:04:05 MST")
-		switch {
-		case entry.kind == entryReconnected && t.timeline[0].kind == entryAllConsistent:
-			return ", since it came back at " + formatted
-		case entry.kind == entryFirstFound:
-			text = ", first seen " + formatted
-		}
-	}
-	return text
+// sortedByTime returns a sorted copy of a timeline.
+func sortedByTime(timeline []TimelineEntry) []TimelineEntry {
+	return slices.SortedStableFunc(slices.Values(timeline), func(a, b TimelineEntry) int {
+		return a.Time.Compare(b.Time)
+	})
 }

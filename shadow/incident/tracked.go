@@ -125,7 +125,7 @@ func (t *Tracker) addTracked(d *divergence) {
 
 // removeTracked removes a resolved divergence. cause says how it was resolved,
 // if that is known.
-func (t *Tracker) removeTracked(d *divergence, at time.Time, cause causeKind) {
+func (t *Tracker) removeTracked(d *divergence, at time.Time, cause CauseKind) {
 	// This is not done when the divergence is added, because a later result
 	// could still have attributed it.
 	t.requireScanIfUnattributed(d)
@@ -137,7 +137,7 @@ func (t *Tracker) removeTracked(d *divergence, at time.Time, cause causeKind) {
 	// If only one group is left, the divergent members have left the cluster,
 	// and pruneRemovedMembers has already recorded that as the cause.
 	if len(d.groups) > 1 {
-		t.closeCause = closeCause{kind: cause}
+		t.closeCause = CloseCause{Kind: cause}
 	}
 
 	i, _ := searchSubject(t.tracked, d.subject)

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -50,7 +51,7 @@ type Server struct {
 	RedactRange func(first, end []byte) (from, to string)
 
 	// IncidentStatus returns the current state of the incident.
-	IncidentStatus func() incident.Event
+	IncidentStatus func() incidentlog.Event
 
 	// HasMismatch reports whether members have returned different responses,
 	// even if no divergence has been confirmed yet.

@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -31,14 +32,14 @@ type fixture struct {
 	quarantinedRanges []string
 	routingNotes      []string
 	scrubStatus       *scrub.Status
-	incidentStatus    incident.Event
+	incidentStatus    incidentlog.Event
 	now               time.Time
 }
 
 func newFixture() *fixture {
 	f := &fixture{
 		cluster:        Cluster{ID: "64"},
-		incidentStatus: incident.Event{Type: incident.EventClosed},
+		incidentStatus: incidentlog.Event{Type: incident.EventClosed},
 		scrubStatus:    &scrub.Status{Verdict: verify.Consistent},
 		now:            time.Now(),
 	}
@@ -70,7 +71,7 @@ func newFixture() *fixture {
 		QuarantinedRanges: func() []string { return f.quarantinedRanges },
 		HasMismatch:       func() bool { return f.hasMismatch },
 		ScrubStatus:       func() *scrub.Status { return f.scrubStatus },
-		IncidentStatus:    func() incident.Event { return f.incidentStatus },
+		IncidentStatus:    func() incidentlog.Event { return f.incidentStatus },
 		LogLocation:       func() string { return "in /data" },
 		RoutingNotes:      func() []string { return f.routingNotes },
 		TrafficCounts:     func() TrafficCounts { return TrafficCounts{Forwarded: 120} },

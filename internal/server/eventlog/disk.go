@@ -1,7 +1,6 @@
 package eventlog
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"errors"
@@ -10,32 +9,43 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/etcd-parallax/parallax/config/smallfile"
 )
 
-// A storage persists the newest line of the log for the next process.
+// A storage persists the state file for the next process.
 type storage interface {
-	// acquire locks the storage and returns the saved entry, which is zero if
-	// there is none. It fails with errLocked if another process holds the lock.
-	acquire() (saved entry, err error)
+	// acquire locks the storage and returns the content of the file, which is nil
+	// if there is none. It fails with errLocked if another process holds the lock.
+	acquire() (content []byte, err error)
 
-	// write durably replaces the saved line.
-	write(line []byte) error
+	// write durably and atomically replaces the content of the file.
+	write(content []byte) error
 
 	// release unlocks the storage.
 	release()
 }
 
-// A dirStorage saves the newest line in a file in a subdirectory of the data
-// directory. Earlier versions of Parallax kept many lines in that file, so the
-// last valid line is recovered.
+// A dirStorage keeps the state file in a subdirectory of the data directory.
 type dirStorage struct {
-	dir, schema string
-	lockFile    *os.File
+	dir      string
+	lockFile *os.File
+}
+
+const (
+	subdirName    = "divergence-log"
+	stateFileName = "state.json"
+)
+
+// A stateFile is the JSON format of the newest entry on disk. Its fields share
+// one file so that a crash cannot leave them inconsistent with each other.
+type stateFile struct {
+	Schema string          `json:"schema"`
+	Seq    int64           `json:"seq"`
+	State  json.RawMessage `json:"state,omitempty"`
+	Line   string          `json:"line"` // served again after a restart
 }
 
 // maxValidSeq is the highest sequence number that is accepted from disk. It
@@ -53,61 +63,64 @@ var (
 )
 
 func (s *dirStorage) path() string {
-	return filepath.Join(s.dir, "divergence.jsonl")
+	return filepath.Join(s.dir, stateFileName)
 }
 
-func (s *dirStorage) acquire() (saved entry, err error) {
+func (s *dirStorage) acquire() (content []byte, err error) {
 	if err := os.MkdirAll(s.dir, 0o700); err != nil {
-		return entry{}, err
+		return nil, err
 	}
 	lockFile, err := openAndLock(filepath.Join(s.dir, "lock"))
 	if err != nil {
-		return entry{}, err
+		return nil, err
 	}
 
-	content, err := os.ReadFile(s.path())
-	if err == nil {
-		saved, err = parseLastEntry(content, s.schema)
-	}
+	content, err = os.ReadFile(s.path())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return entry{}, errors.Join(fmt.Errorf("%s: %w", s.path(), err), lockFile.Close())
+		return nil, errors.Join(fmt.Errorf("%s: %w", s.path(), err), lockFile.Close())
 	}
 
 	s.lockFile = lockFile
-	return saved, nil
+	return content, nil
 }
 
-// parseLastEntry returns the last complete and valid line in content, or a zero
-// entry if content is empty. It returns errUnrecognizedFile if that line has a
-// different schema, or if there is no such line.
-func parseLastEntry(content []byte, schema string) (entry, error) {
-	for _, line := range slices.Backward(bytes.SplitAfter(content, []byte("\n"))) {
-		var header struct {
-			Schema string `json:"schema"`
-			Seq    int64  `json:"seq"`
-		}
-		if err := json.Unmarshal(line, &header); err != nil {
-			continue // truncated or corrupted
-		}
-		if header.Seq <= 0 || header.Seq > maxValidSeq || line[len(line)-1] != '\n' {
-			continue
-		}
-		if header.Schema != schema {
-			return entry{}, errUnrecognizedFile
-		}
-		return entry{seq: header.Seq, line: line}, nil
+// encodeStateFile returns the content of the state file for e.
+func encodeStateFile(e entry, schema string) ([]byte, error) {
+	content, err := json.Marshal(stateFile{Schema: schema, Seq: e.seq, State: e.state, Line: string(e.line)})
+	return append(content, '\n'), err
+}
+
+// decodeStateFile returns the entry in a state file, or a zero entry if content
+// is nil. It returns errUnrecognizedFile if the file has a different schema. Any
+// other error means that the file is damaged.
+func decodeStateFile(content []byte, schema string) (entry, error) {
+	if content == nil {
+		return entry{}, nil
 	}
 
-	if len(content) > 0 {
+	// The fields of another schema may have other types, in which case Unmarshal
+	// returns an error but still sets Schema.
+	var file stateFile
+	err := json.Unmarshal(content, &file)
+	switch {
+	case file.Schema != "" && file.Schema != schema:
 		return entry{}, errUnrecognizedFile
+	case err != nil:
+		return entry{}, err
+	case file.Schema == "":
+		return entry{}, errors.New("missing schema")
+	case file.Seq <= 0 || file.Seq > maxValidSeq:
+		return entry{}, fmt.Errorf("invalid sequence number %d", file.Seq)
+	case !strings.HasSuffix(file.Line, "\n") || !json.Valid([]byte(file.Line)):
+		return entry{}, errors.New("invalid log line")
 	}
-	return entry{}, nil
+	return entry{seq: file.Seq, line: []byte(file.Line), state: file.State}, nil
 }
 
-// write atomically replaces the saved line. It fails with fs.ErrNotExist if the
+// write atomically replaces the state file. It fails with fs.ErrNotExist if the
 // lock file has been deleted, because another process may have recreated the
 // directory and locked a new file.
-func (s *dirStorage) write(line []byte) error {
+func (s *dirStorage) write(content []byte) error {
 	lockedInfo, err := s.lockFile.Stat()
 	if err != nil {
 		return err
@@ -115,7 +128,7 @@ func (s *dirStorage) write(line []byte) error {
 	if currentInfo, err := os.Stat(s.lockFile.Name()); err != nil || !os.SameFile(lockedInfo, currentInfo) {
 		return fmt.Errorf("%s was deleted by somebody: %w", s.dir, errors.Join(fs.ErrNotExist, err))
 	}
-	return smallfile.WriteAtomic(s.path(), line)
+	return smallfile.WriteAtomic(s.path(), content)
 }
 
 func (s *dirStorage) release() {

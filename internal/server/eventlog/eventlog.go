@@ -2,10 +2,11 @@
 // to lines of JSON, serves them over HTTP, and persists the newest one if a
 // data directory is configured.
 //
-// Each line must hold the writer's complete state. A reader that misses a line
-// therefore loses nothing, and a process can resume from the newest line alone.
-// It recovers that line when it acquires the data directory, either at startup
-// or when the previous process exits.
+// Each line must describe the writer's complete state, so that a reader that
+// misses a line loses nothing. The newest line is saved in one file with its
+// sequence number and with the state from which the writer resumes. A process
+// recovers them when it acquires the data directory, either at startup or when
+// the previous process exits.
 //
 // The log has these properties:
 //
@@ -37,13 +38,18 @@ type Options struct {
 	// Dir is Parallax's data directory. If empty, lines are kept only in memory.
 	Dir string
 
-	// Schema is the value of the "schema" field of every line. If the saved line
-	// has a different schema, the file is left untouched.
+	// Schema identifies the format of the lines and of the writer's state. A
+	// state file that has a different schema is left untouched.
 	Schema string
 
-	// OnRecover, if non-nil, is called with the saved line when the log acquires
-	// a data directory that has one.
-	OnRecover func(line []byte)
+	// OnRecover, if non-nil, is called with the saved line and state when the
+	// log acquires a data directory that has them.
+	OnRecover func(line, state []byte)
+
+	// OnDamaged, if non-nil, is called when the log acquires a data directory
+	// whose state file is damaged. The log continues as if there were no file,
+	// and replaces it with the next line.
+	OnDamaged func(error)
 
 	// OnError, if non-nil, is called with an error when lines can no longer be
 	// persisted, and with nil when they can be persisted again.
@@ -97,8 +103,9 @@ type Log struct {
 
 // An entry is one line of the log together with its sequence number.
 type entry struct {
-	seq  int64
-	line []byte
+	seq   int64
+	line  []byte
+	state []byte // kept only in the newest entry
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
@@ -109,13 +116,16 @@ type entry struct {
 // New returns an empty Log. [Log.Run] recovers the saved line, if there is one.
 func New(opts Options) *Log {
 	if opts.OnRecover == nil {
-		opts.OnRecover = func([]byte) {}
+		opts.OnRecover = func(_, _ []byte) {}
+	}
+	if opts.OnDamaged == nil {
+		opts.OnDamaged = func(error) {}
 	}
 	if opts.OnError == nil {
 		opts.OnError = func(error) {}
 	}
 	if opts.storage == nil {
-		opts.storage = &dirStorage{dir: filepath.Join(opts.Dir, "divergence-log"), schema: opts.Schema}
+		opts.storage = &dirStorage{dir: filepath.Join(opts.Dir, subdirName)}
 	}
 	opts.maxBufferedBytes = cmp.Or(opts.maxBufferedBytes, defaultMaxBufferedBytes)
 
@@ -136,7 +146,10 @@ func New(opts Options) *Log {
 // encode must return the newline-terminated line for a sequence number. If the
 // log has a data directory, encode is called a second time with synced set to
 // false, to obtain the variant that readers see until the line is on disk.
-func (l *Log) Append(encode func(seq int64, synced bool) []byte) (seq int64) {
+//
+// state is saved with the line and is passed to [Options.OnRecover] in the next
+// process. It must be valid JSON or nil, and is never shown to readers.
+func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (seq int64) {
 	l.appendMu.Lock()
 	defer l.appendMu.Unlock()
 
@@ -147,9 +160,12 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte) (seq int64) {
 
 	l.mu.Lock()
 	seq = max(l.lastSeq+1, time.Now().UnixMilli())
-	e := entry{seq: seq, line: encode(seq, true)}
+	e := entry{seq: seq, line: encode(seq, true), state: state}
 	if l.opts.Dir != "" {
 		e.unsyncedLine = encode(seq, false)
+	}
+	if n := len(l.entries); n > 0 {
+		l.entries[n-1].state = nil
 	}
 	l.lastSeq = seq
 	l.entries = append(l.entries, e)
@@ -345,12 +361,9 @@ func (l *Log) shutDown(ctx context.Context) {
 // unless it is already on disk.
 func (l *Log) saveNewest() error {
 	if !l.ownsStorage {
-		recovered, err := l.opts.storage.acquire()
-		if err != nil {
+		if err := l.acquireStorage(); err != nil {
 			return err
 		}
-		l.ownsStorage = true
-		l.resumeAfter(recovered)
 	}
 
 	l.mu.Lock()
@@ -364,7 +377,11 @@ func (l *Log) saveNewest() error {
 		return nil
 	}
 
-	if err := l.opts.storage.write(newest.line); err != nil {
+	content, err := encodeStateFile(newest, l.opts.Schema)
+	if err != nil {
+		return err
+	}
+	if err := l.opts.storage.write(content); err != nil {
 		if errors.Is(err, fs.ErrNotExist) {
 			// The directory was deleted along with its lock file, so the next
 			// attempt has to acquire it again.
@@ -380,6 +397,29 @@ func (l *Log) saveNewest() error {
 	for i := range l.entries[:l.indexAfter(newest.seq)] {
 		l.entries[i].unsyncedLine = nil
 	}
+	return nil
+}
+
+// acquireStorage locks the storage and recovers the saved entry.
+func (l *Log) acquireStorage() error {
+	content, err := l.opts.storage.acquire()
+	if err != nil {
+		return err
+	}
+	recovered, err := decodeStateFile(content, l.opts.Schema)
+	if err != nil {
+		err = fmt.Errorf("%s: %w", filepath.Join(l.opts.Dir, subdirName, stateFileName), err)
+	}
+	if errors.Is(err, errUnrecognizedFile) {
+		l.opts.storage.release()
+		return err
+	}
+
+	l.ownsStorage = true
+	if err != nil {
+		l.opts.OnDamaged(err)
+	}
+	l.resumeAfter(recovered)
 	return nil
 }
 
@@ -403,6 +443,6 @@ func (l *Log) resumeAfter(recovered entry) {
 	l.mu.Unlock()
 
 	if recovered.seq > 0 {
-		l.opts.OnRecover(recovered.line)
+		l.opts.OnRecover(recovered.line, recovered.state)
 	}
 }

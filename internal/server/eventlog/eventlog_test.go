@@ -184,47 +184,43 @@ func TestLog_RetriesWithExponentialBackoff(t *testing.T) {
 	})
 }
 
-// A file from an earlier version of Parallax may have many lines, of which the
-// last may be truncated or corrupted.
-func TestLog_RecoversLastValidLine(t *testing.T) {
-	a, b := string(recordEncoder("a")(7, true)), string(recordEncoder("b")(8, true))
-	invalidSeq := string(recordEncoder("x")(1<<60, true))
-	for content, want := range map[string]string{
-		"":                 "",
-		a:                  "a",
-		a + b:              "b",
-		a + b[:20]:         "a",
-		a + b[:len(b)-1]:   "a",
-		a + "{]\n\x00\x00": "a",
-		a + invalidSeq:     "a",
+// A damaged state file is reported once, treated as absent, and replaced.
+func TestLog_ReplacesDamagedStateFile(t *testing.T) {
+	valid := stateFileContent(t, 7, "a")
+	for _, content := range []string{
+		"",
+		"{}\n",
+		"\x7fELF",
+		"2026-11-22 09:00:00 something else\n",
+		valid[:len(valid)-10],
+		valid + "{]\n\x00\x00",
+		strings.Replace(valid, `}\n"`, `"`, 1),
+		stateFileContent(t, 0, "a"),
+		stateFileContent(t, 1<<60, "a"),
 	} {
 		runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 			disk.setContent([]byte(content))
 			l := startLogOnFakeDisk(t, disk)
 			synctest.Wait()
-			l.assertPublished(want)
-			l.assertReportedErrors()
+			l.assertPublished("")
+			l.assertRecovered()
 
-			l.appendText("new")
-			l.assertPublished(strings.TrimSpace(want + " new"))
-			if got, _ := disk.inspect(); recordText(t, []byte(got)) != "new" {
-				t.Errorf("file contains %q, want only the new line", got)
+			seq := l.appendText("new")
+			l.assertPublished("new")
+			l.assertReportedErrors("damaged: /data/divergence-log/state.json")
+			if got, _ := disk.inspect(); got != stateFileContent(t, seq, "new") {
+				t.Errorf("file contains %q, want only the new entry", got)
 			}
 			l.cancel()
 		})
 	}
 }
 
-// A file that was written by another program, or by a newer version of
-// Parallax, must not be modified.
+// A file that was written by another version of Parallax must not be modified.
 func TestLog_DoesNotOverwriteUnrecognizedFile(t *testing.T) {
-	newerSchema := strings.Replace(string(recordEncoder("x")(8, true)), "/v1", "/v2", 1)
 	for _, content := range []string{
-		newerSchema,
-		string(recordEncoder("a")(7, true)) + newerSchema,
-		"2026-11-22 09:00:00 something else\n",
-		"\x7fELF",
-		"{}\n",
+		strings.ReplaceAll(stateFileContent(t, 8, "x"), "/v1", "/v2"),
+		`{"line": {}, "seq": "8", "schema": "parallax.test/v2"}`,
 	} {
 		runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 			disk.setContent([]byte(content))
@@ -284,7 +280,7 @@ func TestLog_TakesOverFromPreviousProcess(t *testing.T) {
 func TestLog_SequenceIncreasesAfterClockIsSetBack(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		futureSeq := time.Now().AddDate(100, 0, 0).UnixMilli()
-		disk.setContent(recordEncoder("a")(futureSeq, true))
+		disk.setContent([]byte(stateFileContent(t, futureSeq, "a")))
 
 		l := startLogOnFakeDisk(t, disk)
 		if seq := l.appendText("b"); seq != futureSeq+1 {
@@ -345,7 +341,7 @@ func TestLog_RealDataDirectory(t *testing.T) {
 
 	files, err := filepath.Glob(dir + "/*/*")
 	if err != nil || len(files) != 2 {
-		t.Fatalf("got files %q and error %v, want the log file and the lock file", files, err)
+		t.Fatalf("got files %q and error %v, want the state file and the lock file", files, err)
 	}
 	for _, file := range files {
 		if info, err := os.Stat(file); err != nil || info.Mode() != 0o600 {

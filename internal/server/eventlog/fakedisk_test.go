@@ -10,7 +10,7 @@ import (
 // can share. Tests can make its operations fail or block.
 type fakeDisk struct {
 	mu         sync.Mutex
-	content    []byte // content of the log file
+	content    []byte // content of the state file
 	lockHolder *fakeStorage
 	fault      func(op string) error // if non-nil, returns the error of each operation
 	unblock    chan struct{}         // if non-nil, operations block until it is closed
@@ -45,28 +45,25 @@ func (s *fakeStorage) beginOperation(op string) (unlock func(), err error) {
 	return s.mu.Unlock, err
 }
 
-func (s *fakeStorage) acquire() (entry, error) {
+func (s *fakeStorage) acquire() ([]byte, error) {
 	unlock, err := s.beginOperation("acquire")
 	defer unlock()
 	if err != nil {
-		return entry{}, err
+		return nil, err
 	}
 	if s.lockHolder != nil {
-		return entry{}, errLocked
+		return nil, errLocked
 	}
 
-	saved, err := parseLastEntry(s.content, testSchema)
-	if err == nil {
-		s.lockHolder = s
-	}
-	return saved, err
+	s.lockHolder = s
+	return s.content, nil
 }
 
-func (s *fakeStorage) write(line []byte) error {
+func (s *fakeStorage) write(content []byte) error {
 	unlock, err := s.beginOperation("write")
 	defer unlock()
 	if err == nil {
-		s.content = slices.Clone(line)
+		s.content = slices.Clone(content)
 	}
 	return err
 }
@@ -106,7 +103,7 @@ func (d *fakeDisk) hang() (resume func()) {
 	return func() { close(unblock) }
 }
 
-// inspect returns the content of the log file, and whether a process holds the
+// inspect returns the content of the state file, and whether a process holds the
 // lock.
 func (d *fakeDisk) inspect() (content string, isLocked bool) {
 	d.mu.Lock()
@@ -114,7 +111,7 @@ func (d *fakeDisk) inspect() (content string, isLocked bool) {
 	return string(d.content), d.lockHolder != nil
 }
 
-// setContent replaces the content of the log file.
+// setContent replaces the content of the state file.
 func (d *fakeDisk) setContent(content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -23,7 +23,7 @@ func appendUntilKilled(dir string) {
 	go func() { _ = l.Run(context.Background()) }()
 
 	for n := 0; ; n++ {
-		seq := l.Append(recordEncoder(strings.Repeat("x", n%7*100)))
+		seq := l.Append(recordEncoder(strings.Repeat("x", n%7*100)), nil)
 		// The "synced" field is present only in lines that are not synced.
 		if lines, _, _ := l.Since(seq - 1); !strings.Contains(string(lines[0]), "synced") {
 			fmt.Println(seq)
@@ -71,12 +71,16 @@ func TestLog_SyncedLinesSurviveSIGKILL(t *testing.T) {
 		}
 		totalLines += numLines
 
-		storage := dirStorage{dir: dir + "/divergence-log", schema: testSchema}
-		saved, err := storage.acquire()
+		storage := dirStorage{dir: dir + "/divergence-log"}
+		content, err := storage.acquire()
 		if err != nil {
 			t.Fatal(err)
 		}
 		storage.release()
+		saved, err := decodeStateFile(content, testSchema)
+		if err != nil {
+			t.Fatal(err)
+		}
 		if saved.seq < lastSyncedSeq {
 			t.Fatalf("line %d was published as synced, but the saved line is %d", lastSyncedSeq, saved.seq)
 		}

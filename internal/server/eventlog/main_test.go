@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -49,6 +50,16 @@ func recordEncoder(text string) func(seq int64, synced bool) []byte {
 	}
 }
 
+// stateFileContent returns the state file that appendText would write.
+func stateFileContent(t testing.TB, seq int64, text string) string {
+	e := entry{seq: seq, line: recordEncoder(text)(seq, true), state: []byte(strconv.Quote(text))}
+	content, err := encodeStateFile(e, testSchema)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(content)
+}
+
 // recordText returns the text of an encoded testRecord. It appends "!" if the
 // record is marked as not synced.
 func recordText(t testing.TB, line []byte) string {
@@ -73,7 +84,7 @@ type runningLog struct {
 	runErr  chan error
 
 	mu             sync.Mutex
-	reportedErrors []string // arguments of OnError
+	reportedErrors []string // arguments of OnError and OnDamaged
 	recoveredTexts []string // texts of the lines passed to OnRecover
 }
 
@@ -85,11 +96,15 @@ func startLog(t testing.TB, opts Options) *runningLog {
 		defer l.mu.Unlock()
 		l.reportedErrors = append(l.reportedErrors, fmt.Sprint(err))
 	}
-	opts.OnRecover = func(line []byte) {
+	opts.OnRecover = func(line, state []byte) {
+		if want := strconv.Quote(recordText(t, line)); string(state) != want {
+			t.Errorf("recovered state %s with the line whose state is %s", state, want)
+		}
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.recoveredTexts = append(l.recoveredTexts, recordText(t, line))
 	}
+	opts.OnDamaged = func(err error) { opts.OnError(fmt.Errorf("damaged: %w", err)) }
 	l.Log = New(opts)
 
 	ctx, cancel := context.WithCancel(t.Context())
@@ -119,9 +134,10 @@ func (l *runningLog) kill() {
 	_ = l.stop()
 }
 
-// appendText appends a testRecord and returns its sequence number.
+// appendText appends a testRecord, with its text as the state, and returns its
+// sequence number.
 func (l *runningLog) appendText(text string) int64 {
-	return l.Append(recordEncoder(text))
+	return l.Append(recordEncoder(text), []byte(strconv.Quote(text)))
 }
 
 // publishedTexts returns the space-separated texts of all lines that readers

@@ -92,7 +92,7 @@ func TestStreamTo_BlockedOutputDoesNotPreventShutdown(t *testing.T) {
 			done := make(chan error, 1)
 			go func() { done <- l.StreamTo(ctx, w, func(err error) { reported <- err }) }()
 
-			l.Append(func(int64, bool) []byte { return []byte("{}\n") })
+			l.Append(func(int64, bool) []byte { return []byte("{}\n") }, nil)
 			advanceTime(10 * time.Second)
 			if len(reported) != 1 || !errors.Is(<-reported, errOutputBlocked) {
 				t.Error("the blocked output was not reported exactly once")

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -352,7 +353,7 @@ func (v *verdictAuditor) run(ctx context.Context) {
 // auditClosedEvent records a violation if event declares the cluster consistent
 // despite an active contradiction. Log entries are permanent, so this must not
 // happen even once.
-func (v *verdictAuditor) auditClosedEvent(event incident.Event) {
+func (v *verdictAuditor) auditClosedEvent(event incidentlog.Event) {
 	for _, c := range v.activeContradictions() {
 		if event.Reason == incident.ReasonResolved {
 			v.recordViolation(c, event.Message)

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -356,7 +357,7 @@ func (ft *faultTrial) wereInSameMinority(names []string) bool {
 
 // keyReallyDiverges reports whether the two stores disagree on key at its
 // reported revision. It assumes so if that revision has been compacted.
-func (ft *faultTrial) keyReallyDiverges(key incident.DivergentKey) bool {
+func (ft *faultTrial) keyReallyDiverges(key incidentlog.DivergentKey) bool {
 	ft.h.cluster.mu.Lock()
 	defer ft.h.cluster.mu.Unlock()
 	if key.Revision < ft.correctStore.latestState().compactRevision {
@@ -379,7 +380,7 @@ func (s *store) recordAt(name string, revision int64) *mvccpb.KeyValue {
 // has really diverged, and every blamed member has been in the minority. It
 // does not check the groups of a key, which are not a verdict: an unreachable
 // member stays in the group of the value that it last returned.
-func (ft *faultTrial) verifyFinding(f finding, keys []incident.DivergentKey) {
+func (ft *faultTrial) verifyFinding(f finding, keys []incidentlog.DivergentKey) {
 	// Categories before this range count keys, which are verified below.
 	firstCategory := incident.RevisionOnlyKeys
 	lastCategory := firstCategory + incident.Category(len(monitor.PeriodicRules))

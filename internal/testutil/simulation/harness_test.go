@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow"
@@ -241,15 +242,18 @@ func (h *harness) reportPanics(t *testing.T) {
 	}
 }
 
+// renderer renders events and keys as the server does by default.
+var renderer = incidentlog.Renderer{RedactKey: redact.New(nil, false).Key}
+
 // A finding is a report of a divergence: either an incident event or the
 // incident's current status.
 type finding struct {
-	incident.Event
+	incidentlog.Event
 	// text is the report as it appears in the event log.
 	text string
 }
 
-func newFinding(event incident.Event) finding {
+func newFinding(event incidentlog.Event) finding {
 	return finding{Event: event, text: string(event.JSON(1, true))}
 }
 
@@ -276,7 +280,9 @@ func (f finding) blamesOtherThan(name string) bool {
 // collectEvents records incident events until ctx ends. An event that closes an
 // incident is audited and is not a finding.
 func (h *harness) collectEvents(ctx context.Context) error {
-	return h.detector.EmitEvents(ctx, func(event incident.Event) {
+	return h.detector.EmitEvents(ctx, func(e incident.Event) {
+		event := renderer.Event(e)
+		h.incidents.MarkReported(e.Keys[:len(event.Keys)])
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		if event.Type == incident.EventClosed {
@@ -297,13 +303,15 @@ func (h *harness) takeFindings() []finding {
 	return findings
 }
 
-func (h *harness) incidentStatus() incident.Event { return h.incidents.Status(time.Now()) }
+func (h *harness) incidentStatus() incidentlog.Event {
+	return renderer.Status(h.incidents.Status(time.Now()))
+}
 
 // divergentKeys returns the keys that the incident currently lists.
-func (h *harness) divergentKeys() []incident.DivergentKey {
-	var keys []incident.DivergentKey
-	for line := range h.incidents.DivergentKeysJSON() {
-		var key incident.DivergentKey
+func (h *harness) divergentKeys() []incidentlog.DivergentKey {
+	var keys []incidentlog.DivergentKey
+	for line := range renderer.KeysJSON(h.incidents.DivergentKeys()) {
+		var key incidentlog.DivergentKey
 		if err := json.Unmarshal(line, &key); err != nil {
 			panic(err)
 		}
@@ -348,7 +356,7 @@ const anyKey = ""
 // waitForKeyBlamedOn waits until the incident lists key as divergent on m and
 // on no other member.
 func (h *harness) waitForKeyBlamedOn(key string, m *Member, timeout time.Duration) error {
-	matches := func(k incident.DivergentKey) bool {
+	matches := func(k incidentlog.DivergentKey) bool {
 		return (key == anyKey || k.Key == key) && slices.Equal(k.Members, []string{m.Name})
 	}
 	for start := time.Now(); time.Since(start) < timeout; time.Sleep(time.Second) {
@@ -372,7 +380,9 @@ func (h *harness) expectNewFaultIsDetected(c *client, m *Member) error {
 // revision of m exceeds the majority's by gap, which may be negative.
 func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 	status := h.incidentStatus()
-	hasGap := func(summary incident.MemberSummary) bool { return summary.Name == m.Name && summary.RevisionGap == gap }
+	hasGap := func(summary incidentlog.MemberSummary) bool {
+		return summary.Name == m.Name && summary.RevisionGap == gap
+	}
 	if !slices.ContainsFunc(status.Members, hasGap) {
 		return fmt.Errorf("%s is not reported with a revision gap of %d: %s", m.Name, gap, status.Message)
 	}

@@ -1,4 +1,4 @@
-package incident
+package incidentlog
 
 import (
 	"cmp"
@@ -11,34 +11,29 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
-// String returns the category's name in events and metric labels.
-func (c Category) String() string {
-	return categoryInfo[c].Name
-}
-
-// categoryInfo holds the name and message formats of each Category. The wording
+// categoryInfo holds the unit and message formats of each category. The wording
 // must not imply that the minority is wrong: in etcd #18667, the minority is
 // the member whose state matches the response that the client received.
 var categoryInfo = func() []monitor.CounterInfo {
 	infos := []monitor.CounterInfo{
-		MissingKeys: {
-			Name: "missing", Unit: "key",
+		incident.MissingKeys: {
+			Unit:         "key",
 			MemberFormat: "lacks %s", NoMajorityFormat: "%s that some lack",
 		},
-		DifferentKeys: {
-			Name: "different", Unit: "key",
+		incident.DifferentKeys: {
+			Unit:         "key",
 			MemberFormat: "has other content in %s", NoMajorityFormat: "the content of %s",
 		},
-		ExtraKeys: {
-			Name: "extra", Unit: "key",
+		incident.ExtraKeys: {
+			Unit:         "key",
 			MemberFormat: "has %s that others do not have", NoMajorityFormat: "%s that some have",
 		},
-		RevisionOnlyKeys: {
-			Name: "revisions", Unit: "key",
+		incident.RevisionOnlyKeys: {
+			Unit:         "key",
 			MemberFormat: "has %s with other revisions", NoMajorityFormat: "the revisions of %s",
 		},
 	}
@@ -52,33 +47,34 @@ var categoryInfo = func() []monitor.CounterInfo {
 // describes individually.
 const maxMembersPerMessage = 3
 
-// formatMessage returns the one-sentence summary of an event. members must be
+// formatMessage returns the one-sentence summary of a snapshot. Its members are
 // sorted by severity, so that the message starts with the worst divergence.
-func (t *Tracker) formatMessage(eventType, reason string, members []MemberSummary) string {
-	text := "Cluster " + cmp.Or(t.cfg.ClusterName, formatID(t.clusterID))
-	if reason == ReasonAbandoned {
-		return text + " " + t.closeCause.describe() + "."
+func (r Renderer) formatMessage(s incident.Snapshot) string {
+	closure, members := s.Closure, s.Members
+	text := "Cluster " + cmp.Or(escapeName(r.ClusterName), formatID(s.ClusterID))
+	if closure != nil && closure.Reason == incident.ReasonAbandoned {
+		return text + " " + describeCause(closure.Cause) + "."
 	}
-	if eventType == EventClosed && len(t.voterIDs) < t.numVotersAtOpen {
+	if closure != nil && closure.NumVoters < closure.NumVotersAtOpen {
 		// A member was removed and has not been added back. The operator must
 		// not conclude that the repair is finished.
 		return text + fmt.Sprintf(" holds the same on all members again, but has %d of its %d voters: "+
-			"parallax diagnose has the next step.", len(t.voterIDs), t.numVotersAtOpen)
+			"parallax diagnose has the next step.", closure.NumVoters, closure.NumVotersAtOpen)
 	}
 
 	text += " is "
 	switch {
-	case eventType == EventClosed && t.firstOpenedAt.IsZero():
+	case closure != nil && s.FirstOpenedAt.IsZero():
 		return text + "whole: all members were found equal."
-	case eventType == EventClosed:
-		return text + t.describeResolution() + "."
+	case closure != nil:
+		return text + describeResolution(s) + "."
 	case len(members) == 0:
 		return text + "compared once more: nothing is known to differ any more."
 	}
 
 	var clauses []string
 	for _, m := range members[:min(len(members), maxMembersPerMessage)] {
-		clauses = append(clauses, t.describeMember(m))
+		clauses = append(clauses, r.describeMember(m, s.Timeline))
 	}
 	if omitted := len(members) - maxMembersPerMessage; omitted > 0 {
 		clauses = append(clauses, "and "+formatCount(int64(omitted), "member")+" more")
@@ -88,46 +84,34 @@ func (t *Tracker) formatMessage(eventType, reason string, members []MemberSummar
 
 // describeResolution returns the part of a closing message that states how long
 // the incident lasted, how it was resolved, and which members were not scanned.
-func (t *Tracker) describeResolution() string {
-	text := "whole again, after " + formatDuration(t.closedAt.Sub(t.lastOpenedAt))
-
-	// The caller has checked that no voter is missing, so a member that was
-	// removed has since been replaced.
-	cause := t.closeCause
-	if cause.kind == causeMemberRemoved && t.numVotersAtOpen > 0 {
-		cause.kind = causeMemberReplaced
+func describeResolution(s incident.Snapshot) string {
+	text := "whole again, after " + formatDuration(s.Closure.At.Sub(s.LastOpenedAt))
+	if s.Closure.Cause.Kind != incident.CauseUnknown {
+		text += ": " + describeCause(s.Closure.Cause)
 	}
-	if cause.kind != causeUnknown {
-		text += ": " + cause.describe()
-	}
-
-	if len(t.unscannedMembers) > 0 {
-		var names []string
-		for _, id := range t.unscannedMembers {
-			names = append(names, t.lookupMember(id).displayName())
-		}
-		text += "; not compared since: " + strings.Join(names, ", ")
+	if unscanned := s.Closure.UnscannedMembers; len(unscanned) > 0 {
+		text += "; not compared since: " + strings.Join(displayNames(unscanned), ", ")
 	}
 	return text
 }
 
-// describe returns the cause as a clause of a closing message. For an abandoned
-// incident, the cluster's name precedes the clause as its subject.
-func (c closeCause) describe() string {
-	switch c.kind {
-	case causeRestored:
+// describeCause returns the cause as a clause of a closing message. For an
+// abandoned incident, the cluster's name precedes the clause as its subject.
+func describeCause(c incident.CloseCause) string {
+	switch c.Kind {
+	case incident.CauseRestored:
 		return "the members were restored"
-	case causeKeyRewritten:
+	case incident.CauseKeyRewritten:
 		return "the last key that differed was written anew"
-	case causeKeyDeleted:
+	case incident.CauseKeyDeleted:
 		return "the last key that differed was deleted"
-	case causeMemberReplaced:
-		return c.memberName + " was replaced"
-	case causeMemberRemoved:
-		return c.memberName + " left the cluster"
-	case causeClusterReplaced:
-		return "was replaced by another one, " + formatID(c.newClusterID) + ", which is compared from now on"
-	case causeTooFewMembers:
+	case incident.CauseMemberReplaced:
+		return displayName(c.Member) + " was replaced"
+	case incident.CauseMemberRemoved:
+		return displayName(c.Member) + " left the cluster"
+	case incident.CauseClusterReplaced:
+		return "was replaced by another one, " + formatID(c.NewClusterID) + ", which is compared from now on"
+	case incident.CauseTooFewMembers:
 		return "is not compared any more: fewer than two members are left"
 	}
 	return ""
@@ -135,18 +119,18 @@ func (c closeCause) describe() string {
 
 // describeMember returns the clause of a message that describes the divergences
 // of one member, or the unattributed ones.
-func (t *Tracker) describeMember(m MemberSummary) string {
+func (r Renderer) describeMember(m incident.DivergentMember, timeline []incident.TimelineEntry) string {
 	var phrases []string
-	for c := range numCategories {
+	for c := range incident.NumCategories {
 		if count := *m.Field(c); count != 0 {
-			phrases = append(phrases, t.describeCount(m.memberID, c, count))
+			phrases = append(phrases, r.describeCount(m, c, count))
 		}
 	}
-	if m.memberID == unattributed {
-		return "no majority agrees on " + joinWithAnd(phrases) + t.describeOnset(unattributedName)
+	if m.IsUnattributed() {
+		return "no majority agrees on " + joinWithAnd(phrases) + describeOnset(timeline, m.MemberRef)
 	}
 
-	text := m.Name + " " + joinWithAnd(phrases) + t.describeOnset(m.Name)
+	text := displayName(m.MemberRef) + " " + joinWithAnd(phrases) + describeOnset(timeline, m.MemberRef)
 	if m.MajorityUnverified {
 		text += " (not drained: /metrics was unavailable, " +
 			"so the majority may be a damaged member and its snapshot copy)"
@@ -156,70 +140,49 @@ func (t *Tracker) describeMember(m MemberSummary) string {
 
 // describeCount returns the phrase of a message that describes one nonzero
 // count of a member.
-func (t *Tracker) describeCount(memberID quorum.MemberID, c Category, count int64) string {
+func (r Renderer) describeCount(m incident.DivergentMember, c incident.Category, count int64) string {
 	format := categoryInfo[c].MemberFormat
-	if memberID == unattributed {
+	if m.IsUnattributed() {
 		format = categoryInfo[c].NoMajorityFormat
 	} else if count < 0 {
 		// The member has applied the same log entries, so it is not lagging.
 		format = "stays %s behind"
 	}
-	if memberID == unattributed && c == MissingKeys && count == 1 {
-		if d := t.firstTrackedKey(unattributed, c); d != nil {
-			format = "%s that " + t.describeMembersMissingKey(d)
+	if m.IsUnattributed() && c == incident.MissingKeys && count == 1 {
+		if d, ok := m.FirstKeys[c]; ok {
+			format = "%s that " + describeMembersMissingKey(d)
 		}
 	}
 
-	amount := formatCount(abs(count), categoryInfo[c].Unit)
-	if t.isLowerBound(memberID, c) {
+	amount := formatCount(max(count, -count), categoryInfo[c].Unit)
+	if slices.Contains(m.LowerBounds, c) {
 		amount = "at least " + amount
 	}
-	return fmt.Sprintf(format, amount+t.formatExampleKey(memberID, c, count))
+	return fmt.Sprintf(format, amount+r.formatExampleKey(m, c, count))
 }
 
 // formatExampleKey returns the first key behind a member's count in
 // parentheses, or "" if no such key is tracked. A key name helps an operator
 // more than the count alone.
-func (t *Tracker) formatExampleKey(memberID quorum.MemberID, c Category, count int64) string {
-	d := t.firstTrackedKey(memberID, c)
-	if d == nil {
+func (r Renderer) formatExampleKey(m incident.DivergentMember, c incident.Category, count int64) string {
+	d, ok := m.FirstKeys[c]
+	if !ok {
 		return ""
 	}
-	name, _ := escapeForDisplay(t.cfg.RedactKey(d.name, d.createRevision), maxExampleKeyLen)
+	name, _ := escapeForDisplay(r.redactedName(d), maxExampleKeyLen)
 	if count > 1 {
 		name += ", …"
 	}
 	return " (" + name + ")"
 }
 
-// firstTrackedKey returns the first tracked key that contributes to the
-// member's count for the category, or nil if there is none.
-func (t *Tracker) firstTrackedKey(memberID quorum.MemberID, category Category) *divergence {
-	if category >= RevisionOnlyKeys {
-		return nil
-	}
-	for _, d := range t.trackedKeys() {
-		contributes := false
-		d.forEachMinority(t.voterIDs, func(id quorum.MemberID, c Category, _ int64) {
-			contributes = contributes || id == memberID && c == category
-		})
-		if contributes {
-			return d
-		}
-	}
-	return nil
-}
-
 // describeMembersMissingKey returns a phrase that names the members on which
-// the key of d does not exist.
-func (t *Tracker) describeMembersMissingKey(d *divergence) string {
+// the key does not exist.
+func describeMembersMissingKey(d incident.DivergentKey) string {
 	var names []string
-	for _, g := range d.groups {
-		if g.KV != nil {
-			continue
-		}
-		for _, id := range g.Members {
-			names = append(names, t.lookupMember(id).displayName())
+	for _, g := range d.Groups {
+		if g.KV == nil {
+			names = append(names, displayNames(g.Members)...)
 		}
 	}
 
@@ -228,6 +191,65 @@ func (t *Tracker) describeMembersMissingKey(d *divergence) string {
 		return names[0] + " lacks"
 	}
 	return joinWithAnd(names) + " lack"
+}
+
+// describeOnset returns the part of a message that states since when a member
+// has diverged. It gives the time of the member's reconnect if all members were
+// consistent before that, and otherwise the time when the divergence was first
+// found.
+func describeOnset(timeline []incident.TimelineEntry, m incident.MemberRef) string {
+	wasConsistent := slices.ContainsFunc(timeline, func(entry incident.TimelineEntry) bool {
+		return entry.Kind == incident.EntryAllConsistent
+	})
+
+	text := ""
+	for _, entry := range timeline {
+		if !entry.IsAbout(m) {
+			continue
+		}
+		formatted := entry.Time.UTC().Format("2006-01-02 15:04:05 MST")
+		switch {
+		case entry.Kind == incident.EntryReconnected && wasConsistent:
+			return ", since it came back at " + formatted
+		case entry.Kind == incident.EntryFirstFound:
+			text = ", first seen " + formatted
+		}
+	}
+	return text
+}
+
+// describeEntry returns the message of a timeline entry.
+func describeEntry(entry incident.TimelineEntry) string {
+	name := "members"
+	if !entry.Member.IsUnattributed() {
+		name = displayName(entry.Member)
+	}
+	switch entry.Kind {
+	case incident.EntryAllConsistent:
+		return "all members found equal"
+	case incident.EntryReconnected:
+		// This wording is vague because it is unknown whether the member
+		// restarted or only lost its connection.
+		return name + " came back"
+	case incident.EntryFirstFound:
+		return name + " first found different"
+	case incident.EntryLastFound:
+		return "last found different"
+	}
+	return ""
+}
+
+// displayName returns the member's escaped name, or its ID if it has no name.
+func displayName(m incident.MemberRef) string {
+	return cmp.Or(escapeName(m.Name), m.ID.String())
+}
+
+func displayNames(members []incident.MemberRef) []string {
+	names := make([]string, len(members))
+	for i, m := range members {
+		names[i] = displayName(m)
+	}
+	return names
 }
 
 // formatCount returns n followed by unit, which is pluralized if necessary.
@@ -262,7 +284,7 @@ func formatDuration(d time.Duration) string {
 // diagnoseCommand returns a "parallax diagnose" command for this cluster that
 // can be pasted into a shell. It omits URLs and flags that contain unprintable
 // characters or would make the command too long.
-func (t *Tracker) diagnoseCommand() string {
+func (r Renderer) diagnoseCommand(members []incident.Member) string {
 	// maxLen applies separately to the URLs and to the rest of the command.
 	const maxLen = 1000
 	fits := func(arg, appendTo string) bool {
@@ -271,7 +293,7 @@ func (t *Tracker) diagnoseCommand() string {
 	}
 
 	urls := ""
-	for _, m := range t.members {
+	for _, m := range members {
 		if m.URL != "" && fits(m.URL, urls) {
 			urls += "," + m.URL
 		}
@@ -279,7 +301,7 @@ func (t *Tracker) diagnoseCommand() string {
 
 	// Allow time for a long scan, because the divergent keys may come last.
 	command := "parallax diagnose --duration=30s"
-	for _, flag := range t.cfg.DiagnoseFlags {
+	for _, flag := range r.DiagnoseFlags {
 		if fits(flag, command) {
 			command += " " + shellQuote(flag)
 		}
