@@ -156,12 +156,15 @@ func (t *Tracker) verifyRepair(coverage scanCoverage) {
 }
 
 // NeedsScrub reports whether a full scan is needed to make progress: to resolve
-// untracked keys, to end the drain of a member that may have recovered, or to
-// close the incident.
+// untracked keys, to end the drain of a member that may have recovered, to refute
+// mismatches that could not be stored, or to close the incident.
 func (t *Tracker) NeedsScrub() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	if t.needsScanForDroppedMismatch() {
+		return true
+	}
 	for key := range t.untracked {
 		if key.category.countsKeys() {
 			return true

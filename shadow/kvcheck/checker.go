@@ -53,6 +53,8 @@ type Checker struct {
 	ReadTimeout time.Duration
 
 	rateLimit atomic.Pointer[RateLimit]
+	// recent is used only if there is a Sink.
+	recent *recentResponses
 
 	mu sync.Mutex
 	// throttles holds each member's rate limiters and backoff, by member ID.
@@ -75,18 +77,18 @@ type Metrics interface {
 
 // A Sink learns of a mismatch before the comparison that found it has ended.
 type Sink interface {
-	// RecordMismatch is called with the first differing key as soon as two
-	// members return different data for the same request. At that point the
-	// mismatch is unconfirmed, and other members may not have been read yet. It
-	// can be called several times for one comparison, and is not called by
-	// CompareAtIndex. It must not block.
+	// RecordMismatch is called for each differing key as soon as two members
+	// return different data for the same range and revision, in one comparison
+	// or in two recent ones. At that point the mismatch is unconfirmed, and
+	// other members may not have been read yet. It can be called several times
+	// for one key, and is not called by CompareAtIndex. It must not block.
 	RecordMismatch(key []byte, revision int64, memberIDs []quorum.MemberID, at time.Time)
 }
 
 // NewChecker returns a Checker with the given per-member rate limit and
 // quarantine.
 func NewChecker(limit RateLimit, quarantine *Quarantine) *Checker {
-	c := &Checker{Quarantine: quarantine}
+	c := &Checker{Quarantine: quarantine, recent: newRecentResponses()}
 	c.SetRateLimit(limit)
 	return c
 }
@@ -197,9 +199,9 @@ func (c *Checker) readMembers(ctx context.Context, members []*cluster.Member, re
 	successful := SuccessfulResponses(req.previous)
 	for _, i := range c.readOrder(members) {
 		responses[i] = c.readMemberWithRecover(ctx, members[i], req)
-		successful = append(successful, SuccessfulResponses(responses[i:i+1])...)
-		if c.Sink != nil && req.memberRevisions == nil && len(successful) > 1 {
-			c.notifyIfMismatched(req.Range, successful[0], successful[len(successful)-1])
+		if c.Sink != nil && req.memberRevisions == nil && len(SuccessfulResponses(responses[i:i+1])) > 0 {
+			successful = append(successful, responses[i])
+			c.notifyIfMismatched(members[i], req, successful[0], responses[i])
 		}
 	}
 	return responses
@@ -234,13 +236,16 @@ func (c *Checker) readMemberWithRecover(ctx context.Context, m *cluster.Member, 
 	return resp
 }
 
-// notifyIfMismatched tells the sink if two responses differ within the part of
-// r that both of them cover.
-func (c *Checker) notifyIfMismatched(r Range, first, latest Response) {
-	pair := []Response{first, latest}
-	truncateToShortest(r, pair)
-	if keys := differingKeys(SuccessfulResponses(pair)); len(keys) > 0 {
-		c.Sink.RecordMismatch(keys[0], r.Revision, []quorum.MemberID{first.MemberID, latest.MemberID}, time.Now())
+// notifyIfMismatched tells the sink if latest, which is m's response to req,
+// differs from a recent response or from first. The latter is the first
+// response of the same comparison, which c.recent may have evicted already.
+func (c *Checker) notifyIfMismatched(m *cluster.Member, req rangeRequest, first, latest Response) {
+	keys, otherID := c.recent.add(m, req, latest)
+	if len(keys) == 0 && first.MemberID != latest.MemberID {
+		keys, otherID = mismatchedKeys(req.Range, first, latest), first.MemberID
+	}
+	for _, key := range keys {
+		c.Sink.RecordMismatch(key, req.Revision, []quorum.MemberID{otherID, latest.MemberID}, time.Now())
 	}
 }
 

@@ -459,3 +459,26 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 		})
 	}
 }
+
+// recordMismatchedKeys installs a sink that appends to the returned slice.
+func (f *compareFixture) recordMismatchedKeys() *[]string {
+	var keys []string
+	f.Sink = sinkFunc(func(key []byte, _ int64, _ []quorum.MemberID) {
+		if !slices.Contains(keys, string(key)) {
+			keys = append(keys, string(key))
+		}
+	})
+	return &keys
+}
+
+// If only the first key were reported, overwriting it would end the mismatch.
+func TestCompare_ReportsEveryMismatchedKey(t *testing.T) {
+	f := newCompareFixture(t)
+	keys := f.recordMismatchedKeys()
+	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
+	f.setRecords(1, newRecord("a", "y", 3), newRecord("b", "y", 4))
+	f.Compare(t.Context(), f.members[:2], rangeAToC, Options{})
+	if want := []string{"a", "b"}; !slices.Equal(*keys, want) {
+		t.Errorf("mismatched keys = %q, want %q", *keys, want)
+	}
+}

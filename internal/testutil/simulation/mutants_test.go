@@ -139,7 +139,7 @@ var mutants = []mutant{
 	{
 		name:     "an unconfirmed mismatch prevents a consistent verdict",
 		file:     "shadow/incident/incident.go",
-		original: `return t.hasMonitorMismatch || len(t.keyMismatches) > 0`,
+		original: `return t.hasMonitorMismatch || len(t.keyMismatches) > 0 || t.hasDroppedMismatch()`,
 		mutated:  `return false`,
 		caughtBy: falseAllClearInScenario,
 	},
