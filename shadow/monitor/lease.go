@@ -485,8 +485,8 @@ func (m *Monitor) fetchLeaseSample(ctx context.Context, member *cluster.Member, 
 	}
 
 	var leaseIDs []int64
-	onResponse := func(resp *pb.LeaseLeasesResponse) {
-		for _, lease := range resp.GetLeases() {
+	onResponse := func(resp cluster.Response[*pb.LeaseLeasesResponse]) {
+		for _, lease := range resp.Body.GetLeases() {
 			leaseIDs = append(leaseIDs, lease.GetID())
 		}
 		slices.Sort(leaseIDs)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -29,6 +30,9 @@ type harness struct {
 	sink     *fakeSink
 	log      *testkit.LogBuffer
 	registry *prometheus.Registry
+	// pollsManually keeps the Monitor from running, so that the test can call
+	// poll itself.
+	pollsManually bool
 }
 
 // newHarness starts numMembers fake members and a Monitor. If configure is
@@ -64,8 +68,9 @@ func newHarness(t *testing.T, numMembers int, configure func(*harness)) *harness
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	for _, run := range []func(context.Context) error{h.Monitor.Members.Run, h.Run} {
-		wg.Go(func() { _ = run(ctx) })
+	wg.Go(func() { _ = h.Monitor.Members.Run(ctx) })
+	if !h.pollsManually {
+		wg.Go(func() { _ = h.Run(ctx) })
 	}
 	t.Cleanup(func() {
 		cancel()
@@ -193,6 +198,8 @@ type fakeSink struct {
 	mu     sync.Mutex
 	events []sinkEvent
 	open   map[string]verify.Divergence // by divergenceKey
+	// isUnconfirmed is the latest argument of SetUnconfirmed.
+	isUnconfirmed atomic.Bool
 }
 
 // A sinkEvent records that a divergence was reported or resolved.
@@ -230,7 +237,7 @@ func (s *fakeSink) OpenDivergences(rule verify.Rule) map[string][]quorum.MemberI
 	return membersBySubject
 }
 
-func (s *fakeSink) SetUnconfirmed(bool) {}
+func (s *fakeSink) SetUnconfirmed(hasMismatch bool) { s.isUnconfirmed.Store(hasMismatch) }
 
 func (s *fakeSink) RecordMatch(rule verify.Rule, subject string, _ []quorum.MemberID, _ time.Time) {
 	s.mu.Lock()

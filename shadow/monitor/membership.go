@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -294,21 +293,20 @@ func (m *Monitor) checkMemberLists(ctx context.Context, view *cluster.View) {
 	}
 
 	members := m.eligibleVoters(view, verify.RuleMembership)
-	samples := m.fetchMemberListSamples(ctx, members)
+	fetch := func(member *cluster.Member) (MemberListSample, bool) { return m.fetchMemberListSample(ctx, member) }
+	samples := queryMembers(ctx, m, members, verify.RuleMembership, fetch)
 
-	// A member that did not respond keeps its previous sample for as long as
-	// its connection lasts.
-	carriedOver := slices.DeleteFunc(m.memberListSamples, func(old MemberListSample) bool {
-		member := view.Member(old.MemberID)
-		if member == nil || member.Epoch() != old.Epoch {
-			return true
-		}
-		return slices.ContainsFunc(samples, func(s MemberListSample) bool { return s.MemberID == old.MemberID })
+	// A member that did not respond keeps its previous list for as long as its
+	// connection lasts.
+	m.mu.Lock()
+	maps.DeleteFunc(m.memberLists, func(id quorum.MemberID, list memberList) bool {
+		member := view.Member(id)
+		return member == nil || member.Epoch() != list.epoch
 	})
-	m.memberListSamples = slices.Concat(samples, carriedOver)
+	listsDiffer := m.memberListsDiffer()
+	m.mu.Unlock()
 
 	// While the lists differ, the round is either divergent or inconclusive.
-	listsDiffer := memberListsDiffer(m.memberListSamples)
 	numComparable := 0
 	for _, s := range samples {
 		if !listsDiffer && s.CommitIndexTrusted && s.AppliedBefore >= maxCommitIndex {
@@ -327,36 +325,30 @@ func (m *Monitor) checkMemberLists(ctx context.Context, view *cluster.View) {
 	})
 }
 
-// fetchMemberListSamples reads the member lists of the given members
-// concurrently. It notifies the sink as soon as two lists differ, without
-// waiting for slower members.
-func (m *Monitor) fetchMemberListSamples(ctx context.Context, members []*cluster.Member) []MemberListSample {
-	var mu sync.Mutex
-	var firstList []MemberInfo
-	onList := func(list []MemberInfo) {
-		mu.Lock()
-		defer mu.Unlock()
-		if firstList == nil {
-			firstList = list
-		}
-		if !slices.EqualFunc(list, firstList, equalMemberInfo) {
-			m.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
-		}
-	}
-
-	return queryMembers(ctx, m, members, verify.RuleMembership, func(member *cluster.Member) (MemberListSample, bool) {
-		return m.fetchMemberListSample(ctx, member, onList)
-	})
+// A memberList is a MemberList response and the epoch in which it arrived.
+type memberList struct {
+	epoch   uint64
+	members []MemberInfo
 }
 
-// fetchMemberListSample reads one member's member list. It passes the list to
-// onList as soon as it arrives.
-func (m *Monitor) fetchMemberListSample(
-	ctx context.Context, member *cluster.Member, onList func([]MemberInfo),
-) (MemberListSample, bool) {
+// recordMemberList stores a member's latest list, and notifies the sink if it
+// differs from another member's. It is called as soon as the list arrives, so
+// it neither waits for slower members nor depends on the Status RPC that
+// follows the list.
+func (m *Monitor) recordMemberList(memberID quorum.MemberID, list memberList) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.memberLists[memberID] = list
+	if m.memberListsDiffer() {
+		m.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
+	}
+}
+
+// fetchMemberListSample reads and records one member's member list.
+func (m *Monitor) fetchMemberListSample(ctx context.Context, member *cluster.Member) (MemberListSample, bool) {
 	var list []MemberInfo
-	onResponse := func(resp *pb.MemberListResponse) {
-		for _, entry := range resp.GetMembers() {
+	onResponse := func(resp cluster.Response[*pb.MemberListResponse]) {
+		for _, entry := range resp.Body.GetMembers() {
 			list = append(list, MemberInfo{
 				ID:        quorum.MemberID(entry.GetID()),
 				Name:      entry.GetName(),
@@ -365,7 +357,7 @@ func (m *Monitor) fetchMemberListSample(
 			})
 		}
 		slices.SortFunc(list, func(a, b MemberInfo) int { return cmp.Compare(a.ID, b.ID) })
-		onList(list)
+		m.recordMemberList(member.ID, memberList{resp.Epoch, list})
 	}
 	before, after, ok := sendBetweenStatuses(
 		ctx, m, member, verify.RuleMembership, (*cluster.Member).MemberList, onResponse)
@@ -385,27 +377,30 @@ func (m *Monitor) fetchMemberListSample(
 }
 
 // isMemberListPending reports whether a reachable voter has not yet returned
-// its member list on its current connection. It may have restarted with a
-// different list. Members that reject the request are ignored.
+// its member list on its current connection. Unreachable members are ignored,
+// so that they cannot keep an incident open, and recordStatus notifies the sink
+// when they respond again. The caller must hold m.mu.
 func (m *Monitor) isMemberListPending(view *cluster.View) bool {
 	return slices.ContainsFunc(view.Members, func(member *cluster.Member) bool {
 		epoch := member.Epoch()
-		m.mu.Lock()
-		rejectsRequest := m.ruleStatuses[ruleMemberKey{verify.RuleMembership, member.ID}].loggedError != ""
-		m.mu.Unlock()
-
-		if member.IsLearner || epoch == 0 || !member.LastProbe().Reachable || rejectsRequest {
-			return false
-		}
-		return !slices.ContainsFunc(m.memberListSamples, func(s MemberListSample) bool {
-			return s.MemberID == member.ID && s.Epoch == epoch
-		})
+		return !member.IsLearner && epoch != 0 && member.LastProbe().Reachable && m.needsMemberList(member.ID, epoch)
 	})
 }
 
-func memberListsDiffer(samples []MemberListSample) bool {
-	return slices.ContainsFunc(samples, func(s MemberListSample) bool {
-		return !slices.EqualFunc(s.Members, samples[0].Members, equalMemberInfo)
+// needsMemberList reports whether a voter has yet to return its member list in
+// the given epoch. It may have restarted with a different list. The result is
+// false if the member rejects the request. The caller must hold m.mu.
+func (m *Monitor) needsMemberList(memberID quorum.MemberID, epoch uint64) bool {
+	rejectsRequest := m.ruleStatuses[ruleMemberKey{verify.RuleMembership, memberID}].loggedError != ""
+	return !rejectsRequest && m.memberLists[memberID].epoch != epoch
+}
+
+// memberListsDiffer reports whether the latest lists of any two members differ.
+// The caller must hold m.mu.
+func (m *Monitor) memberListsDiffer() bool {
+	lists := slices.Collect(maps.Values(m.memberLists))
+	return slices.ContainsFunc(lists, func(list memberList) bool {
+		return !slices.EqualFunc(list.members, lists[0].members, equalMemberInfo)
 	})
 }
 

@@ -126,7 +126,6 @@ type Monitor struct {
 	mismatchedLeases  map[int64]bool
 	leaseBaselineSize int
 	membershipChecker MembershipChecker
-	memberListSamples []MemberListSample // the latest sample from each member
 	nextRoundAt       map[verify.Rule]time.Time
 	lastEpochs        map[quorum.MemberID]uint64 // each member's connection epoch in the previous poll
 
@@ -139,6 +138,7 @@ type Monitor struct {
 	history           revisionHistory
 	ruleStatuses      map[ruleMemberKey]ruleStatus
 	activeAlarms      map[alarm]bool
+	memberLists       map[quorum.MemberID]memberList // the latest list from each member
 }
 
 // A Sink receives the results of a [Monitor]'s checks. It is implemented by the
@@ -158,9 +158,10 @@ type Sink interface {
 	RecordMatch(rule verify.Rule, subject string, members []quorum.MemberID, at time.Time)
 
 	// SetUnconfirmed is called with true as soon as members' responses differ
-	// or a member reconnects, and with false at the end of a poll that found no
-	// mismatch. A mismatch need not be a divergence: some members may not yet
-	// have applied a lease grant or a membership change. It must not block.
+	// or a member responds whose member list has not been read on its current
+	// connection, and with false at the end of a poll that found no mismatch. A
+	// mismatch need not be a divergence: some members may not yet have applied a
+	// lease grant or a membership change. It must not block.
 	SetUnconfirmed(hasMismatch bool)
 }
 
@@ -220,6 +221,7 @@ func (m *Monitor) init() {
 		m.lastEpochs = map[quorum.MemberID]uint64{}
 		m.pendingViolations = map[MemberPair]Violation{}
 		m.history = revisionHistory{}
+		m.memberLists = map[quorum.MemberID]memberList{}
 		m.ruleStatuses = map[ruleMemberKey]ruleStatus{}
 	})
 }
@@ -328,7 +330,6 @@ func (m *Monitor) poll(ctx context.Context) {
 	if m.scheduleIfDue(verify.RuleMembership, m.MembershipInterval) {
 		m.checkMemberLists(ctx, view)
 	}
-	memberListPending := m.isMemberListPending(view)
 
 	// recordStatus calls SetUnconfirmed under the same lock. Holding it here
 	// avoids clearing the flag for a violation that was found concurrently.
@@ -337,8 +338,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	revisionMismatch = revisionMismatch || len(m.pendingViolations) > 0
 	leaseMismatch := len(m.mismatchedLeases) > 0 ||
 		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
-	m.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || memberListPending ||
-		memberListsDiffer(m.memberListSamples))
+	m.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
 }
 
 // updateEpochs records each member's connection epoch. It reports whether any

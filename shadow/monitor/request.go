@@ -181,16 +181,17 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 
 	now := time.Now()
 	history := m.history[s.MemberID]
+	hasReconnected := history != nil && history.latest.Epoch != s.Epoch
+	if hasReconnected || !s.IsLearner && m.needsMemberList(s.MemberID, s.Epoch) {
+		// The member does not count as consistent until its member list has been
+		// read on this connection; see isMemberListPending.
+		m.Sink.SetUnconfirmed(true)
+	}
 	if history != nil && requestedAt.Before(history.receivedAt) {
 		// This request overlapped the previous one to the same member, so its
 		// response may show an older state although it arrived later. The proof
 		// requires consecutive responses.
 		return false
-	}
-	if history != nil && history.latest.Epoch != s.Epoch {
-		// The member reconnected. It does not count as consistent until its
-		// member list has been read again; see isMemberListPending.
-		m.Sink.SetUnconfirmed(true)
 	}
 
 	for _, v := range m.revisionChecker.Observe(s) {
@@ -258,7 +259,7 @@ func (m *Monitor) commitIndexTrusted(memberID quorum.MemberID, epoch uint64) boo
 // rpc immediately, because the second Status RPC may be slow.
 func sendBetweenStatuses[T any](
 	ctx context.Context, m *Monitor, member *cluster.Member, rule verify.Rule,
-	rpc func(*cluster.Member, context.Context) cluster.Response[T], onResponse func(T),
+	rpc func(*cluster.Member, context.Context) cluster.Response[T], onResponse func(cluster.Response[T]),
 ) (before, after StatusSample, ok bool) {
 	before, ok = m.fetchStatus(ctx, member, rule)
 	if !ok {
@@ -269,7 +270,7 @@ func sendBetweenStatuses[T any](
 	if !ok {
 		return before, after, false
 	}
-	onResponse(resp.Body)
+	onResponse(resp)
 
 	after, ok = m.fetchStatus(ctx, member, rule)
 	return before, after, ok && before.Epoch == resp.Epoch && after.Epoch == resp.Epoch

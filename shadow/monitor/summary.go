@@ -99,8 +99,8 @@ func (m *Monitor) Summary() Summary {
 	}
 	summary.LeasesEqual = m.leaseBaselineSize > 1 && len(m.mismatchedLeases) == 0
 
-	for _, sample := range m.memberListSamples {
-		summary.MemberLists[sample.MemberID] = sample.Members
+	for id, list := range m.memberLists {
+		summary.MemberLists[id] = list.members
 	}
 	return summary
 }
