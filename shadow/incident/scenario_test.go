@@ -1,10 +1,14 @@
 package incident_test
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,7 +31,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // TestTracker_Scenarios runs the scripts in testdata/scenarios, which cover the
 // behavior that the package comment describes. The expected output of a command
 // lists the events that are due after it, each with the time since the start of
-// the script. "go test -rewrite" regenerates the expected output.
+// the script. The rendered messages of the events are compared separately, with
+// the file of the same name in testdata/messages. "go test -rewrite"
+// regenerates both.
 //
 // These commands report comparison results. With n=N, they are repeated N times
 // and %d in the key or name counts from 1. With "late", the key comparison took
@@ -70,7 +76,19 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //	keys, recheck, open-divergences rule=LEASE, drained, json
 func TestTracker_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata/scenarios", func(t *testing.T, path string) {
-		datadriven.RunTest(t, path, newScenario().runCommand)
+		s := newScenario()
+		datadriven.RunTest(t, path, s.runCommand)
+
+		path = filepath.Join("testdata/messages", filepath.Base(path))
+		got := s.messages.String()
+		if flag.Lookup("rewrite").Value.String() == "true" {
+			if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if want, err := os.ReadFile(path); err != nil || got != string(want) {
+			t.Errorf("the messages differ from %s (read error: %v):\n%s", path, err, got)
+		}
 	})
 }
 
@@ -83,6 +101,7 @@ type scenario struct {
 
 	savedState State               // the state of the last event, which a restart restores
 	events     []incidentlog.Event // all emitted events
+	messages   strings.Builder     // the rendered message and keys of each event
 
 	// These fields are returned by transfersIf.
 	transfers          []quorum.SnapshotTransfer
@@ -153,15 +172,16 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 		s.MarkReported(typed.Keys[:len(event.Keys)])
 
 		elapsed := s.now.Sub(s.startedAt)
-		fmt.Fprintf(&out, "%v %s: %s", elapsed, event.Type, event.Message)
+		fmt.Fprintf(&out, "%v %s\n", elapsed, summarizeEvent(*typed))
+		fmt.Fprintf(&s.messages, "%v %s: %s", elapsed, event.Type, event.Message)
 		for i, key := range event.Keys {
 			if i == 3 && len(event.Keys) > 5 {
-				fmt.Fprintf(&out, " … %d more", len(event.Keys)-i)
+				fmt.Fprintf(&s.messages, " … %d more", len(event.Keys)-i)
 				break
 			}
-			fmt.Fprintf(&out, " [%s %s %s]", key.Key, key.Category, strings.Join(key.Members, ","))
+			fmt.Fprintf(&s.messages, " [%s %s %s]", key.Key, key.Category, strings.Join(key.Members, ","))
 		}
-		fmt.Fprintln(&out)
+		fmt.Fprintln(&s.messages)
 
 		incidentlogtest.RequireValidLine(t, event.JSON(elapsed.Milliseconds(), true))
 		event.Seq = elapsed.Milliseconds()
@@ -170,6 +190,72 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 	}
 	t.Fatal("NextEvent does not stop returning events")
 	return ""
+}
+
+// summarizeEvent returns the fields of an event on one line. It does not depend
+// on the renderer.
+func summarizeEvent(e Event) string {
+	words := []string{string(e.Type) + ":"}
+	add := func(format string, args ...any) { words = append(words, fmt.Sprintf(format, args...)) }
+	if !e.IsOpen() {
+		words = append(words, summarizeClosure(e.Snapshot)...)
+	}
+	for _, m := range e.Members {
+		add("%s", cmp.Or(m.Name, "unattributed"))
+		for c := range NumCategories {
+			if slices.Contains(m.LowerBounds, c) {
+				add("%s>=%d", c, *m.Field(c))
+			} else if *m.Field(c) != 0 {
+				add("%s=%d", c, *m.Field(c))
+			}
+		}
+		if m.MajorityUnverified {
+			add("unverified")
+		}
+	}
+	for i, key := range e.Keys {
+		if i == 3 && len(e.Keys) > 5 {
+			add("… %d more", len(e.Keys)-i)
+			break
+		}
+		add("[%s %s %s]", key.Key, key.Category, joinNames(key.Minority))
+	}
+	return strings.Join(words, " ")
+}
+
+func summarizeClosure(s Snapshot) []string {
+	c := s.Closure
+	words := []string{string(c.Reason)}
+	if !s.FirstOpenedAt.IsZero() {
+		words = append(words, "after="+c.At.Sub(s.LastOpenedAt).String())
+	}
+	if c.Cause.Kind != CauseUnknown {
+		words = append(words, "cause="+map[CauseKind]string{
+			CauseRestored:        "restored",
+			CauseKeyRewritten:    "key-rewritten",
+			CauseKeyDeleted:      "key-deleted",
+			CauseMemberReplaced:  "replaced:" + c.Cause.Member.Name,
+			CauseMemberRemoved:   "removed:" + c.Cause.Member.Name,
+			CauseClusterReplaced: fmt.Sprintf("new-cluster:%x", c.Cause.NewClusterID),
+			CauseTooFewMembers:   "too-few-members",
+		}[c.Cause.Kind])
+	}
+	if c.NumVoters < c.NumVotersAtOpen {
+		words = append(words, fmt.Sprintf("voters=%d/%d", c.NumVoters, c.NumVotersAtOpen))
+	}
+	if len(c.UnscannedMembers) > 0 {
+		words = append(words, "unscanned="+joinNames(c.UnscannedMembers))
+	}
+	return words
+}
+
+func joinNames(members []MemberRef) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, m.Name)
+	}
+	slices.Sort(names)
+	return strings.Join(names, ",")
 }
 
 // saveState passes state through its JSON encoding, as a restart would.
