@@ -36,7 +36,7 @@ func TestEvent_FieldsOfEveryRuleAreDocumented(t *testing.T) {
 // Each rule's divergences must appear in its own counter and in no other.
 func TestEveryRule_HasOwnCounter(t *testing.T) {
 	if numFields := reflect.TypeFor[incident.Counts]().NumField(); numFields != int(incident.NumCategories) {
-		t.Fatalf("shadow/incident: Counts has %d fields for %d categories; each rule needs a field and an entry in Field",
+		t.Fatalf("incident.Counts has %d fields for %d categories; each rule needs a field and an entry in Field",
 			numFields, incident.NumCategories)
 	}
 

@@ -17,8 +17,9 @@ import (
 
 // A storage persists the state file for the next process.
 type storage interface {
-	// acquire locks the storage and returns the content of the file, which is nil
-	// if there is none. It fails with errLocked if another process holds the lock.
+	// acquire locks the storage and returns the content of the file, which is
+	// nil if there is none. It fails with errLocked if another process holds
+	// the lock.
 	acquire() (content []byte, err error)
 
 	// write durably and atomically replaces the content of the file.
