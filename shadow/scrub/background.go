@@ -268,7 +268,9 @@ func (d *keyDiff) dropFailed(failed []quorum.MemberID) bool {
 // recordResponses updates each member's state from the result of a page, and
 // returns the IDs of the members that did not provide a usable response. It
 // acquires s.mu itself.
-func (s *backgroundScan) recordResponses(d *keyDiff, res kvcheck.Result, requestedAt time.Time) (failed []quorum.MemberID) {
+func (s *backgroundScan) recordResponses(
+	d *keyDiff, res kvcheck.Result, requestedAt time.Time,
+) (failed []quorum.MemberID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, m := range d.members {
