@@ -513,7 +513,7 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 				return regexp.MustCompile("^" + pattern + "$").MatchString(s.Summary(time.Now()))
 			})
 			synctest.Wait()
-			wantLine := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", h.Status().Verdict)
+			wantLine := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", StateName(h.Status().Verdict))
 			text, err := testutil.CollectAndFormat(stateCollector{metrics}, expfmt.TypeTextPlain,
 				"parallax_scrub_state")
 			if err != nil || !strings.Contains(string(text), wantLine) || strings.Count(string(text), "} 1") != 1 {
