@@ -59,7 +59,9 @@ func (t *Tracker) majorityScanSuffices() bool { return t.isOpen && !t.mustScanAl
 // compared on an independent majority, or zero if there is none. It requires
 // all members instead if no incident is open, or if it is unknown which members
 // diverged. It must be called without holding t.mu.
-func (t *Tracker) majorityScannedSince(since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory) time.Time {
+func (t *Tracker) majorityScannedSince(
+	since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory,
+) time.Time {
 	t.mu.Lock()
 	ids := memberIDs(t.members)
 	majoritySuffices := t.majorityScanSuffices()

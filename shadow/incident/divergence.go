@@ -165,7 +165,9 @@ func (d *divergence) majority(voterIDs []quorum.MemberID) *verify.Group {
 // category and the amount that the divergence adds to that member's counts. If
 // there is no majority, it calls visit once with the ID unattributed. It does
 // nothing if fewer than two groups remain.
-func (d *divergence) forEachMinority(voterIDs []quorum.MemberID, visit func(memberID quorum.MemberID, c Category, amount int64)) {
+func (d *divergence) forEachMinority(
+	voterIDs []quorum.MemberID, visit func(memberID quorum.MemberID, c Category, amount int64),
+) {
 	if len(d.groups) < 2 {
 		return
 	}

@@ -57,7 +57,9 @@ func (s transferTest) recordDivergentWrite(groups ...[]quorum.MemberID) {
 // recordLostLease records that m3 has a lease that is missing on m1 and m2.
 func (s transferTest) recordLostLease() {
 	s.RecordDivergence(verify.Divergence{Rule: verify.RuleLease, Subject: "7", Groups: []verify.Group{
-		{Members: []quorum.MemberID{1, 2}}, {Members: []quorum.MemberID{3}, State: verify.State{HasLease: true}}}}, s.tick())
+		{Members: []quorum.MemberID{1, 2}},
+		{Members: []quorum.MemberID{3}, State: verify.State{HasLease: true}},
+	}}, s.tick())
 }
 
 // recordCleanScan records a full scan that found all keys equal on m1 to m3.
@@ -203,7 +205,8 @@ func TestTracker_DrainsOnlyWithVerifiedMajority(t *testing.T) {
 			tt.run(s)
 			blamed, drainedIDs := s.blamedAndDrained()
 			caveat := s.Status(s.now).Members[0].MajorityUnverified
-			if slices.Equal(blamed, []quorum.MemberID{3}) != (tt.want != noMajority) || caveat != (tt.want == withCaveat) ||
+			if slices.Equal(blamed, []quorum.MemberID{3}) != (tt.want != noMajority) ||
+				caveat != (tt.want == withCaveat) ||
 				slices.Equal(drainedIDs, []quorum.MemberID{3}) != (tt.want == drained) {
 				t.Errorf("blamed %v, caveat %v, drained %v; want: %s", blamed, caveat, drainedIDs, tt.want)
 			}
