@@ -44,8 +44,6 @@ type Config struct {
 	// key. If zero, it scans only while an open incident needs a scan in order to
 	// close.
 	ScrubInterval time.Duration
-	// ScrubReadTimeout, if not zero, replaces the timeout of the scrubber's reads.
-	ScrubReadTimeout time.Duration
 
 	// Redactor formats keys for logs. It is required.
 	Redactor Redactor

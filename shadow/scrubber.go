@@ -1,7 +1,6 @@
 package shadow
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -25,7 +24,6 @@ func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	d.members.Metrics().RegisterMemberVecs(metrics.MemberVecs()...)
 
 	checker := scrub.NewChecker(cfg.Limits.ScrubBytesPerSecond, d.quarantine)
-	checker.ReadTimeout = cmp.Or(cfg.ScrubReadTimeout, checker.ReadTimeout)
 	checker.Guard = d.guard
 	checker.Metrics = metrics
 	checker.Sink = d.sink

@@ -141,16 +141,9 @@ func runFaultTrial(t *testing.T, seed uint64, degrade func(*Member)) *faultTrial
 		}
 		ft.updateGroundTruth()
 		ft.repairAndWaitForClose()
-	}, withShortScrubReads)
+	})
 	return ft
 }
-
-// withShortScrubReads limits the scrubber's reads to one second. With the
-// default of ten, a read of a hung member is more often still in flight when
-// that member is killed, which quarantines the range for five minutes. After a
-// disruption that pauses the detector, that can exceed the ten minutes that a
-// trial allows.
-func withShortScrubReads(h *harness) { h.scrubReadTimeout = time.Second }
 
 // injectFault gives the fault to the first numFaulty members, retrying until
 // that is possible.
@@ -178,15 +171,22 @@ func (ft *faultTrial) injectFault(numFaulty int) {
 // waitForOutcome checks the incident every second, for up to ten minutes, until
 // the fault has been attributed correctly or has disappeared. A fault that
 // disappears after it was visible for too long counts as not attributed.
+//
+// Time during which the detector is paused does not count toward the limit. A
+// disruption can pause it for almost seven minutes and then kill a member. If
+// that interrupts a read, which is likely when the member has hung and the
+// scrub waits ten seconds for it, the range is quarantined for another five.
 func (ft *faultTrial) waitForOutcome() {
 	h := ft.h
 	start := time.Now()
-	var visibleFor time.Duration
-	for ft.outcome == outcomeNotAttributed && time.Since(start) < 10*time.Minute {
+	var visibleFor, pausedFor time.Duration
+	for ft.outcome == outcomeNotAttributed && time.Since(start)-pausedFor < 10*time.Minute {
 		time.Sleep(time.Second)
 		ft.updateGroundTruth()
 		isImpaired := func(m *Member) bool { return m != h.degradedMember && !m.isUnimpaired() }
-		if !h.detector.IsPaused() && !slices.ContainsFunc(ft.members, isImpaired) {
+		if h.detector.IsPaused() {
+			pausedFor += time.Second
+		} else if !slices.ContainsFunc(ft.members, isImpaired) {
 			visibleFor += time.Second
 		}
 

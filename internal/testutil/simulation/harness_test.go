@@ -67,8 +67,6 @@ type harness struct {
 
 	// scrubInterval is zero if the scrubber scans only on demand.
 	scrubInterval time.Duration
-	// scrubReadTimeout, if not zero, replaces the default.
-	scrubReadTimeout time.Duration
 	// detector and incidents are nil until the configure functions have run.
 	detector  *shadow.Detector
 	incidents *incident.Tracker
@@ -212,12 +210,11 @@ func (h *harness) start(ctx context.Context) {
 	h.ctx = ctx
 	h.tracker = cluster.NewTracker(h.trackerConfig)
 	h.detector = shadow.New(shadow.Config{
-		Limits:           defaultLimits,
-		ScrubInterval:    h.scrubInterval,
-		ScrubReadTimeout: h.scrubReadTimeout,
-		Redactor:         redact.New(nil, false),
-		Registerer:       h.registry,
-		Logger:           slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
+		Limits:        defaultLimits,
+		ScrubInterval: h.scrubInterval,
+		Redactor:      redact.New(nil, false),
+		Registerer:    h.registry,
+		Logger:        slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, h.tracker)
 	h.incidents = h.detector.Incident()
 
