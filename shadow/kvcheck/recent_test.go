@@ -34,7 +34,8 @@ func TestChecker_ReportsMismatchBetweenSeparateReads(t *testing.T) {
 			first := f.Compare(t.Context(), f.members[:1], rangeAToC, Options{}).Responses[0]
 			if tt.restart {
 				f.cluster.Members[0].Restart(t)
-				testkit.Eventually(t, "the connection to end", func() bool { return f.members[0].Epoch() != first.Epoch })
+				hasEnded := func() bool { return f.members[0].Epoch() != first.Epoch }
+				testkit.Eventually(t, "the connection to end", hasEnded)
 			}
 			r := rangeAToC
 			r.Revision = tt.revision
