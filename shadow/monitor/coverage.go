@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -32,27 +33,19 @@ type ruleStatus struct {
 	// isUnsupported is set if the member did not implement the last request.
 	isUnsupported bool
 
-	// backoffUntil is the time before which the member is not queried.
-	backoffUntil time.Time
+	// slow is the backoff after slow requests.
+	slow backoff.State
 
-	// backoffEpoch, if nonzero, limits the backoff to one connection. It is set
-	// for rejected requests, which the member may accept after a restart. It is
-	// zero for slow requests.
-	backoffEpoch uint64
+	// rejectedUntil is the time before which a rejected request is not repeated.
+	rejectedUntil time.Time
 
-	// lastBackoff is the duration of the backoff after the last slow request.
-	lastBackoff time.Duration
+	// rejectedEpoch, if nonzero, limits rejectedUntil to one connection, because
+	// the member may accept the request after a restart.
+	rejectedEpoch uint64
 }
 
 const (
-	// slowRequestThreshold is the latency at which the monitor starts to back
-	// off from a member.
-	slowRequestThreshold = 500 * time.Millisecond
-
-	// The backoff doubles after each slow request, from minBackoff up to
-	// maxBackoff. Without it, a hung member would delay every poll by the
-	// request timeout.
-	minBackoff = time.Second
+	// maxBackoff limits the backoff from a slow member.
 	maxBackoff = 5 * time.Second
 
 	// permanentErrorBackoff is the delay before a rejected request is retried.
@@ -82,7 +75,8 @@ func (m *Monitor) shouldSkip(rule verify.Rule, member *cluster.Member) bool {
 	now := time.Now()
 	return slices.ContainsFunc([]verify.Rule{rule, verify.RuleRevision}, func(rule verify.Rule) bool {
 		s := m.ruleStatuses[ruleMemberKey{rule, member.ID}]
-		return now.Before(s.backoffUntil) && (s.backoffEpoch == 0 || s.backoffEpoch == member.Epoch())
+		isRejected := now.Before(s.rejectedUntil) && (s.rejectedEpoch == 0 || s.rejectedEpoch == member.Epoch())
+		return isRejected || s.slow.IsActive(now)
 	})
 }
 
@@ -99,15 +93,11 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 	s.skipReason = ""
 	s.isUnsupported = status.Code(err) == codes.Unimplemented
 
-	switch {
-	case latency >= slowRequestThreshold && (err != nil || m.RequestTimeout == 0):
+	if m.RequestTimeout > 0 && err == nil {
 		// One-time checks back off only if the slow request also failed.
-		s.lastBackoff = min(max(2*s.lastBackoff, minBackoff), maxBackoff)
-		s.backoffUntil = now.Add(s.lastBackoff)
-		s.backoffEpoch = 0
-	case err == nil:
-		s.lastBackoff = 0
+		latency = 0
 	}
+	s.slow.Record(now, latency, err == nil, maxBackoff)
 
 	permanentError := describePermanentError(err)
 	if rule == verify.RuleLease {
@@ -122,8 +112,8 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 		s.skipReason = permanentError
 		// Status RPCs are cheap, so they are repeated even after a rejection.
 		if rule != verify.RuleRevision {
-			s.backoffUntil = now.Add(permanentErrorBackoff)
-			s.backoffEpoch = member.Epoch()
+			s.rejectedUntil = now.Add(permanentErrorBackoff)
+			s.rejectedEpoch = member.Epoch()
 		}
 		if s.loggedError != permanentError {
 			fields := []any{
