@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -147,7 +148,7 @@ func TestCompare_ReadsMembersInOrderOfID(t *testing.T) {
 	}
 	slices.Reverse(f.members)
 	// The first member has been slow, so it is read last.
-	f.throttleFor(1).recordLatency(slowReadThreshold, OK, time.Now())
+	f.throttleFor(1).recordLatency(backoff.SlowThreshold, OK, time.Now())
 	f.compareAllMembers(t, rangeAToC, Options{IgnoreBackoff: true})
 
 	f.mu.Lock()
@@ -225,7 +226,7 @@ func TestCompare_ClassifiesRevisionSkew(t *testing.T) {
 			return serveRecords(newRecord("a", "x", modRevision))(n, req)
 		}
 	}
-	for _, latency := range []time.Duration{0, slowReadThreshold} {
+	for _, latency := range []time.Duration{0, backoff.SlowThreshold} {
 		f := newCompareFixture(t)
 		f.setRangeHandler(0, writtenAt(7))
 		f.setRangeHandler(1, writtenAt(7))

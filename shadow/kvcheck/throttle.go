@@ -8,31 +8,19 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 )
 
-const (
-	// slowReadThreshold is the latency at which a read counts as slow and causes
-	// a backoff.
-	slowReadThreshold = 500 * time.Millisecond
-	// minBackoff and maxBackoff bound the exponential backoff from a slow member.
-	minBackoff = time.Second
-	maxBackoff = 30 * time.Second
-)
+// maxBackoff limits the backoff from a slow member.
+const maxBackoff = 30 * time.Second
 
 // A throttle holds the rate limiters and the backoff state for one member.
 type throttle struct {
 	readLimiter *rate.Limiter
 	byteLimiter *rate.Limiter
 
-	// mu guards the remaining fields.
-	mu           sync.Mutex
-	backoffUntil time.Time
-	// backoff is the length of the latest backoff. A fast, successful read
-	// resets it to zero.
-	backoff time.Duration
-	// lastSlowLatency is the latency of the latest request if that request was
-	// slow, and zero otherwise.
-	lastSlowLatency time.Duration
+	mu      sync.Mutex
+	backoff backoff.State // guarded by mu
 }
 
 // setLimit reconfigures limiter if its rate has changed.
@@ -73,27 +61,13 @@ func (t *throttle) chargeBytes(n int) {
 func (t *throttle) isBackingOff(now time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return now.Before(t.backoffUntil)
+	return t.backoff.IsActive(now)
 }
 
-// recordLatency updates the backoff after a request. The backoff doubles with
-// every slow response or timeout until the member responds quickly again, so
-// that the checks do not prolong an overload.
 func (t *throttle) recordLatency(latency time.Duration, status ReadStatus, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	isSlow := latency >= slowReadThreshold
-	t.lastSlowLatency = 0
-	if isSlow {
-		t.lastSlowLatency = latency
-	}
-	switch {
-	case status == Timeout || (status == OK && isSlow):
-		t.backoff = min(max(2*t.backoff, minBackoff), maxBackoff)
-		t.backoffUntil = now.Add(t.backoff)
-	case status == OK:
-		t.backoff = 0
-	}
+	t.backoff.Record(now, latency, status == OK, maxBackoff)
 }
 
 // Cooldown returns how long a caller that reads continuously with
@@ -103,5 +77,5 @@ func (c *Checker) Cooldown(m *cluster.Member) time.Duration {
 	t := c.throttleFor(m.ID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.lastSlowLatency
+	return t.backoff.SlowLatency()
 }

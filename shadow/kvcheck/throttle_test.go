@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 )
 
 func TestThrottle_EnforcesRateLimit(t *testing.T) {
@@ -87,16 +89,16 @@ func TestThrottle_BacksOffExponentiallyFromSlowMember(t *testing.T) {
 	now := time.Unix(0, 0)
 	for _, seconds := range []time.Duration{1, 2, 4, 8, 16, 30, 30} {
 		want := seconds * time.Second
-		th.recordLatency(slowReadThreshold, OK, now)
+		th.recordLatency(backoff.SlowThreshold, OK, now)
 		// A fast error response must not reset the backoff.
 		th.recordLatency(time.Millisecond, FutureRevision, now)
 		if !th.isBackingOff(now.Add(want-1)) || th.isBackingOff(now.Add(want)) {
-			t.Fatalf("backoff = %v, want %v", th.backoffUntil.Sub(now), want)
+			t.Fatalf("the backoff did not last %v", want)
 		}
 	}
 
 	th.recordLatency(time.Millisecond, OK, now)
-	th.recordLatency(slowReadThreshold, Timeout, now)
+	th.recordLatency(backoff.SlowThreshold, Timeout, now)
 	if th.isBackingOff(now.Add(time.Second)) {
 		t.Error("a fast, successful read did not reset the backoff")
 	}
