@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 // A Conn is a client connection to whichever member listens at a URL. Like a
@@ -155,6 +156,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 	r := &rpc{ctx: ctx, conn: c, member: c.member, processExited: c.processExited, numBreaks: c.numBreaks}
 	requestDelay := c.member.randomTransitTime()
 	responseDelay := c.member.randomTransitTime()
+	bytesPerSecond := c.member.bytesPerSecond
 	c.cluster.mu.Unlock()
 
 	if err := r.sleepAndAwaitMember(requestDelay); err != nil {
@@ -162,6 +164,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 	}
 	if err := r.serve(method, args, reply); err != nil {
 		return err
+	}
+	if bytesPerSecond > 0 {
+		responseDelay += time.Duration(proto.Size(reply.(proto.Message))) * time.Second / time.Duration(bytesPerSecond)
 	}
 	return r.sleepAndAwaitMember(responseDelay)
 }

@@ -2,8 +2,10 @@ package simulation
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -156,6 +158,35 @@ func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Over a slow link, every page of a scan is a slow request, although a single
+// key can still be read quickly. The scan must not make the sampled checks back
+// off from the members.
+func TestDetector_SlowScanDoesNotSuspendSampledChecks(t *testing.T) {
+	simulate(t, *seedFlag, 3, func(h *harness) {
+		c := h.newClient(0)
+		value := strings.Repeat("v", 32<<10)
+		for i := range 400 {
+			c.put(fmt.Sprintf("large/%03d", i), value)
+		}
+		time.Sleep(time.Minute)
+		for _, m := range h.cluster.Members() {
+			m.SetBandwidth(128 << 10)
+		}
+		faulty := h.cluster.Members()[2]
+		faulty.DropConnections() // The new connection starts an expedited scan.
+		h.releaseQuarantineAfterKill()
+		time.Sleep(30 * time.Second)
+
+		h.mustInject(faultWrongWrite, faulty)
+		start := time.Now()
+		c.put("k1", "now")
+		if err := h.waitForKeyBlamedOn("k1", faulty, 15*time.Second); err != nil {
+			t.Error(err)
+		}
+		t.Logf("waited %v for the divergence to be reported", time.Since(start))
+	})
 }
 
 // Once the divergent member has been repaired, the incident must close

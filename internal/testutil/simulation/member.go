@@ -38,6 +38,8 @@ type Member struct {
 	isBlackholed bool
 	// latency is added to every RPC.
 	latency time.Duration
+	// bytesPerSecond, if not zero, is the rate at which responses are sent.
+	bytesPerSecond int
 	// replicationLag is how long after its commit an entry reaches the member.
 	replicationLag time.Duration
 	// readErr, if not nil, is returned for every Range request.
@@ -430,6 +432,12 @@ func (m *Member) DropConnections() {
 // SetLatency adds d to the round-trip time of every RPC to the member.
 func (m *Member) SetLatency(d time.Duration) {
 	m.withCurrentState(func(time.Time) { m.latency = d })
+}
+
+// SetBandwidth delays each response by the time that it takes to send at the
+// given rate. Zero removes the limit.
+func (m *Member) SetBandwidth(bytesPerSecond int) {
+	m.withCurrentState(func(time.Time) { m.bytesPerSecond = bytesPerSecond })
 }
 
 // SetReplicationLag makes each committed entry reach the member d later.
