@@ -163,7 +163,7 @@ func (h *harness) numRequests(labelValues ...string) float64 {
 
 // numRounds returns how many rounds of a check have ended with the verdict.
 func (h *harness) numRounds(rule string, v verify.Verdict) float64 {
-	return h.sumMetric("parallax_probe_rounds_total", rule, string(v))
+	return h.sumMetric("parallax_probe_rounds_total", rule, v.String())
 }
 
 // numCovered returns the number of members that a check is able to query.
