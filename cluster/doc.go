@@ -16,7 +16,8 @@
 // connections that the proxy relays. Every underlying TCP connection gets a
 // unique number, its epoch. A member may have restarted between two epochs, so
 // two responses can be attributed to the same etcd process only if they have
-// the same epoch. See docs/design/detection.md.
+// the same epoch. See docs/design/detection.md. [View.HasEpoch] reports whether
+// an epoch is current, and a [ConnectionWatcher] reports new ones.
 //
 // # Foreign clusters and clones
 //

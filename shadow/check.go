@@ -86,13 +86,6 @@ func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 	}
 }
 
-// isFromOldConnection reports whether the connection that carried resp has
-// ended, or its member is not in view.
-func isFromOldConnection(view *cluster.View, resp kvcheck.Response) bool {
-	m := view.Member(resp.MemberID)
-	return m == nil || m.Epoch() != resp.Epoch
-}
-
 // A deferredTask is a task that is kept so that it can be repeated if the
 // members' revisions turn out to be skewed.
 type deferredTask struct {
@@ -335,7 +328,7 @@ func (c *sampledChecker) markTaskVerified(task *sampler.Task, view *cluster.View
 	now := time.Now()
 	var maxEpoch uint64
 	for _, resp := range res.Responses {
-		if isFromOldConnection(view, resp) {
+		if !view.HasEpoch(resp.MemberID, resp.Epoch) {
 			return
 		}
 		maxEpoch = max(maxEpoch, resp.Epoch)

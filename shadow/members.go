@@ -37,7 +37,7 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 // passes the divergent members to the cluster tracker, which routes clients
 // away from them.
 func (d *Detector) newMemberPoller() func() {
-	lastEpochs := map[quorum.MemberID]uint64{}
+	var connections cluster.ConnectionWatcher
 	return func() {
 		view := d.members.View()
 		// VoterIDs is empty unless a quorum has confirmed the member list. An
@@ -49,17 +49,13 @@ func (d *Detector) newMemberPoller() func() {
 
 		for _, m := range view.Members {
 			probe := m.LastProbe()
-			epoch := m.Epoch()
 			if probe.Status != nil {
 				d.incident.RecordRevision(m.ID, probe.Status.GetHeader().GetRevision(), probe.RequestedAt)
 			}
-			lastEpoch := lastEpochs[m.ID]
-			if epoch == 0 || epoch == lastEpoch {
-				continue
-			}
-			lastEpochs[m.ID] = epoch
-			if lastEpoch != 0 {
-				d.incident.RecordReconnect(m.ID, time.Now().Add(-m.ConnectedFor()))
+		}
+		for _, conn := range connections.Poll(view) {
+			if conn.IsReconnect {
+				d.incident.RecordReconnect(conn.Member.ID, time.Now().Add(-conn.Member.ConnectedFor()))
 			}
 		}
 	}

@@ -36,7 +36,7 @@ var (
 // If a member has reconnected since it responded, its data may have changed, so
 // no responses are passed on and the result resolves nothing.
 func (s sink) RecordResult(view *cluster.View, res kvcheck.Result, requestedAt time.Time) {
-	isStale := func(resp kvcheck.Response) bool { return isFromOldConnection(view, resp) }
+	isStale := func(resp kvcheck.Response) bool { return !view.HasEpoch(resp.MemberID, resp.Epoch) }
 	if slices.ContainsFunc(kvcheck.SuccessfulResponses(res.Responses), isStale) {
 		res.Responses = nil
 	}

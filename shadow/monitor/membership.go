@@ -300,8 +300,7 @@ func (m *Monitor) checkMemberLists(ctx context.Context, view *cluster.View) {
 	// connection lasts.
 	m.mu.Lock()
 	maps.DeleteFunc(m.memberLists, func(id quorum.MemberID, list memberList) bool {
-		member := view.Member(id)
-		return member == nil || member.Epoch() != list.epoch
+		return !view.HasEpoch(id, list.epoch)
 	})
 	listsDiffer := m.memberListsDiffer()
 	m.mu.Unlock()

@@ -127,7 +127,7 @@ type Monitor struct {
 	leaseBaselineSize int
 	membershipChecker MembershipChecker
 	nextRoundAt       map[verify.Rule]time.Time
-	lastEpochs        map[quorum.MemberID]uint64 // each member's connection epoch in the previous poll
+	connections       cluster.ConnectionWatcher
 
 	// mu guards the following fields, which are updated by concurrent requests
 	// to different members.
@@ -218,7 +218,6 @@ func (m *Monitor) init() {
 
 		m.triggerCh = make(chan struct{}, 1)
 		m.nextRoundAt = map[verify.Rule]time.Time{}
-		m.lastEpochs = map[quorum.MemberID]uint64{}
 		m.pendingViolations = map[MemberPair]Violation{}
 		m.history = revisionHistory{}
 		m.memberLists = map[quorum.MemberID]memberList{}
@@ -321,7 +320,7 @@ func (m *Monitor) poll(ctx context.Context) {
 
 	// A member that reconnected may have restarted with different state, so run
 	// all checks immediately.
-	if m.updateEpochs(view) {
+	if len(m.connections.Poll(view)) > 0 {
 		clear(m.nextRoundAt)
 	}
 	if m.scheduleIfDue(verify.RuleLease, m.LeaseInterval) {
@@ -339,18 +338,6 @@ func (m *Monitor) poll(ctx context.Context) {
 	leaseMismatch := len(m.mismatchedLeases) > 0 ||
 		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
 	m.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
-}
-
-// updateEpochs records each member's connection epoch. It reports whether any
-// member has connected or reconnected since the previous poll.
-func (m *Monitor) updateEpochs(view *cluster.View) (changed bool) {
-	for _, member := range view.Members {
-		if epoch := member.Epoch(); epoch != 0 && epoch != m.lastEpochs[member.ID] {
-			m.lastEpochs[member.ID] = epoch
-			changed = true
-		}
-	}
-	return changed
 }
 
 // scheduleIfDue reports whether a round of the rule is due. If it is, the
@@ -377,7 +364,7 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 	isRemoved := func(id quorum.MemberID) bool { return !slices.Contains(ids, id) }
 
 	maps.DeleteFunc(m.leaseSamples, func(id quorum.MemberID, _ LeaseSample) bool { return isRemoved(id) })
-	maps.DeleteFunc(m.lastEpochs, func(id quorum.MemberID, _ uint64) bool { return isRemoved(id) })
+	m.connections.ForgetRemoved(view)
 	m.leaseBaselineSize = min(m.leaseBaselineSize, numVoters) // learners do not serve lease requests
 	m.leaseChecker.Retain(ids)
 

@@ -150,11 +150,11 @@ func (m *Monitor) consumeExternalStatuses(ctx context.Context) {
 // status page displays these responses, and must not call the cluster
 // consistent while they show otherwise.
 func (m *Monitor) recordExternalStatus(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
-	member := m.Members.View().Member(quorum.MemberID(resp.Body.GetHeader().GetMemberId()))
-	if member == nil || resp.EpochChanged || member.Epoch() != resp.Epoch {
+	id := quorum.MemberID(resp.Body.GetHeader().GetMemberId())
+	if resp.EpochChanged || !m.Members.View().HasEpoch(id, resp.Epoch) {
 		return
 	}
-	if m.recordStatus(newStatusSample(member.ID, resp), parseAlarms(resp.Body.GetErrors()), requestedAt) {
+	if m.recordStatus(newStatusSample(id, resp), parseAlarms(resp.Body.GetErrors()), requestedAt) {
 		m.Trigger()
 	}
 }

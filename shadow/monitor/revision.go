@@ -289,9 +289,7 @@ func (c *RevisionChecker) Confirm(v Violation, aheadStatus, behindStatus StatusS
 // connectionsUnchanged reports whether both members still have the connections
 // on which the violation was observed.
 func (v Violation) connectionsUnchanged(view *cluster.View) bool {
-	ahead, behind := view.Member(v.AheadID), view.Member(v.BehindID)
-	return ahead != nil && ahead.Epoch() == v.aheadStatus.Epoch &&
-		behind != nil && behind.Epoch() == v.behindStatus.Epoch
+	return view.HasEpoch(v.AheadID, v.aheadStatus.Epoch) && view.HasEpoch(v.BehindID, v.behindStatus.Epoch)
 }
 
 // Retain discards the state of all members except the given ones.
@@ -486,8 +484,8 @@ func (m *Monitor) revisionsAtCommonIndex(
 // hasCurrentHistory reports whether the member's latest Status response arrived
 // on its current connection. The caller must hold m.mu.
 func (m *Monitor) hasCurrentHistory(view *cluster.View, memberID quorum.MemberID) bool {
-	member, history := view.Member(memberID), m.history[memberID]
-	return member != nil && history != nil && history.latest.Epoch == member.Epoch()
+	history := m.history[memberID]
+	return history != nil && view.HasEpoch(memberID, history.latest.Epoch)
 }
 
 // sampleStatuses sends n consecutive Status requests to each member. It stops

@@ -147,10 +147,9 @@ func (s *scan) refreshMembers(now time.Time) (connections []newConnection) {
 		if ms.failures == 0 {
 			ms.clearFailures()
 		}
-		epoch := ms.member.Epoch()
-		if epoch != ms.epoch && epoch != 0 && !ms.isReading {
-			connections = append(connections, newConnection{ms: ms, isFirst: ms.epoch == 0})
-			ms.epoch = epoch
+		if conn, ok := ms.member.NewConnectionSince(ms.epoch); ok && !ms.isReading {
+			connections = append(connections, newConnection{ms: ms, isFirst: !conn.IsReconnect})
+			ms.epoch = conn.Epoch
 			ms.compactedRevision = 0
 			ms.backoffUntil = time.Time{}
 		}
