@@ -82,9 +82,10 @@ type Detector struct {
 	incident   *incident.Tracker
 	sink       sink // passes results to incident
 
-	sampled  *sampledChecker
-	monitor  *monitor.Monitor
-	scrubber *scrub.Scrubber
+	sampled       *sampledChecker
+	monitor       *monitor.Monitor
+	monitorConfig monitor.Config // the configuration of monitor
+	scrubber      *scrub.Scrubber
 	// scrubConfig holds the scrubber's dependencies.
 	scrubConfig scrub.Config
 }
@@ -114,14 +115,14 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.incident = incident.New(incident.Config{})
 	d.sink = sink{Tracker: d.incident, members: tracker}
 
-	d.monitor = &monitor.Monitor{
+	d.monitorConfig = monitor.Config{
 		Members: tracker,
-		Sink:    d.sink,
+		Sink:    monitorSink{sink: d.sink, detector: d},
 		Metrics: monitor.NewMetrics(cfg.Registerer),
 		Logger:  cfg.Logger,
 		Guard:   d.guard,
-		OnAlarm: d.handleAlarm,
 	}
+	d.monitor = monitor.New(d.monitorConfig)
 	d.sampled = d.newSampledChecker(cfg.Limits.Sampled)
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)

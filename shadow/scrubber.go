@@ -40,15 +40,21 @@ func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	}
 }
 
-// handleAlarm is called when etcd raises an alarm. A CORRUPT alarm expedites a
-// scan of all keys.
+// A monitorSink is a sink that also passes the monitor's alarms to the scrubber.
+type monitorSink struct {
+	sink
+	detector *Detector
+}
+
+// RecordAlarm implements [monitor.Sink]. A CORRUPT alarm expedites a scan of
+// all keys.
 //
 // Unlike NOSPACE, that alarm does not block the scrubber. It stays active until
 // an operator disarms it, the operator first needs to know which keys differ,
 // and etcd continues to serve reads.
-func (d *Detector) handleAlarm(_ quorum.MemberID, alarmType string) {
+func (s monitorSink) RecordAlarm(_ quorum.MemberID, alarmType string) {
 	if alarmType == "CORRUPT" {
-		d.scrubber.Expedite("etcd raised the alarm CORRUPT")
+		s.detector.scrubber.Expedite("etcd raised the alarm CORRUPT")
 	}
 }
 

@@ -223,9 +223,12 @@ func TestDetector_RecoversFromPanicsInScrubberAndMonitor(t *testing.T) {
 		}
 	}
 	injectPanics := func(d *Detector) {
+		d.monitorConfig.Sink = hookedMonitorSink{d.monitorConfig.Sink, newPanicFunc()}
+		d.monitor = monitor.New(d.monitorConfig)
+		d.sampled.monitor = d.monitor
+
 		d.scrubConfig.Gate = hookedGate{d.scrubConfig.Gate, newPanicFunc()}
-		d.scrubConfig.Revisions = hookedRevisionSource{d.scrubConfig.Revisions, newPanicFunc()}
-		d.monitor.Sink = hookedMonitorSink{d.monitor.Sink, newPanicFunc()}
+		d.scrubConfig.Revisions = hookedRevisionSource{skewedRevisions{d.sink, d.monitor}, newPanicFunc()}
 
 		panicInSink := newPanicFunc()
 		d.scrubConfig.Sink = scrub.SinkFunc(func(view *cluster.View, result kvcheck.Result, requestedAt time.Time) {

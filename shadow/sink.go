@@ -26,7 +26,7 @@ type sink struct {
 
 var (
 	_ kvcheck.Sink          = sink{}
-	_ monitor.Sink          = sink{}
+	_ monitor.Sink          = monitorSink{}
 	_ scrub.IncidentTracker = sink{}
 )
 

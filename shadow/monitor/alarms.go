@@ -71,17 +71,15 @@ func (m *Monitor) reportAlarms() {
 		if previous[a] {
 			continue
 		}
-		m.Metrics.setAlarm(a, true)
-		m.Logger.Warn("etcd has raised an alarm for a member: look into it with etcdctl alarm list",
+		m.cfg.Metrics.setAlarm(a, true)
+		m.cfg.Logger.Warn("etcd has raised an alarm for a member: look into it with etcdctl alarm list",
 			"member", a.memberID.String(), "alarm", a.alarmType)
-		if m.OnAlarm != nil {
-			m.OnAlarm(a.memberID, a.alarmType)
-		}
+		m.cfg.Sink.RecordAlarm(a.memberID, a.alarmType)
 	}
 	for a := range previous {
 		if !current[a] {
-			m.Metrics.setAlarm(a, false)
-			m.Logger.Info("an alarm of etcd is over", "member", a.memberID.String(), "alarm", a.alarmType)
+			m.cfg.Metrics.setAlarm(a, false)
+			m.cfg.Logger.Info("an alarm of etcd is over", "member", a.memberID.String(), "alarm", a.alarmType)
 		}
 	}
 }
@@ -90,7 +88,6 @@ func (m *Monitor) reportAlarms() {
 // the member for which they were raised. It may be called concurrently with
 // Run.
 func (m *Monitor) Alarms() map[quorum.MemberID][]string {
-	m.init()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 

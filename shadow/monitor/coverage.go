@@ -65,7 +65,7 @@ func (m *Monitor) eligibleVoters(view *cluster.View, rule verify.Rule) []*cluste
 // shouldSkip reports whether the rule must not query the member now. Every rule
 // needs the Status RPC, so a backoff of the revision check applies to all.
 func (m *Monitor) shouldSkip(rule verify.Rule, member *cluster.Member) bool {
-	if m.RequestTimeout > 0 && !member.LastProbe().Reachable {
+	if m.cfg.RequestTimeout > 0 && !member.LastProbe().Reachable {
 		// This is a one-time check. Do not make the user wait for a timeout.
 		return true
 	}
@@ -93,7 +93,7 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 	s.skipReason = ""
 	s.isUnsupported = status.Code(err) == codes.Unimplemented
 
-	if m.RequestTimeout > 0 && err == nil {
+	if m.cfg.RequestTimeout > 0 && err == nil {
 		// One-time checks back off only if the slow request also failed.
 		latency = 0
 	}
@@ -123,13 +123,13 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 			if cluster.IsAuthError(err) {
 				fields = append(fields, "needs", InfoFor(rule).RequiredPermission)
 			}
-			m.Logger.Warn("a rule does not cover a member; the others go on without it", fields...)
+			m.cfg.Logger.Warn("a rule does not cover a member; the others go on without it", fields...)
 		}
 		s.loggedError = permanentError
 	}
 
 	m.ruleStatuses[key] = s
-	m.Metrics.setCoverage(rule, member.ID, s.skipReason == "")
+	m.cfg.Metrics.setCoverage(rule, member.ID, s.skipReason == "")
 }
 
 // describePermanentError describes an error that a retry would most likely
@@ -184,7 +184,7 @@ func describeTransientError(rule verify.Rule, err error) string {
 func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id quorum.MemberID) bool) {
 	for key := range m.ruleStatuses {
 		if isRemoved(key.memberID) {
-			m.Metrics.deleteMemberSeries(key.memberID)
+			m.cfg.Metrics.deleteMemberSeries(key.memberID)
 			delete(m.ruleStatuses, key)
 		}
 	}
@@ -196,7 +196,7 @@ func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id 
 					memberName: member.Name,
 					skipReason: "a learner, which answers nothing but Status",
 				}
-				m.Metrics.setCoverage(info.Rule, member.ID, false)
+				m.cfg.Metrics.setCoverage(info.Rule, member.ID, false)
 			}
 		}
 	}
@@ -217,7 +217,6 @@ type RuleCoverage struct {
 // Coverage returns which checks are able to query which members, sorted by rule
 // and member ID. It may be called concurrently with Run.
 func (m *Monitor) Coverage() []RuleCoverage {
-	m.init()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 

@@ -40,8 +40,7 @@ func FuzzStatus(f *testing.F) {
 		}
 
 		for _, sameOrder := range []bool{true, false} {
-			m := &Monitor{Sink: &fakeSink{}}
-			m.init()
+			m := New(Config{Sink: &fakeSink{}})
 			record := func(memberID quorum.MemberID, resp *pb.StatusResponse) {
 				sample := newStatusSample(memberID, cluster.Response[*pb.StatusResponse]{Body: resp, Epoch: 1})
 				m.recordStatus(sample, nil, time.Now())

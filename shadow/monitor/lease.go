@@ -360,14 +360,14 @@ func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 		}
 	}
 
-	interval := m.LeaseInterval
+	interval := m.cfg.LeaseInterval
 	if m.leaseSamplesDiffer() || len(m.leaseSamples) < len(members) {
 		interval = min(interval, mismatchInterval)
 	}
 	// A one-time check needs another round to distinguish a lease that was
 	// being granted or revoked from a lost one, and would end long before a
 	// stretched interval.
-	if needsAnotherRound := m.RequestTimeout > 0 && len(m.mismatchedLeases) > 0; !needsAnotherRound {
+	if needsAnotherRound := m.cfg.RequestTimeout > 0 && len(m.mismatchedLeases) > 0; !needsAnotherRound {
 		interval *= time.Duration(1 + maxLeases/leasesPerInterval)
 	}
 	m.nextRoundAt[verify.RuleLease] = time.Now().Add(interval)
@@ -400,7 +400,7 @@ func (m *Monitor) runLeasePass(
 		}
 
 		if m.leasesDifferAtSameIndex(sample) {
-			m.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
+			m.cfg.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
 		}
 		for _, d := range m.leaseChecker.Observe(sample) {
 			// Keep the latest result, which includes the most members.

@@ -26,6 +26,7 @@ var eventually = testkit.Eventually
 type harness struct {
 	*membertest.Cluster
 	*Monitor
+	Config
 	t        testing.TB
 	sink     *fakeSink
 	log      *testkit.LogBuffer
@@ -36,7 +37,7 @@ type harness struct {
 }
 
 // newHarness starts numMembers fake members and a Monitor. If configure is
-// non-nil, it is called before the Monitor starts.
+// non-nil, it is called before the Monitor is created from h.Config.
 func newHarness(t *testing.T, numMembers int, configure func(*harness)) *harness {
 	h := &harness{
 		Cluster:  membertest.Start(t, numMembers, 100),
@@ -49,7 +50,7 @@ func newHarness(t *testing.T, numMembers int, configure func(*harness)) *harness
 	for _, m := range h.Cluster.Members {
 		m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 1000, 1000 })
 	}
-	h.Monitor = &Monitor{
+	h.Config = Config{
 		Members: cluster.NewTracker(cluster.Config{
 			Endpoints:     h.Endpoints(),
 			ProbeInterval: 100 * time.Millisecond,
@@ -65,10 +66,11 @@ func newHarness(t *testing.T, numMembers int, configure func(*harness)) *harness
 	if configure != nil {
 		configure(h)
 	}
+	h.Monitor = New(h.Config)
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = h.Monitor.Members.Run(ctx) })
+	wg.Go(func() { _ = h.Config.Members.Run(ctx) })
 	if !h.pollsManually {
 		wg.Go(func() { _ = h.Run(ctx) })
 	}
@@ -177,7 +179,7 @@ func (h *harness) warmUp() {
 	h.t.Helper()
 	before := h.numPolls()
 	eventually(h.t, "a complete poll", func() bool {
-		return len(h.Monitor.Members.View().Members) == len(h.Cluster.Members) && h.numPolls() >= before+2
+		return len(h.Config.Members.View().Members) == len(h.Cluster.Members) && h.numPolls() >= before+2
 	})
 	h.applyWrite()
 }
@@ -200,6 +202,7 @@ type fakeSink struct {
 	open   map[string]verify.Divergence // by divergenceKey
 	// isUnconfirmed is the latest argument of SetUnconfirmed.
 	isUnconfirmed atomic.Bool
+	alarms        []string // the types of the reported alarms
 }
 
 // A sinkEvent records that a divergence was reported or resolved.
@@ -238,6 +241,18 @@ func (s *fakeSink) OpenDivergences(rule verify.Rule) map[string][]quorum.MemberI
 }
 
 func (s *fakeSink) SetUnconfirmed(hasMismatch bool) { s.isUnconfirmed.Store(hasMismatch) }
+
+func (s *fakeSink) RecordAlarm(_ quorum.MemberID, alarmType string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.alarms = append(s.alarms, alarmType)
+}
+
+func (s *fakeSink) reportedAlarms() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.alarms)
+}
 
 func (s *fakeSink) RecordMatch(rule verify.Rule, subject string, _ []quorum.MemberID, _ time.Time) {
 	s.mu.Lock()

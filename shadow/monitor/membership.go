@@ -313,7 +313,7 @@ func (m *Monitor) checkMemberLists(ctx context.Context, view *cluster.View) {
 		}
 	}
 	if listsDiffer || len(samples) < len(members) {
-		m.nextRoundAt[verify.RuleMembership] = time.Now().Add(min(mismatchInterval, m.MembershipInterval))
+		m.nextRoundAt[verify.RuleMembership] = time.Now().Add(min(mismatchInterval, m.cfg.MembershipInterval))
 	}
 
 	// Do not require the members to have applied maxCommitIndex. Under load,
@@ -339,7 +339,7 @@ func (m *Monitor) recordMemberList(memberID quorum.MemberID, list memberList) {
 	defer m.mu.Unlock()
 	m.memberLists[memberID] = list
 	if m.memberListsDiffer() {
-		m.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
+		m.cfg.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
 	}
 }
 

@@ -18,9 +18,8 @@ import (
 func newManualHarness(t *testing.T, probeInterval time.Duration) *harness {
 	h := newHarness(t, 3, func(h *harness) {
 		h.pollsManually = true
-		h.Monitor.Members = cluster.NewTracker(cluster.Config{Endpoints: h.Endpoints(), ProbeInterval: probeInterval})
+		h.Config.Members = cluster.NewTracker(cluster.Config{Endpoints: h.Endpoints(), ProbeInterval: probeInterval})
 	})
-	h.init()
 	for id := range quorum.MemberID(3) {
 		h.waitForMember(id+1, func(m *cluster.Member) bool { return m.LastProbe().Reachable })
 	}
@@ -31,7 +30,7 @@ func newManualHarness(t *testing.T, probeInterval time.Duration) *harness {
 func (h *harness) waitForMember(id quorum.MemberID, condition func(*cluster.Member) bool) {
 	h.t.Helper()
 	eventually(h.t, "a probe of the member", func() bool {
-		member := h.Monitor.Members.View().Member(id)
+		member := h.Config.Members.View().Member(id)
 		return member != nil && condition(member)
 	})
 }
@@ -48,7 +47,7 @@ func (h *harness) pollAllChecks() bool {
 // only until it responds again. That happens without a new connection.
 func TestMonitor_MemberListIsPendingWhenMemberRespondsAgain(t *testing.T) {
 	h := newManualHarness(t, 100*time.Millisecond)
-	member := h.Monitor.Members.View().Member(2)
+	member := h.Config.Members.View().Member(2)
 	probe := func() {
 		requestedAt := time.Now()
 		h.recordExternalStatus(member.Status(t.Context()), requestedAt)

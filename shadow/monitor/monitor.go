@@ -67,12 +67,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A Monitor periodically compares the revisions, leases and member lists of all
-// members, and watches for etcd alarms.
-//
-// Exported fields must be set before any method is called and must not be
-// modified afterwards.
-type Monitor struct {
+// Config configures a [Monitor]. Members and Sink are required.
+type Config struct {
 	// Members provides the members to poll and the connections to them.
 	Members *cluster.Tracker
 
@@ -89,10 +85,6 @@ type Monitor struct {
 	// Guard recovers from panics, so that a bug in the monitor cannot affect
 	// client traffic. No requests are sent while it is paused. It may be nil.
 	Guard *guard.Guard
-
-	// OnAlarm, if non-nil, is called once each time etcd raises an alarm
-	// (CORRUPT or NOSPACE) for a member. It must not block.
-	OnAlarm func(memberID quorum.MemberID, alarm string)
 
 	// PollInterval is the time between polls while the cluster receives writes.
 	// An idle cluster is polled a third as often. Zero means one second.
@@ -113,8 +105,12 @@ type Monitor struct {
 	// is one second, and the monitor backs off from a member that takes half of
 	// that.
 	RequestTimeout time.Duration
+}
 
-	initOnce  sync.Once
+// A Monitor periodically compares the revisions, leases and member lists of all
+// members, and watches for etcd alarms. Use [New] to create one.
+type Monitor struct {
+	cfg       Config
 	triggerCh chan struct{} // holds a value while an immediate poll is requested
 
 	// The following fields are accessed only by the goroutine that polls.
@@ -163,6 +159,10 @@ type Sink interface {
 	// mismatch need not be a divergence: some members may not yet have applied a
 	// lease grant or a membership change. It must not block.
 	SetUnconfirmed(hasMismatch bool)
+
+	// RecordAlarm is called once each time etcd raises an alarm (CORRUPT or
+	// NOSPACE) for a member. It must not block.
+	RecordAlarm(memberID quorum.MemberID, alarmType string)
 }
 
 // A MemberPair identifies two members. In the pair of a [Violation], A is the
@@ -203,33 +203,33 @@ const (
 	mismatchInterval = 5 * time.Second
 )
 
-// init applies the defaults and allocates internal state on first use.
-func (m *Monitor) init() {
-	m.initOnce.Do(func() {
-		if m.Metrics == nil {
-			m.Metrics = NewMetrics(prometheus.NewRegistry())
-		}
-		if m.Logger == nil {
-			m.Logger = slog.New(slog.DiscardHandler)
-		}
-		m.PollInterval = cmp.Or(m.PollInterval, defaultPollInterval)
-		m.LeaseInterval = cmp.Or(m.LeaseInterval, defaultLeaseInterval)
-		m.MembershipInterval = cmp.Or(m.MembershipInterval, defaultMembershipInterval)
+// New returns a Monitor with the given configuration. It does no I/O.
+func New(cfg Config) *Monitor {
+	if cfg.Metrics == nil {
+		cfg.Metrics = NewMetrics(prometheus.NewRegistry())
+	}
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	cfg.PollInterval = cmp.Or(cfg.PollInterval, defaultPollInterval)
+	cfg.LeaseInterval = cmp.Or(cfg.LeaseInterval, defaultLeaseInterval)
+	cfg.MembershipInterval = cmp.Or(cfg.MembershipInterval, defaultMembershipInterval)
 
-		m.triggerCh = make(chan struct{}, 1)
-		m.nextRoundAt = map[verify.Rule]time.Time{}
-		m.pendingViolations = map[MemberPair]Violation{}
-		m.history = revisionHistory{}
-		m.memberLists = map[quorum.MemberID]memberList{}
-		m.ruleStatuses = map[ruleMemberKey]ruleStatus{}
-	})
+	return &Monitor{
+		cfg:               cfg,
+		triggerCh:         make(chan struct{}, 1),
+		nextRoundAt:       map[verify.Rule]time.Time{},
+		pendingViolations: map[MemberPair]Violation{},
+		history:           revisionHistory{},
+		memberLists:       map[quorum.MemberID]memberList{},
+		ruleStatuses:      map[ruleMemberKey]ruleStatus{},
+	}
 }
 
 // Trigger requests a poll without waiting for the poll interval. It never
 // blocks, so it cannot delay client traffic. Calls made while a poll is already
 // requested are coalesced.
 func (m *Monitor) Trigger() {
-	m.init()
 	select {
 	case m.triggerCh <- struct{}{}:
 	default:
@@ -238,8 +238,6 @@ func (m *Monitor) Trigger() {
 
 // Run polls the members until ctx is canceled. It always returns nil.
 func (m *Monitor) Run(ctx context.Context) error {
-	m.init()
-
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -255,7 +253,7 @@ func (m *Monitor) pollLoop(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return nil
-	case <-m.Members.Ready():
+	case <-m.cfg.Members.Ready():
 	}
 
 	timer := time.NewTimer(0)
@@ -269,7 +267,7 @@ func (m *Monitor) pollLoop(ctx context.Context) error {
 		}
 
 		start := time.Now()
-		m.Guard.RunWithRecover(func() { m.poll(ctx) })
+		m.cfg.Guard.RunWithRecover(func() { m.poll(ctx) })
 		timer.Reset(m.currentPollInterval() - time.Since(start))
 		if !sleep(ctx, min(minPollGap, m.currentPollInterval())) {
 			return nil
@@ -289,9 +287,9 @@ func sleep(ctx context.Context, d time.Duration) bool {
 
 func (m *Monitor) currentPollInterval() time.Duration {
 	if m.isClusterIdle() {
-		return idleIntervalFactor * m.PollInterval
+		return idleIntervalFactor * m.cfg.PollInterval
 	}
-	return m.PollInterval
+	return m.cfg.PollInterval
 }
 
 func (m *Monitor) isClusterIdle() bool {
@@ -303,17 +301,17 @@ func (m *Monitor) isClusterIdle() bool {
 // poll runs one round of the revision check, and of each other check that is
 // due.
 func (m *Monitor) poll(ctx context.Context) {
-	view := m.Members.View()
+	view := m.cfg.Members.View()
 	if len(view.Members) == 0 {
 		return
 	}
 	// The state and metrics of removed members are dropped even while paused.
 	m.pruneRemovedMembers(view)
-	if m.Guard.IsPaused() {
+	if m.cfg.Guard.IsPaused() {
 		return
 	}
 
-	m.Metrics.polls.Inc()
+	m.cfg.Metrics.polls.Inc()
 	revisionMismatch := m.checkRevisions(ctx, view)
 	m.reportAlarms()
 	m.reportRevisionMatches(view)
@@ -323,10 +321,10 @@ func (m *Monitor) poll(ctx context.Context) {
 	if len(m.connections.Poll(view)) > 0 {
 		clear(m.nextRoundAt)
 	}
-	if m.scheduleIfDue(verify.RuleLease, m.LeaseInterval) {
+	if m.scheduleIfDue(verify.RuleLease, m.cfg.LeaseInterval) {
 		m.checkLeases(ctx, view)
 	}
-	if m.scheduleIfDue(verify.RuleMembership, m.MembershipInterval) {
+	if m.scheduleIfDue(verify.RuleMembership, m.cfg.MembershipInterval) {
 		m.checkMemberLists(ctx, view)
 	}
 
@@ -337,7 +335,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	revisionMismatch = revisionMismatch || len(m.pendingViolations) > 0
 	leaseMismatch := len(m.mismatchedLeases) > 0 ||
 		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
-	m.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
+	m.cfg.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
 }
 
 // scheduleIfDue reports whether a round of the rule is due. If it is, the
@@ -395,18 +393,18 @@ func (m *Monitor) concludeRound(rule verify.Rule, divergences []verify.Divergenc
 // round's verdict.
 func (m *Monitor) recordRound(rule verify.Rule, v verify.Verdict, divergences ...verify.Divergence) {
 	for _, d := range divergences {
-		m.Sink.RecordDivergence(d, time.Now())
+		m.cfg.Sink.RecordDivergence(d, time.Now())
 	}
-	m.Metrics.observeRound(rule, v)
+	m.cfg.Metrics.observeRound(rule, v)
 }
 
 // reportMatches reports to the sink, for each open divergence of the rule,
 // which members now agree on its subject.
 func (m *Monitor) reportMatches(rule verify.Rule, equal func(subject string, members []quorum.MemberID) bool) {
-	for subject, members := range m.Sink.OpenDivergences(rule) {
+	for subject, members := range m.cfg.Sink.OpenDivergences(rule) {
 		matching := largestEqualSubset(members, func(subset []quorum.MemberID) bool { return equal(subject, subset) })
 		if len(matching) > 0 {
-			m.Sink.RecordMatch(rule, subject, matching, time.Now())
+			m.cfg.Sink.RecordMatch(rule, subject, matching, time.Now())
 		}
 	}
 }

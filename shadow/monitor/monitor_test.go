@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -163,10 +162,7 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 }
 
 func TestMonitor_ReportsAlarmOnce(t *testing.T) {
-	reported := make(chan string, 100)
-	h := newHarness(t, 3, func(h *harness) {
-		h.OnAlarm = func(_ quorum.MemberID, alarm string) { reported <- alarm }
-	})
+	h := newHarness(t, 3, nil)
 	h.warmUp()
 	setStatusErrors := func(errors ...string) {
 		for i := range 3 {
@@ -186,8 +182,8 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 
 	setStatusErrors()
 	eventually(t, "the alarm to be cleared", func() bool { return h.sumMetric("parallax_alarm") == 0 })
-	if n := len(reported); n != 1 || <-reported != "CORRUPT" {
-		t.Errorf("OnAlarm called %d times, want once with CORRUPT", n)
+	if got := h.sink.reportedAlarms(); !slices.Equal(got, []string{"CORRUPT"}) {
+		t.Errorf("reported alarms = %v, want CORRUPT once", got)
 	}
 	if n := strings.Count(h.log.String(), "has raised an alarm"); n != 1 {
 		t.Errorf("alarm logged %d times, want 1", n)
@@ -212,7 +208,7 @@ func TestMonitor_SendsNoRequestsWhilePaused(t *testing.T) {
 	paused := guard.New(nil, nil)
 	paused.SetPaused(true)
 	h := newHarness(t, 2, func(h *harness) { h.Guard = paused })
-	eventually(t, "the members to be known", func() bool { return len(h.Monitor.Members.View().Members) == 2 })
+	eventually(t, "the members to be known", func() bool { return len(h.Config.Members.View().Members) == 2 })
 
 	h.Trigger()
 	time.Sleep(100 * time.Millisecond) // five poll intervals
@@ -242,7 +238,7 @@ func TestMonitor_WaitsForRequestSlot(t *testing.T) {
 	h.warmUp()
 	h.waitForConsistentRounds("REV")
 
-	release, err := h.Monitor.Members.View().Members[0].AcquireRequestSlot(t.Context())
+	release, err := h.Config.Members.View().Members[0].AcquireRequestSlot(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -28,7 +28,7 @@ func queryMembers[T any](
 			continue
 		}
 		wg.Go(func() {
-			m.Guard.RunWithRecover(func() {
+			m.cfg.Guard.RunWithRecover(func() {
 				slotCtx, cancel := context.WithTimeout(ctx, requestSlotTimeout)
 				defer cancel()
 				release, err := member.AcquireRequestSlot(slotCtx)
@@ -76,11 +76,11 @@ func sendRequest[T any](
 	ctx context.Context, m *Monitor, member *cluster.Member, rule, dependentRule verify.Rule,
 	rpc func(*cluster.Member, context.Context) cluster.Response[T],
 ) (resp cluster.Response[T], ok bool) {
-	if m.Guard.IsPaused() || ctx.Err() != nil {
+	if m.cfg.Guard.IsPaused() || ctx.Err() != nil {
 		return resp, false
 	}
 
-	timeout := cmp.Or(m.RequestTimeout, defaultRequestTimeout)
+	timeout := cmp.Or(m.cfg.RequestTimeout, defaultRequestTimeout)
 	if dependentRule == verify.RuleLease {
 		timeout = max(timeout, leaseListTimeout)
 	}
@@ -94,7 +94,7 @@ func sendRequest[T any](
 		return resp, false
 	}
 
-	m.Metrics.observeRequest(rule, member.ID, resp.Err, resp.Bytes)
+	m.cfg.Metrics.observeRequest(rule, member.ID, resp.Err, resp.Bytes)
 	if dependentRule != "" {
 		m.updateRuleStatus(dependentRule, member, resp.Err, time.Since(start))
 	}
@@ -128,7 +128,7 @@ type externalStatus struct {
 func (m *Monitor) consumeExternalStatuses(ctx context.Context) {
 	const queueSize = 64
 	queue := make(chan externalStatus, queueSize)
-	m.Members.OnStatus(func(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
+	m.cfg.Members.OnStatus(func(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
 		select {
 		case queue <- externalStatus{resp, requestedAt}:
 		default:
@@ -140,7 +140,7 @@ func (m *Monitor) consumeExternalStatuses(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case s := <-queue:
-			m.Guard.RunWithRecover(func() { m.recordExternalStatus(s.resp, s.requestedAt) })
+			m.cfg.Guard.RunWithRecover(func() { m.recordExternalStatus(s.resp, s.requestedAt) })
 		}
 	}
 }
@@ -151,7 +151,7 @@ func (m *Monitor) consumeExternalStatuses(ctx context.Context) {
 // consistent while they show otherwise.
 func (m *Monitor) recordExternalStatus(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
 	id := quorum.MemberID(resp.Body.GetHeader().GetMemberId())
-	if resp.EpochChanged || !m.Members.View().HasEpoch(id, resp.Epoch) {
+	if resp.EpochChanged || !m.cfg.Members.View().HasEpoch(id, resp.Epoch) {
 		return
 	}
 	if m.recordStatus(newStatusSample(id, resp), parseAlarms(resp.Body.GetErrors()), requestedAt) {
@@ -185,7 +185,7 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 	if hasReconnected || !s.IsLearner && m.needsMemberList(s.MemberID, s.Epoch) {
 		// The member does not count as consistent until its member list has been
 		// read on this connection; see isMemberListPending.
-		m.Sink.SetUnconfirmed(true)
+		m.cfg.Sink.SetUnconfirmed(true)
 	}
 	if history != nil && requestedAt.Before(history.receivedAt) {
 		// This request overlapped the previous one to the same member, so its
@@ -196,7 +196,7 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 
 	for _, v := range m.revisionChecker.Observe(s) {
 		m.pendingViolations[newMemberPair(v.AheadID, v.BehindID)] = v
-		m.Sink.SetUnconfirmed(true)
+		m.cfg.Sink.SetUnconfirmed(true)
 		foundViolation = true
 	}
 

@@ -417,8 +417,7 @@ func (m *Monitor) groupByRevision(
 // responses or a voter does not respond. Learners are omitted if they cannot be
 // observed at that entry. It may be called concurrently with Run.
 func (m *Monitor) RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
-	m.init()
-	view := m.Members.View()
+	view := m.cfg.Members.View()
 	var voterIDs []quorum.MemberID
 	for _, member := range members {
 		if !member.IsLearner {
@@ -625,7 +624,7 @@ func (m *Monitor) confirmViolations(
 // index.
 func (m *Monitor) reportRevisionMatches(view *cluster.View) {
 	since := time.Now().Add(-maxMatchAge)
-	for subject, members := range m.Sink.OpenDivergences(verify.RuleRevision) {
+	for subject, members := range m.cfg.Sink.OpenDivergences(verify.RuleRevision) {
 		// Report recent matches first. A larger set of members may have matched
 		// only before the divergence was last confirmed, which resolves nothing.
 		for _, maxAge := range []time.Duration{recentMatchAge, maxMatchAge} {
@@ -634,7 +633,7 @@ func (m *Monitor) reportRevisionMatches(view *cluster.View) {
 				return equal && time.Since(oldest) <= maxAge
 			})
 			if oldest, equal := m.oldestRevisionMatch(view, matching, since); equal && len(matching) > 0 {
-				m.Sink.RecordMatch(verify.RuleRevision, subject, matching, oldest)
+				m.cfg.Sink.RecordMatch(verify.RuleRevision, subject, matching, oldest)
 			}
 		}
 	}

@@ -161,7 +161,7 @@ func TestMonitor_SendsNoBurstsToSingleMember(t *testing.T) {
 	for _, numMembers := range []int{1, 3} {
 		h := newHarness(t, numMembers, nil)
 		eventually(t, "all members to respond", func() bool {
-			return len(h.latestStatuses(h.Monitor.Members.View(), time.Time{})) == numMembers
+			return len(h.latestStatuses(h.Config.Members.View(), time.Time{})) == numMembers
 		})
 		for _, m := range h.Cluster.Members[1:] {
 			m.Stop()
@@ -188,7 +188,7 @@ func TestRevisionsAtIndex_Learner(t *testing.T) {
 	var got cluster.RevisionsAtIndex
 	waitForVoterRevisions := func() {
 		eventually(t, "the voters' revisions", func() bool {
-			got = h.RevisionsAtIndex(t.Context(), h.Monitor.Members.View().Members)
+			got = h.RevisionsAtIndex(t.Context(), h.Config.Members.View().Members)
 			return len(got) >= 3
 		})
 	}

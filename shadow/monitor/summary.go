@@ -52,17 +52,15 @@ func (s Summary) RevisionsDiffer() bool {
 func (m *Monitor) RunFor(ctx context.Context, d time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
-	m.init()
 	_ = m.pollLoop(ctx) // always returns nil
 }
 
 // RunUntil polls the members until done returns true or ctx is canceled. It
 // calls done after each poll. RunUntil may be called repeatedly.
 func (m *Monitor) RunUntil(ctx context.Context, done func(Summary) bool) {
-	m.init()
 	for ctx.Err() == nil {
-		m.Guard.RunWithRecover(func() { m.poll(ctx) })
-		if done(m.Summary()) || !sleep(ctx, m.PollInterval) {
+		m.cfg.Guard.RunWithRecover(func() { m.poll(ctx) })
+		if done(m.Summary()) || !sleep(ctx, m.cfg.PollInterval) {
 			return
 		}
 	}
@@ -71,8 +69,7 @@ func (m *Monitor) RunUntil(ctx context.Context, done func(Summary) bool) {
 // Summary returns what the monitor has observed so far. It must not be called
 // concurrently with Run.
 func (m *Monitor) Summary() Summary {
-	m.init()
-	statuses := m.latestStatuses(m.Members.View(), time.Time{})
+	statuses := m.latestStatuses(m.cfg.Members.View(), time.Time{})
 	summary := Summary{
 		LatestStatus: map[quorum.MemberID]StatusSample{},
 		LeaseCounts:  map[quorum.MemberID]int{},

@@ -567,7 +567,7 @@ func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 		}
 
 		var found []verify.Divergence
-		revisionMonitor := &monitor.Monitor{Members: h.cfg.Members, Sink: discardSink{}}
+		revisionMonitor := monitor.New(monitor.Config{Members: h.cfg.Members, Sink: discardSink{}})
 		collect := SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
 			found = append(found, res.Differences...)
 		})
@@ -699,3 +699,4 @@ func (discardSink) RecordDivergence(verify.Divergence, time.Time)               
 func (discardSink) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
 func (discardSink) OpenDivergences(verify.Rule) map[string][]quorum.MemberID      { return nil }
 func (discardSink) SetUnconfirmed(bool)                                           {}
+func (discardSink) RecordAlarm(quorum.MemberID, string)                           {}

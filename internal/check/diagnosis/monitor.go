@@ -15,14 +15,14 @@ import (
 // given interval, and the list to which it adds its divergences.
 func newMonitor(members *cluster.Tracker, interval time.Duration) (*monitor.Monitor, *divergenceList) {
 	divergences := &divergenceList{}
-	return &monitor.Monitor{
+	return monitor.New(monitor.Config{
 		Members:            members,
 		Sink:               divergences,
 		RequestTimeout:     3 * time.Second,
 		PollInterval:       100 * time.Millisecond,
 		LeaseInterval:      interval,
 		MembershipInterval: interval,
-	}, divergences
+	}), divergences
 }
 
 // runMonitor compares revisions, leases and member lists for MonitorDuration.
@@ -200,3 +200,7 @@ func (l *divergenceList) RecordMatch(verify.Rule, string, []quorum.MemberID, tim
 // SetUnconfirmed does nothing. Unconfirmed mismatches are read from the
 // [monitor.Summary] at the end of the run.
 func (l *divergenceList) SetUnconfirmed(bool) {}
+
+// RecordAlarm does nothing. Alarms are read from the monitor at the end of the
+// run.
+func (l *divergenceList) RecordAlarm(quorum.MemberID, string) {}
