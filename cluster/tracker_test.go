@@ -26,7 +26,8 @@ import (
 // is also taken out of rotation until it has been probed again.
 func TestTracker_EpochEndsWithConnection(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), ProbeInterval: time.Hour}) // probes only once
+	// With this interval, the tracker probes only once.
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), ProbeInterval: time.Hour})
 	runUntilCleanup(t, tracker)
 	waitForMembers(t, tracker, 2)
 	member := tracker.View().Members[0]

@@ -136,7 +136,8 @@ func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
 	ca := testkit.NewCA(t.TempDir())
 	for name, want := range map[string]string{"talos": repair.Talos, "root": ""} {
 		pair := ca.Issue(name, testkit.WithCommonName(name))
-		c := Cluster{Tracker: cluster.NewTracker(cluster.Config{}), Target: &Target{System: System{RootDir: t.TempDir()}}}
+		tracker := cluster.NewTracker(cluster.Config{})
+		c := Cluster{Tracker: tracker, Target: &Target{System: System{RootDir: t.TempDir()}}}
 		c.TLSOptions.Cert, c.TLSOptions.Key = pair.CertFile, pair.KeyFile
 		if got := c.LocalInstallation(); got.Installer != want || got.ManagesEtcd() != (want != "") {
 			t.Errorf("%s: %+v", name, got)
