@@ -253,6 +253,7 @@ func invoke[Req any, Resp etcdResponse](
 
 	resp.Body = body
 	resp.Bytes = proto.Size(body)
-	resp.IDMismatch = body.GetHeader().GetClusterId() != m.clusterID || quorum.MemberID(body.GetHeader().GetMemberId()) != m.ID
+	resp.IDMismatch = body.GetHeader().GetClusterId() != m.clusterID ||
+		quorum.MemberID(body.GetHeader().GetMemberId()) != m.ID
 	return resp
 }

@@ -120,17 +120,19 @@ func (t *Tracker) fetchListWithoutLeader(ctx context.Context, conns []*endpointC
 //
 // If no list is confirmed, it returns the first one with nil voterIDs. The
 // members can then be found and compared, but no divergence is attributed.
-func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list []*pb.Member, voterIDs []quorum.MemberID) {
+func selectLinearizableList(
+	linearizable, local []*pb.MemberListResponse,
+) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	for _, candidate := range linearizable {
 		if candidate == nil {
 			continue
 		}
 
 		candidateVoters := sortedVoterIDs(candidate)
-		var responded, agreeing []uint64
+		var responded, agreeing []quorum.MemberID
 		for _, other := range slices.Concat(linearizable, local) {
-			id := other.GetHeader().GetMemberId()
-			if other == nil || !slices.Contains(candidateVoters, quorum.MemberID(id)) || slices.Contains(responded, id) {
+			id := quorum.MemberID(other.GetHeader().GetMemberId())
+			if other == nil || !slices.Contains(candidateVoters, id) || slices.Contains(responded, id) {
 				continue
 			}
 			responded = append(responded, id)
@@ -167,9 +169,11 @@ func selectLinearizableList(linearizable, local []*pb.MemberListResponse) (list 
 // Every quorum of one of these configurations intersects every quorum of the
 // other, so a member that agrees with a real quorum is never reported as the
 // minority (the no false positives guarantee in docs/design/guarantees.md).
-func selectLocalList(conns []*endpointConn, responses []*pb.MemberListResponse) (list []*pb.Member, voterIDs []quorum.MemberID) {
+func selectLocalList(
+	conns []*endpointConn, responses []*pb.MemberListResponse,
+) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	allAgree := true
-	var upToDateVoters []uint64
+	var upToDateVoters []quorum.MemberID
 	var maxApplied uint64
 	for i, resp := range responses {
 		if resp == nil {
@@ -187,8 +191,8 @@ func selectLocalList(conns []*endpointConn, responses []*pb.MemberListResponse) 
 			voterIDs = sortedVoterIDs(resp)
 			maxApplied = applied
 		}
-		id := resp.GetHeader().GetMemberId()
-		if state.appliedPrevCommit && slices.Contains(voterIDs, quorum.MemberID(id)) && !slices.Contains(upToDateVoters, id) {
+		id := quorum.MemberID(resp.GetHeader().GetMemberId())
+		if state.appliedPrevCommit && slices.Contains(voterIDs, id) && !slices.Contains(upToDateVoters, id) {
 			upToDateVoters = append(upToDateVoters, id)
 		}
 	}

@@ -419,8 +419,12 @@ func (w *transferWatcher) fetchSnapshotCounters(
 			}
 		}
 	}
-	addCounts(metricSnapshotsReceived, func(peerID quorum.MemberID) memberPair { return memberPair{from: peerID, to: memberID} })
-	addCounts(metricSnapshotsSent, func(peerID quorum.MemberID) memberPair { return memberPair{from: memberID, to: peerID} })
+	addCounts(metricSnapshotsReceived, func(peerID quorum.MemberID) memberPair {
+		return memberPair{from: peerID, to: memberID}
+	})
+	addCounts(metricSnapshotsSent, func(peerID quorum.MemberID) memberPair {
+		return memberPair{from: memberID, to: peerID}
+	})
 	return counters, nil
 }
 

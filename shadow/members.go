@@ -91,7 +91,8 @@ func (d *Detector) newSnapshotTransferPoller() func() {
 func incidentMembers(view *cluster.View) []incident.Member {
 	var members []incident.Member
 	for _, listed := range view.MemberList() {
-		m := incident.Member{ID: quorum.MemberID(listed.GetID()), Name: listed.GetName(), IsVoter: !listed.GetIsLearner()}
+		m := incident.Member{ID: quorum.MemberID(listed.GetID()), Name: listed.GetName(),
+			IsVoter: !listed.GetIsLearner()}
 		if tracked := view.Member(m.ID); tracked != nil {
 			m.URL = tracked.URL
 		}

@@ -44,7 +44,8 @@ func newScrubPageResult(view *cluster.View, numKeys int, revision int64,
 				Revision: revision,
 				Fields:   verify.FieldValue,
 				Groups: []verify.Group{
-					{Members: []quorum.MemberID{view.Members[0].ID, view.Members[1].ID}, State: verify.State{KV: &majorityKV}},
+					{Members: []quorum.MemberID{view.Members[0].ID, view.Members[1].ID},
+						State: verify.State{KV: &majorityKV}},
 					{Members: []quorum.MemberID{view.Members[2].ID}, State: verify.State{KV: &thirdKV}},
 				},
 			})

@@ -244,7 +244,8 @@ func (m ClusterPin) lowestRevision(a EndpointStatus, answer []EndpointStatus) in
 		}
 	}
 	for _, s := range m.ForeignMembers {
-		if s.ClusterID == a.ClusterID && (quorum.MemberID(s.MemberID) == a.MemberID || slices.Contains(ids(a.Voters), quorum.MemberID(s.MemberID))) {
+		id := quorum.MemberID(s.MemberID)
+		if s.ClusterID == a.ClusterID && (id == a.MemberID || slices.Contains(ids(a.Voters), id)) {
 			revision = min(revision, s.LowestRevision)
 		}
 	}

@@ -211,7 +211,9 @@ func keysWithStatus(pages []memberPage, statuses ...snapshot.KeyStatus) [][]byte
 
 // addToHistory adds the keys of a page to its member's history comparison. A
 // conflict is added only if confirmedBy lists the member for that key.
-func (b *backupComparison) addToHistory(page memberPage, confirmedBy map[string][]quorum.MemberID, atFileRevision bool) {
+func (b *backupComparison) addToHistory(
+	page memberPage, confirmedBy map[string][]quorum.MemberID, atFileRevision bool,
+) {
 	memberID := page.response.MemberID
 	history := b.historyByMember[memberID]
 	if history == nil {

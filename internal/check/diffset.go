@@ -139,7 +139,9 @@ func (s *diffSet) addKey(view *cluster.View, config verify.QuorumConfig, diff ve
 	if attribution.Outcome == verify.Attributed {
 		s.lastMajority = attribution.Majority()
 	}
-	formatNames := func(ids []quorum.MemberID) string { return strings.Join(etcdclient.MemberNames(view, ids), " and ") }
+	formatNames := func(ids []quorum.MemberID) string {
+		return strings.Join(etcdclient.MemberNames(view, ids), " and ")
+	}
 	for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
 		s.sharedVoteNotes[note] = true
 	}

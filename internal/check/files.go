@@ -226,7 +226,9 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 			res.BytesRead += int64(resp.Bytes)
 		}
 
-		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 { return files[id-1].reader.DeletionRevision(key) }
+		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 {
+			return files[id-1].reader.DeletionRevision(key)
+		}
 		diffs.add(view, page.Differences...)
 	}
 }

@@ -161,7 +161,9 @@ func (h revisionHistory) equalAtCommonIndex(a, b quorum.MemberID, since time.Tim
 // highest revision first. It uses the index at which the most members have been
 // observed since the given time, and the highest such index if there are
 // several. numMembers is the total size of the groups.
-func (h revisionHistory) groupByRevision(memberIDs []quorum.MemberID, since time.Time) (groups []verify.Group, numMembers int) {
+func (h revisionHistory) groupByRevision(
+	memberIDs []quorum.MemberID, since time.Time,
+) (groups []verify.Group, numMembers int) {
 	memberIDs = slices.Sorted(slices.Values(memberIDs))
 	for _, index := range h.candidateIndexes(memberIDs, since) {
 		var groupsAtIndex []verify.Group

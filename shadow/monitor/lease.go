@@ -512,7 +512,9 @@ func (m *Monitor) fetchLeaseSample(ctx context.Context, member *cluster.Member, 
 // was on all of the members, or on none, in both the previous and the current
 // round. If subject is empty, it compares all leases of the current round. The
 // result is used only to resolve divergences, never to report one.
-func membersAgreeOnLease(subject string, memberIDs []quorum.MemberID, previous, current map[quorum.MemberID]LeaseSample) bool {
+func membersAgreeOnLease(
+	subject string, memberIDs []quorum.MemberID, previous, current map[quorum.MemberID]LeaseSample,
+) bool {
 	leaseID, err := strconv.ParseUint(subject, 16, 64)
 	if err != nil {
 		first := current[memberIDs[0]]

@@ -412,7 +412,9 @@ func equalMemberInfo(a, b MemberInfo) bool {
 // membersAgreeOnEntry reports whether all of the given members have applied
 // minIndex and return the same member list entry, or none, for the hexadecimal
 // ID in subject. If subject is empty, it compares their entire lists.
-func membersAgreeOnEntry(subject string, memberIDs []quorum.MemberID, samples []MemberListSample, minIndex uint64) bool {
+func membersAgreeOnEntry(
+	subject string, memberIDs []quorum.MemberID, samples []MemberListSample, minIndex uint64,
+) bool {
 	relevantEntries := func(s MemberListSample) []MemberInfo {
 		return slices.DeleteFunc(slices.Clone(s.Members), func(entry MemberInfo) bool {
 			return subject != "" && entry.ID.String() != subject

@@ -163,7 +163,8 @@ func TestCollect_DetectsMemberWithLowerRevision(t *testing.T) {
 			got.Verdict == verify.Consistent {
 			t.Fatalf("the conclusion is consistent or blames a healthy member: %+v", got)
 		}
-		return got.Verdict == verify.Divergent && got.Cause == CauseApply && slices.Equal(got.DivergentMembers, memberIDs{3})
+		return got.Verdict == verify.Divergent && got.Cause == CauseApply && slices.Equal(got.DivergentMembers,
+			memberIDs{3})
 	})
 }
 

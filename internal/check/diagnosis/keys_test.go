@@ -126,7 +126,8 @@ func TestRetryingRevisionSource_SharesDeadlineAcrossCalls(t *testing.T) {
 // revision would otherwise look identical in the report.
 func TestRecordKeyDivergence_LabelsGroupWithDifferentValue(t *testing.T) {
 	group := func(memberID quorum.MemberID, value string) verify.Group {
-		return verify.Group{Members: []quorum.MemberID{memberID}, State: verify.State{KV: &kvcheck.KV{Value: []byte(value)}}}
+		return verify.Group{Members: []quorum.MemberID{memberID},
+			State: verify.State{KV: &kvcheck.KV{Value: []byte(value)}}}
 	}
 	c := newOfflineCollector()
 	c.recordKeyDivergence(verify.Divergence{

@@ -27,7 +27,8 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 			m.RaftIndex, m.AppliedIndex = 1000, 1000-uint64(i)
 			m.Version = "3.6.16"
 		})
-		memberList = append(memberList, &pb.Member{ID: uint64(m.ID), Name: string(rune('a' + i)), ClientURLs: []string{m.URL}})
+		memberList = append(memberList, &pb.Member{ID: uint64(m.ID), Name: string(rune('a' + i)),
+			ClientURLs: []string{m.URL}})
 	}
 	// A learner that has not started yet has neither a name nor a client URL.
 	memberList = append(memberList, &pb.Member{ID: 255, IsLearner: true})
@@ -47,7 +48,9 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 	defer cancel()
 
 	describe := func() Cluster {
-		return DescribeCluster(tracker, func() map[quorum.MemberID][]string { return map[quorum.MemberID][]string{2: {"NOSPACE"}} })
+		return DescribeCluster(tracker, func() map[quorum.MemberID][]string {
+			return map[quorum.MemberID][]string{2: {"NOSPACE"}}
+		})
 	}
 	testkit.Eventually(t, "all three voters to respond", func() bool {
 		return len(describe().Members) == 4 &&
@@ -88,7 +91,9 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 func TestDescribeCluster_EncodesEmptyMemberListAsArray(t *testing.T) {
 	tracker := cluster.NewTracker(cluster.Config{})
 	f := newFixture()
-	f.ClusterStatus = func() Cluster { return DescribeCluster(tracker, func() map[quorum.MemberID][]string { return nil }) }
+	f.ClusterStatus = func() Cluster {
+		return DescribeCluster(tracker, func() map[quorum.MemberID][]string { return nil })
+	}
 
 	if body := f.serveRequest(http.MethodGet, "/v1/coverage").Body.String(); !strings.Contains(body, `"members":[]`) {
 		t.Errorf("response has no empty members array: %s", body)

@@ -186,7 +186,8 @@ func TestServer_Verdict(t *testing.T) {
 			f := newFixture()
 			tt.modify(f)
 			if got := f.buildCoverage(); got.Verdict != verdictLabels[tt.wantVerdict] || got.Reason != tt.wantReason {
-				t.Errorf("got %s: %q, want %s: %q", got.Verdict, got.Reason, verdictLabels[tt.wantVerdict], tt.wantReason)
+				t.Errorf("got %s: %q, want %s: %q", got.Verdict, got.Reason, verdictLabels[tt.wantVerdict],
+					tt.wantReason)
 			}
 		})
 	}

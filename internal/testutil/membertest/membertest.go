@@ -396,8 +396,9 @@ func (m *Member) MemberList(_ context.Context, req *pb.MemberListRequest) (*pb.M
 		other.Lock()
 		if !other.Removed {
 			resp.Members = append(resp.Members,
-				&pb.Member{ID: uint64(other.ID), Name: string(rune('A' + other.ID - 1)), ClientURLs: []string{other.URL},
-					IsLearner: other.IsLearner})
+				&pb.Member{ID: uint64(other.ID), Name: string(rune('A' + other.ID - 1)),
+					ClientURLs: []string{other.URL},
+					IsLearner:  other.IsLearner})
 		}
 		other.Unlock()
 	}

@@ -274,7 +274,9 @@ func (c *Cluster) memberList() []*pb.Member {
 }
 
 func (c *Cluster) isVoter(id quorum.MemberID) bool {
-	return slices.ContainsFunc(c.memberList(), func(m *pb.Member) bool { return quorum.MemberID(m.ID) == id && !m.IsLearner })
+	return slices.ContainsFunc(c.memberList(), func(m *pb.Member) bool {
+		return quorum.MemberID(m.ID) == id && !m.IsLearner
+	})
 }
 
 // hasQuorum reports whether a majority of the voters are active.

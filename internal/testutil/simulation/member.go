@@ -135,7 +135,8 @@ func (c *Cluster) newMember() *Member {
 
 func (m *Member) memberListEntry(isLearner bool) *pb.Member {
 	return &pb.Member{
-		ID: uint64(m.ID), Name: m.Name, PeerURLs: []string{m.peerURL}, ClientURLs: []string{m.URL}, IsLearner: isLearner,
+		ID: uint64(m.ID), Name: m.Name, PeerURLs: []string{m.peerURL}, ClientURLs: []string{m.URL},
+		IsLearner: isLearner,
 	}
 }
 

@@ -199,7 +199,8 @@ func (r *replayer) replayList(list pendingList, after monitor.StatusSample) {
 		}
 		for _, m := range resp.GetMembers() {
 			sample.Members = append(sample.Members, monitor.MemberInfo{
-				ID: quorum.MemberID(m.GetID()), Name: m.GetName(), IsLearner: m.GetIsLearner(), PeerURLs: m.GetPeerURLs(),
+				ID: quorum.MemberID(m.GetID()), Name: m.GetName(), IsLearner: m.GetIsLearner(),
+				PeerURLs: m.GetPeerURLs(),
 			})
 		}
 		// A second list from the same member marks the start of a new round.
