@@ -128,10 +128,10 @@ type metadataGroup struct {
 
 // A memberResult reports whether a member took part in the comparison.
 type memberResult struct {
-	ID       string `json:"id"`
-	Name     string `json:"name,omitempty"`
-	Endpoint string `json:"endpoint,omitempty"`
-	Compared bool   `json:"compared"`
+	ID       quorum.MemberID `json:"id"`
+	Name     string          `json:"name,omitempty"`
+	Endpoint string          `json:"endpoint,omitempty"`
+	Compared bool            `json:"compared"`
 	// ProblemKind is the [cluster.ProblemKind] that kept the member from being
 	// compared, if there is one.
 	ProblemKind string `json:"trouble,omitempty"`
@@ -261,7 +261,7 @@ func (r *result) addMembers(client *etcdclient.Cluster, skippedMembers []scrub.S
 	numVoters, numRespondingVoters := 0, 0
 	for _, listed := range view.MemberList() {
 		id := quorum.MemberID(listed.GetID())
-		member := memberResult{ID: id.String(), Name: listed.GetName(), Compared: scanned}
+		member := memberResult{ID: id, Name: listed.GetName(), Compared: scanned}
 		if tracked := view.Member(id); tracked != nil {
 			member.Endpoint = tracked.URL
 		}

@@ -204,10 +204,10 @@ func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id 
 
 // A RuleCoverage describes whether one check is able to query one member.
 type RuleCoverage struct {
-	Rule       verify.Rule `json:"rule"`
-	MemberID   string      `json:"id"`
-	MemberName string      `json:"name"`
-	SkipReason string      `json:"why,omitempty"` // why the check cannot query the member; empty if it can
+	Rule       verify.Rule     `json:"rule"`
+	MemberID   quorum.MemberID `json:"id"`
+	MemberName string          `json:"name"`
+	SkipReason string          `json:"why,omitempty"` // why the check cannot query the member; empty if it can
 
 	// Unsupported is set if the check skips the member because its etcd version
 	// does not implement an RPC that the check needs.
@@ -228,7 +228,7 @@ func (m *Monitor) Coverage() []RuleCoverage {
 		s := m.ruleStatuses[key]
 		coverage = append(coverage, RuleCoverage{
 			Rule:        key.rule,
-			MemberID:    key.memberID.String(),
+			MemberID:    key.memberID,
 			MemberName:  s.memberName,
 			SkipReason:  s.skipReason,
 			Unsupported: s.isUnsupported,

@@ -151,8 +151,8 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 	}
 	eventually(t, "Coverage to report the skipped member and the reason", func() bool {
 		coverage := h.Coverage()
-		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"LEASE", "1", "A", "", false}) &&
-			coverage[4] == (RuleCoverage{"LEASE", "2", "B", "this member does not support it", true})
+		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"LEASE", 1, "A", "", false}) &&
+			coverage[4] == (RuleCoverage{"LEASE", 2, "B", "this member does not support it", true})
 	})
 	h.updateMember(1, func(m *membertest.Member) {
 		if n := m.CallCounts[pb.Lease_LeaseLeases_FullMethodName]; n != 1 {

@@ -74,7 +74,7 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 		}
 		member.MemberList = summary.MemberLists[tracked.ID]
 		for _, check := range coverage {
-			if check.MemberID == tracked.ID.String() && check.SkipReason != "" && !tracked.IsLearner {
+			if check.MemberID == tracked.ID && check.SkipReason != "" && !tracked.IsLearner {
 				member.FailedChecks = append(member.FailedChecks,
 					FailedCheck{Rule: check.Rule, Reason: check.SkipReason, Unsupported: check.Unsupported})
 			}

@@ -21,12 +21,12 @@ type Cluster struct {
 
 // A Member describes the last known state of an etcd member.
 type Member struct {
-	ID        string `json:"id"`
-	Name      string `json:"name"`
-	Role      string `json:"role"` // "voter" or "learner"
-	IsLeader  bool   `json:"leader"`
-	Endpoint  string `json:"endpoint,omitempty"` // empty if Parallax has no usable address for the member
-	Reachable bool   `json:"reachable"`
+	ID        quorum.MemberID `json:"id"`
+	Name      string          `json:"name"`
+	Role      string          `json:"role"` // "voter" or "learner"
+	IsLeader  bool            `json:"leader"`
+	Endpoint  string          `json:"endpoint,omitempty"` // empty if Parallax has no usable address for the member
+	Reachable bool            `json:"reachable"`
 
 	// ConnError describes the connection error that prevents the member from
 	// being compared, if there is one.
@@ -79,7 +79,7 @@ func DescribeCluster(tracker *cluster.Tracker, alarms func() map[quorum.MemberID
 	var leaderID, highestTerm uint64
 	for _, entry := range memberList {
 		id := quorum.MemberID(entry.GetID())
-		m := Member{ID: id.String(), Name: entry.GetName(), Role: roleVoter, Alarms: []string{}}
+		m := Member{ID: id, Name: entry.GetName(), Role: roleVoter, Alarms: []string{}}
 		if entry.GetIsLearner() {
 			m.Role = roleLearner
 		}

@@ -60,7 +60,7 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 	// Members are sorted by name, so the unnamed learner is first.
 	got := describe()
 	learner, a, b := got.Members[0], got.Members[1], got.Members[2]
-	if got.ID != "64" || learner.ID != "ff" || learner.Role != roleLearner || learner.Reachable ||
+	if got.ID != "64" || learner.ID != 0xff || learner.Role != roleLearner || learner.Reachable ||
 		learner.Endpoint != "" || learner.MemberStats != nil {
 		t.Errorf("unexpected cluster ID or learner: %+v", got)
 	}

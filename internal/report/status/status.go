@@ -16,6 +16,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -199,7 +200,7 @@ func summarizeChecks(rules []monitor.RuleCoverage) []CheckSummary {
 		data := monitor.InfoFor(r.Rule).ComparedData
 		switch {
 		case r.SkipReason != "":
-			e := exclusion{cmp.Or(r.MemberName, r.MemberID), r.SkipReason}
+			e := exclusion{cmp.Or(r.MemberName, r.MemberID.String()), r.SkipReason}
 			if excludedData[e] == nil {
 				exclusions = append(exclusions, e)
 			}
@@ -225,7 +226,7 @@ func summarizeChecks(rules []monitor.RuleCoverage) []CheckSummary {
 // comparisons are paused.
 func (s *Server) coverageOfAllRules(c Cluster) []monitor.RuleCoverage {
 	rules := []monitor.RuleCoverage{}
-	unreachableReasons := map[string]string{} // by member ID
+	unreachableReasons := map[quorum.MemberID]string{} // by member ID
 	for _, m := range c.Members {
 		switch {
 		case m.Endpoint == "":
@@ -325,10 +326,10 @@ func (s *Server) inconclusiveReasons(now time.Time, c Cluster, rules []monitor.R
 
 	// Skipped checks are not listed for unreachable members, which already have
 	// a reason, or for learners, which cannot serve most checks.
-	ignoreSkippedChecks := map[string]bool{}
+	ignoreSkippedChecks := map[quorum.MemberID]bool{}
 	for _, m := range c.Members {
 		ignoreSkippedChecks[m.ID] = !m.Reachable || m.Role == roleLearner
-		name := cmp.Or(m.Name, m.ID)
+		name := cmp.Or(m.Name, m.ID.String())
 		switch verifiedAge := now.Sub(m.LastVerifiedAt); {
 		case !m.Reachable && m.ConnError != "":
 			add("%s: %s", name, m.ConnError)
@@ -344,7 +345,7 @@ func (s *Server) inconclusiveReasons(now time.Time, c Cluster, rules []monitor.R
 	}
 	for _, r := range rules {
 		if r.SkipReason != "" && !ignoreSkippedChecks[r.MemberID] && r.Rule != verify.RuleKey {
-			name := cmp.Or(r.MemberName, r.MemberID)
+			name := cmp.Or(r.MemberName, r.MemberID.String())
 			add("%s of %s are not compared: %s", monitor.InfoFor(r.Rule).ComparedData, name, r.SkipReason)
 		}
 	}

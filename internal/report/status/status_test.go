@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -45,7 +46,7 @@ func newFixture() *fixture {
 	}
 	for i, name := range []string{"m0", "m1", "m2"} {
 		f.cluster.Members = append(f.cluster.Members, Member{
-			ID:             string(rune('a' + i)),
+			ID:             quorum.MemberID(0xa + i),
 			Name:           name,
 			Role:           roleVoter,
 			Endpoint:       "http://" + name,
