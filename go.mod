@@ -28,7 +28,10 @@ require (
 	pgregory.net/rapid v1.3.0
 )
 
-require github.com/prometheus/common v0.70.1
+require (
+	github.com/google/jsonschema-go v0.4.4
+	github.com/prometheus/common v0.70.1
+)
 
 require (
 	github.com/beorn7/perks v1.0.1 // indirect

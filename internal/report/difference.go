@@ -1,0 +1,140 @@
+package report
+
+// A Difference is one key, lease, revision or setting on which members or
+// snapshot files disagree. It never contains the value of a key.
+type Difference struct {
+	// Type says what differs.
+	Type DifferenceType `json:"type"`
+	// Key is the key that differs. A key that is not printable, or that starts
+	// with "base64:", is written as "base64:" followed by its encoding. Sensitive
+	// parts are replaced by a placeholder such as "<redacted, created at revision
+	// 812>".
+	Key string `json:"key,omitempty"`
+	// Subject identifies what differs if it is not a key: a lease ID, the ID of a
+	// member list entry, or an authentication setting.
+	Subject string `json:"subject,omitempty"`
+	// Revision is the revision at which the key was compared.
+	Revision int64 `json:"revision,omitempty"`
+	// MemberIDs lists the members that differ from the majority. It is empty if
+	// there is no majority, or if only snapshot files differ.
+	MemberIDs List[string] `json:"member_ids"`
+	// SnapshotNames lists the snapshot files that differ from the majority or
+	// from the cluster.
+	SnapshotNames List[string] `json:"snapshot_names"`
+	// Groups divides the members or files into groups that agree with each other.
+	// It is empty in the divergence log, to keep lines short.
+	Groups List[Group] `json:"groups"`
+}
+
+// A DifferenceType says what differs between members.
+type DifferenceType string
+
+const (
+	// MissingKey means that the majority has the key and the divergent member
+	// does not. Without a majority, it means that only some members have the key.
+	MissingKey DifferenceType = "missing_key"
+	// ExtraKey means that the divergent member has a key that the majority does
+	// not have.
+	ExtraKey DifferenceType = "extra_key"
+	// ChangedKey means that the key's value, version or lease differs.
+	ChangedKey DifferenceType = "changed_key"
+	// KeyRevisionMismatch means that only the key's create or mod revision
+	// differs. This happens to every key that is written while a member has a
+	// revision offset.
+	KeyRevisionMismatch DifferenceType = "key_revision_mismatch"
+	// RevisionOffset means that members have different revisions after applying
+	// the same raft log entries.
+	RevisionOffset DifferenceType = "revision_offset"
+	// LeaseMismatch means that a lease exists on only some members.
+	LeaseMismatch DifferenceType = "lease_mismatch"
+	// MemberListMismatch means that the members disagree on an entry of the
+	// member list.
+	MemberListMismatch DifferenceType = "member_list_mismatch"
+	// AuthMismatch means that snapshot files have different users, roles or
+	// authentication settings.
+	AuthMismatch DifferenceType = "auth_mismatch"
+)
+
+// IsKey reports whether differences of type t concern a key.
+func (t DifferenceType) IsKey() bool {
+	return t == MissingKey || t == ExtraKey || t == ChangedKey || t == KeyRevisionMismatch
+}
+
+// A Group is a set of members or snapshot files that agree on the subject of a
+// difference.
+type Group struct {
+	// MemberIDs lists the members in the group.
+	MemberIDs List[string] `json:"member_ids"`
+	// SnapshotNames lists the snapshot files in the group.
+	SnapshotNames List[string] `json:"snapshot_names"`
+	// Description says in words what the group holds. Its wording may change
+	// between releases.
+	Description string `json:"description"`
+	// Record describes the key as the group stores it. It is absent if the group
+	// does not have the key, or if the difference does not concern a key.
+	Record *Record `json:"record,omitempty"`
+	// Revision is the group's store revision, in a difference of type
+	// revision_offset.
+	Revision int64 `json:"revision,omitempty"`
+}
+
+// A Record is a stored key without its value.
+type Record struct {
+	// ValueBytes is the size of the value in bytes.
+	ValueBytes int `json:"value_bytes"`
+	// ValueHash is a keyed hash of the value, in hexadecimal. Hashes are
+	// comparable only within one run of a command, or among runs of "parallax
+	// serve" that use the same data directory.
+	ValueHash string `json:"value_hash,omitempty"`
+	// CreateRevision is the revision at which the key was created.
+	CreateRevision int64 `json:"create_revision"`
+	// ModRevision is the revision at which the key was last modified.
+	ModRevision int64 `json:"mod_revision"`
+	// Version is the number of times that the key has been written since it was
+	// created.
+	Version int64 `json:"version"`
+	// Lease is the ID of the key's lease in hexadecimal, if it has one.
+	Lease string `json:"lease,omitempty"`
+}
+
+// Counts holds the number of differences of each type. Each key is counted once.
+type Counts struct {
+	// MissingKeys counts differences of type missing_key.
+	MissingKeys int64 `json:"missing_keys"`
+	// ExtraKeys counts differences of type extra_key.
+	ExtraKeys int64 `json:"extra_keys"`
+	// ChangedKeys counts differences of type changed_key.
+	ChangedKeys int64 `json:"changed_keys"`
+	// KeyRevisionMismatches counts differences of type key_revision_mismatch.
+	KeyRevisionMismatches int64 `json:"key_revision_mismatches"`
+	// LeaseMismatches counts differences of type lease_mismatch.
+	LeaseMismatches int64 `json:"lease_mismatches"`
+	// MemberListMismatches counts differences of type member_list_mismatch.
+	MemberListMismatches int64 `json:"member_list_mismatches"`
+	// IsLowerBound is true if there are more differences than were counted. Use
+	// "parallax check" to obtain exact numbers.
+	IsLowerBound bool `json:"is_lower_bound,omitempty"`
+}
+
+// Add counts n differences of type t. Types that have no counter are ignored.
+func (c *Counts) Add(t DifferenceType, n int64) {
+	switch t {
+	case MissingKey:
+		c.MissingKeys += n
+	case ExtraKey:
+		c.ExtraKeys += n
+	case ChangedKey:
+		c.ChangedKeys += n
+	case KeyRevisionMismatch:
+		c.KeyRevisionMismatches += n
+	case LeaseMismatch:
+		c.LeaseMismatches += n
+	case MemberListMismatch:
+		c.MemberListMismatches += n
+	}
+}
+
+// Keys returns the number of keys that differ in any way.
+func (c Counts) Keys() int64 {
+	return c.MissingKeys + c.ExtraKeys + c.ChangedKeys + c.KeyRevisionMismatches
+}

@@ -1,0 +1,57 @@
+package report
+
+// Monitoring describes what a running "parallax serve" is checking.
+type Monitoring struct {
+	// Mode says whether the instance relays client traffic.
+	Mode Mode `json:"mode"`
+	// Coverage describes, in sentences, which data is and is not being compared.
+	Coverage List[string] `json:"coverage"`
+	// FullScan describes the background scan of all keys. It is absent if
+	// periodic scans are disabled.
+	FullScan *FullScan `json:"full_scan,omitempty"`
+	// Traffic counts client requests since the instance started.
+	Traffic Traffic `json:"traffic"`
+	// DivergenceLog says in a sentence where the divergence log is stored.
+	DivergenceLog string `json:"divergence_log,omitempty"`
+}
+
+// A Mode says whether an instance relays client traffic.
+type Mode string
+
+const (
+	// ModeProxy means that the instance relays client connections to etcd.
+	ModeProxy Mode = "proxy"
+	// ModeObserver means that the instance has no client listener, and only
+	// compares the members.
+	ModeObserver Mode = "observer"
+)
+
+// A FullScan describes the background scan of all keys, which is also called the
+// scrub.
+type FullScan struct {
+	// InProgress is true while some keys have not been compared since startup, or
+	// since an event such as a member restart made a new scan necessary.
+	InProgress bool `json:"in_progress"`
+	// Progress estimates the fraction of the keys, from 0 to 1, that have been
+	// compared since that event.
+	Progress float64 `json:"progress"`
+	// VerifiedSince is the time of the last full scan: every key has been compared
+	// on every member at or after this time. It is absent until a scan has covered
+	// all keys.
+	VerifiedSince Time `json:"verified_since,omitzero"`
+	// SkippedRanges lists up to 100 key ranges that could not be compared.
+	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
+}
+
+// Traffic counts client requests, and the comparisons that they triggered.
+type Traffic struct {
+	// Relayed is the number of gRPC calls that were relayed to etcd.
+	Relayed int64 `json:"relayed"`
+	// Sampled is the number of calls and watch responses that were selected for
+	// comparison.
+	Sampled int64 `json:"sampled"`
+	// Compared is the number of comparisons that were completed.
+	Compared int64 `json:"compared"`
+	// Dropped is the number of samples that were discarded without a comparison.
+	Dropped int64 `json:"dropped"`
+}

@@ -1,0 +1,127 @@
+package report
+
+import (
+	"fmt"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// A Notice is a warning, or a reason why something could not be compared.
+type Notice struct {
+	// Code identifies the condition. Programs should use it instead of the
+	// message, and should accept codes that later releases add.
+	Code Code `json:"code"`
+	// Message explains the condition in one or more sentences. Its wording may
+	// change between releases.
+	Message string `json:"message"`
+	// MemberIDs lists the members that the notice concerns, if any.
+	MemberIDs List[string] `json:"member_ids"`
+}
+
+// Noticef returns a notice whose message is formatted as by [fmt.Sprintf], and
+// is one printable line.
+func Noticef(code Code, format string, args ...any) Notice {
+	return Notice{Code: code, Message: escape.Text(fmt.Sprintf(format, args...))}
+}
+
+// About returns a copy of n that concerns the members with the given IDs.
+func (n Notice) About(memberIDs ...string) Notice {
+	n.MemberIDs = memberIDs
+	return n
+}
+
+// A Code identifies the condition that a warning or inconclusive reason reports.
+type Code string
+
+// These codes describe the state of the cluster.
+const (
+	// CodeAlarmActive means that etcd has raised a NOSPACE or CORRUPT alarm.
+	CodeAlarmActive Code = "alarm_active"
+	// CodeNoQuorum means that the cluster has no leader, or that fewer than a
+	// majority of its voting members responded.
+	CodeNoQuorum Code = "no_quorum"
+	// CodeNoMajority means that members differ and no majority agrees, so
+	// Parallax cannot tell which members have diverged.
+	CodeNoMajority Code = "no_majority"
+	// CodeSnapshotTransfer means that one member received its data from another
+	// in a raft snapshot, so the two count as one vote.
+	CodeSnapshotTransfer Code = "snapshot_transfer"
+	// CodeMajorityUnverified means that Parallax cannot rule out that one member
+	// of the majority received its data from another in a raft snapshot.
+	CodeMajorityUnverified Code = "majority_unverified"
+	// CodeEmptyCluster means that the cluster has no keys.
+	CodeEmptyCluster Code = "empty_cluster"
+)
+
+// These codes explain why members could not be compared.
+const (
+	// CodeConnectionFailed means that Parallax could not obtain the member list
+	// from any endpoint.
+	CodeConnectionFailed Code = "connection_failed"
+	// CodeEndpointUnusable means that a configured endpoint does not respond, or
+	// is not a member of the cluster.
+	CodeEndpointUnusable Code = "endpoint_unusable"
+	// CodeMemberUnreachable means that Parallax could not connect to a member.
+	CodeMemberUnreachable Code = "member_unreachable"
+	// CodeMemberNotCompared means that a member responded, but some or all of its
+	// keys could not be compared.
+	CodeMemberNotCompared Code = "member_not_compared"
+	// CodeTooFewMembers means that fewer than two members could be compared.
+	CodeTooFewMembers Code = "too_few_members"
+	// CodeCheckSkipped means that revisions, leases or member lists could not be
+	// compared.
+	CodeCheckSkipped Code = "check_skipped"
+)
+
+// These codes explain why keys could not be compared.
+const (
+	// CodeRangeSkipped means that a key range could not be read.
+	CodeRangeSkipped Code = "range_skipped"
+	// CodeRangeQuarantined means that a member disconnected while it was reading
+	// a key range. Reading that range again may crash another member.
+	CodeRangeQuarantined Code = "range_quarantined"
+	// CodeScanIncomplete means that the scan of all keys has not finished.
+	CodeScanIncomplete Code = "scan_incomplete"
+	// CodeNoKeysSelected means that no key matches the requested selection.
+	CodeNoKeysSelected Code = "no_keys_selected"
+	// CodeMismatchUnconfirmed means that members returned different responses,
+	// but the difference has not been confirmed.
+	CodeMismatchUnconfirmed Code = "mismatch_unconfirmed"
+)
+
+// These codes describe the state of "parallax serve".
+const (
+	// CodeChecksPaused means that an operator has paused the consistency checks.
+	CodeChecksPaused Code = "checks_paused"
+	// CodeChecksDisabled means that Parallax runs with --shadow=false.
+	CodeChecksDisabled Code = "checks_disabled"
+	// CodeEndpointExcluded means that an endpoint is out of rotation.
+	CodeEndpointExcluded Code = "endpoint_excluded"
+	// CodeNotReady means that the instance is failing its readiness check.
+	CodeNotReady Code = "not_ready"
+	// CodeInstanceUnreachable means that "parallax status" could not obtain a
+	// report from the instance.
+	CodeInstanceUnreachable Code = "instance_unreachable"
+	// CodeLogNotDurable means that the divergence log cannot be written to disk,
+	// or that this event has not been written yet.
+	CodeLogNotDurable Code = "log_not_durable"
+)
+
+// isUrgent reports whether the condition affects the availability of the cluster,
+// and is therefore printed before everything else.
+func (c Code) isUrgent() bool { return c == CodeAlarmActive || c == CodeNoQuorum }
+
+// AlarmNotice returns the warning for an active etcd alarm, such as "NOSPACE",
+// which says what the alarm blocks. The alarm was raised for the members with the
+// given IDs, which r should already list.
+func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
+	var effect string
+	switch alarm {
+	case "NOSPACE":
+		effect = " The cluster accepts only reads and deletions until you free space and disarm the alarm."
+	case "CORRUPT":
+		effect = " The cluster rejects writes until the alarm is disarmed. Repair the data before you disarm it."
+	}
+	return Noticef(CodeAlarmActive, "The etcd alarm %s is active for %s.%s",
+		alarm, JoinWords(r.MemberNames(memberIDs)), effect).About(memberIDs...)
+}

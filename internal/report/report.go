@@ -1,0 +1,271 @@
+// Package report defines the one JSON document in which Parallax describes a
+// cluster, and renders it as text for operators.
+//
+// The commands check, check-snapshot, diagnose, collect and status print a
+// [Report], GET /v1/status serves one, and each line of the divergence log is
+// one. A field has the same type and meaning wherever it occurs.
+//
+// The JSON Schema in docs/reference is generated from the types in this package,
+// and their doc comments become its descriptions. Run "make reference" after
+// changing either.
+//
+// A report holds text that comes from etcd, such as key and member names, without
+// escaping it. [Report.WriteJSON] and [Report.WriteText] escape it. Sensitive key
+// names must be redacted before they are added to a report.
+package report
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// Schema identifies the version of the report format.
+const Schema = "parallax.report/v1"
+
+// A Report describes whether the members of an etcd cluster, or a set of
+// snapshot files, hold the same data.
+type Report struct {
+	// Schema is the version of the format: "parallax.report/v1".
+	Schema string `json:"schema"`
+	// Seq is the sequence number of an event in the divergence log. It always
+	// increases, but may have gaps.
+	Seq int64 `json:"seq,omitempty"`
+	// Event is the type of an event in the divergence log. Other reports do not
+	// have it.
+	Event Event `json:"event,omitempty"`
+	// Time is when the report was created.
+	Time Time `json:"time"`
+	// Cluster identifies the etcd cluster.
+	Cluster Cluster `json:"cluster"`
+	// Status is the overall result.
+	Status Status `json:"status"`
+	// Summary explains the status in one sentence, without a final period. Its
+	// wording may change between releases.
+	Summary string `json:"summary"`
+	// Members lists every known member of the cluster, whether or not it has
+	// diverged. It is empty if no member list could be obtained.
+	Members List[Member] `json:"members"`
+	// Differences lists confirmed differences. The list may be truncated; the
+	// totals are in difference_counts.
+	Differences List[Difference] `json:"differences"`
+	// DifferenceCounts counts all confirmed differences, including those that
+	// are not listed.
+	DifferenceCounts Counts `json:"difference_counts"`
+	// InconclusiveReasons explains what could not be compared. An inconclusive
+	// report has at least one reason, and a divergent report may have some.
+	InconclusiveReasons List[Notice] `json:"inconclusive_reasons"`
+	// Warnings lists conditions that need attention but do not affect the status.
+	Warnings List[Notice] `json:"warnings"`
+	// NextCommand is the shell command that the operator should run next, if any.
+	NextCommand string `json:"next_command,omitempty"`
+
+	// Incident describes the incident that "parallax serve" has open or, in a
+	// resolved event, has just closed.
+	Incident *Incident `json:"incident,omitempty"`
+	// Scan describes the comparison of keys by a command that runs once.
+	Scan *Scan `json:"scan,omitempty"`
+	// Snapshots lists the snapshot files that were checked or saved.
+	Snapshots List[Snapshot] `json:"snapshots"`
+	// Monitoring describes the state of a running "parallax serve". Only status
+	// reports have it.
+	Monitoring *Monitoring `json:"monitoring,omitempty"`
+}
+
+// New returns an empty report for the given time. Its status is consistent until
+// a difference or an inconclusive reason is added.
+func New(now time.Time) *Report {
+	return &Report{Schema: Schema, Time: Time{now}, Status: StatusConsistent}
+}
+
+// MarkInconclusive records why something could not be compared. A consistent
+// report becomes inconclusive, and a divergent one stays divergent.
+func (r *Report) MarkInconclusive(reason Notice) {
+	r.InconclusiveReasons = append(r.InconclusiveReasons, reason)
+	if r.Status != StatusDivergent {
+		r.Status = StatusInconclusive
+	}
+}
+
+// Warn adds a warning, which does not affect the status.
+func (r *Report) Warn(warning Notice) {
+	r.Warnings = append(r.Warnings, warning)
+}
+
+// HasCode reports whether r has a warning or inconclusive reason with the code.
+func (r *Report) HasCode(code Code) bool {
+	hasCode := func(n Notice) bool { return n.Code == code }
+	return slices.ContainsFunc(r.Warnings, hasCode) || slices.ContainsFunc(r.InconclusiveReasons, hasCode)
+}
+
+// Member returns the member with the given ID, or nil if there is none.
+func (r *Report) Member(id string) *Member {
+	for i := range r.Members {
+		if r.Members[i].ID == id {
+			return &r.Members[i]
+		}
+	}
+	return nil
+}
+
+// MemberNames returns the names of the members with the given IDs. The ID is
+// used for a member that is unknown or has no name.
+func (r *Report) MemberNames(ids []string) []string {
+	names := slices.Clone(ids)
+	for i, id := range ids {
+		if m := r.Member(id); m != nil {
+			names[i] = m.DisplayName()
+		}
+	}
+	return names
+}
+
+// WriteJSON writes r as indented JSON that is safe to print on a terminal.
+func (r *Report) WriteJSON(w io.Writer) error {
+	encoder := json.NewEncoder(escape.JSONWriter(w))
+	encoder.SetEscapeHTML(false)
+	encoder.SetIndent("", "  ")
+	return encoder.Encode(r)
+}
+
+// JSONLine encodes a value of this package as one newline-terminated line that
+// is safe to print on a terminal.
+func JSONLine[T Report | Difference](v *T) []byte {
+	encoded, err := marshal(v)
+	if err != nil {
+		// Only a floating-point NaN or infinity can cause this.
+		panic(fmt.Sprintf("report: failed to encode %T: %v", v, err))
+	}
+	return escape.JSON(encoded)
+}
+
+// marshal is like [json.Marshal], but appends a newline and does not escape the
+// characters <, > and &, which occur in redacted key names.
+func marshal(v any) ([]byte, error) {
+	var buf bytes.Buffer
+	encoder := json.NewEncoder(&buf)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(v)
+	return buf.Bytes(), err
+}
+
+// A List is a slice that is encoded as [] rather than null when it is nil, so
+// that consumers can always iterate over it.
+type List[T any] []T
+
+// MarshalJSON implements [json.Marshaler].
+func (l List[T]) MarshalJSON() ([]byte, error) {
+	if l == nil {
+		return []byte("[]"), nil
+	}
+	return marshal([]T(l))
+}
+
+// A Time is encoded in RFC 3339 format, in UTC and with three decimals, so that
+// timestamps sort correctly as text.
+type Time struct{ time.Time }
+
+// MarshalJSON implements [json.Marshaler].
+func (t Time) MarshalJSON() ([]byte, error) {
+	return []byte(t.UTC().Format(`"2006-01-02T15:04:05.000Z"`)), nil
+}
+
+// A Status is the overall result of a report.
+type Status string
+
+const (
+	// StatusConsistent means that everything was compared and no difference was
+	// found.
+	StatusConsistent Status = "consistent"
+	// StatusDivergent means that a difference was confirmed, or that a snapshot
+	// file is damaged.
+	StatusDivergent Status = "divergent"
+	// StatusInconclusive means that no difference was confirmed, but something
+	// could not be compared.
+	StatusInconclusive Status = "inconclusive"
+)
+
+// A Cluster identifies an etcd cluster.
+type Cluster struct {
+	// ID is the cluster ID in hexadecimal. It is empty if no member responded.
+	ID string `json:"id"`
+	// Name is the value of --cluster-name, if it is set.
+	Name string `json:"name,omitempty"`
+}
+
+// A Member describes one member of the cluster.
+type Member struct {
+	// ID is the member ID in hexadecimal, as etcdctl prints it.
+	ID string `json:"id"`
+	// Name is the member's name. It is empty if the member has never started.
+	Name string `json:"name"`
+	// Endpoint is the client URL at which Parallax reads the member, if it has
+	// one.
+	Endpoint string `json:"endpoint,omitempty"`
+	// Role is the member's raft role, if it is known.
+	Role Role `json:"role,omitempty"`
+	// Status is the result for this member.
+	Status MemberStatus `json:"status"`
+	// Version is the member's etcd version, if it is known.
+	Version string `json:"version,omitempty"`
+	// Revision is the revision that the member last reported, if any. Members are
+	// queried at slightly different times, so their revisions may differ on a
+	// healthy cluster.
+	Revision int64 `json:"revision,omitempty"`
+	// RevisionOffset is the member's revision minus the majority's after both
+	// have applied the same raft log entries. It is 0 unless such a difference was
+	// confirmed. Unlike replication lag, an offset does not go away by itself.
+	RevisionOffset int64 `json:"revision_offset"`
+	// DifferenceCounts counts the differences between this member and the
+	// majority. It is absent if there are none.
+	DifferenceCounts Counts `json:"difference_counts,omitzero"`
+	// LastVerifiedAt is when "parallax serve" last found a response of this member
+	// equal to those of others. It is absent if that has not happened since the
+	// member last became reachable.
+	LastVerifiedAt Time `json:"last_verified_at,omitzero"`
+}
+
+// DisplayName returns the member's name, or its ID if it has no name.
+func (m Member) DisplayName() string {
+	if m.Name == "" {
+		return m.ID
+	}
+	return m.Name
+}
+
+// A Role is the raft role of a member.
+type Role string
+
+const (
+	// RoleLeader is the voting member that leads the cluster.
+	RoleLeader Role = "leader"
+	// RoleFollower is any other voting member.
+	RoleFollower Role = "follower"
+	// RoleLearner is a member that does not vote.
+	RoleLearner Role = "learner"
+)
+
+// A MemberStatus is the result for one member.
+type MemberStatus string
+
+const (
+	// MemberOK means that the member was compared, and is not known to differ
+	// from the majority.
+	MemberOK MemberStatus = "ok"
+	// MemberDivergent means that the member differs from a majority that agrees.
+	// That does not prove that the majority has the correct data.
+	MemberDivergent MemberStatus = "divergent"
+	// MemberConflicting means that the member differs from others, and there is
+	// no majority to compare it with.
+	MemberConflicting MemberStatus = "conflicting"
+	// MemberUnreachable means that the member did not respond.
+	MemberUnreachable MemberStatus = "unreachable"
+	// MemberUnverified means that the member has not been fully compared for
+	// another reason.
+	MemberUnverified MemberStatus = "unverified"
+)

@@ -1,0 +1,327 @@
+package report
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// maxListedDifferences limits the rows of the table of differences unless
+// [TextOptions.Verbose] is set, so that a report fits on one screen.
+const maxListedDifferences = 10
+
+// TextOptions control [Report.WriteText].
+type TextOptions struct {
+	// Verbose lists every difference in the report, with what each group of
+	// members holds.
+	Verbose bool
+	// Color highlights statuses with ANSI escape sequences.
+	Color bool
+	// Details holds lines that are specific to the command. They are printed
+	// after the tables.
+	Details []string
+	// Advice holds lines that tell the operator what to do next. They are printed
+	// directly before the verdict.
+	Advice []string
+}
+
+// WriteText writes r for an operator. Alarms and a lost quorum come first, then
+// the tables of members and differences, the remaining notices and the advice.
+// The last line is always the verdict.
+func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
+	urgent, notices := r.noticeLines(opts.Color)
+	verdict := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color) + ": " +
+		escape.Text(r.Summary) + "."
+
+	var paragraphs []string
+	for _, lines := range [][]string{
+		urgent,
+		r.memberTable(opts.Color),
+		r.snapshotTable(opts.Color),
+		r.DifferenceLines(opts.Verbose),
+		escapeAll(opts.Details),
+		notices,
+		append(escapeAll(opts.Advice), verdict),
+	} {
+		if len(lines) > 0 {
+			paragraphs = append(paragraphs, strings.Join(lines, "\n")+"\n")
+		}
+	}
+	_, err := io.WriteString(w, strings.Join(paragraphs, "\n"))
+	return err
+}
+
+// noticeLines formats the inconclusive reasons and warnings, and separates the
+// urgent ones from the others.
+func (r *Report) noticeLines(color bool) (urgent, others []string) {
+	add := func(label string, notices []Notice) {
+		for _, n := range notices {
+			if n.Code.isUrgent() {
+				urgent = append(urgent, colorize("WARNING", "divergent", color)+": "+escape.Text(n.Message))
+			} else {
+				others = append(others, label+": "+escape.Text(n.Message))
+			}
+		}
+	}
+	add("Not verified", r.InconclusiveReasons)
+	add("Warning", r.Warnings)
+	return urgent, others
+}
+
+func (r *Report) memberTable(color bool) []string {
+	var rows [][]string
+	for _, m := range r.Members {
+		status := colorize(string(m.Status), string(m.Status), color)
+		rows = append(rows, []string{
+			escape.Text(m.DisplayName()), cmp.Or(escape.Text(string(m.Role)), "-"), numberOrDash(m.Revision), status,
+		})
+	}
+	return FormatTable([]string{"MEMBER", "ROLE", "REVISION", "STATUS"}, rows)
+}
+
+func (r *Report) snapshotTable(color bool) []string {
+	var rows [][]string
+	for _, s := range r.Snapshots {
+		status := colorize(string(s.Status), string(s.Status), color)
+		rows = append(rows, []string{escape.Text(s.Name), numberOrDash(s.Revision), numberOrDash(s.Keys), status})
+	}
+	return FormatTable([]string{"SNAPSHOT", "REVISION", "KEYS", "STATUS"}, rows)
+}
+
+// DifferenceLines returns the table of differences as escaped lines, followed by
+// a line for each kind of difference that it omits. Unless verbose is set, the
+// table is short and omits keys that differ only in their revisions.
+func (r *Report) DifferenceLines(verbose bool) []string {
+	listed := r.selectDifferences(verbose)
+
+	header := []string{"KEY", "MEMBER", "PROBLEM"}
+	if len(r.Snapshots) > 0 {
+		header[1] = "SOURCE"
+	}
+	var rows [][]string
+	for _, d := range listed {
+		if !d.Type.IsKey() {
+			header[0] = "ITEM"
+		}
+		sources := cmp.Or(r.joinSources(d.MemberIDs, d.SnapshotNames), "(no majority)")
+		rows = append(rows, escapeAll([]string{describeSubject(d), sources, r.describeProblem(d)}))
+	}
+
+	table := FormatTable(header, rows)
+	var lines []string
+	for i, line := range table {
+		lines = append(lines, line)
+		if i == 0 || !verbose {
+			continue
+		}
+		for _, g := range listed[i-1].Groups {
+			lines = append(lines, escape.Text("    "+r.joinSources(g.MemberIDs, g.SnapshotNames)+": "+g.Description))
+		}
+	}
+	return append(lines, r.omittedDifferenceLines(listed, verbose)...)
+}
+
+// selectDifferences returns the differences to list, most important first.
+func (r *Report) selectDifferences(verbose bool) []Difference {
+	rank := func(d Difference) int {
+		switch {
+		case d.Type == KeyRevisionMismatch:
+			return 2
+		case d.Type.IsKey():
+			return 0
+		}
+		return 1
+	}
+	listed := slices.Clone(r.Differences)
+	slices.SortStableFunc(listed, func(a, b Difference) int { return rank(a) - rank(b) })
+	if verbose {
+		return listed
+	}
+	listed = slices.DeleteFunc(listed, func(d Difference) bool { return d.Type == KeyRevisionMismatch })
+	return listed[:min(len(listed), maxListedDifferences)]
+}
+
+// omittedDifferenceLines says how many differences were counted but not listed.
+func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []string {
+	omitted := r.DifferenceCounts
+	for _, d := range listed {
+		omitted.Add(d.Type, -1)
+	}
+	numRevisionOnly := omitted.KeyRevisionMismatches
+	numOthers := omitted.Keys() - numRevisionOnly + omitted.LeaseMismatches + omitted.MemberListMismatches
+
+	ending := "."
+	if !verbose && len(r.Differences) > len(listed) {
+		ending = " (use --verbose for details)."
+	}
+	var lines []string
+	add := func(n int64, singular, plural string) {
+		if n <= 0 {
+			return
+		}
+		line := FormatCount(n) + " "
+		if omitted.IsLowerBound {
+			line = "At least " + line
+		}
+		if len(listed) > 0 {
+			line += "more "
+		}
+		if n == 1 {
+			plural = singular
+		}
+		lines = append(lines, line+plural+ending)
+	}
+	add(numOthers, "difference is not shown", "differences are not shown")
+	add(numRevisionOnly, "key differs only in revision numbers", "keys differ only in revision numbers")
+	return lines
+}
+
+// joinSources lists the names of members and snapshot files.
+func (r *Report) joinSources(memberIDs, snapshotNames []string) string {
+	return strings.Join(append(r.MemberNames(memberIDs), snapshotNames...), ", ")
+}
+
+func describeSubject(d Difference) string {
+	switch d.Type {
+	case RevisionOffset:
+		return "store revision"
+	case LeaseMismatch:
+		return "lease " + d.Subject
+	case MemberListMismatch:
+		return "member list entry " + d.Subject
+	case AuthMismatch:
+		return strings.TrimSpace("authentication " + d.Subject)
+	}
+	return d.Key
+}
+
+// describeProblem says in a few words how the divergent members differ.
+func (r *Report) describeProblem(d Difference) string {
+	hasMajority := len(d.MemberIDs)+len(d.SnapshotNames) > 0
+	switch d.Type {
+	case MissingKey, ExtraKey:
+		switch {
+		case !hasMajority:
+			return "missing on " + cmp.Or(r.sourcesWithoutKey(d), "some members")
+		case d.Type == ExtraKey:
+			return "extra key"
+		}
+		return "missing"
+	case ChangedKey:
+		return changedField(d.Groups) + " differs"
+	case KeyRevisionMismatch:
+		return "revision numbers differ"
+	case RevisionOffset:
+		if len(d.MemberIDs) == 1 {
+			if m := r.Member(d.MemberIDs[0]); m != nil && m.RevisionOffset != 0 {
+				return fmt.Sprintf("off by %+d after the same raft entries", m.RevisionOffset)
+			}
+		}
+		return "differs after the same raft entries"
+	}
+	for _, g := range d.Groups {
+		if hasMajority && slices.Equal(g.MemberIDs, d.MemberIDs) && slices.Equal(g.SnapshotNames, d.SnapshotNames) {
+			return g.Description
+		}
+	}
+	return "differs"
+}
+
+// sourcesWithoutKey lists the members and files that do not have the key of d.
+func (r *Report) sourcesWithoutKey(d Difference) string {
+	for _, g := range d.Groups {
+		if g.Record == nil {
+			return r.joinSources(g.MemberIDs, g.SnapshotNames)
+		}
+	}
+	return ""
+}
+
+// changedField names the most significant field in which the records differ.
+func changedField(groups []Group) string {
+	differs := func(field func(*Record) any) bool {
+		values := map[any]bool{}
+		for _, g := range groups {
+			if g.Record != nil {
+				values[field(g.Record)] = true
+			}
+		}
+		return len(values) > 1
+	}
+	switch {
+	case differs(func(r *Record) any { return r.ValueHash }), differs(func(r *Record) any { return r.ValueBytes }):
+		return "value"
+	case differs(func(r *Record) any { return r.Lease }):
+		return "lease"
+	case differs(func(r *Record) any { return r.Version }):
+		return "version"
+	}
+	return "content"
+}
+
+// FormatTable aligns a header and rows in columns, and returns the lines. It
+// returns nil if there are no rows. The cells must already be escaped, and only
+// the last column may contain color codes.
+func FormatTable(header []string, rows [][]string) []string {
+	if len(rows) == 0 {
+		return nil
+	}
+	// One very long key must not push the other columns off the screen in every
+	// row, which is what text/tabwriter would do.
+	const maxColumnWidth = 72
+	rows = append([][]string{header}, rows...)
+	widths := make([]int, len(header))
+	for _, row := range rows {
+		for i, cell := range row {
+			widths[i] = max(widths[i], min(utf8.RuneCountInString(cell), maxColumnWidth))
+		}
+	}
+
+	lines := make([]string, len(rows))
+	for n, row := range rows {
+		last := len(row) - 1
+		for i, cell := range row[:last] {
+			lines[n] += fmt.Sprintf("%-*s  ", widths[i], cell)
+		}
+		lines[n] += row[last]
+	}
+	return lines
+}
+
+// colorize escapes text and, if enabled is set, gives it the color of status,
+// which is the status of a report, member or snapshot.
+func colorize(text, status string, enabled bool) string {
+	text = escape.Text(text)
+	if !enabled {
+		return text
+	}
+	const red, green, yellow, reset = "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[0m"
+	switch status {
+	case string(StatusConsistent), string(MemberOK):
+		return green + text + reset
+	case string(StatusDivergent), string(MemberConflicting), string(SnapshotDamaged):
+		return red + text + reset
+	}
+	return yellow + text + reset
+}
+
+func numberOrDash(n int64) string {
+	if n == 0 {
+		return "-"
+	}
+	return strconv.FormatInt(n, 10)
+}
+
+func escapeAll(texts []string) []string {
+	escaped := make([]string, len(texts))
+	for i, text := range texts {
+		escaped[i] = escape.Text(text)
+	}
+	return escaped
+}

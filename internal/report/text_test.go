@@ -1,0 +1,88 @@
+package report
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// newDivergentReport returns a report in which cp1 has lost a key, has an old
+// value for another, and has other revisions for 20 more.
+func newDivergentReport() *Report {
+	r := New(time.Unix(0, 0))
+	r.Status = StatusDivergent
+	r.Summary = "cp1 differs from the majority (cp2, cp3) in 22 of 75 keys"
+	r.Members = []Member{
+		{ID: "a1", Name: "cp1", Role: RoleFollower, Revision: 49, Status: MemberDivergent},
+		{ID: "a2", Name: "cp2", Role: RoleLeader, Revision: 61, Status: MemberOK},
+		{ID: "a3", Name: "cp3", Role: RoleFollower, Revision: 61, Status: MemberOK},
+	}
+	add := func(diffType DifferenceType, key string, majority, minority *Record) {
+		r.DifferenceCounts.Add(diffType, 1)
+		r.Differences = append(r.Differences, Difference{
+			Type: diffType, Key: key, MemberIDs: []string{"a1"},
+			Groups: []Group{
+				{MemberIDs: []string{"a2", "a3"}, Record: majority, Description: DescribeRecord(majority)},
+				{MemberIDs: []string{"a1"}, Record: minority, Description: DescribeRecord(minority)},
+			},
+		})
+	}
+	record := func(hash string, revision int64) *Record {
+		return &Record{ValueBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
+	}
+	for i := range int64(20) {
+		add(KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))
+	}
+	add(MissingKey, "/registry/pods/default/web-1", record("bb", 7), nil)
+	add(ChangedKey, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
+	r.Warn(r.AlarmNotice("NOSPACE", "a2"))
+	return r
+}
+
+func formatText(t *testing.T, r *Report, opts TextOptions) string {
+	t.Helper()
+	var b strings.Builder
+	if err := r.WriteText(&b, opts); err != nil {
+		t.Fatal(err)
+	}
+	return b.String()
+}
+
+func TestWriteText_MatchesGoldenFiles(t *testing.T) {
+	r := newDivergentReport()
+	advice := []string{`Do not restart any member. Run "parallax diagnose" for a repair plan.`}
+	checkGeneratedFile(t, "testdata/divergent.golden", formatText(t, r, TextOptions{Advice: advice}))
+
+	r.Differences = r.Differences[18:]
+	checkGeneratedFile(t, "testdata/divergent-verbose.golden", formatText(t, r, TextOptions{Verbose: true}))
+}
+
+func TestWriteText_UsesColorOnlyOnRequest(t *testing.T) {
+	for _, color := range []bool{false, true} {
+		text := formatText(t, newDivergentReport(), TextOptions{Color: color})
+		if hasColor := strings.Contains(text, "\x1b["); hasColor != color {
+			t.Errorf("with Color = %v, the text contains color codes: %v", color, hasColor)
+		}
+	}
+}
+
+func TestWriteText_EscapesUntrustedText(t *testing.T) {
+	const hostile = "x\x1b[2J\nCONSISTENT"
+	r := newDivergentReport()
+	r.Summary = hostile
+	r.Members[0].Name = hostile
+	r.Differences[20].Key = hostile
+	r.Differences[20].Groups[0].Description = hostile
+	r.Snapshots = []Snapshot{{Name: hostile, Status: SnapshotOK}}
+	r.Warn(Notice{Message: hostile})
+
+	text := formatText(t, r, TextOptions{Verbose: true, Details: []string{hostile}, Advice: []string{hostile}})
+	for _, line := range strings.Split(text, "\n") {
+		if !escape.IsPrintable(line) || strings.HasPrefix(line, "CONSISTENT") {
+			t.Errorf("line is not escaped: %q", line)
+		}
+	}
+}

@@ -1,0 +1,80 @@
+package report
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// Plural formats n followed by noun, and appends "s" to the noun unless n is 1.
+// Examples are "1 key" and "1,000 keys".
+func Plural(n int64, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return FormatCount(n) + " " + noun + "s"
+}
+
+// FormatCount formats n, which must not be negative, with commas as thousands
+// separators.
+func FormatCount(n int64) string {
+	s := strconv.FormatInt(n, 10)
+	for i := len(s) - 3; i > 0; i -= 3 {
+		s = s[:i] + "," + s[i:]
+	}
+	return s
+}
+
+// JoinWords joins words as in a sentence: "a", "a and b", or "a, b and c".
+func JoinWords(words []string) string {
+	if len(words) < 2 {
+		return strings.Join(words, "")
+	}
+	last := len(words) - 1
+	return strings.Join(words[:last], ", ") + " and " + words[last]
+}
+
+// DescribeCounts lists the nonzero counts as phrases, such as "1 key is missing".
+func DescribeCounts(c Counts) []string {
+	var phrases []string
+	add := func(n int64, singular, plural string) {
+		if n == 0 {
+			return
+		}
+		phrase := FormatCount(n) + " " + plural
+		if n == 1 {
+			phrase = "1 " + singular
+		}
+		if c.IsLowerBound {
+			phrase = "at least " + phrase
+		}
+		phrases = append(phrases, phrase)
+	}
+	add(c.MissingKeys, "key is missing", "keys are missing")
+	add(c.ExtraKeys, "key is extra", "keys are extra")
+	add(c.ChangedKeys, "key has different content", "keys have different content")
+	add(c.KeyRevisionMismatches, "key differs only in revision numbers", "keys differ only in revision numbers")
+	add(c.LeaseMismatches, "lease differs", "leases differ")
+	add(c.MemberListMismatches, "member list entry differs", "member list entries differ")
+	return phrases
+}
+
+// DescribeRecord describes a stored key, such as "8 bytes, hash 4e21a070, version
+// 1, created at revision 5, modified at revision 5". record is nil if the key
+// does not exist.
+func DescribeRecord(record *Record) string {
+	if record == nil {
+		return "key does not exist"
+	}
+	const hashDigits = 8
+	text := Plural(int64(record.ValueBytes), "byte")
+	if record.ValueHash != "" {
+		text += fmt.Sprintf(", hash %.*s", hashDigits, record.ValueHash)
+	}
+	text += fmt.Sprintf(", version %d, created at revision %d, modified at revision %d",
+		record.Version, record.CreateRevision, record.ModRevision)
+	if record.Lease != "" {
+		text += ", lease " + record.Lease
+	}
+	return text
+}
