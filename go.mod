@@ -31,6 +31,7 @@ require (
 require (
 	github.com/google/jsonschema-go v0.4.4
 	github.com/prometheus/common v0.70.1
+	golang.org/x/term v0.47.0
 )
 
 require (
