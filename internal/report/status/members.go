@@ -10,6 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A Cluster describes an etcd cluster and its members.
@@ -130,4 +131,62 @@ func newMemberStats(resp *pb.StatusResponse) *MemberStats {
 		RaftTerm:     resp.GetRaftTerm(),
 		DBSize:       resp.GetDbSize(),
 	}
+}
+
+// Members returns the last known state of each member in the tracker's member
+// list, sorted by name. The status of a member is either ok or unreachable; it
+// does not reflect the results of any comparison.
+func Members(tracker *cluster.Tracker) []report.Member {
+	view := tracker.View()
+	var (
+		members     []report.Member
+		leaderID    quorum.MemberID
+		highestTerm uint64
+	)
+	for _, entry := range view.MemberList() {
+		id := quorum.MemberID(entry.GetID())
+		m := report.Member{
+			ID:     id.String(),
+			Name:   entry.GetName(),
+			Role:   report.RoleFollower,
+			Status: report.MemberUnreachable,
+		}
+		if entry.GetIsLearner() {
+			m.Role = report.RoleLearner
+		}
+		if member := view.Member(id); member != nil {
+			probe := member.LastProbe()
+			m.Endpoint = member.URL
+			m.Version = probe.Status.GetVersion()
+			m.Revision = probe.Status.GetHeader().GetRevision()
+
+			// A member that has reconnected may have restarted with different
+			// data, so an earlier verification no longer counts.
+			if !probe.Reachable || time.Since(probe.VerifiedAt) <= member.ConnectedFor() {
+				m.LastVerifiedAt.Time = probe.VerifiedAt
+			}
+			if probe.Reachable {
+				m.Status = report.MemberOK
+			}
+
+			// A partitioned member may still report the leader of an earlier
+			// term, so use the response with the highest term. Within a term, a
+			// member that knows the leader overrides one that does not.
+			term := probe.Status.GetRaftTerm()
+			if probe.Reachable && (term > highestTerm || term == highestTerm && leaderID == 0) {
+				leaderID, highestTerm = quorum.MemberID(probe.Status.GetLeader()), term
+			}
+		}
+		members = append(members, m)
+	}
+
+	for i := range members {
+		if members[i].ID == leaderID.String() {
+			members[i].Role = report.RoleLeader
+		}
+	}
+	slices.SortFunc(members, func(a, b report.Member) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
+	return members
 }
