@@ -29,10 +29,10 @@ tests:
       - {series: 'parallax_member_unverified_age_seconds{etcd_cluster="c", job="p", instance="b", member="1"}', values: '0+60x900 stale'}
       - {series: 'parallax_member_unverified_age_seconds{etcd_cluster="c", job="p", instance="a", member="3"}', values: '2x1280 0+60x20 stale'}
       - {series: 'parallax_member_unverified_age_seconds{etcd_cluster="c", job="p", instance="a", member="4"}', values: '_x1310 0+60x10 2x880'}
-      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="REV", member="1"}', values: '1x2200'}
-      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="REV", member="3"}', values: '1x1290 0x10 stale'}
-      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="LEASE", member="4"}', values: '_x1310 0x60 1x830'}
-      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="MEMBERSHIP", member="1"}', values: '0x2200'}
+      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="revision", member="1"}', values: '1x2200'}
+      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="revision", member="3"}', values: '1x1290 0x10 stale'}
+      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="lease", member="4"}', values: '_x1310 0x60 1x830'}
+      - {series: 'parallax_coverage{etcd_cluster="c", job="p", instance="a", rule="membership", member="1"}', values: '0x2200'}
       - {series: 'parallax_alarm{etcd_cluster="c", job="p", instance="a", alarm="NOSPACE", member="1"}', values: '1x10 stale'}
       - {series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="a"}', values: '0x2200'}
       - {series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}', values: '0x400 1x30 0x1770'}
@@ -166,11 +166,11 @@ tests:
     interval: 1m
     input_series:
       - {series: 'parallax_build_info{job="p", instance="a"}', values: '1x6000'}
-      - {series: 'parallax_coverage{job="p", instance="a", rule="LEASE", member="1"}', values: '1x60 0x60 1x60'}
-      - {series: 'parallax_coverage{job="p", instance="a", rule="LEASE", member="2"}', values: '0x180'}
+      - {series: 'parallax_coverage{job="p", instance="a", rule="lease", member="1"}', values: '1x60 0x60 1x60'}
+      - {series: 'parallax_coverage{job="p", instance="a", rule="lease", member="2"}', values: '0x180'}
     promql_expr_test:
       - {expr: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing"}', eval_time: 70m, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing"}', eval_time: 77m, exp_samples: [{labels: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing", job="p", member="1", rule="LEASE", severity="warning"}', value: 1}]}
+      - {expr: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing"}', eval_time: 77m, exp_samples: [{labels: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing", job="p", member="1", rule="lease", severity="warning"}', value: 1}]}
       - {expr: 'ALERTS{alertname="ParallaxCoverageFell", alertstate="firing"}', eval_time: 122m, exp_samples: []}
 
   - name: a member is away, and a restart in between changes nothing

@@ -155,7 +155,7 @@ type comparisonCounts struct {
 func newComparisonCounts(metrics map[string]float64) comparisonCounts {
 	return comparisonCounts{
 		keyChecks:      parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
-		revisionChecks: parallax.Sum(metrics, "parallax_probe_rounds_total", `rule="REV"`, `verdict="consistent"`),
+		revisionChecks: parallax.Sum(metrics, "parallax_probe_rounds_total", `rule="revision"`, `verdict="consistent"`),
 		fullScans:      parallax.Sum(metrics, "parallax_scrub_rounds_total", `result="complete"`),
 	}
 }

@@ -45,9 +45,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //	key-matches key=/a rev=9 of=(m1,m2,m3) [n=5] [late]
 //	key-mismatch key=/a rev=7 of=(m1,m3)
 //	    Records an unconfirmed mismatch.
-//	monitor-diverges rule=REV [name=SUBJECT] [gap=1] [n=5]
+//	monitor-diverges rule=revision [name=SUBJECT] [gap=1] [n=5]
 //	    Each input line describes a group: "m1 REVISION DESCRIPTION".
-//	monitor-matches rule=REV [name=SUBJECT] of=(m1,m2)
+//	monitor-matches rule=revision [name=SUBJECT] of=(m1,m2)
 //	monitor-mismatch [cleared]
 //	    Sets or clears the monitor's unconfirmed mismatch.
 //
@@ -73,7 +73,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //
 // These commands print the tracker's state:
 //
-//	keys, recheck, open-divergences rule=LEASE, drained, json
+//	keys, recheck, open-divergences rule=lease, drained, json
 func TestTracker_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata/scenarios", func(t *testing.T, path string) {
 		s := newScenario()

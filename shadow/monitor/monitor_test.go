@@ -27,7 +27,7 @@ func TestMonitor_DetectsAndResolvesLostLease(t *testing.T) {
 				}
 			})
 			h.warmUp()
-			h.waitForConsistentRounds("LEASE")
+			h.waitForConsistentRounds("lease")
 			h.assertNoDivergence()
 
 			if writeInterval > 0 {
@@ -70,7 +70,7 @@ func TestMonitor_ManyLostLeasesHaveBoundedCost(t *testing.T) {
 			return n
 		}
 		numRounds := func() float64 {
-			return h.numRounds("LEASE", verify.Consistent) + h.numRounds("LEASE", verify.Divergent)
+			return h.numRounds("lease", verify.Consistent) + h.numRounds("lease", verify.Divergent)
 		}
 		eventually(t, "three conclusive rounds", func() bool { return numRounds() >= 3 })
 
@@ -115,7 +115,7 @@ func TestMonitor_DetectsAndResolvesZombieMember(t *testing.T) {
 		}
 	})
 	h.warmUp()
-	h.waitForConsistentRounds("MEMBERSHIP")
+	h.waitForConsistentRounds("membership")
 	h.assertNoDivergence()
 
 	h.updateMember(0, func(m *membertest.Member) { m.MemberListOverride = memberList(1, 2, 3, 0xdead) })
@@ -140,10 +140,10 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 		})
 	})
 	h.warmUp()
-	h.waitForConsistentRounds("LEASE")
-	h.waitForConsistentRounds("MEMBERSHIP")
+	h.waitForConsistentRounds("lease")
+	h.waitForConsistentRounds("membership")
 
-	for rule, want := range map[string]float64{"REV": 3, "LEASE": 2, "MEMBERSHIP": 3} {
+	for rule, want := range map[string]float64{"revision": 3, "lease": 2, "membership": 3} {
 		eventually(t, "the coverage metric of "+rule, func() bool { return h.numCovered(rule) == want })
 	}
 	if n := strings.Count(h.log.String(), "a rule does not cover"); n != 1 {
@@ -151,8 +151,8 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 	}
 	eventually(t, "Coverage to report the skipped member and the reason", func() bool {
 		coverage := h.Coverage()
-		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"LEASE", 1, "A", "", false}) &&
-			coverage[4] == (RuleCoverage{"LEASE", 2, "B", "this member does not support it", true})
+		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"lease", 1, "A", "", false}) &&
+			coverage[4] == (RuleCoverage{"lease", 2, "B", "this member does not support it", true})
 	})
 	h.updateMember(1, func(m *membertest.Member) {
 		if n := m.CallCounts[pb.Lease_LeaseLeases_FullMethodName]; n != 1 {
@@ -178,7 +178,7 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 
 	// Another protobuf library formats the same alarm with different spacing.
 	setStatusErrors("memberID:255  alarm:CORRUPT")
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 
 	setStatusErrors()
 	eventually(t, "the alarm to be cleared", func() bool { return h.sumMetric("parallax_alarm") == 0 })
@@ -236,7 +236,7 @@ func TestMonitor_SendsNoRequestsToServerWithoutIDs(t *testing.T) {
 func TestMonitor_WaitsForRequestSlot(t *testing.T) {
 	h := newHarness(t, 2, nil)
 	h.warmUp()
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 
 	release, err := h.Config.Members.View().Members[0].AcquireRequestSlot(t.Context())
 	if err != nil {
@@ -249,37 +249,37 @@ func TestMonitor_WaitsForRequestSlot(t *testing.T) {
 	}
 
 	release()
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 }
 
 // The monitor backs off from a hung member and keeps comparing the others.
 func TestMonitor_BacksOffFromHungMember(t *testing.T) {
 	h := newHarness(t, 3, nil)
 	h.startWrites(5 * time.Millisecond)
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 
 	h.updateMember(1, func(m *membertest.Member) { m.HangStatus = true })
 	start := time.Now()
 	h.applyWrite(2)
-	h.waitForEvent("the skipped write to be reported", func(e sinkEvent) bool { return e.Rule == "REV" })
-	eventually(t, "the hung member to lose coverage", func() bool { return h.numCovered("REV") == 2 })
+	h.waitForEvent("the skipped write to be reported", func(e sinkEvent) bool { return e.Rule == "revision" })
+	eventually(t, "the hung member to lose coverage", func() bool { return h.numCovered("revision") == 2 })
 	if n, limit := h.numRequests("2", "failed"), 3+time.Since(start).Seconds()/2; n > limit {
 		t.Errorf("got %v failed requests to the hung member, want at most %.1f", n, limit)
 	}
 
 	h.updateMember(1, func(m *membertest.Member) { m.HangStatus = false })
-	eventually(t, "the member to regain coverage", func() bool { return h.numCovered("REV") == 3 })
+	eventually(t, "the member to regain coverage", func() bool { return h.numCovered("revision") == 3 })
 }
 
 func TestMonitor_DeletesMetricsOfRemovedMemberWhilePaused(t *testing.T) {
 	h := newHarness(t, 3, func(h *harness) { h.Guard = guard.New(nil, nil) })
 	h.warmUp()
-	h.waitForConsistentRounds("LEASE")
+	h.waitForConsistentRounds("lease")
 
 	h.Guard.SetPaused(true)
 	h.updateMember(2, func(m *membertest.Member) { m.Removed = true })
 	eventually(t, "the member's metrics to be deleted", func() bool {
-		return h.numCovered("REV") == 2 && h.numRequests("3") == 0
+		return h.numCovered("revision") == 2 && h.numRequests("3") == 0
 	})
 }
 
@@ -335,7 +335,7 @@ func TestMonitor_IgnoresAlarmFromUnresponsiveMember(t *testing.T) {
 			eventually(t, "the alarm", func() bool { return len(h.Alarms()[3]) == 1 })
 
 			makeUnresponsive(h.Cluster.Members[2])
-			eventually(t, "the member to lose coverage", func() bool { return h.numCovered("REV") == 2 })
+			eventually(t, "the member to lose coverage", func() bool { return h.numCovered("revision") == 2 })
 
 			setStatusErrors(1)
 			for range 3 {

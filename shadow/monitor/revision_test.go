@@ -13,7 +13,7 @@ import (
 
 func TestMonitor_DetectsAndResolvesSkippedWrite(t *testing.T) {
 	h := newHarness(t, 3, nil)
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 	// A gap of one revision is visible only between two writes, so leave enough
 	// time between them even on a busy machine.
 	stopWrites := h.startWrites(50 * time.Millisecond)
@@ -32,22 +32,22 @@ func TestMonitor_DetectsAndResolvesSkippedWrite(t *testing.T) {
 
 func TestMonitor_DetectsMemberWithHigherRevision(t *testing.T) {
 	h := newHarness(t, 3, nil)
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 	h.startWrites(50 * time.Millisecond)
 
 	// Member 3 gains a revision, as if it applied an entry twice (etcd #14685).
 	h.applyWrite(0, 1)
-	h.waitForEvent("member 3 to be reported", func(e sinkEvent) bool { return e.Rule == "REV" && e.hasMinority(3) })
+	h.waitForEvent("member 3 to be reported", func(e sinkEvent) bool { return e.Rule == "revision" && e.hasMinority(3) })
 }
 
 func TestMonitor_TwoDivergentMembersFormTwoGroups(t *testing.T) {
 	h := newHarness(t, 2, nil)
 	h.startWrites(10 * time.Millisecond)
-	h.waitForConsistentRounds("REV")
+	h.waitForConsistentRounds("revision")
 
 	h.applyWrite(1)
-	h.waitForEvent("a divergence", func(e sinkEvent) bool { return e.Rule == "REV" })
-	h.waitForConsistentRounds("MEMBERSHIP") // lets a few more polls run
+	h.waitForEvent("a divergence", func(e sinkEvent) bool { return e.Rule == "revision" })
+	h.waitForConsistentRounds("membership") // lets a few more polls run
 	for _, e := range h.sinkEvents() {
 		if len(e.Groups) != 2 || len(e.Groups[0].Members) != 1 || len(e.Groups[1].Members) != 1 {
 			t.Errorf("got groups %+v, want two groups of one member", e.Groups)
@@ -79,11 +79,11 @@ func TestMonitor_NoFalsePositivesWithLagAndRestarts(t *testing.T) {
 	}
 
 	h.warmUp()
-	for _, rule := range []string{"REV", "LEASE", "MEMBERSHIP"} {
+	for _, rule := range []string{"revision", "lease", "membership"} {
 		h.waitForConsistentRounds(rule)
 	}
 	h.assertNoDivergence()
-	if n := h.numRounds("REV", verify.Divergent); n != 0 {
+	if n := h.numRounds("revision", verify.Divergent); n != 0 {
 		t.Errorf("got %v divergent rounds, want 0", n)
 	}
 }
@@ -105,7 +105,7 @@ func TestMonitor_SendsOnlyStatusRequestsToLearner(t *testing.T) {
 		h.updateMember(2, func(m *membertest.Member) { m.IsLearner = true })
 	})
 	h.warmUp()
-	for _, rule := range []string{"REV", "LEASE", "MEMBERSHIP"} {
+	for _, rule := range []string{"revision", "lease", "membership"} {
 		h.waitForConsistentRounds(rule)
 	}
 
@@ -116,7 +116,7 @@ func TestMonitor_SendsOnlyStatusRequestsToLearner(t *testing.T) {
 			}
 		}
 	})
-	if n := h.sumMetric("parallax_coverage", "LEASE", "3"); n != 0 {
+	if n := h.sumMetric("parallax_coverage", "lease", "3"); n != 0 {
 		t.Error("coverage of the learner by the lease check is not 0")
 	}
 	h.assertNoDivergence()
@@ -129,14 +129,14 @@ func TestMonitor_BoundsStatusRequestsPerPoll(t *testing.T) {
 	// measure applies a write, triggers two polls and returns the number of
 	// requests that the revision check sent to member 1 in the meantime.
 	measure := func() float64 {
-		before := h.numRequests("REV", "1")
+		before := h.numRequests("revision", "1")
 		h.applyWrite()
 		polls := h.numPolls()
 		h.Trigger()
 		eventually(t, "a triggered poll", func() bool { return h.numPolls() > polls })
 		h.Trigger()
 		eventually(t, "a second triggered poll", func() bool { return h.numPolls() > polls+1 })
-		return h.numRequests("REV", "1") - before
+		return h.numRequests("revision", "1") - before
 	}
 	eventually(t, "the first poll", func() bool { return h.numPolls() == 1 })
 
@@ -167,13 +167,13 @@ func TestMonitor_SendsNoBurstsToSingleMember(t *testing.T) {
 			m.Stop()
 		}
 
-		requestsBefore, pollsBefore := h.numRequests("REV", "1"), h.numPolls()
+		requestsBefore, pollsBefore := h.numRequests("revision", "1"), h.numPolls()
 		stopWrites := h.startWrites(time.Millisecond)
 		eventually(t, "ten more polls", func() bool { return h.numPolls() > pollsBefore+10 })
 		stopWrites()
 
 		polls := h.numPolls() - pollsBefore
-		if n := h.numRequests("REV", "1") - requestsBefore; n > polls+2 {
+		if n := h.numRequests("revision", "1") - requestsBefore; n > polls+2 {
 			t.Errorf("%d members: got %v Status requests in %v polls, want one per poll", numMembers, n, polls)
 		}
 		h.assertNoDivergence()

@@ -7,8 +7,8 @@ type Rule string
 // The consistency checks. Package kvcheck implements the key check, and package
 // monitor the others. Each must have an entry in monitor.Rules.
 const (
-	RuleRevision   Rule = "REV"
-	RuleKey        Rule = "PIN"
-	RuleLease      Rule = "LEASE"
-	RuleMembership Rule = "MEMBERSHIP"
+	RuleRevision   Rule = "revision"
+	RuleKey        Rule = "key"
+	RuleLease      Rule = "lease"
+	RuleMembership Rule = "membership"
 )

@@ -64,7 +64,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
-	divergent.Divergences = []diagnosis.Divergence{{Rule: "REV", RevisionGap: 1, Groups: []diagnosis.Group{
+	divergent.Divergences = []diagnosis.Divergence{{Rule: "revision", RevisionGap: 1, Groups: []diagnosis.Group{
 		{Members: []quorum.MemberID{0x1a, 0x3c}, State: "revision 62", Revision: 62},
 		{Members: []quorum.MemberID{0x2b}, State: "revision 61", Revision: 61},
 	}}}

@@ -113,7 +113,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
-		wantEvidence:  "REV: m1, m2: ahead",
+		wantEvidence:  "revision: m1, m2: ahead",
 		wantIssues:    []int{12535, 13766, 14685, 17780, 18667, 18799},
 	},
 	{
@@ -191,7 +191,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{2},
-		wantEvidence:  "REV:",
+		wantEvidence:  "revision:",
 		wantIssues:    []int{18667},
 	},
 	{
@@ -251,7 +251,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseLease,
 		wantDivergent: memberIDs{2},
-		wantEvidence:  "LEASE ffffffffffffffff",
+		wantEvidence:  "lease ffffffffffffffff",
 		wantIssues:    []int{12535},
 	},
 	{

@@ -30,8 +30,8 @@ func TestObservations_JSONFieldNamesAreStable(t *testing.T) {
 	for _, want := range []string{
 		`"lists":[{"id":"b","name":"m","learner":true,"peer_urls":["u"]}]`,
 		`"unequal":[{"a":"a","b":"b"}]`,
-		`"found":[{"rule":"REV","groups":[{"members":["a","b"],"shows":"ahead","revision":9}],"gap":1},` +
-			`{"rule":"PIN","subject":"k","groups":[{"members":["c"],"shows":"absent"}],"shifted":true}]`,
+		`"found":[{"rule":"revision","groups":[{"members":["a","b"],"shows":"ahead","revision":9}],"gap":1},` +
+			`{"rule":"key","subject":"k","groups":[{"members":["c"],"shows":"absent"}],"shifted":true}]`,
 	} {
 		if !strings.Contains(string(got), want) {
 			t.Errorf("%s\ndoes not contain %s", got, want)
@@ -41,7 +41,7 @@ func TestObservations_JSONFieldNamesAreStable(t *testing.T) {
 
 func TestMetadataResults_UsesRuleAndFlagOfFailedCheck(t *testing.T) {
 	// The reason is worded like the failure of another check.
-	failure := FailedCheck{Rule: verify.RuleLease, Reason: "MEMBERSHIP: too old", Unsupported: true}
+	failure := FailedCheck{Rule: verify.RuleLease, Reason: "membership: too old", Unsupported: true}
 	obs := Observations{Members: []Member{{ID: 0xa, FailedChecks: []FailedCheck{failure}}}}
 	for _, result := range obs.MetadataResults() {
 		if want := result.Rule == verify.RuleLease; result.Unsupported != want {
@@ -50,7 +50,7 @@ func TestMetadataResults_UsesRuleAndFlagOfFailedCheck(t *testing.T) {
 	}
 
 	got, err := json.Marshal(obs)
-	if want := `"refused":["LEASE: MEMBERSHIP: too old"]`; err != nil || !strings.Contains(string(got), want) {
+	if want := `"refused":["lease: membership: too old"]`; err != nil || !strings.Contains(string(got), want) {
 		t.Errorf("got %s and error %v, want it to contain %s", got, err, want)
 	}
 }
