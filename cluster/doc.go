@@ -34,7 +34,7 @@
 //
 //   - Range, Status, MemberList and LeaseLeases;
 //   - HashKV, if the operator has opted in to it;
-//   - Snapshot, only for "parallax evidence";
+//   - Snapshot, only for "parallax collect";
 //   - Authenticate, only with [Credentials], when a member rejects a request as
 //     unauthenticated or before a Snapshot stream is opened.
 //

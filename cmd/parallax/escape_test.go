@@ -88,7 +88,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"diagnose", "--duration=1s", "--dir=" + dir},
 				{"diagnose", "--duration=1s", "--dir=" + dir, "--output=json"},
 				{"diagnose", "--duration=1s", "--dir=" + dir, "--keep=3"},
-				{"evidence", filepath.Join(dir, "evidence")},
+				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
 				command.Run(t.Context(), append(args, "--endpoints="+c.URLs()[0], "--wait=1s"), nil, &output, &output)

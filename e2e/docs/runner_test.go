@@ -52,7 +52,7 @@ func (r *docRunner) runCommand(text string) {
 
 	// With no Parallax running, the admin address is unreachable, and the
 	// evidence would be reported as incomplete.
-	if strings.Contains(text, "parallax evidence") && r.server == nil {
+	if strings.Contains(text, "parallax collect") && r.server == nil {
 		text = "unset PARALLAX_LISTEN_ADMIN_URLS\n" + text
 	}
 	r.Logf("$ %s", strings.TrimSpace(text))

@@ -34,7 +34,7 @@ func (o *Options) openBundle(
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, false, cli.UsageErrorf("%s is a folder, and holds no evidence: name snapshot files, "+
-			"or a folder of `parallax evidence`", cli.EscapeText(dir))
+			"or a folder of `parallax collect`", cli.EscapeText(dir))
 	case err != nil:
 		return nil, false, cli.UsageErrorf("%w", err)
 	case o.Flags.Changed("endpoints"):
@@ -108,7 +108,7 @@ func isDir(path string) bool {
 }
 
 // WriteJSON compares all keys on all members, and writes the result to w as
-// JSON. It returns a one-line summary of the result. "parallax evidence" uses
+// JSON. It returns a one-line summary of the result. "parallax collect" uses
 // it to add check.json to a bundle.
 //
 // Up to maxListed divergent keys are listed, and the names of Secrets are not

@@ -11,7 +11,7 @@
 // quorum. Metadata is the state other than keys: revisions, leases, member
 // lists and authentication settings. Revision skew means that members have
 // applied the same raft log entries but are at different revisions. A bundle is
-// a directory that "parallax evidence" has written.
+// a directory that "parallax collect" has written.
 //
 // Every comparison produces one result, whose verdict is consistent,
 // inconclusive or divergent. The result is printed as text or JSON and

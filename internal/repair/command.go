@@ -24,9 +24,9 @@ type Environment struct {
 	CheckCommand func(urls []string, args string) string
 	// Quote quotes a word for the shell.
 	Quote func(word string) string
-	// EvidenceCommand is the complete "parallax evidence" command line that
+	// CollectCommand is the complete "parallax collect" command line that
 	// saves the snapshot files.
-	EvidenceCommand string
+	CollectCommand string
 	// DataDir is etcd's data directory.
 	DataDir string
 	// WALDir is etcd's WAL directory. If empty, the WAL is inside DataDir.
@@ -133,7 +133,7 @@ command -v parallax >/dev/null || no "parallax is not in the PATH of this machin
 			"stop", env.CheckCommand(urls, "$D/member/snap/db"),
 		}, env.stop())
 	case ActionSaveSnapshot:
-		return env.EvidenceCommand
+		return env.CollectCommand
 	case ActionMoveLeader:
 		if leader := s.reachableLeader(); leader != nil { // no other member takes it
 			urls = []string{leader.ClientURL}

@@ -62,7 +62,7 @@ SNAPSHOT FILES
   Of a FILE it says whether it is well in itself, and whether its keys are as in the cluster: those that were not
   changed since. Nothing is written to it.
   Several files are compared with each other, and no cluster is asked: each two at the newest revision that both hold,
-  and files of two clusters by their values. So are those in a folder DIR of "parallax evidence", by the names of their
+  and files of two clusters by their values. So are those in a folder DIR of "parallax collect", by the names of their
   members. That folder proves more: where loose files may be from before and after a restore, it knows.
 
 AGAIN, AND AS A GATE

@@ -116,7 +116,7 @@ by. When two members differ at one revision, it says so: which key, which member
 	mainCommands := []*cobra.Command{
 		withWrappedUsage(NewCheck(system, stdout, stderr)),
 		withWrappedUsage(NewDiagnose(system, stdout, stderr)),
-		withWrappedUsage(NewEvidence(system, stdout, stderr)),
+		withWrappedUsage(NewCollect(system, stdout, stderr)),
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 	}

@@ -1,7 +1,7 @@
 // Package bundle stores diagnostic bundles on disk.
 //
 // A bundle is a directory with each member's status and snapshot, and a
-// manifest that lists these files with their checksums. "parallax evidence"
+// manifest that lists these files with their checksums. "parallax collect"
 // writes bundles, and "parallax check" reads them.
 package bundle
 
@@ -118,7 +118,7 @@ func ReadManifest(root *os.Root) (Manifest, error) {
 	}
 	isInvalid := func(entry *Entry) bool { return entry == nil || !filepath.IsLocal(entry.Path) }
 	if manifest.Schema != manifestSchema || slices.ContainsFunc(manifest.Files, isInvalid) {
-		return manifest, fmt.Errorf("%s is not of `parallax evidence`, or of a newer one", manifestPath)
+		return manifest, fmt.Errorf("%s is not of `parallax collect`, or of a newer one", manifestPath)
 	}
 	return manifest, nil
 }
@@ -186,7 +186,7 @@ func openDir(dir, clusterID string) (*Bundle, error) {
 func (b *Bundle) lockAndLoad(clusterID string) error {
 	// Other errors are ignored, because some file systems do not support locks.
 	if errors.Is(syscall.Flock(int(b.lockedDir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
-		return fmt.Errorf("another `parallax evidence` writes to %s: let it end", b.Path)
+		return fmt.Errorf("another `parallax collect` writes to %s: let it end", b.Path)
 	}
 	wasWritableByOthers, err := b.checkOwner()
 	if err != nil {

@@ -1,4 +1,4 @@
-// Package collect implements "parallax evidence", which saves each member's
+// Package collect implements "parallax collect", which saves each member's
 // status and snapshot to a diagnostic bundle before a cluster is repaired.
 // Package bundle defines the format of that directory.
 package collect

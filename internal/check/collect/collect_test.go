@@ -25,9 +25,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
-// runEvidence runs "parallax evidence". If the command fails without printing
+// runCollect runs "parallax collect". If the command fails without printing
 // anything, it returns the error message as the output.
-func runEvidence(t *testing.T, args ...string) (exitCode int, output string) {
+func runCollect(t *testing.T, args ...string) (exitCode int, output string) {
 	t.Helper()
 	var out strings.Builder
 	// A --wait flag in args overrides this default.
@@ -97,9 +97,9 @@ func createEmptyBundle(t *testing.T) string {
 	return b.Path
 }
 
-// "parallax evidence" calls the same read-only RPCs as "parallax check", plus
+// "parallax collect" calls the same read-only RPCs as "parallax check", plus
 // Snapshot, which check must not call (the read-only access guarantee).
-func TestEvidence_CallsOnlyReadRPCsAndSnapshot(t *testing.T) {
+func TestCollect_CallsOnlyReadRPCsAndSnapshot(t *testing.T) {
 	t.Parallel()
 	c := startClusterWithSnapshots(t)
 	calledMethods := func() []string {
@@ -119,7 +119,7 @@ func TestEvidence_CallsOnlyReadRPCsAndSnapshot(t *testing.T) {
 		t.Errorf("check exited with %d after calling %q, want 0 and no Snapshot call:\n%s", code, calledMethods(), out)
 	}
 
-	runEvidence(t, "--endpoints", c.URLs()[0], t.TempDir())
+	runCollect(t, "--endpoints", c.URLs()[0], t.TempDir())
 	allowed := []string{
 		pb.KV_Range_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
@@ -139,13 +139,13 @@ func TestEvidence_CallsOnlyReadRPCsAndSnapshot(t *testing.T) {
 
 // A bundle contains all secrets of the cluster, so other users must not be able
 // to read it (the confidentiality guarantee).
-func TestEvidence_FilesAreReadableOnlyByOwner(t *testing.T) {
+func TestCollect_FilesAreReadableOnlyByOwner(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), filepath.Join(t.TempDir(), "evidence")
 	if err := os.Mkdir(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 
 	numFiles := 0
 	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
@@ -172,11 +172,11 @@ func TestEvidence_FilesAreReadableOnlyByOwner(t *testing.T) {
 	}
 }
 
-func TestEvidence_SecondRunAddsOnlyPreviouslyUnreachableMember(t *testing.T) {
+func TestCollect_SecondRunAddsOnlyPreviouslyUnreachableMember(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
 	c.Members[2].Stop()
-	code, out := runEvidence(t, "--endpoints", c.URLs()[0], "--wait", "1s", dir)
+	code, out := runCollect(t, "--endpoints", c.URLs()[0], "--wait", "1s", dir)
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	lastLine := lines[len(lines)-1]
 	if code != 3 || !strings.HasPrefix(lastLine, "INCOMPLETE: ") || !strings.Contains(lastLine, ": C is missing") ||
@@ -186,21 +186,21 @@ func TestEvidence_SecondRunAddsOnlyPreviouslyUnreachableMember(t *testing.T) {
 
 	c.Members[0].Update(func(m *membertest.Member) { m.SnapshotData = []byte("after the repair") })
 	c.Members[2].Restart(t)
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	checkHasInitialSnapshots(t, dir)
 }
 
 // A file that was deleted is fetched again, even though the manifest lists it
 // as collected.
-func TestEvidence_FetchesDeletedSnapshotAgain(t *testing.T) {
+func TestCollect_FetchesDeletedSnapshotAgain(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	if err := os.Remove(filepath.Join(dir, "A-1", bundle.SnapshotFileName)); err != nil {
 		t.Fatal(err)
 	}
 
-	_, out := runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	_, out := runCollect(t, "--endpoints", c.URLs()[0], dir)
 	if len(clitest.ReadSnapshots(t, dir)) != 3 {
 		t.Errorf("the snapshot of A was not fetched again:\n%s", out)
 	}
@@ -209,10 +209,10 @@ func TestEvidence_FetchesDeletedSnapshotAgain(t *testing.T) {
 // The command can be killed after it has written a file but before it has
 // updated the manifest. The next run must not overwrite a snapshot from before
 // a repair with one from after it.
-func TestEvidence_KeepsFilesNotYetRecordedInManifest(t *testing.T) {
+func TestCollect_KeepsFilesNotYetRecordedInManifest(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 
 	const pendingReason = "not taken yet"
 	b, err := bundle.Open(dir, "64")
@@ -231,7 +231,7 @@ func TestEvidence_KeepsFilesNotYetRecordedInManifest(t *testing.T) {
 	for _, m := range c.Members {
 		m.Update(func(m *membertest.Member) { m.SnapshotData = []byte("after the repair") })
 	}
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 
 	checkHasInitialSnapshots(t, dir)
 	manifest, err := readManifest(t, dir)
@@ -255,7 +255,7 @@ func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 		t.Errorf("empty bundle: exit code %d, want 3 and nothing to compare:\n%s", code, out)
 	}
 
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	code, out = clitest.Run(t, CheckCommand, dir)
 	if code != 0 || !strings.Contains(out, "CONSISTENT: 10 keys compared on 3 files") {
 		t.Errorf("exit code %d, want 0 with three files compared:\n%s", code, out)
@@ -288,7 +288,7 @@ func TestCheckBundle_InconclusiveIfLiveMembersDiverged(t *testing.T) {
 		serveSnapshot(t, m, snapshottest.Contents{Records: records})
 	}
 
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	code, out := clitest.Run(t, CheckCommand, dir)
 	for _, want := range []string{
 		"INCONCLUSIVE: 11 keys compared on 3 files up to revision 12, and none differs",
@@ -356,7 +356,7 @@ func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 				})
 			}
 
-			runEvidence(t, "--endpoints", c.URLs()[0], dir)
+			runCollect(t, "--endpoints", c.URLs()[0], dir)
 			code, out := clitest.Run(t, CheckCommand, dir)
 			if code != tc.wantCode || !strings.Contains(out, tc.wantOutput) ||
 				!strings.Contains(out, "  /k2: missing on A\n") {
@@ -368,7 +368,7 @@ func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 
 // The directory must be recognized as a bundle even if the command is
 // interrupted before it has collected any file.
-func TestEvidence_WritesManifestWhenInterruptedImmediately(t *testing.T) {
+func TestCollect_WritesManifestWhenInterruptedImmediately(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
 	c.Members[2].Stop()
@@ -387,7 +387,7 @@ func TestEvidence_WritesManifestWhenInterruptedImmediately(t *testing.T) {
 	}
 }
 
-func TestEvidence_DiscardsSnapshotWithWrongChecksum(t *testing.T) {
+func TestCollect_DiscardsSnapshotWithWrongChecksum(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
 	c.Members[1].Update(func(m *membertest.Member) {
@@ -398,21 +398,21 @@ func TestEvidence_DiscardsSnapshotWithWrongChecksum(t *testing.T) {
 		}
 	})
 
-	code, out := runEvidence(t, "--endpoints", c.URLs()[0], dir)
+	code, out := runCollect(t, "--endpoints", c.URLs()[0], dir)
 	want := "/snapshot.db: what " + c.URLs()[1] + " sent does not fit its checksum"
 	if code != 3 || !strings.Contains(out, want) || len(clitest.ReadSnapshots(t, dir)) != 2 {
 		t.Errorf("exit code %d, want 3, two snapshots and %q in:\n%s", code, want, out)
 	}
 }
 
-func TestEvidence_RejectsUnsuitableDirectory(t *testing.T) {
+func TestCollect_RejectsUnsuitableDirectory(t *testing.T) {
 	t.Parallel()
 	c, otherCluster, dir := startClusterWithSnapshots(t), startClusterWithSnapshots(t), t.TempDir()
 	for _, m := range otherCluster.Members {
 		m.Update(func(m *membertest.Member) { m.ClusterID = 200 })
 	}
-	runEvidence(t, "--endpoints", c.URLs()[0], dir)
-	code, out := runEvidence(t, "--endpoints", otherCluster.URLs()[0], dir)
+	runCollect(t, "--endpoints", c.URLs()[0], dir)
+	code, out := runCollect(t, "--endpoints", otherCluster.URLs()[0], dir)
 	if code != 2 || !strings.Contains(out, "holds evidence of cluster") {
 		t.Errorf("bundle of another cluster: exit code %d, want a usage error:\n%s", code, out)
 	}
@@ -425,7 +425,7 @@ func TestEvidence_RejectsUnsuitableDirectory(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	code, out = runEvidence(t, "--endpoints", c.URLs()[0], unrelatedDir)
+	code, out = runCollect(t, "--endpoints", c.URLs()[0], unrelatedDir)
 	if code != 2 || !strings.Contains(out, "is not empty, and holds no evidence") {
 		t.Errorf("directory with unrelated files: exit code %d, want a usage error:\n%s", code, out)
 	}
@@ -433,12 +433,12 @@ func TestEvidence_RejectsUnsuitableDirectory(t *testing.T) {
 		t.Errorf("the rejected directory has mode %v with error %v, want it unchanged", info.Mode(), err)
 	}
 
-	if code, out := runEvidence(t); code != 2 || !strings.Contains(out, "parallax evidence DIR") {
+	if code, out := runCollect(t); code != 2 || !strings.Contains(out, "parallax collect DIR") {
 		t.Errorf("no directory: exit code %d, want a usage error:\n%s", code, out)
 	}
 }
 
-func TestEvidence_AuthenticatesSnapshotRequests(t *testing.T) {
+func TestCollect_AuthenticatesSnapshotRequests(t *testing.T) {
 	t.Parallel()
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
 	for _, m := range c.Members {
@@ -449,13 +449,13 @@ func TestEvidence_AuthenticatesSnapshotRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	_, out := runEvidence(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file", passwordFile, dir)
+	_, out := runCollect(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file", passwordFile, dir)
 	if got := len(clitest.ReadSnapshots(t, dir)); got != 3 {
 		t.Errorf("got %d snapshots, want 3:\n%s", got, out)
 	}
 }
 
-func TestEvidence_ReadsAdminURLFromEnvironment(t *testing.T) {
+func TestCollect_ReadsAdminURLFromEnvironment(t *testing.T) {
 	t.Parallel()
 	adminServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, "{}\n")

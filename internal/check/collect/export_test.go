@@ -5,7 +5,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
-// Command creates the "parallax evidence" command, and CheckCommand creates
+// Command creates the "parallax collect" command, and CheckCommand creates
 // "parallax check". The tests in this package cannot import the package that
 // defines them, because it imports this one, so TestMain sets these variables.
 var Command, CheckCommand clitest.Constructor[etcdclient.System]

@@ -10,7 +10,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	collect.Command = command.NewEvidence
+	collect.Command = command.NewCollect
 	collect.CheckCommand = command.NewCheck
 	goleak.VerifyTestMain(m)
 }

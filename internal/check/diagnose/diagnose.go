@@ -105,10 +105,10 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 // repeat the connection flags of this run.
 func (o *Options) suggestedCommands(startedAt time.Time) diagnosis.SuggestedCommands {
 	diagnoseOnlyFlags := []string{"duration", "hash", "output", "keep", "stopped", "dir"}
-	evidenceCommand := o.CommandLine("evidence", append(diagnoseOnlyFlags, "redact-keys", "show-secret-names")...)
+	collectCommand := o.CommandLine("collect", append(diagnoseOnlyFlags, "redact-keys", "show-secret-names")...)
 	return diagnosis.SuggestedCommands{
 		Check:            o.CommandLine("check", diagnoseOnlyFlags...),
-		Evidence:         evidenceCommand + startedAt.UTC().Format(" evidence-20060102-1504"),
+		Evidence:         collectCommand + startedAt.UTC().Format(" evidence-20060102-1504"),
 		RunbookVariables: o.RunbookShellSetup,
 	}
 }

@@ -35,7 +35,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, StoppedAtKey: "/registry/pods/default/web-0"},
 		Commands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
-			Evidence: "parallax evidence " +
+			Evidence: "parallax collect " +
 				"--endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
 			RunbookVariables: new(etcdclient.Target).RunbookShellSetup,
 		},

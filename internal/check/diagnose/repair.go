@@ -499,7 +499,7 @@ func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bu
 	}
 
 	omittedFlags := []string{"duration", "hash", "output", "wait", "keep", "stopped", "dir"}
-	evidenceCommand := o.PortableCommandLine(reachableURLs(c), "evidence",
+	collectCommand := o.PortableCommandLine(reachableURLs(c), "collect",
 		append(omittedFlags, "redact-keys", "show-secret-names")...)
 	return repair.Environment{
 		EtcdctlCommand: func(urls []string, args string) string {
@@ -509,7 +509,7 @@ func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bu
 			return o.PortableCommandLine(urls, "check", omittedFlags...) + " " + args
 		},
 		Quote:           cli.ShellQuote,
-		EvidenceCommand: evidenceCommand + " " + cli.ShellQuote(bundleDir),
+		CollectCommand: collectCommand + " " + cli.ShellQuote(bundleDir),
 		DataDir:         cmp.Or(installation.DataDir, "/var/lib/etcd"),
 		WALDir:          installation.WALDir,
 		StaticPod:       installation.Installer == "kubeadm",

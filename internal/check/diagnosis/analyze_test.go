@@ -25,7 +25,7 @@ func memberGroups(lists ...memberIDs) []Group {
 
 var testCommands = SuggestedCommands{
 	Check:    "parallax check",
-	Evidence: "parallax evidence DIR",
+	Evidence: "parallax collect DIR",
 	RunbookVariables: func(allURLs []string, keepURL string) string {
 		return "ALL=" + strings.Join(allURLs, ",") + " KEEP=" + keepURL
 	},

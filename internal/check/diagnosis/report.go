@@ -92,7 +92,7 @@ type Observations struct {
 type SuggestedCommands struct {
 	// Check is the command line for "parallax check".
 	Check string
-	// Evidence is the command line for "parallax evidence".
+	// Evidence is the command line for "parallax collect".
 	Evidence string
 	// RunbookVariables returns shell commands that set the variables used in the
 	// runbook. keepURL is the URL of a member that agrees with the quorum, or ""

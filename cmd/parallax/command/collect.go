@@ -11,11 +11,11 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// NewEvidence returns the "parallax evidence" command.
-func NewEvidence(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+// NewCollect returns the "parallax collect" command.
+func NewCollect(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	opts := collect.Options{BytesPerSecond: collect.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
-		Use:   "evidence DIR",
+		Use:   "collect DIR",
 		Short: "Keep what every member holds, before anything is repaired",
 		Long: `Keep what every member holds in a folder, before anything is repaired: what is lost first comes first.
 
@@ -41,7 +41,7 @@ EXIT CODES
   0  all of it is there
   2  the command line is wrong
   3  something is missing: the last line says what`,
-		Example: `  parallax evidence --endpoints https://10.0.0.1:2379 --cacert ca.crt \
+		Example: `  parallax collect --endpoints https://10.0.0.1:2379 --cacert ca.crt \
     --cert client.crt --key client.key /var/tmp/evidence-monday
   parallax check /var/tmp/evidence-monday`,
 	}
@@ -54,7 +54,7 @@ EXIT CODES
 
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {
-			return cli.UsageErrorf("name one folder for the evidence: parallax evidence DIR")
+			return cli.UsageErrorf("name one folder for the evidence: parallax collect DIR")
 		}
 		return nil
 	}

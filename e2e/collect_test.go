@@ -17,11 +17,11 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-// TestEvidence_ResumesInterruptedCollection runs "parallax evidence" on a
+// TestCollect_ResumesInterruptedCollection runs "parallax collect" on a
 // divergent cluster with one member down. The collection is killed midway,
 // resumed, and completed once the member is back. Finally, "parallax check"
 // must identify the divergence from the bundle alone, with the cluster stopped.
-func TestEvidence_ResumesInterruptedCollection(t *testing.T) {
+func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 	t.Parallel()
 	c := startDivergentCluster(t, 2)
 	for i := range 8 {
@@ -38,7 +38,7 @@ func TestEvidence_ResumesInterruptedCollection(t *testing.T) {
 	if err := downMember.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	args := []string{"evidence", "--endpoints=" + c.Endpoints()[0], "--admin=" + p.AdminURL, "--wait=2s"}
+	args := []string{"collect", "--endpoints=" + c.Endpoints()[0], "--admin=" + p.AdminURL, "--wait=2s"}
 
 	killDuringFirstSnapshot(t, args, dir)
 	if n := len(bundleFiles(t, dir, "snapshot.db.part")); n != 1 {
@@ -136,11 +136,11 @@ func assertBundleIsSelfContained(t *testing.T, c *cluster.Cluster, dir string) {
 	}
 }
 
-// TestEvidence_CapturesSkippedEntryUnderLoad has a member skip a log entry
+// TestCollect_CapturesSkippedEntryUnderLoad has a member skip a log entry
 // while clients are writing. The check of the bundle must report the skipped
 // entry, and must not suggest that a restore could explain the difference.
 // Running the same command again must create a separate bundle.
-func TestEvidence_CapturesSkippedEntryUnderLoad(t *testing.T) {
+func TestCollect_CapturesSkippedEntryUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	populateKeys(t, c, "/quiet/", 20, 10)
@@ -153,7 +153,7 @@ func TestEvidence_CapturesSkippedEntryUnderLoad(t *testing.T) {
 	writer.WaitForRounds(t, 200)
 
 	dir := filepath.Join(t.TempDir(), "evidence")
-	args := []string{"evidence", "--endpoints=" + c.Endpoints()[0], dir}
+	args := []string{"collect", "--endpoints=" + c.Endpoints()[0], dir}
 	if out, code := harness.RunParallax(t, args...); code != 0 {
 		t.Fatalf("exit %d\n%s", code, out)
 	}
@@ -205,12 +205,12 @@ func readBundleFiles(t *testing.T, dir, name string) (contents [][]byte) {
 	return contents
 }
 
-// TestEvidence_FindsSkippedLastEntry has a member skip the last log entry of an
+// TestCollect_FindsSkippedLastEntry has a member skip the last log entry of an
 // idle cluster (etcd issue 18667). Its snapshot is one revision behind the
 // others, just like that of a lagging member. An evidence bundle proves that it
 // has diverged. For standalone snapshot files the result must be inconclusive,
 // because the cluster could have been restored between the snapshots.
-func TestEvidence_FindsSkippedLastEntry(t *testing.T) {
+func TestCollect_FindsSkippedLastEntry(t *testing.T) {
 	for _, version := range []string{binary.Etcd34, binary.Etcd35, binary.Etcd36} {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
@@ -231,7 +231,7 @@ func TestEvidence_FindsSkippedLastEntry(t *testing.T) {
 			}
 
 			dir := filepath.Join(b.dir, "evidence")
-			if out, code := harness.RunParallax(t, "evidence", "--endpoints="+b.c.Endpoints()[0], dir); code != 0 {
+			if out, code := harness.RunParallax(t, "collect", "--endpoints="+b.c.Endpoints()[0], dir); code != 0 {
 				t.Fatalf("exit %d\n%s", code, out)
 			}
 			out, code := harness.RunParallax(t, "check", dir)
