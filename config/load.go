@@ -37,6 +37,7 @@ func RegisterFlags(flags *pflag.FlagSet) {
 	flags.SortFlags = false
 	Default().flagSet().VisitAll(func(option *pflag.Flag) {
 		flag := flags.VarPF(&rawFlag{Value: option.Value}, option.Name, "", option.Usage)
+		flag.Annotations = option.Annotations
 		if option.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"
 		}

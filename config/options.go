@@ -14,6 +14,10 @@ import (
 // that file.
 const configFileOption = "config"
 
+// SectionAnnotation is the key of the flag annotation that holds the title of
+// the section in which the help text lists the flag.
+const SectionAnnotation = "section"
+
 // FlagSections returns all options, grouped as in the help text. The name of
 // each FlagSet is the title of its section. The flags are bound to the fields
 // of c, whose current values become the defaults.
@@ -25,7 +29,10 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		current.SortFlags = false
 		sections = append(sections, current)
 	}
-	add := func(name string, value pflag.Value, usage string) { current.Var(value, name, usage) }
+	add := func(name string, value pflag.Value, usage string) {
+		flag := current.VarPF(value, name, "", usage)
+		flag.Annotations = map[string][]string{SectionAnnotation: {current.Name()}}
+	}
 
 	startSection("General")
 	add(configFileOption, stringValue(&c.ConfigFile, "file"),

@@ -99,10 +99,19 @@ func Run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) 
 func newRoot(environ []string, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	root := asCommandGroup(&cobra.Command{
 		Use:   "parallax",
-		Short: "Parallax relays the traffic of etcd clients, and names the keys on which the members differ",
-		Long: `Parallax is a proxy for etcd v3. Clients such as kube-apiserver use it as their etcd endpoint. It
-forwards their traffic unchanged, and asks every member, beside the traffic, what it holds for the keys that it saw go
-by. When two members differ at one revision, it says so: which key, which members, which revision, what differs.`,
+		Short: "Parallax detects data inconsistency between the members of an etcd cluster",
+		Example: `  # On a Kubernetes control plane node, find etcd and compare its members.
+  sudo parallax check
+
+  # Anywhere else, pass one endpoint. Parallax discovers the other members.
+  parallax check --endpoints https://10.0.0.1:2379 \
+    --cacert ca.crt --cert client.crt --key client.key
+
+  # Monitor a cluster continuously.
+  parallax serve --endpoints http://10.0.0.1:2379`,
+		Long: `Parallax reads every member at the same revision and reports which keys differ, and on which
+member. It can run once, as a service next to the cluster, or as a proxy between etcd and its
+clients. Its checks never modify your data.`,
 		Version:       server.ReadVersion().String(),
 		SilenceErrors: true, // Run prints the error and chooses the exit code
 		SilenceUsage:  true,
@@ -111,24 +120,21 @@ by. When two members differ at one revision, it says so: which key, which member
 	root.SetErr(stderr)
 	root.SetVersionTemplate("{{.Version}}\n")
 	root.SetFlagErrorFunc(explainFlagError)
+	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) { _, _ = io.WriteString(cmd.OutOrStdout(), helpText(cmd)) })
+	root.Flags().Bool("version", false, "print the version of Parallax")
 
 	system := etcdclient.System{Environ: environ}
-	mainCommands := []*cobra.Command{
-		withWrappedUsage(NewCheck(system, stdout, stderr)),
-		withWrappedUsage(NewDiagnose(system, stdout, stderr)),
-		withWrappedUsage(NewCollect(system, stdout, stderr)),
+	root.AddCommand(
+		NewCheck(system, stdout, stderr),
+		NewDiagnose(system, stdout, stderr),
+		NewCollect(system, stdout, stderr),
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
-	}
-	const mainGroupID = "main"
-	root.AddGroup(&cobra.Group{ID: mainGroupID, Title: "Commands:"})
-	for _, cmd := range mainCommands {
-		cmd.GroupID = mainGroupID
-		// List each command's own flags before the shared TLS flags.
-		cmd.Flags().SortFlags = false
-	}
-	root.AddCommand(mainCommands...)
-	root.AddCommand(newConfig(environ), withWrappedUsage(NewHealthcheck(environ)), newVersion())
+		newConfig(environ),
+		NewHealthcheck(environ),
+		newVersion(),
+	)
+	addCompletion(root)
 
 	root.SetGlobalNormalizationFunc(resolveEtcdctlFlagAlias)
 	return root
@@ -178,29 +184,4 @@ func resolveEtcdctlFlagAlias(_ *pflag.FlagSet, name string) pflag.NormalizedName
 		name = "wait"
 	}
 	return pflag.NormalizedName(name)
-}
-
-// printUsage prints the usage line and the examples of cmd, followed by the
-// given groups of flags. Unlike cobra's default, it wraps long flag
-// descriptions.
-func printUsage(cmd *cobra.Command, flagGroups ...*pflag.FlagSet) error {
-	const maxColumns = 120
-	usage := "Usage:\n  " + cmd.UseLine() + "\n\nExamples:\n" + cmd.Example + "\n"
-	for _, flags := range flagGroups {
-		usage += "\n" + flags.Name() + ":\n" + flags.FlagUsagesWrapped(maxColumns)
-	}
-	_, err := io.WriteString(cmd.OutOrStdout(), usage)
-	return err
-}
-
-// withWrappedUsage makes the help of cmd wrap long flag descriptions, and
-// returns cmd.
-func withWrappedUsage(cmd *cobra.Command) *cobra.Command {
-	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
-		flags := pflag.NewFlagSet("Flags", pflag.ContinueOnError)
-		flags.SortFlags = false
-		flags.AddFlagSet(cmd.Flags())
-		return printUsage(cmd, flags)
-	})
-	return cmd
 }

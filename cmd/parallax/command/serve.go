@@ -59,7 +59,7 @@ EXIT CODES
 }
 
 // addServeFlags adds the flags of the serve command to cmd. It also sets up
-// shell completion for their values, and groups the flags by topic in the help.
+// shell completion for their values.
 func addServeFlags(cmd *cobra.Command) {
 	config.RegisterFlags(cmd.Flags())
 	cmd.Flags().VisitAll(func(flag *pflag.Flag) {
@@ -70,5 +70,4 @@ func addServeFlags(cmd *cobra.Command) {
 				cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 		}
 	})
-	cmd.SetUsageFunc(func(cmd *cobra.Command) error { return printUsage(cmd, config.Default().FlagSections()...) })
 }
