@@ -18,7 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 )
 
-// TestCheck_VerifiesBackups runs "parallax check" on snapshots of real members.
+// TestCheck_VerifiesBackups runs "parallax check-snapshot" on snapshots of real members.
 // Each kind of problem is paired with a healthy control.
 func TestCheck_VerifiesBackups(t *testing.T) {
 	for _, version := range binary.AllEtcdVersions() {
@@ -134,7 +134,8 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ShiftConsistentIndex(db, -1) })
 	file = b.saveSnapshot(m2, "ahead.db")
 	b.assertCheckOutput(1, file+" was made from m2, which differs from the others\n", file)
-	out, _ := harness.RunParallax(t, "check", file, "--endpoints="+b.c.Endpoints()[0])
+	out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
+		"--endpoints="+b.c.Endpoints()[0])
 	if strings.Contains(out, "etcdutl snapshot restore") {
 		t.Errorf("the output suggests restoring the divergent snapshot:\n%s", out)
 	}
@@ -162,7 +163,8 @@ func TestCheck_ComparesFilesOfDifferentClusters(t *testing.T) {
 	writeKeys(b, "Monday")
 	tuesday := b.saveSnapshot(b.c.Members[0], "tuesday.db")
 
-	out, _ := harness.RunParallax(t, "check", monday, "--endpoints="+b.c.Endpoints()[0])
+	out, _ := harness.RunParallax(t, "check-snapshot", monday, "--restore-commands",
+		"--endpoints="+b.c.Endpoints()[0])
 	b.runRestoreCommands(bumpRevisionFlags.ReplaceAllString(out, " --skip-hash-check=false"))
 	writeKeys(b, "Tuesday")
 	b.assertCheckOutput(3, "the cluster began anew since "+tuesday+" was taken", tuesday)
@@ -232,7 +234,7 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 	}
 	check := func(want ...string) {
 		t.Helper()
-		out, _ := harness.RunParallax(t, append([]string{"check"}, dbs...)...)
+		out, _ := harness.RunParallax(t, append([]string{"check-snapshot"}, dbs...)...)
 		for _, want := range want {
 			if !strings.Contains(out, want) {
 				t.Errorf("want %q in\n%s", want, out)
@@ -257,7 +259,7 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 		"/lost in "+dbs[0]+": written with a lease that is gone, so nothing removes it\n")
 }
 
-// backupFixture takes snapshots of a cluster and runs "parallax check" on them.
+// backupFixture takes snapshots of a cluster and runs "parallax check-snapshot" on them.
 type backupFixture struct {
 	t        *testing.T
 	c        *cluster.Cluster
@@ -299,12 +301,12 @@ func (b *backupFixture) saveSnapshot(m *cluster.Member, name string) string {
 	return path
 }
 
-// assertCheckOutput runs "parallax check" on the files and verifies its exit
+// assertCheckOutput runs "parallax check-snapshot" on the files and verifies its exit
 // code and that its output contains want. A single file is compared with the
 // cluster.
 func (b *backupFixture) assertCheckOutput(wantCode int, want string, files ...string) {
 	b.t.Helper()
-	args := append([]string{"check"}, files...)
+	args := append([]string{"check-snapshot"}, files...)
 	if len(files) == 1 {
 		args = append(args, "--endpoints="+cmp.Or(b.endpoint, b.c.Endpoints()[0]))
 	}

@@ -122,7 +122,7 @@ func assertBundleIsSelfContained(t *testing.T, c *cluster.Cluster, dir string) {
 	if err := c.StopAll(); err != nil {
 		t.Fatal(err)
 	}
-	out, code := harness.RunParallax(t, "check", dir)
+	out, code := harness.RunParallax(t, "check-snapshot", dir)
 	if want := divergentKey(1) + ": other value on " + c.Members[1].Name; code != 1 || !strings.Contains(out, want) {
 		t.Errorf("check of the bundle: exit %d, want %q in\n%s", code, want, out)
 	}
@@ -131,7 +131,7 @@ func assertBundleIsSelfContained(t *testing.T, c *cluster.Cluster, dir string) {
 	if err := os.WriteFile(status, []byte("{}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out, _ = harness.RunParallax(t, "check", dir); !strings.Contains(out, "is not as it was taken") {
+	if out, _ = harness.RunParallax(t, "check-snapshot", dir); !strings.Contains(out, "is not as it was taken") {
 		t.Errorf("the modified file was not reported:\n%s", out)
 	}
 }
@@ -159,14 +159,14 @@ func TestCollect_CapturesSkippedEntryUnderLoad(t *testing.T) {
 	}
 	writer.WaitForRounds(t, 1)
 	if out, code := harness.RunParallax(t, args...); code != 0 ||
-		!strings.Contains(out, "parallax check "+dir+"-2\n") ||
+		!strings.Contains(out, "parallax check-snapshot "+dir+"-2\n") ||
 		len(bundleFiles(t, dir+"-2", "snapshot.db")) != 3 {
 		t.Errorf("second collection: exit %d\n%s", code, out)
 	}
 	writer.Stop(t)
 
 	for _, dir := range []string{dir, dir + "-2"} {
-		out, code := harness.RunParallax(t, "check", dir)
+		out, code := harness.RunParallax(t, "check-snapshot", dir)
 		skipped := strings.Contains(out, "a member skipped an entry of the log") ||
 			strings.Contains(out, "an entry of the log was skipped") // if the files happen to end at the same entry
 		if code != 1 || !skipped {
@@ -234,7 +234,7 @@ func TestCollect_FindsSkippedLastEntry(t *testing.T) {
 			if out, code := harness.RunParallax(t, "collect", "--endpoints="+b.c.Endpoints()[0], dir); code != 0 {
 				t.Fatalf("exit %d\n%s", code, out)
 			}
-			out, code := harness.RunParallax(t, "check", dir)
+			out, code := harness.RunParallax(t, "check-snapshot", dir)
 			if code != 1 || !strings.Contains(out, "  /k2: missing on "+m1.Name+"\n") ||
 				!strings.Contains(out, m1.Name+": differs from the quorum in its revision") {
 				t.Errorf("bundle: exit %d\n%s", code, out)
@@ -245,7 +245,7 @@ func TestCollect_FindsSkippedLastEntry(t *testing.T) {
 			if version == binary.Etcd34 {
 				return
 			}
-			out, code = harness.RunParallax(t, append([]string{"check"}, standalone...)...)
+			out, code = harness.RunParallax(t, append([]string{"check-snapshot"}, standalone...)...)
 			if code != 3 || !strings.Contains(out, "  /k2: missing on "+standalone[0]+"\n") {
 				t.Errorf("standalone files: exit %d\n%s", code, out)
 			}

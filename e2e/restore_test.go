@@ -17,7 +17,7 @@ import (
 )
 
 // TestRestore_AlwaysAdvancesRevision restores a cluster three times with the
-// commands that "parallax check FILE" prints: twice with the same snapshot, and
+// commands that "parallax check-snapshot FILE" prints: twice with the same snapshot, and
 // once with a snapshot of the restored cluster. Each restore must continue
 // above every revision that clients have seen, so that existing watches fail
 // with a compaction error instead of silently missing events.
@@ -42,7 +42,8 @@ func TestRestore_AlwaysAdvancesRevision(t *testing.T) {
 					highest = b.put("/b", "more")
 				}
 
-				out, _ := harness.RunParallax(t, "check", file, "--endpoints="+b.c.Endpoints()[0])
+				out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
+					"--endpoints="+b.c.Endpoints()[0])
 				b.runRestoreCommands(out)
 				revision := b.put("/a", "restored")
 				t.Logf("restore %d: revision %d comes after %d", i+1, revision, highest)
@@ -61,7 +62,7 @@ func TestRestore_AlwaysAdvancesRevision(t *testing.T) {
 var dataDirFlag = regexp.MustCompile(` --data-dir \S+ `)
 
 // runRestoreCommands finds the etcdutl command for each member in the output of
-// "parallax check", restores the member with it, and restarts the cluster.
+// "parallax check-snapshot", restores the member with it, and restarts the cluster.
 func (b *backupFixture) runRestoreCommands(output string) {
 	b.t.Helper()
 	etcdutl, err := binary.Etcdutl(b.t.Context())

@@ -84,7 +84,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 			for _, args := range [][]string{
 				{"check"},
 				{"check", "--output=json", "--prefix=/"},
-				{"check", backup},
+				{"check-snapshot", backup},
 				{"diagnose", "--duration=1s", "--dir=" + dir},
 				{"diagnose", "--duration=1s", "--dir=" + dir, "--output=json"},
 				{"diagnose", "--duration=1s", "--dir=" + dir, "--keep=3"},

@@ -35,7 +35,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 	} {
 		for _, args := range [][]string{
 			{"check", endpoints},
-			{"check", backup, backup},
+			{"check-snapshot", backup, backup},
 			{"diagnose", endpoints, "--duration=1s", "--dir=" + t.TempDir()},
 		} {
 			var stdout strings.Builder

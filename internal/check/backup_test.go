@@ -209,7 +209,7 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			run := runCheck(t, "--endpoints", clitest.StartClusterWith(t, tc.members...),
+			run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, tc.members...),
 				"--rate", "0", "--wait", "20s", clitest.WriteSnapshot(t, "backup.db", tc.file))
 			run.expect(t, tc.wantExitCode, append(tc.wantOutput, "backup.db: ")...)
 			// The values contain this word, and must never be printed.
@@ -228,12 +228,12 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 	t.Run("with a prefix the number of undone changes is a lower bound", func(t *testing.T) {
 		endpoint := clitest.StartClusterWith(t, serve(14, 0, current...))
 		file := writeSnapshotFile(t, "backup.db", base)
-		runCheck(t, "--endpoints", endpoint, "--rate", "0", "--prefix", "/k/1", file).
+		runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "0", "--prefix", "/k/1", file).
 			expect(t, 0, "now would undo at least 1 change (")
 	})
 	t.Run("changes are listed on request", func(t *testing.T) {
 		endpoint := clitest.StartClusterWith(t, serve(14, 0, current...))
-		runCheck(t, "--endpoints", endpoint, "--rate", "0", "--changes", writeSnapshotFile(t, "backup.db", base)).
+		runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "0", "--changes", writeSnapshotFile(t, "backup.db", base)).
 			expect(t, 0, "  /k/1: changed since\n  /k/2: deleted since\n  /new: created since\n")
 	})
 	t.Run("changes are determined by the majority", func(t *testing.T) {
@@ -241,7 +241,7 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		// was never deleted.
 		divergent := serve(12, 0, slices.Concat(base[:4], base[5:])...)
 		healthy := serve(12, 0, clitest.BaseRecords(put("/new", "new", 12))...)
-		run := runCheck(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate", "0",
+		run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate", "0",
 			"--changes", writeSnapshotFile(t, "backup.db", base))
 		run.expect(t, 1, "  /new: created since\n", " would undo 1 change.")
 		if got := strings.Count(run.stdout, " since\n"); got != 1 {
@@ -274,7 +274,7 @@ func TestCheckBackup_IgnoresPartlyComparedMemberAsSource(t *testing.T) {
 		}
 	}
 
-	run := runCheck(t, "--endpoints", clitest.StartClusterWith(t, failsPartway, healthy, healthy),
+	run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, failsPartway, healthy, healthy),
 		"--rate", "0", "--wait", "1s", writeSnapshotFile(t, "backup.db", fileRecords))
 	run.expect(t, 1, "DIVERGENT: 1 key differs between ")
 	run.expectNotInOutput(t, "was made from")
@@ -311,7 +311,7 @@ func TestCheckBackup_RespectsRateLimit(t *testing.T) {
 			return resp, err
 		}
 	})
-	runCheck(t, "--endpoints", endpoint, "--rate", "256KiB", writeSnapshotFile(t, "backup.db", records)).
+	runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "256KiB", writeSnapshotFile(t, "backup.db", records)).
 		expect(t, 0, "all 1,000 keys in ")
 }
 
@@ -340,7 +340,7 @@ func TestCheck_DivergentKeyCountNeverExceedsComparedCount(t *testing.T) {
 	t.Run("the snapshot file has many other keys", func(t *testing.T) {
 		healthy := member(41, clitest.BaseRecords())
 		endpoint := clitest.StartClusterWith(t, healthy, member(41, corruptRecords()), healthy)
-		runCheck(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", fileRecords)).
+		runCheckSnapshot(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", fileRecords)).
 			expect(t, 1, "DIVERGENT: 1 key differs of 10 compared on 3 members, each on B")
 	})
 }

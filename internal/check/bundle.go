@@ -37,9 +37,6 @@ func (o *Options) openBundle(
 			"or a folder of `parallax collect`", cli.EscapeText(dir))
 	case err != nil:
 		return nil, false, cli.UsageErrorf("%w", err)
-	case o.Flags.Changed("endpoints"):
-		return nil, false, cli.UsageErrorf("the snapshots in %s are compared with each other, and not with a cluster: "+
-			"leave out --endpoints", cli.EscapeText(dir))
 	}
 
 	var snapshots, problemFiles []*snapshotFile

@@ -52,6 +52,9 @@ type Options struct {
 	// ListChanges requests a list of the keys that changed since the snapshot. It
 	// is meant for RunSnapshots with a single file.
 	ListChanges bool
+	// PrintRestoreCommands requests the commands that restore the snapshot. It is
+	// meant for RunSnapshots with a single file.
+	PrintRestoreCommands bool
 }
 
 // A KeySelection restricts a comparison to part of the key space. The zero
@@ -111,6 +114,11 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 	if o.Selection.Ranges != nil {
 		return errors.New("a list of key ranges cannot be selected in snapshot files")
 	}
+	if len(paths) > 1 || isDir(paths[0]) {
+		if err := o.rejectClusterFlags(); err != nil {
+			return err
+		}
+	}
 	progress := cli.NewProgress(stderr)
 
 	if len(paths) == 1 && isDir(paths[0]) {
@@ -128,6 +136,18 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		return o.checkCluster(ctx, files[0], stdout, progress)
 	}
 	return o.checkFiles(ctx, files, false, stdout)
+}
+
+// rejectClusterFlags returns a usage error if a flag is set that applies only
+// to a comparison with a live cluster.
+func (o *Options) rejectClusterFlags() error {
+	for _, name := range []string{"endpoints", "changes", "restore-commands"} {
+		if o.Flags.Changed(name) {
+			return cli.UsageErrorf("--%s applies only when a single snapshot is compared with a live cluster; "+
+				"pass one snapshot file, or remove the flag to compare the snapshots with each other", name)
+		}
+	}
+	return nil
 }
 
 // checkCluster compares the live members with each other and, if file is
@@ -162,13 +182,14 @@ func (o *Options) checkCluster(
 	// backupComparison.addFindings gives different advice.
 	if membersDiverged && (file == nil || file.HasChecksum) {
 		diagnoseCommand := o.CommandLine("diagnose",
-			"changes", "from-key", "keys", "limit", "output", "prefix", "rate", "wait")
+			"changes", "from-key", "keys", "limit", "output", "prefix", "rate", "restore-commands", "wait")
 		res.addNote("Members differ. What to do next: " + diagnoseCommand + " --duration=30s")
 	}
 	if res.ResumeKey != "" {
-		res.resumeCommand = o.CommandLine("check", "from-key") + " --from-key=" + cli.ShellQuote(res.ResumeKey)
+		fromKey := " --from-key=" + cli.ShellQuote(res.ResumeKey)
+		res.resumeCommand = o.CommandLine("check", "from-key") + fromKey
 		if file != nil {
-			res.resumeCommand += " " + cli.ShellQuote(file.Name)
+			res.resumeCommand = o.CommandLine("check-snapshot", "from-key") + fromKey + " " + cli.ShellQuote(file.Name)
 		}
 	}
 	return res.printWithExitStatus(stdout, o.OutputFormat, diffs.streamErr)

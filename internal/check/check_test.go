@@ -118,15 +118,19 @@ func TestCheck_EmptySelectionIsInconclusive(t *testing.T) {
 	backup := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
 	empty := clitest.WriteSnapshot(t, "empty.db", snapshottest.Contents{})
 	for name, args := range map[string][]string{
-		"prefix":              {endpoints, "--prefix=/registry/nodes/"},
-		"from-key":            {endpoints, "--from-key=/z"},
-		"keys":                {endpoints, "--keys=" + report},
+		"prefix":   {endpoints, "--prefix=/registry/nodes/"},
+		"from-key": {endpoints, "--from-key=/z"},
+		"keys":     {endpoints, "--keys=" + report},
+	} {
+		t.Run(name, func(t *testing.T) { runCheck(t, args...).expect(t, cli.ExitInconclusive) })
+	}
+	for name, args := range map[string][]string{
 		"prefix in one file":  {endpoints, "--prefix=/registry/nodes/", backup},
 		"prefix in two files": {"--prefix=/registry/nodes/", backup, backup},
 		"one empty file":      {endpoints, empty},
 		"two empty files":     {empty, empty},
 	} {
-		t.Run(name, func(t *testing.T) { runCheck(t, args...).expect(t, cli.ExitInconclusive) })
+		t.Run(name, func(t *testing.T) { runCheckSnapshot(t, args...).expect(t, cli.ExitInconclusive) })
 	}
 }
 
@@ -141,11 +145,12 @@ func TestCheck_EmptyClusterPassesWithNote(t *testing.T) {
 	}
 }
 
-// runCheckInterruptedAfterKey runs "parallax check" against c, and cancels it
+// runCheckInterruptedAfterKey runs a command against c, and cancels it
 // once the members have received numRequests requests for ranges that start
 // after key. These requests are never served.
 func runCheckInterruptedAfterKey(
-	t *testing.T, c *membertest.Cluster, key string, numRequests int64, args ...string,
+	t *testing.T, newCommand clitest.Constructor[etcdclient.System], c *membertest.Cluster, key string,
+	numRequests int64, args ...string,
 ) checkRun {
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
@@ -168,7 +173,7 @@ func runCheckInterruptedAfterKey(
 
 	var out strings.Builder
 	args = append([]string{"--endpoints", c.URLs()[0]}, args...)
-	err := clitest.Execute(ctx, Command(etcdclient.System{}, &out, io.Discard), args...)
+	err := clitest.Execute(ctx, newCommand(etcdclient.System{}, &out, io.Discard), args...)
 	return checkRun{exitCode: clitest.ExitCode(err), stdout: out.String()}
 }
 
@@ -177,8 +182,8 @@ func TestCheck_ResumeCommandIncludesSnapshotFile(t *testing.T) {
 	c := clitest.StartCluster(t)
 	file := writeSnapshotFile(t, "my backup.db", []*mvccpb.KeyValue{clitest.KeyValueAt("/k/0000", "a secret", 2)})
 
-	run := runCheckInterruptedAfterKey(t, c, "/k/0100", 1, file)
-	run.expect(t, 3, "to go on: parallax check --endpoints="+c.URLs()[0]+" --from-key=/k/0")
+	run := runCheckInterruptedAfterKey(t, SnapshotCommand, c, "/k/0100", 1, file)
+	run.expect(t, 3, "to go on: parallax check-snapshot --endpoints="+c.URLs()[0]+" --from-key=/k/0")
 	if want := " '" + file + "'\n"; !strings.HasSuffix(run.stdout, want) {
 		t.Errorf("output does not end with %q:\n%s", want, run.stdout)
 	}
@@ -188,7 +193,8 @@ func TestCheck_ResumeCommandIncludesSnapshotFile(t *testing.T) {
 // that does not skip any key.
 func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 	t.Parallel()
-	run := runCheckInterruptedAfterKey(t, clitest.StartCluster(t), "/k/0100", 3, "--rate", "0", "--output", "json")
+	run := runCheckInterruptedAfterKey(t, Command, clitest.StartCluster(t), "/k/0100", 3,
+		"--rate", "0", "--output", "json")
 	run.expect(t, 3)
 
 	res := run.decodeResult(t)

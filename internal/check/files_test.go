@@ -65,7 +65,7 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 
 	// A single divergent key must not be reported as a forked history, which would
 	// add a reason line.
-	run := runCheck(t, good, corrupt)
+	run := runCheckSnapshot(t, good, corrupt)
 	run.expect(t, 1)
 	run.expectNotInOutput(t, "  - ")
 	if content, err := os.ReadFile(good); err != nil || !bytes.Equal(content, goodContent) {
@@ -191,7 +191,7 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 			wantOutput:   []string{"  /k/4: ", "DIVERGENT: 1 key differs between " + corrupt + " and " + compacted},
 		},
 	} {
-		t.Run(name, func(t *testing.T) { runCheck(t, tc.args...).expect(t, tc.wantExitCode, tc.wantOutput...) })
+		t.Run(name, func(t *testing.T) { runCheckSnapshot(t, tc.args...).expect(t, tc.wantExitCode, tc.wantOutput...) })
 	}
 }
 
@@ -247,7 +247,7 @@ func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
 			snapshottest.Write(t, "skipped.db", skipped)
 			snapshottest.Write(t, "applied.db", tc.applied)
 			for _, args := range [][]string{{"skipped.db", "applied.db"}, {"applied.db", "skipped.db"}} {
-				run := runCheck(t, args...)
+				run := runCheckSnapshot(t, args...)
 				run.expect(t, tc.wantExitCode, tc.wantOutput)
 			}
 		})
@@ -258,7 +258,7 @@ func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
 // from another member, so files that agree may not be independent.
 func TestCheckFiles_WarnsThatMajorityMayNotBeIndependent(t *testing.T) {
 	t.Parallel()
-	runCheck(t,
+	runCheckSnapshot(t,
 		writeSnapshotFile(t, "a.db", clitest.BaseRecords()),
 		writeSnapshotFile(t, "b.db", clitest.BaseRecords()),
 		writeSnapshotFile(t, "c.db", corruptRecords()),
@@ -276,7 +276,7 @@ func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 		})
 	}
 	first, second := clitest.KeyValueAt("/first", "", 12), clitest.KeyValueAt("/second", "", 13)
-	runCheck(t,
+	runCheckSnapshot(t,
 		write("a.db", 20), write("b.db", 20, first),
 		write("c.db", 30, first), write("d.db", 30, first, second),
 	).expect(t, 3, "  /first: ", "  /second: ")

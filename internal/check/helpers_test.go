@@ -25,6 +25,13 @@ func runCheck(t *testing.T, args ...string) checkRun {
 	return checkRun{exitCode: exitCode, stdout: stdout}
 }
 
+// runCheckSnapshot runs "parallax check-snapshot" with the given arguments.
+func runCheckSnapshot(t *testing.T, args ...string) checkRun {
+	t.Helper()
+	exitCode, stdout := clitest.Run(t, SnapshotCommand, args...)
+	return checkRun{exitCode: exitCode, stdout: stdout}
+}
+
 // expect verifies the exit code, and that stdout contains every substring.
 func (r checkRun) expect(t *testing.T, wantExitCode int, wantSubstrings ...string) {
 	t.Helper()

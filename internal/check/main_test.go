@@ -15,6 +15,7 @@ import (
 // simulated cluster and clock instead; see simulation_test.go.
 func TestMain(m *testing.M) {
 	check.Command = command.NewCheck
+	check.SnapshotCommand = command.NewCheckSnapshot
 	check.DiagnoseCommand = command.NewDiagnose
 	goleak.VerifyTestMain(m)
 }

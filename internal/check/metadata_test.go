@@ -108,7 +108,7 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 			snapshottest.Write(t, "one.db", tc.first)
 			snapshottest.Write(t, "other.db", tc.second)
 
-			run := runCheck(t, "one.db", "other.db")
+			run := runCheckSnapshot(t, "one.db", "other.db")
 			run.expect(t, tc.wantExitCode, tc.wantOutput)
 			if !strings.Contains(tc.wantOutput, " gone") {
 				run.expectNotInOutput(t, " gone")
@@ -136,7 +136,7 @@ func TestCheckFiles_DetectsVotersListedAsLearnersInRealSnapshot(t *testing.T) {
 	}
 	file := clitest.WriteFile(t, "m1.db", string(content))
 
-	runCheck(t, file, file).expect(t, 3, file+" has voters as learners: 59a2692f5fb18547, abc1f38c2b4502fb. "+
+	runCheckSnapshot(t, file, file).expect(t, 3, file+" has voters as learners: 59a2692f5fb18547, abc1f38c2b4502fb. "+
 		"etcd 3.6 goes by this list: bring all members to 3.5.26")
 }
 
@@ -158,7 +158,7 @@ func TestCheckFiles_MemberMissingFromConfStateIsOnlyAWarning(t *testing.T) {
 		other := clitest.WriteSnapshot(t, "other.db",
 			snapshottest.Contents{Records: clitest.BaseRecords(), MemberIDs: []string{"1"}})
 
-		run := runCheck(t, suspect, other)
+		run := runCheckSnapshot(t, suspect, other)
 		if warned := strings.Contains(run.stdout, "zombie"); run.exitCode != 0 || warned != wantWarning {
 			t.Errorf("confState %s: exit code %d and warning %t, want 0 and %t:\n%s",
 				confState, run.exitCode, warned, wantWarning, run.stdout)

@@ -140,7 +140,7 @@ func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
 			{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},
 		}
 	})
-	runCheck(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", clitest.BaseRecords())).expect(t, 0,
+	runCheckSnapshot(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", clitest.BaseRecords())).expect(t, 0,
 		" --initial-cluster a=http://a:1,a=http://b:1 ",
 		" --initial-advertise-peer-urls http://a:1,http://b:1 ")
 }

@@ -36,7 +36,7 @@ type scenario struct {
 	name string
 	// setUp creates the cluster or the files. It is called for each command run.
 	setUp func(t *testing.T, f *fixture)
-	// skipDiagnose is set for snapshot files, which only check accepts.
+	// skipDiagnose is set for snapshot files, which check-snapshot checks.
 	skipDiagnose bool
 }
 
@@ -99,6 +99,9 @@ func runCommand(t *testing.T, s scenario, name, format string) string {
 	f.system.RootDir = t.TempDir()
 
 	newCommand, args := command.NewCheck, f.args
+	if s.skipDiagnose {
+		newCommand = command.NewCheckSnapshot
+	}
 	if name == "diagnose" {
 		newCommand = command.NewDiagnose
 		args = append(args, "--dir="+f.tempDir)

@@ -19,9 +19,9 @@ type Environment struct {
 	// EtcdctlCommand returns an etcdctl command line that connects to urls and
 	// ends with args.
 	EtcdctlCommand func(urls []string, args string) string
-	// CheckCommand returns a "parallax check" command line that connects to
-	// urls and ends with args.
-	CheckCommand func(urls []string, args string) string
+	// CheckCommand returns a command line for the subcommand "check" or
+	// "check-snapshot" that connects to urls and ends with args.
+	CheckCommand func(subcommand string, urls []string, args string) string
 	// Quote quotes a word for the shell.
 	Quote func(word string) string
 	// CollectCommand is the complete "parallax collect" command line that
@@ -53,7 +53,7 @@ func (s *ClusterState) RenderCommands(plan *Plan, env Environment) {
 				urls = append(urls, m.ClientURL)
 			}
 		}
-		next.BackupCheckCommand = env.CheckCommand(urls, backupFilePlaceholder)
+		next.BackupCheckCommand = env.CheckCommand("check-snapshot", urls, backupFilePlaceholder)
 	}
 	if next.Action == ActionInspectDataDir && env.ManagedBy == "" {
 		how := "runs systemctl disable --now etcd"
@@ -125,12 +125,12 @@ func (s *ClusterState) StepCommand(step Step, env Environment) string {
 	switch step.Action {
 	case ActionInspectDataDir:
 		if env.ManagedBy != "" {
-			return env.CheckCommand(urls, env.DataDir+"/member/snap/db")
+			return env.CheckCommand("check-snapshot", urls, env.DataDir+"/member/snap/db")
 		}
 		return env.script(step.Member, []string{
 			here(step.Member), `! busy 30 || no "etcd runs here: find out why it does not answer"
 command -v parallax >/dev/null || no "parallax is not in the PATH of this machine: copy it there"`,
-			"stop", env.CheckCommand(urls, "$D/member/snap/db"),
+			"stop", env.CheckCommand("check-snapshot", urls, "$D/member/snap/db"),
 		}, env.stop())
 	case ActionSaveSnapshot:
 		return env.CollectCommand
@@ -154,7 +154,7 @@ command -v parallax >/dev/null || no "parallax is not in the PATH of this machin
 			" | grep ^Member"
 	case ActionPromoteLearner:
 		return script("", []string{
-			"if " + env.CheckCommand(urls, "--wait=10m") + "; then",
+			"if " + env.CheckCommand("check", urls, "--wait=10m") + "; then",
 			"  " + env.EtcdctlCommand(urls, "member promote "+step.Member.String()),
 			"elif test $? = 1 && " + env.EtcdctlCommand(urls, "member list") +
 				" | grep -q '^" + step.Member.String() + ", .*, true$'; then",

@@ -38,7 +38,7 @@ func newHost(t *testing.T, static bool, id ID) *host {
 	h := &host{T: t, root: t.TempDir()}
 	h.Environment = Environment{DataDir: h.root + "/var/lib/etcd", RootDir: h.root, StaticPod: static}
 	h.Quote = func(word string) string { return word }
-	h.CheckCommand = func(_ []string, rest string) string { return "parallax check " + rest }
+	h.CheckCommand = func(name string, _ []string, rest string) string { return "parallax " + name + " " + rest }
 	h.EtcdctlCommand = func(_ []string, rest string) string { return "etcdctl " + rest }
 	h.write("told", "")
 	h.write("bin/systemctl", `#!/bin/sh
@@ -457,7 +457,7 @@ func TestAWitnessStaysOff(t *testing.T) {
 		if err := os.Remove(h.root + "/bin/flock"); err != nil {
 			t.Fatal(err)
 		}
-		if _, done := h.paste(ask); !done || h.read("asked") != "check "+h.DataDir+"/member/snap/db\n" {
+		if _, done := h.paste(ask); !done || h.read("asked") != "check-snapshot "+h.DataDir+"/member/snap/db\n" {
 			t.Error("it is not asked")
 		}
 		if static {
@@ -929,7 +929,7 @@ func TestOnlyALearnerIsRemovedByItsComparison(t *testing.T) {
 	} {
 		h := newHost(t, false, id)
 		h.EtcdctlCommand = func(_ []string, rest string) string { return "etcdctl " + rest }
-		h.CheckCommand = func([]string, string) string { return "(exit 1)" }
+		h.CheckCommand = func(string, []string, string) string { return "(exit 1)" }
 		h.write("bin/etcdctl", "#!/bin/sh\necho \"$@\" >>"+h.root+"/told\n"+`case $2 in list)
 echo "8211f1d0f64f3269, started, e2, http://10.0.0.2:2380, http://10.0.0.2:2379, true"
 echo "21ce5b35182b011e, started, e1, http://10.0.0.1:2380, http://10.0.0.1:2379, `+learner+`";; esac
@@ -994,9 +994,11 @@ func TestNotesThatDependOnTheShell(t *testing.T) {
 		{ID: 3, ClientURL: "c", Reachable: true}}}
 	f.Progress.ToReplace = []ID{3} // the backup may hold what it holds
 	sh := newHost(t, false, 2).Environment
-	sh.CheckCommand = func(urls []string, rest string) string { return "check " + strings.Join(urls, ",") + " " + rest }
+	sh.CheckCommand = func(name string, urls []string, rest string) string {
+		return name + " " + strings.Join(urls, ",") + " " + rest
+	}
 	for want, s := range map[string]Step{
-		"first: check a,c BACKUP.db\n": {Action: ActionSaveSnapshot,
+		"first: check-snapshot a,c BACKUP.db\n": {Action: ActionSaveSnapshot,
 			BackupCheckCommand: "parallax check"},
 		"Warning: this runs systemctl disable --now etcd": {Action: ActionInspectDataDir, Member: 2},
 	} {

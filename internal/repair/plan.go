@@ -137,7 +137,7 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	if precedesDataLoss && s.QuorumCaveat != "" && s.replacedMayHaveUniqueData() {
 		next.Reason += ". I cannot tell " + s.QuorumCaveat
-		next.BackupCheckCommand = "parallax check " + backupFilePlaceholder
+		next.BackupCheckCommand = "parallax check-snapshot " + backupFilePlaceholder
 	}
 	if next.Action == ActionStop {
 		next.Warning = s.minimalQuorumWarning(next.Member)

@@ -33,8 +33,9 @@ func TestPlanText_EscapesTextFromEtcd(t *testing.T) {
 					LostKeys: []string{hostile},
 				}
 				state.RenderCommands(&plan, Environment{
-					EtcdctlCommand: command, CheckCommand: command, Quote: strconv.Quote,
-					ManagedBy: distribution, StaticPod: true,
+					EtcdctlCommand: command, Quote: strconv.Quote,
+					CheckCommand: func(_ string, urls []string, args string) string { return command(urls, args) },
+					ManagedBy:    distribution, StaticPod: true,
 				})
 				for line := range strings.SplitSeq(plan.Text("again"), "\n") {
 					if strings.HasPrefix(line, "INJECTED") ||

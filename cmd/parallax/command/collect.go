@@ -25,7 +25,7 @@ func NewCollect(system etcdclient.System, stdout, stderr io.Writer) *cobra.Comma
      that member cannot use freed space again
   4. a check of all keys, as by "parallax check"
 
-manifest.json has a checksum of each file, and why one is missing. "parallax check DIR" compares the snapshots with
+manifest.json has a checksum of each file, and why one is missing. "parallax check-snapshot DIR" compares the snapshots with
 each other: offline, and on any machine. What was taken is never taken again. So the same command goes on where it was
 cut off, and fetches a member that was away. Once all is there, it begins anew in DIR-2. Use a folder for each
 incident: a snapshot that is older than the damage does not show it.
@@ -43,7 +43,7 @@ EXIT CODES
   3  something is missing: the last line says what`,
 		Example: `  parallax collect --endpoints https://10.0.0.1:2379 --cacert ca.crt \
     --cert client.crt --key client.key /var/tmp/evidence-monday
-  parallax check /var/tmp/evidence-monday`,
+  parallax check-snapshot /var/tmp/evidence-monday`,
 	}
 	cmd.Flags().Var(config.ByteSizeValue(&opts.BytesPerSecond, 0), "rate",
 		"how much is read from a member in a second at most; 0: as much as it sends")

@@ -126,6 +126,7 @@ clients. Its checks never modify your data.`,
 	system := etcdclient.System{Environ: environ}
 	root.AddCommand(
 		NewCheck(system, stdout, stderr),
+		NewCheckSnapshot(system, stdout, stderr),
 		NewDiagnose(system, stdout, stderr),
 		NewCollect(system, stdout, stderr),
 		newRunbook(stdout),

@@ -241,7 +241,7 @@ func TestCollect_KeepsFilesNotYetRecordedInManifest(t *testing.T) {
 	}
 }
 
-// "parallax check DIR" compares the snapshots in a bundle. It is inconclusive
+// "parallax check-snapshot" compares the snapshots in a bundle. It is inconclusive
 // if there are none, or if one no longer matches the manifest.
 func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 	t.Parallel()
@@ -250,17 +250,17 @@ func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 		serveSnapshot(t, m, snapshottest.Contents{Records: clitest.BaseRecords()})
 	}
 
-	code, out := clitest.Run(t, CheckCommand, createEmptyBundle(t))
+	code, out := clitest.Run(t, CheckSnapshotCommand, createEmptyBundle(t))
 	if code != 3 || !strings.Contains(out, "INCONCLUSIVE: there are no two files to compare") {
 		t.Errorf("empty bundle: exit code %d, want 3 and nothing to compare:\n%s", code, out)
 	}
 
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
-	code, out = clitest.Run(t, CheckCommand, dir)
+	code, out = clitest.Run(t, CheckSnapshotCommand, dir)
 	if code != 0 || !strings.Contains(out, "CONSISTENT: 10 keys compared on 3 files") {
 		t.Errorf("exit code %d, want 0 with three files compared:\n%s", code, out)
 	}
-	if code, _ := clitest.Run(t, CheckCommand, dir, "--changes"); code != 2 {
+	if code, _ := clitest.Run(t, CheckSnapshotCommand, dir, "--changes"); code != 2 {
 		t.Errorf("--changes with a bundle: exit code %d, want 2", code)
 	}
 
@@ -269,7 +269,7 @@ func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 	if err := os.Rename(replacement, filepath.Join(dir, "B-2", bundle.SnapshotFileName)); err != nil {
 		t.Fatal(err)
 	}
-	code, out = clitest.Run(t, CheckCommand, dir)
+	code, out = clitest.Run(t, CheckSnapshotCommand, dir)
 	if code != 3 || !strings.Contains(out, "B-2/snapshot.db is not as it was taken") {
 		t.Errorf("replaced snapshot: exit code %d, want 3 and the file reported as modified:\n%s", code, out)
 	}
@@ -289,7 +289,7 @@ func TestCheckBundle_InconclusiveIfLiveMembersDiverged(t *testing.T) {
 	}
 
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
-	code, out := clitest.Run(t, CheckCommand, dir)
+	code, out := clitest.Run(t, CheckSnapshotCommand, dir)
 	for _, want := range []string{
 		"INCONCLUSIVE: 11 keys compared on 3 files up to revision 12, and none differs",
 		"the members differed when this was taken",
@@ -357,7 +357,7 @@ func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 			}
 
 			runCollect(t, "--endpoints", c.URLs()[0], dir)
-			code, out := clitest.Run(t, CheckCommand, dir)
+			code, out := clitest.Run(t, CheckSnapshotCommand, dir)
 			if code != tc.wantCode || !strings.Contains(out, tc.wantOutput) ||
 				!strings.Contains(out, "  /k2: missing on A\n") {
 				t.Errorf("exit code %d, want %d, /k2 and %q in:\n%s", code, tc.wantCode, tc.wantOutput, out)

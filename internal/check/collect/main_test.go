@@ -12,5 +12,6 @@ import (
 func TestMain(m *testing.M) {
 	collect.Command = command.NewCollect
 	collect.CheckCommand = command.NewCheck
+	collect.CheckSnapshotCommand = command.NewCheckSnapshot
 	goleak.VerifyTestMain(m)
 }

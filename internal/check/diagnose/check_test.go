@@ -101,7 +101,7 @@ func TestDiagnose_RedactsSecretNamesLikeCheck(t *testing.T) {
 			return out
 		},
 		"check with a snapshot file": func() string {
-			_, out := clitest.Run(t, CheckCommand, "--endpoints", endpoint, file)
+			_, out := clitest.Run(t, CheckSnapshotCommand, "--endpoints", endpoint, file, "--restore-commands")
 			return out
 		},
 		"diagnose": func() string {

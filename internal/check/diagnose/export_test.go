@@ -9,3 +9,6 @@ import (
 // "parallax check". The tests in this package cannot import the package that
 // defines them, because it imports this one, so TestMain sets these variables.
 var Command, CheckCommand clitest.Constructor[etcdclient.System]
+
+// CheckSnapshotCommand creates "parallax check-snapshot". TestMain sets it too.
+var CheckSnapshotCommand clitest.Constructor[etcdclient.System]

@@ -12,5 +12,6 @@ import (
 func TestMain(m *testing.M) {
 	diagnose.Command = command.NewDiagnose
 	diagnose.CheckCommand = command.NewCheck
+	diagnose.CheckSnapshotCommand = command.NewCheckSnapshot
 	goleak.VerifyTestMain(m)
 }

@@ -505,8 +505,8 @@ func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bu
 		EtcdctlCommand: func(urls []string, args string) string {
 			return o.EtcdctlCommand(strings.Join(urls, ","), args)
 		},
-		CheckCommand: func(urls []string, args string) string {
-			return o.PortableCommandLine(urls, "check", omittedFlags...) + " " + args
+		CheckCommand: func(subcommand string, urls []string, args string) string {
+			return o.PortableCommandLine(urls, subcommand, omittedFlags...) + " " + args
 		},
 		Quote:           cli.ShellQuote,
 		CollectCommand: collectCommand + " " + cli.ShellQuote(bundleDir),

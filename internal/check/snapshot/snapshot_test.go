@@ -323,7 +323,7 @@ func FuzzFile(f *testing.F) {
 // time and memory "parallax check" needs for several such files:
 //
 //	PARALLAX_LARGE=/tmp/large.db go test ./internal/check/snapshot -run=- -bench=MillionKeys -benchtime=1x
-//	/usr/bin/time -f '%M KiB, %e s' bin/parallax check /tmp/large.db /tmp/large.db /tmp/large.db
+//	/usr/bin/time -f '%M KiB, %e s' bin/parallax check-snapshot /tmp/large.db /tmp/large.db /tmp/large.db
 func BenchmarkMillionKeys(b *testing.B) {
 	path := os.Getenv("PARALLAX_LARGE")
 	if path == "" {
