@@ -399,7 +399,10 @@ func (m *Monitor) runLeasePass(
 			continue
 		}
 
+		m.leaseSamples[member.ID] = sample
+		m.dropRefutedLeaseMismatches()
 		if m.leasesDifferAtSameIndex(sample) {
+			m.recordSameIndexMismatches(sample)
 			m.cfg.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
 		}
 		for _, d := range m.leaseChecker.Observe(sample) {
@@ -407,7 +410,6 @@ func (m *Monitor) runLeasePass(
 			bySubject[d.Subject] = d
 		}
 
-		m.leaseSamples[member.ID] = sample
 		lastCommitIndex = sample.CommittedAfter
 		if minIndex > 0 {
 			minIndex = lastCommitIndex
@@ -464,13 +466,67 @@ func (m *Monitor) leaseSamplesDiffer() bool {
 // them, and a busy but healthy cluster must not be flagged.
 func (m *Monitor) leasesDifferAtSameIndex(s LeaseSample) bool {
 	for id, other := range m.leaseSamples {
-		sameIndex := s.AppliedBefore == s.CommittedAfter && other.AppliedBefore == s.AppliedBefore &&
-			other.CommittedAfter == s.AppliedBefore
-		if id != s.MemberID && sameIndex && !slices.Equal(s.LeaseIDs, other.LeaseIDs) {
+		if id != s.MemberID && s.isAtSameIndex(other) && !slices.Equal(s.LeaseIDs, other.LeaseIDs) {
 			return true
 		}
 	}
 	return false
+}
+
+// isAtSameIndex reports whether the raft indexes around both reads are all
+// equal.
+func (s LeaseSample) isAtSameIndex(other LeaseSample) bool {
+	return s.AppliedBefore == s.CommittedAfter && other.AppliedBefore == s.AppliedBefore &&
+		other.CommittedAfter == s.AppliedBefore
+}
+
+// mismatchEpochs holds the connection epochs in which the two members of a
+// leaseMismatch responded.
+type mismatchEpochs struct{ presentOn, missingOn uint64 }
+
+// recordSameIndexMismatches adds to m.sameIndexMismatches the leases in which s
+// differs from another sample of this round at the same log index. It stops
+// when maxLeaseMismatches are stored.
+func (m *Monitor) recordSameIndexMismatches(s LeaseSample) {
+	record := func(presentOn, missingOn LeaseSample) {
+		for leaseID := range setDifference(presentOn.LeaseIDs, missingOn.LeaseIDs) {
+			if len(m.sameIndexMismatches) >= maxLeaseMismatches {
+				return
+			}
+			mismatch := leaseMismatch{leaseID, presentOn.MemberID, missingOn.MemberID}
+			m.sameIndexMismatches[mismatch] = mismatchEpochs{presentOn.Epoch, missingOn.Epoch}
+		}
+	}
+	for id, other := range m.leaseSamples {
+		if id != s.MemberID && s.isAtSameIndex(other) {
+			record(s, other)
+			record(other, s)
+		}
+	}
+}
+
+// dropRefutedLeaseMismatches removes from m.sameIndexMismatches each mismatch
+// whose members have both responded in this round and agree on the lease.
+func (m *Monitor) dropRefutedLeaseMismatches() {
+	maps.DeleteFunc(m.sameIndexMismatches, func(mismatch leaseMismatch, _ mismatchEpochs) bool {
+		a, aResponded := m.leaseSamples[mismatch.presentOn]
+		b, bResponded := m.leaseSamples[mismatch.missingOn]
+		_, aHasLease := slices.BinarySearch(a.LeaseIDs, mismatch.leaseID)
+		_, bHasLease := slices.BinarySearch(b.LeaseIDs, mismatch.leaseID)
+		return aResponded && bResponded && aHasLease == bHasLease
+	})
+}
+
+// hasLeaseMismatch reports whether the members' leases are in doubt. It first
+// discards the same-index mismatches from connections that have ended, because
+// the member may have been repaired or removed since.
+func (m *Monitor) hasLeaseMismatch(view *cluster.View) bool {
+	maps.DeleteFunc(m.sameIndexMismatches, func(mismatch leaseMismatch, epochs mismatchEpochs) bool {
+		return !view.HasEpoch(mismatch.presentOn, epochs.presentOn) ||
+			!view.HasEpoch(mismatch.missingOn, epochs.missingOn)
+	})
+	return len(m.mismatchedLeases) > 0 || len(m.sameIndexMismatches) > 0 ||
+		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
 }
 
 // fetchLeaseSample reads a member's leases. If minIndex is nonzero, it first

@@ -2,10 +2,16 @@ package monitor
 
 import (
 	"testing"
+	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"pgregory.net/rapid"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
 // This test simulates the worst possible client for the lease check. It grants
@@ -52,4 +58,52 @@ func TestLeaseChecker_NoFalsePositiveForRegrantedLease(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A member returns different leases once, which is too little to confirm a
+// divergence, and then fails to respond. The mismatch must outlast the rounds
+// that the member misses.
+func TestMonitor_KeepsLeaseMismatchWhileMemberMissesRounds(t *testing.T) {
+	endings := map[string]func(*harness){
+		"the members agree again": func(h *harness) {
+			h.updateMember(2, func(m *membertest.Member) { m.MethodErrors, m.Leases = nil, nil })
+		},
+		"the connection ends": func(h *harness) {
+			h.Cluster.Members[2].Stop()
+			h.waitForMember(3, func(m *cluster.Member) bool { return m.Epoch() == 0 })
+		},
+	}
+	for name, endMismatch := range endings {
+		t.Run(name, func(t *testing.T) {
+			h := newManualHarness(t, time.Hour)
+			if h.pollAllChecks() {
+				t.Fatal("a healthy cluster has a mismatch")
+			}
+
+			fake := h.Cluster.Members[2]
+			failLeaseRequests := func(m *membertest.Member) {
+				m.MutateResponse = nil
+				m.MethodErrors = map[string]error{
+					"/etcdserverpb.Lease/LeaseLeases": status.Error(codes.Unavailable, "unavailable"),
+				}
+			}
+			fake.Update(func(m *membertest.Member) {
+				m.Leases = []int64{0xa1}
+				m.MutateResponse = func(resp any) {
+					if _, ok := resp.(*pb.LeaseLeasesResponse); ok {
+						fake.Update(failLeaseRequests)
+					}
+				}
+			})
+			for poll := range 3 {
+				if !h.pollAllChecks() {
+					t.Fatalf("poll %d ended without a mismatch", poll)
+				}
+			}
+			h.assertNoDivergence()
+
+			endMismatch(h)
+			eventually(t, "the end of the mismatch", func() bool { return !h.pollAllChecks() })
+		})
+	}
 }

@@ -121,6 +121,11 @@ type Monitor struct {
 	// in which leaseBaselineSize members responded.
 	mismatchedLeases  map[int64]bool
 	leaseBaselineSize int
+	// sameIndexMismatches holds the leases in which two members differed at the
+	// same log index. Unlike leaseSamples, it outlasts a round that one of them
+	// misses.
+	sameIndexMismatches map[leaseMismatch]mismatchEpochs
+
 	membershipChecker MembershipChecker
 	nextRoundAt       map[verify.Rule]time.Time
 	connections       cluster.ConnectionWatcher
@@ -223,6 +228,8 @@ func New(cfg Config) *Monitor {
 		history:           revisionHistory{},
 		memberLists:       map[quorum.MemberID]memberList{},
 		ruleStatuses:      map[ruleMemberKey]ruleStatus{},
+
+		sameIndexMismatches: map[leaseMismatch]mismatchEpochs{},
 	}
 }
 
@@ -333,8 +340,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	revisionMismatch = revisionMismatch || len(m.pendingViolations) > 0
-	leaseMismatch := len(m.mismatchedLeases) > 0 ||
-		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
+	leaseMismatch := m.hasLeaseMismatch(view)
 	m.cfg.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
 }
 
