@@ -105,7 +105,7 @@ type Log struct {
 type entry struct {
 	seq   int64
 	line  []byte
-	state []byte // kept only in the newest entry
+	state []byte // cleared when the next entry is appended
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
