@@ -20,12 +20,11 @@ const staleSeriesCleanupPeriod = 10 * time.Minute
 // Metrics holds the Prometheus collectors for members and endpoints. A nil
 // *Metrics is valid and records nothing.
 type Metrics struct {
-	membersByRole *prometheus.GaugeVec
-	memberUp      *prometheus.GaugeVec
-	unverifiedAge *prometheus.GaugeVec
-	revision      *prometheus.GaugeVec
-	lagEntries    *prometheus.GaugeVec
-	excludedSince *prometheus.GaugeVec
+	membersByRole   *prometheus.GaugeVec
+	unmonitored     prometheus.Gauge
+	memberUp        *prometheus.GaugeVec
+	unverifiedSince *prometheus.GaugeVec
+	excludedSince   *prometheus.GaugeVec
 
 	mu         sync.Mutex
 	memberVecs []*prometheus.MetricVec // added by RegisterMemberVecs
@@ -39,37 +38,36 @@ type Metrics struct {
 // NewMetrics creates the collectors and registers them with r.
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
-		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "parallax_" + name, Help: help}, labels)
+		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, labels)
 	}
 	m := &Metrics{
-		membersByRole: gauge("members", "Members on the member list: `voter` or `learner`. `unasked`: those of both "+
-			"that Parallax cannot ask.", "role"),
-		memberUp: gauge("member_up", "1 if the member answered its last probe, even with an error.", "member"),
-		unverifiedAge: gauge("member_unverified_age_seconds",
-			"Seconds since the member was last found equal to others, or since this run first saw it. "+
-				"Learners are not compared.", "member"),
-		revision: gauge("member_revision", "Revision that the member showed when it last answered a probe.", "member"),
-		lagEntries: gauge("member_lag_entries",
-			"Raft entries that another member had applied at its last probe, and this one had not.", "member"),
-		excludedSince: gauge("endpoint_unlisted_timestamp_seconds",
-			"When the endpoint left the list of those that clients get, for a reason; 0: it did not. "+
-				"`unasked`: it did not say yet who it is. `behind`: it has not applied what was committed ten "+
-				"seconds ago. `restarted`: not asked since. `slow`: does not answer Status. "+
-				"These, and who is `silent` or `leaderless` for a moment, keep the clients that they have. "+
-				"`differs` from a quorum, `silent`, `leaderless`, a `learner`, `removed`: clients leave it, while "+
-				"there is another one. "+
-				"`another-cluster`, or a `loop` back to this Parallax: it gets none.", "endpoint", "reason"),
+		membersByRole: gauge("parallax_members", "Number of members in the etcd member list, by role.", "role"),
+		unmonitored: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "parallax_unmonitored_members",
+			Help: "Number of members that Parallax cannot check because it has no usable client URL for them.",
+		}),
+		memberUp: gauge("parallax_member_up",
+			"Whether the member responded to the last health probe, even with an error (1), or was unreachable (0).",
+			"member_id"),
+		unverifiedSince: gauge("parallax_member_unverified_since_timestamp_seconds",
+			"Unix time when the voting member's data last matched that of other members, "+
+				"or when this process first saw the member if it has not matched yet.",
+			"member_id"),
+		excludedSince: gauge("parallax_endpoint_excluded_since_timestamp_seconds",
+			"Unix time since which the proxy has avoided routing clients to the etcd endpoint for the given reason, "+
+				"or 0 if the reason does not apply.",
+			"etcd_endpoint", "reason"),
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
-	r.MustRegister(m.membersByRole, m.memberUp, m.unverifiedAge, m.revision, m.lagEntries, m.excludedSince)
-	m.RegisterMemberVecs(m.memberUp.MetricVec, m.unverifiedAge.MetricVec, m.revision.MetricVec, m.lagEntries.MetricVec)
+	r.MustRegister(m.membersByRole, m.unmonitored, m.memberUp, m.unverifiedSince, m.excludedSince)
+	m.RegisterMemberVecs(m.memberUp.MetricVec, m.unverifiedSince.MetricVec)
 	return m
 }
 
-// RegisterMemberVecs adds metrics that have a "member" label, which may belong
-// to other packages. A member's series are deleted from them when it leaves the
-// member list or no longer has a usable endpoint.
+// RegisterMemberVecs adds metrics that have a "member_id" label, which may
+// belong to other packages. A member's series are deleted from them when it
+// leaves the member list or no longer has a usable endpoint.
 func (m *Metrics) RegisterMemberVecs(vecs ...*prometheus.MetricVec) {
 	if m == nil {
 		return
@@ -96,24 +94,17 @@ func (m *Metrics) observeView(view *View, now time.Time) {
 	probed := slices.DeleteFunc(slices.Clone(view.Members), func(member *Member) bool {
 		return member.problem.Kind != ""
 	})
-	m.membersByRole.WithLabelValues("unasked").Set(float64(len(view.memberList) - len(probed)))
+	m.unmonitored.Set(float64(len(view.memberList) - len(probed)))
 
 	m.pruneDepartedMembers(probed, now)
-
-	results := make([]ProbeResult, len(probed))
-	var maxApplied uint64
-	for i, member := range probed {
-		results[i] = member.LastProbe()
-		maxApplied = max(maxApplied, results[i].Status.GetRaftAppliedIndex())
-	}
-	for i, member := range probed {
-		m.observeMember(member, results[i], maxApplied, now)
+	for _, member := range probed {
+		m.observeMember(member)
 	}
 }
 
-// observeMember updates the gauges of one member. maxApplied is the highest
-// applied index of any member.
-func (m *Metrics) observeMember(member *Member, probe ProbeResult, maxApplied uint64, now time.Time) {
+// observeMember updates the gauges of one member.
+func (m *Metrics) observeMember(member *Member) {
+	probe := member.LastProbe()
 	label := member.ID.String()
 	up := 0.0
 	if probe.Reachable {
@@ -126,11 +117,7 @@ func (m *Metrics) observeMember(member *Member, probe ProbeResult, maxApplied ui
 		if since.IsZero() {
 			since = m.firstSeenAsVoterAt[member.ID]
 		}
-		m.unverifiedAge.WithLabelValues(label).Set(max(0, now.Sub(since).Seconds()))
-	}
-	if status := probe.Status; status != nil {
-		m.revision.WithLabelValues(label).Set(float64(status.GetHeader().GetRevision()))
-		m.lagEntries.WithLabelValues(label).Set(float64(maxApplied - status.GetRaftAppliedIndex()))
+		m.unverifiedSince.WithLabelValues(label).Set(float64(since.Unix()))
 	}
 }
 
@@ -153,7 +140,7 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 		}
 		delete(m.firstSeenAsVoterAt, id)
 		for _, vec := range m.memberVecs {
-			vec.DeletePartialMatch(prometheus.Labels{"member": id.String()})
+			vec.DeletePartialMatch(prometheus.Labels{"member_id": id.String()})
 		}
 		if now.Sub(lastSeenAt) > staleSeriesCleanupPeriod {
 			delete(m.lastSeenAt, id)

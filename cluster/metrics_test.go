@@ -12,7 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
-const unverifiedAgeMetric = "parallax_member_unverified_age_seconds"
+const unverifiedSinceMetric = "parallax_member_unverified_since_timestamp_seconds"
 
 // metricByMember returns the values of a gauge or counter, keyed by its first
 // label, which is the member ID.
@@ -34,38 +34,23 @@ func metricByMember(t *testing.T, registry *prometheus.Registry, name string) ma
 	return values
 }
 
-func TestMetrics_ReportsRevisionLagAndUnverifiedAge(t *testing.T) {
+func TestMetrics_ReportsSinceWhenMembersAreUnverified(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
-	for i, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.AppliedIndex, m.Revision = uint64(100-10*i), int64(50-i) })
-	}
-	tracker, _ := startTracker(t, cfg)
+	startedAt := float64(time.Now().Unix())
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 
-	waitFor(t, "the revision of each member", func() bool {
-		got := metricByMember(t, registry, "parallax_member_revision")
-		return len(got) == 3 && got["1"] == 50 && got["3"] == 48
-	})
-	waitFor(t, "the lag of each member", func() bool {
-		got := metricByMember(t, registry, "parallax_member_lag_entries")
-		return got["1"] == 0 && got["2"] == 10 && got["3"] == 20
+	// Until a member is verified, the time is when it was first seen.
+	waitFor(t, "the time when the member was first seen", func() bool {
+		got := metricByMember(t, registry, unverifiedSinceMetric)["2"]
+		return got >= startedAt && got <= float64(time.Now().Unix())
 	})
 
-	// Until a member is verified, its age counts from when it was first seen.
-	waitFor(t, "the unverified age to grow", func() bool {
-		return metricByMember(t, registry, unverifiedAgeMetric)["2"] > 0.1
-	})
-	tracker.View().Member(2).MarkVerified(time.Now().Add(-time.Hour))
-	waitFor(t, "the age to count from the last verification", func() bool {
-		got := metricByMember(t, registry, unverifiedAgeMetric)
-		return got["2"] >= 3600 && got["2"] < 3700 && got["1"] < 3600
-	})
-
-	// Setting the clock back must not produce a negative age.
-	tracker.View().Member(2).MarkVerified(time.Now().Add(time.Hour))
-	waitFor(t, "the age to be clamped to zero", func() bool {
-		return metricByMember(t, registry, unverifiedAgeMetric)["2"] == 0
+	verifiedAt := time.Now().Add(-time.Hour)
+	tracker.View().Member(2).MarkVerified(verifiedAt)
+	waitFor(t, "the time of the last verification", func() bool {
+		got := metricByMember(t, registry, unverifiedSinceMetric)
+		return got["2"] == float64(verifiedAt.Unix()) && got["1"] >= startedAt
 	})
 }
 
@@ -74,17 +59,14 @@ func TestMetrics_ReportsRevisionLagAndUnverifiedAge(t *testing.T) {
 func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
-	reads := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "reads"}, []string{"member"})
+	reads := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "reads"}, []string{"member_id"})
 	registry.MustRegister(reads)
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
 	cfg.Metrics.RegisterMemberVecs(reads.MetricVec)
 	startTracker(t, cfg)
 
 	hasSeriesExactlyFor := func(ids ...string) bool {
-		for _, name := range []string{
-			"parallax_member_up", unverifiedAgeMetric, "parallax_member_revision",
-			"parallax_member_lag_entries", "reads",
-		} {
+		for _, name := range []string{"parallax_member_up", unverifiedSinceMetric, "reads"} {
 			got := metricByMember(t, registry, name)
 			if len(got) != len(ids) {
 				return false
@@ -126,18 +108,18 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 }
 
 // Learners are not compared, so they must not appear to be overdue.
-func TestMetrics_OmitsUnverifiedAgeOfLearner(t *testing.T) {
+func TestMetrics_OmitsUnverifiedTimeOfLearner(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	c.Members[2].Update(func(m *membertest.Member) { m.IsLearner = true })
 	registry := prometheus.NewRegistry()
 	startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	waitFor(t, "three members", func() bool { return len(metricByMember(t, registry, "parallax_member_up")) == 3 })
-	if got := metricByMember(t, registry, unverifiedAgeMetric); len(got) != 2 {
-		t.Errorf("unverified ages = %v, want only the two voters", got)
+	if got := metricByMember(t, registry, unverifiedSinceMetric); len(got) != 2 {
+		t.Errorf("timestamps = %v, want only the two voters", got)
 	}
 
 	c.Members[2].Update(func(m *membertest.Member) { m.IsLearner = false })
-	waitFor(t, "an unverified age for the promoted member", func() bool {
-		return len(metricByMember(t, registry, unverifiedAgeMetric)) == 3
+	waitFor(t, "a timestamp for the promoted member", func() bool {
+		return len(metricByMember(t, registry, unverifiedSinceMetric)) == 3
 	})
 }

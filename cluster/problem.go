@@ -42,15 +42,15 @@ type ProblemKind string
 
 const (
 	// ProblemUnreachable means that the endpoint does not respond.
-	ProblemUnreachable ProblemKind = "silent"
+	ProblemUnreachable ProblemKind = "unreachable"
 	// ProblemSlow means that the endpoint completes an HTTP/2 handshake, but
 	// does not respond to Status or to a login in time.
 	ProblemSlow ProblemKind = "slow"
 	// ProblemRejected means that Status or the login returned an error.
-	ProblemRejected ProblemKind = "refused"
+	ProblemRejected ProblemKind = "rejected"
 	// ProblemAuthRequired means that etcd has authentication enabled and no
 	// credentials are configured.
-	ProblemAuthRequired ProblemKind = "wants-user"
+	ProblemAuthRequired ProblemKind = "auth_required"
 	// ProblemCertificate means that either side rejected the other's certificate,
 	// or that no TLS configuration is available for an https endpoint.
 	ProblemCertificate ProblemKind = "certificate"
@@ -58,15 +58,15 @@ const (
 	// that its URL has the wrong scheme.
 	ProblemProtocol ProblemKind = "protocol"
 	// ProblemNoAddress means that the member advertises no usable client URL.
-	ProblemNoAddress ProblemKind = "no-address"
+	ProblemNoAddress ProblemKind = "no_address"
 	// ProblemMemberIDMismatch means that a different member responds at the URL
 	// that the member advertises.
-	ProblemMemberIDMismatch ProblemKind = "another-member"
+	ProblemMemberIDMismatch ProblemKind = "member_id_mismatch"
 	// ProblemForeignCluster means that the endpoint belongs to another cluster.
-	ProblemForeignCluster ProblemKind = "another-cluster"
+	ProblemForeignCluster ProblemKind = "foreign_cluster"
 	// ProblemUnsupportedEndpoint means that the endpoint is not a single etcd
 	// member. It may be a load balancer, kine, or this Parallax instance.
-	ProblemUnsupportedEndpoint ProblemKind = "not-comparable"
+	ProblemUnsupportedEndpoint ProblemKind = "unsupported_endpoint"
 	// ProblemUnstarted means that the member was added but has never started.
 	ProblemUnstarted ProblemKind = "unstarted"
 )

@@ -403,7 +403,7 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, family := range families {
-			if family.GetName() != "parallax_endpoint_unlisted_timestamp_seconds" {
+			if family.GetName() != "parallax_endpoint_excluded_since_timestamp_seconds" {
 				continue
 			}
 			for _, series := range family.GetMetric() {
@@ -427,5 +427,5 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 	c.Members[1].Update(func(m *membertest.Member) { m.IsLearner = true })
 	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "learner"))
 	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
-	waitFor(t, "the first member to be excluded as divergent", reasonsAre("differs", "learner"))
+	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "learner"))
 }

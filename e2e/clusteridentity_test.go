@@ -174,14 +174,14 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 	}
 	defer func() { _ = load.Close() }()
 
-	waitForRoutingState(t, first, divergent, "differs")
+	waitForRoutingState(t, first, divergent, "divergent")
 	waitForRoutingState(t, second, divergent, inRotation)
 	waitForLogLine(t, second, "clients follow their cluster")
 
 	wiped := c.OtherMembers(divergent)[0]
 	wipeAndBootstrap(t, wiped)
 	for _, p := range []*parallax.Process{first, second} {
-		waitForRoutingState(t, p, wiped, "another-cluster")
+		waitForRoutingState(t, p, wiped, "foreign_cluster")
 	}
 	goal := load.NumCompleted() + 300
 	harness.Eventually(t, "clients to make progress", func() bool { return load.NumCompleted() > goal })
@@ -230,7 +230,7 @@ func TestRouting_IgnoresClusterThatStartsLater(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range other.Members {
-		waitForRoutingState(t, p, m, "another-cluster")
+		waitForRoutingState(t, p, m, "foreign_cluster")
 	}
 	if err := w.WaitForRequests(t.Context(), 50); err != nil {
 		t.Fatal(err)
@@ -251,7 +251,7 @@ func TestRouting_PicksOneOfTwoClusters(t *testing.T) {
 	// Parallax rejects the cluster with fewer voters, although it has more of
 	// the endpoints.
 	for _, m := range two.Members {
-		waitForRoutingState(t, p, m, "another-cluster")
+		waitForRoutingState(t, p, m, "foreign_cluster")
 	}
 	if !newConnsAvoidMember(t, p, two.Members[0]) {
 		t.Error("clients are routed to both clusters")
@@ -338,7 +338,7 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 				opts.SkipReadyWait = true
 				p = parallax.StartT(t, opts)
 			}
-			waitForRoutingState(t, p, first, "another-cluster")
+			waitForRoutingState(t, p, first, "foreign_cluster")
 			if id, err := memberIDOfNewConn(t, p); err == nil {
 				t.Errorf("a client is served by %x", id)
 			}

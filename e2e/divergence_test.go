@@ -45,7 +45,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 		if !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
-		return harness.SumMetric(t, p, "parallax_incident_differences") > 0
+		return harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
 	assertKeyReported(t, p, numberedKey("/list/", 10), "different", c.Members[0])
 }
@@ -59,7 +59,7 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	populateKeys(t, c, "/cold/", 3000, 500)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
 	harness.Eventually(t, "the first scrub round", func() bool {
-		return harness.SumMetric(t, p, "parallax_scrub_rounds_total", `result="complete"`) == 1
+		return harness.SumMetric(t, p, "parallax_scrub_full_scans_total", `result="complete"`) == 1
 	})
 	harness.AssertNoDivergence(t, p)
 
@@ -90,7 +90,7 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	}
 	assertKeyReported(t, p, "/quiet", "missing", c.Members[0])
 	assertKeyReported(t, p, "/extra", "extra", c.Members[0])
-	if n := harness.SumMetric(t, p, "parallax_shadow_calls_total"); n != 0 {
+	if n := harness.SumMetric(t, p, "parallax_shadow_client_requests_total"); n != 0 {
 		t.Errorf("the shadow observed %v client requests, want 0", n)
 	}
 }

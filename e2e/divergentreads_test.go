@@ -153,7 +153,7 @@ func TestDrain_StopsDivergentReads(t *testing.T) {
 			}
 			writer = harness.StartWriter(t, p.ClientURL, 20)
 
-			waitForRoutingState(t, p, divergent, "differs")
+			waitForRoutingState(t, p, divergent, "divergent")
 			detectedAt := time.Now()
 			harness.Eventually(t, "the member to be drained", func() bool {
 				return numProxiedConns(t, p, divergent) == 0

@@ -61,7 +61,7 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 	if err := hung.Pause(); err != nil {
 		t.Fatal(err)
 	}
-	waitForRoutingState(t, p, hung, "silent")
+	waitForRoutingState(t, p, hung, "unreachable")
 	if !newConnsAvoidMember(t, p, hung) {
 		t.Error("new connections go to the hung member")
 	}
@@ -86,7 +86,7 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 	}
 	healthyClients.WaitForRounds(t, 100)
 	healthyClients.Stop(t)
-	if n := harness.SumMetric(t, p, "parallax_proxy_moved_total"); n != 2 {
+	if n := harness.SumMetric(t, p, "parallax_proxy_connections_drained_total"); n != 2 {
 		t.Errorf("%v connections were moved, want 2", n)
 	}
 
@@ -124,9 +124,9 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	reader := harness.Connect(t, p.ClientURL)
 	harness.Eventually(t, "the key to be compared", func() bool {
 		_, err := reader.Get(t.Context(), "/odd")
-		return err == nil && harness.SumMetric(t, p, "parallax_incident_differences") > 0
+		return err == nil && harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	waitForRoutingState(t, p, divergent, "differs")
+	waitForRoutingState(t, p, divergent, "divergent")
 	harness.Eventually(t, "the member to be drained", func() bool { return numProxiedConns(t, p, divergent) == 0 })
 	if !newConnsAvoidMember(t, p, divergent) {
 		t.Error("new connections go to the divergent member")
@@ -163,7 +163,7 @@ func TestDrain_UsesLearnerOnlyAsLastResort(t *testing.T) {
 	if err := voter.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	waitForRoutingState(t, p, voter, "silent")
+	waitForRoutingState(t, p, voter, "unreachable")
 	client := harness.Connect(t, p.ClientURL)
 	if id, err := servingMemberID(t.Context(), client); err != nil || id != learner.ID {
 		t.Fatalf("served by %x, %v; want the learner, which is the only running member", id, err)
@@ -217,7 +217,7 @@ func TestRouting_NeverUsesForeignCluster(t *testing.T) {
 
 	foreign := c.Members[2]
 	wipeAndBootstrap(t, foreign)
-	waitForRoutingState(t, p, foreign, "another-cluster")
+	waitForRoutingState(t, p, foreign, "foreign_cluster")
 	if err := writer.WaitForRequests(t.Context(), 20); err != nil {
 		t.Fatal(err)
 	}
@@ -271,7 +271,7 @@ func TestDrain_MovesClientsOffForeignMember(t *testing.T) {
 	harness.Eventually(t, "the foreign member to be drained", func() bool {
 		return numProxiedConns(t, p, foreign) == 0
 	})
-	if harness.SumMetric(t, p, "parallax_proxy_moved_total", fmt.Sprintf("endpoint=%q", foreign.ClientURL)) == 0 {
+	if harness.SumMetric(t, p, "parallax_proxy_connections_drained_total", fmt.Sprintf("etcd_endpoint=%q", foreign.ClientURL)) == 0 {
 		t.Error("no connection was counted as moved")
 	}
 }

@@ -85,7 +85,7 @@ func pickFollower(t *testing.T, c *cluster.Cluster) *cluster.Member {
 
 // inRotation is the state that waitForRoutingState uses for a member that
 // Parallax has no reason to avoid.
-const inRotation = "listed"
+const inRotation = "in rotation"
 
 // waitForRoutingState waits until reason is the only reason for which Parallax
 // keeps clients away from m. If reason is inRotation, it waits until there is
@@ -93,7 +93,7 @@ const inRotation = "listed"
 func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, reason string) {
 	t.Helper()
 	harness.Eventually(t, m.Name+" to be "+reason, func() bool {
-		labels := []string{fmt.Sprintf("endpoint=%q", m.ClientURL)}
+		labels := []string{fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)}
 		total := harness.SumMetric(t, p, outOfRotationMetric, labels...)
 		if reason == inRotation {
 			return total == 0 && harness.SumMetric(t, p, "parallax_members") > 0
@@ -105,13 +105,13 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 
 // outOfRotationMetric records since when, and for what reason, an endpoint has
 // been out of rotation.
-const outOfRotationMetric = "parallax_endpoint_unlisted_timestamp_seconds"
+const outOfRotationMetric = "parallax_endpoint_excluded_since_timestamp_seconds"
 
 // numProxiedConns returns the number of client connections that Parallax is
 // relaying to m.
 func numProxiedConns(t *testing.T, p *parallax.Process, m *cluster.Member) float64 {
 	t.Helper()
-	return harness.SumMetric(t, p, "parallax_proxy_member_connections", fmt.Sprintf("endpoint=%q", m.ClientURL))
+	return harness.SumMetric(t, p, "parallax_proxy_member_connections", fmt.Sprintf("etcd_endpoint=%q", m.ClientURL))
 }
 
 // servingMemberID returns the ID of the member that serves the client's

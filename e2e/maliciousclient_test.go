@@ -120,7 +120,7 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 
 	for name, writeFrames := range http2Attacks {
 		t.Run(name, func(t *testing.T) {
-			before := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="up"`)
+			before := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="to_member"`)
 			var wg sync.WaitGroup
 			for range 8 {
 				wg.Go(func() { runAttack(t, p.ClientURL, writeFrames) })
@@ -131,7 +131,7 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_proxy_connections") == clients
 			})
 
-			relayed := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="up"`) - before
+			relayed := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="to_member"`) - before
 			rss := harness.MemoryUsage(t, p).RSS
 			t.Logf("relayed %.1f MiB; RSS is %d MiB", relayed/(1<<20), rss>>20)
 			if rss > maxRSS {
@@ -145,10 +145,10 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 			t.Errorf("%s: %v", m.Name, err)
 		}
 	}
-	if n := harness.SumMetric(t, p, "parallax_proxy_tap_ended_total"); n == 0 {
+	if n := harness.SumMetric(t, p, "parallax_proxy_tap_failures_total"); n == 0 {
 		t.Error("no tap was disabled, although some of the attacks cannot be decoded")
 	}
-	if n := harness.SumMetric(t, p, "parallax_proxy_tap_ended_total", `reason="panic"`); n != 0 {
+	if n := harness.SumMetric(t, p, "parallax_proxy_tap_failures_total", `reason="panic"`); n != 0 {
 		t.Errorf("%v taps have panicked", n)
 	}
 	t.Logf("peak RSS: %d MiB", harness.MemoryUsage(t, p).Peak>>20)

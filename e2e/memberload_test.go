@@ -73,16 +73,16 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 		burst                     float64
 	}{
 		{"count", "parallax_shadow_member_reads_total", "/small/", 8000, 4 * time.Millisecond, shadowReadLimit / 10},
-		{"bytes", "parallax_shadow_member_bytes_total", "/large/",
+		{"bytes", "parallax_shadow_member_response_bytes_total", "/large/",
 			numLargeKeys, 20 * time.Millisecond, shadowByteLimit},
 	} {
 		clients := meter.startClients(t, workload.prefix, workload.numKeys, workload.interval)
-		id := fmt.Sprintf(`member="%x"`, c.Members[1].ID)
+		id := fmt.Sprintf(`member_id="%x"`, c.Members[1].ID)
 		initial := harness.SumMetric(t, p, workload.metric, id)
 		harness.Eventually(t, "the initial bursts to be used up", func() bool {
 			m := harness.Metrics(t, p)
 			return parallax.Sum(m, workload.metric, id)-initial > 1.5*workload.burst &&
-				parallax.Sum(m, "parallax_scrub_member_bytes_total", id) > 1.5*scrubByteLimit
+				parallax.Sum(m, "parallax_scrub_member_response_bytes_total", id) > 1.5*scrubByteLimit
 		})
 
 		begin, before := time.Now(), meter.readCounters(t)
@@ -96,7 +96,7 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 		}
 	}
 
-	if n := harness.SumMetric(t, p, "parallax_scrub_rounds_total"); n > 0 {
+	if n := harness.SumMetric(t, p, "parallax_scrub_full_scans_total"); n > 0 {
 		t.Error("the scrub completed a round, so it may not have run at its rate limit throughout")
 	}
 }
@@ -227,10 +227,10 @@ func (meter *loadMeter) readCounters(t *testing.T) map[uint64]memberLoad {
 func (meter *loadMeter) reportedAndClientLoad(t *testing.T, m *cluster.Member) (e, clientLoad memberLoad) {
 	t.Helper()
 	metrics := harness.Metrics(t, meter.p)
-	sum := func(name string) float64 { return parallax.Sum(metrics, name, fmt.Sprintf(`member="%x"`, m.ID)) }
-	e.shadow = componentLoad{sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_bytes_total")}
-	e.scrub.bytes = sum("parallax_scrub_member_bytes_total")
-	e.monitor = componentLoad{sum("parallax_probe_calls_total"), sum("parallax_probe_bytes_total")}
+	sum := func(name string) float64 { return parallax.Sum(metrics, name, fmt.Sprintf(`member_id="%x"`, m.ID)) }
+	e.shadow = componentLoad{sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_response_bytes_total")}
+	e.scrub.bytes = sum("parallax_scrub_member_response_bytes_total")
+	e.monitor = componentLoad{sum("parallax_monitor_member_requests_total"), sum("parallax_monitor_member_response_bytes_total")}
 	meter.mu.Lock()
 	defer meter.mu.Unlock()
 	return e, meter.clientLoad[m.ID]

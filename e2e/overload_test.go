@@ -100,8 +100,8 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 	}
 
 	m := harness.Metrics(t, p)
-	dropped := parallax.Sum(m, "parallax_shadow_dropped_total", `reason="queue"`)
-	busy := parallax.Sum(m, "parallax_shadow_calls_total", `outcome="busy"`)
+	dropped := parallax.Sum(m, "parallax_shadow_samples_dropped_total", `reason="queue_full"`)
+	busy := parallax.Sum(m, "parallax_shadow_client_requests_total", `decision="rate_limited"`)
 	if dropped+busy == 0 {
 		t.Error("the overloaded shadow counted no dropped or rate-limited request")
 	}
@@ -122,9 +122,9 @@ func TestScrub_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})
 	harness.Eventually(t, "the first scrub round", func() bool {
-		return harness.SumMetric(t, p, "parallax_scrub_rounds_total") > 0
+		return harness.SumMetric(t, p, "parallax_scrub_full_scans_total") > 0
 	})
-	if n := harness.SumMetric(t, p, "parallax_scrub_differing_keys"); n != numKeys {
+	if n := harness.SumMetric(t, p, "parallax_scrub_divergent_keys"); n != numKeys {
 		t.Errorf("%v keys differ, want %d", n, numKeys)
 	}
 	peakRSS := harness.MemoryUsage(t, p).Peak

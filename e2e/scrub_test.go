@@ -70,7 +70,7 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 	waitForScrubRounds := func(rounds float64) {
 		t.Helper()
 		harness.Eventually(t, "all keys to be compared", func() bool {
-			return harness.SumMetric(t, p, "parallax_scrub_rounds_total", `result="complete"`) >= rounds
+			return harness.SumMetric(t, p, "parallax_scrub_full_scans_total", `result="complete"`) >= rounds
 		})
 	}
 

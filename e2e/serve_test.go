@@ -87,8 +87,8 @@ func TestServe_ReloadsConfigAndPausesShadow(t *testing.T) {
 	waitForPutOutcome := func(outcome string) {
 		t.Helper()
 		calls := func() float64 {
-			return harness.SumMetric(t, p, "parallax_shadow_calls_total", `kind="write"`,
-				fmt.Sprintf("outcome=%q", outcome))
+			return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `operation="write"`,
+				fmt.Sprintf("decision=%q", outcome))
 		}
 		reads := func() float64 { return harness.SumMetric(t, p, "parallax_shadow_member_reads_total") }
 		callsBefore := calls()

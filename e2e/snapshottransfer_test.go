@@ -133,9 +133,9 @@ func waitForKey(t *testing.T, p *parallax.Process, name string) (found parallax.
 // second, and an idle monitor polls every three seconds.
 func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
 	t.Helper()
-	before := harness.SumMetric(t, p, "parallax_probe_looks_total")
+	before := harness.SumMetric(t, p, "parallax_monitor_polls_total")
 	harness.Eventually(t, "three more polls", func() bool {
-		return harness.SumMetric(t, p, "parallax_probe_looks_total") >= before+3
+		return harness.SumMetric(t, p, "parallax_monitor_polls_total") >= before+3
 	})
 }
 
@@ -181,7 +181,7 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 					t.Errorf("serve blames %s: %s", blamed, r.Decode().Message)
 				}
 			}
-			if harness.SumMetric(t, p, outOfRotationMetric, `reason="differs"`) > 0 {
+			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
 				t.Error("serve drains a member")
 			}
 			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s"}} {
@@ -212,7 +212,7 @@ func TestSnapshotTransfer_ExpiresAfterFullComparison(t *testing.T) {
 
 	third := c.Members[2]
 	harness.EditDB(t, c, third, func(db string) error { return fault.DeleteKey(db, numberedKey("/copied/", 7)) })
-	waitForRoutingState(t, p, third, "differs")
+	waitForRoutingState(t, p, third, "divergent")
 }
 
 // TestSnapshotTransfer_NoDrainWithoutMetrics checks that no member is drained
@@ -249,7 +249,7 @@ func TestSnapshotTransfer_NoDrainWithoutMetrics(t *testing.T) {
 				t.Errorf("the report has no caveat: %s", r.Decode().Message)
 			}
 			waitForMonitorPolls(t, p)
-			if harness.SumMetric(t, p, outOfRotationMetric, `reason="differs"`) > 0 {
+			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
 				t.Error("serve drains a member")
 			}
 		})

@@ -305,7 +305,7 @@ func TestEviction_CancelsPendingDial(t *testing.T) {
 	<-dialCanceled
 	<-dialing
 	if n := rejectionCount(p, reasonNoMember); n != 0 {
-		t.Errorf("counted %v no-member rejections, want 0", n)
+		t.Errorf("counted %v no_member rejections, want 0", n)
 	}
 }
 

@@ -41,17 +41,17 @@ type methodMetrics struct {
 	observeLatency func(time.Duration)
 }
 
-// Values of the "reason" label of parallax_proxy_connections_refused_total.
+// Values of the "reason" label of parallax_proxy_connections_rejected_total.
 const (
-	reasonShutdown        = "closing"              // the proxy is shutting down
-	reasonConnLimit       = "too-many-connections" // Proxy.MaxConnections was reached
-	reasonPerIPLimit      = "too-many-of-one-peer" // Proxy.MaxConnectionsPerIP was reached
-	reasonTLSHandshake    = "tls-handshake"        // the client's TLS handshake failed or timed out
-	reasonNoData          = "silent"               // the client disconnected or timed out before its first request
-	reasonLoop            = "loop"                 // this process dialed itself; see Proxy.IsSelfConnection
-	reasonRequestFiltered = "web-page"             // the requestFilter rejected an HTTP/1.1 request
-	reasonNoMember        = "no-member"            // no endpoint was reachable
-	reasonFDExhausted     = "too-many-open-files"  // no file descriptor was available to accept or dial
+	reasonShutdown        = "shutting_down"         // the proxy is shutting down
+	reasonConnLimit       = "connection_limit"      // Proxy.MaxConnections was reached
+	reasonPerIPLimit      = "per_ip_limit"          // Proxy.MaxConnectionsPerIP was reached
+	reasonTLSHandshake    = "tls_handshake"         // the client's TLS handshake failed or timed out
+	reasonNoData          = "no_data"               // the client disconnected or timed out before its first request
+	reasonLoop            = "loop"                  // this process dialed itself; see Proxy.IsSelfConnection
+	reasonRequestFiltered = "unsafe_http_request"   // the requestFilter rejected an HTTP/1.1 request
+	reasonNoMember        = "no_member"             // no endpoint was reachable
+	reasonFDExhausted     = "file_descriptor_limit" // no file descriptor was available to accept or dial
 )
 
 // Values of the "result" label of parallax_proxy_dials_total.
@@ -62,8 +62,8 @@ const (
 
 // Values of the "tap" label of parallax_proxy_member_connections.
 const (
-	tapEnabledLabel  = "tapped"
-	tapDisabledLabel = "blind"
+	tapEnabledLabel  = "enabled"
+	tapDisabledLabel = "disabled"
 )
 
 // otherMethodLabel is the "method" label value for methods that are not in
@@ -82,47 +82,40 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	}
 
 	relayedBytes := newCounterVec("parallax_proxy_bytes_total",
-		"Bytes relayed, without those of TLS: `up` to the member, `down` to the client.", "direction")
+		"Total number of bytes relayed between clients and etcd members, excluding TLS overhead.", "direction")
 	return &Metrics{
 		clientConns: factory.NewGauge(prometheus.GaugeOpts{
-			Name: "parallax_proxy_connections", Help: "Client connections that are open.",
+			Name: "parallax_proxy_connections", Help: "Number of open client connections.",
 		}),
-		rejectedConns: newCounterVec("parallax_proxy_connections_refused_total",
-			"Client connections closed without an answer of a member. `too-many-connections`: --max-connections. "+
-				"`too-many-of-one-peer`: one client address had nine tenths of these. "+
-				"`no-member`: no endpoint could be reached. `tls-handshake`: it failed, or took more than thirty "+
-				"seconds. `silent`: the client said nothing, as health checks of load balancers do. "+
-				"`loop`: it came from this Parallax. `web-page`: a plaintext HTTP/1.1 request came from a web "+
-				"page, was malformed, or named a host outside --host-whitelist. "+
-				"`too-many-open-files`: none was left for it, or for that to the member. `closing`: Parallax stops.",
+		rejectedConns: newCounterVec("parallax_proxy_connections_rejected_total",
+			"Total number of client connections that were closed before an etcd member served them, by reason.",
 			"reason"),
 		memberConns: factory.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "parallax_proxy_member_connections",
-			Help: "Client connections that have a member. `tapped`: Parallax listens. `blind`: bytes are only " +
-				"relayed (HTTP/1.1, --shadow=false, or a tap that ended).",
-		}, []string{"endpoint", "tap"}),
-		bytesToMember: relayedBytes.WithLabelValues("up"),
-		bytesToClient: relayedBytes.WithLabelValues("down"),
+			Help: "Number of client connections that are being relayed to the etcd endpoint.",
+		}, []string{"etcd_endpoint", "tap"}),
+		bytesToMember: relayedBytes.WithLabelValues("to_member"),
+		bytesToClient: relayedBytes.WithLabelValues("to_client"),
 		dials: newCounterVec("parallax_proxy_dials_total",
-			"Attempts to connect to a member for a client: `ok` or `failed`.", "endpoint", "result"),
+			"Total number of attempts to connect to the etcd endpoint on behalf of a client, by result.",
+			"etcd_endpoint", "result"),
 		goAwaysSent: newCounter("parallax_proxy_goaways_total",
-			"GOAWAY frames that told a client to connect anew. They are all that Parallax ever adds to a stream."),
-		drainedConns: newCounterVec("parallax_proxy_moved_total",
-			"Connections ended so that their clients leave an endpoint for another one. "+
-				"`parallax_endpoint_unlisted_timestamp_seconds` says why.", "endpoint"),
-		tapFailures: newCounterVec("parallax_proxy_tap_ended_total",
-			"Connections to which Parallax stopped listening: `not-http2`, `protocol`, `hpack`, `memory`, `panic`. "+
-				"Clients do not notice.", "reason"),
-		skippedCalls: newCounterVec("parallax_proxy_calls_passed_over_total",
-			"Calls on tapped connections that could not be read: `memory`, `malformed`, `incomplete`. "+
-				"Clients do not notice.", "reason"),
-		calls: newCounterVec("parallax_proxy_calls_total",
-			"Calls that clients began on tapped connections, by gRPC method; "+
-				"`other` for those that etcd 3.7 does not have.", "method"),
+			"Total number of HTTP/2 GOAWAY frames that Parallax sent to make a client reconnect."),
+		drainedConns: newCounterVec("parallax_proxy_connections_drained_total",
+			"Total number of connections that Parallax closed to move their clients away from the etcd endpoint.",
+			"etcd_endpoint"),
+		tapFailures: newCounterVec("parallax_proxy_tap_failures_total",
+			"Total number of client connections that Parallax stopped inspecting but continued to relay, by reason.",
+			"reason"),
+		skippedCalls: newCounterVec("parallax_proxy_requests_skipped_total",
+			"Total number of gRPC requests that were relayed but could not be copied for inspection, by reason.",
+			"reason"),
+		calls: newCounterVec("parallax_proxy_requests_total",
+			"Total number of gRPC requests that clients started on inspected connections, by method.", "method"),
 		callDurations: factory.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "parallax_proxy_call_duration_seconds",
-			Help: "Time from the end of a request to the end of its answer. Only the first call of each " +
-				"connection and one in sixteen after it are timed, so _count is no number of calls.",
+			Name: "parallax_proxy_request_duration_seconds",
+			Help: "Time from the end of a gRPC request to the end of its response, " +
+				"measured for one in 16 requests on each inspected connection.",
 			Buckets: prometheus.ExponentialBuckets(0.0005, 2, 16), // 0.5 ms to 16 s
 		}, []string{"method"}),
 	}

@@ -159,8 +159,8 @@ func latencySampleCount(t *testing.T, p *Proxy, method string) uint64 {
 	return 0
 }
 
-// When a tap fails, its connection moves from the "tapped" series to the
-// "blind" series, and is still relayed.
+// When a tap fails, its connection moves from the "enabled" series to the
+// "disabled" series, and is still relayed.
 func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
 	p := &Proxy{
 		Endpoints: []endpoint.Endpoint{startMember(t, discardAll)}, Observer: funcObserver{}, Metrics: NewMetrics(nil),

@@ -204,7 +204,6 @@ func (c *sampledChecker) compareWithRetries(ctx context.Context, members []*clus
 			if res.Reason == kvcheck.NotConfirmed && shortened.Before(deadline) {
 				deadline = shortened
 			}
-			c.metrics.observeLagRetry()
 			if !c.waitForLaggingMembers(ctx, res.Responses, min(backoff, time.Until(deadline))) {
 				deadline = time.Time{}
 			}

@@ -184,7 +184,7 @@ func (f *detectorFixture) numDropped(reason sampler.DropReason) (n float64) {
 		f.t.Fatal(err)
 	}
 	for _, family := range families {
-		if family.GetName() != "parallax_shadow_dropped_total" {
+		if family.GetName() != "parallax_shadow_samples_dropped_total" {
 			continue
 		}
 		for _, m := range family.GetMetric() {

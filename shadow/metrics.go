@@ -19,7 +19,6 @@ import (
 type Metrics struct {
 	samplerMetrics *sampler.Metrics
 	checks         *prometheus.CounterVec
-	lagRetries     prometheus.Counter
 	checkDuration  prometheus.Histogram
 	memberReads    *prometheus.CounterVec
 	memberBytes    *prometheus.CounterVec
@@ -35,42 +34,42 @@ type Metrics struct {
 // registration fails.
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: "parallax_shadow_" + name, Help: help}, labels)
+		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
 	m := &Metrics{
 		samplerMetrics: sampler.NewMetrics(r),
-		checks: counter("checks_total", "Comparisons that ended, by what asked for them (`read`, `write`, `watch`, "+
-			"`refused-write`, `recheck`) and verdict (`consistent`, `divergent`, `inconclusive`). "+
-			"An inconclusive one has a reason: `future-revision`, `compacted`, `unreachable`, `timeout`, "+
-			"`permission-denied`, `refused`, `resource-exhausted`, `epoch-changed`, `foreign-member`, "+
-			"`impossible-answer`, `member-resting`, `over-budget`, `quarantined-range`, `reads-suspended`, `paused`, "+
-			"`fewer-than-two-members`, `unpinned`, `unstable`.", "kind", "verdict", "reason"),
-		lagRetries: prometheus.NewCounter(prometheus.CounterOpts{Name: "parallax_shadow_retries_total",
-			Help: "Comparisons that waited because a member had not applied the revision yet."}),
+		checks: counter("parallax_shadow_checks_total",
+			"Total number of consistency checks of keys that clients accessed, by trigger and verdict.",
+			"trigger", "verdict", "reason"),
 		checkDuration: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "parallax_shadow_check_duration_seconds", Help: "Time from a client's call to the verdict.",
+			Name:    "parallax_shadow_check_duration_seconds",
+			Help:    "Time from a client request until the consistency check of its keys has finished.",
 			Buckets: []float64{.005, .02, .05, .1, .2, .5, 1, 2, 5, 10, 60},
 		}),
-		memberReads: counter("member_reads_total",
-			"Reads of the shadow: `ok`, or a reason as above. Probes are not in it.", "member", "answer"),
-		memberBytes: counter("member_bytes_total", "Bytes of members' answers to the shadow.", "member"),
-		pausedGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "parallax_shadow_paused",
-			Help: "1 while the shadow is paused."}),
+		memberReads: counter("parallax_shadow_member_reads_total",
+			"Total number of attempts to read from the member to check keys that clients accessed, by result.",
+			"member_id", "result"),
+		memberBytes: counter("parallax_shadow_member_response_bytes_total",
+			"Total number of bytes read from the member to check keys that clients accessed.", "member_id"),
+		pausedGauge: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "parallax_shadow_paused",
+			Help: "Whether key comparisons are paused because the --shadow-pause-file exists (1) or not (0).",
+		}),
 	}
-	quarantinedRanges := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "parallax_shadow_quarantined_ranges",
-		Help: "Number of key ranges that Parallax does not read because the connection to a member broke while " +
-			"the member was reading them."}, func() float64 {
+	quarantinedRanges := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "parallax_shadow_quarantined_ranges",
+		Help: "Number of key ranges that Parallax has stopped reading because reading them may have crashed a member.",
+	}, func() float64 {
 		if q := m.quarantine.Load(); q != nil {
 			return float64(q.Len())
 		}
 		return 0
 	})
-	r.MustRegister(m.checks, m.lagRetries, m.checkDuration, m.memberReads, m.memberBytes, quarantinedRanges,
-		m.pausedGauge)
+	r.MustRegister(m.checks, m.checkDuration, m.memberReads, m.memberBytes, quarantinedRanges, m.pausedGauge)
 	return m
 }
 
-// memberVecs returns the metrics that have a "member" label. Pass them to
+// memberVecs returns the metrics that have a "member_id" label. Pass them to
 // [cluster.Metrics.RegisterMemberVecs] so that the series of removed members
 // are deleted.
 func (m *Metrics) memberVecs() []*prometheus.MetricVec {
@@ -79,9 +78,6 @@ func (m *Metrics) memberVecs() []*prometheus.MetricVec {
 
 // observePanic counts a panic from which the guard has recovered.
 func (m *Metrics) observePanic() { m.samplerMetrics.RecordDrop(sampler.DropPanic) }
-
-// observeLagRetry counts a retry that was caused by a lagging member.
-func (m *Metrics) observeLagRetry() { m.lagRetries.Inc() }
 
 // observeCheck counts a completed check. elapsed is the time since the client
 // call that prompted it.

@@ -43,7 +43,7 @@ func metricNamesForMember(t *testing.T, registry *prometheus.Registry, memberID 
 	for _, family := range families {
 		for _, metric := range family.GetMetric() {
 			for _, label := range metric.GetLabel() {
-				if label.GetName() == "member" && label.GetValue() == memberID {
+				if label.GetName() == "member_id" && label.GetValue() == memberID {
 					names = append(names, family.GetName())
 				}
 			}
@@ -62,8 +62,8 @@ func TestDetector_DeletesAllSeriesOfRemovedMember(t *testing.T) {
 	var metricsPerMember int
 	testkit.Eventually(t, "member 3 to be scanned", func() bool {
 		metricsPerMember = len(metricNamesForMember(t, registry, "3"))
-		return sumMetric(t, registry, "parallax_scrub_member_bytes_total", "3") > 0 &&
-			sumMetric(t, registry, "parallax_coverage", "3") > 0
+		return sumMetric(t, registry, "parallax_scrub_member_response_bytes_total", "3") > 0 &&
+			sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
 	})
 
 	c.Members[2].Update(func(m *membertest.Member) { m.Removed = true })

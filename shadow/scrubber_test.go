@@ -89,7 +89,7 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 	c := membertest.Start(t, 3, 10)
 	d, registry := runAllComponents(t, c, 24*time.Hour)
 	completedScans := func(n float64) func() bool {
-		return func() bool { return sumMetric(t, registry, "parallax_scrub_rounds_total", "complete") >= n }
+		return func() bool { return sumMetric(t, registry, "parallax_scrub_full_scans_total", "complete") >= n }
 	}
 	setAlarms := func(alarms ...string) {
 		for _, m := range c.Members {
@@ -107,7 +107,7 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 
 	setAlarms("memberID:2 alarm:NOSPACE ")
 	testkit.Eventually(t, "the NOSPACE alarm", func() bool {
-		return sumMetric(t, registry, "parallax_alarm", "NOSPACE") == 1
+		return sumMetric(t, registry, "parallax_etcd_alarm_active", "NOSPACE") == 1
 	})
 	// Without the CORRUPT alarm, the next scan would not start for a minute.
 	setAlarms("memberID:2 alarm:NOSPACE ", "memberID:3 alarm:CORRUPT ")
@@ -121,7 +121,7 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 
 	setAlarms("memberID:3 alarm:CORRUPT ")
 	testkit.Eventually(t, "the second scan", completedScans(2))
-	if statusContains(blockedStatus)() || sumMetric(t, registry, "parallax_alarm", "CORRUPT") != 1 {
+	if statusContains(blockedStatus)() || sumMetric(t, registry, "parallax_etcd_alarm_active", "CORRUPT") != 1 {
 		t.Error("want the scrubber to be unblocked while the CORRUPT alarm is still reported")
 	}
 
@@ -140,10 +140,10 @@ func TestDetector_OnDemandScrubClosesIncident(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 3, 10)
 	d, registry := runAllComponents(t, c, 0)
-	numScans := func() float64 { return sumMetric(t, registry, "parallax_scrub_rounds_total", "") }
+	numScans := func() float64 { return sumMetric(t, registry, "parallax_scrub_full_scans_total", "") }
 
 	testkit.Eventually(t, "two monitor polls", func() bool {
-		return sumMetric(t, registry, "parallax_probe_looks_total", "") > 1
+		return sumMetric(t, registry, "parallax_monitor_polls_total", "") > 1
 	})
 	if numScans() > 0 || sumMetric(t, registry, "parallax_scrub_oldest_comparison_timestamp_seconds", "") > 0 {
 		t.Error("the scrubber ran although no incident is open")
@@ -240,13 +240,13 @@ func TestDetector_RecoversFromPanicsInScrubberAndMonitor(t *testing.T) {
 	_, registry := runAllComponents(t, servetest.StartDivergentCluster(t, "/a"), 24*time.Hour, injectPanics)
 
 	testkit.Eventually(t, "a scan after the panics", func() bool {
-		return sumMetric(t, registry, "parallax_scrub_rounds_total", "") > 0
+		return sumMetric(t, registry, "parallax_scrub_full_scans_total", "") > 0
 	})
 	testkit.Eventually(t, "a monitor poll after the panics", func() bool {
-		return sumMetric(t, registry, "parallax_probe_looks_total", "") > panicsPerCallback
+		return sumMetric(t, registry, "parallax_monitor_polls_total", "") > panicsPerCallback
 	})
 	testkit.Eventually(t, "all panics to be counted", func() bool {
 		want := float64(panicsPerCallback * numCallbacks.Load())
-		return sumMetric(t, registry, "parallax_shadow_dropped_total", "panic") >= want
+		return sumMetric(t, registry, "parallax_shadow_samples_dropped_total", "panic") >= want
 	})
 }

@@ -108,18 +108,18 @@ const (
 
 // reasonStrings holds the metric label and the description of each reason.
 var reasonStrings = [...]struct{ label, description string }{
-	ReasonNone:           {"listed", "is on the list"},
-	ReasonUnidentified:   {"unasked", "has not said yet who it is"},
-	ReasonLagging:        {"behind", "has not applied what was committed ten seconds ago"},
-	ReasonDivergent:      {"differs", "differs from a quorum"},
+	ReasonNone:           {"none", "is on the list"},
+	ReasonUnidentified:   {"unidentified", "has not said yet who it is"},
+	ReasonLagging:        {"lagging", "has not applied what was committed ten seconds ago"},
+	ReasonDivergent:      {"divergent", "differs from a quorum"},
 	ReasonRestarted:      {"restarted", "has restarted, and was not asked since"},
 	ReasonSlow:           {"slow", "is slow to answer"},
-	ReasonUnreachable:    {"silent", "does not answer"},
-	ReasonNoLeader:       {"leaderless", "has no leader"},
+	ReasonUnreachable:    {"unreachable", "does not answer"},
+	ReasonNoLeader:       {"no_leader", "has no leader"},
 	ReasonLearner:        {"learner", "is a learner"},
 	ReasonRemoved:        {"removed", "is not on the member list"},
 	ReasonLoop:           {"loop", "leads back here"},
-	ReasonForeignCluster: {"another-cluster", "belongs to another cluster"},
+	ReasonForeignCluster: {"foreign_cluster", "belongs to another cluster"},
 }
 
 // ExclusionReasons returns all reasons except [ReasonNone].
@@ -131,7 +131,7 @@ func ExclusionReasons() []ExclusionReason {
 	return reasons
 }
 
-// String returns a one-word name for r that is suitable as a metric label.
+// String returns the name of r in metric labels.
 func (r ExclusionReason) String() string { return reasonStrings[r].label }
 
 // Description returns a phrase that completes a sentence whose subject is the

@@ -109,7 +109,7 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 		faulty.Update(func(m *membertest.Member) { m.MutateResponse = nil })
 		waitFor(t, "all members to be compared", func() bool {
 			metrics := p.scrapeMetrics(t)
-			return strings.Contains(metrics, `parallax_members{role="unasked",etcd_cluster="64"} 0`) &&
+			return strings.Contains(metrics, `parallax_unmonitored_members{etcd_cluster="64"} 0`) &&
 				countMembersUp(metrics) == 3
 		})
 	}

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -40,7 +41,7 @@ func startServeProcessOnPort(t *testing.T, port string, args ...string) servePro
 	return startServeProcess(t, append([]string{"--listen-client-urls=http://127.0.0.1:" + port}, args...)...)
 }
 
-var rejectedConnsPattern = regexp.MustCompile(`(?m)^parallax_proxy_connections_refused_total\{.*\} (\S+)$`)
+var rejectedConnsPattern = regexp.MustCompile(`(?m)^parallax_proxy_connections_rejected_total\{.*\} (\S+)$`)
 
 // rejectedConns returns the number of client connections that the proxy has
 // rejected, for any reason.
@@ -180,29 +181,28 @@ func TestServe_SkipsMemberThatAdvertisesProxyAddress(t *testing.T) {
 	divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints="+strings.Join(c.URLs()[:2], ","))
 	setMemberList(&pb.Member{ID: 3, ClientURLs: []string{"http://" + clientAddr}})
 
-	sumSeries := func(prefix string) (sum float64) {
+	sumSeries := func(prefix string, labels ...string) (sum float64) {
 		_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
 		for line := range strings.Lines(metrics) {
-			if strings.HasPrefix(line, prefix) {
+			lacksLabel := func(label string) bool { return !strings.Contains(line, label) }
+			if strings.HasPrefix(line, prefix) && !slices.ContainsFunc(labels, lacksLabel) {
 				value, _ := strconv.ParseFloat(strings.Fields(line)[1], 64)
 				sum += value
 			}
 		}
 		return sum
 	}
-	waitFor(t, "one member to be skipped", func() bool { return sumSeries(`parallax_members{role="unasked"`) == 1 })
+	waitFor(t, "one member to be skipped", func() bool { return sumSeries("parallax_unmonitored_members") == 1 })
 
-	const (
-		observedReads      = `parallax_shadow_calls_total{kind="read"`
-		inconclusiveChecks = `parallax_shadow_checks_total{kind="read",reason="unreachable",verdict="inconclusive"`
-	)
+	observedReads := func() float64 { return sumSeries("parallax_shadow_client_requests_total", `operation="read"`) }
+	const inconclusiveChecks = `parallax_shadow_checks_total{reason="unreachable",trigger="read",verdict="inconclusive"`
 	clientReads := startBackgroundReads(t, clientAddr)
 	waitFor(t, "reads to be checked", func() bool {
-		return sumSeries(observedReads) > 50 && sumSeries(inconclusiveChecks) > 20
+		return observedReads() > 50 && sumSeries(inconclusiveChecks) > 20
 	})
 
 	// One read may be in flight.
-	if observed, sent := sumSeries(observedReads), float64(clientReads.Load()); observed > sent+1 {
+	if observed, sent := observedReads(), float64(clientReads.Load()); observed > sent+1 {
 		t.Errorf("the shadow observed %v reads, but the client sent only %v", observed, sent)
 	}
 	if events := divergenceLog.String(); strings.Contains(events, `"event":"opened"`) {

@@ -64,7 +64,7 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 		}
 	}
 
-	queueOverflowed := regexp.MustCompile(`parallax_shadow_dropped_total\{reason="queue".*\} [1-9]`)
+	queueOverflowed := regexp.MustCompile(`parallax_shadow_samples_dropped_total\{reason="queue_full".*\} [1-9]`)
 	for batches := 0; !queueOverflowed.MatchString(withShadow.scrapeMetrics(t)); batches++ {
 		if batches == 30 {
 			t.Fatal("30,000 calls did not fill the queue")

@@ -59,7 +59,7 @@ func TestServe_SurvivesBlockedStdout(t *testing.T) {
 	// The cleanup of the process checks that it exits with code 0.
 	p := startServeProcessAfter(t, "exec 1>"+fifo,
 		endpointsFlag(servetest.StartDivergentCluster(t, "/a")), "--data-dir="+t.TempDir())
-	logUnusable := regexp.MustCompile(`parallax_divergence_log_usable.* 0\n`)
+	logUnusable := regexp.MustCompile(`parallax_divergence_log_writable.* 0\n`)
 	waitFor(t, "the divergence log to be reported as unusable", func() bool {
 		return logUnusable.MatchString(p.scrapeMetrics(t))
 	})

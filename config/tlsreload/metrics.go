@@ -16,17 +16,15 @@ type Metrics struct{ expiry *prometheus.GaugeVec }
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	return &Metrics{promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
 		Name: "parallax_tls_certificate_expiry_timestamp_seconds",
-		Help: "When the certificate in use expires, as Unix time. " +
-			"Roles are `listener` (what clients see), `member` (what members see) and `shadow` (--shadow-cert). " +
-			"With `-ca` behind it, it is for the first certificate of the CA file that expires.",
-	}, []string{"role"})}
+		Help: "Unix time when a TLS certificate that Parallax uses expires.",
+	}, []string{"role", "type"})}
 }
 
 // setExpiry records when the certificate and the CA of the given role expire.
 func (m *Metrics) setExpiry(role string, expiry Expiry) {
-	for label, expiresAt := range map[string]time.Time{role: expiry.Cert, role + "-ca": expiry.CA} {
+	for certType, expiresAt := range map[string]time.Time{"leaf": expiry.Cert, "ca": expiry.CA} {
 		if !expiresAt.IsZero() {
-			m.expiry.WithLabelValues(label).Set(float64(expiresAt.Unix()))
+			m.expiry.WithLabelValues(role, certType).Set(float64(expiresAt.Unix()))
 		}
 	}
 }

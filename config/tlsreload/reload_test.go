@@ -271,20 +271,21 @@ func TestWatcher_ReportsExpiry(t *testing.T) {
 			t.Fatal(err)
 		}
 		w, log := startWatcher(t, server, time.Minute)
-		checkExpiryMetric := func(role string, want time.Time) {
+		checkExpiryMetric := func(certType string, want time.Time) {
 			t.Helper()
-			if got := testutil.ToFloat64(w.Metrics.expiry.WithLabelValues(role)); got != float64(want.Unix()) {
-				t.Errorf("%s expires at %v; want %v", role, time.Unix(int64(got), 0), want)
+			got := testutil.ToFloat64(w.Metrics.expiry.WithLabelValues("listener", certType))
+			if got != float64(want.Unix()) {
+				t.Errorf("%s expires at %v; want %v", certType, time.Unix(int64(got), 0), want)
 			}
 		}
-		checkExpiryMetric("listener", time.Now().Add(365*day))
-		checkExpiryMetric("listener-ca", time.Now().Add(3650*day))
+		checkExpiryMetric("leaf", time.Now().Add(365*day))
+		checkExpiryMetric("ca", time.Now().Add(3650*day))
 
 		volume.replaceFiles(t, ca.issuePEM(t, validFor(time.Hour), "parallax"), ca.pem)
 		time.Sleep(time.Minute)
 		synctest.Wait()
 		log.expectNewLines(t, "in use")
-		checkExpiryMetric("listener", time.Now().Add(59*time.Minute))
+		checkExpiryMetric("leaf", time.Now().Add(59*time.Minute))
 		time.Sleep(3 * day)
 		synctest.Wait()
 		log.expectNewLines(t, "has expired")

@@ -15,7 +15,7 @@ import (
 // These Parallax metrics count the key comparisons that it has performed.
 const (
 	checksMetric       = "parallax_shadow_checks_total"
-	scrubbedKeysMetric = "parallax_scrub_keys_total"
+	scrubbedKeysMetric = "parallax_scrub_compared_keys_total"
 )
 
 // A report accumulates the results of injecting faults into one healthy

@@ -62,11 +62,11 @@ func TestRequireLeader_FailsWithoutLeader(t *testing.T) {
 	// available.
 	proxied := routes[1]
 	harness.Eventually(t, "the member to be leaderless for 8 seconds", func() bool {
-		since := proxied.proxyMetric(t, "parallax_endpoint_unlisted_timestamp_seconds", `reason="leaderless"`,
-			"endpoint="+strconv.Quote(c.Members[0].ClientURL))
+		since := proxied.proxyMetric(t, "parallax_endpoint_excluded_since_timestamp_seconds", `reason="no_leader"`,
+			"etcd_endpoint="+strconv.Quote(c.Members[0].ClientURL))
 		return since > 0 && time.Since(time.Unix(int64(since), 0)) > 8*time.Second
 	})
-	if n := proxied.proxyMetric(t, "parallax_proxy_moved_total"); n != 0 {
+	if n := proxied.proxyMetric(t, "parallax_proxy_connections_drained_total"); n != 0 {
 		t.Errorf("%v connections were moved", n)
 	}
 }

@@ -229,7 +229,7 @@ func (r *route) bytesRelayedToClients(t *testing.T) float64 {
 	if r.parallax == nil {
 		return 0
 	}
-	return r.proxyMetric(t, "parallax_proxy_bytes_total", `direction="down"`)
+	return r.proxyMetric(t, "parallax_proxy_bytes_total", `direction="to_client"`)
 }
 
 // proxyMetric returns the sum of the matching samples of a Parallax metric.

@@ -98,5 +98,5 @@ func (r runner) testCertificateRenewal(ctx context.Context) error {
 func certificateExpiry(ctx context.Context, role string) (float64, error) {
 	samples, err := scrapeMetrics(ctx)
 	label := fmt.Sprintf("role=%q", role)
-	return parallax.Sum(samples, "parallax_tls_certificate_expiry_timestamp_seconds", label), err
+	return parallax.Sum(samples, "parallax_tls_certificate_expiry_timestamp_seconds", label, `type="leaf"`), err
 }

@@ -109,7 +109,7 @@ func WaitForMembers(t testing.TB, p *parallax.Process, n int) {
 	Eventually(t, "Parallax to reach all members", func() bool {
 		samples := Metrics(t, p)
 		return parallax.Sum(samples, "parallax_member_up") == float64(n) &&
-			parallax.Sum(samples, "parallax_members", `role="unasked"`) == 0
+			parallax.Sum(samples, "parallax_unmonitored_members") == 0
 	})
 }
 

@@ -38,12 +38,12 @@ func TestServe_ReportsNothingOnHealthyCluster(t *testing.T) {
 		clients := harness.StartCheckingClients(t, p.ClientURL, "/healthy/"+fmt.Sprint(p.PID()), 3)
 		if p == throttled {
 			harness.Eventually(t, "requests to be skipped by the rate limit", func() bool {
-				return harness.SumMetric(t, p, "parallax_shadow_calls_total", `outcome="busy"`) > 0
+				return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `decision="rate_limited"`) > 0
 			})
 		} else {
 			harness.Eventually(t, "key checks and a scrub round", func() bool {
 				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) > 100 &&
-					harness.SumMetric(t, p, "parallax_scrub_rounds_total") > 0
+					harness.SumMetric(t, p, "parallax_scrub_full_scans_total") > 0
 			})
 		}
 		clients.WaitForRounds(t, 100)
@@ -91,7 +91,7 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	// Parallax has only just reconnected to the member.
 	harness.Eventually(t, "the divergence to be detected", func() bool {
 		_, err := client.Get(t.Context(), "/lost")
-		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_incident_differences") > 0
+		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_member_divergent") > 0
 	})
 	if member := waitForDivergentMember(t, env.Parallax, "/lost", "missing"); member != env.Cluster.Members[1].Name {
 		t.Errorf("the divergence was attributed to the wrong member, %s", member)
@@ -113,8 +113,8 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	}
 	restarted := parallax.StartT(t, parallax.Options{Endpoints: env.Cluster.Endpoints(), Flags: flags})
 	harness.Eventually(t, "the incident to be open after a restart", func() bool {
-		return harness.SumMetric(t, restarted, "parallax_incident_differences", `what="missing"`,
-			fmt.Sprintf("name=%q", env.Cluster.Members[1].Name)) == 1
+		return harness.SumMetric(t, restarted, "parallax_member_divergent_keys", `type="missing_key"`,
+			fmt.Sprintf("member_name=%q", env.Cluster.Members[1].Name)) == 1
 	})
 }
 

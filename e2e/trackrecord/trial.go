@@ -182,9 +182,9 @@ func (t *trial) waitForReadsFromAllMembers(ctx context.Context) error {
 	return t.Parallax.WaitMetrics(ctx, "Parallax to read from every member", func(samples map[string]float64) bool {
 		allResponded := true
 		for _, m := range t.Cluster.Members {
-			memberLabel := fmt.Sprintf(`member="%x"`, m.ID)
+			memberLabel := fmt.Sprintf(`member_id="%x"`, m.ID)
 			reads := parallax.Sum(samples, readsMetric, memberLabel) -
-				parallax.Sum(samples, readsMetric, memberLabel, `answer="unreachable"`)
+				parallax.Sum(samples, readsMetric, memberLabel, `result="unreachable"`)
 			if _, ok := initialReads[m.ID]; !ok {
 				initialReads[m.ID] = reads
 			}

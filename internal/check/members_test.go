@@ -204,7 +204,7 @@ func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	if res.Verdict != verify.Inconclusive || res.NumKeys != 1000 || res.Members[1].SkipReason != "" {
 		t.Errorf("want an inconclusive result in which the running members were compared:\n%s", run.stdout)
 	}
-	if stopped := res.Members[2]; stopped.ProblemKind != "silent" || stopped.Compared {
+	if stopped := res.Members[2]; stopped.ProblemKind != "unreachable" || stopped.Compared {
 		t.Errorf("stopped member = %+v, want it reported as unreachable and not compared", stopped)
 	}
 	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0], c.URLs()[2]) {
@@ -268,17 +268,17 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 	}{
 		"URL of another member": {
 			advertisedURL:   func(c *membertest.Cluster) string { return c.URLs()[0] },
-			wantProblemKind: "another-member",
+			wantProblemKind: "member_id_mismatch",
 			wantReason:      " is advertised by c, and a answers there",
 		},
 		"Unix socket": {
 			advertisedURL:   func(*membertest.Cluster) string { return "unix:///run/etcd" },
-			wantProblemKind: "no-address",
+			wantProblemKind: "no_address",
 			wantReason:      "unix:///run/etcd cannot be used",
 		},
 		"empty URL": {
 			advertisedURL:   func(*membertest.Cluster) string { return "" },
-			wantProblemKind: "no-address",
+			wantProblemKind: "no_address",
 			wantReason:      "cannot be used",
 		},
 	} {

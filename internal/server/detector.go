@@ -2,7 +2,6 @@ package server
 
 import (
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -17,7 +16,7 @@ func (s *server) newDetector() *shadow.Detector {
 		Registerer:    s.registerer,
 		Logger:        s.log,
 	}, s.members)
-	s.registerer.MustRegister(incidentlog.Collector{Tracker: detector.Incident()})
+	s.registerer.MustRegister(incidentCollector{snapshot: detector.Incident().Status})
 	return detector
 }
 

@@ -61,7 +61,7 @@ func newBuildInfoMetric() prometheus.Collector {
 	version := ReadVersion()
 	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name:        "parallax_build_info",
-		Help:        "Always 1; the labels name the build.",
+		Help:        "A constant 1, labeled with the versions of Parallax and of the Go toolchain that built it.",
 		ConstLabels: prometheus.Labels{"version": version.Parallax, "go_version": version.Go},
 	}, func() float64 { return 1 })
 }
@@ -70,6 +70,6 @@ func newBuildInfoMetric() prometheus.Collector {
 func newDroppedLinesMetric(w *AsyncWriter) prometheus.Collector {
 	return prometheus.NewCounterFunc(prometheus.CounterOpts{
 		Name: "parallax_log_lines_dropped_total",
-		Help: "Lines of the operational log that were lost, because nobody reads stderr or too slowly.",
+		Help: "Total number of log lines that were discarded because stderr was not being read fast enough.",
 	}, func() float64 { return float64(w.droppedLines.Load()) })
 }

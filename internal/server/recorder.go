@@ -289,11 +289,11 @@ func (r *recorder) collectors() []prometheus.Collector {
 		})
 	}
 	return []prometheus.Collector{
-		boolGauge("parallax_divergence_log_usable",
-			"1 while stdout, or the file of --divergence-log, can be written.",
+		boolGauge("parallax_divergence_log_writable",
+			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
 			func() bool { return !r.outputFailing.Load() }),
 		boolGauge("parallax_divergence_log_durable",
-			"0 while the divergence log is in memory only, though there is a --data-dir; otherwise 1.",
+			"Whether Parallax can save incidents in --data-dir (1, also if that flag is not set) or not (0).",
 			func() bool { return r.eventLog.Err() == nil }),
 	}
 }

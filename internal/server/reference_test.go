@@ -17,12 +17,10 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
@@ -87,7 +85,7 @@ func metricTables(t *testing.T) string {
 	w := &metricTableWriter{t: t}
 
 	w.startTable("Incident")
-	w.MustRegister(incidentlog.Collector{Tracker: incident.New(incident.Config{})})
+	w.MustRegister(incidentCollector{})
 	r := &recorder{eventLog: eventlog.New(eventlog.Options{})}
 	w.MustRegister(r.collectors()...)
 

@@ -36,7 +36,7 @@ func exclusionReason(t *testing.T, adminAddr string, m *membertest.Member) strin
 	t.Helper()
 	_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
 	pattern := regexp.MustCompile(fmt.Sprintf(
-		`parallax_endpoint_unlisted_timestamp_seconds{endpoint="%s",reason="([a-z-]+)".*} (\S+)\n`,
+		`parallax_endpoint_excluded_since_timestamp_seconds{etcd_endpoint="%s",reason="([a-z_]+)".*} (\S+)\n`,
 		regexp.QuoteMeta(m.URL)))
 	matches := pattern.FindAllStringSubmatch(metrics, -1)
 	if matches == nil {
@@ -64,13 +64,13 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 		wantKeepsClients    bool
 	}{
 		"one of three members diverges": {
-			numMembers: 3, numDivergent: 1, numEndpoints: 3, wantExclusionReason: "differs",
+			numMembers: 3, numDivergent: 1, numEndpoints: 3, wantExclusionReason: "divergent",
 		},
 		"no majority": {
 			numMembers: 4, numDivergent: 2, numEndpoints: 4, wantKeepsClients: true,
 		},
 		"the only endpoint diverges": {
-			numMembers: 3, numDivergent: 1, numEndpoints: 1, wantExclusionReason: "differs", wantKeepsClients: true,
+			numMembers: 3, numDivergent: 1, numEndpoints: 1, wantExclusionReason: "divergent", wantKeepsClients: true,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -131,7 +131,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			})
 
 			_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
-			drainedSeries := fmt.Sprintf(`parallax_proxy_moved_total{endpoint="%s",etcd_cluster="64"} 1`, divergent.URL)
+			drainedSeries := fmt.Sprintf(`parallax_proxy_connections_drained_total{etcd_endpoint="%s",etcd_cluster="64"} 1`, divergent.URL)
 			if drained := strings.Contains(metrics, drainedSeries); drained == tt.wantKeepsClients {
 				t.Errorf("drained connection counted = %v, want %v", drained, !tt.wantKeepsClients)
 			}
@@ -178,7 +178,7 @@ func TestServer_ExcludesDivergentMemberAfterRestart(t *testing.T) {
 			kv := servetest.NewKVClient(t, clientAddr)
 			waitFor(t, "the divergent member to be excluded", func() bool {
 				servingMemberID(t, kv)
-				return exclusionReason(t, adminAddr, divergent) == "differs"
+				return exclusionReason(t, adminAddr, divergent) == "divergent"
 			})
 		})
 		if err := os.WriteFile(pauseFile, nil, 0o600); err != nil {
@@ -211,7 +211,7 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 	})
 	_, clientAddr, adminAddr := startServer(t, args...)
 	waitFor(t, "the member to be recognized as another cluster", func() bool {
-		return exclusionReason(t, adminAddr, first) == "another-cluster"
+		return exclusionReason(t, adminAddr, first) == "foreign_cluster"
 	})
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)

@@ -158,7 +158,7 @@ type FailureReason string
 const (
 	// ReasonNotHTTP2 means that the connection uses another protocol, such as
 	// HTTP/1.1.
-	ReasonNotHTTP2 FailureReason = "not-http2"
+	ReasonNotHTTP2 FailureReason = "not_http2"
 
 	// ReasonProtocol means that a frame violated HTTP/2 or gRPC, for example by
 	// referring to a stream that was never opened.

@@ -13,16 +13,16 @@ type Reason string
 // These reasons complement the ones that [ReadStatus.Reason] returns.
 const (
 	// TooFewMembers means that fewer than two members could be compared.
-	TooFewMembers Reason = "fewer-than-two-members"
+	TooFewMembers Reason = "too_few_members"
 	// NoRevision means that the requested revision was below 2. Only reads at a
 	// later revision are determined by the raft log.
-	NoRevision Reason = "unpinned"
+	NoRevision Reason = "no_revision"
 	// ChangedOnReread means that a member returned different data when the same
 	// revision was read again.
-	ChangedOnReread Reason = "unstable"
+	ChangedOnReread Reason = "changed_on_reread"
 	// NotConfirmed means that there is a mismatch, but no second response from
 	// one of the members involved.
-	NotConfirmed Reason = "not-confirmed"
+	NotConfirmed Reason = "not_confirmed"
 )
 
 // Message returns an explanation of r for users. If there is no predefined

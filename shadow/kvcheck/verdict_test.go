@@ -20,7 +20,7 @@ import (
 //	A@1 a=red/3,7,2,0      member A in epoch 1 returns a record, written as
 //	                       key=value/create,mod,version[,lease]
 //	B@1 -                  member B does not have the key
-//	C@1 future-revision    the read from member C fails with this status
+//	C@1 future_revision    the read from member C fails with this status
 //	reread                 starts the confirming round
 //	latest                 starts the round at each member's own revision
 //

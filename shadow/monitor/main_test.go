@@ -154,23 +154,23 @@ func (h *harness) sumMetric(name string, labelValues ...string) float64 {
 
 // numPolls returns the number of polls that the Monitor has started.
 func (h *harness) numPolls() float64 {
-	return h.sumMetric("parallax_probe_looks_total")
+	return h.sumMetric("parallax_monitor_polls_total")
 }
 
 // numRequests returns the number of requests that the Monitor has sent with the
 // given metric label values.
 func (h *harness) numRequests(labelValues ...string) float64 {
-	return h.sumMetric("parallax_probe_calls_total", labelValues...)
+	return h.sumMetric("parallax_monitor_member_requests_total", labelValues...)
 }
 
 // numRounds returns how many rounds of a check have ended with the verdict.
 func (h *harness) numRounds(rule string, v verify.Verdict) float64 {
-	return h.sumMetric("parallax_probe_rounds_total", rule, v.String())
+	return h.sumMetric("parallax_monitor_checks_total", rule, v.String())
 }
 
 // numCovered returns the number of members that a check is able to query.
 func (h *harness) numCovered(rule string) float64 {
-	return h.sumMetric("parallax_coverage", rule)
+	return h.sumMetric("parallax_monitor_member_covered", rule)
 }
 
 // warmUp waits until all members are known and have been polled, and then

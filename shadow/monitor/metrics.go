@@ -1,8 +1,6 @@
 package monitor
 
 import (
-	"strings"
-
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -22,37 +20,33 @@ type Metrics struct {
 // NewMetrics creates the monitor's collectors and registers them with r.
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: "parallax_probe_" + name, Help: help}, labels)
+		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
 	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
 		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, labels)
 	}
-	var ruleNames []string
-	for _, info := range PeriodicRules {
-		ruleNames = append(ruleNames, "`"+string(info.Rule)+"`")
-	}
 
 	m := &Metrics{
 		polls: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "parallax_probe_looks_total",
-			Help: "Looks at the revisions of all members.",
+			Name: "parallax_monitor_polls_total",
+			Help: "Total number of times that Parallax polled all members for their current revisions.",
 		}),
-		rounds: counter("rounds_total",
-			"Rounds of the background rules: `consistent`, `divergent`, `inconclusive`.",
-			"rule", "verdict"),
-		requests: counter("calls_total",
-			"Calls of the background rules: `ok` or `failed`.",
-			"rule", "member", "result"),
-		responseBytes: counter("bytes_total",
-			"Bytes of members' answers to the background rules.",
-			"rule", "member"),
-		coverage: gauge("parallax_coverage",
-			"1 where a background rule reaches a member: "+strings.Join(ruleNames, ", ")+". 0 where it does not: "+
-				"no permission, an old version, a learner, no answer.",
-			"rule", "member"),
-		alarms: gauge("parallax_alarm",
-			"1 while etcd has an alarm raised for a member: `CORRUPT` or `NOSPACE`.",
-			"member", "alarm"),
+		rounds: counter("parallax_monitor_checks_total",
+			"Total number of periodic revision, lease and membership checks, by verdict.",
+			"check", "verdict"),
+		requests: counter("parallax_monitor_member_requests_total",
+			"Total number of requests sent to the member for the periodic checks, by result.",
+			"check", "member_id", "result"),
+		responseBytes: counter("parallax_monitor_member_response_bytes_total",
+			"Total number of bytes received from the member for the periodic checks.",
+			"check", "member_id"),
+		coverage: gauge("parallax_monitor_member_covered",
+			"Whether the periodic check includes the member (1) or has to skip it (0), "+
+				"for example because the member is unreachable or denies the request.",
+			"check", "member_id"),
+		alarms: gauge("parallax_etcd_alarm_active",
+			"A constant 1 for each alarm that etcd has raised for a member, present only while the alarm is active.",
+			"member_id", "alarm"),
 	}
 	r.MustRegister(m.polls, m.rounds, m.requests, m.responseBytes, m.coverage, m.alarms)
 	return m
@@ -86,7 +80,7 @@ func (m *Metrics) setCoverage(rule verify.Rule, memberID quorum.MemberID, covere
 // cluster. Its alarm series are kept until setAlarm deletes them, because the
 // alarms of a removed member stay in effect in etcd.
 func (m *Metrics) deleteMemberSeries(memberID quorum.MemberID) {
-	labels := prometheus.Labels{"member": memberID.String()}
+	labels := prometheus.Labels{"member_id": memberID.String()}
 	m.coverage.DeletePartialMatch(labels)
 	m.requests.DeletePartialMatch(labels)
 	m.responseBytes.DeletePartialMatch(labels)

@@ -171,7 +171,7 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 	}
 
 	setStatusErrors("etcdserver: no leader", "memberID:255 alarm:CORRUPT ")
-	eventually(t, "the alarm metric", func() bool { return h.sumMetric("parallax_alarm", "ff", "CORRUPT") == 1 })
+	eventually(t, "the alarm metric", func() bool { return h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1 })
 	if got := h.Alarms(); len(got) != 1 || !slices.Equal(got[255], []string{"CORRUPT"}) {
 		t.Errorf("Alarms() = %v, want CORRUPT for member 255", got)
 	}
@@ -181,7 +181,7 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 	h.waitForConsistentRounds("revision")
 
 	setStatusErrors()
-	eventually(t, "the alarm to be cleared", func() bool { return h.sumMetric("parallax_alarm") == 0 })
+	eventually(t, "the alarm to be cleared", func() bool { return h.sumMetric("parallax_etcd_alarm_active") == 0 })
 	if got := h.sink.reportedAlarms(); !slices.Equal(got, []string{"CORRUPT"}) {
 		t.Errorf("reported alarms = %v, want CORRUPT once", got)
 	}
@@ -348,7 +348,7 @@ func TestMonitor_IgnoresAlarmFromUnresponsiveMember(t *testing.T) {
 
 			setStatusErrors(0)
 			eventually(t, "the alarm to be cleared", func() bool {
-				return len(h.Alarms()) == 0 && h.sumMetric("parallax_alarm") == 0
+				return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
 			})
 		})
 	}

@@ -116,7 +116,7 @@ func TestMonitor_SendsOnlyStatusRequestsToLearner(t *testing.T) {
 			}
 		}
 	})
-	if n := h.sumMetric("parallax_coverage", "lease", "3"); n != 0 {
+	if n := h.sumMetric("parallax_monitor_member_covered", "lease", "3"); n != 0 {
 		t.Error("coverage of the learner by the lease check is not 0")
 	}
 	h.assertNoDivergence()

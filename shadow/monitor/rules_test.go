@@ -85,7 +85,7 @@ func TestEveryRule_RunsInFirstPoll(t *testing.T) {
 	h := newHarness(t, 3, nil)
 	h.warmUp() // waits for the first poll, in which every check is due
 	for _, info := range PeriodicRules {
-		if h.sumMetric("parallax_probe_rounds_total", string(info.Rule)) == 0 {
+		if h.sumMetric("parallax_monitor_checks_total", string(info.Rule)) == 0 {
 			t.Errorf("monitor.go: poll does not run a round of %s", info.Rule)
 		}
 	}

@@ -32,17 +32,17 @@ const (
 	DropPaused DropReason = "paused"
 	// DropSampledOut means that the task queue had a backlog, and the read was
 	// not among the fraction of reads that is still captured then.
-	DropSampledOut DropReason = "share"
+	DropSampledOut DropReason = "sampled_out"
 	// DropRateLimited means that calls arrived faster than they may be captured,
 	// or that a watch event arrived while the task queue had a backlog.
-	DropRateLimited DropReason = "busy"
+	DropRateLimited DropReason = "rate_limited"
 	// DropQueueFull means that a queue of calls or tasks was full.
-	DropQueueFull DropReason = "queue"
+	DropQueueFull DropReason = "queue_full"
 	// DropMemoryLimit means that the buffered calls used too much memory.
-	DropMemoryLimit DropReason = "memory"
+	DropMemoryLimit DropReason = "memory_limit"
 	// DropRecentlyVerified means that all of the task's keys were recently
 	// compared or are already queued.
-	DropRecentlyVerified DropReason = "verified"
+	DropRecentlyVerified DropReason = "recently_verified"
 	// DropPanic means that a goroutine panicked while processing the call or
 	// task.
 	DropPanic DropReason = "panic"
@@ -52,20 +52,22 @@ const (
 // registration fails.
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "parallax_shadow_" + name, Help: help}, labels)
+		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 		r.MustRegister(c)
 		return c
 	}
-	calls := counter("calls_total", "Calls of clients that could be looked at, and messages to their watchers. "+
-		"`sampled`: they were. `share`: nine reads in ten, while more than a second of work waits. "+
-		"`busy`: more calls than are copied in a second. `paused`: by the pause file, or a budget of 0.",
-		"kind", "outcome")
+	calls := counter("parallax_shadow_client_requests_total",
+		"Total number of client requests and watch responses that were considered for a consistency check, "+
+			"by sampling decision.",
+		"operation", "decision")
 	m := &Metrics{
 		callCounters: map[Trigger]map[DropReason]prometheus.Counter{},
-		drops: counter("dropped_total", "Sampled calls that were dropped. `verified`: all their keys were compared a "+
-			"moment ago. The others were missed: `queue`, `memory`, `paused`, `panic`.", "reason"),
-		skips: counter("skipped_total", "Sampled calls that name no key to compare: `refused`, `nothing` (a count, "+
-			"an empty list), `unpinned`, `truncated`, `undecodable`.", "reason"),
+		drops: counter("parallax_shadow_samples_dropped_total",
+			"Total number of sampled client requests that were discarded before their keys were checked, by reason.",
+			"reason"),
+		skips: counter("parallax_shadow_samples_skipped_total",
+			"Total number of sampled client requests from which no key to check could be determined, by reason.",
+			"reason"),
 	}
 	for _, trigger := range []Trigger{TriggerRead, TriggerWrite, TriggerWatch} {
 		counters := map[DropReason]prometheus.Counter{"": calls.WithLabelValues(string(trigger), "sampled")}
@@ -74,10 +76,12 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		}
 		m.callCounters[trigger] = counters
 	}
-	// Create these series at zero, so that an alert on their rate notices the
-	// first drop.
+	// Create these series at zero, so that rate() includes the first increment.
 	for _, reason := range []DropReason{DropRecentlyVerified, DropQueueFull, DropMemoryLimit, DropPaused, DropPanic} {
 		m.drops.WithLabelValues(string(reason))
+	}
+	for _, reason := range []SkipReason{skipUndecodable, skipTruncated, skipCallFailed, skipNoKeys, skipNoRevision} {
+		m.skips.WithLabelValues(string(reason))
 	}
 	return m
 }

@@ -51,7 +51,7 @@ const (
 	TriggerWrite Trigger = "write"
 	// TriggerFailedWrite is for keys that a transaction would have written if
 	// the member had not rejected it.
-	TriggerFailedWrite Trigger = "refused-write"
+	TriggerFailedWrite Trigger = "failed_write"
 	// TriggerWatch is for a key in a watch event.
 	TriggerWatch Trigger = "watch"
 	// TriggerRecheck is for keys that are compared again because of a known
@@ -150,11 +150,11 @@ const (
 	skipTruncated SkipReason = "truncated"
 	// skipCallFailed means that the call failed, and was not a rejected write
 	// transaction that another member might have applied.
-	skipCallFailed SkipReason = "refused"
+	skipCallFailed SkipReason = "request_failed"
 	// skipNoKeys means that the call refers to no keys that can be read cheaply.
-	skipNoKeys SkipReason = "nothing"
+	skipNoKeys SkipReason = "no_keys"
 	// skipNoRevision means that the call reveals no revision to compare at.
-	skipNoRevision SkipReason = "unpinned"
+	skipNoRevision SkipReason = "no_revision"
 )
 
 // tasksForCall returns the tasks for a call, or the reason why there are none.

@@ -281,7 +281,7 @@ func TestScan_SkipsOnlyOversizedValues(t *testing.T) {
 	for _, r := range report.SkippedRanges {
 		skipped = append(skipped, string(r.From)+" "+string(r.Reason))
 	}
-	if want := []string{"/k/00301 resource-exhausted"}; !slices.Equal(skipped, want) {
+	if want := []string{"/k/00301 resource_exhausted"}; !slices.Equal(skipped, want) {
 		t.Errorf("skipped ranges = %q, want %q", skipped, want)
 	}
 

@@ -513,9 +513,9 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 				return regexp.MustCompile("^" + pattern + "$").MatchString(s.Summary(time.Now()))
 			})
 			synctest.Wait()
-			wantLine := fmt.Sprintf("parallax_scrub_state{state=\"%s\"} 1\n", StateName(h.Status().Verdict))
+			wantLine := fmt.Sprintf("parallax_scrub_verdict{verdict=\"%s\"} 1\n", h.Status().Verdict)
 			text, err := testutil.CollectAndFormat(stateCollector{metrics}, expfmt.TypeTextPlain,
-				"parallax_scrub_state")
+				"parallax_scrub_verdict")
 			if err != nil || !strings.Contains(string(text), wantLine) || strings.Count(string(text), "} 1") != 1 {
 				t.Errorf("%s: got metric %s, %v, want only %s", pattern, text, err, wantLine)
 			}

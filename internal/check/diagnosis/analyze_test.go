@@ -540,10 +540,10 @@ var analyzeTests = []struct {
 		name:    "reading keys is not permitted",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.KeyScan = ScanSummary{SkipReasons: []string{"permission-denied"}}
+			obs.KeyScan = ScanSummary{SkipReasons: []string{"permission_denied"}}
 		},
 		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "keys: permission-denied",
+		wantEvidence: "keys: permission_denied",
 	},
 	{
 		name:         "an idle cluster rejects linearizable reads",

@@ -5,12 +5,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// These are the values of the "reason" label of parallax_admin_refused_total.
+// Values of the "reason" label of parallax_admin_rejections_total.
 const (
-	reasonHost         = "host"
-	reasonCrossOrigin  = "cross-origin"
-	reasonMethod       = "method"
-	reasonTooManyConns = "too-many-connections"
+	reasonHost         = "host_not_allowed"
+	reasonCrossOrigin  = "cross_origin"
+	reasonMethod       = "method_not_allowed"
+	reasonTooManyConns = "connection_limit"
 )
 
 // Metrics holds the Prometheus collectors of a [Server].
@@ -22,10 +22,8 @@ type Metrics struct {
 // reg is nil, they are not registered.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{rejected: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
-		Name: "parallax_admin_refused_total",
-		Help: "Requests and connections that the admin and metrics listeners refused: `method`, `cross-origin`, " +
-			"`host` (a name that may be DNS rebinding), " +
-			"`too-many-connections` (the oldest without a request goes for a new one).",
+		Name: "parallax_admin_rejections_total",
+		Help: "Total number of times that the admin or metrics listener rejected a client, by reason.",
 	}, []string{"reason"})}
 
 	// Initialize every series to zero, or rate() would miss its first

@@ -222,10 +222,10 @@ func (s *runStats) add(h *harness) {
 	for _, family := range h.gatherMetrics() {
 		for _, m := range family.GetMetric() {
 			if family.GetName() == "parallax_shadow_member_reads_total" {
-				readsByMember[labelValue(m, "member")] += m.GetCounter().GetValue()
+				readsByMember[labelValue(m, "member_id")] += m.GetCounter().GetValue()
 			}
 			if verdict := labelValue(m, "verdict"); verdict != "" {
-				key := strings.TrimSuffix(labelValue(m, "rule")+" "+verdict+": "+labelValue(m, "reason"), ": ")
+				key := strings.TrimSuffix(labelValue(m, "check")+" "+verdict+": "+labelValue(m, "reason"), ": ")
 				s.verdictCounts[key] += int(m.GetCounter().GetValue())
 			}
 		}
