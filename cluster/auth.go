@@ -55,7 +55,6 @@ type authSession struct {
 	// wouldDowngradeTLS is set if this endpoint is http while others are https.
 	// The password is not sent in that case.
 	wouldDowngradeTLS  bool
-	logWarning         func(msg string, args ...any)
 	onPermissionDenied func() // called when a Range request is denied
 	runWithRecover     func(func())
 
@@ -75,15 +74,13 @@ type authSession struct {
 func (p *connPool) newAuthSession() *authSession {
 	s := &authSession{
 		credentials:    p.cfg.Credentials,
-		logWarning:     p.cfg.Logger.Warn,
 		runWithRecover: p.cfg.runWithRecover,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.onPermissionDenied = func() {
 		p.permissionWarning.Do(func() {
-			s.logWarning(
-				"a member refuses shadow reads for want of permission; checks of such keys are inconclusive: " +
-					"grant the shadow's user READ on all keys")
+			p.cfg.Logger.Warn("etcd denied permission to read some keys, so they cannot be checked",
+				"hint", "grant Parallax's etcd user read permission on all keys")
 		})
 	}
 	return s
@@ -108,7 +105,8 @@ func (s *authSession) interceptUnary(
 		if !ok {
 			// The request was not made as the configured user, so its rejection
 			// must not be reported as a missing permission of that user.
-			return status.Errorf(codes.Aborted, "the shadow's user is not logged in: %s", status.Convert(err).Message())
+			return status.Errorf(codes.Aborted, "Parallax is not "+
+				"authenticated to etcd: %s", status.Convert(err).Message())
 		}
 		err = invoker(withToken(ctx, newToken), method, req, reply, conn, opts...)
 	}
@@ -213,7 +211,7 @@ func (s *authSession) logIn(conn *grpc.ClientConn) {
 	if err != nil {
 		p := Problem{
 			Kind: ProblemRejected,
-			Message: fmt.Sprintf("is not asked: cannot log in as %s: %s",
+			Message: fmt.Sprintf("authentication as user %s failed: %s",
 				s.credentials.User, status.Convert(err).Message()),
 		}
 		if isNoResponse(err) {
@@ -230,7 +228,8 @@ func (s *authSession) logIn(conn *grpc.ClientConn) {
 // next one. It returns a nil token and no error if authentication is disabled.
 func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (*string, error) {
 	if s.wouldDowngradeTLS {
-		return nil, errors.New("the password is not sent in clear text, as other endpoints are https: write https://")
+		return nil, errors.New("refusing to send the password over http because other endpoints use https; " +
+			"use an https:// URL for this endpoint")
 	}
 	password, err := s.credentials.readPassword()
 	if err != nil {
@@ -269,18 +268,16 @@ func (c *Credentials) readPassword() (string, error) {
 // classifyStatusError returns the problem kind and message for an error with
 // which a member rejected a Status request.
 func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
-	message := "refuses Status: " + status.Convert(err).Message()
+	message := "the member rejected the Status request (" + status.Convert(err).Message() + ")"
 	switch {
 	case s.credentials == nil && needsLogin(err, nil):
-		return ProblemAuthRequired, message + ": etcd's authentication is on, give the shadow a user (--shadow-user, " +
-			"--shadow-password-file)"
+		return ProblemAuthRequired, "etcd requires authentication; set --user and --password-file"
 	case status.Code(err) == codes.PermissionDenied:
-		return ProblemRejected,
-			message + ": this version of etcd wants the root role for it; the member is not compared"
+		return ProblemRejected, message + "; this etcd version requires a user with the root role"
 	case status.Code(err) == codes.Aborted:
 		// interceptUnary returns this code if a busy member does not complete the
 		// login within the probe timeout.
-		return ProblemSlow, "is slow to log in " + s.credentials.User
+		return ProblemSlow, "authentication as user " + s.credentials.User + " timed out"
 	}
 	return ProblemRejected, message
 }

@@ -163,18 +163,18 @@ func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 	if n := numLogins(fake); n > maxLogins || numProbes < 10 {
 		t.Errorf("got %d logins and %d probes, want at most %d and at least 10", n, numProbes, maxLogins)
 	}
-	waitForLogOnce(t, log, "cannot log in as parallax: etcdserver: authentication failed")
+	waitForLogOnce(t, log, "authentication as user parallax failed: etcdserver: authentication failed")
 
 	// A member that rejects the login is reachable and can still serve clients.
 	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable(true)
-	if reason != routing.ReasonUnidentified || reachable != 1 || log.Count("does not answer") != 0 {
+	if reason != routing.ReasonUnidentified || reachable != 1 || log.Count("the endpoint is unreachable") != 0 {
 		t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 1; log:\n%s",
 			reason, reachable, routing.ReasonUnidentified, log.String())
 	}
 
 	writePrivateFile(t, credentials.PasswordFile, "secret")
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	waitForLogOnce(t, log, "member answers")
+	waitForLogOnce(t, log, "endpoint is available again")
 }
 
 func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
@@ -256,8 +256,8 @@ func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
 	enableAuth(c)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
-	waitForLogOnce(t, log, "authentication is on, give the shadow a user")
-	if tracker.NumReachable(true) != 1 || log.Count("does not answer") != 0 {
+	waitForLogOnce(t, log, "etcd requires authentication; set --user")
+	if tracker.NumReachable(true) != 1 || log.Count("the endpoint is unreachable") != 0 {
 		t.Error("a member that requires authentication is reported as unreachable")
 	}
 }
@@ -273,7 +273,7 @@ func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
 		}
 	}
 
-	if n := log.Count("grant the shadow's user READ"); n != 1 || numLogins(fake) != 1 {
+	if n := log.Count("etcd denied permission to read"); n != 1 || numLogins(fake) != 1 {
 		t.Errorf("got %d warnings and %d logins, want one of each", n, numLogins(fake))
 	}
 	if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
@@ -289,13 +289,13 @@ func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
 	tracker, log := startTracker(t, cfg)
 	waitFor(t, "one successful and one failed login", func() bool {
-		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone && log.Count("cannot log in") == 1
+		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone && log.Count("authentication as user") == 1
 	})
 
 	c.Members[0].Restart(t)
 	waitFor(t, "a login after the restart", func() bool { return numLogins(c.Members[0]) >= 2 })
 	c.Members[0].Stop()
-	waitForLogOnce(t, log, "does not answer")
+	waitForLogOnce(t, log, "the endpoint is unreachable")
 
 	if log.Count("secret") != 0 || log.Count("token-") != 0 {
 		t.Errorf("a password or token was logged:\n%s", log.String())

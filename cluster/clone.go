@@ -42,10 +42,9 @@ func (t *Tracker) detectClones(ctx context.Context, conns []*endpointConn, clust
 					if !t.haveDifferentRaftLogs(ctx, c, ep) {
 						return
 					}
-					c.setCloneReason(fmt.Sprintf("answers as %s, and so does %s, with another log: "+
-						"these are two clusters with the same ids "+
-						"(a copy that was restored beside the original?); "+
-						"name the endpoints of one of them", m.GetName(), url))
+					c.setCloneReason(fmt.Sprintf("the endpoint identifies itself as %s, but so does %s, which has a "+
+						"different raft log; these are two clusters with the same IDs (one may be a restored copy), "+
+						"so list only one of them in --endpoints", m.GetName(), url))
 					found.Store(true)
 				})
 				return nil

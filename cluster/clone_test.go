@@ -32,7 +32,7 @@ func advanceRaftLog(m *membertest.Member) {
 // second cluster with the same IDs.
 func isReportedAsClone(tracker *cluster.Tracker, ep endpoint.Endpoint) bool {
 	p := tracker.EndpointProblem(ep)
-	return p.Kind == cluster.ProblemForeignCluster && strings.Contains(p.Message, "two clusters with the same ids")
+	return p.Kind == cluster.ProblemForeignCluster && strings.Contains(p.Message, "two clusters with the same IDs")
 }
 
 // readsFromCluster returns a condition that is true while the tracker reaches

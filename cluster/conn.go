@@ -103,7 +103,7 @@ func (p *connPool) newEndpointConn(
 	}
 	if ep.UsesTLS() {
 		if p.cfg.TLSConfigFor == nil {
-			return nil, errors.New("it is https, and Parallax has no TLS towards the members")
+			return nil, errNoTLSConfig
 		}
 		c.tlsConfig = func() *tls.Config { return p.cfg.TLSConfigFor(ep.Host(), "h2", string(c.loopToken)) }
 	}
@@ -168,13 +168,13 @@ func newUnavailableEndpointConn() *endpointConn {
 type unavailableConn struct{}
 
 func (unavailableConn) Invoke(context.Context, string, any, any, ...grpc.CallOption) error {
-	return status.Error(codes.Unavailable, "no connection leads to this member")
+	return status.Error(codes.Unavailable, "the member has no usable endpoint")
 }
 
 func (unavailableConn) NewStream(
 	context.Context, *grpc.StreamDesc, string, ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return nil, status.Error(codes.Unavailable, "no connection leads to this member")
+	return nil, status.Error(codes.Unavailable, "the member has no usable endpoint")
 }
 
 func (unavailableConn) Close() error { return nil }
@@ -369,7 +369,7 @@ func (tc transportCredentials) Info() credentials.ProtocolInfo {
 }
 
 func (tc transportCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("these are the credentials of a client")
+	return nil, nil, errors.New("client credentials do not support a server handshake")
 }
 
 func (tc transportCredentials) Clone() credentials.TransportCredentials { return tc }
@@ -377,7 +377,7 @@ func (tc transportCredentials) Clone() credentials.TransportCredentials { return
 // OverrideServerName always fails. The method is deprecated in gRPC, and the
 // server name comes from the TLS configuration.
 func (tc transportCredentials) OverrideServerName(string) error {
-	return errors.New("the name of the server is the TLS config's")
+	return errors.New("the server name can only be set in the TLS configuration")
 }
 
 // A monitoredConn reports to its endpointConn when the connection breaks. This

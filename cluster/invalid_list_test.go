@@ -26,7 +26,7 @@ func TestTracker_RejectsOversizedMemberList(t *testing.T) {
 		return list
 	}
 	for wantLog, list := range map[string][]*pb.Member{
-		"lists 10000 members":    makeList(10_000, 1),
+		"reports 10000 members":  makeList(10_000, 1),
 		"with 10000 client URLs": makeList(1, 10_000),
 	} {
 		c := membertest.Start(t, 3, 7)
@@ -54,7 +54,7 @@ func TestTracker_ReportsProblemIfOnlyMemberListIsOversized(t *testing.T) {
 	})
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "the problem to be reported", func() bool {
-		return log.Count("lists 10000 members") == 1 &&
+		return log.Count("reports 10000 members") == 1 &&
 			tracker.EndpointProblem(tracker.Endpoints()[0]).Kind == cluster.ProblemUnsupportedEndpoint
 	})
 }

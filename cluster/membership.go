@@ -260,7 +260,8 @@ func oversizedListReason(resp *pb.MemberListResponse) string {
 		numURLs += len(m.GetClientURLs())
 	}
 	if numMembers := len(resp.GetMembers()); numMembers > maxMembers || numURLs > maxClientURLs {
-		return fmt.Sprintf("lists %d members with %d client URLs, more than %d or %d: is it an etcd?",
+		return fmt.Sprintf("the endpoint reports %d members with %d client URLs (the limits are %d and %d), so it is "+
+			"probably not an etcd server",
 			numMembers, numURLs, maxMembers, maxClientURLs)
 	}
 	return ""
@@ -311,20 +312,20 @@ func findMember(list []*pb.Member, id quorum.MemberID) *pb.Member {
 }
 
 // tlsDowngradeMessage explains why an advertised plaintext URL is not used.
-const tlsDowngradeMessage = "is not read in clear text where --endpoints asks for TLS: " +
-	"let the member advertise https, or name its https address in --endpoints"
+const tlsDowngradeMessage = "the member advertises an http:// URL, which Parallax does not use because --endpoints " +
+	"uses TLS; make the member advertise an https:// URL, or add its https:// URL to --endpoints"
 
 // explainMissingConn returns the reason why none of the client URLs of the
 // listed member m can be used to reach it.
 func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.Member) Problem {
-	p := Problem{Kind: ProblemNoAddress, Message: "advertises no address for clients"}
+	p := Problem{Kind: ProblemNoAddress, Message: "the member does not advertise a client URL"}
 	for _, url := range m.GetClientURLs() {
 		ep, err := parseAdvertisedURL(url)
 		c := t.conns.get(ep)
 		p = Problem{Kind: ProblemNoAddress, URL: redactURL(url)}
 		switch {
 		case err != nil:
-			p.Message = "cannot be used: " + err.Error()
+			p.Message = "the member's advertised client URL is invalid: " + err.Error()
 		case c != nil && c.currentProblem(clusterID).Kind != "":
 			p = c.currentProblem(clusterID)
 		case c != nil && c.state.Load().memberID != 0:
@@ -332,15 +333,16 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 			otherName := cmp.Or(findMember(list, otherID).GetName(), otherID.String())
 			p.Kind = ProblemMemberIDMismatch
 			p.Message = fmt.Sprintf(
-				"is advertised by %s, and %s answers there: let each member advertise an address of its "+
-					"own, or name all members in --endpoints", m.GetName(), otherName)
+				"%s advertises this URL, but requests to it reach %s; "+
+					"give each member its own --advertise-client-urls, or list every member "+
+					"in --endpoints", m.GetName(), otherName)
 			return p
 		case t.cfg.wouldDowngradeTLS(ep):
 			p.Message = tlsDowngradeMessage
 		case !t.cfg.DiscoverMembers:
-			p.Message = "is not among --endpoints, and --discover-members is off"
+			p.Message = "the member is not listed in --endpoints, and --discover-members is disabled"
 		default:
-			p.Message = "cannot be reached"
+			p.Message = "the endpoint is unreachable"
 		}
 	}
 	return p
@@ -351,7 +353,7 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 func parseAdvertisedURL(url string) (endpoint.Endpoint, error) {
 	ep, err := endpoint.Parse(endpoint.Server, url)
 	if err == nil && ep.Scheme != "http" && ep.Scheme != "https" {
-		err = errors.New("it is not http://HOST:PORT or https://HOST:PORT")
+		err = errors.New("expected http://HOST:PORT or https://HOST:PORT")
 	}
 	return ep, err
 }
@@ -361,7 +363,7 @@ func parseAdvertisedURL(url string) (endpoint.Endpoint, error) {
 // confidentiality guarantee in docs/design/guarantees.md).
 func redactURL(url string) string {
 	if strings.Contains(url, "@") {
-		return "(not shown: it may hold a password)"
+		return "(URL redacted because it may contain a password)"
 	}
 	return url
 }
@@ -417,7 +419,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 			m.conn = newUnavailableEndpointConn()
 			// Other kinds of problems are recorded under the endpoint's URL.
 			if m.problem.Kind == ProblemNoAddress || m.problem.Kind == ProblemMemberIDMismatch {
-				t.problems.record(m.ID.String(), m.problem)
+				t.problems.record(m.ID.String(), m, m.problem)
 				inUse[m.ID.String()] = true
 			}
 		}
@@ -474,7 +476,8 @@ func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointC
 // recordConnProblems records the current problem of each endpoint in conns.
 func (t *Tracker) recordConnProblems(conns []*endpointConn, clusterID uint64) {
 	for _, c := range conns {
-		t.problems.record(c.url, c.currentProblem(clusterID))
+		member := t.View().Member(c.state.Load().memberID)
+		t.problems.record(c.url, member, c.currentProblem(clusterID))
 	}
 }
 
@@ -490,8 +493,8 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 	switch loginProblem := c.auth.loginProblem.Load(); {
 	case c.isLoop.Load():
 		return problem(ProblemUnsupportedEndpoint,
-			"leads back to this Parallax: clients are not sent there until a member answers; "+
-				"take it out of --endpoints, unless it is another way to etcd")
+			"the endpoint points back to this Parallax instance, so it receives no clients until an etcd member "+
+				"responds there; remove it from --endpoints unless it can also reach etcd")
 	case state.isClone:
 		return problem(ProblemForeignCluster, state.unusableReason)
 	case state.unusableReason != "":
@@ -499,7 +502,7 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 	case state.oversizedListReason != "":
 		return problem(ProblemUnsupportedEndpoint, state.oversizedListReason)
 	case missedRepeatedly && state.liveness == livenessHTTP2Ready:
-		return problem(ProblemSlow, "is slow: it answers HTTP/2, and not Status")
+		return problem(ProblemSlow, "the endpoint accepts connections, but its Status requests time out")
 	case missedRepeatedly:
 		return c.classifyConnectError(state.err)
 	case loginProblem != nil:
@@ -508,12 +511,13 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 		return problem(c.auth.classifyStatusError(state.err))
 	case state.err == nil && state.clusterID == clusterID && c.isForeign.Load():
 		return problem(ProblemForeignCluster,
-			"has the ids of a member, and not its data: it was wiped, and began a cluster of "+
-				"its own: parallax runbook membership")
+			"the member has lost its data and started a new cluster with its old IDs; "+
+				"see 'parallax runbook membership'")
 	case state.err == nil && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
 		return problem(ProblemForeignCluster, fmt.Sprintf(
-			"belongs to cluster %x, the others to %x: name the endpoints of one cluster; "+
-				"if it was a member of the others: parallax runbook membership", state.clusterID, clusterID))
+			"the endpoint belongs to cluster %x, but the other endpoints belong to cluster %x; "+
+				"remove it from --endpoints, or see 'parallax runbook membership' if it used "+
+				"to be a member", state.clusterID, clusterID))
 	}
 	return Problem{URL: c.url}
 }

@@ -135,7 +135,8 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	switch {
 	case next.isLoadBalancer:
 	case next.clusterID == 0 || next.memberID == 0:
-		next.unusableReason = "shows no id of a cluster and a member: it is not an etcd that can be compared (kine?)"
+		next.unusableReason = "the endpoint does not report a cluster ID and a member ID, so it is not an etcd " +
+			"member (it may be kine)"
 	case next.memberID != prev.memberID:
 		next.isClone = false
 		next.unusableReason = t.detectLoadBalancer(probeCtx, c, next.memberID)
@@ -251,8 +252,8 @@ func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, membe
 			return ""
 		}
 		if id := quorum.MemberID(resp.GetHeader().GetMemberId()); id != memberID {
-			return fmt.Sprintf("answers with changing member ids (%s, %s): a load balancer; name the members "+
-				"themselves in --endpoints, or leave --discover-members on", memberID, id)
+			return fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
+				"list the individual members in --endpoints, or enable --discover-members", memberID, id)
 		}
 	}
 	return ""

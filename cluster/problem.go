@@ -30,7 +30,8 @@ type Problem struct {
 	Kind ProblemKind
 	// URL is the affected endpoint. It is empty if the member advertises none.
 	URL string
-	// Message completes a sentence whose subject is URL.
+	// Message is a complete clause that can follow the URL or the member's name
+	// and a colon, for example "the endpoint is unreachable".
 	Message string
 	// Err is the underlying connection error, such as one from package net,
 	// crypto/tls or crypto/x509. It may be nil.
@@ -82,7 +83,7 @@ func (p Problem) IsPermanent() bool {
 func (t *Tracker) MemberProblem(id quorum.MemberID) Problem {
 	switch m := t.View().Member(id); {
 	case m == nil:
-		return Problem{Kind: ProblemUnstarted, Message: "was added to the cluster, and never started"}
+		return Problem{Kind: ProblemUnstarted, Message: "the member was added to the cluster but has never started"}
 	case m.problem.Kind != "":
 		return m.problem
 	default:
@@ -149,8 +150,9 @@ func (l *problemLog) list() []Problem {
 }
 
 // record stores p under key, which is a URL or a formatted member ID, and
-// logs it if its message has changed.
-func (l *problemLog) record(key string, p Problem) {
+// logs it if its message has changed. member is the affected member, or nil if
+// that is not known.
+func (l *problemLog) record(key string, member *Member, p Problem) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	record := l.records[key]
@@ -164,13 +166,24 @@ func (l *problemLog) record(key string, p Problem) {
 	if changed && !throttled {
 		record.lastLogged = p
 		record.lastLoggedAt = time.Now()
-		if p.Kind == "" {
-			l.logger.Info("member answers", "url", p.URL)
-		} else {
-			l.logger.Warn("member cannot be compared", "url", p.URL, "reason", p.Message)
-		}
+		l.log(member, p)
 	}
 	l.records[key] = record
+}
+
+func (l *problemLog) log(member *Member, p Problem) {
+	logger := l.logger
+	if member != nil {
+		logger = logger.With("member", member.Name, "member_id", member.ID.String())
+	}
+	switch {
+	case p.Kind == "":
+		logger.Info("etcd endpoint is available again", "endpoint", p.URL)
+	case p.IsPermanent():
+		logger.Warn("cannot use etcd endpoint", "endpoint", p.URL, "reason", p.Message)
+	default:
+		logger.Warn("etcd endpoint is not responding", "endpoint", p.URL, "reason", p.Message)
+	}
 }
 
 // retain drops the problems of all keys for which keep returns false.
@@ -182,16 +195,16 @@ func (l *problemLog) retain(keep func(key string) bool) {
 
 // Connection failures for which the standard library has no error type.
 var (
-	errNoTLSConfig   = errors.New("no TLS material for the members is loaded")
-	errHTTP1Response = errors.New("it answers in HTTP/1")
-	errTLSRequired   = errors.New("it answers with an alert of TLS")
+	errNoTLSConfig   = errors.New("the endpoint uses https, but no TLS configuration is loaded")
+	errHTTP1Response = errors.New("the server responded with HTTP/1")
+	errTLSRequired   = errors.New("the server responded with a TLS alert")
 )
 
 // classifyConnectError explains why the endpoint did not respond to a probe
 // that failed with rpcErr. It prefers the error that was observed on the
 // connection itself, because gRPC reduces that to a status code and a string.
 func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
-	p := Problem{Kind: ProblemUnreachable, URL: c.url, Err: rpcErr, Message: "does not answer"}
+	p := Problem{Kind: ProblemUnreachable, URL: c.url, Err: rpcErr, Message: "the endpoint is unreachable"}
 	if connectErr := c.connectErr.Load(); connectErr != nil {
 		p.Err = *connectErr
 	}
@@ -209,40 +222,42 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 	// Whether a close by the server appears as EOF or as a reset depends on
 	// timing.
 	closedByServer := errors.Is(p.Err, io.EOF) || errors.Is(p.Err, syscall.ECONNRESET)
-	const suggestHTTPS = "ends the connection at once: if it wants TLS, write https://"
+	const suggestHTTPS = "the server closed the connection immediately; if it requires TLS, use an https:// URL"
 
 	switch {
 	case errors.As(p.Err, &authorityErr):
-		setCertificateProblem("has a certificate that no known CA has signed: give the right one with --cacert")
+		setCertificateProblem("the server certificate is signed by an unknown authority; " +
+			"pass its CA certificate with --cacert")
 	case errors.As(p.Err, &invalidErr) && invalidErr.Reason == x509.Expired:
 		setCertificateProblem(describeValidityError(invalidErr.Cert))
 	case errors.As(p.Err, &hostnameErr):
-		setCertificateProblem("has a certificate for " + formatCertHosts(hostnameErr.Certificate) +
-			", and not for " + hostnameErr.Host)
+		setCertificateProblem("the server certificate is valid for " + formatCertHosts(hostnameErr.Certificate) +
+			", but not for " + hostnameErr.Host)
 	case TLSAlert(p.Err) == "no application protocol", errors.Is(p.Err, errHTTP1Response):
-		setProtocolProblem("is not a client port of etcd (a peer port?)")
+		setProtocolProblem("the endpoint is not an etcd client port (it may be a peer port)")
 	case TLSAlert(p.Err) != "":
-		setCertificateProblem("refuses our client certificate: " + TLSAlert(p.Err))
+		setCertificateProblem("the server rejected the client certificate (" + TLSAlert(p.Err) + ")")
 	case errors.As(p.Err, &recordErr):
-		setProtocolProblem("speaks no TLS: write http://")
+		setProtocolProblem("the server does not use TLS; use an http:// URL")
 	case errors.Is(p.Err, errTLSRequired):
 		setProtocolProblem(suggestHTTPS)
 	case errors.Is(p.Err, errNoTLSConfig):
-		setCertificateProblem("is https, and " + errNoTLSConfig.Error())
+		setCertificateProblem(errNoTLSConfig.Error())
 	case closedByServer && c.tlsConfig != nil:
 		// This is not treated as permanent, because a proxy also closes
 		// connections while the member behind it restarts.
-		p.Message = "ends the TLS handshake at once: if it has no TLS, write http://"
+		p.Message = "the server closed the connection during the TLS handshake; " +
+			"if it does not use TLS, use an http:// URL"
 	case closedByServer:
 		p.Message = suggestHTTPS
 	case errors.As(p.Err, &dnsErr):
-		p.Message = "does not answer: no address is known for " + dnsErr.Name
+		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + ")"
 	case errors.As(p.Err, &errno):
-		p.Message = "does not answer: " + errno.Error()
+		p.Message = "the endpoint is unreachable (" + errno.Error() + ")"
 	case errors.Is(p.Err, os.ErrDeadlineExceeded), status.Code(rpcErr) == codes.DeadlineExceeded:
 		// A timeout adds nothing to the default message.
 	case c.connectErr.Load() != nil:
-		p.Message = "does not answer: " + p.Err.Error()
+		p.Message = "the endpoint is unreachable (" + p.Err.Error() + ")"
 	}
 	return p
 }
@@ -251,9 +266,9 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 // or is not valid yet.
 func describeValidityError(cert *x509.Certificate) string {
 	if cert.NotBefore.After(time.Now()) {
-		return "has a certificate that is valid only from " + formatDate(cert.NotBefore)
+		return "the server certificate is not valid until " + formatDate(cert.NotBefore)
 	}
-	return "has a certificate that expired on " + formatDate(cert.NotAfter)
+	return "the server certificate expired on " + formatDate(cert.NotAfter)
 }
 
 // TLSAlert returns the description of the TLS alert with which the remote side
@@ -279,7 +294,7 @@ func formatCertHosts(cert *x509.Certificate) string {
 	}
 	switch {
 	case len(hosts) == 0:
-		return "no host at all"
+		return "no host names"
 	case len(hosts) > maxHosts:
 		hosts = append(hosts[:maxHosts], "…")
 	}

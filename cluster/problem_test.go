@@ -66,21 +66,21 @@ func TestProblem_IsPermanent(t *testing.T) {
 		wantMessage   string
 		wantPermanent bool
 	}{
-		"connection closed":           {closesWith("http", ""), "ends the connection at once", false},
-		"closed during TLS handshake": {closesWith("https", ""), "ends the TLS handshake at once", false},
-		"server requires TLS":         {closesWith("http", "\x15\x03\x01\x00\x02\x02\x46"), "write https://", true},
-		"HTTP/1 server":               {closesWith("http", "HTTP/1.1 400 Bad Request\r\n\r\n"), "a peer port?", true},
+		"connection closed":           {closesWith("http", ""), "closed the connection immediately", false},
+		"closed during TLS handshake": {closesWith("https", ""), "during the TLS handshake", false},
+		"server requires TLS":         {closesWith("http", "\x15\x03\x01\x00\x02\x02\x46"), "use an https:// URL", true},
+		"HTTP/1 server":               {closesWith("http", "HTTP/1.1 400 Bad Request\r\n\r\n"), "may be a peer port", true},
 		"login times out in etcd": {
 			failsLoginWith(codes.Unavailable, "etcdserver: request timed out"),
-			"cannot log in as parallax: etcdserver: request timed out", false,
+			"authentication as user parallax failed: etcdserver: request timed out", false,
 		},
 		"login exceeds deadline": {
 			failsLoginWith(codes.DeadlineExceeded, "context deadline exceeded"),
-			"cannot log in as parallax", false,
+			"authentication as user parallax failed", false,
 		},
 		"wrong password": {
 			failsLoginWith(codes.InvalidArgument, "etcdserver: authentication failed"),
-			"cannot log in as parallax: etcdserver: authentication failed", true,
+			"authentication as user parallax failed: etcdserver: authentication failed", true,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -149,7 +149,7 @@ func TestRouting_DoesNotDrainSlowMember(t *testing.T) {
 			waitFor(t, "the member to be reported as reachable but slow", func() bool {
 				return tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonSlow &&
 					tracker.NumReachable(true) == 2 &&
-					log.Count("slow: it answers HTTP/2") > 0
+					log.Count("Status requests time out") > 0
 			})
 
 			fake.Update(func(m *membertest.Member) { m.HangStatus = false })

@@ -68,7 +68,7 @@ func TestTLS_LogsHTTPSEndpointWithoutTLSConfig(t *testing.T) {
 	c, _, _ := startTLSCluster(t, 1)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
-	waitForLogOnce(t, log, "no TLS towards the members")
+	waitForLogOnce(t, log, "no TLS configuration is loaded")
 	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
 		t.Errorf("exclusion reason of an endpoint that was never probed = %v, want %v",
 			reason, routing.ReasonUnidentified)
@@ -163,7 +163,7 @@ func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 
 	// The clients' certificates may still be valid, so the member stays reachable.
 	waitFor(t, "the rejected handshake to be reported", func() bool {
-		return log.Count("member cannot be compared") == 1 &&
+		return log.Count("reason=") == 1 &&
 			tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonUnidentified &&
 			tracker.NumReachable(true) == 1
 	})
@@ -193,7 +193,7 @@ func TestTLS_MissingCertificatesDoNotMakeMemberUnreachable(t *testing.T) {
 	cfg.SetTimeUnit(shortSecond)
 	tracker, log := startTracker(t, cfg)
 
-	waitForLogOnce(t, log, "no TLS material")
+	waitForLogOnce(t, log, "no TLS configuration is loaded")
 	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
 		t.Errorf("exclusion reason = %v, want %v", reason, routing.ReasonUnidentified)
 	}
@@ -283,10 +283,10 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 
 	waitFor(t, "the member that also advertises https", func() bool { return tracker.View().Member(3) != nil })
 	waitFor(t, "a warning about the member that advertises only http", func() bool {
-		const reason = ` reason="is not read in clear text`
+		const reason = ` reason="the member advertises an http:// URL`
 		return log.Count(plaintextURL+`"`+reason)+log.Count(plaintextURL+reason) == 1 // the URL may be quoted
 	})
-	waitForLogOnce(t, log, "cannot be used")
+	waitForLogOnce(t, log, "client URL is invalid")
 	for _, id := range []quorum.MemberID{2, 4} {
 		if p := tracker.MemberProblem(id); p.Kind != cluster.ProblemNoAddress {
 			t.Errorf("MemberProblem(%d) = %+v, want ProblemNoAddress", id, p)
@@ -312,7 +312,7 @@ func TestTLS_WithholdsPasswordFromPlaintextEndpoint(t *testing.T) {
 		Credentials:  credentialsWithPasswordFile(t, "secret"),
 	})
 
-	waitForLogOnce(t, log, "the password is not sent in clear text")
+	waitForLogOnce(t, log, "refusing to send the password")
 	if n := numLogins(plaintext.Members[1]); n != 0 {
 		t.Errorf("got %d logins over plaintext, want 0", n)
 	}
@@ -336,8 +336,8 @@ func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
 		TLSConfigFor:    certs.configFor,
 	})
 
-	waitForLogOnce(t, log, "does not answer")
-	if tracker.View().Member(2) == nil || log.Count("clear text") != 0 {
+	waitForLogOnce(t, log, "the endpoint is unreachable")
+	if tracker.View().Member(2) == nil || log.Count("advertises an http:// URL") != 0 {
 		t.Errorf("got members %+v, want member 2 and no warning about plaintext; log:\n%s",
 			tracker.View().Members, log.String())
 	}

@@ -125,7 +125,8 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 func (t *Tracker) ensureConn(ep endpoint.Endpoint) *endpointConn {
 	c, err := t.conns.getOrCreate(ep)
 	if err != nil {
-		t.problems.record(ep.String(), Problem{Kind: ProblemCertificate, URL: ep.String(), Message: err.Error()})
+		problem := Problem{Kind: ProblemCertificate, URL: ep.String(), Message: err.Error()}
+		t.problems.record(ep.String(), nil, problem)
 	}
 	return c
 }

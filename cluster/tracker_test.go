@@ -161,7 +161,7 @@ func TestTracker_IgnoresKineAndForeignEndpoints(t *testing.T) {
 	waitForMembers(t, tracker, 3)
 
 	waitFor(t, "one warning about each endpoint", func() bool {
-		return log.Count("kine?") == 1 && log.Count("name the endpoints of one cluster") == 1
+		return log.Count("may be kine") == 1 && log.Count("the other endpoints belong to cluster") == 1
 	})
 	for _, m := range tracker.View().Members {
 		if m.URL == kine.URL || m.URL == foreign.URL {
@@ -208,7 +208,7 @@ func TestTracker_KeepsUnreachableMemberInView(t *testing.T) {
 	tracker, log := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
 
-	waitForLogOnce(t, log, "does not answer")
+	waitForLogOnce(t, log, "the endpoint is unreachable")
 	if resp := readTestKey(t.Context(), tracker.View().Member(3)); resp.Err == nil {
 		t.Error("read from a stopped member succeeded")
 	}
@@ -280,7 +280,7 @@ func TestTracker_ReportsWhenAllMembersAreUnreachable(t *testing.T) {
 		fake.Stop()
 	}
 	waitFor(t, "no member to be up", func() bool { return numUp() == 0 })
-	waitFor(t, "a warning about each member", func() bool { return log.Count("does not answer") == 3 })
+	waitFor(t, "a warning about each member", func() bool { return log.Count("the endpoint is unreachable") == 3 })
 	if members, reachable := len(tracker.View().Members), tracker.NumReachable(true); members != 3 || reachable != 0 {
 		t.Errorf("got %d members of which %d are reachable, want 3 and 0", members, reachable)
 	}
@@ -297,7 +297,7 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 	}{
 		"URL of another member": {
 			func(_ *testing.T, c *membertest.Cluster) []string { return c.URLs()[:1] },
-			cluster.ProblemMemberIDMismatch, "is advertised by b, and a answers there",
+			cluster.ProblemMemberIDMismatch, "b advertises this URL, but requests to it reach a",
 		},
 		"load balancer": {
 			func(t *testing.T, c *membertest.Cluster) []string { return []string{startLoadBalancer(t, c).String()} },
@@ -309,15 +309,15 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 				other.Members[0].Update(func(m *membertest.Member) { m.ClusterID = 200 })
 				return other.URLs()
 			},
-			cluster.ProblemForeignCluster, "name the endpoints of one cluster",
+			cluster.ProblemForeignCluster, "the other endpoints belong to cluster",
 		},
 		"Unix socket": {
 			func(*testing.T, *membertest.Cluster) []string { return []string{"unix:///run/etcd"} },
-			cluster.ProblemNoAddress, "cannot be used",
+			cluster.ProblemNoAddress, "client URL is invalid",
 		},
 		"no URL": {
 			func(*testing.T, *membertest.Cluster) []string { return nil },
-			cluster.ProblemNoAddress, "advertises no address",
+			cluster.ProblemNoAddress, "does not advertise a client URL",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

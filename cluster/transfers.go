@@ -404,7 +404,7 @@ func (w *transferWatcher) fetchSnapshotCounters(
 	// sidecar or of another member behind the same load balancer.
 	isMember := func(m *dto.Metric) bool { return onlyLabelValue(m) == memberID.String() }
 	if !slices.ContainsFunc(families[metricServerID].GetMetric(), isMember) {
-		return snapshotCounters{}, errors.New("the page lacks the member's " + metricServerID)
+		return snapshotCounters{}, errors.New("the metrics have no " + metricServerID + " series for this member")
 	}
 
 	counters := snapshotCounters{numTransfers: map[memberPair]float64{}}
@@ -445,7 +445,7 @@ func (w *transferWatcher) httpGet(ctx context.Context, c *endpointConn, path str
 		return w.cfg.HTTPGet(ctx, c.url, path)
 	}
 	if w.cfg.NewConn != nil {
-		return nil, errors.New("there is no network")
+		return nil, errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
 
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.endpoint.Authority()+path, http.NoBody)
@@ -489,7 +489,7 @@ func (w *transferWatcher) httpGet(ctx context.Context, c *endpointConn, path str
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("unexpected status %s", resp.Status)
+		return nil, fmt.Errorf("unexpected HTTP status %s", resp.Status)
 	}
 	// Fail on an oversized body instead of truncating it. The counters could be
 	// cut off, and would then appear to be zero.

@@ -198,7 +198,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 				NoClientListener: true,
 				Flags:            []string{"--shadow-user=reader", "--shadow-password-file=" + passwordFile}})
 			harness.WaitForMembers(t, p, 3)
-			wantCoverage := "[i]coverage On all members: keys that clients use, revisions, leases, member lists\n"
+			wantCoverage := "[i]coverage On all members: keys accessed by clients, revisions, leases, member lists\n"
 			harness.Eventually(t, wantCoverage, func() bool {
 				return strings.Contains(string(harness.HTTPGet(t, p.AdminURL+"/readyz?verbose", nil)), wantCoverage)
 			})

@@ -149,7 +149,7 @@ func requireOnlyExited(t *testing.T, c *cluster.Cluster, want *cluster.Member, r
 		return err == nil
 	})
 	unwrapped := strings.Join(strings.Fields(report), " ") // diagnose wraps its lines.
-	if !strings.Contains(unwrapped, "the connection to "+want.Name+" broke while it was reading ") {
+	if !strings.Contains(unwrapped, want.Name+" disconnected while reading ") {
 		t.Errorf("the report does not name %s and the range:\n%s", want.Name, report)
 	}
 	t.Log(report)

@@ -147,7 +147,7 @@ func TestCheck_ReportsPermissionMismatch(t *testing.T) {
 	out, code := harness.RunParallax(t, "check", "--endpoints="+c.Endpoints()[0],
 		"--user="+reader, "--password-file="+passwordFile)
 	if code != 3 || !strings.Contains(out, divergent.Name) ||
-		!strings.Contains(out, "refuses the read that others allow to the same user: it holds other users or roles") {
+		!strings.Contains(out, "its users or roles have diverged") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 }

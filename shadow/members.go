@@ -81,7 +81,7 @@ func (d *Detector) newSnapshotTransferPoller() func() {
 		seenAt := d.members.RefreshSnapshotTransfers()
 		if seenAt.After(reportedAt) {
 			reportedAt = seenAt
-			d.scrubber.Expedite("a snapshot transfer between members")
+			d.scrubber.Expedite("a member received a raft snapshot")
 		}
 	}
 }

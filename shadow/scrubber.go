@@ -54,7 +54,7 @@ type monitorSink struct {
 // and etcd continues to serve reads.
 func (s monitorSink) RecordAlarm(_ quorum.MemberID, alarmType string) {
 	if alarmType == "CORRUPT" {
-		s.detector.scrubber.Expedite("etcd raised the alarm CORRUPT")
+		s.detector.scrubber.Expedite("etcd raised a CORRUPT alarm")
 	}
 }
 
@@ -81,10 +81,10 @@ func (g *scrubGate) WaitUntilAllowed(ctx context.Context) kvcheck.Reason {
 		wasIdle := g.isIdle
 		g.isIdle = !d.incident.NeedsScrub()
 		if g.isIdle {
-			return "nothing is open, and --scrub-interval is 0"
+			return kvcheck.ScanDisabled
 		}
 		if wasIdle {
-			d.scrubber.Expedite("an incident is open")
+			d.scrubber.Expedite("an incident was opened")
 		}
 	}
 
@@ -92,7 +92,7 @@ func (g *scrubGate) WaitUntilAllowed(ctx context.Context) kvcheck.Reason {
 	// and a member does not respond while it is being defragmented.
 	for _, alarmTypes := range d.monitor.Alarms() {
 		if slices.Contains(alarmTypes, "NOSPACE") {
-			return "etcd has raised the alarm NOSPACE"
+			return kvcheck.NoSpaceAlarm
 		}
 	}
 	return ""

@@ -100,10 +100,10 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 		return func() bool { return strings.Contains(d.ScrubStatus().Summary(time.Now()), text) }
 	}
 	isBlocked := func() bool { return d.scrubConfig.Gate.WaitUntilAllowed(t.Context()) != "" }
-	const blockedStatus = "waits: etcd has raised the alarm NOSPACE"
+	const blockedStatus = "on hold: etcd has an active NOSPACE alarm"
 
 	testkit.Eventually(t, "the first scan", completedScans(1))
-	testkit.Eventually(t, "a consistent scrub status", statusContains("all equal, the oldest comparison is "))
+	testkit.Eventually(t, "a consistent scrub status", statusContains("all keys are consistent and were compared "))
 
 	setAlarms("memberID:2 alarm:NOSPACE ")
 	testkit.Eventually(t, "the NOSPACE alarm", func() bool {

@@ -32,7 +32,7 @@ func TestServe_ReportsFDExhaustionOfMemberConnection(t *testing.T) {
 
 	c.Members[2].Restart(t)
 	p.waitForMembersUp(t, 2)
-	reason := regexp.MustCompile(`member cannot be compared.*` + c.Members[2].Addr() + `.*too many open files`)
+	reason := regexp.MustCompile(`etcd endpoint is not responding.*` + c.Members[2].Addr() + `.*too many open files`)
 	waitFor(t, "the reason to be logged", func() bool { return reason.MatchString(p.stderr.String()) })
 	mustReadKey(t, kv)
 

@@ -40,7 +40,7 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 			m.MutateResponse = func(resp any) { setRevisionOfEmptyRange(resp, 10) }
 		})
 		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0").expect(t, 3,
-			"B: "+c.URLs()[1]+" has a lower revision than others",
+			"B: "+c.URLs()[1]+": the member has not reached the revision",
 			"1,000 keys compared on 3 members",
 			"compared as they were at revision 8, which all have")
 	})
@@ -223,7 +223,7 @@ func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 		})
 	}
 	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s").
-		expect(t, 3, "refuses the read: give --user one with READ on all keys")
+		expect(t, 3, "permission was denied; set --user")
 }
 
 // The check must not pass if members deny access to their leases. It does pass
@@ -269,17 +269,17 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 		"URL of another member": {
 			advertisedURL:   func(c *membertest.Cluster) string { return c.URLs()[0] },
 			wantProblemKind: "member_id_mismatch",
-			wantReason:      " is advertised by c, and a answers there",
+			wantReason:      ": c advertises this URL, but requests to it reach a",
 		},
 		"Unix socket": {
 			advertisedURL:   func(*membertest.Cluster) string { return "unix:///run/etcd" },
 			wantProblemKind: "no_address",
-			wantReason:      "unix:///run/etcd cannot be used",
+			wantReason:      "unix:///run/etcd: the member's advertised client URL is invalid",
 		},
 		"empty URL": {
 			advertisedURL:   func(*membertest.Cluster) string { return "" },
 			wantProblemKind: "no_address",
-			wantReason:      "cannot be used",
+			wantReason:      "client URL is invalid",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -349,7 +349,7 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate", "0", "--wait", "1s")
 			run.expect(t, tc.wantExitCode, append(tc.wantOutput,
 				"  - no quorum could be asked, 2 of 5 members, so nobody can be named\n",
-				"  - E: "+c.URLs()[4]+" does not answer")...)
+				"  - E: "+c.URLs()[4]+": the endpoint is unreachable")...)
 		})
 	}
 }
@@ -375,7 +375,7 @@ func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	}
 
 	run := checkWithClone(t, 4, clitest.ServeThousandKeys(7))
-	run.expect(t, 3, "two clusters with the same ids")
+	run.expect(t, 3, "two clusters with the same IDs")
 	run.expectNotInOutput(t, "/k/0007")
 
 	everyKey := make([]int, 1000)
@@ -416,9 +416,9 @@ func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 	c.Members[2].Stop()
 	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s").expect(t, 3,
 		"INCONCLUSIVE: 0 keys compared on 1 of 3 members",
-		"  - fewer than two members can be compared\n",
-		"  - B: "+c.URLs()[1]+" does not answer",
-		"  - C: "+c.URLs()[2]+" does not answer",
+		"  - fewer than two members are available to compare\n",
+		"  - B: "+c.URLs()[1]+": the endpoint is unreachable",
+		"  - C: "+c.URLs()[2]+": the endpoint is unreachable",
 		"  - no quorum could be asked, 1 of 3 members")
 }
 
@@ -440,7 +440,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	}
 	setThirdMember(&pb.Member{})
 	stderr := &clitest.OutputTrigger{
-		Substring: "was added to the cluster, and never started; waiting 1m0s for it (--wait)",
+		Substring: "was added to the cluster but has never started; waiting 1m0s for it (--wait)",
 		Action:    func() { setThirdMember(&pb.Member{Name: "C", ClientURLs: c.URLs()[2:]}) },
 	}
 

@@ -271,7 +271,7 @@ func (r *result) addMembers(client *etcdclient.Cluster, skippedMembers []scrub.S
 		skipped, problem := skippedByID[id], client.MemberProblem(id)
 		if skipped.Reason != "" || (scanned && r.NumPages == 0 && problem.IsPermanent()) {
 			member.Compared = skipped.ComparedAtOldRevision
-			member.SkipReason = strings.TrimSpace(member.Endpoint + " " + skipped.Reason.Message())
+			member.SkipReason = strings.TrimPrefix(member.Endpoint+": "+skipped.Reason.Message(), ": ")
 			if problem.Kind != "" {
 				member.ProblemKind = string(problem.Kind)
 				member.SkipReason = client.DescribeError(problem)

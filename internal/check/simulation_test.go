@@ -121,11 +121,11 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			rangeHook: everyOtherRead(failWith(codes.Unavailable, "EOF")), maxDuration: time.Minute,
 		},
 		"all reads are rejected as too many requests": {
-			rangeHook: tooManyRequests, wantSkipReason: "has too much to do", maxDuration: time.Minute,
+			rangeHook: tooManyRequests, wantSkipReason: "the member is overloaded", maxDuration: time.Minute,
 		},
 		"all reads are denied": {
 			rangeHook:      failWith(codes.PermissionDenied, "etcdserver: permission denied"),
-			wantSkipReason: "holds other users or roles",
+			wantSkipReason: "its users or roles have diverged",
 			maxDuration:    time.Minute,
 		},
 		"reads hang after the first two": {
@@ -144,7 +144,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				m.SetPaused(true)
 			},
 			rangeHook:      clitest.Delay(100 * time.Millisecond),
-			wantSkipReason: "does not answer",
+			wantSkipReason: "is unreachable",
 			maxDuration:    time.Minute,
 		},
 		// At exactly one second, each restart could interrupt a probe, which has the
@@ -190,7 +190,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				// By chance, the member can disconnect twice while reading the same
 				// keys. They are then quarantined and reported, which is also correct.
 				if tc.disrupt != nil && run.exitCode == 3 &&
-					strings.Contains(run.stdout, "a member's connection broke while it read this") {
+					strings.Contains(run.stdout, "the key range is quarantined") {
 					return
 				}
 
@@ -276,7 +276,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantExitCode: 1,
 			wantOutput: []string{
 				"DIVERGENT",
-				" differs on m2\n      m1, m3: has the lease\n      m2: lacks the lease\n",
+				" differs on m2\n      m1, m3: has the lease\n      m2: does not have the lease\n",
 				"and none differs, but leases do",
 			},
 			maxDuration: 5 * time.Second,
@@ -287,8 +287,8 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantOutput: []string{
 				"DIVERGENT",
 				"  member lists: dead (zombie) differs on m2\n" +
-					"      m2: lists it as a voting member\n" +
-					"      m1, m3: does not list it\n",
+					"      m2: lists the member as a voter\n" +
+					"      m1, m3: does not list the member\n",
 				"and none differs, but member lists do",
 			},
 			maxDuration: 5 * time.Second,
@@ -304,7 +304,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			fault:        faultRemovedMemberListed,
 			prepare:      func(c *simulation.Cluster) { c.Members()[2].SetPaused(true) },
 			wantExitCode: 1,
-			wantOutput:   []string{"DIVERGENT", "dead (zombie)", "m3: http://m3.test:2379 does not answer"},
+			wantOutput:   []string{"DIVERGENT", "dead (zombie)", "m3: http://m3.test:2379: the endpoint is unreachable"},
 			maxDuration:  time.Minute,
 		},
 		"metadata is not compared with a prefix": {

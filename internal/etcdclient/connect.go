@@ -230,7 +230,7 @@ func (c *Cluster) DescribeUnreachable() []string {
 		member, problem := view.Member(id), c.MemberProblem(id)
 		if member == nil {
 			// The member has been added to the cluster but has never started.
-			descriptions = append(descriptions, MemberName(view, id)+" "+problem.Message)
+			descriptions = append(descriptions, MemberName(view, id)+": "+problem.Message)
 			continue
 		}
 		memberURLs[member.URL] = true

@@ -28,7 +28,7 @@ func (c *Cluster) discoveryError() error {
 		problem := c.EndpointProblem(e)
 		isPermanent = isPermanent || problem.IsPermanent()
 		if problem.Kind == "" {
-			problem = cluster.Problem{URL: e.String(), Message: "has not told who the members are"}
+			problem = cluster.Problem{URL: e.String(), Message: "the endpoint did not return the member list"}
 		}
 		reasons = append(reasons, c.DescribeError(problem))
 	}
@@ -53,22 +53,18 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 
 	message := problem.Message
 	switch {
-	case problem.Kind == cluster.ProblemAuthRequired:
-		message = "wants a user, as etcd's authentication is on: give --user and --password-file"
 	case clientCertRejected && t.TLSOptions.Cert == "":
-		message = "wants a client certificate: give --cert and --key"
+		message = "the server requires a client certificate; set --cert and --key"
 	case clientCertRejected:
-		message = "refuses " + t.TLSOptions.Cert + ": " + t.explainRejectedCert(tlsAlert)
-	case isUnknownCA && t.TLSOptions.CACert == "":
-		message = "has a certificate that no CA of this system has signed: give its CA with --cacert"
-	case isUnknownCA:
-		message = "has a certificate that no CA in " + t.TLSOptions.CACert + " has signed"
+		message = "the server rejected " + t.TLSOptions.Cert + ": " + t.explainRejectedCert(tlsAlert)
+	case isUnknownCA && t.TLSOptions.CACert != "":
+		message = "the server certificate is not signed by any CA in " + t.TLSOptions.CACert
 	case isWrongHostname:
-		message += ": give another address, or --tls-server-name"
+		message += "; use one of those addresses, or set --tls-server-name"
 	}
 
 	// Escaped here because the result becomes one line of a multi-line error.
-	return cli.EscapeText(strings.TrimSpace(problem.URL + " " + message))
+	return cli.EscapeText(strings.TrimPrefix(problem.URL+": "+message, ": "))
 }
 
 // explainRejectedCert returns the likely reason why a member rejected the

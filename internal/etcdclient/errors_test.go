@@ -79,76 +79,76 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"client certificate has expired": {
 			args: tlsFlags(tlsURL, expiredClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + " refuses " + expiredClient.CertFile + ": it expired on " +
+			want: tlsURL + ": the server rejected " + expiredClient.CertFile + ": it expired on " +
 				yesterday.UTC().Format(time.DateOnly),
 		},
 		"client certificate of another CA": {
 			args: tlsFlags(tlsURL, otherCAClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + " refuses " + otherCAClient.CertFile + ": no CA that the member knows has signed it",
+			want: tlsURL + ": the server rejected " + otherCAClient.CertFile + ": no CA that the member knows has signed it",
 		},
 		"no client certificate": {
 			args: []string{"--endpoints", tlsURL, "--cacert", ca.CertFile},
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + " wants a client certificate: give --cert and --key",
+			want: tlsURL + ": the server requires a client certificate; set --cert and --key",
 		},
 		"wrong CA": {
 			args: []string{"--endpoints", tlsURL, "--cacert", otherCA.CertFile},
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + " has a certificate that no CA in " + otherCA.CertFile + " has signed",
+			want: tlsURL + ": the server certificate is not signed by any CA in " + otherCA.CertFile,
 		},
 		"no CA": {
 			args: []string{"--endpoints", tlsURL},
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + " has a certificate that no CA of this system has signed: give its CA with --cacert",
+			want: tlsURL + ": the server certificate is signed by an unknown authority; pass its CA certificate with --cacert",
 		},
 		"member certificate has expired": {
 			args: tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
 			kind: cluster.ProblemCertificate,
-			want: " has a certificate that expired on " + yesterday.UTC().Format(time.DateOnly),
+			want: ": the server certificate expired on " + yesterday.UTC().Format(time.DateOnly),
 		},
 		"member certificate for another host": {
 			args: tlsFlags(startTLSMember(ca.Issue("elsewhere", testkit.WithHosts("etcd.example"))), client),
 			kind: cluster.ProblemCertificate,
-			want: " has a certificate for etcd.example, and not for 127.0.0.1: give another address, " +
-				"or --tls-server-name",
+			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those addresses, " +
+				"or set --tls-server-name",
 		},
 		"http URL for a TLS port": {
 			args: []string{"--endpoints", strings.Replace(tlsURL, "https", "http", 1)},
 			kind: cluster.ProblemUnreachable,
-			want: " ends the connection at once: if it wants TLS, write https://",
+			want: ": the server closed the connection immediately; if it requires TLS, use an https:// URL",
 		},
 		"https URL for a plaintext port": {
 			args: tlsFlags(strings.Replace(plaintext.URLs()[0], "http", "https", 1), client),
 			kind: cluster.ProblemProtocol,
-			want: " speaks no TLS: write http://",
+			want: ": the server does not use TLS; use an http:// URL",
 		},
 		"https URL for a port that closes the connection": {
 			args: []string{"--endpoints", "https://" + closingListener.Addr().String()},
 			kind: cluster.ProblemUnreachable,
-			want: " ends the TLS handshake at once: if it has no TLS, write http://",
+			want: ": the server closed the connection during the TLS handshake; if it does not use TLS",
 		},
 		"peer port": {
 			args: []string{"--endpoints", peerPort.URL},
 			kind: cluster.ProblemProtocol,
-			want: peerPort.URL + " is not a client port of etcd (a peer port?)",
+			want: peerPort.URL + ": the endpoint is not an etcd client port (it may be a peer port)",
 		},
 		"connection refused": {
 			args: []string{"--endpoints", closedPortURL},
 			kind: cluster.ProblemUnreachable,
-			want: closedPortURL + " does not answer: connection refused",
+			want: closedPortURL + ": the endpoint is unreachable (connection refused)",
 		},
 		// Go fails lookups under .onion without sending a DNS query (RFC 7686).
 		"no such host": {
 			args: []string{"--endpoints", "http://etcd.onion:2379"},
 			kind: cluster.ProblemUnreachable,
-			want: "http://etcd.onion:2379 does not answer",
+			want: "http://etcd.onion:2379: the endpoint is unreachable",
 		},
 		"authentication required": {
 			args: []string{"--endpoints", authEnabled.URLs()[0]},
 			kind: cluster.ProblemAuthRequired,
 			want: authEnabled.URLs()[0] +
-				" wants a user, as etcd's authentication is on: give --user and --password-file",
+				": etcd requires authentication; set --user and --password-file",
 		},
 		"status request fails": {
 			args: []string{"--endpoints", failing.URLs()[0]},

@@ -53,8 +53,8 @@ func (g *Guard) RunWithRecover(f func()) {
 		}
 		if g.logger != nil {
 			// The panic value is not logged, because it may contain client data.
-			g.logger.Error("the shadow panicked over a check; clients are not concerned, please report this",
-				"stack", string(debug.Stack()))
+			g.logger.Error("recovered from a panic in a background check",
+				"hint", "client traffic is not affected; please report this bug", "stack", string(debug.Stack()))
 		}
 	}()
 	f()
@@ -68,7 +68,7 @@ const restartDelay = time.Second
 func (g *Guard) Supervise(ctx context.Context, task func(context.Context) error) error {
 	for {
 		// This error is overwritten unless task panics.
-		err := errors.New("a panic, please report it")
+		err := errors.New("a background task panicked; please report this bug")
 		g.RunWithRecover(func() { err = task(ctx) })
 		if ctx.Err() != nil {
 			return err

@@ -44,12 +44,12 @@ type Interruption struct {
 // one, if the range extends to the end of the key space.
 func (in Interruption) Describe(formatRange func(key, end []byte) (from, to string)) string {
 	from, to := formatRange(in.Range.Key, in.Range.ExclusiveEnd())
-	keys := fmt.Sprintf("the keys from %s to %s", from, cmp.Or(to, "the end"))
+	keys := fmt.Sprintf("the keys from %s to %s", from, cmp.Or(to, "the end of the key space"))
 	if len(in.Range.End) == 0 {
 		keys = "the key " + from
 	}
 	name := cmp.Or(in.MemberName, in.MemberID.String())
-	return fmt.Sprintf("the connection to %s broke while it was reading %s", name, keys)
+	return fmt.Sprintf("%s disconnected while reading %s, and may have crashed", name, keys)
 }
 
 // A Quarantine blocks reads that may crash etcd, so that they do not cause the
@@ -182,9 +182,10 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, r Range) {
 	q.mu.Unlock()
 
 	if q.logger != nil {
-		q.logger.Warn("quarantined a key range because the connection to a member broke while it was reading the range",
-			"member", m.Name, "member_id", m.ID.String(), "url", m.URL, "first_key", q.describeKey(r.Key),
-			"revision", r.Revision, "repeated", entry.Repeated, "next", "parallax runbook member-lost")
+		q.logger.Warn("quarantined a key range because a member disconnected while reading it",
+			"member", m.Name, "member_id", m.ID.String(), "endpoint", m.URL, "first_key", q.describeKey(r.Key),
+			"revision", r.Revision, "repeated", entry.Repeated,
+			"hint", "check the member's etcd log for a crash, and see 'parallax runbook member-lost'")
 	}
 }
 

@@ -23,10 +23,21 @@ const (
 	// NotConfirmed means that there is a mismatch, but no second response from
 	// one of the members involved.
 	NotConfirmed Reason = "not_confirmed"
+	// AuthDiverged means that a member denies a read which other members allow
+	// for the same user. Users and roles are replicated through the raft log just
+	// as keys are, so this is a form of divergence.
+	AuthDiverged Reason = "auth_diverged"
+	// NoSpaceAlarm means that the full scan is waiting for a NOSPACE alarm to be
+	// disarmed.
+	NoSpaceAlarm Reason = "nospace_alarm"
+	// ScanDisabled means that periodic full scans are disabled, and that no
+	// incident requires one.
+	ScanDisabled Reason = "scan_disabled"
 )
 
-// Message returns an explanation of r for users. If there is no predefined
-// message, it returns r itself.
+// Message returns an explanation of r for users. It is a complete clause that
+// can follow a colon, as in "m2 was not compared: the request timed out". If
+// there is no predefined message, Message returns r itself.
 func (r Reason) Message() string {
 	if message := reasonMessages[r]; message != "" {
 		return message
@@ -34,32 +45,34 @@ func (r Reason) Message() string {
 	return string(r)
 }
 
-// reasonMessages holds the explanations for users. Each is worded to follow the
-// name of a member or a key range.
 var reasonMessages = map[Reason]string{
-	FutureRevision.Reason(): "has a lower revision than others, and does not catch up: " +
-		"it is behind, or its state is: run parallax diagnose",
-	Compacted.Reason(): "has compacted what the others can still answer: one of them is far behind, run parallax " +
-		"diagnose",
-	PermissionDenied.Reason(): "refuses the read: give --user one with READ on all keys",
-	ServerError.Reason():      "answers with an error: look at its log",
-	Unreachable.Reason():      "does not answer",
-	Timeout.Reason():          "is slow: try again, or with a lower --rate",
-	ResourceExhausted.Reason(): fmt.Sprintf("an answer is over %d MiB, or the member has too much to do",
+	FutureRevision.Reason(): "the member has not reached the revision being compared, so it is lagging " +
+		"or has lost writes; run 'parallax diagnose'",
+	Compacted.Reason(): "the revision being compared has already been compacted, so one member may be " +
+		"far behind the others; run 'parallax diagnose'",
+	PermissionDenied.Reason(): "permission was denied; set --user to an etcd user that can read all keys",
+	ServerError.Reason():      "the member returned an error; check its etcd log",
+	Unreachable.Reason():      "the member is unreachable",
+	Timeout.Reason():          "the request timed out",
+	ResourceExhausted.Reason(): fmt.Sprintf("the response was larger than %d MiB, or the member is overloaded",
 		cluster.MaxResponseBytes>>20),
-	EpochChanged.Reason(): "its connection changed again and again",
-	IDMismatch.Reason():   "another member or cluster answered",
-	InvalidResponse.Reason(): "an answer is none that a healthy etcd gives: a record has rotted, or something else " +
-		"answers at a member's address",
-	BackingOff.Reason():  "was slow a moment ago, and is left alone for a while",
-	RateLimited.Reason(): "the rate at which it may be read is too low for what is there",
-	Quarantined.Reason(): "a member's connection broke while it read this: look at its log for a fatal line before " +
-		"it is read again",
-	ReadsSuspended.Reason(): "key reads are suspended, because a member disconnected during a read " +
+	EpochChanged.Reason(): "the connection to the member was interrupted repeatedly",
+	IDMismatch.Reason():   "the response came from a different member or cluster than expected",
+	InvalidResponse.Reason(): "the member returned an invalid response; either a stored record is corrupt, " +
+		"or the server at its address is not etcd",
+	BackingOff.Reason():  "Parallax is backing off because the member recently responded slowly",
+	RateLimited.Reason(): "the read rate limit is too low for the amount of data",
+	Quarantined.Reason(): "the key range is quarantined because a member disconnected while reading it; " +
+		"check that member's etcd log for a crash",
+	ReadsSuspended.Reason(): "key reads are suspended because a member disconnected during a read " +
 		"and may have crashed",
-	Paused.Reason(): "the shadow is paused",
-	TooFewMembers:   "fewer than two members can be compared",
-	NoRevision:      "nothing was written yet",
-	ChangedOnReread: "it differed, and did not differ alike when it was asked again: try again",
-	NotConfirmed:    "it differed, and a member did not answer when it was asked again: try again",
+	Paused.Reason(): "consistency checks are paused",
+	TooFewMembers:   "fewer than two members are available to compare",
+	NoRevision:      "nothing has been written to the cluster yet",
+	ChangedOnReread: "a mismatch could not be confirmed because a second read returned different data",
+	NotConfirmed:    "a mismatch could not be confirmed because a member did not respond to a second read",
+	AuthDiverged: "the member denies a read that other members allow, so its users or roles have diverged; " +
+		"see 'parallax runbook auth'",
+	NoSpaceAlarm: "etcd has an active NOSPACE alarm",
+	ScanDisabled: "periodic full scans are disabled (--scrub-interval=0) and no incident is open",
 }

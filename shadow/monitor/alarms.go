@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"log/slog"
 	"regexp"
 	"slices"
 	"strconv"
@@ -72,16 +73,24 @@ func (m *Monitor) reportAlarms() {
 			continue
 		}
 		m.cfg.Metrics.setAlarm(a, true)
-		m.cfg.Logger.Warn("etcd has raised an alarm for a member: look into it with etcdctl alarm list",
-			"member", a.memberID.String(), "alarm", a.alarmType)
+		m.alarmLogger(a).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
 		m.cfg.Sink.RecordAlarm(a.memberID, a.alarmType)
 	}
 	for a := range previous {
 		if !current[a] {
 			m.cfg.Metrics.setAlarm(a, false)
-			m.cfg.Logger.Info("an alarm of etcd is over", "member", a.memberID.String(), "alarm", a.alarmType)
+			m.alarmLogger(a).Info("etcd alarm was cleared")
 		}
 	}
+}
+
+// alarmLogger returns a logger whose fields identify a and its member.
+func (m *Monitor) alarmLogger(a alarm) *slog.Logger {
+	logger := m.cfg.Logger.With("alarm", a.alarmType)
+	if member := m.cfg.Members.View().Member(a.memberID); member != nil {
+		logger = logger.With("member", member.Name)
+	}
+	return logger.With("member_id", a.memberID.String())
 }
 
 // Alarms returns the sorted types of the active etcd alarms, keyed by the ID of

@@ -116,14 +116,12 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 			s.rejectedEpoch = member.Epoch()
 		}
 		if s.loggedError != permanentError {
-			fields := []any{
-				"rule", string(rule), "member", member.ID.String(), "url", member.URL,
-				"reason", permanentError,
-			}
+			logger := m.cfg.Logger.With("check", string(rule), "member", member.Name,
+				"member_id", member.ID.String(), "endpoint", member.URL, "reason", permanentError)
 			if cluster.IsAuthError(err) {
-				fields = append(fields, "needs", InfoFor(rule).RequiredPermission)
+				logger = logger.With("hint", "this check requires "+InfoFor(rule).RequiredPermission)
 			}
-			m.cfg.Logger.Warn("a rule does not cover a member; the others go on without it", fields...)
+			logger.Warn("skipping a consistency check on one member")
 		}
 		s.loggedError = permanentError
 	}
@@ -137,12 +135,12 @@ func (m *Monitor) updateRuleStatus(rule verify.Rule, member *cluster.Member, err
 func describePermanentError(err error) string {
 	switch status.Code(err) {
 	case codes.Unimplemented:
-		return "this member does not support it"
+		return "the member's etcd version does not support this check"
 	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument, codes.FailedPrecondition:
-		return status.Convert(err).Message()
+		return "the member rejected the request: " + status.Convert(err).Message()
 	}
 	if isResponseTooLarge(err) {
-		return "its answer is too large"
+		return "the member's response is too large"
 	}
 	return ""
 }
@@ -160,10 +158,10 @@ func isResponseTooLarge(err error) bool {
 func describeLeaseLimitError(err error) string {
 	switch {
 	case isResponseTooLarge(err):
-		return fmt.Sprintf("its lease list is larger than %d MiB, and etcd cannot send it in parts",
+		return fmt.Sprintf("the member's lease list exceeds the limit of %d MiB, and etcd cannot paginate it",
 			cluster.MaxLeaseListBytes>>20)
 	case status.Code(err) == codes.DeadlineExceeded:
-		return fmt.Sprintf("listing its leases took longer than %s", leaseListTimeout)
+		return fmt.Sprintf("the member took longer than %s to list its leases", leaseListTimeout)
 	}
 	return ""
 }
@@ -174,7 +172,7 @@ func describeLeaseLimitError(err error) string {
 // that the member is unreachable.
 func describeTransientError(rule verify.Rule, err error) string {
 	if rule == verify.RuleRevision {
-		return "does not answer" // cluster.Tracker logs the details
+		return "the member is unreachable" // cluster.Tracker logs the details
 	}
 	return "the request failed: " + status.Convert(err).Message()
 }
@@ -194,7 +192,7 @@ func (m *Monitor) syncRuleStatuses(members []*cluster.Member, isRemoved func(id 
 			if member.IsLearner && info.Rule != verify.RuleRevision {
 				m.ruleStatuses[ruleMemberKey{info.Rule, member.ID}] = ruleStatus{
 					memberName: member.Name,
-					skipReason: "a learner, which answers nothing but Status",
+					skipReason: "the member is a learner, and learners do not serve the required requests",
 				}
 				m.cfg.Metrics.setCoverage(info.Rule, member.ID, false)
 			}

@@ -28,7 +28,7 @@ func TestMonitor_LogsPermissionHintOnlyForAuthErrors(t *testing.T) {
 					m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: tt.err}
 				})
 			})
-			eventually(t, "the warning", func() bool { return strings.Contains(h.log.String(), "rule=lease") })
+			eventually(t, "the warning", func() bool { return strings.Contains(h.log.String(), "check=lease") })
 			if got := strings.Contains(h.log.String(), permissionReadAll); got != tt.wantHint {
 				t.Errorf("permission hint logged: %t, want %t\n%s", got, tt.wantHint, h.log)
 			}

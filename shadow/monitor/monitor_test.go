@@ -146,13 +146,13 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 	for rule, want := range map[string]float64{"revision": 3, "lease": 2, "membership": 3} {
 		eventually(t, "the coverage metric of "+rule, func() bool { return h.numCovered(rule) == want })
 	}
-	if n := strings.Count(h.log.String(), "a rule does not cover"); n != 1 {
+	if n := strings.Count(h.log.String(), "skipping a consistency check"); n != 1 {
 		t.Errorf("coverage warning logged %d times, want 1:\n%s", n, h.log)
 	}
 	eventually(t, "Coverage to report the skipped member and the reason", func() bool {
 		coverage := h.Coverage()
 		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"lease", 1, "A", "", false}) &&
-			coverage[4] == (RuleCoverage{"lease", 2, "B", "this member does not support it", true})
+			coverage[4] == (RuleCoverage{"lease", 2, "B", "the member's etcd version does not support this check", true})
 	})
 	h.updateMember(1, func(m *membertest.Member) {
 		if n := m.CallCounts[pb.Lease_LeaseLeases_FullMethodName]; n != 1 {
@@ -185,7 +185,7 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 	if got := h.sink.reportedAlarms(); !slices.Equal(got, []string{"CORRUPT"}) {
 		t.Errorf("reported alarms = %v, want CORRUPT once", got)
 	}
-	if n := strings.Count(h.log.String(), "has raised an alarm"); n != 1 {
+	if n := strings.Count(h.log.String(), "etcd raised an alarm"); n != 1 {
 		t.Errorf("alarm logged %d times, want 1", n)
 	}
 }
@@ -224,7 +224,7 @@ func TestMonitor_SendsNoRequestsToServerWithoutIDs(t *testing.T) {
 	})
 
 	h.Trigger()
-	eventually(t, "a log message about kine", func() bool { return strings.Contains(h.log.String(), "kine?") })
+	eventually(t, "a log message about kine", func() bool { return strings.Contains(h.log.String(), "may be kine") })
 	time.Sleep(50 * time.Millisecond)
 	if n := h.numRequests(); n != 0 {
 		t.Errorf("got %v requests, want 0", n)

@@ -19,8 +19,8 @@ type RuleInfo struct {
 	// messages.
 	ComparedData string
 
-	// RequiredPermission describes the access that Parallax's etcd user needs
-	// for the check if authentication is enabled.
+	// RequiredPermission describes the access that Parallax needs for the check
+	// if authentication is enabled, as a noun phrase that follows "requires".
 	RequiredPermission string
 
 	// RunbookSection is the section of docs/runbook.md to which "parallax
@@ -68,7 +68,7 @@ var Rules = []RuleInfo{{
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "apply",
-	Summary:            "members have applied the same log differently: an entry was skipped, or applied twice",
+	Summary:            "the members applied the same raft log differently, so an entry was skipped or applied twice",
 	Counter:            CounterInfo{"revision_gap", "revision", "stays %s ahead", "the newest revision (%s apart)"},
 	// A transaction that compares a revision read from the divergent member
 	// has a different outcome on the other members.
@@ -77,11 +77,11 @@ var Rules = []RuleInfo{{
 }, {
 	Rule:               verify.RuleKey,
 	ProofHeading:       "Key check",
-	ComparedData:       "keys that clients use",
+	ComparedData:       "keys accessed by clients",
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "storage",
-	Summary: "members answer differently at one revision, and no drift of their revisions was found: " +
-		"the index or the backend of one is off",
+	Summary: "the members return different data at the same revision, and no revision offset was found; " +
+		"the index or database file of a member is probably corrupt",
 	AffectsReads: true,
 }, {
 	Rule:               verify.RuleLease,
@@ -89,7 +89,7 @@ var Rules = []RuleInfo{{
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "lease",
-	Summary:            "a lease exists on some members only: its keys will differ when it ends",
+	Summary:            "a lease exists on only some members, so the keys attached to it will diverge when it expires",
 	Counter:            CounterInfo{"leases", "lease", "differs in %s", "%s"},
 	Propagates:         true,
 }, {
@@ -98,13 +98,13 @@ var Rules = []RuleInfo{{
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "membership",
-	Summary:            "members disagree on who the members are",
+	Summary:            "the members disagree about the cluster membership",
 	Counter:            CounterInfo{"member_list", "member", "lists %s otherwise", "how they list %s"},
 }}
 
 const (
-	permissionAnyUser = "a user; the root role in etcd 3.4.42 to 45, 3.5.28 to 31, 3.6.0 to 11"
-	permissionReadAll = "READ on the whole key space"
+	permissionAnyUser = "an etcd user (with the root role in etcd 3.4.42-3.4.45, 3.5.28-3.5.31 and 3.6.0-3.6.11)"
+	permissionReadAll = "read permission on all keys"
 )
 
 // PeriodicRules lists the checks that a [Monitor] runs: all except the key

@@ -40,7 +40,7 @@ func (s *Scrubber) newBackgroundScan() *backgroundScan {
 	}
 	sc.metrics = s.cfg.Metrics
 	sc.pollMembers(time.Now())
-	sc.recordTrigger("the start", time.Now())
+	sc.recordTrigger("Parallax started", time.Now())
 	return sc
 }
 
@@ -84,14 +84,14 @@ func (s *backgroundScan) recordTrigger(trigger string, at time.Time) {
 // other than new connections, and updates s.blockedBy.
 func (s *backgroundScan) pollTriggers(rescanAfter time.Time, blockedBy kvcheck.Reason, now time.Time) {
 	if rescanAfter.After(s.triggeredAt) {
-		s.recordTrigger("members were found to differ", rescanAfter)
+		s.recordTrigger("a divergence was detected", rescanAfter)
 	}
 	if trigger := s.pendingTrigger.Swap(nil); trigger != nil {
 		s.recordTrigger(*trigger, now)
 	}
 	numQuarantined := s.checker.Quarantine.Len()
 	if numQuarantined < s.numQuarantined {
-		s.recordTrigger("a range may be read again over which a member was lost", now)
+		s.recordTrigger("a key range was released from quarantine", now)
 	}
 	if s.checker.Quarantine.IsSuspended() {
 		blockedBy = kvcheck.ReadsSuspended.Reason()
@@ -99,7 +99,7 @@ func (s *backgroundScan) pollTriggers(rescanAfter time.Time, blockedBy kvcheck.R
 	if s.checker.Guard.IsPaused() {
 		blockedBy = kvcheck.Paused.Reason()
 	} else if s.blockedBy == kvcheck.Paused.Reason() {
-		s.recordTrigger("the shadow was paused", now)
+		s.recordTrigger("consistency checks were resumed", now)
 	}
 	s.numQuarantined = numQuarantined
 	s.blockedBy = blockedBy
@@ -113,7 +113,7 @@ func (s *backgroundScan) pollTriggers(rescanAfter time.Time, blockedBy kvcheck.R
 // latest writes, which the revisions of the current passes do not include.
 func (s *backgroundScan) pollMembers(now time.Time) {
 	for _, conn := range s.refreshMembers(now) {
-		event := " came back"
+		event := " reconnected"
 		if conn.isFirst {
 			event = " joined"
 		}

@@ -520,23 +520,23 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 				t.Errorf("%s: got metric %s, %v, want only %s", pattern, text, err, wantLine)
 			}
 		}
-		waitForSummary(`[1-9]\d % compared since the start`)
-		waitForSummary(`all equal, the oldest comparison is \d+s old`)
+		waitForSummary(`[1-9]\d% of keys have been compared since Parallax started`)
+		waitForSummary(`all keys are consistent and were compared within the last \d+s`)
 
 		h.withLock(func() { h.hasMismatch = true })
-		waitForSummary("some answers differ: members are being compared again")
+		waitForSummary("a mismatch is still open, so the members are being compared again")
 		h.withLock(func() { h.hasMismatch = false })
 
 		h.killMember(h.thirdMember)
-		waitForSummary(`100 % compared since the start; without m3: does not answer`)
+		waitForSummary(`100% of keys have been compared since Parallax started; m3 was not compared: the member is unreachable`)
 
 		h.injectFault(t, faultChangedRecord, h.thirdMember)
 		h.thirdMember.Start()
-		waitForSummary(`\d+ % compared since m3 came back`)
-		waitForSummary("some keys differ")
+		waitForSummary(`\d+% of keys have been compared since m3 reconnected`)
+		waitForSummary("the full scan found divergent keys")
 
 		h.repairMember(h.thirdMember)
-		waitForSummary("all equal, .*")
+		waitForSummary("all keys are consistent and .*")
 	})
 }
 

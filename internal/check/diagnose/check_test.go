@@ -26,13 +26,13 @@ func TestDiagnose_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
 		clitest.WriteFile(t, "password", "wrong\n")}
 	code, out := clitest.Run(t, CheckCommand, append(args, "--rate", "0")...)
-	if code != 3 || strings.Count(out, " is not asked: cannot log in as root: ") != 3 ||
+	if code != 3 || strings.Count(out, ": authentication as user root failed: ") != 3 ||
 		!strings.Contains(out, "0 of 3 members") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	out, err := runDiagnose(t, append(args, "--duration", "1s")...)
-	if clitest.ExitCode(err) != 3 || !strings.Contains(out, " is not asked: cannot log in as root: ") ||
-		strings.Contains(out, "look at its log") {
+	if clitest.ExitCode(err) != 3 || !strings.Contains(out, ": authentication as user root failed: ") ||
+		strings.Contains(out, "check its etcd log") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -49,7 +49,7 @@ func TestDiagnose_ReportsUnusableAdvertisedURL(t *testing.T) {
 			}
 		})
 	}
-	const want = "unix:///run/etcd cannot be used: it is not http://HOST:PORT"
+	const want = "unix:///run/etcd: the member's advertised client URL is invalid: expected http://HOST:PORT"
 	if out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s"); clitest.ExitCode(err) != 3 ||
 		!strings.Contains(out, want) {
 		t.Errorf("diagnose: %v\n%s", err, out)

@@ -156,7 +156,7 @@ func TestDiagnose_JSONReportExplainsDownMember(t *testing.T) {
 	}
 	if r.Schema != diagnosis.Schema || r.Conclusion.Verdict != "inconclusive" ||
 		!strings.Contains(strings.Join(r.Conclusion.Because, " "),
-			"could not be asked: "+c.URLs()[2]+" does not answer") || r.Facts.ClusterID != "64" ||
+			"could not be asked: "+c.URLs()[2]+": the endpoint is unreachable") || r.Facts.ClusterID != "64" ||
 		len(r.Facts.Members) != 3 || r.Facts.Members[0].URL == "" {
 		t.Errorf("got %+v", r)
 	}

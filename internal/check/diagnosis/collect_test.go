@@ -283,7 +283,7 @@ func TestCollect_InconclusiveWithoutReadPermission(t *testing.T) {
 	}
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
-		return got.Verdict == verify.Inconclusive && evidenceContains(got, "refuses the read")
+		return got.Verdict == verify.Inconclusive && evidenceContains(got, "permission was denied")
 	})
 }
 

@@ -144,7 +144,7 @@ func (c *collector) recordScanSummary(report scrub.Report, err error) {
 		if problem := c.Members.MemberProblem(skipped.ID); problem.IsPermanent() {
 			reason = problem.Message
 		}
-		scan.SkipReasons = append(scan.SkipReasons, c.observations.memberNames(id)+" "+reason)
+		scan.SkipReasons = append(scan.SkipReasons, c.observations.memberNames(id)+": "+reason)
 	}
 
 	for _, skipped := range report.SkippedRanges {

@@ -21,7 +21,7 @@ func State(rule verify.Rule, s verify.State) string {
 		if s.HasLease {
 			return "has the lease"
 		}
-		return "lacks the lease"
+		return "does not have the lease"
 	case verify.RuleMembership:
 		return memberListEntry(s.Entry)
 	}
@@ -38,23 +38,23 @@ func record(kv *verify.KV) string {
 func revision(s verify.State) string {
 	switch s.IndexKind {
 	case verify.CommitIndex:
-		return fmt.Sprintf("revision %d within raft index %d", s.Revision, s.Index)
+		return fmt.Sprintf("revision %d at raft commit index %d", s.Revision, s.Index)
 	case verify.AppliedIndex:
-		return fmt.Sprintf("revision %d with raft index %d applied", s.Revision, s.Index)
+		return fmt.Sprintf("revision %d at raft applied index %d", s.Revision, s.Index)
 	}
-	return fmt.Sprintf("revision %d after log entry %d", s.Revision, s.Index)
+	return fmt.Sprintf("revision %d after applying raft entry %d", s.Revision, s.Index)
 }
 
 func memberListEntry(entry verify.MemberListEntry) string {
-	text := "does not list it"
+	text := "does not list the member"
 	switch entry.Role {
 	case verify.Voter:
-		text = "lists it as a voting member"
+		text = "lists the member as a voter"
 	case verify.Learner:
-		text = "lists it as a learner"
+		text = "lists the member as a learner"
 	}
 	if entry.PeerURLsDiffer {
-		text += " at " + entry.PeerURLs
+		text += " with peer URLs " + entry.PeerURLs
 	}
 	return text
 }

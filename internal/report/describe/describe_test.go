@@ -20,22 +20,22 @@ func TestState(t *testing.T) {
 	}{
 		{verify.RuleKey, state{}, "absent"},
 		{verify.RuleKey, state{KV: record}, "mod_revision 5, version 2, 6 bytes"},
-		{verify.RuleRevision, state{Revision: 5, Index: 9}, "revision 5 after log entry 9"},
+		{verify.RuleRevision, state{Revision: 5, Index: 9}, "revision 5 after applying raft entry 9"},
 		{
 			verify.RuleRevision, state{Revision: 5, Index: 9, IndexKind: verify.CommitIndex},
-			"revision 5 within raft index 9",
+			"revision 5 at raft commit index 9",
 		},
 		{
 			verify.RuleRevision, state{Revision: 5, Index: 9, IndexKind: verify.AppliedIndex},
-			"revision 5 with raft index 9 applied",
+			"revision 5 at raft applied index 9",
 		},
 		{verify.RuleLease, state{HasLease: true}, "has the lease"},
-		{verify.RuleLease, state{}, "lacks the lease"},
-		{verify.RuleMembership, state{}, "does not list it"},
-		{verify.RuleMembership, state{Entry: entry{Role: verify.Learner}}, "lists it as a learner"},
+		{verify.RuleLease, state{}, "does not have the lease"},
+		{verify.RuleMembership, state{}, "does not list the member"},
+		{verify.RuleMembership, state{Entry: entry{Role: verify.Learner}}, "lists the member as a learner"},
 		{
 			verify.RuleMembership, state{Entry: entry{Role: verify.Voter, PeerURLsDiffer: true, PeerURLs: "u1,u2"}},
-			"lists it as a voting member at u1,u2",
+			"lists the member as a voter with peer URLs u1,u2",
 		},
 	} {
 		if got := State(tt.rule, tt.state); got != tt.want {

@@ -86,7 +86,7 @@ func DescribeCluster(tracker *cluster.Tracker, alarms func() map[quorum.MemberID
 		}
 		m.Alarms = append(m.Alarms, alarmsByMember[id]...)
 		if problem := tracker.MemberProblem(id); problem.Kind != "" {
-			m.ConnError = strings.TrimSpace(problem.URL + " " + problem.Message)
+			m.ConnError = strings.TrimPrefix(problem.URL+": "+problem.Message, ": ")
 		}
 
 		if member := view.Member(id); member != nil {

@@ -104,7 +104,7 @@ func TestServer_ServesCoverageAsJSON(t *testing.T) {
 			`{"time":"2000-01-01T00:00:00Z","verdict":"well",` +
 				`"why":"all 3 members answer, and nothing is known to differ","cluster_id":"64","cluster_name":"prod",`,
 			`"members":[{"id":"a","name":"m0","role":"voter","leader":false,"endpoint":"http://m0","reachable":true,`,
-			`"compared":[{"members":"On all members","what":"keys that clients use, revisions, leases"}],`,
+			`"compared":[{"members":"On all members","what":"keys accessed by clients, revisions, leases"}],`,
 		} {
 			if !strings.Contains(resp.Body.String(), want) {
 				t.Errorf("body %s does not contain %s", resp.Body, want)
@@ -172,7 +172,7 @@ func TestServer_Verdict(t *testing.T) {
 		}, verify.Inconclusive, "no key of m0 was found equal to others' for 49h0m0s"},
 		{"scan in progress", func(f *fixture) {
 			f.scrubStatus = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4, Trigger: "m2 came back"}
-		}, verify.Inconclusive, "not all keys are compared yet: 40 % compared since m2 came back"},
+		}, verify.Inconclusive, "not all keys are compared yet: 40% of keys have been compared since m2 came back"},
 		{"CORRUPT alarm", func(f *fixture) {
 			f.cluster.Members[0].Alarms = []string{"CORRUPT"}
 		}, verify.Inconclusive, "etcd itself has raised the alarm CORRUPT for m0"},
@@ -201,10 +201,10 @@ func TestServer_SummaryLines(t *testing.T) {
 	f.cluster.Members[0].Reachable = false
 	f.routingNotes = []string{"http://m0 is left by its clients"}
 
-	want := `Not on m0: keys that clients use, revisions, leases: does not answer
+	want := `Not on m0: keys accessed by clients, revisions, leases: does not answer
 Not on m2: leases: denied
 http://m0 is left by its clients
-scrub: did not begin yet
+scrub: the first full scan has not started yet
 unknown: m0 does not answer; leases of m2 are not compared: denied
 in /data`
 	if got := strings.Join(f.SummaryLines(), "\n"); got != want {
@@ -220,25 +220,25 @@ func TestServer_ScrubSummary(t *testing.T) {
 		want   string
 	}{{
 		nil,
-		`{"state":"comparing","text":"did not begin yet","progress":0}`,
+		`{"state":"comparing","text":"the first full scan has not started yet","progress":0}`,
 	}, {
 		&scrub.Status{Verdict: verify.Inconclusive, Progress: 0.62, Trigger: "etcd-3 came back"},
-		`{"state":"comparing","text":"62 % compared since etcd-3 came back","progress":0.62}`,
+		`{"state":"comparing","text":"62% of keys have been compared since etcd-3 came back","progress":0.62}`,
 	}, {
 		&scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: f.now.Add(-time.Minute), BlockedBy: paused},
-		`{"state":"equal","text":"all equal, the oldest comparison is 1m0s old; ` +
-			`waits: the shadow is paused","progress":0}`,
+		`{"state":"equal","text":"all keys are consistent and were compared within the last 1m0s; ` +
+			`the scan is on hold: consistency checks are paused","progress":0}`,
 	}, {
 		&scrub.Status{Verdict: verify.Consistent, SkippedRanges: []scrub.SkippedRange{
 			{From: []byte("/big"), To: []byte("/big\x00"), Reason: paused},
 			{From: []byte("/hidden/name"), Reason: paused},
 		}},
-		`{"state":"equal","text":"all equal; ranges not compared: 2","progress":0,` +
-			`"gaps":[{"from":"/big","to":"/big\u0000","reason":"the shadow is paused"},` +
-			`{"from":"/hidden/","reason":"the shadow is paused"}]}`,
+		`{"state":"equal","text":"all keys are consistent; 2 key ranges were not compared","progress":0,` +
+			`"gaps":[{"from":"/big","to":"/big\u0000","reason":"consistency checks are paused"},` +
+			`{"from":"/hidden/","reason":"consistency checks are paused"}]}`,
 	}, {
 		&scrub.Status{Verdict: verify.Divergent, DivergentKeys: 2, Progress: 1.1},
-		`{"state":"differs","text":"some keys differ","progress":1}`,
+		`{"state":"differs","text":"the full scan found divergent keys","progress":1}`,
 	}} {
 		f.scrubStatus = tt.status
 		got, err := json.Marshal(f.buildCoverage().Scrub)

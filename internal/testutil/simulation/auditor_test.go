@@ -98,7 +98,7 @@ const (
 
 	// These prefixes mark the lines of the status page that report consistency.
 	consistentLinePrefix      = "well: "
-	scrubConsistentLinePrefix = "scrub: all equal"
+	scrubConsistentLinePrefix = "scrub: all keys are consistent"
 )
 
 func newVerdictAuditor(h *harness) *verdictAuditor {
