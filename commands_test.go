@@ -43,14 +43,15 @@ var mutatingCommandPatterns = []*regexp.Regexp{
 // userFacingGlobs match the files, other than Go source, in which users can find
 // commands: documents, the status page, manifests, alerts and systemd units.
 var userFacingGlobs = []string{
-	"*.md", "docs/*.md", "internal/server/statuspage/assets/*", "deploy/*/*", "deploy/*/*/*",
+	"*.md", "docs/*.md", "docs/reference/*.md", "internal/server/statuspage/assets/*", "deploy/*/*", "deploy/*/*/*",
 }
 
-// contributorDocs match userFacingGlobs but contain no instructions for users.
-var contributorDocs = []string{"CHANGELOG.md", "CONTRIBUTING.md"}
+// exemptDocs match userFacingGlobs, but either contain no instructions for
+// users or are generated from string literals, which are searched anyway.
+var exemptDocs = []string{"CHANGELOG.md", "CONTRIBUTING.md", "docs/reference/commands.md"}
 
-// markdownCodePattern matches a line of an indented code block, or inline code.
-var markdownCodePattern = regexp.MustCompile("(?m)^ {4,}.*$|`[^`\n]+`")
+// inlineCodePattern matches inline code in Markdown.
+var inlineCodePattern = regexp.MustCompile("`[^`\n]+`")
 
 // A printedCommand is an occurrence of a mutating command in text for users.
 type printedCommand struct {
@@ -80,10 +81,22 @@ func (s commandSet) addFromFile(path, content string) {
 		}
 		return
 	}
-	for _, section := range regexp.MustCompile(`(?m)^#+ `).Split(content, -1) {
-		title, body, _ := strings.Cut(section, "\n")
-		for _, code := range markdownCodePattern.FindAllString(body, -1) {
-			s.addMatches(path+"#"+title, strings.Trim(code, "` "))
+
+	var heading string
+	inFence := false
+	for line := range strings.Lines(content) {
+		trimmed := strings.TrimSpace(line)
+		switch {
+		case strings.HasPrefix(trimmed, "```"):
+			inFence = !inFence
+		case inFence, strings.HasPrefix(line, "    "):
+			s.addMatches(path+"#"+heading, trimmed)
+		case strings.HasPrefix(line, "#"):
+			heading = strings.TrimLeft(trimmed, "# ")
+		default:
+			for _, code := range inlineCodePattern.FindAllString(line, -1) {
+				s.addMatches(path+"#"+heading, strings.Trim(code, "` "))
+			}
 		}
 	}
 }
@@ -108,7 +121,7 @@ func findPrintedCommands(t *testing.T) commandSet {
 			t.Fatalf("no files match %s: %v", glob, err)
 		}
 		for _, path := range paths {
-			if slices.Contains(contributorDocs, path) || strings.Contains(path, "_test.") {
+			if slices.Contains(exemptDocs, path) || strings.Contains(path, "_test.") {
 				continue
 			}
 			if info, err := os.Stat(path); err != nil || info.IsDir() {

@@ -38,7 +38,7 @@ func setUpDocsWorkDir() error {
 }
 
 // runDocumented runs the first command in docs/kubernetes.md that has the given
-// prefix and suffix. The command may be in an indented block or in inline code.
+// prefix and suffix. The command may be in a code block or in inline code.
 // It is split at white space and run in docsWorkDir, without a shell.
 func (r runner) runDocumented(ctx context.Context, prefix, suffix string) error {
 	document, err := os.ReadFile("../docs/kubernetes.md")
@@ -46,7 +46,7 @@ func (r runner) runDocumented(ctx context.Context, prefix, suffix string) error 
 		return err
 	}
 	pattern := regexp.QuoteMeta(prefix) + "[^`\n]*" + regexp.QuoteMeta(suffix)
-	match := regexp.MustCompile("(?m)(?:^ {4,}|`)(" + pattern + ")(?:$|`)").FindSubmatch(document)
+	match := regexp.MustCompile("(?m)(?:^ *|`)(" + pattern + ")(?:$|`)").FindSubmatch(document)
 	if match == nil {
 		return fmt.Errorf("docs/kubernetes.md has no command %s … %s", prefix, suffix)
 	}

@@ -27,6 +27,12 @@ func operatorDocuments(t *testing.T) []string {
 	for _, page := range pages {
 		paths = append(paths, "docs/"+filepath.Base(page))
 	}
+
+	// The other reference pages are generated, and contain only synopses.
+	const apiReference = "docs/reference/api.md"
+	if _, err := os.Stat(filepath.Join(repoRoot, apiReference)); err == nil {
+		paths = append(paths, apiReference)
+	}
 	return paths
 }
 
@@ -36,9 +42,9 @@ type docCommand struct {
 	text string
 }
 
-// parseCommands returns the commands in the indented code blocks of a document.
-// Anything else, such as diagrams, output or YAML, must be in a fenced block
-// that is labeled text, yaml or json.
+// parseCommands returns the commands in the fenced sh blocks of a document.
+// Other blocks hold output, diagrams or configuration, and must be labeled
+// console, text, yaml or json, so that no command escapes testing by accident.
 func parseCommands(t *testing.T, document string) (commands []docCommand) {
 	t.Helper()
 	source, err := os.ReadFile(filepath.Join(repoRoot, document))
@@ -53,10 +59,13 @@ func parseCommands(t *testing.T, document string) (commands []docCommand) {
 			}
 			switch n := n.(type) {
 			case *ast.FencedCodeBlock:
-				if language := string(n.Language(source)); language != "text" && language != "yaml" &&
-					language != "json" {
-					t.Errorf("%s: unexpected fenced block of type %q: commands must be indented so that they are "+
-						"tested, and fenced blocks must be text, yaml or json", document, language)
+				switch language := string(n.Language(source)); language {
+				case "sh":
+					commands = append(commands, splitCommands(source, n.Lines())...)
+				case "console", "text", "yaml", "json":
+				default:
+					t.Errorf("%s: a fenced block is labeled %q, want sh, console, text, yaml or json",
+						document, language)
 				}
 			case *ast.CodeBlock:
 				commands = append(commands, splitCommands(source, n.Lines())...)
@@ -73,13 +82,14 @@ func parseCommands(t *testing.T, document string) (commands []docCommand) {
 // continues on the next line.
 var continuedLine = regexp.MustCompile(`[\\|]\s*$`)
 
-// splitCommands divides the lines of a code block into commands.
+// splitCommands divides the lines of a code block into commands, and drops
+// blank lines and comment lines.
 func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) {
 	continued := false
 	for i := range lines.Len() {
 		segment := lines.At(i)
 		line := string(segment.Value(source))
-		if strings.TrimSpace(line) == "" {
+		if trimmed := strings.TrimSpace(line); trimmed == "" || strings.HasPrefix(trimmed, "#") {
 			continue
 		}
 		if continued {
