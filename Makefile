@@ -191,10 +191,10 @@ reference: ## Generate the flag and metric tables in docs/reference.md.
 	$(GO) test ./internal/server -count=1 -run='^TestReferenceDocIsUpToDate$$' -args -update
 
 .PHONY: pictures
-pictures: ## Take the status page screenshots in docs. Needs Chromium.
+pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 	@set -e; dir=$$(mktemp -d); trap "rm -rf $$dir" EXIT; \
-	(cd e2e && PARALLAX_SCREENSHOTS=$$dir $(GO) test -count=1 ./browser); \
-	for name in well divergent; do cp $$dir/page-$$name-1280-light.png docs/page-$$name.png; done
+	(cd e2e && PARALLAX_SCREENSHOTS=$$dir $(GO) test -count=1 -run='TestStatusPage/layout' ./browser); \
+	for name in healthy divergent; do cp $$dir/status-$$name-desktop.png docs/images/status-$$name.png; done
 
 ##@ Set up
 

@@ -146,7 +146,7 @@ func (tab *browserTab) open(url string) {
 // "dark".
 func (tab *browserTab) emulateScreen(width int, scheme string) {
 	tab.t.Helper()
-	const height = 900
+	const height = 600 // screenshots extend to the end of the page
 	runAction(tab, "set the viewport", chromedp.EmulateViewport(int64(width), height))
 	runAction(tab, "set the color scheme", chromedp.Func(func(ctx context.Context, _ *chromedp.Target) error {
 		_, err := chromedp.Call(ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
@@ -159,15 +159,6 @@ func (tab *browserTab) emulateScreen(width int, scheme string) {
 // screenshotDirEnv is the environment variable that names a directory for
 // screenshots.
 const screenshotDirEnv = "PARALLAX_SCREENSHOTS"
-
-// minChartPoints returns the number of chart points that a test waits for.
-// Screenshots need more of them.
-func minChartPoints() int {
-	if os.Getenv(screenshotDirEnv) != "" {
-		return 6
-	}
-	return 1
-}
 
 // saveScreenshot saves a screenshot of the whole page if the environment
 // variable screenshotDirEnv is set.

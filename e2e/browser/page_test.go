@@ -2,6 +2,8 @@ package browser
 
 import (
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -9,28 +11,28 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // TestStatusPage runs all subtests in one browser. They spend most of their
 // time waiting for the page to refresh, so they run in parallel.
 func TestStatusPage(t *testing.T) {
 	chromium := startBrowser(t)
-
-	// This subtest measures time, so it runs on its own.
-	t.Run("ten thousand keys", func(t *testing.T) {
-		testTenThousandKeys(t, chromium.newTab(t), newFakeBackend(t))
-	})
 	for name, test := range map[string]func(*testing.T, *browserTab, *fakeBackend){
-		"incident lifecycle":                     testIncidentLifecycle,
-		"incident screenshots":                   testIncidentScreenshots,
-		"inconclusive states":                    testInconclusiveStates,
-		"incident headlines":                     testIncidentHeadlines,
-		"stream resumes after a disconnect":      testStreamResumes,
-		"hidden page sends no requests":          testHiddenPageSendsNoRequests,
-		"credentials are sent with each request": testCredentialsAreSent,
+		"layout when healthy":            testHealthyLayout,
+		"layout when divergent":          testDivergentLayout,
+		"layout with a member down":      testMemberDownLayout,
+		"alarms and quorum come first":   testUrgentNoticesComeFirst,
+		"headlines":                      testHeadlines,
+		"text from etcd is not HTML":     testUntrustedText,
+		"details survive a refresh":      testDetailsSurviveRefresh,
+		"copy button":                    testCopyButton,
+		"one history entry per incident": testHistory,
+		"lost contact":                   testLostContact,
+		"history catches up":             testHistoryCatchesUp,
+		"banner needs only the status":   testBannerNeedsOnlyStatus,
+		"hidden page sends no requests":  testHiddenPageSendsNoRequests,
+		"ten thousand keys":              testTenThousandKeys,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -39,260 +41,388 @@ func TestStatusPage(t *testing.T) {
 	}
 }
 
-// JavaScript expressions for parts of the page.
-const (
-	headlineJS      = "document.getElementById('headline').textContent"
-	keyRowsJS       = "document.querySelectorAll('#keys > li')"
-	historyLengthJS = "document.querySelectorAll('#history > li').length"
-)
-
-// checkLayouts opens the page and waits until the expression ready is true and
-// the charts have data. It then checks that the page fits on a desktop and a
-// phone screen in both color schemes, and saves a screenshot of each.
-func checkLayouts(t *testing.T, tab *browserTab, url, name, ready string) {
-	tab.open(url)
-	tab.waitUntil(name, ready)
-	tab.waitUntil("a chart", fmt.Sprintf(
-		"document.querySelector('.chart .line').getAttribute('d').split('L').length > %d", minChartPoints()))
-	for _, width := range []int{1280, 390} {
-		for _, scheme := range []string{"light", "dark"} {
-			tab.emulateScreen(width, scheme)
-			if pageWidth := tab.eval("document.documentElement.scrollWidth"); pageWidth.(float64) > float64(width) {
-				t.Errorf("%s: the page is %v px wide on a screen of %d", name, pageWidth, width)
-			}
-			tab.saveScreenshot(fmt.Sprintf("page-%s-%d-%s", name, width, scheme))
-		}
-	}
+// waitForState waits until the banner has the given state.
+func (tab *browserTab) waitForState(state string) {
+	tab.t.Helper()
+	tab.waitUntil("the state "+state, fmt.Sprintf("document.getElementById('banner').dataset.state === %q", state))
 }
 
-// testIncidentLifecycle follows the page from a consistent cluster through an
-// incident and back.
-func testIncidentLifecycle(t *testing.T, tab *browserTab, b *fakeBackend) {
-	b.setDivergentKeys("/registry/configmaps/default/old")
-	b.setDivergentKeys()
-	checkLayouts(t, tab, b.url, "well", headlineJS+" === 'All well' && "+historyLengthJS+" === 2")
-	members := tab.eval("document.getElementById('members').innerText").(string)
-	if !strings.Contains(members, "voter, leader") || !strings.Contains(members, "120417") {
-		t.Errorf("members: %s", members)
-	}
-	tab.open(b.url)
-	tab.waitUntil("a consistent, live page",
-		headlineJS+" === 'All well' && document.getElementById('live').textContent === 'live'")
+// textsJS returns an expression for the text of all visible elements that match
+// selector, separated by "|" and with normalized white space.
+func textsJS(selector string) string {
+	return fmt.Sprintf(`[...document.querySelectorAll(%q)].filter((e) => e.checkVisibility())`+
+		`.map((e) => e.innerText.replace(/\s+/g, ' ').trim()).join('|')`, selector)
+}
 
-	// HTML in a key must be displayed as text.
-	maliciousKey := `/registry/pods/team-a/<img src=x onerror="document.title='broken'"><script>alert(1)</script>`
-	b.setDivergentKeys(maliciousKey)
-	tab.waitUntil("the verdict from the event stream",
-		headlineJS+".startsWith('etcd-1 differs: ') && "+
-			"document.getElementById('why').textContent.includes('etcd-1 has other content in 1 key')")
-	tab.waitUntil("the suggested command to be visible", "document.getElementById('next').checkVisibility() && "+
-		"document.getElementById('next').textContent.startsWith('parallax diagnose ')")
-	tab.waitUntil("the timeline", "/all members found equal[^]*etcd-1 came back[^]*etcd-1 first found "+
-		"different/.test(document.getElementById('timeline').innerText)")
-	tab.waitUntil("the scrub's progress", "document.getElementById('compared').innerText.includes('42 %')")
-	tab.waitUntil("the key", keyRowsJS+".length === 1")
-	if highlighted := tab.eval("[...document.querySelectorAll('#members th.off')]" +
-		".map((th) => th.firstChild.textContent).join()"); highlighted != "etcd-1" {
-		t.Errorf("the highlighted column is %v, want etcd-1", highlighted)
-	}
-	tab.waitUntil("the drained endpoint",
-		"document.getElementById('clients').innerText.includes('it differs from a quorum')")
+// waitForTexts waits until the visible elements that match selector have exactly
+// the given texts.
+func (tab *browserTab) waitForTexts(selector string, want ...string) {
+	tab.t.Helper()
+	tab.waitUntil(fmt.Sprintf("%s to be %q", selector, want),
+		fmt.Sprintf("%s === %q", textsJS(selector), strings.Join(want, "|")))
+}
 
-	// The details of a key can be opened with the keyboard.
-	tab.eval("document.querySelector('#keys summary').focus()")
+// waitForSubstring waits until a visible element that matches selector contains
+// the text.
+func (tab *browserTab) waitForSubstring(selector, text string) {
+	tab.t.Helper()
+	tab.waitUntil(fmt.Sprintf("%s to contain %q", selector, text),
+		fmt.Sprintf("%s.includes(%q)", textsJS(selector), text))
+}
+
+// expandFirstDifference uses the keyboard to open the first difference, and
+// waits for its comparison table.
+func (tab *browserTab) expandFirstDifference() {
+	tab.t.Helper()
+	tab.waitUntil("the details of a difference", "document.querySelector('#differences .comparison')")
+	tab.eval("document.querySelector('#differences summary').focus()")
 	runAction(tab, "press Enter", chromedp.KeyEvent(kb.Enter))
-	tab.waitUntil("the key's details", "document.querySelector('#keys details[open] .compare')")
-	text := tab.eval("document.querySelector('#keys details').innerText").(string)
-	for _, want := range []string{
-		maliciousKey, "etcd-1 differs", "mod_revision ≠", "hash ≠", "9f86d081884c7d65",
-		"9007199254740993", "9007199254740992", // equal if parsed as float64
-	} {
-		if !strings.Contains(text, want) {
-			t.Errorf("the details do not contain %q:\n%s", want, text)
-		}
-	}
-	if strings.Contains(text, "version ≠") ||
-		tab.eval("document.querySelectorAll('#keys img, #keys script').length").(float64) != 0 {
-		t.Errorf("the details mark the version as different, or contain HTML from the key:\n%s", text)
-	}
-
-	// An update keeps the details open and the focus in place.
-	b.setDivergentKeys(maliciousKey, "/registry/minions/worker-007")
-	tab.waitUntil("a second key, with the details still open",
-		keyRowsJS+".length === 2 && document.querySelector('#keys details[open]') && "+
-			"document.getElementById('keys').innerText.includes('node worker-007 has other content on etcd-1')")
-	if tab.eval("document.activeElement.tagName") != "SUMMARY" {
-		t.Error("the update moved the focus")
-	}
-
-	b.setDivergentKeys()
-	tab.waitUntil("the incident to close", headlineJS+" === 'All well' && document.getElementById('incident').hidden")
-	tab.waitUntil("the history", historyLengthJS+" === 5")
-	b.publishRecheckEvent()
-	tab.waitUntil("the verdict to be inconclusive", headlineJS+
-		" === 'Comparing once more' && document.getElementById('verdict').dataset.verdict === 'unknown'")
-	tab.assertNoBrowserErrors()
+	tab.waitUntil("the details to open", "document.querySelector('#differences details[open] .comparison')")
 }
 
-// testIncidentScreenshots checks the layout of an open incident, and that an
-// incident from more than a day ago is not counted in the last day's
-// statistics.
-func testIncidentScreenshots(t *testing.T, tab *browserTab, b *fakeBackend) {
-	b.publishOldIncident()
-	b.setDivergentKeys("/registry/minions/worker-007", "/registry/pods/team-a/web-7f")
-	checkLayouts(t, tab, b.url, "divergent", headlineJS+
-		" === 'etcd-1 differs: node worker-007 has other content there, and 1 more' && "+keyRowsJS+".length === 2"+
-		" && (document.querySelector('#keys details').open = true) && document.querySelector('.compare')")
-	note := tab.eval("document.getElementById('day-note').textContent")
-	if note != "Keys that differed within the last day: 2 at most" {
-		t.Errorf("unexpected summary of the last day: %v", note)
+func (tab *browserTab) assertRunbookTopic(selector, topic string) {
+	tab.t.Helper()
+	href := tab.eval(fmt.Sprintf("document.querySelector(%q).href", selector)).(string)
+	if !strings.HasSuffix(href, "/docs/runbook.md#"+topic) {
+		tab.t.Errorf("%s links to %s, want the runbook topic %s", selector, href, topic)
 	}
-	tab.assertNoBrowserErrors()
 }
 
-// testIncidentHeadlines checks the headline for each kind of incident. The page
-// must show neither internal rule names nor a check mark that would contradict
-// the headline.
-func testIncidentHeadlines(t *testing.T, tab *browserTab, b *fakeBackend) {
-	for name, tc := range map[string]struct {
-		record   func(*incident.Tracker, time.Time)
-		headline string
-	}{
-		"one-key": {func(tracker *incident.Tracker, at time.Time) {
-			recordKeyDivergence(tracker, at, "/registry/minions/worker-007", map[int]string{0: "v", 1: "", 2: "v"})
-		}, "etcd-1 differs: node worker-007 is missing there"},
-		"one-revision": {func(tracker *incident.Tracker, at time.Time) {
-			tracker.RecordDivergence(verify.Divergence{Rule: verify.RuleRevision, RevisionGap: 1,
-				Groups: []verify.Group{
-					{Members: []quorum.MemberID{memberID(0), memberID(2)}, State: verify.State{Revision: 120_417}},
-					{Members: []quorum.MemberID{memberID(1)}, State: verify.State{Revision: 120_416}},
-				}}, quorum.TransferHistory{}, at)
-		}, "etcd-1 differs: it stays 1 revision behind"},
-		"many-keys": {func(tracker *incident.Tracker, at time.Time) {
-			for n := range 50_000 {
-				recordKeyDivergence(tracker, at, fmt.Sprintf("/registry/pods/shop/cart-%05d", n),
-					map[int]string{0: "v", 1: "", 2: "v"})
+// checkLayouts checks that the page and its tables fit on a desktop and a phone
+// screen, and saves a screenshot of each in both color schemes.
+func checkLayouts(t *testing.T, tab *browserTab, name string) {
+	t.Helper()
+	const overflowsJS = "[document.documentElement, ...document.querySelectorAll('.scrollable')]" +
+		".some((e) => e.scrollWidth > e.clientWidth)"
+	tab.eval("document.activeElement.blur()")
+	for screen, width := range map[string]int{"desktop": 1280, "phone": 390} {
+		for scheme, suffix := range map[string]string{"light": "", "dark": "-dark"} {
+			tab.emulateScreen(width, scheme)
+			if tab.eval(overflowsJS).(bool) {
+				t.Errorf("%s: the page or a table is wider than the %s screen", name, screen)
 			}
-		}, "etcd-1 differs: pod shop/cart-00000 is missing there, and at least 1,000 more"},
-		"no-quorum": {func(tracker *incident.Tracker, at time.Time) {
-			recordKeyDivergence(tracker, at, "/registry/configmaps/shop/prices", map[int]string{0: "v", 1: "other"})
-		}, "Members differ in configmap shop/prices"},
-	} {
-		b.publishRealIncident(tc.record)
-		b.setUnreachable("")
-		if name == "no-quorum" {
-			b.setUnreachable("etcd-2")
-		}
-		checkLayouts(t, tab, b.url, name, fmt.Sprintf("%s === %q", headlineJS, tc.headline))
-		text := tab.eval("document.body.innerText").(string)
-		for _, unwanted := range []string{"PIN", "REV", "LIN", "\u2713"} {
-			if strings.Contains(text, unwanted) {
-				t.Errorf("%s: the page contains %s", name, unwanted)
-			}
+			tab.saveScreenshot("status-" + name + "-" + screen + suffix)
 		}
 	}
-	tab.assertNoBrowserErrors()
 }
 
-// testInconclusiveStates checks that the page explains an unreachable member,
-// an etcd alarm and an unreachable Parallax, and that it recovers afterwards.
-func testInconclusiveStates(t *testing.T, tab *browserTab, b *fakeBackend) {
-	b.setUnreachable("etcd-2")
-	checkLayouts(t, tab, b.url, "unknown", headlineJS+
-		" === 'Cannot tell' && document.getElementById('why').textContent === 'etcd-2 does not answer'")
-	tab.assertNoBrowserErrors()
+const highlightedMemberCells = "#members .differs, #members .attention"
 
-	b.setUnreachable("")
-	tab.waitUntil("a consistent cluster", headlineJS+" === 'All well'")
-	b.setAlarms("CORRUPT")
-	tab.waitUntil("the alarm", "document.getElementById('why').textContent.startsWith('Clients cannot write while ')")
-
-	b.setAlarms()
-	b.goDown()
-	tab.waitUntil("Parallax to be unreachable", headlineJS+" === 'Cannot tell' && "+
-		"document.getElementById('why').textContent.startsWith('Parallax does not answer, since ')")
-	b.down.Store(false)
-	tab.waitUntil("the page to recover", headlineJS+" === 'All well'")
-}
-
-// testStreamResumes checks that the page resumes the event stream after a
-// disconnect and shows the events that it missed.
-func testStreamResumes(_ *testing.T, tab *browserTab, b *fakeBackend) {
-	b.setDivergentKeys("/a")
+func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	b.publish(report.EventVerified, consistentReport())
 	tab.open(b.url)
-	tab.waitUntil("the key", keyRowsJS+".length === 1")
-
-	b.goDown()
-	tab.waitUntil("the disconnect", headlineJS+" === 'Cannot tell' && "+
-		"document.getElementById('live').textContent.startsWith('not live: ')")
-	b.setDivergentKeys("/b", "/c")
-	b.down.Store(false)
-	tab.waitUntil("both events and both keys", historyLengthJS+" === 2 && "+keyRowsJS+".length === 2")
-	tab.waitUntil("the verdict", headlineJS+".startsWith('etcd-1 differs: ')")
+	tab.waitForState("consistent")
+	tab.waitForTexts("#members tr > th", "etcd-0 "+etcd0, "etcd-1 "+etcd1, "etcd-2 "+etcd2)
+	tab.waitForSubstring("#members tr:first-child", "leader 120417 OK")
+	tab.waitForTexts(highlightedMemberCells)
+	tab.waitForTexts("#next-section, #differences-section, #reasons-section, #history li")
+	tab.waitForTexts("#history-note", "No incidents have been recorded.")
+	tab.waitForSubstring("#last-scan", b.currentStatus().Monitoring.FullScan.VerifiedSince.UTC().Format("15:04:05 MST"))
+	checkLayouts(t, tab, "healthy")
+	tab.assertNoBrowserErrors()
 }
 
-// testHiddenPageSendsNoRequests checks that a hidden page is idle, and catches
-// up when it becomes visible. Browsers allow only six connections per host
-// across all tabs.
+func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	r := divergentReport(missingKey("/registry/minions/worker-007"), changedKey("/registry/pods/shop/cart-7f9c"))
+	r.Member(etcd1).Revision -= 2
+	r.Member(etcd1).RevisionOffset = -2
+	r.Member(etcd1).LastVerifiedAt = ago(4 * time.Minute)
+	r.Monitoring.FullScan.InProgress, r.Monitoring.FullScan.Progress = true, 0.42
+	b.publish(report.EventOpened, r)
+
+	tab.open(b.url)
+	tab.waitForState("divergent")
+	tab.waitForTexts("#next-command", diagnoseCommand)
+	tab.assertRunbookTopic("#next-runbook", "divergent")
+	tab.waitForTexts("#differences summary",
+		"node worker-007 is missing on etcd-1", "pod shop/cart-7f9c has different content on etcd-1")
+	tab.waitForTexts(highlightedMemberCells,
+		"120415 off by -2", "Divergent 1 missing key 1 key with different content")
+	tab.waitForSubstring("#last-scan", "42%")
+	tab.waitForSubstring("#timeline li:nth-child(2)", "etcd-1 restarted.")
+	tab.waitForTexts("#history .badge", "Open")
+
+	tab.waitUntil("the details of the keys", "document.querySelector('.comparison')")
+	tab.eval("document.querySelectorAll('#differences details')[1].open = true")
+	tab.waitForTexts("details[open] .differs", "≠ 9f86d081", "≠ 118052", "≠ 2")
+	checkLayouts(t, tab, "divergent")
+	tab.assertNoBrowserErrors()
+}
+
+func testMemberDownLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	old := divergentReport(missingKey("/registry/configmaps/default/old"))
+	old.Time, old.Incident.OpenedAt = ago(50*time.Hour), ago(50*time.Hour)
+	resolved := resolvedReport(old, report.ResolutionConsistent)
+	resolved.Time = ago(49 * time.Hour)
+	b.logEvent(report.EventOpened, old)
+	b.logEvent(report.EventResolved, resolved)
+	b.setStatus(memberDownReport())
+
+	tab.open(b.url)
+	tab.waitForState("inconclusive")
+	tab.waitForTexts("#headline", "Consistency cannot be verified: etcd-2 is unreachable")
+	tab.waitForTexts(highlightedMemberCells, "Unreachable")
+	tab.waitForSubstring("#reasons", "connection refused")
+	tab.waitForTexts("#history .badge", "Resolved")
+	checkLayouts(t, tab, "member-down")
+
+	b.setStatus(consistentReport())
+	tab.waitForState("consistent")
+	tab.waitForTexts("#reasons-section, " + highlightedMemberCells)
+	tab.assertNoBrowserErrors()
+}
+
+func testUrgentNoticesComeFirst(t *testing.T, tab *browserTab, b *fakeBackend) {
+	r := memberDownReport()
+	r.MarkInconclusive(report.Noticef(report.CodeNoQuorum, "The cluster has no leader."))
+	r.Warn(report.Noticef(report.CodeEndpointExcluded, "The endpoint of etcd-2 is out of rotation."))
+	r.Warn(r.AlarmNotice("NOSPACE", etcd0))
+	b.setStatus(r)
+
+	tab.open(b.url)
+	tab.waitForTexts("#urgent strong", "No quorum:", "Alarm:")
+	tab.waitForSubstring("#urgent", "NOSPACE is active for etcd-0")
+	tab.assertRunbookTopic("#urgent a", "alarm")
+	tab.waitForTexts("#warnings li", "The endpoint of etcd-2 is out of rotation.")
+	tab.waitUntil("the notices to be above the banner",
+		"document.getElementById('urgent').getBoundingClientRect().bottom <= "+
+			"document.getElementById('banner').getBoundingClientRect().top")
+	checkLayouts(t, tab, "alarm")
+	tab.assertNoBrowserErrors()
+}
+
+func testHeadlines(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	offset := report.Difference{Type: report.RevisionOffset, MemberIDs: []string{etcd1}}
+	unnamedKeys := divergentReport(missingKey("/a"))
+	unnamedKeys.Differences = nil
+	paused := consistentReport()
+	paused.MarkInconclusive(report.Noticef(report.CodeChecksPaused, "The consistency checks are paused."))
+
+	for headline, r := range map[string]*report.Report{
+		// The lost key matters more than the differences that it causes.
+		"Data inconsistency: node worker-007 is missing on etcd-1": divergentReport(
+			revisionMismatch("/a"), offset, missingKey("/registry/minions/worker-007")),
+		"Data inconsistency: service shop/cart has different content on etcd-1": divergentReport(
+			changedKey("/registry/services/specs/shop/cart")),
+		"Data inconsistency: key /app/config is missing on etcd-1": divergentReport(missingKey("/app/config")),
+		"Data inconsistency: the store revision differs on etcd-1": divergentReport(offset),
+		"Data inconsistency on etcd-1":                             unnamedKeys,
+		"Consistency has not been verified":                        paused,
+	} {
+		b.setStatus(r)
+		tab.open(b.url)
+		tab.waitForTexts("#headline", headline)
+	}
+
+	// Without a majority, the page must not blame either member.
+	conflict := changedKey("/registry/configmaps/shop/prices")
+	conflict.MemberIDs, conflict.Groups[0].MemberIDs = nil, []string{etcd0}
+	r := divergentReport(conflict)
+	r.Member(etcd0).Status, r.Member(etcd1).Status = report.MemberConflicting, report.MemberConflicting
+	b.setStatus(r)
+	tab.open(b.url)
+	tab.waitForTexts("#headline", "Data inconsistency: configmap shop/prices has different content on some members")
+	tab.assertRunbookTopic("#next-runbook", "no-majority")
+	tab.expandFirstDifference()
+	tab.waitForTexts(".comparison thead th", "etcd-0", "etcd-1")
+	tab.waitForSubstring(".comparison .differs", "≠ 303e7ad3|≠ 9f86d081")
+	tab.assertNoBrowserErrors()
+}
+
+func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
+	const markup = `<img src=x onerror="document.title='broken'"><script>alert(1)</script>`
+	r := divergentReport(changedKey("/registry/pods/team-a/" + markup))
+	r.Cluster.Name, r.Summary, r.NextCommand = markup, markup, markup
+	r.Member(etcd1).Name = markup + "\u202e"
+	r.Incident.Timeline[0].Message = markup
+	r.Monitoring.Coverage[0] = markup
+	r.Warn(r.AlarmNotice(markup, etcd1))
+	b.publish(report.EventOpened, r)
+
+	tab.open(b.url)
+	tab.expandFirstDifference()
+	for _, selector := range []string{
+		"#cluster", "#urgent", "#headline", "#summary", "#next-command", "#differences code", ".comparison thead",
+		"#timeline", "#coverage", "#history",
+	} {
+		tab.waitForSubstring(selector, markup)
+	}
+	tab.waitForSubstring("#members", markup+`\u202e`)
+	if n := tab.eval("document.querySelectorAll('body img, body script').length").(float64); n != 0 {
+		t.Errorf("text from etcd created %v elements", n)
+	}
+	tab.assertNoBrowserErrors()
+}
+
+func testDetailsSurviveRefresh(t *testing.T, tab *browserTab, b *fakeBackend) {
+	// These revisions would be equal if they were parsed as floating-point
+	// numbers.
+	d := revisionMismatch("/a")
+	d.Groups[0].Record.ModRevision, d.Groups[1].Record.ModRevision = 1<<53+1, 1<<53
+	b.publish(report.EventOpened, divergentReport(d))
+	tab.open(b.url)
+	tab.expandFirstDifference()
+	tab.waitForSubstring(".comparison", "9007199254740993 ≠ 9007199254740992")
+
+	b.publish(report.EventUpdated, divergentReport(d, missingKey("/b")))
+	tab.waitForTexts("#differences summary bdi", "key /b", "key /a")
+	tab.waitForTexts("#differences details[open] bdi", "key /a")
+	if focused := tab.eval("document.activeElement.parentElement.dataset.id"); focused != "/a" {
+		t.Errorf("the refresh moved the focus to %v", focused)
+	}
+
+	b.setStatus(consistentReport())
+	tab.waitForState("consistent")
+	tab.waitForTexts("#next-section, #differences-section, #timeline-section")
+	tab.assertNoBrowserErrors()
+}
+
+func testCopyButton(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	b.setStatus(divergentReport(missingKey("/a")))
+	tab.open(b.url)
+	tab.waitForTexts("#next-command", diagnoseCommand)
+
+	// Parallel tabs share the real clipboard, and only the focused one may use it.
+	tab.eval("void (navigator.clipboard.writeText = async (text) => { window.copiedText = text; })")
+	tab.eval("document.getElementById('copy').click()")
+	tab.waitUntil("the command to be copied", fmt.Sprintf("window.copiedText === %q", diagnoseCommand))
+
+	// The clipboard API does not exist on a page that is served over plain HTTP
+	// from another host.
+	tab.eval("void Object.defineProperty(navigator, 'clipboard', { value: undefined })")
+	tab.eval("document.getElementById('copy').click()")
+	tab.waitUntil("the command to be selected", fmt.Sprintf("getSelection().toString().trim() === %q", diagnoseCommand))
+	tab.assertNoBrowserErrors()
+}
+
+func testHistory(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	logOpened := func(id string, age time.Duration) *report.Report {
+		r := divergentReport(missingKey("/" + id))
+		r.Time, r.Incident.ID, r.Incident.OpenedAt = ago(age), id, ago(age)
+		b.logEvent(report.EventOpened, r)
+		return r
+	}
+	b.logEvent(report.EventVerified, consistentReport())
+	logOpened("interrupted", 3*time.Hour)
+	b.logEvent(report.EventResolved, resolvedReport(logOpened("abandoned", 2*time.Hour), report.ResolutionAbandoned))
+	b.publish(report.EventOpened, divergentReport(missingKey("/a")))
+	open := divergentReport(missingKey("/a"), missingKey("/b"))
+	b.publish(report.EventUpdated, open)
+
+	tab.open(b.url)
+	tab.waitForTexts("#history .badge", "Open", "Abandoned", "Unknown")
+
+	// A resolved incident is still described by what was wrong.
+	b.setStatus(consistentReport())
+	tab.waitForState("consistent")
+	b.logEvent(report.EventResolved, resolvedReport(open, report.ResolutionConsistent))
+	tab.waitForTexts("#history .badge", "Resolved", "Abandoned", "Unknown")
+	tab.waitForSubstring("#history li:first-child", open.Summary)
+
+	// An incident that is reopened keeps its entry.
+	b.publish(report.EventOpened, divergentReport(missingKey("/a")))
+	tab.waitForTexts("#history .badge", "Open", "Abandoned", "Unknown")
+	tab.assertNoBrowserErrors()
+}
+
+// testLostContact checks that the page never keeps showing a consistent cluster
+// when it cannot obtain a report, and that it recovers afterwards.
+func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
+	b.setFault(abortRequest, "/v1/status")
+	tab.open(b.url)
+	tab.waitForTexts("#headline", "Cannot reach Parallax")
+	tab.waitForTexts("#main")
+
+	respondWith := func(code int, body string) http.HandlerFunc {
+		return func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(code)
+			_, _ = io.WriteString(w, body) // fails if the browser has disconnected
+		}
+	}
+	for name, fault := range map[string]http.HandlerFunc{
+		"connection closed": abortRequest,
+		"no response":       func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() },
+		"gateway error":     respondWith(http.StatusBadGateway, ""),
+		"malformed report":  respondWith(http.StatusOK, `{"schema": "parallax.report/v1", "status": "consistent"}`),
+	} {
+		t.Log(name)
+		b.restore()
+		tab.waitForState("consistent")
+		b.setFault(fault, "/v1/status")
+		tab.waitForState("disconnected")
+		tab.waitForTexts("#headline", "Lost contact with Parallax")
+		tab.waitUntil("the title to change and the old report to turn gray", "document.title.includes('Lost contact') && "+
+			"getComputedStyle(document.getElementById('main')).filter === 'grayscale(1)'")
+	}
+	checkLayouts(t, tab, "disconnected")
+}
+
+func testHistoryCatchesUp(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	open := divergentReport(missingKey("/a"))
+	b.publish(report.EventOpened, open)
+	tab.open(b.url)
+	tab.waitForTexts("#history .badge", "Open")
+
+	b.goDown()
+	tab.waitForState("disconnected")
+	b.setStatus(consistentReport())
+	b.logEvent(report.EventResolved, resolvedReport(open, report.ResolutionConsistent))
+	b.restore()
+	tab.waitForState("consistent")
+	tab.waitForTexts("#history .badge", "Resolved")
+	tab.waitForTexts("#history-note")
+}
+
+// testBannerNeedsOnlyStatus checks that a divergence is shown even if the
+// divergence log and the list of keys are unavailable.
+func testBannerNeedsOnlyStatus(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	b.setStatus(divergentReport(missingKey("/a")))
+	b.setFault(http.NotFound, "/v1/incident", "/v1/incident/keys")
+	tab.open(b.url)
+	tab.waitForState("divergent")
+	tab.waitForTexts("#differences summary", "key /a is missing on etcd-1")
+	tab.waitForSubstring("#history-note", "may be incomplete")
+}
+
+// testHiddenPageSendsNoRequests checks that a hidden page is idle and shows no
+// result, and that it catches up when it becomes visible. Browsers allow only
+// six connections per host across all tabs.
 func testHiddenPageSendsNoRequests(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitUntil("live", "document.getElementById('live').textContent === 'live'")
+	tab.waitForTexts("#history-note", "No incidents have been recorded.")
 	setHidden := func(hidden bool) {
-		tab.eval(fmt.Sprintf("Object.defineProperty(document, 'hidden', { configurable: true, get: () => %v })",
+		tab.eval(fmt.Sprintf("void Object.defineProperty(document, 'hidden', { configurable: true, get: () => %v })",
 			hidden))
 		tab.eval("document.dispatchEvent(new Event('visibilitychange'))")
 	}
 
 	setHidden(true)
-	tab.waitUntil("the title to show no verdict", "document.title === 'Parallax'")
+	tab.waitForState("loading")
+	tab.waitUntil("the title to show no result", "document.title === 'Parallax'")
 	tab.eval("new Promise((done) => setTimeout(done, 1000))") // pending requests finish
 	before := b.numRequests.Load()
-	b.setDivergentKeys("/a")
+	b.publish(report.EventOpened, divergentReport(missingKey("/a")))
 	tab.eval("new Promise((done) => setTimeout(done, 5000))") // two refresh intervals
 	if n := b.numRequests.Load() - before; n != 0 {
 		t.Errorf("the hidden page sent %d requests", n)
 	}
 
 	setHidden(false)
-	tab.waitUntil("the missed event", headlineJS+".startsWith('etcd-1 differs: ') && "+keyRowsJS+
-		".length === 1 && "+historyLengthJS+" === 1")
+	tab.waitForState("divergent")
+	tab.waitForTexts("#history .badge", "Open")
 	tab.assertNoBrowserErrors()
-}
-
-// testCredentialsAreSent checks that the token with which the page was opened
-// is sent with all of its requests, and that the page explains when it is
-// denied access.
-func testCredentialsAreSent(_ *testing.T, tab *browserTab, b *fakeBackend) {
-	b.token.Store("secret")
-	tab.open(strings.Replace(b.url, "http://", "http://anybody:secret@", 1))
-	tab.waitUntil("a consistent, live page",
-		"document.getElementById('live')?.textContent === 'live' && "+headlineJS+" === 'All well'")
-
-	b.forbidden.Store(true)
-	b.server.CloseClientConnections()
-	tab.waitUntil("access to be denied", headlineJS+
-		" === 'Cannot tell' && "+
-		"document.getElementById('why').textContent.startsWith('Parallax refuses to answer this page')")
-	tab.saveScreenshot("page-refused-1280-light")
 }
 
 // testTenThousandKeys checks that the page renders only a few of 10,000
 // divergent keys, so that it does not freeze.
-func testTenThousandKeys(t *testing.T, tab *browserTab, b *fakeBackend) {
-	keys := make([]string, 10_000)
-	for i := range keys {
-		keys[i] = fmt.Sprintf("/registry/pods/team/p%05d", i)
+func testTenThousandKeys(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	differences := make([]report.Difference, 10_000)
+	for i := range differences {
+		differences[i] = missingKey(fmt.Sprintf("/registry/pods/team/p%05d", i))
 	}
-	b.setDivergentKeys(keys...)
+	b.publish(report.EventOpened, divergentReport(differences...))
 	tab.open(b.url)
-	tab.eval(`(() => { window.longest = 0; let last = performance.now(); ` +
-		`setInterval(() => { const now = performance.now(); ` +
-		`window.longest = Math.max(window.longest, now - last); last = now; }, 20); })()`)
-	tab.waitUntil("20 rows",
-		keyRowsJS+".length === 20 && document.getElementById('keys-note').textContent.includes('10,000')")
-
-	// This is only logged, because it depends on how busy the machine is.
-	t.Logf("the longest pause of the page: %.0f ms", tab.eval("window.longest"))
-	tab.saveScreenshot("page-many-1280-light")
+	tab.waitUntil("20 rows with details", "document.querySelectorAll('#differences .comparison').length === 20")
+	tab.waitForSubstring("#differences-note", "20 of 10,000")
 	tab.assertNoBrowserErrors()
 }

@@ -74,6 +74,11 @@ var (
 	// The SVG namespace looks like an external URL, but is never fetched.
 	svgNamespacePattern = regexp.MustCompile(`http://www\.w3\.org/2000/svg`)
 
+	// The runbook is the only external link. The browser loads it only if the
+	// operator clicks on it.
+	runbookLinkPattern = regexp.MustCompile(
+		`<a (?:id="runbook" )?href="https://github\.com/etcd-parallax/parallax/blob/main/docs/runbook\.md[#"]`)
+
 	inlineCodePattern = regexp.MustCompile(`(?i)<style|\sstyle=|\son[a-z]+=|javascript:|<script(?:\s[^>]*)?>[^<]`)
 
 	// unsafeAPIPattern matches the browser APIs that parse HTML, evaluate code
@@ -96,6 +101,7 @@ func TestAssets_AreSelfContained(t *testing.T) {
 			t.Fatal(err)
 		}
 		text := svgNamespacePattern.ReplaceAllString(string(content), "")
+		text = runbookLinkPattern.ReplaceAllString(text, "")
 		for problem, pattern := range map[string]*regexp.Regexp{
 			"refers to an external URL":     externalURLPattern,
 			"contains inline code or style": inlineCodePattern,

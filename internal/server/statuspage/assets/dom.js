@@ -1,88 +1,64 @@
-// Helpers for building DOM nodes and formatting values.
-
-// element creates an element with the given attributes and children. Strings
-// become text nodes and are never parsed as HTML, which matters because key and
-// member names are untrusted. Attributes that are false, null or undefined are
-// omitted, as are children that are null or undefined.
-export function element(tagName, attributes = {}, ...children) {
-  const node = document.createElement(tagName);
-  for (const [name, value] of Object.entries(attributes)) {
-    if (value === true) {
-      node.setAttribute(name, '');
-    } else if (value !== false && value !== undefined && value !== null) {
-      node.setAttribute(name, value);
-    }
-  }
-  node.append(...children.filter((child) => child !== null && child !== undefined));
-  return node;
-}
+// Helpers for building DOM nodes. All text reaches the page through element or
+// setText, because key and member names come from etcd and are untrusted.
+import { formatDuration } from './describe.js';
 
 export const byId = (id) => document.getElementById(id);
 
-// setTextIfChanged leaves the node untouched if it already has this text, so
-// that screen readers do not announce an ARIA live region again.
-export function setTextIfChanged(node, text) {
-  if (node.textContent !== text) node.textContent = text;
-}
+// printable escapes control and formatting characters, which could hide or
+// reorder the surrounding text.
+const printable = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu,
+  (character) => `\\u${character.codePointAt(0).toString(16).padStart(4, '0')}`);
 
-// untrustedText wraps text in a bdi element, so that right-to-left characters
-// in it cannot reorder the surrounding text.
-export const untrustedText = (text) => element('bdi', {}, text);
-
-export const formatCount = (n) => Number(n).toLocaleString('en');
-
-// parseJSONLossless is like JSON.parse, but returns integers that do not fit in
-// a double as strings. A corrupt member may report such numbers, and rounding
-// could make two different ones look equal.
-export function parseJSONLossless(json) {
-  return JSON.parse(json, (_, value, context) => {
-    const wasRounded = typeof value === 'number' && !Number.isSafeInteger(value) &&
-      /^-?\d+$/.test(context?.source ?? '');
-    return wasRounded ? context.source : value;
-  });
-}
-
-export function formatSize(bytes) {
-  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
-  let value = bytes;
-  let unit = 0;
-  while (value >= 1024 && unit < units.length - 1) {
-    value /= 1024;
-    unit++;
+// element creates an element with the given attributes and children. Strings
+// become text nodes and are never parsed as HTML. Attributes and children that
+// are false, null, undefined or empty are omitted.
+export function element(tagName, attributes = {}, ...children) {
+  const node = document.createElement(tagName);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value) node.setAttribute(name, value === true ? '' : value);
   }
-  return `${value < 10 && unit > 0 ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
+  node.append(...children.filter(Boolean).map((child) => (typeof child === 'string' ? printable(child) : child)));
+  return node;
 }
 
-export function formatDuration(seconds) {
-  const s = Math.max(0, Math.round(seconds));
-  if (s < 60) return `${s} s`;
-  if (s < 3600) return `${Math.floor(s / 60)} min`;
-  if (s < 86400) return `${Math.floor(s / 3600)} h ${Math.floor(s % 3600 / 60)} min`;
-  return `${Math.floor(s / 86400)} d ${Math.floor(s % 86400 / 3600)} h`;
+// setText leaves the node untouched if it already has this text, so that screen
+// readers do not announce a live region again.
+export function setText(node, text) {
+  if (node.textContent !== printable(text)) node.textContent = printable(text);
 }
 
-// serverClockOffsetMs is how far the server's clock is ahead of the browser's.
-// Timestamps come from the server, so their age is measured with its clock.
-let serverClockOffsetMs = 0;
-
-export function syncServerClock(serverTime) {
-  serverClockOffsetMs = Date.parse(serverTime) - Date.now();
+// setChildren replaces only those children of parent that have changed, so that
+// a refresh does not clear the operator's text selection or keyboard focus.
+export function setChildren(parent, children) {
+  children.forEach((child, i) => {
+    const current = parent.children[i];
+    if (!current) {
+      parent.append(child);
+    } else if (!current.isEqualNode(child)) {
+      current.replaceWith(child);
+    }
+  });
+  while (parent.children.length > children.length) parent.lastElementChild.remove();
 }
 
-const serverNowMs = () => Date.now() + serverClockOffsetMs;
+// runbookURL is the address of the runbook, which the header links to.
+export const runbookURL = (topic) => `${byId('runbook').href}#${topic}`;
 
-export const secondsSince = (timestamp) => (serverNowMs() - Date.parse(timestamp)) / 1000;
+export const runbookLink = (topic, text) => (
+  element('a', { href: runbookURL(topic), target: '_blank', rel: 'noreferrer' }, text));
 
-// formatTimeOfDay uses UTC, so that times on the page can be compared with
-// those in the logs without conversion.
-export const formatTimeOfDay = (date) => `${date.toISOString().slice(11, 19)} UTC`;
+// formatTime uses UTC, so that times on the page can be compared with those in
+// the logs. It omits the date if it is the same as that of now. Both arguments
+// are timestamps from a report.
+export function formatTime(timestamp, now) {
+  const [date, timeOfDay] = [timestamp.slice(0, 10), `${timestamp.slice(11, 19)} UTC`];
+  return now?.startsWith(date) ? timeOfDay : `${date} ${timeOfDay}`;
+}
 
-// timeElement returns an element that shows the time of day of timestamp,
-// preceded by the date unless that is today.
-export function timeElement(timestamp) {
-  const date = new Date(timestamp);
-  const day = date.toISOString().slice(0, 10);
-  const isToday = new Date(serverNowMs()).toISOString().startsWith(day);
-  const text = isToday ? formatTimeOfDay(date) : `${day} ${formatTimeOfDay(date)}`;
-  return element('time', { datetime: timestamp, title: timestamp }, text);
+export const secondsBetween = (start, end) => (Date.parse(end) - Date.parse(start)) / 1000;
+
+// formatAge takes now from a report, because the browser's clock may be wrong.
+export function formatAge(timestamp, now) {
+  const seconds = secondsBetween(timestamp, now);
+  return seconds < 1 ? 'just now' : `${formatDuration(seconds)} ago`;
 }

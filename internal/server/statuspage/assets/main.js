@@ -1,135 +1,138 @@
-// The entry point of the status page. It polls /v1/coverage, follows the stream
-// of incident events, and shows the overall verdict in the banner.
+// The entry point of the status page. It polls /v1/status, which alone
+// determines the banner, and follows the divergence log for the history.
 import * as api from './api.js';
-import { insertChartGap, renderCoverage } from './coverage.js';
-import { byId, formatTimeOfDay, setTextIfChanged, syncServerClock } from './dom.js';
-import * as incident from './incident.js';
-import { renderMembers } from './members.js';
+import { headline, sentence } from './describe.js';
+import { renderDifferences } from './differences.js';
+import { byId, formatTime, setText } from './dom.js';
+import { recordReport, renderHistory } from './history.js';
+import { renderStatus, urgentTitle } from './status.js';
 
 const pollIntervalMs = 2000;
-const renderDelayMs = 250;
+const reconnectDelayMs = 3000;
+const maxKeysFetched = 200;
+const copyFeedbackMs = 2000;
 
-let coverage = null; // the last successful response from /v1/coverage
-let pollFailure = null; // { since, reason } while polling fails
-let streamError = null; // set while the event stream is broken
-let streamHasConnected = false;
+let status = null; // the last report from /v1/status
+let divergentKeys = []; // the last response from /v1/incident/keys
+let isFollowingLog = false;
 
-async function poll() {
-  try {
-    const response = await api.getJSON('v1/coverage');
-    coverage = response;
-    pollFailure = null;
-    syncServerClock(response.time);
-    renderMembers(response, incident.divergentMembers());
-    renderCoverage(response);
-    if (incident.isOpen()) incident.renderKeys(await api.fetchDivergentKeys(incident.maxKeysShown));
-  } catch (error) {
-    pollFailure ??= { since: new Date() };
-    pollFailure.reason = describeError(error);
-    insertChartGap();
-  }
-  render();
+const bannerIcons = { consistent: '✓', divergent: '≠', inconclusive: '?', disconnected: '!', loading: '…' };
+
+// showBanner displays a state, which is a key of bannerIcons. Unless the state
+// is the status of a current report, the rest of the page is grayed out.
+function showBanner(state, title, explanation) {
+  byId('banner').dataset.state = state;
+  setText(byId('banner-icon'), bannerIcons[state]);
+  setText(byId('headline'), title);
+  setText(byId('summary'), explanation);
+  document.body.classList.toggle('stale', state === 'disconnected' || state === 'loading');
+  document.title = state === 'loading' ? 'Parallax' : `${bannerIcons[state]} ${title} · Parallax`;
 }
 
-function describeError(error) {
-  if (error instanceof api.AccessDeniedError) {
-    return 'Parallax refuses to answer this page: load it anew, with the token or certificate that it wants';
-  }
-  if (error instanceof api.NotFoundError) return 'this Parallax has no shadow (--shadow=false)';
-  if (error.name === 'TimeoutError' || error.name === 'TypeError') return 'Parallax does not answer';
-  return error.message;
+function showStatus(report) {
+  renderStatus(report);
+  if (!report.incident) divergentKeys = [];
+  renderDifferences(report, divergentKeys);
+  recordReport(report);
+  renderHistory(report, isFollowingLog);
+  status = report;
+
+  showBanner(report.status, headline(report), sentence(report.summary));
+  const urgent = urgentTitle(report);
+  if (urgent) document.title = `! ${urgent} · ${headline(report)} · Parallax`;
+  setText(byId('updated'), `Updated at ${formatTime(report.time, report.time)}`);
+  byId('main').hidden = false;
 }
 
-// These tables are keyed by the verdicts of /v1/coverage, where "well" means
-// consistent. The page adds "loading" for the time before the first response.
-const verdictIcons = { well: '✓', divergent: '≠', unknown: '?', loading: '…' };
-const defaultHeadlines = { well: 'All well', divergent: 'Members differ', unknown: 'Cannot tell', loading: 'Asking …' };
-
-// bannerContent returns the verdict, an explanation, and optionally a headline.
-// An open incident takes precedence over the polled verdict, because the event
-// stream reports it sooner.
-function bannerContent() {
-  if (pollFailure) {
-    return { verdict: 'unknown', explanation: `${pollFailure.reason}, since ${formatTimeOfDay(pollFailure.since)}` };
-  }
-  if (!coverage) return { verdict: 'loading', explanation: '' };
-  if (!incident.isOpen()) return { verdict: coverage.verdict, explanation: coverage.why };
-
-  const { members, message } = incident.latestEvent();
-  return { verdict: members.length ? 'divergent' : 'unknown', explanation: message, headline: incident.headline() };
+function describeFailure(error) {
+  if (error instanceof api.ResponseError) return error.message;
+  if (error.name === 'TimeoutError') return 'Parallax did not respond in time.';
+  return 'This page could not get a status report from Parallax.';
 }
 
-// alarmWarning returns a warning if any member has an active alarm, because
-// etcd then rejects writes on all members.
-function alarmWarning() {
-  const hasAlarm = !pollFailure && coverage?.members.some((member) => member.alarms.length);
-  return hasAlarm ? 'Clients cannot write while an alarm of etcd is on. ' : '';
+function showLostContact(error) {
+  const outdated = status ? ` The information below is from ${formatTime(status.time)} and may be out of date.` : '';
+  showBanner('disconnected', status ? 'Lost contact with Parallax' : 'Cannot reach Parallax',
+    `${describeFailure(error)} The current state of the cluster is unknown.${outdated} ` +
+    'Check that Parallax is running. This page keeps trying to reconnect.');
 }
 
-function streamStatusText() {
-  if (streamError) return `not live: ${describeError(streamError)}`;
-  return streamHasConnected ? 'live' : '';
+const sleep = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
+
+// refreshKeys runs independently of the polling loop, so that a slow or failed
+// request for keys never delays or changes the banner.
+let isFetchingKeys = false;
+async function refreshKeys() {
+  if (isFetchingKeys) return;
+  isFetchingKeys = true;
+  const keys = await api.fetchDivergentKeys(maxKeysFetched).catch(() => []);
+  isFetchingKeys = false;
+  divergentKeys = status.incident ? keys : [];
+  renderDifferences(status, divergentKeys);
 }
 
-let renderScheduled = false;
-
-// scheduleRender renders after a short delay, so that a burst of events causes
-// only one update.
-function scheduleRender() {
-  if (renderScheduled) return;
-  renderScheduled = true;
-  setTimeout(() => {
-    renderScheduled = false;
-    render();
-  }, renderDelayMs);
-}
-
-function render() {
-  incident.render();
-
-  const { verdict, explanation, headline = defaultHeadlines[verdict] } = bannerContent();
-  byId('verdict').dataset.verdict = verdict;
-  setTextIfChanged(byId('verdict-icon'), verdictIcons[verdict]);
-  setTextIfChanged(byId('headline'), headline);
-  setTextIfChanged(byId('why'), alarmWarning() + explanation);
-  document.title = document.hidden ? 'Parallax' : `${verdictIcons[verdict]} ${headline} · Parallax`;
-
-  document.body.classList.toggle('stale', pollFailure !== null);
-  // If every poll so far has failed, there is no data to show.
-  byId('main').hidden = coverage === null && pollFailure !== null;
-  setTextIfChanged(byId('live'), streamStatusText());
-}
-
-const stream = new api.EventStream({
-  onEvents(events) {
-    if (events.length) {
-      incident.take(events);
-      scheduleRender();
+async function pollStatus(signal) {
+  while (!signal.aborted) {
+    try {
+      const report = await api.fetchStatus();
+      if (signal.aborted) return;
+      showStatus(report);
+      if (report.incident) refreshKeys();
+    } catch (error) {
+      // This includes a report that could not be rendered. The previous result
+      // must not remain on display as if it were current.
+      if (!signal.aborted) showLostContact(error);
     }
-  },
-  onStateChange(error) {
-    streamError = error;
-    streamHasConnected = streamHasConnected || !error;
-    scheduleRender();
-  },
-});
+    await sleep(pollIntervalMs);
+  }
+}
 
-let pollTimer = null;
+async function followLog(signal) {
+  const onEvents = (events) => {
+    isFollowingLog = true;
+    events.forEach(recordReport);
+    if (status) renderHistory(status, isFollowingLog);
+  };
+  while (!signal.aborted) {
+    // The history says that the log is unavailable, whatever the cause.
+    await api.followEvents(signal, onEvents).catch(() => {});
+    if (signal.aborted) return;
+    isFollowingLog = false;
+    await sleep(reconnectDelayMs);
+  }
+}
+
+let activity = new AbortController();
 
 // handleVisibilityChange stops all requests while the tab is hidden, because
-// browsers allow only six connections to a host, shared among all tabs.
+// browsers allow only six connections to a host, shared among all tabs. The
+// result is withdrawn for that time, since it may no longer be true.
 function handleVisibilityChange() {
-  clearInterval(pollTimer);
-  if (document.hidden) {
-    stream.stop();
-    insertChartGap();
-    render();
-    return;
-  }
-  stream.start();
-  poll();
-  pollTimer = setInterval(poll, pollIntervalMs);
+  activity.abort();
+  showBanner('loading', 'Loading the cluster status…', '');
+  if (document.hidden) return;
+
+  activity = new AbortController();
+  followLog(activity.signal);
+  pollStatus(activity.signal);
 }
 
+// copyNextCommand falls back to selecting the command, because browsers provide
+// the clipboard API only over HTTPS and on localhost.
+async function copyNextCommand() {
+  const command = byId('next-command');
+  let copied = true;
+  try {
+    await navigator.clipboard.writeText(command.textContent);
+  } catch {
+    getSelection().selectAllChildren(command);
+    copied = document.execCommand('copy');
+  }
+  setText(byId('copy'), copied ? 'Copied' : 'Press Ctrl+C');
+  await sleep(copyFeedbackMs);
+  setText(byId('copy'), 'Copy');
+}
+
+byId('copy').addEventListener('click', copyNextCommand);
 document.addEventListener('visibilitychange', handleVisibilityChange);
 handleVisibilityChange();
