@@ -34,7 +34,7 @@ const (
 const stepTimeout = time.Minute
 
 // errNotDetected means that Parallax did not report the divergent key in time.
-var errNotDetected = errors.New("not named")
+var errNotDetected = errors.New("the divergence was not detected")
 
 // A demo holds the processes, clients and output of a running demonstration.
 type demo struct {
@@ -54,7 +54,8 @@ type demo struct {
 // runSteps runs the demo, and returns the time from sending the transaction
 // until Parallax reported the divergence.
 func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
-	d.printf("Parallax demo: one ordinary transaction makes etcd members differ, and Parallax says where")
+	d.printf("This demo triggers a real etcd bug that leaves one member with different data.\n" +
+		"etcd's own health checks do not notice the problem, but Parallax does.")
 	if err := d.buildBinaries(ctx); err != nil {
 		return 0, err
 	}
@@ -65,8 +66,9 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	d.printHeading("A client sends one ordinary transaction: put one key, get another")
-	d.printf("The get asks for a revision that does not exist yet. (etcd issue 18667)")
+	d.printHeading("Trigger etcd bug #18667 with a single transaction")
+	d.printf("The transaction writes one key, and then reads another at a revision that does not exist yet.\n" +
+		"etcd should reject the whole transaction. See https://github.com/etcd-io/etcd/issues/18667.")
 	sentAt := time.Now()
 	err := d.runEtcdctl(ctx, etcdctlCommand{
 		args:        []string{"--endpoints=" + d.Parallax.ClientURL, "txn"},
@@ -92,7 +94,7 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 // buildBinaries builds Parallax, etcd and etcdctl, unless they are already up
 // to date.
 func (d *demo) buildBinaries(ctx context.Context) error {
-	d.printHeading("Build (the first time takes some minutes)")
+	d.printHeading("Build Parallax and etcd (this takes a few minutes the first time)")
 	// Build Parallax and etcd concurrently, because both builds have long
 	// single-threaded phases.
 	group, ctx := errgroup.WithContext(ctx)
@@ -113,7 +115,7 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 // startClusterAndParallax starts three etcd members, and Parallax with its
 // default settings in front of them.
 func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
-	d.printHeading("Start three members of etcd " + binary.Etcd36 + ", and Parallax before them")
+	d.printHeading("Start a three-member etcd " + binary.Etcd36 + " cluster with Parallax in front of it")
 	d.Dir, err = os.MkdirTemp("", "parallax-demo-")
 	if err != nil {
 		return err
@@ -148,8 +150,9 @@ func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
 	for _, m := range d.Cluster.Members {
 		d.shellVariables = append(d.shellVariables, shellVariable{strings.ToUpper(m.Name), m.ClientURL})
 	}
+	d.printf("The commands in this demo use the following variables:")
 	for _, v := range d.shellVariables {
-		d.printf("%s", v)
+		d.printOutput(v.String())
 	}
 	d.printCommand(
 		"parallax serve --endpoints=$M1,$M2,$M3 \\\n  --listen-client-urls=$PARALLAX --listen-admin-urls=$ADMIN")
@@ -159,7 +162,7 @@ func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
 // startTraffic starts clients that read and write through Parallax until the
 // demo ends, and shows that Parallax finds the members consistent so far.
 func (d *demo) startTraffic(ctx context.Context) (err error) {
-	d.printHeading("Clients read and write through Parallax, as kube-apiserver does")
+	d.printHeading("Start clients that read and write through Parallax, as kube-apiserver would")
 	d.client, err = cluster.Connect([]string{d.Parallax.ClientURL}, nil)
 	if err != nil {
 		return err
@@ -179,7 +182,7 @@ func (d *demo) showMembersConsistent(ctx context.Context) error {
 	const minChecks = 50
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	err := d.Parallax.WaitMetrics(ctx, "Parallax to compare", func(samples map[string]float64) bool {
+	err := d.Parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
 		return parallax.Sum(samples, "parallax_shadow_checks_total", `verdict="consistent"`) >= minChecks
 	})
 	if err != nil {
@@ -187,9 +190,9 @@ func (d *demo) showMembersConsistent(ctx context.Context) error {
 	}
 
 	if records := d.Parallax.Records(); len(records) > 0 {
-		return fmt.Errorf("parallax accuses a healthy cluster, please report it\n%s", records[0].Raw)
+		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s", records[0].Raw)
 	}
-	d.printf("Parallax asked all members %d times what they hold. They agree, and it says nothing.", minChecks)
+	d.printf("Parallax has compared the members %d times so far and has found no differences.", minChecks)
 	return nil
 }
 
@@ -207,7 +210,7 @@ func (d *demo) findMemberMissingKey(ctx context.Context) (divergent *cluster.Mem
 		resp, err := m.Client().Get(ctx, checkoutKey)
 		switch {
 		case err != nil:
-			return nil, 0, fmt.Errorf("ask %s: %w", m.Name, err)
+			return nil, 0, fmt.Errorf("failed to read %s from member %s: %w", checkoutKey, m.Name, err)
 		case len(resp.Kvs) == 0:
 			divergent = m
 			numMissing++
@@ -216,16 +219,16 @@ func (d *demo) findMemberMissingKey(ctx context.Context) (divergent *cluster.Mem
 		}
 	}
 	if numMissing != 1 {
-		return nil, 0, fmt.Errorf("%d members miss the key, want one: "+
-			"the transaction did not do what etcd issue 18667 says", numMissing)
+		return nil, 0, fmt.Errorf("failed to reproduce etcd bug #18667: "+
+			"the key should be missing on exactly one member, but is missing on %d", numMissing)
 	}
 
 	// The divergent member is one revision behind its peers, so it can serve a
 	// read at the revision of the put only after a client has written again.
-	err = wait.Until(ctx, "clients to write", func() error {
+	err = wait.Until(ctx, "the clients to write another key", func() error {
 		resp, err := divergent.Client().Get(ctx, checkoutKey)
 		if err == nil && resp.Header.Revision < revision {
-			return fmt.Errorf("%s is at revision %d", divergent.Name, resp.Header.Revision)
+			return fmt.Errorf("member %s is still at revision %d", divergent.Name, resp.Header.Revision)
 		}
 		return err
 	})
@@ -235,10 +238,11 @@ func (d *demo) findMemberMissingKey(ctx context.Context) (divergent *cluster.Mem
 // showDivergence uses etcdctl to show that the members return different data at
 // the same revision, while etcd's health check passes and no alarm is raised.
 func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, revision int64) error {
-	d.printf("The client is told that it failed. So it did on %s, which served it. The other two members have applied "+
-		"the put.", divergent.Name)
-	d.printHeading("The members differ, and etcd does not notice")
-	d.printf("Each member, asked for its own state at one revision (one that lags would refuse):")
+	d.printf("The client received an error, and %s, which handled the request, did not write the key.\n"+
+		"However, the other two members did write it.", divergent.Name)
+	d.printHeading("Confirm that the members now have different data")
+	d.printf("Read the key from each member at the same revision. A member that was only lagging\n"+
+		"would return an error, but %s responds that the key does not exist.", divergent.Name)
 	revisionFlag := fmt.Sprintf("--rev=%d", revision)
 	for _, m := range d.Cluster.Members {
 		args := []string{"get", checkoutKey, "--consistency=s", "--endpoints=" + m.ClientURL, revisionFlag}
@@ -247,7 +251,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 		}
 	}
 
-	d.printf("\netcd's own checks are green, no alarm is raised:")
+	d.printf("\netcd still reports that all members are healthy, and has not raised an alarm.")
 	endpointsFlag := "--endpoints=" + strings.Join(d.Cluster.Endpoints(), ",")
 	for _, args := range [][]string{{"endpoint", "health", endpointsFlag}, {"alarm", "list", endpointsFlag}} {
 		if err := d.runEtcdctl(ctx, etcdctlCommand{args: args}); err != nil {
@@ -263,7 +267,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 func (d *demo) showParallaxReport(
 	ctx context.Context, divergent *cluster.Member, sentAt time.Time,
 ) (time.Duration, error) {
-	d.printHeading("Parallax names the key, the member and the revision")
+	d.printHeading("See what Parallax has detected")
 	ctx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
 	defer cancel()
 	record, err := d.Parallax.WaitRecord(ctx, func(r parallax.Record) bool {
@@ -292,9 +296,9 @@ func (d *demo) showParallaxReport(
 // commands for inspecting and finally stopping the processes that --keep leaves
 // running.
 func (d *demo) printKeepInstructions() {
-	d.printHeading("Look around: members and Parallax go on")
-	d.printf("Open the first line in a browser, and paste the others into a shell. The last one stops and removes " +
-		"everything.\n\n")
+	d.printHeading("Explore the cluster, which is still running")
+	d.printf("Open the status page at the URL below, and try the commands that follow it in a shell.\n" +
+		"When you are done, run the last command to stop etcd and Parallax and delete their data.\n\n")
 
 	etcdctlDir := filepath.Dir(d.etcdctlPath)
 	parallaxDir := filepath.Dir(etcdctlDir)
@@ -320,7 +324,7 @@ func (d *demo) finish() error {
 	if d.traffic != nil {
 		d.traffic.Stop()
 		_ = d.client.Close() // only reports that the client's context was canceled
-		d.printf("\nThe clients have ended: %d calls were answered, %d errors.",
+		d.printf("\nThe background clients have stopped: %d requests succeeded and %d failed.",
 			d.traffic.Succeeded.Load(), d.traffic.Failed.Load())
 	}
 	if d.opts.keepRunning && d.completed {
@@ -334,7 +338,7 @@ func (d *demo) finish() error {
 // it did not report the divergence.
 func (d *demo) printParallaxLogTail() {
 	const maxLines = 16
-	d.printf("\nThe last lines of Parallax's log:")
+	d.printf("\nParallax did not report the divergence in time. These are the last lines of its log:")
 	lines := bytes.SplitAfter(d.Parallax.Log(), []byte("\n"))
 	d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
 }

@@ -32,7 +32,7 @@ func TestMain(m *testing.M) {
 
 var (
 	// successLineRE matches the last line of a successful demo.
-	successLineRE = regexp.MustCompile(`(?m)^demo: divergence named in \d+ ms\n\z`)
+	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax detected the divergence in \d+ ms\n\z`)
 
 	// keepInstructionsRE captures the status page URL and the four shell
 	// commands that --keep prints.
@@ -61,7 +61,7 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		"Error: etcdserver: mvcc: required revision is a future revision",
 		"is healthy",
 		`{"schema":`,
-		"0 errors",
+		" and 0 failed.",
 	} {
 		if !strings.Contains(out, want) {
 			t.Errorf("the output does not contain %q", want)
@@ -157,7 +157,8 @@ func TestDemo_FailsIfDivergenceIsNotDetectedInTime(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if want := "demo: not named within 1µs"; code != 1 || !strings.HasPrefix(lastLine(string(out)), want) {
+	want := "demo: the divergence was not detected within 1µs"
+	if code != 1 || !strings.HasPrefix(lastLine(string(out)), want) {
 		t.Errorf("got exit code %d and last line %q, want 1 and prefix %q", code, lastLine(string(out)), want)
 	}
 	if !bytes.Contains(out, []byte("serving clients")) {

@@ -56,10 +56,10 @@ func parseFlags(args []string) (options, error) {
 	opts := options{detectionTimeout: defaultDetectionTimeout}
 	flags := flag.NewFlagSet("demo", flag.ContinueOnError)
 	flags.BoolVar(&opts.keepRunning, "keep", false,
-		"leave members and Parallax running, and print the commands to look around")
+		"leave etcd and Parallax running after the demo, and print commands for exploring the cluster")
 	err := flags.Parse(args)
 	if err == nil && flags.NArg() > 0 {
-		err = fmt.Errorf("unexpected argument %q", flags.Arg(0))
+		err = fmt.Errorf("unexpected argument %q: the demo accepts only the --keep flag", flags.Arg(0))
 		_, _ = fmt.Fprintln(flags.Output(), err)
 	}
 	return opts, err
@@ -84,6 +84,6 @@ func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
 		_, _ = fmt.Fprintf(term.out, "demo: %s\n", summary)
 		return 1
 	}
-	_, _ = fmt.Fprintf(term.out, "demo: divergence named in %d ms\n", detectionLatency.Milliseconds())
+	_, _ = fmt.Fprintf(term.out, "demo: Parallax detected the divergence in %d ms\n", detectionLatency.Milliseconds())
 	return 0
 }

@@ -113,15 +113,18 @@ func (d *demo) runEtcdctl(ctx context.Context, c etcdctlCommand) error {
 	cmd.Stdin = strings.NewReader(c.stdin)
 	output, err := cmd.CombinedOutput()
 	if len(output) == 0 {
-		output = []byte("(prints nothing)")
+		output = []byte("(no output)")
 	}
 	d.printOutput(string(output))
 
 	if cmd.ProcessState == nil || !cmd.ProcessState.Exited() {
-		return fmt.Errorf("run etcdctl: %w", err)
+		return fmt.Errorf("failed to run etcdctl: %w", err)
 	}
-	if failed := err != nil; failed != c.wantFailure {
-		return fmt.Errorf("etcdctl %s: it was refused: %v, want %v", strings.Join(c.args, " "), failed, c.wantFailure)
+	switch command := "etcdctl " + strings.Join(c.args, " "); {
+	case err == nil && c.wantFailure:
+		return fmt.Errorf("the command %q succeeded, but the demo expected etcd to reject it", command)
+	case err != nil && !c.wantFailure:
+		return fmt.Errorf("the command %q failed: %w", command, err)
 	}
 	return nil
 }
