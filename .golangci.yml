@@ -16,6 +16,7 @@ linters:
     - misspell
     - nolintlint
     - revive
+    - sloglint
     - unconvert
     - unparam
     - usestdlibvars
@@ -135,6 +136,15 @@ linters:
         - name: unreachable-code
         - name: unused-parameter
         - name: var-declaration
+    # Log messages are constants, so that operators can search for them. Anything
+    # that varies goes into a field.
+    sloglint:
+      static-msg: true
+      key-naming-case: snake
+      no-mixed-args: true
+      # Use endpoint, path and hint instead of their synonyms. The first four keys
+      # belong to slog, and the JSON log renames msg to message.
+      forbidden-keys: [time, level, msg, source, message, url, file, next, advice, err]
   exclusions:
     presets:
       - common-false-positives
