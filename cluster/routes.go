@@ -77,10 +77,10 @@ func (r *routeUpdater) update() {
 		return // without clients, routing changes are not worth logging
 	}
 	for _, message := range decision.Warnings {
-		r.cfg.Logger.Warn(message)
+		r.cfg.Logger.Warn("client routing warning", "detail", message)
 	}
 	for _, message := range decision.Recoveries {
-		r.cfg.Logger.Info(message)
+		r.cfg.Logger.Info("endpoint is back in rotation", "detail", message)
 	}
 	r.cfg.OnRoutes(decision.Routes)
 }

@@ -31,7 +31,7 @@ func TestServe_StartsBeforeMembers(t *testing.T) {
 	if _, err := memberIDOfNewConn(t, p); err == nil {
 		t.Error("a client was served without any member")
 	}
-	waitForLogLine(t, p, "no endpoint can be reached")
+	waitForLogLine(t, p, "no etcd endpoint is reachable")
 
 	// This client connects before the members are up, and has to reconnect on
 	// its own.
@@ -112,7 +112,7 @@ func TestServe_ReloadsConfigAndPausesShadow(t *testing.T) {
 	waitForPutOutcome("paused")
 	reloadConfig("shadow-max-reads-per-second: 50\n", "configuration reloaded")
 	waitForPutOutcome("sampled")
-	reloadConfig("shadow-max-reads-per-second: -1\n", "configuration not reloaded")
+	reloadConfig("shadow-max-reads-per-second: -1\n", "failed to reload the configuration")
 	reloadConfig("no-such-option: 1\n", "no-such-option")
 	waitForPutOutcome("sampled")
 

@@ -29,7 +29,7 @@ func (p *Proxy) handshakeAndPeek(c *conn) (prefix []byte, err error) {
 		c.client, err = rawconn.TLSServer(ctx, &p.buffers, c.accepted, c.listener.TLSConfig())
 		if err != nil {
 			p.recordRejection(c, reasonTLSHandshake)
-			p.Logger.Debug("a client's TLS handshake failed", "client", c.accepted.RemoteAddr(), "error", err)
+			p.Logger.Debug("client TLS handshake failed", "client", c.accepted.RemoteAddr(), "error", err)
 			return nil, err
 		}
 		if len(c.client.TLSState().VerifiedChains) > 0 {
@@ -118,18 +118,17 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 		if err == nil {
 			return member, ep
 		}
-		p.Logger.Debug("dial failed", "endpoint", ep, "error", err)
+		p.Logger.Debug("failed to connect to etcd endpoint", "endpoint", ep, "error", err)
 		errs = errors.Join(errs, fmt.Errorf("%s: %w", ep, err))
 	}
 
 	if errs == nil { // there was no endpoint to try
-		errs = errors.New("every endpoint belongs to another cluster or leads back to this proxy " +
-			"(see /readyz?verbose)")
+		errs = errors.New("every endpoint belongs to another cluster or points back to this Parallax instance")
 	}
 	p.recordRejection(c, reasonNoMember)
 	if p.memberOutage.recordFailure() {
-		p.Logger.Error("no endpoint can be reached, client connections are closed: "+dialErrorAdvice(errs),
-			"error", errs)
+		p.Logger.Error("closing client connections because no etcd endpoint is reachable",
+			"error", errs, "hint", dialErrorAdvice(errs))
 	}
 	return nil, endpoint.Endpoint{}
 }
@@ -139,13 +138,14 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 func dialErrorAdvice(err error) string {
 	switch {
 	case errors.Is(err, syscall.EADDRNOTAVAIL), errors.Is(err, syscall.EADDRINUSE):
-		return "this machine has no free port, or no address of its own, to connect from: " +
-			"see `ss -s`, `ip address` and net.ipv4.ip_local_port_range"
+		return "this host has no free local port or source address; " +
+			"check 'ss -s', 'ip address' and the sysctl net.ipv4.ip_local_port_range"
 	case errors.Is(err, context.DeadlineExceeded):
-		return "check that the members run, that --endpoints names their client urls, " +
-			"and whether this machine or theirs is overloaded"
+		return "check that the members are running, that --endpoints lists their client URLs, and that neither this " +
+			"host nor theirs is overloaded"
 	}
-	return "check that the members run and that --endpoints names their client urls"
+	return "check that the members are running and that --endpoints lists their client URLs; " +
+		"'parallax status' shows the state of each endpoint"
 }
 
 // dialAndHandshake connects to ep, and performs a TLS handshake if ep uses TLS.

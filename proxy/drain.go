@@ -89,7 +89,8 @@ func (p *Proxy) logDrained(ep endpoint.Endpoint, conns []*conn) {
 	slices.Sort(clients)
 	for chunk := range slices.Chunk(slices.Compact(clients), maxClientsPerLine) {
 		p.Logger.Warn("draining client connections", "endpoint", ep, "clients", chunk,
-			"advice", "clients with watch caches must list again if this member's data differed")
+			"hint", "if this member's data had diverged, restart the clients that cache watch results, such as "+
+				"kube-apiserver")
 	}
 }
 

@@ -188,7 +188,7 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 			if !receivesEcho(established) {
 				t.Error("an established client was evicted")
 			}
-			if n := log.Count("too many client connections"); n != 1 {
+			if n := log.Count("client connection limit reached"); n != 1 {
 				t.Errorf("the limit was logged %d times, want once", n)
 			}
 			p.Close()

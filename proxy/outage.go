@@ -73,11 +73,11 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 		return false
 	}
 	if p.fdOutage.recordFailure() {
-		p.Logger.Error("too many open files: clients wait, or their connections are closed; raise the limit "+
-			"(LimitNOFILE)", "error", err)
+		p.Logger.Error("cannot serve new clients because file descriptors are exhausted", "error", err,
+			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd)")
 	}
 	p.fdOutage.scheduleRecovery(p.recoveryDelay, func() {
-		p.Logger.Info("there are files for client connections again")
+		p.Logger.Info("recovered from file descriptor exhaustion")
 	})
 	return true
 }
@@ -91,13 +91,13 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, client net.Addr) {
 	}
 	p.Metrics.countRejection(reason)
 	if p.connLimitOutage.recordFailure() {
-		p.Logger.Warn("too many client connections: for each new one the oldest that has proved nothing is closed, "+
-			"and where all have, the new one; "+
-			"see who opens them, or raise --max-connections or the limit of open files (LimitNOFILE)",
-			"reason", reason, "limit", limit, "client", client)
+		p.Logger.Warn("client connection limit reached; closing unverified or new connections",
+			"reason", reason, "limit", limit, "client", client,
+			"hint", "find out which client is opening the connections, or raise --max-connections and the open file "+
+				"limit (LimitNOFILE)")
 	}
 	p.connLimitOutage.scheduleRecovery(p.recoveryDelay, func() {
-		p.Logger.Info("there is room for client connections again")
+		p.Logger.Info("client connections are below the limit again")
 	})
 }
 
@@ -113,8 +113,9 @@ func (p *Proxy) reportTLSAlert(c *conn, err error) {
 		return
 	}
 	if p.memberOutage.recordFailure() {
-		p.Logger.Error("a member refuses Parallax, client connections are closed: check --cert and --key",
-			"endpoint", c.endpoint, "error", err)
+		p.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
+			"endpoint", c.endpoint, "error", err,
+			"hint", "check that etcd trusts the certificate in --cert and --key")
 	}
 }
 
@@ -122,6 +123,6 @@ func (p *Proxy) reportTLSAlert(c *conn, err error) {
 // called when the first data arrives on a member connection.
 func (p *Proxy) reportMemberReachable(c *conn) {
 	p.memberOutage.scheduleRecovery(p.recoveryDelay, func() {
-		p.Logger.Info("an endpoint can be reached again", "endpoint", c.endpoint)
+		p.Logger.Info("client connections are reaching etcd again", "endpoint", c.endpoint)
 	})
 }

@@ -76,7 +76,7 @@ func TestDial_ReusesPortsInTimeWait(t *testing.T) {
 				defer c.Close()
 				receivesEcho(c)
 			}
-			if log.Count("no free port") != 1 || log.Count("check that the members run") != 0 {
+			if log.Count("no free local port") != 1 || log.Count("check that the members are running") != 0 {
 				t.Errorf("want exactly one port exhaustion message and no advice to check the members:\n%s",
 					log.String())
 			}

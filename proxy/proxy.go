@@ -299,7 +299,8 @@ func (p *Proxy) recordTapFailure(c *conn, reason tap.FailureReason) {
 	p.Metrics.memberConnGauge(c.endpoint, false).Dec()
 	p.Metrics.memberConnGauge(c.endpoint, true).Inc()
 	if reason == tap.ReasonPanic && p.tapPanicLogged.CompareAndSwap(false, true) {
-		p.Logger.Error("a tap panicked and its connection is relayed without it, further ones are only counted: "+
-			"please report this", "stack", string(c.tap.PanicStack()))
+		p.Logger.Error("traffic inspection panicked; relaying the connection without inspection",
+			"hint", "please report this bug; further panics are counted but not logged",
+			"stack", string(c.tap.PanicStack()))
 	}
 }

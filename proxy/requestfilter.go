@@ -15,8 +15,8 @@ import (
 )
 
 // misdirectedBody is the body of the 421 response to a rejected request.
-const misdirectedBody = "Parallax rejected this request: it came from a web page, its Host header is not in " +
-	"--host-whitelist, or its headers are malformed.\n"
+const misdirectedBody = "Parallax rejected this request because it came from a web page, its Host header is not " +
+	"listed in --host-whitelist, or its headers are malformed.\n"
 
 // A requestFilter checks the HTTP/1.1 requests on one plaintext client
 // connection, to keep web pages from using the proxy's access to etcd.

@@ -80,10 +80,10 @@ func (p *Proxy) reportAcceptError(l *Listener, acceptOutage *outage, err error) 
 		return
 	}
 	if acceptOutage.recordFailure() {
-		p.Logger.Warn("client connections cannot be accepted, trying again", "address", l.Addr(), "error", err)
+		p.Logger.Warn("failed to accept a client connection; retrying", "address", l.Addr(), "error", err)
 	}
 	acceptOutage.scheduleRecovery(p.recoveryDelay, func() {
-		p.Logger.Info("client connections are accepted again", "address", l.Addr())
+		p.Logger.Info("accepting client connections again", "address", l.Addr())
 	})
 }
 

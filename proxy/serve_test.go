@@ -86,7 +86,8 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 			t.Errorf("accepted after %v, want 13.275s", took)
 		}
 		time.Sleep(2 * defaultRecoveryDelay)
-		failed, recovered := log.Count("too many open files: "), log.Count("there are files")
+		failed := log.Count("descriptors are exhausted")
+		recovered := log.Count("recovered from file descriptor")
 		if failed != 1 || recovered != 1 {
 			t.Errorf("logged the outage %d times and the recovery %d times, want once each:\n%s",
 				failed, recovered, log.String())
@@ -105,18 +106,18 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 		wantReason               string
 		wantFailedDials          float64 // dial failures attributed to the endpoint
 	}{
-		"EMFILE on accept": {acceptErr: syscall.EMFILE, wantStartLog: "too many open files: ",
-			wantEndLog: "there are files"},
-		"EMFILE on dial": {dialErr: syscall.EMFILE, wantStartLog: "too many open files: ",
-			wantEndLog: "there are files",
+		"EMFILE on accept": {acceptErr: syscall.EMFILE, wantStartLog: "descriptors are exhausted",
+			wantEndLog: "recovered from file descriptor"},
+		"EMFILE on dial": {dialErr: syscall.EMFILE, wantStartLog: "descriptors are exhausted",
+			wantEndLog: "recovered from file descriptor",
 			wantReason: reasonFDExhausted},
-		"ENFILE on dial": {dialErr: syscall.ENFILE, wantStartLog: "too many open files: ",
-			wantEndLog: "there are files",
+		"ENFILE on dial": {dialErr: syscall.ENFILE, wantStartLog: "descriptors are exhausted",
+			wantEndLog: "recovered from file descriptor",
 			wantReason: reasonFDExhausted},
-		"client disconnects before accept": {acceptErr: syscall.ECONNABORTED, wantStartLog: "cannot be accepted",
-			wantEndLog: "accepted again"},
-		"flapping member": {dialErr: syscall.ECONNREFUSED, wantStartLog: "no endpoint can be reached",
-			wantEndLog: "can be reached again", wantReason: reasonNoMember, wantFailedDials: 60},
+		"client disconnects before accept": {acceptErr: syscall.ECONNABORTED, wantStartLog: "failed to accept",
+			wantEndLog: "accepting client connections again"},
+		"flapping member": {dialErr: syscall.ECONNREFUSED, wantStartLog: "no etcd endpoint is reachable",
+			wantEndLog: "reaching etcd again", wantReason: reasonNoMember, wantFailedDials: 60},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

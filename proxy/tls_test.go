@@ -156,8 +156,8 @@ func TestTLS_VerifiesMemberCertificate(t *testing.T) {
 // completed.
 func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 	trusted, untrusted := newPKI(t), newPKI(t)
-	for version, wantLog := range map[uint16]string{tls.VersionTLS12: "no endpoint can be reached",
-		tls.VersionTLS13: "a member refuses Parallax"} {
+	for version, wantLog := range map[uint16]string{tls.VersionTLS12: "no etcd endpoint is reachable",
+		tls.VersionTLS13: "etcd rejected Parallax's TLS handshake"} {
 		var log testkit.LogBuffer
 		var memberTrustsProxy atomic.Bool
 		p := &Proxy{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(), recoveryDelay: time.Millisecond,
@@ -183,7 +183,7 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 
 		memberTrustsProxy.Store(true)
 		eventually(t, "the recovery to be logged", func() bool {
-			return receivesEcho(dialTCP(t, address)) && log.Count("can be reached again") == 1
+			return receivesEcho(dialTCP(t, address)) && log.Count("reaching etcd again") == 1
 		})
 	}
 }

@@ -57,7 +57,7 @@ func TestServe_SurvivesHungFileSystem(t *testing.T) {
 
 	mustReadKey(t, servetest.NewKVClient(t, p.clientAddr), grpc.WaitForReady(true))
 	p.waitUntilReady(t)
-	for _, blockedFile := range []string{"hash.key", "--data-dir", "--shadow-pause-file"} {
+	for _, blockedFile := range []string{"hash.key", hungPath("data/cluster.json"), hungPath("pause")} {
 		p.waitForLog(t, blockedFile)
 	}
 
@@ -74,7 +74,7 @@ func TestServe_SurvivesHungFileSystem(t *testing.T) {
 	if err := errors.Join(os.Remove(configFile), os.Symlink(hungPath("p.yaml"), configFile)); err != nil {
 		t.Fatal(err)
 	}
-	sendSIGHUP("configuration not reloaded, the old one stays in force")
+	sendSIGHUP("failed to reload the configuration")
 	mustReadKey(t, servetest.NewKVClient(t, p.clientAddr), grpc.WaitForReady(true))
 
 	abortHungFS()

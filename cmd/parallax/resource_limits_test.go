@@ -24,7 +24,7 @@ func TestServe_SurvivesIdleConnectionFlood(t *testing.T) {
 		numIdleConns = 150
 		measureFor   = 3 * time.Second
 		maxCPUTime   = time.Second
-		limitMessage = "too many client connections"
+		limitMessage = "client connection limit reached"
 	)
 	p := startServeProcessAfter(t, "ulimit -n 100", endpointsFlag(startConsistentCluster(t)))
 	mustReadKeys := func(kv pb.KVClient) {

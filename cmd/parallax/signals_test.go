@@ -38,7 +38,7 @@ func TestServe_SecondSIGTERMTerminatesImmediately(t *testing.T) {
 	if err := sendSIGTERM(); err != nil {
 		t.Fatal(err)
 	}
-	p.waitForLog(t, "stopping")
+	p.waitForLog(t, "shutting down")
 	waitFor(t, "the process to exit", func() bool { return sendSIGTERM() != nil })
 	if err := <-waitErr; err.Error() != "signal: terminated" {
 		t.Errorf("Wait() = %v, want termination by the signal", err)
@@ -54,7 +54,7 @@ func TestServe_StopsWhileReadingConfig(t *testing.T) {
 
 	var stderr strings.Builder
 	code := command.Run(ctx, []string{"serve", "--config", pipe}, nil, io.Discard, &stderr)
-	if code != command.ExitFailure || !strings.Contains(stderr.String(), "stopped before clients were served") {
+	if code != command.ExitFailure || !strings.Contains(stderr.String(), "startup was interrupted") {
 		t.Errorf("exit code = %d, want %d and an explanation: %s", code, command.ExitFailure, stderr.String())
 	}
 }

@@ -39,14 +39,15 @@ func (s *server) loadClusterFile() {
 	// The pin is passed through a channel because the function below keeps
 	// running after a timeout.
 	loaded := make(chan routing.ClusterPin, 1)
-	s.withDiskTimeout("cluster.json in --data-dir", func() {
+	s.withDiskTimeout(s.clusterFile.path, func() {
 		var pin routing.ClusterPin
 		data, err := os.ReadFile(s.clusterFile.path)
 		if err == nil {
 			err = json.Unmarshal(data, &pin)
 		}
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			s.log.Warn("which cluster is the clients' cannot be read, and is found anew", "error", err)
+			s.log.Warn("failed to load the saved cluster identity; detecting it from the endpoints",
+				"path", s.clusterFile.path, "error", err)
 			return
 		}
 		loaded <- pin
@@ -56,6 +57,18 @@ func (s *server) loadClusterFile() {
 		s.members.RestorePin(pin)
 	default:
 	}
+}
+
+// logClusterFileState logs that writes of the cluster file have begun to fail
+// with err, or that they have recovered if err is nil.
+func (s *server) logClusterFileState(err error) {
+	if err == nil {
+		s.log.Info("saved the cluster identity after an earlier failure", "path", s.clusterFile.path)
+		return
+	}
+	s.log.Error("failed to save the cluster identity", "path", s.clusterFile.path, "error", err,
+		"hint", "check that --data-dir is writable; otherwise Parallax may not recognize a wiped member "+
+			"after a restart")
 }
 
 // setPin records the pin that runWriter saves next. It does not block.

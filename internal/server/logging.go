@@ -84,8 +84,7 @@ func (w *AsyncWriter) writeLoop() {
 		dropped := w.droppedLines.Load()
 		logger := w.dropLogger.Load()
 		if dropped > reportedDrops && logger != nil && len(w.queue) == 0 {
-			logger.Warn("lines of the log were dropped: the reader of stderr is too slow, or was gone",
-				"lines", dropped-reportedDrops)
+			logger.Warn("dropped log lines because stderr was blocked or closed", "lines", dropped-reportedDrops)
 			reportedDrops = dropped
 		}
 	}

@@ -21,7 +21,7 @@ func (s *server) initProxy(ctx context.Context) error {
 		listener, err := s.openClientListener(ctx, address)
 		if err != nil {
 			s.closeClientListeners()
-			return fmt.Errorf("listen for clients, --listen-client-urls: %w", err)
+			return fmt.Errorf("cannot open --listen-client-urls: %w", err)
 		}
 		s.clientListeners = append(s.clientListeners, listener)
 	}
@@ -32,9 +32,9 @@ func (s *server) initProxy(ctx context.Context) error {
 	fileLimit := openFileLimit()
 	maxConns := maxClientConns(s.cfg, fileLimit)
 	if maxConns < s.cfg.MaxConnections {
-		s.log.Warn("the limit of open files leaves room for fewer client connections than --max-connections: raise "+
-			"it (LimitNOFILE), or lower --max-connections",
-			"limit", fileLimit, "connections", maxConns)
+		s.log.Warn("lowered the client connection limit to fit the open file limit",
+			"open_file_limit", fileLimit, "max_connections", maxConns,
+			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd), or lower --max-connections")
 	}
 
 	s.proxy = &proxy.Proxy{
@@ -86,7 +86,7 @@ func (s *server) serveClients(wg *sync.WaitGroup) {
 		wg.Go(func() { _ = s.proxy.Serve(listener) })
 	}
 	if s.proxy == nil {
-		s.log.Info("observing without clients: --listen-client-urls is empty", "endpoints", s.cfg.Endpoints)
+		s.log.Info("running as an observer because --listen-client-urls is not set", "endpoints", s.cfg.Endpoints)
 	}
 }
 
@@ -99,8 +99,9 @@ func (s *server) drainClients(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.ShutdownTimeout)
 	defer cancel()
 	if err := s.proxy.Shutdown(ctx); err != nil {
-		s.log.Warn("connections were still open when --shutdown-timeout was over, and were ended: open watches come "+
-			"back by themselves, a call under way fails; give it longer if that happens", "error", err)
+		s.log.Warn("closed client connections that were still open at the shutdown timeout",
+			"timeout", s.cfg.ShutdownTimeout,
+			"hint", "watches reconnect automatically; if other requests failed, increase --shutdown-timeout")
 	}
 }
 

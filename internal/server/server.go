@@ -100,8 +100,8 @@ func createInterruptibly(ctx context.Context, create func() (*server, error)) (*
 	case <-done:
 	case <-ctx.Done():
 		if !runWithTimeout(time.Second, func() { <-done }) {
-			return nil, errors.New("stopped before clients were served: the configuration, or the file of a " +
-				"certificate, does not answer")
+			return nil, errors.New("startup was interrupted while waiting to read the configuration file or a " +
+				"certificate; check for an unresponsive file system")
 		}
 	}
 	return s, err
@@ -203,7 +203,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 // options that have no effect.
 func (s *server) logConfigWarnings(cfg *config.Config) {
 	for _, warning := range cfg.Warnings {
-		s.log.Warn("configuration: " + warning)
+		s.log.Warn("possible configuration mistake", "detail", warning)
 	}
 }
 
@@ -219,7 +219,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	defer stopDetector()
 	var clientsWG, detectorWG, backgroundWG sync.WaitGroup
 
-	s.log.Info("starting", "version", ReadVersion().String())
+	s.log.Info("starting Parallax", "version", ReadVersion().String())
 	s.serveClients(&clientsWG)
 	// Readiness for systemd does not depend on any member being reachable.
 	s.notifySystemd(daemon.SdNotifyReady)
@@ -238,7 +238,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 
 	if s.detector != nil {
 		s.recorder.start(ctx)
-		if !s.withDiskTimeout("--shadow-pause-file", s.applyPauseFile) {
+		if !s.withDiskTimeout(s.cfg.ShadowPauseFile, s.applyPauseFile) {
 			// As in applyPauseFile, assume that the file exists if its state is
 			// unknown.
 			s.detector.SetPaused(true)
@@ -251,7 +251,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 
 	s.notifySystemd(daemon.SdNotifyStopping)
 	s.inShutdown.Store(true)
-	s.log.Info("stopping", "reason", context.Cause(ctx), "timeout", s.cfg.ShutdownTimeout)
+	s.log.Info("shutting down", "reason", context.Cause(ctx), "timeout", s.cfg.ShutdownTimeout)
 	s.drainClients(ctx)
 	clientsWG.Wait()
 
@@ -264,9 +264,9 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	stopBackground()
 	backgroundStopped := runWithTimeout(stopTimeout, backgroundWG.Wait)
 
-	s.log.Info("stopped")
+	s.log.Info("shutdown complete")
 	if !detectorStopped || !recorderStopped || !backgroundStopped {
-		return errors.New("stopped, but not all of it ended: something hangs, a disk for one")
+		return errors.New("shutdown timed out while waiting for background tasks; check for an unresponsive disk")
 	}
 	return nil
 }
@@ -277,17 +277,14 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	if !s.certs.shadow.Loaded() {
 		// If this fails, the certificate watcher logs the error and retries.
-		s.withDiskTimeout("the certificate of the shadow", func() { _, _ = s.certs.shadow.Reload() })
+		s.withDiskTimeout(s.cfg.ShadowCert, func() { _, _ = s.certs.shadow.Reload() })
 	}
 	s.loadClusterFile()
 
 	wg.Go(func() { _ = s.members.Run(ctx) }) // returns only when ctx is canceled
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
 	if s.clusterFile.path != "" {
-		logResult := s.failureLogger(
-			"which cluster is the clients' cannot be kept in --data-dir: a restart finds it anew",
-			"which cluster is the clients' is kept again")
-		wg.Go(func() { s.clusterFile.runWriter(ctx, logResult) })
+		wg.Go(func() { s.clusterFile.runWriter(ctx, s.logClusterFileState) })
 	}
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
@@ -296,7 +293,7 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 
 func (s *server) stopRecorder() {
 	if err := s.recorder.stop(); err != nil {
-		s.log.Error("lines of the divergence log were lost at the end", "error", err)
+		s.log.Error("failed to flush the divergence log during shutdown; some events were lost", "error", err)
 	}
 }
 
@@ -314,11 +311,12 @@ func (s *server) failureLogger(failedMsg, recoveredMsg string) func(error) {
 
 // withDiskTimeout runs access, which reads a file that clients do not depend
 // on, and reports whether it finished within diskTimeout. On a timeout it logs
-// an error with fileDescription, and leaves access running in the background.
-func (s *server) withDiskTimeout(fileDescription string, access func()) bool {
+// an error with the file's path, and leaves access running in the background.
+func (s *server) withDiskTimeout(path string, access func()) bool {
 	finished := runWithTimeout(diskTimeout, access)
 	if !finished {
-		s.log.Error("a disk does not answer; clients are served without it: look at the disk", "with", fileDescription)
+		s.log.Error("timed out reading a file; continuing without it", "path", path,
+			"hint", "client traffic is not affected; check the disk, and then restart Parallax")
 	}
 	return finished
 }

@@ -16,7 +16,7 @@ import (
 // NOTIFY_SOCKET is set, as it is in a unit with Type=notify.
 func (s *server) notifySystemd(state string) {
 	if _, err := daemon.SdNotify(false, state); err != nil {
-		s.log.Warn("systemd could not be told", "state", state, "error", err)
+		s.log.Warn("failed to notify systemd", "state", state, "error", err)
 	}
 }
 
@@ -45,7 +45,7 @@ func (s *server) reloadOnSIGHUP(
 func (s *server) reload(current *config.Config, loadConfig func() (*config.Config, error)) *config.Config {
 	loaded, err := loadConfig()
 	if err != nil {
-		s.log.Error("configuration not reloaded, the old one stays in force", "error", err)
+		s.log.Error("failed to reload the configuration; keeping the previous one", "error", err)
 	} else {
 		s.logConfigWarnings(loaded)
 
@@ -58,7 +58,7 @@ func (s *server) reload(current *config.Config, loadConfig func() (*config.Confi
 
 		s.log.Info("configuration reloaded")
 		if len(needRestart) > 0 {
-			s.log.Warn("changed options that need a restart keep their old values", "options", needRestart)
+			s.log.Warn("some configuration changes require a restart and were not applied", "options", needRestart)
 		}
 	}
 
@@ -101,8 +101,9 @@ func (s *server) applyPauseFile() {
 
 	s.detector.SetPaused(paused)
 	if paused {
-		s.log.Warn("shadow paused: members are read no more, clients are served on", "file", s.cfg.ShadowPauseFile)
+		s.log.Warn("paused consistency checks because the pause file exists", "path", s.cfg.ShadowPauseFile,
+			"hint", "client traffic is not affected; delete the file to resume the checks")
 	} else {
-		s.log.Info("shadow goes on: the pause file is gone", "file", s.cfg.ShadowPauseFile)
+		s.log.Info("resumed consistency checks because the pause file was removed", "path", s.cfg.ShadowPauseFile)
 	}
 }

@@ -97,16 +97,17 @@ func listenTCP(ctx context.Context, hostPort string, reusePort bool) (net.Listen
 	l, err := listenConfig.Listen(ctx, "tcp", hostPort)
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE) && reusePort:
-		return nil, fmt.Errorf("%w: whoever listens there must have been started with reuse-port, too, "+
-			"and by the same user; or free the address", err)
+		return nil, fmt.Errorf("%w; to share the address, the other process must also use --reuse-port and run as "+
+			"the same user", err)
 	case errors.Is(err, syscall.EADDRINUSE):
-		return nil, fmt.Errorf("%w: another process listens there: free the address, or choose another", err)
+		return nil, fmt.Errorf("%w; stop the process that is using the address, or choose a different one", err)
 	case errors.Is(err, syscall.EACCES):
-		return nil, fmt.Errorf("%w: choose a port above 1023, or grant CAP_NET_BIND_SERVICE", err)
+		return nil, fmt.Errorf("%w; use a port above 1023, or grant Parallax the CAP_NET_BIND_SERVICE capability", err)
 	case errors.Is(err, syscall.EINVAL) && strings.Contains(hostPort, "%"):
-		return nil, fmt.Errorf("%w: name an interface of this machine behind the %%", err)
+		return nil, fmt.Errorf("%w; the IPv6 zone after the %% must be the name of a network interface "+
+			"on this host", err)
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
-		return nil, fmt.Errorf("%w: this machine does not have it (now): choose one that it has, or 0.0.0.0 for all",
+		return nil, fmt.Errorf("%w; use one of this host's IP addresses, or 0.0.0.0 to listen on all of them",
 			err)
 	}
 	return l, err

@@ -70,8 +70,8 @@ func TestOpen_ExplainsPortInUse(t *testing.T) {
 		first, second Options
 		want          string
 	}{
-		{Options{}, Options{}, "address already in use: another process listens there"},
-		{Options{}, Options{ReusePort: true}, "must have been started with reuse-port, too"},
+		{Options{}, Options{}, "address already in use; stop the process"},
+		{Options{}, Options{ReusePort: true}, "must also use --reuse-port"},
 		{Options{ReusePort: true}, Options{}, "address already in use"},
 	} {
 		s := startNamedServer(t, "s", "http://127.0.0.1:0", tt.first)
@@ -82,7 +82,7 @@ func TestOpen_ExplainsPortInUse(t *testing.T) {
 
 func TestOpen_ExplainsNonLocalAddress(t *testing.T) {
 	_, err := Open(t.Context(), parseURL("http://192.0.2.1:0"), Options{}) // reserved for documentation by RFC 5737
-	checkErrorContains(t, "192.0.2.1", err, "this machine does not have it")
+	checkErrorContains(t, "192.0.2.1", err, "use one of this host's IP addresses")
 }
 
 // tempSocketPath returns a path in a new temporary directory. Unlike one from
@@ -145,7 +145,7 @@ func TestOpen_DoesNotReplaceSocketInUse(t *testing.T) {
 	path := tempSocketPath(t)
 	startNamedServer(t, "first", "unix://"+path, Options{})
 	_, err := Open(t.Context(), parseURL("unix://"+path), Options{})
-	checkErrorContains(t, "second", err, "another process serves there: stop it, or choose another path")
+	checkErrorContains(t, "second", err, "another process is listening on the socket")
 	if name, err := fetchServerName("unix", path); err != nil || name != "first" {
 		t.Errorf("%q, %v", name, err)
 	}
@@ -165,13 +165,13 @@ func TestOpen_DoesNotRemoveOtherFiles(t *testing.T) {
 	}
 	for _, name := range []string{"file", "link", "dir"} {
 		_, err := Open(t.Context(), parseURL("unix://"+filepath.Join(dir, name)), Options{})
-		checkErrorContains(t, name, err, "no socket: choose another path")
+		checkErrorContains(t, name, err, "is not a socket")
 	}
 	if b, err := os.ReadFile(link); err != nil || string(b) != "precious" {
 		t.Errorf("%q, %v", b, err)
 	}
 	_, err := Open(t.Context(), parseURL("unix://"+filepath.Join(dir, "missing", "s")), Options{})
-	checkErrorContains(t, "no directory", err, "create the directory")
+	checkErrorContains(t, "no directory", err, "create the socket's parent directory")
 }
 
 // A new process must be able to take over the path of a closed socket. Closing

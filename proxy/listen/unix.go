@@ -30,7 +30,7 @@ func listenUnix(ctx context.Context, path string, mode fs.FileMode) (net.Listene
 	// Restore the permission bits that the umask has cleared.
 	if err := os.Chmod(path, mode); err != nil {
 		_ = l.Close()
-		return nil, fmt.Errorf("change the mode of the socket: %w", err)
+		return nil, fmt.Errorf("set socket permissions: %w", err)
 	}
 	return l, nil
 }
@@ -52,9 +52,10 @@ func bindUnix(ctx context.Context, path string, mode fs.FileMode) (net.Listener,
 
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("%w: create the directory", err)
+		return nil, fmt.Errorf("%w; create the socket's parent directory first", err)
 	case errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("%w: let the user who runs parallax (uid %d) write to the directory", err, os.Geteuid())
+		return nil, fmt.Errorf("%w; the user running Parallax (uid %d) needs write permission on the socket's "+
+			"parent directory", err, os.Geteuid())
 	}
 	return l, err
 }
@@ -71,7 +72,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 		return err
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return errors.New("there is a file at this path that is no socket: choose another path")
+		return errors.New("the path already exists and is not a socket; choose a different path")
 	}
 
 	dialer := net.Dialer{Timeout: probeTimeout}
@@ -79,14 +80,14 @@ func removeStaleSocket(ctx context.Context, path string) error {
 	switch {
 	case err == nil:
 		_ = conn.Close()
-		return errors.New("another process serves there: stop it, or choose another path")
+		return errors.New("another process is listening on the socket; stop it, or choose a different path")
 	case !errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("there is a socket, and it is not known whether somebody serves there: %w: "+
-			"remove it if not, or choose another path", err)
+		return fmt.Errorf("cannot determine whether the existing socket is in use: %w; "+
+			"remove it if it is stale, or choose a different path", err)
 	}
 
 	if err := os.Remove(path); err != nil {
-		return fmt.Errorf("remove the socket that another process has left behind: %w", err)
+		return fmt.Errorf("remove stale socket: %w", err)
 	}
 	return nil
 }

@@ -167,7 +167,7 @@ func (c *Conn) CloseWriteWithoutNotify() error {
 	c.writeClosed.Store(true)
 	halfCloser, ok := c.conn.(interface{ CloseWrite() error })
 	if !ok {
-		return fmt.Errorf("half-close of a %T: %w", c.conn, errors.ErrUnsupported)
+		return fmt.Errorf("cannot half-close a connection of type %T: %w", c.conn, errors.ErrUnsupported)
 	}
 	return halfCloser.CloseWrite()
 }

@@ -38,7 +38,7 @@ type recordConn struct {
 // net.Error, so that crypto/tls allows the read to be retried.
 type wouldBlockError struct{}
 
-func (wouldBlockError) Error() string   { return "nothing to read" }
+func (wouldBlockError) Error() string   { return "read would block" }
 func (wouldBlockError) Timeout() bool   { return true }
 func (wouldBlockError) Temporary() bool { return true }
 

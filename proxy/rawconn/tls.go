@@ -25,7 +25,7 @@ type tlsSession struct {
 // without a close_notify alert. It wraps [io.ErrUnexpectedEOF]. This is what
 // the peer of a killed process sees: the kernel still sends the data that the
 // process had written, followed by a FIN.
-var ErrNoCloseNotify = fmt.Errorf("no close_notify: %w", io.ErrUnexpectedEOF)
+var ErrNoCloseNotify = fmt.Errorf("connection closed without a TLS close_notify alert: %w", io.ErrUnexpectedEOF)
 
 // TLSServer performs the server side of a TLS handshake on c. If the handshake
 // fails or ctx is canceled, it closes c.

@@ -57,14 +57,14 @@ func run(imageName, archivePath string, binaryPaths []string) error {
 		}
 		info, err := buildinfo.Read(bytes.NewReader(binary))
 		if err != nil {
-			return fmt.Errorf("%s: %w", path, err)
+			return fmt.Errorf("read build information from %s: %w", path, err)
 		}
 		if err := writeSBOM(path+".cdx.json", info); err != nil {
 			return err
 		}
 		image, platform, err := buildImage(binary, info)
 		if err != nil {
-			return fmt.Errorf("%s: %w", path, err)
+			return fmt.Errorf("build image for %s: %w", path, err)
 		}
 		images = append(images, mutate.IndexAddendum{Add: image, Descriptor: v1.Descriptor{Platform: platform}})
 	}

@@ -35,7 +35,8 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 	case err == nil && len(key) == hmacKeySize:
 		return key, nil
 	case err == nil:
-		return nil, fmt.Errorf("hash key %s: %d bytes are no key of %d: restore it, or remove it for a new one",
+		return nil, fmt.Errorf("hash key file %s has %d bytes instead of %d; " +
+			"restore it from a backup, or delete it to generate a new key",
 			path, len(key), hmacKeySize)
 	case !errors.Is(err, fs.ErrNotExist):
 		return nil, err

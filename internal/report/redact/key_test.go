@@ -52,7 +52,7 @@ func TestLoadOrCreateHMACKey(t *testing.T) {
 	if err := os.WriteFile(path, []byte("half"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	assertRejected("truncated key", "4 bytes are no key")
+	assertRejected("truncated key", "has 4 bytes instead of")
 
 	// The error message suggests removing the file to get a new key.
 	if err := os.Remove(path); err != nil {

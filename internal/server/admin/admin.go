@@ -138,7 +138,7 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 	for delay := initialDelay; ctx.Err() == nil; delay = min(2*delay, maxDelay) {
 		listener, err := listen.Open(ctx, url, listen.Options{SocketMode: s.SocketMode})
 		if err == nil {
-			s.Logger.Info(kind+" listener is up", "address", listener.Addr().String())
+			s.Logger.Info("HTTP listener started", "listener", kind, "address", listener.Addr().String())
 			delay = initialDelay
 			err = s.serve(ctx, listener, s.newRequestGuard(listener, handler))
 		}
@@ -146,9 +146,9 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 			return
 		}
 
-		s.Logger.Warn(kind+" listener failed: what it serves cannot be reached there; "+
-			"free the address or change --listen-"+kind+"-urls",
-			"address", url, "error", err, "retry_in", delay)
+		s.Logger.Warn("HTTP listener failed; retrying",
+			"listener", kind, "address", url, "error", err, "retry_in", delay,
+			"hint", "if the address is unavailable, change --listen-"+kind+"-urls")
 		select {
 		case <-ctx.Done():
 		case <-time.After(delay):
@@ -208,9 +208,9 @@ func (l errorLogWriter) Write(b []byte) (int, error) {
 		// The message is dropped because the panic value could contain client
 		// data. net/http calls Write while it recovers, so the current stack
 		// still shows where the panic occurred.
-		l.logger.Error("HTTP handler panicked; please report this", "stack", string(debug.Stack()))
+		l.logger.Error("HTTP handler panicked", "hint", "please report this bug", "stack", string(debug.Stack()))
 	} else {
-		l.logger.Debug(message)
+		l.logger.Debug("HTTP server reported an error", "error", message)
 	}
 	return len(b), nil
 }

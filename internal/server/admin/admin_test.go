@@ -106,11 +106,12 @@ func TestServer_RetriesAddressInUse(t *testing.T) {
 		s.MetricsURLs = parseURLs("http://"+busy.Addr().String(), "http://127.0.0.1:0")
 	})
 	waitFor(t, "repeated errors about the address", func() bool {
-		return srv.log.Count("admin listener failed") >= 2 && srv.log.Count("metrics listener failed") >= 2 &&
+		return srv.log.Count("retrying\" listener=admin") >= 2 &&
+			srv.log.Count("retrying\" listener=metrics") >= 2 &&
 			srv.log.Count("address already in use") >= 4
 	})
 	closeQuietly(busy)
-	waitFor(t, "the freed address to be served", func() bool { return srv.log.Count("listener is up") == 3 })
+	waitFor(t, "the freed address to be served", func() bool { return srv.log.Count("listener started") == 3 })
 	if status, _ := httpGet(t, "http://"+busy.Addr().String()+"/livez"); status != 200 {
 		t.Errorf("/livez: %d, want 200", status)
 	}

@@ -39,14 +39,15 @@ func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case g.checkHost && !isSafeFromDNSRebinding(r.Host):
 		g.reject(w, reasonHost, http.StatusMisdirectedRequest,
-			"this listener answers to 127.0.0.1, ::1, localhost and other addresses only, so that no web page can "+
-				"reach it under a name of its own; use one of them\n")
+			"To prevent DNS rebinding attacks, this listener rejects requests that use a host name other than "+
+				"localhost. Use localhost or an IP address such as 127.0.0.1.\n")
 	case isCrossOrigin(r):
 		g.reject(w, reasonCrossOrigin, http.StatusForbidden,
-			"a web page of another origin asks for this; open it in a tab of its own, or use a program\n")
+			"Cross-origin requests are not allowed. Open this URL directly in your browser, or use a client "+
+				"such as curl.\n")
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		header.Set("Allow", "GET, HEAD")
-		g.reject(w, reasonMethod, http.StatusMethodNotAllowed, "nothing can be changed here; use GET\n")
+		g.reject(w, reasonMethod, http.StatusMethodNotAllowed, "This API is read-only. Use GET or HEAD.\n")
 	default:
 		g.next.ServeHTTP(w, r)
 	}

@@ -100,7 +100,7 @@ func (s *Server) newPprofHandler() http.Handler {
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !s.Logger.Enabled(r.Context(), slog.LevelDebug) {
-			writeText(w, http.StatusNotFound, "profiles are served with --log-level=debug\n")
+			writeText(w, http.StatusNotFound, "Profiling is disabled. Set --log-level=debug to enable it.\n")
 			return
 		}
 		mux.ServeHTTP(w, r)

@@ -36,7 +36,7 @@ type serverLog struct{ testkit.LogBuffer }
 // logged, or "" if it has not started yet.
 func (l *serverLog) listenerAddr(kind string) string {
 	for line := range strings.Lines(l.String()) {
-		if _, rest, found := strings.Cut(line, kind+` listener is up" address=`); found {
+		if _, rest, found := strings.Cut(line, `listener started" listener=`+kind+" address="); found {
 			return strings.Fields(rest)[0]
 		}
 	}

@@ -98,8 +98,8 @@ func HTTPGet(t *testing.T, url string) (status int, body string) {
 // the log is in text format.
 const (
 	ClientListenerLog  = `serving clients" address=`
-	AdminListenerLog   = `admin listener is up" address=`
-	MetricsListenerLog = `metrics listener is up" address=`
+	AdminListenerLog   = `HTTP listener started" listener=admin address=`
+	MetricsListenerLog = `HTTP listener started" listener=metrics address=`
 )
 
 // WaitForAddress waits until prefix appears in log, and returns the listener
