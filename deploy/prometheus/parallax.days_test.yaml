@@ -1,46 +1,129 @@
-# The stories that take days, which are looked at every ten minutes.
+# Unit tests for the rules in parallax.rules.yaml that take days to fire.
 rule_files: [parallax.rules.yaml]
 evaluation_interval: 10m
-group_eval_order: [parallax-records, parallax-divergence, parallax-coverage, parallax-overload, parallax-log, parallax-running]
 
 tests:
-  - name: nobody reads, and the scrub does not come by
+  - name: A healthy cluster raises no alerts
     interval: 10m
     input_series:
-      - {series: 'parallax_shadow_paused{job="p", instance="a"}', values: '0x600'}
-      - {series: 'parallax_shadow_paused{job="p", instance="b"}', values: '0x600'}
-      - {series: 'parallax_build_info{job="p", instance="a"}', values: '1x600'}
-      - {series: 'parallax_shadow_checks_total{job="p", instance="a", verdict="consistent"}', values: '7x600'}
-      - {series: 'parallax_member_unverified_age_seconds{job="p", instance="a", member="1"}', values: '0+600x600'}
-      - {series: 'parallax_scrub_oldest_comparison_timestamp_seconds{job="p", instance="a"}', values: '0x600'}
-      - {series: 'parallax_scrub_oldest_comparison_timestamp_seconds{job="p", instance="b"}', values: '-50000x600'}
-      - {series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="healthy", job="p", instance="c"}', values: '0+600x600'} # says nothing of the others
+      - series: 'up{job="p", instance="a"}'
+        values: '1x600'
+      - series: 'parallax_build_info{etcd_cluster="c", job="p", instance="a"}'
+        values: '1x600'
+      - series: 'parallax_member_divergent{etcd_cluster="c", job="p", instance="a", member_id="2", member_name="m2"}'
+        values: '0x600'
+      - series: 'parallax_divergence_without_majority{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_shadow_quarantined_ranges{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
+        values: '0+100x600'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="2"}'
+        values: '0+600x600'
+      - series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="a"}'
+        values: '-172800+600x600'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unreachable"}'
+        values: '0x600'
+      - series: 'parallax_proxy_connections_rejected_total{etcd_cluster="c", job="p", instance="a", reason="connection_limit"}'
+        values: '3x600'
+      - series: 'parallax_divergence_log_writable{etcd_cluster="c", job="p", instance="a"}'
+        values: '1x600'
+      - series: 'parallax_divergence_log_durable{etcd_cluster="c", job="p", instance="a"}'
+        values: '1x600'
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="member", type="leaf"}'
+        values: '9000000x600'
     promql_expr_test:
-      - {expr: 'ALERTS{alertname="ParallaxMemberNotVerified", alertstate="firing"}', eval_time: 2d, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxMemberNotVerified", alertstate="firing"}', eval_time: 49h, exp_samples: [{labels: 'ALERTS{alertname="ParallaxMemberNotVerified", alertstate="firing", job="p", member="1", severity="warning"}', value: 1}]}
-      - {expr: 'ALERTS{alertname="ParallaxScrubStale", alertstate="firing"}', eval_time: 3d, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxScrubStale", alertstate="firing"}', eval_time: 73h, exp_samples: [{labels: 'ALERTS{alertname="ParallaxScrubStale", alertstate="firing", job="p", severity="warning"}', value: 1}]}
+      - expr: 'count_over_time(ALERTS{alertstate="firing"}[4d])'
+        eval_time: 4d
+        exp_samples: []
 
-  - name: a certificate expires, and is renewed; another one has expired
+  - name: In an idle cluster, a member is stale after two days, and the full scan after three
     interval: 10m
     input_series:
-      - {series: 'parallax_build_info{job="p", instance="a"}', values: '1x600'}
-      - {series: 'parallax_tls_certificate_expiry_timestamp_seconds{job="p", instance="a", role="listener"}', values: '1300000x580 9000000x10'}
-      - {series: 'parallax_tls_certificate_expiry_timestamp_seconds{job="p", instance="a", role="member"}', values: '-60x1 9000000x100'}
-      - {series: 'parallax_tls_certificate_expiry_timestamp_seconds{job="p", instance="a", role="member-ca"}', values: '9000000x600'}
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
+        values: '7x600'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '0x600'
+      - series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="b"}'
+        values: '-50000x600'
+      - series: 'parallax_scrub_oldest_comparison_timestamp_seconds{etcd_cluster="other", job="p", instance="z"}'
+        values: '0+600x600'
     promql_expr_test:
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpires", alertstate="firing"}', eval_time: 20h, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpires", alertstate="firing"}', eval_time: 26h, exp_samples: [{labels: 'ALERTS{alertname="ParallaxCertificateExpires", alertstate="firing", job="p", instance="a", role="listener", severity="warning"}', value: 1}]}
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpires", alertstate="firing"}', eval_time: 97h, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpiresSoon", alertstate="firing"}', eval_time: 10m, exp_samples: [{labels: 'ALERTS{alertname="ParallaxCertificateExpiresSoon", alertstate="firing", job="p", instance="a", role="member", severity="critical"}', value: 1}]}
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpiresSoon", alertstate="firing"}', eval_time: 30m, exp_samples: []}
-      - {expr: 'ALERTS{alertname="ParallaxCertificateExpiresSoon", alertstate="firing"}', eval_time: 97h, exp_samples: []}
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 2d
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 49h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 3d
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 73h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", reason="scan_overdue", severity="warning"}'
+            value: 1
 
-  - name: all are without a shadow
+  - name: Instances with --shadow=false do not report unverified members
     interval: 10m
     input_series:
-      - {series: 'parallax_build_info{job="p", instance="a"}', values: '1x600'}
-      - {series: 'parallax_member_unverified_age_seconds{job="p", instance="a", member="1"}', values: '0+600x600'}
-      - {series: 'parallax_members{job="p", instance="a", role="unasked"}', values: '2x600'}
+      - series: 'parallax_build_info{etcd_cluster="c", job="p", instance="a"}'
+        values: '1x600'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '0x600'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
+        values: '2x600'
     promql_expr_test:
-      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 80h, exp_samples: []}
+      - expr: 'count_over_time(ALERTS{alertstate="firing"}[4d])'
+        eval_time: 4d
+        exp_samples: []
+
+  - name: An expiring certificate is a warning, becomes critical, and resolves when it is renewed
+    interval: 10m
+    input_series:
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="listener", type="leaf"}'
+        values: '1300000x1800 9000000x20'
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="member", type="ca"}'
+        values: '-60x1 9000000x1820'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing"}'
+        eval_time: 20h
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing"}'
+        eval_time: 26h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing", etcd_cluster="c", job="p", instance="a", role="listener", type="leaf", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing"}'
+        eval_time: 290h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing", etcd_cluster="c", job="p", instance="a", role="listener", type="leaf", severity="critical"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing"}'
+        eval_time: 301h
+        exp_samples: []
+    alert_rule_test:
+      - alertname: ParallaxCertificateExpiring
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", instance: "a", role: "member", type: "ca", severity: "critical"}
+            exp_annotations:
+              summary: A TLS certificate of Parallax instance a has expired or expires in less than 3 days.
+              description: >-
+                The member CA certificate has expired. New connections fail with an expired certificate. Replace the
+                file with a renewed certificate now. Parallax loads it without a restart.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates

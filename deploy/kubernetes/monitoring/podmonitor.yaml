@@ -9,4 +9,3 @@ spec:
       - {key: parallax, operator: Exists} # sidecar, observer or static-pod
   podMetricsEndpoints:
     - port: parallax
-      honorLabels: true # `endpoint` is one of --endpoints, and not the name of this port
