@@ -136,14 +136,16 @@ e2e-kube: release ## Test the manifests in deploy, then run a real Kubernetes
 PROMTOOL := $(CURDIR)/bin/promtool
 
 .PHONY: alerts-check
-alerts-check: ## Test the alerting rules with promtool. The first run builds
-## it, unless you pass PROMTOOL=/path/to/promtool.
+alerts-check: ## Check the alerting rules, the dashboard and the exported
+## metrics with promtool. The first run builds it, unless you
+## pass PROMTOOL=/path/to/promtool.
 ifeq ($(origin PROMTOOL),file)
 	$(GO) build -C tools/prometheus -tags remove_all_sd -o $(PROMTOOL) github.com/prometheus/prometheus/cmd/promtool
 endif
 	$(PROMTOOL) check rules deploy/prometheus/parallax.rules.yaml
 	$(PROMTOOL) test rules deploy/prometheus/*_test.yaml
-	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run='^TestDashboard_QueriesAreValidPromQL$$'
+	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy
+	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./cmd/parallax -run='^TestServe_ExportsDocumentedMetrics$$'
 
 .PHONY: image-check
 image-check: ## Check that the Dockerfile's image matches the released one
@@ -187,8 +189,8 @@ rules: ## Generate deploy/kubernetes/monitoring/rules.yaml from
 	  grep -v '^#' deploy/prometheus/parallax.rules.yaml | sed 's/^./  &/'; } > deploy/kubernetes/monitoring/rules.yaml
 
 .PHONY: reference
-reference: ## Generate the flag and metric tables in docs/reference.md.
-	$(GO) test ./internal/server -count=1 -run='^TestReferenceDocIsUpToDate$$' -args -update
+reference: ## Generate the flag and metric references in docs.
+	$(GO) test ./internal/server -count=1 -run='^(TestReferenceDocIsUpToDate|TestMetricsReference_IsUpToDate)$$' -args -update
 
 .PHONY: pictures
 pictures: ## Take the status page screenshots in docs/images. Needs Chromium.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -47,18 +48,12 @@ type panel struct {
 	Datasource  datasourceRef
 	GridPos     gridPosition
 	FieldConfig struct {
-		Defaults struct{ Unit string }
-	}
-	Targets []struct{ RefID, Expr string }
-	Options struct {
-		SortBy []struct {
-			DisplayName string
-			Desc        bool
+		Defaults struct {
+			Unit, NoValue string
+			Thresholds    struct{ Steps []struct{ Color string } }
 		}
 	}
-	Transformations []struct {
-		Options struct{ RenameByName map[string]string }
-	}
+	Targets []struct{ RefID, Expr string }
 }
 
 func readDashboard(t *testing.T) dashboard {
@@ -77,7 +72,7 @@ func readDashboard(t *testing.T) dashboard {
 // one cluster is a copy of the other. A query that groups by member must
 // therefore also group by cluster, or one member would hide the other.
 func TestDashboard_GroupsMembersByCluster(t *testing.T) {
-	isMemberLabel := func(label string) bool { return label == "member" || label == "name" || label == "role" }
+	isMemberLabel := func(label string) bool { return label == "member_id" || label == "member_name" }
 	for _, p := range readDashboard(t).Panels {
 		for _, query := range p.Targets {
 			for _, clause := range groupingPattern.FindAllStringSubmatch(query.Expr, -1) {
@@ -90,27 +85,107 @@ func TestDashboard_GroupsMembersByCluster(t *testing.T) {
 	}
 }
 
-// If several clusters are monitored, the dashboard must list the cluster with
-// the most divergences first.
-func TestDashboard_ShowsWorstClusterFirst(t *testing.T) {
-	panels := readDashboard(t).Panels
-	first := panels[slices.IndexFunc(panels, func(p panel) bool { return p.Type != "row" })]
-	if first.Type != "table" || len(first.Options.SortBy) != 1 || len(first.Transformations) == 0 {
-		t.Fatalf("first panel = %+v, want a sorted table", first)
+// Grafana colors a panel without data according to its first threshold, which
+// is green by default.
+func TestDashboard_DoesNotShowMissingDataAsHealthy(t *testing.T) {
+	for _, p := range readDashboard(t).Panels {
+		if p.Type == "row" || p.Type == "timeseries" {
+			continue
+		}
+		defaults := p.FieldConfig.Defaults
+		if steps := defaults.Thresholds.Steps; defaults.NoValue != "No data" || len(steps) == 0 ||
+			steps[0].Color != "orange" {
+			t.Errorf("panel %q does not show missing data as a warning: %+v", p.Title, defaults)
+		}
 	}
-	sortBy := first.Options.SortBy[0]
-	columnNames := first.Transformations[len(first.Transformations)-1].Options.RenameByName
-	if !sortBy.Desc || sortBy.DisplayName != columnNames["Value #A"] ||
-		!strings.Contains(first.Targets[0].Expr, "parallax_incident_differences") {
-		t.Errorf("the table with columns %v is sorted by %+v, want descending divergences", columnNames, sortBy)
+}
+
+// The first panel may show a cluster as consistent only on current evidence.
+// This test runs as part of "make alerts-check".
+func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
+	promtool := requirePromtool(t)
+	const consistent, inconclusive, divergent = 0, 1, 2
+	query := strings.NewReplacer("$cluster", ".*", "$job", ".*", "$instance", ".*").
+		Replace(readDashboard(t).Panels[0].Targets[0].Expr)
+
+	// Each case overrides one of these series. The values use promtool's
+	// notation, and the query is evaluated at the last of 21 samples.
+	healthy := map[string]string{
+		"parallax_build_info":                                "1x20",
+		"parallax_incident_open":                             "0x20",
+		"parallax_scrub_verdict":                             "1x20",
+		"parallax_scrub_oldest_comparison_timestamp_seconds": "0x20",
+		"parallax_shadow_paused":                             "0x20",
+		"parallax_shadow_quarantined_ranges":                 "0x20",
+		"parallax_unmonitored_members":                       "0x20",
+		"parallax_member_up":                                 "1x20",
+	}
+	stoppedReporting := maps.Clone(healthy)
+	for name, values := range stoppedReporting {
+		stoppedReporting[name] = strings.Replace(values, "x20", "x5", 1)
 	}
 
-	// This panel shows the age of the oldest key comparison. It must show the
-	// cluster in which that age is greatest.
-	oldestKey := panels[slices.IndexFunc(panels, func(p panel) bool { return p.Title == "Oldest key" })]
-	if expr := oldestKey.Targets[0].Expr; !strings.HasPrefix(expr, "max(min by (etcd_cluster) (time()") {
-		t.Errorf("the Oldest key panel queries %s, want the maximum over all clusters", expr)
+	type object = map[string]any
+	var tests []object
+	for _, tt := range []struct {
+		overrides map[string]string
+		want      int
+	}{
+		{nil, consistent},
+		{map[string]string{"parallax_incident_open": "1x20"}, divergent},
+		{map[string]string{"parallax_scrub_verdict": "0x20"}, inconclusive},
+		{map[string]string{"parallax_scrub_verdict": "_"}, inconclusive},
+		{map[string]string{"parallax_scrub_oldest_comparison_timestamp_seconds": "-300000x20"}, inconclusive},
+		{map[string]string{"parallax_shadow_paused": "1x20"}, inconclusive},
+		{map[string]string{"parallax_shadow_quarantined_ranges": "1x20"}, inconclusive},
+		{map[string]string{"parallax_unmonitored_members": "1x20"}, inconclusive},
+		{map[string]string{"parallax_member_up": "0x20"}, inconclusive},
+		{map[string]string{"parallax_etcd_alarm_active": "1x20"}, inconclusive},
+		{stoppedReporting, inconclusive},
+	} {
+		values := maps.Clone(healthy)
+		maps.Copy(values, tt.overrides)
+		var series []object
+		for name := range values {
+			// Only the scan's verdict needs the last label; the others ignore it.
+			const labels = `{etcd_cluster="c", job="p", instance="a", verdict="consistent"}`
+			series = append(series, object{"series": name + labels, "values": values[name]})
+		}
+		want := []object{{"labels": `{etcd_cluster="c"}`, "value": tt.want}}
+		tests = append(tests, object{
+			"name": fmt.Sprint(tt.overrides), "interval": "1m", "input_series": series,
+			"promql_expr_test": []object{{"expr": query, "eval_time": "20m", "exp_samples": want}},
+		})
 	}
+
+	path := writeTempYAML(t, object{"tests": tests})
+	if out, err := exec.Command(promtool, "test", "rules", path).CombinedOutput(); err != nil {
+		t.Errorf("promtool test rules: %v\n%s", err, out)
+	}
+}
+
+// requirePromtool returns the path of promtool, or skips the test.
+func requirePromtool(t *testing.T) string {
+	t.Helper()
+	promtool := os.Getenv("PROMTOOL")
+	if promtool == "" {
+		t.Skip("PROMTOOL is not set: make alerts-check sets it")
+	}
+	return promtool
+}
+
+// writeTempYAML writes value to a temporary file and returns its path.
+func writeTempYAML(t *testing.T, value any) string {
+	t.Helper()
+	content, err := yaml.Marshal(value)
+	if err != nil {
+		t.Fatal(err)
+	}
+	path := filepath.Join(t.TempDir(), "promtool.yaml")
+	if err := os.WriteFile(path, content, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
 }
 
 func TestDashboard_QueriesUseKnownMetricsAndVariables(t *testing.T) {
@@ -122,12 +197,7 @@ func TestDashboard_QueriesUseKnownMetricsAndVariables(t *testing.T) {
 			for _, problem := range validateQuery(query.Expr, metrics) {
 				t.Errorf("panel %q, query %s: %s", p.Title, query.RefID, problem)
 			}
-
-			// Without --cluster-name, the Go and process metrics have no cluster
-			// label. Queries for them also accept an empty cluster, and rely on
-			// the instance variable.
-			normalized := strings.ReplaceAll(query.Expr, `"$cluster|"`, `"$cluster"`)
-			if strings.Count(normalized, variableMatchers) != len(parseQuery(query.Expr).metrics) {
+			if strings.Count(query.Expr, variableMatchers) != len(parseQuery(query.Expr).metrics) {
 				t.Errorf("panel %q, query %s: a metric is not filtered by the variables", p.Title, query.RefID)
 			}
 		}
@@ -202,10 +272,7 @@ func checkPanelQueries(t *testing.T, p panel) {
 // promtool checks rule files but not dashboards, so this test wraps each query
 // in a recording rule. It runs as part of "make alerts-check".
 func TestDashboard_QueriesAreValidPromQL(t *testing.T) {
-	promtool := os.Getenv("PROMTOOL")
-	if promtool == "" {
-		t.Skip("PROMTOOL is not set: make alerts-check sets it")
-	}
+	promtool := requirePromtool(t)
 
 	type recordingRule struct{ Record, Expr string }
 	type ruleGroup struct {
@@ -221,14 +288,7 @@ func TestDashboard_QueriesAreValidPromQL(t *testing.T) {
 			})
 		}
 	}
-	content, err := yaml.Marshal(map[string][]ruleGroup{"groups": {group}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	path := filepath.Join(t.TempDir(), "dashboard.yaml")
-	if err := os.WriteFile(path, content, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	path := writeTempYAML(t, map[string][]ruleGroup{"groups": {group}})
 
 	out, err := exec.Command(promtool, "check", "rules", path).CombinedOutput()
 	if err != nil || !bytes.Contains(out, fmt.Appendf(nil, "%d rules found", len(group.Rules))) {

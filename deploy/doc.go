@@ -2,6 +2,6 @@
 // Grafana dashboard, Kubernetes manifests and systemd units.
 //
 // The package's tests check those files against the flags of "parallax serve",
-// the sections of docs/runbook.md, and the metrics in docs/reference.md. A test
-// in internal/server checks that reference against the code.
+// the sections of docs/runbook.md, and the metrics in docs/reference/metrics.md.
+// A test in internal/server checks that reference against the code.
 package deploy

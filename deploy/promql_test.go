@@ -2,6 +2,7 @@ package deploy
 
 import (
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -9,45 +10,28 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 )
-
-// A metricInfo is the entry for one metric in docs/reference.md.
-type metricInfo struct {
-	labels []string
-
-	// description mentions each possible label value in backquotes.
-	description string
-}
 
 // commonLabels may be used with any metric. Prometheus adds job and instance,
 // and etcd_cluster is the value of --cluster-name or else the cluster ID.
 var commonLabels = []string{"etcd_cluster", "job", "instance"}
 
-// metricRowPattern matches a row of the metric table in docs/reference.md. Its
-// groups are the metric's name, labels, type and description.
-var metricRowPattern = regexp.MustCompile("(?m)^\\| `(parallax_\\w+)(?:\\{(.*?)\\})?` \\| (\\w+) \\| (.*) \\|$")
-
 // exportedMetrics returns, by name, the metrics that result from scraping
-// Parallax: those in docs/reference.md, the Go and process metrics, and "up".
-func exportedMetrics(t *testing.T) map[string]metricInfo {
+// Parallax: those in the reference, the Go and process metrics, and "up".
+func exportedMetrics(t *testing.T) map[string]metricsdoc.Metric {
 	t.Helper()
-	metrics := map[string]metricInfo{"up": {}}
-	for _, row := range metricRowPattern.FindAllStringSubmatch(readFile(t, "../docs/reference.md"), -1) {
-		name, labels, metricType := row[1], row[2], row[3]
-		info := metricInfo{description: row[4]}
-		if labels != "" {
-			info.labels = strings.Split(labels, ",")
+	metrics := map[string]metricsdoc.Metric{"up": {}}
+	for name, info := range metricsdoc.Read(t, "../docs/reference/metrics.md") {
+		metrics[name] = info
+		if info.IsHistogram {
+			metrics[name+"_count"] = info
+			metrics[name+"_sum"] = info
+			info.Labels = maps.Clone(info.Labels)
+			info.Labels["le"] = nil
+			metrics[name+"_bucket"] = info
 		}
-		if metricType != "histogram" {
-			metrics[name] = info
-			continue
-		}
-		metrics[name+"_count"] = info
-		metrics[name+"_sum"] = info
-		metrics[name+"_bucket"] = metricInfo{append(slices.Clone(info.labels), "le"), info.description}
-	}
-	if len(metrics) < 50 {
-		t.Fatalf("found only %d metrics in docs/reference.md; has the table's format changed?", len(metrics))
 	}
 
 	registry := prometheus.NewRegistry()
@@ -60,7 +44,7 @@ func exportedMetrics(t *testing.T) map[string]metricInfo {
 		t.Fatal(err)
 	}
 	for _, family := range families {
-		metrics[family.GetName()] = metricInfo{}
+		metrics[family.GetName()] = metricsdoc.Metric{}
 	}
 	return metrics
 }
@@ -122,7 +106,7 @@ func parseQuery(expr string) parsedQuery {
 
 // validateQuery returns a message for each metric, label or label value that a
 // PromQL expression uses but that is not in known.
-func validateQuery(expr string, known map[string]metricInfo) (problems []string) {
+func validateQuery(expr string, known map[string]metricsdoc.Metric) (problems []string) {
 	query := parseQuery(expr)
 	if len(query.metrics) == 0 {
 		return []string{"the query uses no metric"}
@@ -134,18 +118,19 @@ func validateQuery(expr string, known map[string]metricInfo) (problems []string)
 		if !ok {
 			problems = append(problems, fmt.Sprintf("unknown metric %s", name))
 		}
-		availableLabels = append(availableLabels, info.labels...)
+		availableLabels = slices.AppendSeq(availableLabels, maps.Keys(info.Labels))
 
 		for _, matcher := range query.matchers[name] {
 			label, alternatives, _ := strings.Cut(matcher, "=")
 			if slices.Contains(commonLabels, label) {
 				continue
 			}
-			if !slices.Contains(info.labels, label) {
+			if !info.Allows(label, "") {
 				problems = append(problems, fmt.Sprintf("%s has no label %s", name, label))
+				continue
 			}
 			for value := range strings.SplitSeq(alternatives, "|") {
-				if value != "" && !strings.Contains(info.description, "`"+value+"`") {
+				if !info.Allows(label, value) {
 					problems = append(problems, fmt.Sprintf("undocumented value %q for %s of %s", value, label, name))
 				}
 			}
@@ -162,19 +147,19 @@ func validateQuery(expr string, known map[string]metricInfo) (problems []string)
 
 // The dashboard and rule tests rely on validateQuery, so check that it can fail.
 func TestValidateQuery_ReportsUnknownMetricsAndLabels(t *testing.T) {
-	known := map[string]metricInfo{
-		"parallax_a_total": {labels: []string{"reason"}, description: "`queue`, `panic`"},
-		"parallax_b":       {},
+	known := map[string]metricsdoc.Metric{
+		"a_total": {Labels: map[string][]string{"reason": {"queue", "panic"}}},
+		"b":       {},
 	}
 	for _, tt := range []struct{ expr, want string }{
-		{`sum by (reason) (rate(parallax_a_total{reason="queue", job="x"}[5m])) > 1e3 or parallax_b offset 1h`, ""},
-		{`rate(parallax_c_total[5m])`, "unknown metric parallax_c_total"},
-		{`parallax_b * on (job) group_left (version) up`, "unknown metric up; unknown grouping label version"},
-		{`parallax_a_total{raeson=~"queue"}`, "parallax_a_total has no label raeson"},
-		{`parallax_a_total{reason=~"queue|cue"}`, `undocumented value "cue" for reason of parallax_a_total`},
-		{`max without (member) (parallax_b)`, "unknown grouping label member"},
+		{`sum by (reason) (rate(a_total{reason="queue", job="x"}[5m])) > 1e3 or b offset 1h`, ""},
+		{`rate(c_total[5m])`, "unknown metric c_total"},
+		{`b * on (job) group_left (version) up`, "unknown metric up; unknown grouping label version"},
+		{`a_total{raeson=~"queue"}`, "a_total has no label raeson"},
+		{`a_total{reason=~"queue|cue"}`, `undocumented value "cue" for reason of a_total`},
+		{`max without (member) (b)`, "unknown grouping label member"},
 		{`vector(1)`, "the query uses no metric"},
-		{`histogram_quantile(0.9, sum by (le) (parallax_b)) `, "unknown grouping label le"},
+		{`histogram_quantile(0.9, sum by (le) (b)) `, "unknown grouping label le"},
 	} {
 		if got := strings.Join(validateQuery(tt.expr, known), "; "); got != tt.want {
 			t.Errorf("%s: got %q, want %q", tt.expr, got, tt.want)

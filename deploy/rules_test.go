@@ -12,15 +12,14 @@ import (
 
 const rulesFile = "prometheus/parallax.rules.yaml"
 
-// A prometheusRule is a recording rule if Record is set, and an alerting rule
-// if Alert is set.
+// A prometheusRule is an alerting rule.
 type prometheusRule struct {
-	Record, Alert, Expr string
+	Alert, Expr         string
 	Labels, Annotations map[string]string
 }
 
-// readRules returns the recording and alerting rules in rulesFile.
-func readRules(t *testing.T) []prometheusRule {
+// readAlerts returns the rules in rulesFile.
+func readAlerts(t *testing.T) []prometheusRule {
 	t.Helper()
 	var file struct {
 		Groups []struct{ Rules []prometheusRule }
@@ -38,12 +37,6 @@ func readRules(t *testing.T) []prometheusRule {
 	return rules
 }
 
-// readAlerts returns the alerting rules in rulesFile.
-func readAlerts(t *testing.T) []prometheusRule {
-	t.Helper()
-	return slices.DeleteFunc(readRules(t), func(rule prometheusRule) bool { return rule.Alert == "" })
-}
-
 // resultLabels returns the labels that the outermost aggregation in expr keeps.
 // It takes them from the first "by" clause.
 func resultLabels(expr string) []string {
@@ -54,32 +47,17 @@ func resultLabels(expr string) []string {
 	return identifierPattern.FindAllString(clause[1], -1)
 }
 
-// exportedAndRecordedMetrics returns the metrics that a rule may use:
-// the metrics that Parallax exports, and the results of the recording rules.
-func exportedAndRecordedMetrics(t *testing.T) map[string]metricInfo {
-	metrics := exportedMetrics(t)
-	for _, rule := range readRules(t) {
-		if rule.Record == "" {
-			continue
-		}
-		source := metrics[parseQuery(rule.Expr).metrics[0]]
-		metrics[rule.Record] = metricInfo{labels: resultLabels(rule.Expr), description: source.description}
-	}
-	return metrics
-}
-
 func TestPrometheusRules_UseKnownMetrics(t *testing.T) {
-	metrics := exportedAndRecordedMetrics(t)
-	for _, rule := range readRules(t) {
+	metrics := exportedMetrics(t)
+	for _, rule := range readAlerts(t) {
 		for _, problem := range validateQuery(rule.Expr, metrics) {
-			t.Errorf("%s%s: %s", rule.Record, rule.Alert, problem)
+			t.Errorf("%s: %s", rule.Alert, problem)
 		}
 	}
 }
 
 func TestAlerts_HaveSeverityAndValidAnnotations(t *testing.T) {
 	labelReference := regexp.MustCompile(`\$labels\.(\w+)`)
-	metrics := exportedAndRecordedMetrics(t)
 	for _, rule := range readAlerts(t) {
 		if !strings.HasPrefix(rule.Alert, "Parallax") {
 			t.Errorf("the name of alert %s does not start with Parallax", rule.Alert)
@@ -89,12 +67,6 @@ func TestAlerts_HaveSeverityAndValidAnnotations(t *testing.T) {
 		}
 
 		labels := resultLabels(rule.Expr)
-		for _, name := range parseQuery(rule.Expr).metrics {
-			// Only the names of recorded metrics contain a colon.
-			if strings.Contains(name, ":") {
-				labels = append(labels, metrics[name].labels...)
-			}
-		}
 		for _, annotation := range []string{"summary", "description", "runbook_url"} {
 			text := rule.Annotations[annotation]
 			if text == "" {
@@ -109,25 +81,14 @@ func TestAlerts_HaveSeverityAndValidAnnotations(t *testing.T) {
 	}
 }
 
-// The Prometheus operator adds target labels to scraped metrics, which would
-// displace metric labels of the same name. The only such conflict may be
-// "endpoint", for which honorLabels keeps Parallax's value.
-func TestPodMonitor_PreservesMetricLabels(t *testing.T) {
-	type podMonitor struct {
-		Spec struct {
-			Endpoints []struct {
-				HonorLabels bool `yaml:"honorLabels"`
-			} `yaml:"podMetricsEndpoints"`
-		}
+// Prometheus and its operator add target labels to scraped metrics, which would
+// displace metric labels of the same name.
+func TestMetrics_DoNotUseTargetLabels(t *testing.T) {
+	targetLabels := []string{
+		"job", "instance", "namespace", "pod", "container", "endpoint", "service", "node", "cluster", "prometheus",
 	}
-	endpoints := readYAMLDocuments[podMonitor](t, "kubernetes/monitoring/podmonitor.yaml")[0].Spec.Endpoints
-	if len(endpoints) != 1 || !endpoints[0].HonorLabels {
-		t.Errorf("podMetricsEndpoints = %+v, want one endpoint with honorLabels", endpoints)
-	}
-
-	targetLabels := []string{"job", "instance", "namespace", "pod", "container", "cluster"}
 	for name, info := range exportedMetrics(t) {
-		for _, label := range info.labels {
+		for label := range info.Labels {
 			if slices.Contains(targetLabels, label) {
 				t.Errorf("label %s of %s conflicts with a target label", label, name)
 			}
@@ -176,20 +137,18 @@ func TestAlerts_HavePromtoolTests(t *testing.T) {
 	}
 
 	for _, rule := range readAlerts(t) {
-		// firingQuery ends just inside the list of expected samples.
+		// firingQuery ends just before the list of expected samples.
 		firingQuery := `expr: 'ALERTS\{alertname="` + rule.Alert +
-			`", alertstate="firing"[^']*', eval_time: \w+, exp_samples: \[`
-		expectsNoAlerts := `alertname: ` + rule.Alert + `, eval_time: \w+, exp_alerts: \[\]`
-		if !regexp.MustCompile(firingQuery + `\{`).MatchString(promtoolTests) {
+			`", alertstate="firing"\}'\s+eval_time: \w+\s+exp_samples:`
+		if !regexp.MustCompile(firingQuery + `\s+- labels:`).MatchString(promtoolTests) {
 			t.Errorf("no promtool test expects %s to fire", rule.Alert)
 		}
-		if !regexp.MustCompile(firingQuery + `\]|` + expectsNoAlerts).MatchString(promtoolTests) {
+		if !regexp.MustCompile(firingQuery + ` \[\]`).MatchString(promtoolTests) {
 			t.Errorf("no promtool test expects %s not to fire", rule.Alert)
 		}
 	}
 
-	const neverFires = `count_over_time(ALERTS{alertstate="firing"}[2d])', eval_time: 36h, exp_samples: []`
-	if !strings.Contains(promtoolTests, neverFires) {
+	if !strings.Contains(promtoolTests, "name: A healthy cluster raises no alerts") {
 		t.Error("no promtool test checks that a healthy cluster raises no alerts")
 	}
 }

@@ -271,7 +271,8 @@ func TestDrain_MovesClientsOffForeignMember(t *testing.T) {
 	harness.Eventually(t, "the foreign member to be drained", func() bool {
 		return numProxiedConns(t, p, foreign) == 0
 	})
-	if harness.SumMetric(t, p, "parallax_proxy_connections_drained_total", fmt.Sprintf("etcd_endpoint=%q", foreign.ClientURL)) == 0 {
+	foreignLabel := fmt.Sprintf("etcd_endpoint=%q", foreign.ClientURL)
+	if harness.SumMetric(t, p, "parallax_proxy_connections_drained_total", foreignLabel) == 0 {
 		t.Error("no connection was counted as moved")
 	}
 }

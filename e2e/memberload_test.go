@@ -228,9 +228,13 @@ func (meter *loadMeter) reportedAndClientLoad(t *testing.T, m *cluster.Member) (
 	t.Helper()
 	metrics := harness.Metrics(t, meter.p)
 	sum := func(name string) float64 { return parallax.Sum(metrics, name, fmt.Sprintf(`member_id="%x"`, m.ID)) }
-	e.shadow = componentLoad{sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_response_bytes_total")}
+	e.shadow = componentLoad{
+		sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_response_bytes_total"),
+	}
 	e.scrub.bytes = sum("parallax_scrub_member_response_bytes_total")
-	e.monitor = componentLoad{sum("parallax_monitor_member_requests_total"), sum("parallax_monitor_member_response_bytes_total")}
+	e.monitor = componentLoad{
+		sum("parallax_monitor_member_requests_total"), sum("parallax_monitor_member_response_bytes_total"),
+	}
 	meter.mu.Lock()
 	defer meter.mu.Unlock()
 	return e, meter.clientLoad[m.ID]

@@ -154,9 +154,10 @@ type comparisonCounts struct {
 
 func newComparisonCounts(metrics map[string]float64) comparisonCounts {
 	return comparisonCounts{
-		keyChecks:      parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
-		revisionChecks: parallax.Sum(metrics, "parallax_monitor_checks_total", `check="revision"`, `verdict="consistent"`),
-		fullScans:      parallax.Sum(metrics, "parallax_scrub_full_scans_total", `result="complete"`),
+		keyChecks: parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
+		revisionChecks: parallax.Sum(metrics, "parallax_monitor_checks_total",
+			`check="revision"`, `verdict="consistent"`),
+		fullScans: parallax.Sum(metrics, "parallax_scrub_full_scans_total", `result="complete"`),
 	}
 }
 

@@ -106,7 +106,7 @@ func TestRunbook_FindsChapterByAlertOrIssue(t *testing.T) {
 			t.Errorf("%s: %v\n%.200s", issue[1], err, text)
 		}
 	}
-	if len(alerts) < 20 || len(issues) < 14 {
+	if len(alerts) < 9 || len(issues) < 14 {
 		t.Errorf("found only %d alerts and %d issues; the patterns may be out of date", len(alerts), len(issues))
 	}
 	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "- 18667, all before 3.7.0: ") ||

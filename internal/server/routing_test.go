@@ -131,7 +131,8 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			})
 
 			_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
-			drainedSeries := fmt.Sprintf(`parallax_proxy_connections_drained_total{etcd_endpoint="%s",etcd_cluster="64"} 1`, divergent.URL)
+			drainedSeries := fmt.Sprintf(
+				`parallax_proxy_connections_drained_total{etcd_endpoint="%s",etcd_cluster="64"} 1`, divergent.URL)
 			if drained := strings.Contains(metrics, drainedSeries); drained == tt.wantKeepsClients {
 				t.Errorf("drained connection counted = %v, want %v", drained, !tt.wantKeepsClients)
 			}

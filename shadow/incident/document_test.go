@@ -186,18 +186,17 @@ func renderAlerts(t *testing.T, event incidentlog.Event) (lines []string) {
 	}
 
 	for _, m := range event.Members {
-		alert := "ParallaxMembersDiffer"
+		alert := "ParallaxMemberDivergent"
 		if m.Name == "" {
-			alert = "ParallaxNobodyNamed"
+			alert = "ParallaxDivergenceWithoutMajority"
 		}
-		summary, err := template.New(alert).Parse(`{{$labels := .Labels}}{{$value := .Value}}` + summaries[alert])
+		summary, err := template.New(alert).Parse(`{{$labels := .Labels}}` + summaries[alert])
 		if err != nil {
 			t.Fatal(err)
 		}
 		var out strings.Builder
 		if err := summary.Execute(&out, map[string]any{
-			"Labels": map[string]string{"etcd_cluster": event.ClusterName, "member": m.ID, "name": m.Name},
-			"Value":  float64(m.MissingKeys + m.ExtraKeys + m.DifferentKeys),
+			"Labels": map[string]string{"etcd_cluster": event.ClusterName, "member_id": m.ID, "member_name": m.Name},
 		}); err != nil || out.Len() == 0 {
 			t.Fatal(alert, err)
 		}

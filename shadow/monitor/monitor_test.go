@@ -171,7 +171,9 @@ func TestMonitor_ReportsAlarmOnce(t *testing.T) {
 	}
 
 	setStatusErrors("etcdserver: no leader", "memberID:255 alarm:CORRUPT ")
-	eventually(t, "the alarm metric", func() bool { return h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1 })
+	eventually(t, "the alarm metric", func() bool {
+		return h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
+	})
 	if got := h.Alarms(); len(got) != 1 || !slices.Equal(got[255], []string{"CORRUPT"}) {
 		t.Errorf("Alarms() = %v, want CORRUPT for member 255", got)
 	}

@@ -37,7 +37,9 @@ func TestMonitor_DetectsMemberWithHigherRevision(t *testing.T) {
 
 	// Member 3 gains a revision, as if it applied an entry twice (etcd #14685).
 	h.applyWrite(0, 1)
-	h.waitForEvent("member 3 to be reported", func(e sinkEvent) bool { return e.Rule == "revision" && e.hasMinority(3) })
+	h.waitForEvent("member 3 to be reported", func(e sinkEvent) bool {
+		return e.Rule == "revision" && e.hasMinority(3)
+	})
 }
 
 func TestMonitor_TwoDivergentMembersFormTwoGroups(t *testing.T) {

@@ -17,7 +17,7 @@ func newRunbook(stdout io.Writer) *cobra.Command {
 A chapter is found by its name, by an alert of deploy/prometheus, or by the number of an issue of etcd.
 Without an argument, all chapters, one line each. The text is docs/runbook.md.`,
 		Example: `  parallax runbook apply
-  parallax runbook ParallaxMembersDiffer
+  parallax runbook ParallaxMemberDivergent
   parallax runbook 18667`,
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			var names []string

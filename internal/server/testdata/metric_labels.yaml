@@ -1,0 +1,155 @@
+# The meaning of metric labels and their values, for docs/reference/metrics.md.
+# Run "make reference" after changing this file.
+#
+# A key is "LABEL" or "METRIC LABEL"; the latter takes precedence. The value ""
+# describes values that are not listed individually.
+member_id:
+  "": The member's ID in hexadecimal, as `etcdctl member list` shows it.
+member_name:
+  "": The member's name, or its ID if it has no name.
+etcd_endpoint:
+  "": One of the URLs in `--endpoints`.
+method:
+  "": The full gRPC method name, such as `/etcdserverpb.KV/Range`, or `other` for a method that etcd 3.7 does not have.
+version:
+  "": The Parallax version.
+go_version:
+  "": The Go version.
+check:
+  revision: Compares the revisions of members that have applied the same raft entries.
+  lease: Compares which leases exist on each member.
+  membership: Compares the member lists.
+verdict:
+  consistent: The members have the same data.
+  divergent: The members have different data.
+  inconclusive: The data could not be compared on all members.
+reason:
+  "": Empty unless the verdict is inconclusive. See [the reasons](#reasons-for-inconclusive-reads).
+result:
+  ok: The member returned the data.
+  "": Why the read failed or was not sent. See [the reasons](#reasons-for-inconclusive-reads).
+
+parallax_member_divergent_keys type:
+  missing_key: The majority has the key, and the member does not.
+  extra_key: The member has the key, and the majority does not.
+  changed_key: The key has a different value, version or lease on the member.
+  key_revision_mismatch: Only the key's revision numbers differ, which is usually a side effect of an earlier divergence.
+parallax_members role:
+  voter: A voting member.
+  learner: A non-voting member.
+parallax_endpoint_excluded_since_timestamp_seconds reason:
+  unidentified: The endpoint has not yet been confirmed as a member of the cluster, or it rejects status requests.
+  lagging: The member has not applied the entries that were committed 10 seconds ago.
+  divergent: The member has diverged from the majority.
+  restarted: The member may have restarted, and has not been probed since.
+  slow: The member accepts connections but does not respond to status requests in time.
+  unreachable: The endpoint does not respond.
+  no_leader: The member has no leader.
+  learner: The member is a learner.
+  removed: The member has been removed from the cluster.
+  loop: The endpoint points back to this Parallax instance.
+  foreign_cluster: The endpoint belongs to a different cluster, for example because the member's data was wiped.
+parallax_monitor_member_requests_total result:
+  ok: The request succeeded.
+  failed: The request returned an error or timed out.
+parallax_etcd_alarm_active alarm:
+  CORRUPT: etcd's own corruption check found a mismatch.
+  NOSPACE: The database has reached its size quota.
+parallax_shadow_client_requests_total operation:
+  read: A request that reads keys.
+  write: A request that writes or deletes keys.
+  watch: A response on a watch stream.
+parallax_shadow_client_requests_total decision:
+  sampled: The request was selected for a check.
+  sampled_out: The request was not selected, because only one in ten reads is sampled while checks are backlogged.
+  rate_limited: The request was not selected, because requests arrived faster than Parallax samples them.
+  paused: Checks are paused, or `--shadow-max-reads-per-second` is 0.
+parallax_shadow_samples_dropped_total reason:
+  recently_verified: All of the keys were compared recently or are already queued, so no check is needed.
+  queue_full: The queue of pending checks was full.
+  memory_limit: The sampled requests that were waiting used too much memory.
+  paused: Checks were paused after the request was sampled.
+  panic: Parallax recovered from an internal error. Please report this as a bug.
+parallax_shadow_samples_skipped_total reason:
+  request_failed: etcd returned an error for the request.
+  no_keys: The request involved no keys to compare, such as a count or an empty list.
+  no_revision: The response contained no revision at which the keys can be compared.
+  truncated: The response was too large to inspect.
+  undecodable: The request or response was not a valid protobuf message.
+parallax_shadow_checks_total trigger:
+  read: A client read the keys.
+  write: A client wrote the keys.
+  failed_write: A member rejected a transaction that would have written the keys.
+  watch: The key appeared in a watch event.
+  recheck: Parallax compared a known divergent key again.
+parallax_scrub_verdict verdict:
+  consistent: Every key was the same on all members when it was last compared.
+  divergent: At least one key differs between members.
+  inconclusive: No difference is confirmed, but some keys or members still have to be compared.
+parallax_scrub_full_scans_total result:
+  complete: Every key was compared on all members.
+  partial: A member or a key range had to be skipped.
+parallax_proxy_bytes_total direction:
+  to_member: From clients to etcd.
+  to_client: From etcd to clients.
+parallax_proxy_connections_rejected_total reason:
+  connection_limit: The number of open connections had reached `--max-connections`.
+  per_ip_limit: The client's IP address already had 90% of `--max-connections`.
+  file_descriptor_limit: Parallax had run out of file descriptors.
+  no_member: Parallax could not connect to any etcd member.
+  tls_handshake: The client's TLS handshake failed or timed out.
+  no_data: The client sent no request, which is normal for TCP health checks.
+  unsafe_http_request: A plaintext HTTP/1.1 request came from a web page, was malformed, or named a host that is not in `--host-whitelist`.
+  loop: The connection came from this Parallax instance.
+  shutting_down: Parallax was shutting down.
+parallax_proxy_member_connections tap:
+  enabled: Parallax inspects the traffic to choose keys to check.
+  disabled: Parallax only relays the traffic, because it is HTTP/1.1, inspection failed, or `--shadow=false` is set.
+parallax_proxy_dials_total result:
+  ok: The connection was established.
+  failed: The connection or its TLS handshake failed.
+parallax_proxy_tap_failures_total reason:
+  not_http2: The client does not use HTTP/2, which is normal for `curl` and the JSON gateway.
+  protocol: A frame violated the HTTP/2 or gRPC protocol.
+  hpack: An HTTP/2 header block could not be decoded.
+  memory: The connection had too many open streams, or its headers were too large.
+  panic: Parallax recovered from an internal error. Please report this as a bug.
+parallax_proxy_requests_skipped_total reason:
+  memory: The copy would have exceeded the memory limit for inspection.
+  malformed: The message was compressed, or was not a gRPC message.
+  incomplete: The stream ended in the middle of a message.
+parallax_tls_certificate_expiry_timestamp_seconds role:
+  listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
+  member: Used for connections to etcd members (`--cert`, `--cacert`).
+  shadow: Used for consistency checks, if `--shadow-cert` is set.
+parallax_tls_certificate_expiry_timestamp_seconds type:
+  leaf: The certificate that Parallax presents.
+  ca: The certificate in the CA file that expires first.
+parallax_admin_rejections_total reason:
+  method_not_allowed: The request used an HTTP method that is not allowed.
+  cross_origin: The request came from a web page on another site.
+  host_not_allowed: The Host header was not allowed, which protects against DNS rebinding.
+  connection_limit: An idle connection was closed to make room for a new one.
+
+# The values of kvcheck.Reason, which several metrics share.
+inconclusive reads:
+  future_revision: The member had not yet applied the requested revision.
+  compacted: The member had already compacted the requested revision.
+  permission_denied: The etcd user of Parallax is not allowed to read the keys.
+  auth_diverged: The member denied a read that the other members allowed for the same user.
+  server_error: The member returned an unexpected error.
+  unreachable: The member could not be reached.
+  timeout: The member did not respond in time.
+  resource_exhausted: The response was too large, or the member is overloaded.
+  connection_changed: The connection to the member was replaced during the read, so the member may have restarted.
+  id_mismatch: The response had an unexpected cluster ID or member ID.
+  invalid_response: The response was malformed, for example because it contained the same key twice.
+  backing_off: The read was not sent, because the member has recently been slow.
+  rate_limited: The read was not sent, because it would have exceeded the rate limit for the member.
+  quarantined: The read was not sent, because a member disconnected during an earlier read of the same keys.
+  reads_suspended: The read was not sent, because Parallax has suspended all key reads after a member disconnected.
+  paused: The read was not sent, because checks are paused.
+  too_few_members: Fewer than two members were available to compare.
+  no_revision: There was no revision at which the keys could be compared.
+  changed_on_reread: A member returned different data when the same revision was read again.
+  not_confirmed: The responses differed, but a member did not respond to the second read that would confirm it.
