@@ -75,8 +75,10 @@ const (
 // IsPermanent reports whether p is a problem that is not expected to go away by
 // waiting.
 func (p Problem) IsPermanent() bool {
-	return p.Kind != "" && p.Kind != ProblemUnreachable && p.Kind != ProblemSlow
+	return p.Kind != "" && !p.isTemporary()
 }
+
+func (p Problem) isTemporary() bool { return p.Kind == ProblemUnreachable || p.Kind == ProblemSlow }
 
 // MemberProblem returns the current problem of a member in the member list. Its
 // Kind is empty if there is none.
@@ -159,10 +161,12 @@ func (l *problemLog) record(key string, member *Member, p Problem) {
 	record.Problem = p
 
 	// A single cause can produce alternating errors: a rejected certificate shows
-	// up as a TLS alert or as a broken pipe. A change from one connection error
-	// to another is therefore logged at most once a minute.
-	changed := record.lastLogged.Message != p.Message
-	throttled := record.lastLogged.Err != nil && p.Err != nil && time.Since(record.lastLoggedAt) < time.Minute
+	// up as a TLS alert or as a broken pipe, and an overloaded member appears
+	// slow or unreachable. Such changes are logged at most once a minute.
+	last := record.lastLogged
+	changed := last.Message != p.Message
+	mayBeSameCause := last.Err != nil && p.Err != nil || last.isTemporary() && p.isTemporary()
+	throttled := mayBeSameCause && time.Since(record.lastLoggedAt) < time.Minute
 	if changed && !throttled {
 		record.lastLogged = p
 		record.lastLoggedAt = time.Now()

@@ -19,7 +19,7 @@ import (
 
 // BenchmarkRelay measures the cost of a unary call in five configurations:
 //
-//   - none: a direct connection.
+//   - "none" is a direct connection.
 //   - io.Copy: the simplest possible relay, two io.Copy calls that use splice(2).
 //   - untapped: this proxy without an observer.
 //   - ignored: this proxy with an observer that selects no calls.

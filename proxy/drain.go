@@ -89,8 +89,8 @@ func (p *Proxy) logDrained(ep endpoint.Endpoint, conns []*conn) {
 	slices.Sort(clients)
 	for chunk := range slices.Chunk(slices.Compact(clients), maxClientsPerLine) {
 		p.Logger.Warn("draining client connections", "endpoint", ep, "clients", chunk,
-			"hint", "if this member's data had diverged, restart the clients that cache watch results, such as "+
-				"kube-apiserver")
+			"hint", "no action is needed unless this member has diverged; "+
+				"in that case, restart the clients that cache watch results, such as kube-apiserver")
 	}
 }
 

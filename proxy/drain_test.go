@@ -127,7 +127,7 @@ func TestDrainer_DrainsInBatches(t *testing.T) {
 // from ep.
 func wantDrainLogged(t *testing.T, log *testkit.LogBuffer, ep endpoint.Endpoint, n int) {
 	t.Helper()
-	line := fmt.Sprintf(`endpoint=%s clients=[127.0.0.1] hint="if this member's data had diverged`, ep)
+	line := fmt.Sprintf(`endpoint=%s clients=[127.0.0.1] hint="no action is needed unless`, ep)
 	if got := log.Count(line); got != n {
 		t.Errorf("got %d lines with %s, want %d:\n%s", got, line, n, log)
 	}

@@ -72,7 +72,7 @@ type Redactor interface {
 }
 
 // A Detector compares the members of one cluster, tracks their divergences as
-// an incident, and tells the cluster tracker which members clients should
+// an incident, and reports to the cluster tracker which members clients should
 // avoid. Its methods are safe for concurrent use.
 type Detector struct {
 	members    *cluster.Tracker

@@ -153,12 +153,12 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"status request fails": {
 			args: []string{"--endpoints", failing.URLs()[0]},
 			kind: cluster.ProblemRejected,
-			want: failing.URLs()[0] + " ",
+			want: failing.URLs()[0] + ": ",
 		},
 		"status request hangs": {
 			args: []string{"--endpoints", hanging.URLs()[0]},
 			kind: cluster.ProblemSlow,
-			want: hanging.URLs()[0] + " ",
+			want: hanging.URLs()[0] + ": ",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -3,6 +3,7 @@ package server
 import (
 	"io"
 	"log/slog"
+	"net"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -109,8 +110,15 @@ func newLogHandler(w io.Writer, level slog.Leveler, format string) slog.Handler 
 // normalizeJSONAttr renames the "msg" field to "message" and lowercases the
 // level, to match the divergence log. A log collector that receives a
 // container's stdout and stderr as one stream can then parse both with one
-// rule.
+// rule. Durations and network addresses are written as in the text format,
+// instead of as nanoseconds and objects.
 func normalizeJSONAttr(groups []string, attr slog.Attr) slog.Attr {
+	switch value := attr.Value.Any().(type) {
+	case time.Duration:
+		attr.Value = slog.StringValue(value.String())
+	case net.Addr:
+		attr.Value = slog.StringValue(value.String())
+	}
 	if len(groups) > 0 {
 		return attr
 	}

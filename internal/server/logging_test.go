@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"strings"
 	"testing"
@@ -88,6 +89,15 @@ func TestAsyncWriter_DropsLinesInsteadOfBlocking(t *testing.T) {
 	w.Close(testTimeout)
 	_ = pipeWriter.Close()
 	_ = pipeReader.Close()
+}
+
+func TestLogger_FormatsDurationsAndAddressesInJSON(t *testing.T) {
+	var out strings.Builder
+	log := slog.New(newLogHandler(&out, slog.LevelInfo, "json"))
+	log.Info("test", "timeout", time.Second, "client", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1})
+	if want := `"timeout":"1s","client":"127.0.0.1:1"`; !strings.Contains(out.String(), want) {
+		t.Errorf("got %s, want it to contain %s", &out, want)
+	}
 }
 
 func TestLogger_FollowsLevelChanges(t *testing.T) {

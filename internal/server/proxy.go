@@ -29,14 +29,7 @@ func (s *server) initProxy(ctx context.Context) error {
 		return nil
 	}
 
-	fileLimit := openFileLimit()
-	maxConns := maxClientConns(s.cfg, fileLimit)
-	if maxConns < s.cfg.MaxConnections {
-		s.log.Warn("lowered the client connection limit to fit the open file limit",
-			"open_file_limit", fileLimit, "max_connections", maxConns,
-			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd), or lower --max-connections")
-	}
-
+	maxConns := maxClientConns(s.cfg, openFileLimit())
 	s.proxy = &proxy.Proxy{
 		Endpoints:           s.cfg.Endpoints,
 		AllowedHosts:        s.cfg.HostWhitelist,
@@ -80,6 +73,11 @@ func (s *server) closeClientListeners() {
 // serveClients starts an accept loop for each client listener. The loops run
 // until drainClients shuts down the proxy, which closes the listeners.
 func (s *server) serveClients(wg *sync.WaitGroup) {
+	if s.proxy != nil && s.proxy.MaxConnections < s.cfg.MaxConnections {
+		s.log.Warn("lowered the client connection limit to fit the open file limit",
+			"open_file_limit", openFileLimit(), "max_connections", s.proxy.MaxConnections,
+			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd), or lower --max-connections")
+	}
 	for _, listener := range s.clientListeners {
 		s.log.Info("serving clients",
 			"address", listener.Addr().String(), "tls", listener.TLSConfig != nil, "endpoints", s.cfg.Endpoints)

@@ -2,7 +2,7 @@
 // running Parallax instance, connects them, and starts and stops them in order.
 //
 // The proxy relays client connections to the members. The cluster tracker
-// probes the members and tells the proxy which endpoints to use. The shadow,
+// probes the members and selects the endpoints that the proxy uses. The shadow,
 // which is disabled by --shadow=false, reads the same data from every member
 // and compares it. This package uses the following terms for the parts that it
 // adds:
@@ -219,7 +219,8 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	defer stopDetector()
 	var clientsWG, detectorWG, backgroundWG sync.WaitGroup
 
-	s.log.Info("starting Parallax", "version", ReadVersion().String())
+	version := ReadVersion()
+	s.log.Info("starting Parallax", "version", version.Parallax, "go_version", version.Go)
 	s.serveClients(&clientsWG)
 	// Readiness for systemd does not depend on any member being reachable.
 	s.notifySystemd(daemon.SdNotifyReady)

@@ -44,7 +44,7 @@ func TestTracker_RequiresScanOfBrieflyDivergentMember(t *testing.T) {
 }
 
 // The methods that take a rule must accept the key rule, which has no category
-// of its own. A match under that rule must not stand in for a full scan.
+// of its own. A match under that rule must not replace a full scan.
 func TestTracker_AcceptsKeyRule(t *testing.T) {
 	s := newTransferTest(3)
 	all := []quorum.MemberID{1, 2, 3}

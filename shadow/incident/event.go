@@ -16,7 +16,7 @@ type Event struct {
 	Snapshot
 }
 
-// An EventType says what has happened to the incident.
+// An EventType describes what has happened to the incident.
 type EventType string
 
 // These are the values of [Event.Type].
@@ -139,7 +139,7 @@ type Closure struct {
 	UnscannedMembers []MemberRef
 }
 
-// A CloseReason says whether a closed incident was resolved.
+// A CloseReason reports whether a closed incident was resolved.
 type CloseReason string
 
 const (

@@ -135,7 +135,7 @@ var renderer = incidentlog.Renderer{
 }
 
 // transfersIf returns the scripted snapshot transfers if they are needed. Like
-// the detector, the following methods pass them only if the Tracker says so.
+// the detector, the following methods pass them only if the Tracker needs them.
 func (s *scenario) transfersIf(needed bool) *quorum.TransferHistory {
 	if !needed {
 		return nil

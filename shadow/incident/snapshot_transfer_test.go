@@ -12,7 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// noTransfers says that no member has sent a snapshot to another.
+// noTransfers means that no member has sent a snapshot to another.
 var noTransfers quorum.TransferHistory
 
 // A transferTest drives a Tracker through snapshot transfers and comparisons.
@@ -68,7 +68,7 @@ func (s transferTest) recordCleanScan() {
 }
 
 // blamedAndDrained returns the members that are reported as divergent, and
-// those that are drained.
+// the members that are drained.
 func (s transferTest) blamedAndDrained() (blamed, drained []quorum.MemberID) {
 	s.NextEvent(s.tick()) // opens the incident
 	for _, m := range s.Status(s.now).Members {

@@ -35,8 +35,8 @@ func (s Snapshot) State() State {
 	return state
 }
 
-// Validate returns an error if s lacks a field that the state of every event
-// has, which means that the saved copy is damaged.
+// Validate returns an error if s is missing a field that the state of every
+// event has, which means that the saved copy is damaged.
 func (s State) Validate() error {
 	switch {
 	case s.ClusterID == 0:

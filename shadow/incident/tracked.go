@@ -123,7 +123,7 @@ func (t *Tracker) addTracked(d *divergence) {
 	t.notify()
 }
 
-// removeTracked removes a resolved divergence. cause says how it was resolved,
+// removeTracked removes a resolved divergence. cause is how it was resolved,
 // if that is known.
 func (t *Tracker) removeTracked(d *divergence, at time.Time, cause CauseKind) {
 	// This is not done when the divergence is added, because a later result

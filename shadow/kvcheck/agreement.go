@@ -7,7 +7,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// An Agreement says which members responded to a comparison, and on which keys
+// An Agreement lists which members responded to a comparison, and on which keys
 // they agreed. Unlike a [verify.Verdict], it makes no claim about the members that did
 // not respond. The zero value has no members and no equal keys.
 type Agreement struct {

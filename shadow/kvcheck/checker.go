@@ -236,7 +236,7 @@ func (c *Checker) readMemberWithRecover(ctx context.Context, m *cluster.Member, 
 	return resp
 }
 
-// notifyIfMismatched tells the sink if latest, which is m's response to req,
+// notifyIfMismatched calls the sink if latest, which is m's response to req,
 // differs from a recent response or from first. The latter is the first
 // response of the same comparison, which c.recent may have evicted already.
 func (c *Checker) notifyIfMismatched(m *cluster.Member, req rangeRequest, first, latest Response) {

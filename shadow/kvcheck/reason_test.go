@@ -4,7 +4,9 @@ import "testing"
 
 // Every inconclusive comparison must come with an explanation for users.
 func TestReason_EveryReasonHasAMessage(t *testing.T) {
-	reasons := []Reason{TooFewMembers, NoRevision, ChangedOnReread, NotConfirmed}
+	reasons := []Reason{
+		TooFewMembers, NoRevision, ChangedOnReread, NotConfirmed, AuthDiverged, NoSpaceAlarm, ScanDisabled,
+	}
 	for status := FutureRevision; status <= Paused; status++ {
 		reasons = append(reasons, status.Reason())
 	}

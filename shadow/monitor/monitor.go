@@ -122,8 +122,8 @@ type Monitor struct {
 	mismatchedLeases  map[int64]bool
 	leaseBaselineSize int
 	// sameIndexMismatches holds the leases in which two members differed at the
-	// same log index. Unlike leaseSamples, it outlasts a round that one of them
-	// misses.
+	// same log index. Unlike leaseSamples, it outlasts a round that either
+	// member misses.
 	sameIndexMismatches map[leaseMismatch]mismatchEpochs
 
 	membershipChecker MembershipChecker

@@ -31,7 +31,7 @@ type QuorumConfig struct {
 	MajorityAgreedAt time.Time
 }
 
-// An Outcome says whether a divergence has a majority and, if not, why.
+// An Outcome reports whether a divergence has a majority and, if not, why.
 type Outcome uint8
 
 const (
@@ -46,7 +46,7 @@ const (
 	VotesMissing
 	// NoMajority means that no group can reach a majority, as in a tie.
 	NoMajority
-	// Attributed means that one group has a majority of independent votes.
+	// Attributed means that a group has a majority of independent votes.
 	Attributed
 )
 
@@ -66,7 +66,7 @@ type Attribution struct {
 // basis, unless the operator chooses which members to keep.
 //
 // A group is the majority if it has more than half of the votes of all voters,
-// including those that did not respond. Members that are connected by snapshot
+// even if they did not respond. Members that are connected by snapshot
 // transfers have one vote between them, because a snapshot carries the sender's
 // corruption. See "Identifying the divergent member" in
 // docs/design/detection.md.

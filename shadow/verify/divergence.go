@@ -32,7 +32,8 @@ type Divergence struct {
 
 	// Groups partitions the members that responded by the state they returned.
 	// For the key check, the largest group comes first. Otherwise the first group
-	// has the highest revision, or has the lease or member that others lack.
+	// has the highest revision, or has the lease or member that is missing
+	// elsewhere.
 	Groups []Group
 
 	// The key check sets Key, the Revision at which the members were found to

@@ -15,7 +15,7 @@ type KV struct {
 	CreateRevision, ModRevision, Version, Lease int64
 }
 
-// A ValueDigest stands in for a value, which may be secret. It shows whether two
+// A ValueDigest represents a value, which may be secret. It shows whether two
 // values are equal, but does not allow short values to be guessed (the
 // confidentiality guarantee in docs/design/guarantees.md).
 type ValueDigest struct {

@@ -1,0 +1,21 @@
+package cluster
+
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+)
+
+// A member that recovers from a hang first accepts connections again, and only
+// then responds. That intermediate state must not cause a second warning.
+func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
+	var log testkit.LogBuffer
+	problems := newProblemLog(log.Logger())
+	member := &Member{ID: 0x1a, Name: "m2"}
+	for _, kind := range []ProblemKind{ProblemUnreachable, ProblemSlow, ""} {
+		problems.record("url", member, Problem{Kind: kind, URL: "url", Message: string(kind)})
+	}
+	if log.Count("level=WARN") != 1 || log.Count("level=INFO") != 1 || log.Count("member=m2 member_id=1a") != 2 {
+		t.Errorf("want one warning and one recovery that name the member, got:\n%s", log.String())
+	}
+}
