@@ -236,7 +236,7 @@ func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
 		{missing, "password file " + missing + ": no such file"},
 		{empty, "is empty"},
 		{dir, "not a regular file"},
-		{public, "may be read or changed by others"},
+		{public, "is accessible to other users"},
 	} {
 		c := membertest.Start(t, 1, 7)
 		enableAuth(c)

@@ -52,9 +52,15 @@ type Config struct {
 	ReusePort                   bool
 	ShutdownTimeout             time.Duration
 
-	CACert, Cert, Key     string
-	InsecureSkipTLSVerify bool
-	TLSServerName         string
+	CACert, Cert, Key           string
+	InsecureSkipTLSVerify       bool
+	InsecureTransport           bool
+	TLSServerName               string
+	DialTimeout, CommandTimeout time.Duration
+
+	// At most one of Password and PasswordFile is set. User never includes the
+	// password, even if the option had the form "name:password".
+	User, Password, PasswordFile string
 
 	ListenAdminURLs   []endpoint.Endpoint // loopback addresses or Unix sockets
 	ListenMetricsURLs []endpoint.Endpoint
@@ -64,18 +70,13 @@ type Config struct {
 	DivergenceLog string // if empty, the divergence log is written to stdout
 	RedactKeys    []string
 
-	Shadow                         bool
-	DiscoverMembers                bool
-	ShadowPauseFile                string
-	ShadowCert, ShadowKey          string
-	ShadowUser, ShadowPasswordFile string
-	ShadowMaxReadsPerSecond        float64 // per member
-	ScrubInterval                  time.Duration
-	ScrubMaxBytesPerSecond         int64 // per member
-
-	// User and Password are not options. They hold the credentials from etcdctl's
-	// environment variables, which are used if ShadowUser is not set.
-	User, Password string
+	Shadow                  bool
+	DiscoverMembers         bool
+	ShadowPauseFile         string
+	ShadowCert, ShadowKey   string
+	ShadowMaxReadsPerSecond float64 // per member
+	ScrubInterval           time.Duration
+	ScrubMaxBytesPerSecond  int64 // per member
 
 	// Warnings is not an option. It holds messages for the operator, such as
 	// which options have no effect and which etcd was detected on this host.
@@ -86,6 +87,9 @@ type Config struct {
 func Default() *Config {
 	return &Config{
 		Endpoints:               []endpoint.Endpoint{{Address: "127.0.0.1:2379"}},
+		InsecureTransport:       true,
+		DialTimeout:             2 * time.Second,
+		CommandTimeout:          5 * time.Second,
 		TLSMinVersion:           tls.VersionTLS12,
 		UnixSocketMode:          0o600,
 		HostWhitelist:           []string{"*"},
@@ -103,13 +107,37 @@ func Default() *Config {
 
 // Print writes c as a YAML file that loads to the same option values.
 //
-// The output contains no secrets. Options refer to private keys and passwords
-// only by file name, and [Load] rejects URLs that contain a password.
+// The output contains no secrets. It omits the password, other options refer to
+// private keys only by file name, and [Load] rejects URLs that contain a
+// password.
 func (c *Config) Print(w io.Writer) error {
+	root, err := c.yamlNode()
+	data, dumpErr := yaml.Dump(root)
+	err = errors.Join(err, dumpErr)
+	if err == nil {
+		_, err = w.Write(data)
+	}
+	if err != nil {
+		return fmt.Errorf("failed to print the configuration: %w", err)
+	}
+	return nil
+}
+
+// Values returns the options that [Config.Print] writes, by name, with the
+// types that they have in YAML. Their JSON encoding is a valid configuration
+// file too.
+func (c *Config) Values() (map[string]any, error) {
+	root, err := c.yamlNode()
+	var values map[string]any
+	return values, errors.Join(err, root.Decode(&values))
+}
+
+// yamlNode returns a mapping of the options that a configuration file can set.
+func (c *Config) yamlNode() (*yaml.Node, error) {
 	root := &yaml.Node{Kind: yaml.MappingNode}
 	var err error
 	c.flagSet().VisitAll(func(option *pflag.Flag) {
-		if option.Name == configFileOption {
+		if option.Name == configFileOption || option.Name == passwordOption {
 			return
 		}
 		value := &yaml.Node{Kind: yaml.ScalarNode, Value: option.Value.String()}
@@ -121,16 +149,7 @@ func (c *Config) Print(w io.Writer) error {
 		}
 		root.Content = append(root.Content, &yaml.Node{Kind: yaml.ScalarNode, Value: option.Name}, value)
 	})
-
-	data, dumpErr := yaml.Dump(root)
-	err = errors.Join(err, dumpErr)
-	if err == nil {
-		_, err = w.Write(data)
-	}
-	if err != nil {
-		return fmt.Errorf("print the configuration: %w", err)
-	}
-	return nil
+	return root, err
 }
 
 // MergeReloadable returns a copy of c in which the [ReloadableOptions] have the

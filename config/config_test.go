@@ -28,7 +28,7 @@ func optionValueGenerator(option *pflag.Flag) *rapid.Generator[string] {
 	switch {
 	case strings.Contains(typeName, "|"):
 		return rapid.SampledFrom(strings.Split(typeName, "|"))
-	case typeName == "file", typeName == "folder", typeName == "name":
+	case typeName == "file", typeName == "directory", typeName == "name":
 		return trickyStrings
 	case typeName == "number": // the options differ in range, and some accept only integers
 		return rapid.StringMatching(`[01]|[1-9][0-9]{0,5}|0\.[0-9]{1,6}|1e-7`).Filter(func(s string) bool {
@@ -43,9 +43,11 @@ func optionValueGenerator(option *pflag.Flag) *rapid.Generator[string] {
 		"urls": rapid.StringMatching(
 			`(http://(127\.0\.0\.1|\[::1\]|localhost):1[0-9]{3}, https?://127\.0\.0\.1:2[0-9]{3})?`,
 		).Filter(func(s string) bool { return option.Value.Set(s) == nil }), // not every listener accepts https
-		"hosts":    rapid.StringMatching(`\*|[a-z]{1,5}\.prod(,::1)?`),
-		"names":    rapid.StringMatching(`(a[ !-+\--~]{0,9}z,)?[0-9~#-&']{1,9}`),
-		"prefixes": rapid.StringMatching(`/[a-z:# ]{0,9}/(,[A-Z]{1,5}/)?`),
+		"name[:password]": rapid.StringMatching(`[a-z0-9]{1,9}`),
+		"password":        rapid.StringMatching(`[ -~]{1,9}`),
+		"hosts":           rapid.StringMatching(`\*|[a-z]{1,5}\.prod(,::1)?`),
+		"names":           rapid.StringMatching(`(a[ !-+\--~]{0,9}z,)?[0-9~#-&']{1,9}`),
+		"prefixes":        rapid.StringMatching(`/[a-z:# ]{0,9}/(,[A-Z]{1,5}/)?`),
 	}[typeName]
 }
 
@@ -64,7 +66,8 @@ func TestConfig_PrintRoundTrips(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		want := Default()
 		want.flagSet().VisitAll(func(option *pflag.Flag) {
-			if option.Name != configFileOption && rapid.Bool().Draw(rt, option.Name+" is set") {
+			isPrinted := option.Name != configFileOption && option.Name != passwordOption
+			if isPrinted && rapid.Bool().Draw(rt, option.Name+" is set") {
 				if err := option.Value.Set(optionValueGenerator(option).Draw(rt, option.Name)); err != nil {
 					rt.Fatalf("%s: %v", option.Name, err)
 				}
@@ -94,10 +97,10 @@ func checkPrintRoundTrip(t rapid.TB, path string, want *Config) {
 }
 
 // Each option changes only the field of the same name, and each field except
-// Warnings, User and Password has an option.
+// Warnings has an option.
 func TestConfig_OptionsAndFieldsCorrespond(t *testing.T) {
 	defaults, fields := reflect.ValueOf(Default()).Elem(), reflect.TypeFor[Config]()
-	hasOption := map[string]bool{"Warnings": true, "User": true, "Password": true}
+	hasOption := map[string]bool{"Warnings": true}
 	Default().flagSet().VisitAll(func(option *pflag.Flag) {
 		cfg := Default()
 		for i := 0; reflect.DeepEqual(cfg, Default()); i++ {
@@ -136,7 +139,7 @@ func FuzzFile(f *testing.F) {
 		"divergence-log: \"\\x00\"\n",
 		"listen-client-urls: [unix:///run/p.sock, 'https://[::1]:1']\nunix-socket-mode: 0660\n",
 		"tls-min-version: TLS1.3\n",
-		"client-cert-allowed-cn: ['a,b', \" c\"]\n", "shadow-user: root\n",
+		"client-cert-allowed-cn: ['a,b', \" c\"]\n", "user: root\n",
 	} {
 		f.Add([]byte(seed))
 	}

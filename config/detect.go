@@ -95,7 +95,7 @@ var (
 )
 
 // setFlagsHint ends the messages about a failed detection.
-const setFlagsHint = "give --endpoints, --cacert, --cert and --key"
+const setFlagsHint = "specify the cluster with --endpoints, --cacert, --cert and --key"
 
 // ErrNoEtcdDetected is returned by [ApplyDetectedEtcd] if this host has none of
 // the known configuration files. Its message lists the supported installers.
@@ -109,7 +109,7 @@ func noEtcdDetectedMessage() string {
 		}
 	}
 	last := len(names) - 1
-	return fmt.Sprintf("nothing says where etcd is: no flag, no variable, and no file of %s or %s on this machine: %s",
+	return fmt.Sprintf("no etcd endpoint is configured, and no %s or %s configuration was found on this host; %s",
 		strings.Join(names[:last], ", "), names[last], setFlagsHint)
 }
 
@@ -160,10 +160,10 @@ func (s detectionSource) read(root string) (*detectedEtcd, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, nil //nolint:nilnil // a missing file is not an error
 	case errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("cannot see where the etcd of %s is: %w: run it as root, or %s",
+		return nil, fmt.Errorf("cannot read the %s configuration to locate etcd: %w; run Parallax as root, or %s",
 			s.name, err, setFlagsHint)
 	case err != nil:
-		return nil, fmt.Errorf("cannot see where the etcd of %s is: %w: %s", s.name, err, setFlagsHint)
+		return nil, fmt.Errorf("cannot read the %s configuration to locate etcd: %w; %s", s.name, err, setFlagsHint)
 	}
 	// The arguments in /proc/PID/cmdline are separated by NUL bytes.
 	content = bytes.ReplaceAll(content, []byte{0}, []byte{' '})
@@ -174,7 +174,8 @@ func (s detectionSource) read(root string) (*detectedEtcd, error) {
 		match := flag.pattern.FindSubmatch(content)
 		switch {
 		case match == nil && flag.name == "endpoints":
-			return nil, fmt.Errorf("%s of %s does not say where etcd is: %s", s.path, s.name, setFlagsHint)
+			return nil, fmt.Errorf("cannot find an etcd client URL in %s (the %s configuration); %s",
+				s.path, s.name, setFlagsHint)
 		case match == nil:
 			// This etcd does not use TLS, or does not use client certificates.
 		case flag.name == "endpoints":
@@ -220,9 +221,10 @@ func readTrustedFile(path string) ([]byte, error) {
 	worldWritable := mode&0o002 != 0
 	switch {
 	case !mode.IsRegular() || info.Size() > maxSize:
-		return nil, fmt.Errorf("%s is not a file of at most 1 MiB", path)
+		return nil, fmt.Errorf("%s is not a regular file, or is larger than 1 MiB", path)
 	case ownedByOtherUser, writableByOtherGroup, worldWritable:
-		return nil, fmt.Errorf("%s may be written by others than root (uid %d, %s)", path, stat.Uid, mode.Perm())
+		return nil, fmt.Errorf("%s is not trusted because a user other than root can modify it (owner UID %d, "+
+			"mode %s)", path, stat.Uid, mode.Perm())
 	}
 	return io.ReadAll(io.LimitReader(f, maxSize)) //nolint:wrapcheck // the error includes the path
 }
@@ -296,7 +298,7 @@ func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error)
 		return localEtcds[0], nil, nil
 	case len(apiServers) != 1:
 		// There are several API servers, or none and several local etcds.
-		lines := []string{"several files on this machine say where etcd is: give the flags of one"}
+		lines := []string{"found more than one etcd configuration on this host; choose one by passing its flags:"}
 		for _, candidate := range slices.Concat(apiServers, localEtcds) {
 			lines = append(lines, candidate.String())
 		}
@@ -315,8 +317,8 @@ func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error)
 		// The API server connects through a local proxy, such as Parallax. Bypass
 		// it, because the proxy may be what is broken.
 		detected = localEtcds[0]
-		notes = append(notes, "kube-apiserver asks "+apiServer.flagValues["endpoints"]+
-			": if that leads to another etcd, give --endpoints")
+		notes = append(notes, "Parallax connects to the local etcd member directly, although kube-apiserver uses "+apiServer.flagValues["endpoints"]+
+			"; if that address leads to a different cluster, set --endpoints")
 	default:
 		detected = apiServer
 	}
@@ -341,8 +343,8 @@ func (d *detectedEtcd) describeServerOverrides() []string {
 	var messages []string
 	for _, urls := range urlsInOrder {
 		messages = append(messages, fmt.Sprintf(
-			"kube-apiserver keeps %s at other addresses. If that is a second etcd, check "+
-				"it, too: parallax check %s",
+			"kube-apiserver stores %s at different etcd endpoints. If they belong to a second cluster, check it "+
+				"too: parallax check %s",
 			strings.Join(resourcesByURLs[urls], ", "), d.formatFlags(urls)))
 	}
 	return messages
@@ -365,8 +367,9 @@ func ApplyDetectedEtcd(root string, flags *pflag.FlagSet, isSet func(flag string
 	}
 	for name, value := range detected.flagValues {
 		if err := flags.Lookup(name).Value.Set(value); err != nil {
-			return nil, fmt.Errorf("found the etcd of %s: %w: %s", detected, err, setFlagsHint)
+			return nil, fmt.Errorf("cannot use the etcd settings detected from %s: %w; %s",
+				detected, err, setFlagsHint)
 		}
 	}
-	return append([]string{"found the etcd of " + detected.String()}, notes...), nil
+	return append([]string{"detected etcd settings from " + detected.String()}, notes...), nil
 }

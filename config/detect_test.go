@@ -37,12 +37,11 @@ func TestApplyDetectedEtcd_SupportsEachInstaller(t *testing.T) {
 			" --key=/var/lib/rancher/k3s/server/tls/etcd/client.key",
 		"kubespray": "kubespray: --endpoints=https://10.0.0.1:2379 --cacert=/etc/ssl/etcd/ssl/ca.pem" +
 			" --cert=/etc/ssl/etcd/ssl/admin-node1.pem --key=/etc/ssl/etcd/ssl/admin-node1-key.pem",
-		"kops": "kOps: --endpoints=https://127.0.0.1:4001 --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt" +
-			" --cert=/srv/kubernetes/kube-apiserver/etcd-client.crt" +
-			" --key=/srv/kubernetes/kube-apiserver/etcd-client.key" +
-			"\nkube-apiserver keeps /events at other addresses. If that is a second etcd, check it, too: parallax " +
-			"check --endpoints=https://127.0.0.1:4002" +
-			" --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt " +
+		"kops": "kOps: --endpoints=https://127.0.0.1:4001 --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt " +
+			"--cert=/srv/kubernetes/kube-apiserver/etcd-client.crt " +
+			"--key=/srv/kubernetes/kube-apiserver/etcd-client.key\nkube-apiserver stores /events at " +
+			"different etcd endpoints. If they belong to a second cluster, check it too: parallax check " +
+			"--endpoints=https://127.0.0.1:4002 --cacert=/srv/kubernetes/kube-apiserver/etcd-ca.crt " +
 			"--cert=/srv/kubernetes/kube-apiserver/etcd-client.crt " +
 			"--key=/srv/kubernetes/kube-apiserver/etcd-client.key",
 		"external": "kube-apiserver: --endpoints=https://10.0.0.1:2379,https://10.0.0.2:2379 " +
@@ -62,7 +61,7 @@ func TestApplyDetectedEtcd_SupportsEachInstaller(t *testing.T) {
 			t.Errorf("%s: %v", node, err)
 			continue
 		}
-		if diff := cmp.Diff("found the etcd of "+want,
+		if diff := cmp.Diff("detected etcd settings from "+want,
 			strings.ReplaceAll(strings.Join(got, "\n"), root, "")); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", node, diff)
 		}
@@ -105,7 +104,7 @@ func TestLoad_AnyConnectionOptionDisablesDetection(t *testing.T) {
 }
 
 func mentionsKubeadmEtcd(warning string) bool {
-	return strings.Contains(warning, "found the etcd of kubeadm: ")
+	return strings.Contains(warning, "detected etcd settings from kubeadm: ")
 }
 
 // Clients are relayed only to an etcd, and with a certificate, that the
@@ -124,9 +123,10 @@ func TestLoad_DoesNotProxyToDetectedEtcd(t *testing.T) {
 			continue
 		}
 		if len(cfg.Warnings) != 2 || !strings.Contains(cfg.Warnings[0],
-			"found the etcd of kOps: --endpoints=https://127.0.0.1:4001 ") ||
+			"detected etcd settings from kOps: --endpoints=https://127.0.0.1:4001 ") ||
 			!strings.HasSuffix(cfg.Warnings[0],
-				"; clients get there only if you write that down, and go to 127.0.0.1:2379 until then") {
+				". The proxy never uses a detected etcd, so it sends clients to 127.0.0.1:2379 until you set "+
+					"these flags.") {
 			t.Errorf("%v: warnings = %q, want the detected etcd as a suggestion", args, cfg.Warnings)
 		}
 	}
@@ -193,18 +193,21 @@ func TestApplyDetectedEtcd_PrefersEtcdOfKubeAPIServer(t *testing.T) {
 		},
 		"behind Parallax": {
 			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), defaultServers, proxyServers),
-			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 ", "kube-apiserver asks https://127.0.0.1:23790: "},
+			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 ",
+				"Parallax connects to the local etcd member directly, although kube-apiserver uses " +
+					"https://127.0.0.1:23790; "},
 		},
 		"etcd-servers-overrides": {
 			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), defaultServers,
 				defaultServers+"\n    - --etcd-servers-overrides=/events#https://a:1;https://b:1,/pods#https://c:1,"+
 					"coordination.k8s.io/leases#https://a:1;https://b:1"),
 			[]string{
-				"kubeadm: ", "kube-apiserver keeps /events, coordination.k8s.io/leases at other addresses. If that " +
-					"is a second etcd, check it, too: parallax check --endpoints=https://a:1,https://b:1 " +
-					"--cacert=/etc/kubernetes/pki/etcd/ca.crt" + certFlags,
-				"kube-apiserver keeps /pods at other addresses. If that is a second etcd, check it, too: parallax " +
-					"check --endpoints=https://c:1 ",
+				"kubeadm: ",
+				"kube-apiserver stores /events, coordination.k8s.io/leases at different etcd endpoints. If " +
+					"they belong to a second cluster, check it too: parallax check " +
+					"--endpoints=https://a:1,https://b:1 --cacert=/etc/kubernetes/pki/etcd/ca.crt" + certFlags,
+				"kube-apiserver stores /pods at different etcd endpoints. If they belong to a second cluster, " +
+					"check it too: parallax check --endpoints=https://c:1 ",
 			},
 		},
 	} {
@@ -214,7 +217,7 @@ func TestApplyDetectedEtcd_PrefersEtcdOfKubeAPIServer(t *testing.T) {
 			continue
 		}
 		for i, line := range got {
-			line = strings.TrimPrefix(strings.ReplaceAll(line, tt.root, ""), "found the etcd of ")
+			line = strings.TrimPrefix(strings.ReplaceAll(line, tt.root, ""), "detected etcd settings from ")
 			if !strings.HasPrefix(line, tt.want[i]) {
 				t.Errorf("%s: got %s\nwant %s", name, line, tt.want[i])
 			}
@@ -235,7 +238,7 @@ func TestApplyDetectedEtcd_PrefersEtcdOfKubeAPIServer(t *testing.T) {
 func TestApplyDetectedEtcd_FindsKubeAPIServerProcess(t *testing.T) {
 	for name, tt := range map[string]struct{ namespace, comm, want string }{
 		"on the host": {"pid:[1]", "kube-apiserver",
-			"found the etcd of kube-apiserver: --endpoints=https://a:1,https://b:1 --cacert="},
+			"detected etcd settings from kube-apiserver: --endpoints=https://a:1,https://b:1 --cacert="},
 		"in a container":     {"pid:[2]", "kube-apiserver", ""},
 		"other process name": {"pid:[1]", "etcd", ""},
 	} {
@@ -284,7 +287,8 @@ func TestApplyDetectedEtcd_RejectsUntrustedFiles(t *testing.T) {
 			}
 			cfg := Default()
 			if _, err := ApplyDetectedEtcd(root, cfg.flagSet(), noFlagIsSet); err == nil ||
-				!strings.HasPrefix(err.Error(), "cannot see where the etcd of kube-apiserver is: ") || cfg.Cert != "" {
+				!strings.HasPrefix(err.Error(),
+					"cannot read the kube-apiserver configuration to locate etcd: ") || cfg.Cert != "" {
 				t.Errorf("got %v, %+v; want the file to be rejected", err, cfg)
 			}
 		})
@@ -303,11 +307,11 @@ func TestApplyDetectedEtcd_ReportsDetectionFailures(t *testing.T) {
 		}
 	}
 	for root, want := range map[string]string{
-		ambiguousNode: "several files on this machine say where etcd is: give the flags of one\n  RKE2: " +
+		ambiguousNode: "found more than one etcd configuration on this host; choose one by passing its flags:\n  RKE2: " +
 			"--endpoints=https://127.0.0.1:2379 --cacert=",
-		nodeWithoutURLs: "/etc/etcd.env of kubespray does not say where etcd is: " +
-			"give --endpoints, --cacert, --cert and --key",
-		nodeWithDirectory: "cannot see where the etcd of kubespray is: ",
+		nodeWithoutURLs: "cannot find an etcd client URL in /etc/etcd.env (the kubespray configuration); specify the cluster " +
+			"with --endpoints, --cacert, --cert and --key",
+		nodeWithDirectory: "cannot read the kubespray configuration to locate etcd: ",
 	} {
 		_, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet)
 		if err == nil || !strings.HasPrefix(err.Error(), want) {
@@ -316,7 +320,8 @@ func TestApplyDetectedEtcd_ReportsDetectionFailures(t *testing.T) {
 		// serve only warns, and uses the defaults.
 		cfg, err := loadOnNode(t, root)
 		if err != nil || len(cfg.Warnings) != 1 ||
-			!strings.HasPrefix(cfg.Warnings[0], "--endpoints is not given: "+want) ||
+			!strings.HasPrefix(cfg.Warnings[0],
+				"--endpoints is not set, so Parallax uses the default endpoint: "+want) ||
 			cfg.Endpoints[0].String() != "http://127.0.0.1:2379" || cfg.Cert != "" {
 			t.Errorf("serve: %v, %+v; want a warning: %s", err, cfg, want)
 		}

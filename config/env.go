@@ -7,11 +7,10 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// connectionOptions lists the options that configure the connection to etcd.
+// connectionOptions lists the options that select an etcd cluster. Setting any
+// of them turns off the detection of a local etcd.
 var connectionOptions = []string{"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name"}
 
 // unsupportedEndpointEnvVars lists environment variables that other tools use
@@ -24,7 +23,7 @@ var unsupportedEndpointEnvVars = []string{
 }
 
 var errUnsupportedEnvVar = errors.New(
-	"says where etcd is, but is not read here: give --endpoints with the address of a member")
+	"Parallax does not support this environment variable; pass the address of an etcd member with --endpoints")
 
 // lookupEtcdctlEnv returns the name and value of the environment variable for
 // an etcdctl flag. As in etcdctl, an empty value is the same as an unset one.
@@ -34,18 +33,27 @@ func lookupEtcdctlEnv(environ []string, flag string) (name, value string) {
 	return name, value
 }
 
+// EtcdctlOptions returns the names of the options that can also be set by
+// etcdctl's environment variable for the flag of the same name.
+//
+// The other global flags of etcdctl 3.4 to 3.7 control keepalives, sizes,
+// output or DNS discovery. The auth token of etcdctl 3.7 is not supported. Its
+// absence is reported later, when a member requires authentication.
+func EtcdctlOptions() []string {
+	return []string{
+		"endpoints", "insecure-skip-tls-verify", "insecure-transport", "cacert", "cert", "key", "user", passwordOption,
+		"dial-timeout", "command-timeout",
+	}
+}
+
 // readEtcdctlEnv applies etcdctl's environment variables to the options that no
 // other source has set.
-//
-// Among the global flags of etcdctl 3.4 to 3.7, these are the only ones that
-// describe the connection; the others control timeouts, sizes, output or DNS
-// discovery. The auth token of etcdctl 3.7 is not supported either. Its absence
-// is reported later, when a member requires authentication.
 func (l *loader) readEtcdctlEnv(environ []string) {
+	l.currentSource = sourceEtcdctlEnv
 	l.rejectUnsupportedEndpointEnvVars(environ)
 
 	var applied []string
-	for _, name := range []string{"endpoints", "insecure-skip-tls-verify", "cacert", "cert", "key"} {
+	for _, name := range EtcdctlOptions() {
 		option := l.options.Lookup(name)
 		envName, value := lookupEtcdctlEnv(environ, name)
 		isSet := option.Changed
@@ -61,24 +69,13 @@ func (l *loader) readEtcdctlEnv(environ []string) {
 		}
 
 		l.markSet(envName, option, option.Value.Set(value))
-		_, insecureTransport := lookupEtcdctlEnv(environ, "insecure-transport")
-		if name == "endpoints" && insecureTransport == "false" {
-			l.Endpoints = endpoint.WithDefaultScheme(l.Endpoints, true)
+		if name != passwordOption {
+			envName += "=" + option.Value.String()
 		}
-		if name == "cert" {
-			l.certFromEtcdctl = true
-		}
-		applied = append(applied, envName+"="+option.Value.String())
-	}
-
-	if !l.options.Lookup("shadow-user").Changed {
-		if user, password := EtcdctlCredentials(environ); user != "" && password != "" {
-			l.User, l.Password = user, password
-			applied = append(applied, "ETCDCTL_USER="+user)
-		}
+		applied = append(applied, envName)
 	}
 	if len(applied) > 0 {
-		l.warnf("taken from the variables of etcdctl, as no option says it: %s", strings.Join(applied, " "))
+		l.warnf("using settings from etcdctl's environment variables: %s", strings.Join(applied, " "))
 	}
 }
 
@@ -96,48 +93,14 @@ func (l *loader) rejectUnsupportedEndpointEnvVars(environ []string) {
 	}
 }
 
-// EtcdctlCredentials returns the user and password from ETCDCTL_USER, which may
-// have the form "user:password". ETCDCTL_PASSWORD takes precedence if it is
-// set.
-func EtcdctlCredentials(environ []string) (user, password string) {
-	_, userAndPassword := lookupEtcdctlEnv(environ, "user")
-	user, inlinePassword, _ := strings.Cut(userAndPassword, ":")
-	_, password = lookupEtcdctlEnv(environ, "password")
-	return user, cmp.Or(password, inlinePassword)
-}
-
-// optionsForFlag returns the options of "parallax serve" that correspond to a
-// flag of another command, in order of precedence.
-func optionsForFlag(flag string) []string {
-	switch flag {
-	case "user", "password-file":
-		return []string{"shadow-" + flag}
-	case "cert", "key":
-		return []string{"shadow-" + flag, flag}
-	case "admin":
-		return []string{"listen-admin-urls"}
-	case "redact-keys":
-		return []string{flag}
-	}
-	if slices.Contains(connectionOptions, flag) {
-		return []string{flag}
-	}
-	return nil
-}
-
-// ApplyEnv fills in the flags of a command other than serve with the values
-// that [Load] would use for the corresponding options. They come from the
-// PARALLAX_* environment variables, the configuration file, and etcdctl's
-// environment variables. Flags that were given on the command line are left
-// unchanged.
-//
-// If only is not empty, just the flags in it are filled in. Invalid environment
-// variables are ignored unless they apply to one of the flags being filled in.
-// The returned function reports whether any source has set a flag.
+// loadFileAndEnv returns a loader that has read the configuration file and the
+// PARALLAX_* environment variables, for a command other than serve. Invalid
+// variables are only recorded in invalidOptions, because the command may not
+// need them.
 //
 // Any problem in the configuration file is an error, whichever flags are given.
 // The file may set redact-keys, and ignoring it would reveal those keys.
-func ApplyEnv(flags *pflag.FlagSet, environ []string, only ...string) (isSet func(flag string) bool, err error) {
+func loadFileAndEnv(flags *pflag.FlagSet, environ []string) (*loader, error) {
 	l := newLoader()
 	l.readFile(configFilePath(flags, environ))
 	if len(l.errs) > 0 {
@@ -145,33 +108,44 @@ func ApplyEnv(flags *pflag.FlagSet, environ []string, only ...string) (isSet fun
 	}
 	l.readEnv(environ)
 	if err := l.invalidOptions[configFileOption]; err != nil { // PARALLAX_CONFIG is misspelled
+		return nil, ValidationErrors{err.Error()}
+	}
+	l.errs = nil
+	return l, nil
+}
+
+// optionsByFlag maps the flags that [ApplyEnv] fills in to the corresponding
+// options of "parallax serve".
+var optionsByFlag = map[string]string{"admin": "listen-admin-urls", "redact-keys": "redact-keys"}
+
+// ApplyEnv fills in --admin and --redact-keys of a command other than serve
+// from the PARALLAX_* environment variables and the configuration file. Flags
+// that were given on the command line are left unchanged. For the connection
+// flags, see [LoadConnection].
+//
+// If only is not empty, just the flags in it are filled in. Invalid environment
+// variables are ignored unless they apply to one of the flags being filled in,
+// but any problem in the configuration file is an error. The returned function
+// reports whether any source has set a flag.
+func ApplyEnv(flags *pflag.FlagSet, environ []string, only ...string) (isSet func(flag string) bool, err error) {
+	l, err := loadFileAndEnv(flags, environ)
+	if err != nil {
 		return nil, err
 	}
-
-	// Apply the command line first, so that it overrides etcdctl's variables.
-	flags.Visit(func(flag *pflag.Flag) {
-		for _, name := range optionsForFlag(flag.Name) {
-			option := l.options.Lookup(name)
-			_ = option.Value.Set(flag.Value.String()) // the command validates its own flags
-			option.Changed = true
-		}
-	})
-	l.readEtcdctlEnv(environ)
 
 	wasSet := map[string]bool{}
 	flags.VisitAll(func(flag *pflag.Flag) {
 		wasSet[flag.Name] = flag.Changed
-		if flag.Changed || len(only) > 0 && !slices.Contains(only, flag.Name) {
+		name, hasOption := optionsByFlag[flag.Name]
+		if !hasOption || flag.Changed || len(only) > 0 && !slices.Contains(only, flag.Name) {
 			return
 		}
-		for _, name := range optionsForFlag(flag.Name) {
-			switch option := l.options.Lookup(name); {
-			case l.invalidOptions[name] != nil:
-				err = cmp.Or(err, l.invalidOptions[name])
-			case option.Changed && !wasSet[flag.Name]:
-				wasSet[flag.Name] = true
-				err = cmp.Or(err, flag.Value.Set(option.Value.String()))
-			}
+		switch option := l.options.Lookup(name); {
+		case l.invalidOptions[name] != nil:
+			err = cmp.Or(err, l.invalidOptions[name])
+		case option.Changed:
+			wasSet[flag.Name] = true
+			err = cmp.Or(err, flag.Value.Set(option.Value.String()))
 		}
 	})
 	return func(flag string) bool { return wasSet[flag] }, err

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"fmt"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -20,27 +21,26 @@ func TestLoad_FallsBackToEtcdctlEnvVars(t *testing.T) {
 		warning       string // the expected prefix of the warnings, or "" for none
 	}{
 		"all variables": {nil, etcdctlEnv, "https://a:1,https://b:1 ca crt",
-			"taken from the variables of etcdctl, as no option says it: " +
-				"ETCDCTL_ENDPOINTS=https://a:1,b:1 ETCDCTL_CACERT=ca ETCDCTL_CERT=crt ETCDCTL_KEY=key " +
-				"ETCDCTL_USER=root"},
+			"using settings from etcdctl's environment variables: ETCDCTL_ENDPOINTS=https://a:1,b:1 " +
+				"ETCDCTL_CACERT=ca ETCDCTL_CERT=crt ETCDCTL_KEY=key ETCDCTL_USER=root"},
 		"flag takes precedence": {[]string{"--endpoints=c:1", "--cacert=other"}, etcdctlEnv,
-			"https://c:1 other crt", "taken"},
+			"https://c:1 other crt", "using"},
 		"PARALLAX variable takes precedence": {nil, append([]string{"PARALLAX_ENDPOINTS=http://d:1"}, etcdctlEnv...),
-			"http://d:1 ca crt", "taken"},
+			"http://d:1 ca crt", "using"},
 		"file takes precedence": {[]string{"--config=" + writeConfigFile(t, "endpoints: http://e:1\n")}, etcdctlEnv,
-			"http://e:1 ca crt", "taken"},
+			"http://e:1 ca crt", "using"},
 		"empty variable is ignored": {nil, []string{"ETCDCTL_ENDPOINTS="}, "http://127.0.0.1:2379  ", ""},
 		"secure transport without TLS files": {nil,
 			[]string{"ETCDCTL_ENDPOINTS=a:1", "ETCDCTL_INSECURE_TRANSPORT=false"},
-			"https://a:1  ", "taken"},
+			"https://a:1  ", "using"},
 		"cacert flag overrides skip-verify variable": {[]string{"--endpoints=https://a:1", "--cacert=ca"},
 			[]string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true"}, "https://a:1 ca ", ""},
 		"skip-verify variable overrides cacert variable": {nil,
 			[]string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true", "ETCDCTL_CACERT=ca"},
-			"https://127.0.0.1:2379  ", "taken"},
+			"https://127.0.0.1:2379  ", "using"},
 		"certificate is dropped for unauthenticated listener": {
 			[]string{"--listen-client-urls=http://127.0.0.1:23790", "--endpoints=https://a:1"},
-			[]string{"ETCDCTL_CERT=crt", "ETCDCTL_KEY=key"}, "https://a:1  ", "taken",
+			[]string{"ETCDCTL_CERT=crt", "ETCDCTL_KEY=key"}, "https://a:1  ", "using",
 		},
 	} {
 		got, err := loadArgs(t, tt.args, tt.environ)
@@ -72,67 +72,67 @@ func TestLoad_UnsupportedEndpointEnvVarPreventsDetection(t *testing.T) {
 	for _, variable := range []string{"ETCDCTL_DISCOVERY_SRV=example.com", "ETCDCTL_ENDPOINT=https://a:1",
 		"ETCDCTL_PEERS=https://a:1", "ETCD_ENDPOINTS=https://a:1"} {
 		name, _, _ := strings.Cut(variable, "=")
-		want := name + ": says where etcd is, but is not read here: give --endpoints with the address of a member"
+		want := name + ": Parallax does not support this environment variable; pass the address of an etcd " +
+			"member with --endpoints"
 		_, err := loadWithRoot(kubeadm, parseFlags(t, nil), []string{variable})
 		checkValidationErrors(t, err, "no file", want)
-		if _, err := applyEnvToCheckFlags(t, []string{variable}); err == nil || err.Error() != want {
-			t.Errorf("ApplyEnv() error = %v, want %s", err, want)
+		if _, err := loadConnection(t, []string{variable}); err == nil || err.Error() != want {
+			t.Errorf("LoadConnection() error = %v, want %s", err, want)
 		}
 		for _, override := range []string{"PARALLAX_ENDPOINTS=https://b:1", "ETCDCTL_ENDPOINTS=https://b:1"} {
-			_, err := applyEnvToCheckFlags(t, []string{variable, override})
+			_, err := loadConnection(t, []string{variable, override})
 			// In etcdctl, DNS discovery takes precedence over ETCDCTL_ENDPOINTS.
 			wantErr := name == "ETCDCTL_DISCOVERY_SRV" && strings.HasPrefix(override, "ETCDCTL")
 			if (err != nil) != wantErr {
 				t.Errorf("%s with %s: error = %v, want error: %t", variable, override, err, wantErr)
 			}
 		}
-		if _, err := applyEnvToCheckFlags(t, []string{variable}, "--endpoints=b:1"); err != nil {
+		if _, err := loadConnection(t, []string{variable}, "--endpoints=b:1"); err != nil {
 			t.Errorf("%s with --endpoints: error = %v", variable, err)
 		}
 	}
 }
 
-// applyEnvToCheckFlags parses args with a subset of the flags of "parallax
-// check", and calls ApplyEnv on them.
-func applyEnvToCheckFlags(t *testing.T, environ []string, args ...string) (*pflag.FlagSet, error) {
+// loadConnection loads the connection options as "parallax check" does.
+func loadConnection(t *testing.T, environ []string, args ...string) (*Config, error) {
 	t.Helper()
 	fs := pflag.NewFlagSet("check", pflag.ContinueOnError)
-	fs.StringSlice("endpoints", []string{"default:1"}, "")
-	fs.String("cert", "", "")
-	fs.String("user", "", "")
+	RegisterConnectionFlags(fs)
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	_, err := ApplyEnv(fs, environ)
-	return fs, err
+	cfg, _, err := LoadConnection(fs, environ)
+	return cfg, err
 }
 
 // A command that runs in the environment of a Parallax instance connects to the
 // same cluster, even if that is set in the configuration file.
-func TestApplyEnv_UsesSameSourcesAsServe(t *testing.T) {
+func TestLoadConnection_UsesSameSourcesAsServe(t *testing.T) {
 	file := "PARALLAX_CONFIG=" + writeConfigFile(t,
-		"endpoints: [https://a:1, https://b:1]\nshadow-cert: own\ncert: crt\nshadow-user: px\n")
-	fs, err := applyEnvToCheckFlags(t, []string{file, "ETCDCTL_ENDPOINTS=https://c:1", "PARALLAX_LOG_LEVEL=loud"})
-	var got []string
-	fs.VisitAll(func(f *pflag.Flag) { got = append(got, f.Value.String()) })
-	if want := []string{"own", "[https://a:1,https://b:1]", "px"}; err != nil || !slices.Equal(got, want) {
-		t.Errorf("got %q, %v, want %q", got, err, want)
+		"endpoints: [https://a:1, https://b:1]\nshadow-cert: own\ncert: crt\nuser: px\n")
+	cfg, err := loadConnection(t, []string{file, "ETCDCTL_ENDPOINTS=https://c:1", "PARALLAX_LOG_LEVEL=loud"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := []string{cfg.Cert, fmt.Sprint(cfg.Endpoints), cfg.User}
+	if want := []string{"own", "[https://a:1 https://b:1]", "px"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 	for _, tt := range []struct{ variable, want string }{
 		{"PARALLAX_ENDPOINT=https://a:1",
-			"PARALLAX_ENDPOINT: is the variable of no option: did you mean PARALLAX_ENDPOINTS?"},
+			"PARALLAX_ENDPOINT: unknown environment variable; did you mean PARALLAX_ENDPOINTS?"},
 		{"PARALLAX_ENDPOINTS=a", `PARALLAX_ENDPOINTS: "a" has no port`},
-		{"PARALLAX_CONFIG=/nowhere", "--config: /nowhere: no such file"},
+		{"PARALLAX_CONFIG=/nowhere", "--config: cannot read the configuration file /nowhere: no such file"},
 		{"PARALLAX_CONFIG=" + writeConfigFile(t, "endpoint: https://a:1\n"),
-			`"endpoint" is no option: did you mean endpoints?`},
+			`unknown option "endpoint"; did you mean endpoints?`},
 	} {
-		_, err := applyEnvToCheckFlags(t, []string{tt.variable})
+		_, err := loadConnection(t, []string{tt.variable})
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: got %v, want %s", tt.variable, err, tt.want)
 		}
 		// A flag overrides an invalid variable, but not an invalid file.
 		isFile := strings.HasPrefix(tt.variable, "PARALLAX_CONFIG=")
-		if _, err := applyEnvToCheckFlags(t, []string{tt.variable}, "--endpoints=b:1"); (err != nil) != isFile {
+		if _, err := loadConnection(t, []string{tt.variable}, "--endpoints=b:1"); (err != nil) != isFile {
 			t.Errorf("%s with --endpoints: error = %v", tt.variable, err)
 		}
 	}

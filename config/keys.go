@@ -49,7 +49,8 @@ func decodeKeyPrefixes(texts []string) ([]string, error) {
 	for _, text := range texts {
 		prefix, err := DecodeKey(text)
 		if err == nil && (len(prefix) == 0 || strings.HasSuffix(text, "*")) {
-			err = fmt.Errorf("%s is not the beginning of a key: write it as /app/, without a *",
+			err = fmt.Errorf("%s is not a valid key prefix; use a non-empty prefix without wildcards, such as "+
+				"/app/",
 				endpoint.QuoteRedacted(text))
 		}
 		prefixes = append(prefixes, string(prefix))

@@ -18,16 +18,17 @@ import (
 )
 
 // ValidationErrors is the error that [Load] returns for an invalid
-// configuration. It has a one-line message for each mistake.
+// configuration. It has a message for each mistake.
 type ValidationErrors []string
 
-// Error returns the only message, or a heading followed by one message per
-// line.
+// Error returns the only message, or a heading followed by the indented
+// messages.
 func (e ValidationErrors) Error() string {
 	if len(e) == 1 {
 		return e[0]
 	}
-	return fmt.Sprintf("%d problems in the configuration:\n  %s", len(e), strings.Join(e, "\n  "))
+	messages := strings.ReplaceAll(strings.Join(e, "\n"), "\n", "\n  ")
+	return fmt.Sprintf("the configuration has %d errors:\n  %s", len(e), messages)
 }
 
 // RegisterFlags adds a flag for every option to flags. The flags only record
@@ -35,7 +36,13 @@ func (e ValidationErrors) Error() string {
 // reported together with all other mistakes.
 func RegisterFlags(flags *pflag.FlagSet) {
 	flags.SortFlags = false
-	Default().flagSet().VisitAll(func(option *pflag.Flag) {
+	registerRawFlags(flags, Default().flagSet())
+	registerIgnoredEtcdctlFlags(flags)
+}
+
+// registerRawFlags adds a [rawFlag] to flags for each of options.
+func registerRawFlags(flags, options *pflag.FlagSet) {
+	options.VisitAll(func(option *pflag.Flag) {
 		flag := flags.VarPF(&rawFlag{Value: option.Value}, option.Name, "", option.Usage)
 		flag.Annotations = option.Annotations
 		if option.Value.Type() == "bool" {
@@ -56,6 +63,20 @@ func (f *rawFlag) Set(arg string) error {
 	return nil
 }
 
+// IsBoolFlag lets pflag omit the default of a boolean flag from the help text
+// if it is false.
+func (f *rawFlag) IsBoolFlag() bool { return f.Type() == "bool" }
+
+// A source is a place where options are set. Greater values take precedence.
+type source int
+
+const (
+	sourceEtcdctlEnv source = iota + 1
+	sourceFile
+	sourceEnv
+	sourceFlags
+)
+
 // A loader builds a Config from its sources. The file, the environment and the
 // flags are read in that order, and each overrides the previous ones. The
 // fallback sources are read last and only fill in options that are still unset.
@@ -70,11 +91,12 @@ type loader struct {
 	errs           ValidationErrors
 	fileTimeoutErr error // set if reading the configuration file timed out
 
-	certFromEtcdctl bool // --cert was taken from ETCDCTL_CERT
+	currentSource source            // the source that is being read
+	sources       map[string]source // by option name, the source that set it last
 }
 
 func newLoader() *loader {
-	l := &loader{Config: Default(), invalidOptions: map[string]error{}}
+	l := &loader{Config: Default(), invalidOptions: map[string]error{}, sources: map[string]source{}}
 	l.options = l.flagSet()
 	return l
 }
@@ -129,8 +151,13 @@ func configFilePath(flags *pflag.FlagSet, environ []string) string {
 // readFlags applies the command-line flags. If a flag is repeated, its last
 // argument is used, except that the arguments of a list option are combined.
 func (l *loader) readFlags(flags *pflag.FlagSet) {
+	l.currentSource = sourceFlags
 	l.options.VisitAll(func(option *pflag.Flag) {
-		raw, ok := flags.Lookup(option.Name).Value.(*rawFlag)
+		flag := flags.Lookup(option.Name)
+		if flag == nil {
+			return // only serve has a flag for every option
+		}
+		raw, ok := flag.Value.(*rawFlag)
 		if !ok || len(raw.args) == 0 {
 			return
 		}
@@ -169,6 +196,7 @@ var kubernetesServiceEnvPattern = regexp.MustCompile(
 
 // readEnv applies the PARALLAX_* environment variables.
 func (l *loader) readEnv(environ []string) {
+	l.currentSource = sourceEnv
 	for _, entry := range environ {
 		envName, value, _ := strings.Cut(entry, "=")
 		suffix, ok := strings.CutPrefix(envName, envPrefix)
@@ -183,10 +211,10 @@ func (l *loader) readEnv(environ []string) {
 		case kubernetesServiceEnvPattern.MatchString(envName):
 		case isMisspelledOption(name, l.options):
 			// This is an error because the intended option may restrict access.
-			err := errors.New("is the variable of no option" + l.suggestionSuffix(name, envVarName))
+			err := errors.New("unknown environment variable" + l.suggestionSuffix(name, envVarName))
 			l.addUnknownOptionError(envName, name, err)
 		default:
-			l.warnf("%s is the variable of no option%s", envName, l.suggestionSuffix(name, envVarName))
+			l.warnf("ignoring the unknown environment variable %s%s", envName, l.suggestionSuffix(name, envVarName))
 		}
 	}
 }
@@ -196,13 +224,16 @@ func (l *loader) readFile(path string) {
 	if path == "" {
 		return
 	}
+	l.currentSource = sourceFile
 	const maxFileSize = 1 << 20
 	data, _, err := smallfile.Read(path, maxFileSize)
 	if err != nil {
 		if errors.Is(err, smallfile.ErrTimeout) {
-			l.fileTimeoutErr = fmt.Errorf("--%s: %s: %w", configFileOption, path, err)
+			l.fileTimeoutErr = fmt.Errorf("--%s: cannot read the configuration file %s: %w",
+				configFileOption, path, err)
 		}
-		l.addError("--"+configFileOption, fmt.Errorf("%s: %w: check its name and permissions", path, err))
+		l.addError("--"+configFileOption, fmt.Errorf("cannot read the configuration file %s: %w; check the path "+
+			"and its permissions", path, err))
 		return
 	}
 
@@ -210,13 +241,15 @@ func (l *loader) readFile(path string) {
 	decoder := yaml.NewDecoder(bytes.NewReader(data))
 	switch err := decoder.Decode(&document); {
 	case err != nil && !errors.Is(err, io.EOF):
-		l.addError(path, err)
+		l.addError(path, fmt.Errorf("the configuration file is not valid YAML: %w", err))
 		return
 	case err != nil || document.Content[0].Kind != yaml.MappingNode:
-		l.addError(path, errors.New("holds no options: write them as name: value, or {} if none is meant"))
+		l.addError(path, errors.New("the configuration file contains no options; write one \"name: value\" pair "+
+			"per line, or {} to use the defaults"))
 		return
 	case !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF):
-		l.addError(path, errors.New("holds more than one YAML document: keep one"))
+		l.addError(path, errors.New("the configuration file contains more than one YAML document; merge them "+
+			"into one"))
 	}
 
 	seen := map[string]bool{}
@@ -226,12 +259,15 @@ func (l *loader) readFile(path string) {
 		location := fmt.Sprintf("%s:%d", path, key.Line)
 		switch option := l.options.Lookup(key.Value); {
 		case option == nil:
-			l.addUnknownOptionError(location, key.Value, fmt.Errorf("%s is no option%s",
+			l.addUnknownOptionError(location, key.Value, fmt.Errorf("unknown option %s%s",
 				endpoint.QuoteRedacted(key.Value), l.suggestionSuffix(key.Value, identity)))
 		case option.Name == configFileOption:
-			l.addError(location, errors.New(configFileOption+" cannot stand in the file: remove it"))
+			l.addError(location, errors.New(`the "config" option cannot be set in a configuration file; remove it`))
+		case option.Name == passwordOption, option.Name == "user" && strings.Contains(value.Value, ":"):
+			l.markSet(location, option, errors.New(
+				"the configuration file must not contain a password; store it in a separate file and set password-file"))
 		case seen[option.Name]:
-			l.addError(location, errors.New(option.Name+" is there twice: remove one"))
+			l.addError(location, fmt.Errorf("option %q is set more than once; remove the duplicate", option.Name))
 		default:
 			seen[option.Name] = true
 			l.markSet(location+": "+option.Name, option, setFromYAML(option.Value, value))
@@ -247,22 +283,22 @@ func (l *loader) readFile(path string) {
 // clients to a different etcd after a restart, and must not give them access
 // with a certificate that the operator did not configure.
 func (l *loader) applyDetectedEtcd(root string) {
-	target, advice := l.Config, "write that down, or a restart may find another"
+	target, advice := l.Config, "Set these flags explicitly, so that a restart cannot select a different etcd."
 	if len(l.ListenClientURLs) > 0 {
 		target = Default() // a scratch copy
-		advice = fmt.Sprintf("clients get there only if you write that down, and go to %s until then",
+		advice = fmt.Sprintf("The proxy never uses a detected etcd, so it sends clients to %s until you set these flags.",
 			l.options.Lookup("endpoints").DefValue)
 	}
 
 	isSet := func(option string) bool { return l.options.Lookup(option).Changed }
 	messages, err := ApplyDetectedEtcd(root, target.flagSet(), isSet)
 	if err != nil && !errors.Is(err, ErrNoEtcdDetected) {
-		l.warnf("--endpoints is not given: %v", err)
+		l.warnf("--endpoints is not set, so Parallax uses the default endpoint: %v", err)
 		return
 	}
 	// If kube-apiserver already uses this proxy, there is nothing to suggest.
 	if len(messages) > 0 && !slices.ContainsFunc(target.Endpoints, l.isOwnListener) {
-		l.warnf("--endpoints is not given: %s; %s", messages[0], advice)
+		l.warnf("--endpoints is not set; %s. %s", messages[0], advice)
 		l.Warnings = append(l.Warnings, messages[1:]...)
 	}
 }
@@ -281,7 +317,7 @@ func setFromYAML(value pflag.Value, node *yaml.Node) error {
 	var texts []string
 	for _, item := range items {
 		if item.Kind != yaml.ScalarNode || item.ShortTag() == "!!null" {
-			return fmt.Errorf("has no value of the kind %s: write one, or leave the option out", value.Type())
+			return fmt.Errorf("expected a value of type %s; set one or remove the option", value.Type())
 		}
 		texts = append(texts, item.Value)
 	}
@@ -295,6 +331,7 @@ func setFromYAML(value pflag.Value, node *yaml.Node) error {
 // from parsing the value, if any.
 func (l *loader) markSet(location string, option *pflag.Flag, err error) {
 	option.Changed = true
+	l.sources[option.Name] = l.currentSource
 	if err != nil {
 		l.invalidOptions[option.Name] = fmt.Errorf("%s: %w", location, err)
 		l.addError(location, err)
@@ -328,9 +365,9 @@ func (l *loader) warnf(format string, args ...any) {
 // spelling of the source, such as that of an environment variable.
 func (l *loader) suggestionSuffix(name string, format func(option string) string) string {
 	if option := SuggestFlag(name, l.options); option != "" {
-		return ": did you mean " + format(option) + "?"
+		return "; did you mean " + format(option) + "?"
 	}
-	return ": see parallax serve --help"
+	return "; see \"parallax serve --help\" for the available options"
 }
 
 // SuggestFlag returns the flag that an unknown name was probably meant to be,

@@ -116,20 +116,23 @@ config: other.yaml
 			"--listen-client-urls=https://127.0.0.1:1", "--shutdown-timeout=0s", "--log-level=info"},
 		[]string{"PARALLAX_LOG_FORMAT=xml", "HOME=/root"})
 	checkValidationErrors(t, err, path,
-		`FILE:1: "endpoint" is no option: did you mean endpoints?`,
-		`FILE:2: shutdown-timeout: "5" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`,
-		`FILE:3: shutdown-timeout is there twice: remove one`,
-		`FILE:4: endpoints: "https://a:1" is the same address as "http://a:1": remove one`,
-		`FILE:4: endpoints: "b" has no port (or an IPv6 address without brackets): use http://HOST:PORT`,
-		`FILE:8: log-level: "loud" is unknown: use one of debug, info, warn, error`,
-		`FILE:10: scrub-interval: has no value of the kind duration: write one, or leave the option out`,
-		`FILE:11: config cannot stand in the file: remove it`,
-		`PARALLAX_LOG_FORMAT: "xml" is unknown: use one of text, json`,
-		`--shutdown-timeout: "0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`,
-		`--shadow-max-reads-per-second: "NaN" is not a number of 0 to 1000000: write it as 50 or 0.1`,
-		`--listen-client-urls: an https listener has no certificate: give --cert-file and --key-file`,
+		`FILE:1: unknown option "endpoint"; did you mean endpoints?`,
+		"FILE:2: shutdown-timeout: \"5\" is not a valid duration; use a value from 1ms to 10m, such as 500ms, "+
+			"2s or 1m30s",
+		`FILE:3: option "shutdown-timeout" is set more than once; remove the duplicate`,
+		"FILE:4: endpoints: \"https://a:1\" and \"http://a:1\" are the same address with different schemes; "+
+			"remove one of them",
+		`FILE:4: endpoints: "b" has no port, or has an IPv6 address without brackets; use http://HOST:PORT`,
+		`FILE:8: log-level: "loud" is not a supported value; use one of: debug, info, warn, error`,
+		"FILE:10: scrub-interval: expected a value of type duration; set one or remove the option",
+		`FILE:11: the "config" option cannot be set in a configuration file; remove it`,
+		`PARALLAX_LOG_FORMAT: "xml" is not a supported value; use one of: text, json`,
+		`--shutdown-timeout: "0s" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`,
+		`--shadow-max-reads-per-second: "NaN" is not a valid number; use a value from 0 to 1000000, such as 50 or 0.1`,
+		"--listen-client-urls has an https:// URL, which requires a server certificate; set --cert-file and "+
+			"--key-file",
 	)
-	if s := err.Error(); !strings.HasPrefix(s, "12 problems in the configuration:\n  FILE:1: ") ||
+	if s := err.Error(); !strings.HasPrefix(s, "the configuration has 12 errors:\n  FILE:1: ") ||
 		strings.Count(s, "\n") != 12 {
 		t.Errorf("want a heading and one line per error, got:\n%v", s)
 	}
@@ -137,43 +140,54 @@ config: other.yaml
 
 func TestLoad_RejectsInvalidValuesInFlagsAndEnv(t *testing.T) {
 	for _, tt := range []struct{ arg, want string }{
-		{"--endpoints=a:1,,b:2", `"" is not a URL: use http://HOST:PORT, https://HOST:PORT or unix:///PATH`},
-		{"--endpoints=http://a:1,https://a:1", `"https://a:1" is the same address as "http://a:1": remove one`},
+		{"--endpoints=a:1,,b:2", `"" is not a valid URL; use http://HOST:PORT, https://HOST:PORT or unix:///PATH`},
+		{"--endpoints=http://a:1,https://a:1",
+			`"https://a:1" and "http://a:1" are the same address with different schemes; remove one of them`},
 		{"--listen-admin-urls=ftp://127.0.0.1:1",
-			`"ftp://127.0.0.1:1" has a scheme that is not possible here: ` +
+			`"ftp://127.0.0.1:1" has an unsupported scheme; ` +
 				`use http://127.0.0.1:PORT or unix:///PATH`},
 		{"--listen-metrics-urls=unix:///run/p.sock",
-			`"unix:///run/p.sock" has a scheme that is not possible here: use http://IP:PORT`},
+			`"unix:///run/p.sock" has an unsupported scheme; use http://IP:PORT`},
 		{"--listen-client-urls=127.0.0.1:1",
-			`"127.0.0.1:1" is not a URL: use http://IP:PORT, https://IP:PORT or unix:///PATH`},
-		{"--client-cert-allowed-cn=a,,b", `an entry is empty: remove it`},
+			`"127.0.0.1:1" is not a valid URL; use http://IP:PORT, https://IP:PORT or unix:///PATH`},
+		{"--client-cert-allowed-cn=a,,b", "the list contains an empty entry; remove it"},
 		{"--host-whitelist=::1,etcd.prod:2379",
-			`"etcd.prod:2379" is not a host name or IP address: omit schemes, ports, brackets and wildcards`},
+			`"etcd.prod:2379" is not a host name or IP address; remove any scheme, port, brackets or wildcards`},
 		{"--host-whitelist=*.prod",
-			`"*.prod" is not a host name or IP address: omit schemes, ports, brackets and wildcards`},
-		{"--tls-min-version=1.2", `"1.2" is unknown: use one of TLS1.2, TLS1.3`},
-		{"--tls-min-version=TLS1.1", `"TLS1.1" is unknown: use one of TLS1.2, TLS1.3`},
-		{"--unix-socket-mode=0688", `"0688" is not a mode of 0000 to 0777: write it in octal, as 0600 or 0660`},
-		{"--unix-socket-mode=01777", `"01777" is not a mode of 0000 to 0777: write it in octal, as 0600 or 0660`},
+			`"*.prod" is not a host name or IP address; remove any scheme, port, brackets or wildcards`},
+		{"--tls-min-version=1.2", `"1.2" is not a supported value; use one of: TLS1.2, TLS1.3`},
+		{"--tls-min-version=TLS1.1", `"TLS1.1" is not a supported value; use one of: TLS1.2, TLS1.3`},
+		{"--unix-socket-mode=0688",
+			`"0688" is not a valid mode; use a value from 0000 to 0777, such as 0600 or 0660 (octal)`},
+		{"--unix-socket-mode=01777",
+			`"01777" is not a valid mode; use a value from 0000 to 0777, such as 0600 or 0660 (octal)`},
 		{"--unix-socket-mode=rw-------",
-			`"rw-------" is not a mode of 0000 to 0777: write it in octal, as 0600 or 0660`},
-		{"--max-connections=0", `"0" is not a number of 1 to 1000000: write it as 4096`},
-		{"--endpoints=a", `"a" has no port (or an IPv6 address without brackets): use http://HOST:PORT`},
-		{"--redact-keys=/app/,,/b/", `"" is not the beginning of a key: write it as /app/, without a *`},
-		{"--redact-keys=/app/*", `"/app/*" is not the beginning of a key: write it as /app/, without a *`},
-		{"--cluster-name=Z\xfcrich", `the value is not UTF-8: write it in plain text`},
-		{"--log-level=INFO", `"INFO" is unknown: use one of debug, info, warn, error`},
-		{"--reuse-port=maybe", `"maybe" is neither true nor false`},
-		{"--shadow-max-reads-per-second=-1", `"-1" is not a number of 0 to 1000000: write it as 50 or 0.1`},
-		{"--shadow-max-reads-per-second=Inf", `"Inf" is not a number of 0 to 1000000: write it as 50 or 0.1`},
-		{"--scrub-max-bytes-per-second=1MB", `"1MB" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
+			`"rw-------" is not a valid mode; use a value from 0000 to 0777, such as 0600 or 0660 (octal)`},
+		{"--max-connections=0", `"0" is not a valid number; use a value from 1 to 1000000, such as 4096`},
+		{"--endpoints=a", `"a" has no port, or has an IPv6 address without brackets; use http://HOST:PORT`},
+		{"--redact-keys=/app/,,/b/",
+			`"" is not a valid key prefix; use a non-empty prefix without wildcards, such as /app/`},
+		{"--redact-keys=/app/*",
+			`"/app/*" is not a valid key prefix; use a non-empty prefix without wildcards, such as /app/`},
+		{"--cluster-name=Z\xfcrich", "the value is not valid UTF-8 text"},
+		{"--log-level=INFO", `"INFO" is not a supported value; use one of: debug, info, warn, error`},
+		{"--reuse-port=maybe", `"maybe" is not a boolean; use true or false`},
+		{"--shadow-max-reads-per-second=-1",
+			`"-1" is not a valid number; use a value from 0 to 1000000, such as 50 or 0.1`},
+		{"--shadow-max-reads-per-second=Inf",
+			`"Inf" is not a valid number; use a value from 0 to 1000000, such as 50 or 0.1`},
+		{"--scrub-max-bytes-per-second=1MB",
+			`"1MB" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
 		{"--scrub-max-bytes-per-second=9223372036854775807GiB",
-			`"9223372036854775807GiB" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
-		{"--scrub-max-bytes-per-second=-1", `"-1" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
-		{"--shutdown-timeout=2", `"2" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
+			`"9223372036854775807GiB" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
+		{"--scrub-max-bytes-per-second=-1",
+			`"-1" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
+		{"--shutdown-timeout=2",
+			`"2" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`},
 		{"--shutdown-timeout=0s",
-			`"0s" is not a duration of 1ms to 10m: write it with its unit, as 500ms, 2s or 1m30s`},
-		{"--scrub-max-bytes-per-second=0", `"0" is not a size of 1B to 1TiB: write it as 4MiB, or in bytes`},
+			`"0s" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`},
+		{"--scrub-max-bytes-per-second=0",
+			`"0" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
 	} {
 		t.Run(tt.arg, func(t *testing.T) {
 			flag, value, _ := strings.Cut(tt.arg, "=")
@@ -230,29 +244,44 @@ func TestLoad_SuggestedRemovalFixesError(t *testing.T) {
 
 func TestLoad_RejectsMalformedConfigFile(t *testing.T) {
 	for _, tt := range []struct{ name, text, want string }{
-		{"empty", " \n\n", `FILE: holds no options: write them as name: value, or {} if none is meant`},
-		{"only comments", "# nothing\n", `FILE: holds no options: write them as name: value, or {} if none is meant`},
-		{"null", "null\n", `FILE: holds no options: write them as name: value, or {} if none is meant`},
-		{"scalar document", "endpoints\n", `FILE: holds no options: write them as name: value, or {} if none is meant`},
+		{"empty", " \n\n",
+			"FILE: the configuration file contains no options; write one \"name: value\" pair per line, or {} " +
+				"to use the defaults"},
+		{"only comments", "# nothing\n",
+			"FILE: the configuration file contains no options; write one \"name: value\" pair per line, or {} " +
+				"to use the defaults"},
+		{"null", "null\n",
+			"FILE: the configuration file contains no options; write one \"name: value\" pair per line, or {} " +
+				"to use the defaults"},
+		{"scalar document", "endpoints\n",
+			"FILE: the configuration file contains no options; write one \"name: value\" pair per line, or {} " +
+				"to use the defaults"},
 		{"sequence document", "\n- endpoints\n",
-			`FILE: holds no options: write them as name: value, or {} if none is meant`},
+			"FILE: the configuration file contains no options; write one \"name: value\" pair per line, or {} " +
+				"to use the defaults"},
 		{"mapping as value", "log-level: {a: b}\n",
-			`FILE:1: log-level: has no value of the kind debug|info|warn|error: write one, or leave the option out`},
+			"FILE:1: log-level: expected a value of type debug|info|warn|error; set one or remove the option"},
 		{"nested sequence", "endpoints: [[a:1]]\n",
-			`FILE:1: endpoints: has no value of the kind urls: write one, or leave the option out`},
+			"FILE:1: endpoints: expected a value of type urls; set one or remove the option"},
 		{"sequence for a scalar option", "log-level: [info]\n",
-			`FILE:1: log-level: has no value of the kind debug|info|warn|error: write one, or leave the option out`},
-		{"sequence as key", "? [a]\n: b\n", `FILE:1: "" is no option: see parallax serve --help`},
-		{"merge key", "<<: {log-level: info}\n", `FILE:1: "<<" is no option: see parallax serve --help`},
+			"FILE:1: log-level: expected a value of type debug|info|warn|error; set one or remove the option"},
+		{"sequence as key", "? [a]\n: b\n",
+			`FILE:1: unknown option ""; see "parallax serve --help" for the available options`},
+		{"merge key", "<<: {log-level: info}\n",
+			`FILE:1: unknown option "<<"; see "parallax serve --help" for the available options`},
 		{"alias", "redact-keys: &a [a]\nclient-cert-allowed-cn: *a\n",
-			`FILE:2: client-cert-allowed-cn: has no value of the kind names: write one, or leave the option out`},
+			"FILE:2: client-cert-allowed-cn: expected a value of type names; set one or remove the option"},
 		{"syntax error", "shadow: true\nlog-level: \"info\nmax-connections: 1\n",
-			`FILE: yaml: line 4: found unexpected end of stream`},
-		{"two documents", "shadow: true\n---\nshadow: false\n", `FILE: holds more than one YAML document: keep one`},
-		{"tab", "endpoints:\n\t- a:1\n", `FILE: yaml: line 2: found character that cannot start any token`},
-		{"binary", "\x7fELF\x00\xff", `FILE: yaml: control characters are not allowed (value: 0)`},
+			"FILE: the configuration file is not valid YAML: yaml: line 4: found unexpected end of stream"},
+		{"two documents", "shadow: true\n---\nshadow: false\n",
+			"FILE: the configuration file contains more than one YAML document; merge them into one"},
+		{"tab", "endpoints:\n\t- a:1\n",
+			"FILE: the configuration file is not valid YAML: yaml: line 2: found character that cannot start any " +
+				"token"},
+		{"binary", "\x7fELF\x00\xff",
+			"FILE: the configuration file is not valid YAML: yaml: control characters are not allowed (value: 0)"},
 		{"deeply nested", "endpoints: " + strings.Repeat("[", 5000),
-			`FILE: yaml: line 2: did not find expected node content`},
+			"FILE: the configuration file is not valid YAML: yaml: line 2: did not find expected node content"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			path := writeConfigFile(t, tt.text)
@@ -265,11 +294,12 @@ func TestLoad_RejectsMalformedConfigFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	for path, reason := range map[string]string{
-		t.TempDir(): "is a directory", pipe: "it is a pipe to which nobody writes",
-		"/dev/zero": "it is larger than 1048576 bytes",
+		t.TempDir(): "is a directory", pipe: "the file is a pipe that no process is writing to",
+		"/dev/zero": "the file is larger than the limit of 1048576 bytes",
 	} {
 		_, err := loadArgs(t, []string{"--config", path}, nil)
-		checkValidationErrors(t, err, path, "--config: FILE: "+reason+": check its name and permissions")
+		checkValidationErrors(t, err, path,
+			"--config: cannot read the configuration file FILE: "+reason+"; check the path and its permissions")
 	}
 }
 
@@ -287,7 +317,8 @@ func TestLoad_ErrorsNeverContainPassword(t *testing.T) {
 		for name, source := range map[string]struct{ args, environ []string }{
 			"flag":        {args: []string{"--endpoints=" + url}},
 			"listener":    {args: []string{"--listen-client-urls=" + url}},
-			"user":        {args: []string{"--shadow-password-file=p", "--shadow-user=root:hunter2"}},
+			"user":        {args: []string{"--config", writeConfigFile(t, "user: root:hunter2")}},
+			"password":    {args: []string{"--config", writeConfigFile(t, "password: hunter2")}},
 			"environment": {environ: []string{"PARALLAX_ENDPOINTS=" + url}},
 			"file":        {args: []string{"--config", writeConfigFile(t, "endpoints: "+quoted)}},
 			"sequence":    {args: []string{"--config", writeConfigFile(t, "endpoints:\n- a:2\n- "+quoted)}},
@@ -319,13 +350,15 @@ func TestLoad_HandlesUnknownEnvVars(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff([]string{"PARALLAX_COLOR is the variable of no option: see parallax serve --help"},
+	if diff := cmp.Diff([]string{"ignoring the unknown environment variable PARALLAX_COLOR; see \"parallax " +
+		"serve --help\" for the available options"},
 		got.Warnings); diff != "" {
 		t.Errorf("warnings (-want +got):\n%s", diff)
 	}
 	_, err = loadArgs(t, nil, []string{"PARALLAX_CLIENT_CERT_ALLOWED_CNS=root:hunter2"})
 	checkValidationErrors(t, err, "no file",
-		"PARALLAX_CLIENT_CERT_ALLOWED_CNS: is the variable of no option: did you mean PARALLAX_CLIENT_CERT_ALLOWED_CN?")
+		"PARALLAX_CLIENT_CERT_ALLOWED_CNS: unknown environment variable; did you mean "+
+			"PARALLAX_CLIENT_CERT_ALLOWED_CN?")
 }
 
 func TestConfig_MergeReloadable(t *testing.T) {

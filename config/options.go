@@ -14,125 +14,125 @@ import (
 // that file.
 const configFileOption = "config"
 
+// passwordOption is never printed, and cannot be set in the YAML file, whose
+// permissions are not checked.
+const passwordOption = "password"
+
 // SectionAnnotation is the key of the flag annotation that holds the title of
 // the section in which the help text lists the flag.
 const SectionAnnotation = "section"
+
+// A section is a group of options. Its name is its title in the help text.
+type section struct{ *pflag.FlagSet }
+
+func newSection(title string) section {
+	s := section{pflag.NewFlagSet(title, pflag.ContinueOnError)}
+	s.SortFlags = false
+	return s
+}
+
+func (s section) add(name string, value pflag.Value, usage string) {
+	s.VarPF(value, name, "", usage).Annotations = map[string][]string{SectionAnnotation: {s.Name()}}
+}
 
 // FlagSections returns all options, grouped as in the help text. The name of
 // each FlagSet is the title of its section. The flags are bound to the fields
 // of c, whose current values become the defaults.
 func (c *Config) FlagSections() []*pflag.FlagSet {
 	var sections []*pflag.FlagSet
-	var current *pflag.FlagSet
-	startSection := func(title string) {
-		current = pflag.NewFlagSet(title, pflag.ContinueOnError)
-		current.SortFlags = false
-		sections = append(sections, current)
-	}
-	add := func(name string, value pflag.Value, usage string) {
-		flag := current.VarPF(value, name, "", usage)
-		flag.Annotations = map[string][]string{SectionAnnotation: {current.Name()}}
-	}
 
-	startSection("General")
-	add(configFileOption, stringValue(&c.ConfigFile, "file"),
-		"YAML file with further options; its keys are the names of the flags")
-	add("listen-client-urls", urlListValue(&c.ListenClientURLs, endpoint.ClientListener),
-		"where clients connect: http://IP:PORT, https://IP:PORT or unix:///PATH; port 0 takes a free one; none: an "+
-			"observer without clients")
-	add("endpoints", urlListValue(&c.Endpoints, endpoint.Server),
-		"client addresses of all etcd members, of which clients get the one on this machine first: http://HOST:PORT, "+
-			"https://HOST:PORT, unix:///PATH or HOST:PORT (https where an option of TLS is given, else http); an "+
-			"observer without them and options of TLS takes the etcd that the kube-apiserver of this node uses, or "+
-			"its own, if there is one")
-	add("cluster-name", stringValue(&c.ClusterName, "name"),
-		"what people call the etcd cluster: it stands in the divergence log, in the page and, as the label "+
-			"etcd_cluster, in all metrics; none: the id of the cluster, in hex")
-	add("data-dir", stringValue(&c.DataDir, "folder"),
-		"folder that keeps the newest line of the divergence log, and what is known of the clients' cluster, "+
-			"across restarts; none: they are in memory only")
+	s := newSection("General flags")
+	sections = append(sections, s.FlagSet)
+	s.add("cluster-name", stringValue(&c.ClusterName, "name"),
+		"name that identifies this etcd cluster in the divergence log, on the status page and in the "+
+			"etcd_cluster label of all metrics (default: the cluster ID)")
+	s.add("data-dir", stringValue(&c.DataDir, "directory"),
+		"directory in which Parallax stores the current incident and the identity of the cluster, so that they "+
+			"survive a restart (default: keep them in memory only)")
 
-	startSection("Clients")
-	add("cert-file", stringValue(&c.CertFile, "file"),
-		"PEM file with the certificate of the https listeners; read again when it changes, as every file of "+
-			"certificates and keys")
-	add("key-file", stringValue(&c.KeyFile, "file"), "PEM file with the key of --cert-file")
-	add("trusted-ca-file", stringValue(&c.TrustedCAFile, "file"),
-		"PEM file with the CAs of client certificates; "+
-			"with it, clients of the https listeners must show one (as with etcd)")
-	add("client-crl-file", stringValue(&c.ClientCRLFile, "file"),
-		"file with the revocation lists of the CAs of --trusted-ca-file, in PEM or DER: clients whose certificate is "+
-			"revoked are refused (as with etcd); connections that are open stay")
-	add("client-cert-allowed-cn", nameListValue(&c.ClientCertAllowedCNs),
-		"common names that a client certificate may have; none: all")
-	add("tls-min-version", EnumValue(&c.TLSMinVersion, "TLS1.2|TLS1.3", tls.VersionTLS12, tls.VersionTLS13),
-		"least TLS version of the https listeners")
-	add("unix-socket-mode", fileModeValue(&c.UnixSocketMode),
-		"who may connect to the unix listeners, in octal as for chmod")
-	add("allow-unauthenticated-clients", boolValue(&c.AllowUnauthenticatedClients),
-		"whoever reaches a listener may act with --cert, without a certificate of its own")
-	add("host-whitelist", hostListValue(&c.HostWhitelist),
-		"host names and IP addresses that HTTP/1.1 requests may use on client listeners without TLS, as protection "+
-			"against DNS rebinding; * or an empty list allows all (as with etcd)")
-	add("max-connections", intValue(&c.MaxConnections, 1, 1_000_000),
-		"how many client connections may be open at once; one client address may have nine tenths of them")
-	add("reuse-port", boolValue(&c.ReusePort),
-		"let the next Parallax listen on the same ports (SO_REUSEPORT) before this one stops")
-	add("shutdown-timeout", durationValue(&c.ShutdownTimeout, time.Millisecond, 10*time.Minute),
-		"how long an orderly stop may take")
+	sections = append(sections, c.connectionSection().FlagSet)
 
-	startSection("Members")
-	add("cacert", stringValue(&c.CACert, "file"),
-		"PEM file with the CAs of the members' certificates; none: the CAs of the system")
-	add("cert", stringValue(&c.Cert, "file"),
-		"PEM file with the client certificate that https members see in place of the "+
-			"clients' own")
-	add("key", stringValue(&c.Key, "file"), "PEM file with the key of --cert")
-	add("insecure-skip-tls-verify", boolValue(&c.InsecureSkipTLSVerify),
-		"take any certificate of a member (CAUTION: only for testing)")
-	add("tls-server-name", stringValue(&c.TLSServerName, "name"),
-		"name that the members' certificates must hold; none: the host of the endpoint")
+	s = newSection("Proxy flags")
+	sections = append(sections, s.FlagSet)
+	s.add("listen-client-urls", urlListValue(&c.ListenClientURLs, endpoint.ClientListener),
+		"comma-separated URLs on which to accept etcd clients (http://IP:PORT, https://IP:PORT or unix:///PATH); "+
+			"port 0 selects a free port. Without this flag, Parallax monitors the cluster but does not act "+
+			"as a proxy")
+	s.add("cert-file", stringValue(&c.CertFile, "file"),
+		"TLS certificate that the https:// listeners present to clients")
+	s.add("key-file", stringValue(&c.KeyFile, "file"),
+		"private key for the server certificate in --cert-file")
+	s.add("trusted-ca-file", stringValue(&c.TrustedCAFile, "file"),
+		"CA bundle for verifying client certificates; if set, the https:// listeners require a certificate from "+
+			"every client")
+	s.add("client-crl-file", stringValue(&c.ClientCRLFile, "file"),
+		"certificate revocation list (PEM or DER) signed by a CA in --trusted-ca-file; clients with a revoked "+
+			"certificate cannot connect, but existing connections stay open")
+	s.add("client-cert-allowed-cn", nameListValue(&c.ClientCertAllowedCNs),
+		"accept only client certificates that have one of these comma-separated common names (default: accept "+
+			"any name)")
+	s.add("tls-min-version", EnumValue(&c.TLSMinVersion, "TLS1.2|TLS1.3", tls.VersionTLS12, tls.VersionTLS13),
+		"minimum TLS version that the https:// listeners accept")
+	s.add("unix-socket-mode", fileModeValue(&c.UnixSocketMode),
+		"file permissions, in octal, of the Unix sockets that Parallax listens on")
+	s.add("allow-unauthenticated-clients", boolValue(&c.AllowUnauthenticatedClients),
+		"allow listeners that do not authenticate clients even though --cert is set; anyone who can connect to "+
+			"them gets the etcd permissions of that certificate")
+	s.add("host-whitelist", hostListValue(&c.HostWhitelist),
+		"comma-separated host names and IP addresses to accept in the Host header of plain HTTP/1.1 client "+
+			"requests, as protection against DNS rebinding; * or an empty list accepts any host")
+	s.add("max-connections", intValue(&c.MaxConnections, 1, 1_000_000),
+		"maximum number of open client connections; a single client address can use up to 90% of them")
+	s.add("reuse-port", boolValue(&c.ReusePort),
+		"set SO_REUSEPORT on the listeners, so that a new Parallax instance can start on the same ports before "+
+			"this one stops")
+	s.add("shutdown-timeout", durationValue(&c.ShutdownTimeout, time.Millisecond, 10*time.Minute),
+		"how long to wait for client requests to finish during a graceful shutdown")
 
-	startSection("Page, API and metrics")
-	add("listen-admin-urls", urlListValue(&c.ListenAdminURLs, endpoint.AdminListener),
-		"where what Parallax finds, /livez, /readyz, /metrics and /version are served, to this machine alone: "+
-			"http://127.0.0.1:PORT or unix:///PATH; \"\" turns it off")
-	add("listen-metrics-urls", urlListValue(&c.ListenMetricsURLs, endpoint.MetricsListener),
-		"where /metrics, /livez and /readyz alone are served, to everybody and without any key: http://IP:PORT")
+	s = newSection("Consistency check flags")
+	sections = append(sections, s.FlagSet)
+	s.add("shadow", boolValue(&c.Shadow),
+		"run consistency checks; with --shadow=false, Parallax only relays client traffic")
+	s.add("discover-members", boolValue(&c.DiscoverMembers),
+		"check every member in the cluster's member list, including those that are not in --endpoints")
+	s.add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"),
+		"pause all reads of keys for consistency checks while this file exists; client traffic is not affected")
+	s.add("shadow-cert", stringValue(&c.ShadowCert, "file"),
+		"separate TLS client certificate for Parallax's own requests to etcd; proxied connections still use "+
+			"--cert (default: the certificate in --cert)")
+	s.add("shadow-key", stringValue(&c.ShadowKey, "file"),
+		"private key for the client certificate in --shadow-cert")
+	s.add("shadow-max-reads-per-second", floatValue(&c.ShadowMaxReadsPerSecond, 1_000_000),
+		"maximum number of reads per second that Parallax sends to each member to check the keys that clients "+
+			"use; every 50 reads allow 1 MiB of responses, and 0 turns these checks off")
+	s.add("scrub-interval", durationValue(&c.ScrubInterval, 0, 366*24*time.Hour),
+		"time within which the background full scan compares every key; small clusters are scanned more often. "+
+			"With 0, Parallax scans only to confirm that an incident is resolved")
+	s.add("scrub-max-bytes-per-second", ByteSizeValue(&c.ScrubMaxBytesPerSecond, 1),
+		"maximum amount of data per second that the background full scan reads from each member")
 
-	startSection("Logs")
-	add("log-level", EnumValue(&c.LogLevel, "debug|info|warn|error", slog.LevelDebug, slog.LevelInfo,
+	s = newSection("Status page and metrics flags")
+	sections = append(sections, s.FlagSet)
+	s.add("listen-admin-urls", urlListValue(&c.ListenAdminURLs, endpoint.AdminListener),
+		"URLs on which to serve the status page, the admin API, metrics and health probes; only loopback "+
+			"addresses and Unix sockets are allowed, and an empty value turns the listener off")
+	s.add("listen-metrics-urls", urlListValue(&c.ListenMetricsURLs, endpoint.MetricsListener),
+		"additional URLs (http://IP:PORT) that serve only /metrics, /livez and /readyz, for use from other "+
+			"hosts; they require no authentication and do not reveal key names")
+
+	s = newSection("Logging flags")
+	sections = append(sections, s.FlagSet)
+	s.add("log-level", EnumValue(&c.LogLevel, "debug|info|warn|error", slog.LevelDebug, slog.LevelInfo,
 		slog.LevelWarn, slog.LevelError),
-		"least level of the operational log on stderr; "+
-			"with debug the admin addresses serve /debug/pprof/, as with etcd")
-	add("log-format", EnumValue(&c.LogFormat, "text|json", "text", "json"), "format of the operational log on stderr")
-	add("divergence-log", stringValue(&c.DivergenceLog, "file"),
-		"file of the divergence log, lines of JSON; opened anew at SIGHUP; none or - writes them to stdout")
-	add("redact-keys", keyPrefixListValue(&c.RedactKeys),
-		"prefixes of keys: what follows one is hidden wherever Parallax shows a key, and the revision at which the "+
-			"key was created stands for it; "+
-			"the names of Kubernetes' Secrets and of OpenShift's OAuth tokens are always hidden")
-
-	startSection("Shadow, which compares the members")
-	add("shadow", boolValue(&c.Shadow), "check what the members hold; false: only relay")
-	add("discover-members", boolValue(&c.DiscoverMembers),
-		"check every member that the endpoints list, not only the endpoints")
-	add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"), "all reads of keys stop while this file exists")
-	add("shadow-cert", stringValue(&c.ShadowCert, "file"),
-		"PEM file with a client certificate of the shadow's own; none: --cert")
-	add("shadow-key", stringValue(&c.ShadowKey, "file"), "PEM file with the key of --shadow-cert")
-	add("shadow-user", stringValue(&c.ShadowUser, "name"),
-		"etcd user of the shadow, where etcd has authentication on; none: no user")
-	add("shadow-password-file", stringValue(&c.ShadowPasswordFile, "file"),
-		"file with the password of --shadow-user, in one line")
-	add("shadow-max-reads-per-second", floatValue(&c.ShadowMaxReadsPerSecond, 1_000_000),
-		"how often each member is read for what clients do; bytes follow it, 1 MiB for 50 reads; 0: only the scrub "+
-			"reads keys")
-	add("scrub-interval", durationValue(&c.ScrubInterval, 0, 366*24*time.Hour),
-		"time within which the scrub compares every key, also those that nobody touches; small clusters take a "+
-			"minute. 0: it reads only when an incident needs that to close")
-	add("scrub-max-bytes-per-second", ByteSizeValue(&c.ScrubMaxBytesPerSecond, 1),
-		"budget of the scrub for each member")
+		"minimum level of the messages logged to stderr; debug also enables /debug/pprof/ on the admin listener")
+	s.add("log-format", EnumValue(&c.LogFormat, "text|json", "text", "json"),
+		"format of the messages logged to stderr")
+	s.add("divergence-log", stringValue(&c.DivergenceLog, "file"),
+		"file to which Parallax appends divergence events, one JSON object per line; SIGHUP reopens it (default: "+
+			"stdout)")
+	s.add("redact-keys", keyPrefixListValue(&c.RedactKeys),
+		"comma-separated key prefixes; Parallax redacts the rest of each matching key name in its output. The "+
+			"names of Kubernetes Secrets and OpenShift OAuth tokens are always redacted")
 	return sections
 }
 

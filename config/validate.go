@@ -12,15 +12,16 @@ import (
 // validate normalizes the configuration and checks the constraints between
 // options. It must be called after all sources have been read.
 func (l *loader) validate() {
-	hasTLSOption := l.CACert != "" || l.Cert != "" || l.Key != "" || l.ShadowCert != "" ||
-		l.TLSServerName != "" || l.InsecureSkipTLSVerify
-	l.Endpoints = endpoint.WithDefaultScheme(l.Endpoints, hasTLSOption)
+	l.Endpoints = endpoint.WithDefaultScheme(l.Endpoints, l.DefaultsToTLS())
 	if l.DivergenceLog == "-" {
 		l.DivergenceLog = ""
 	}
 
 	l.resetIneffectiveOptions()
 	l.validateOptionPairs()
+	l.resolveCredentials()
+	l.validatePasswordIsSet()
+	l.validateEndpointsNotEmpty()
 	l.validateAddresses()
 	l.validateClientAuth()
 }
@@ -36,15 +37,15 @@ func (l *loader) resetIneffectiveOptions() {
 	}{
 		{
 			!hasScheme(l.ListenClientURLs, "https"),
-			"cert-file key-file tls-min-version", "no listener of clients is https",
+			"cert-file key-file tls-min-version", "--listen-client-urls has no https:// URL",
 		},
 		{
 			len(l.ListenClientURLs) == 0,
-			"trusted-ca-file client-crl-file client-cert-allowed-cn", "there is no listener of clients",
+			"trusted-ca-file client-crl-file client-cert-allowed-cn", "--listen-client-urls is not set",
 		},
 		{
 			!hasScheme(l.ListenClientURLs, "unix") && !hasScheme(l.ListenAdminURLs, "unix"),
-			"unix-socket-mode", "no listener is a unix socket",
+			"unix-socket-mode", "Parallax does not listen on a Unix socket",
 		},
 	} {
 		names := l.nonDefaultOptions(rule.options)
@@ -55,14 +56,14 @@ func (l *loader) resetIneffectiveOptions() {
 			option := l.options.Lookup(name)
 			_ = option.Value.Set(option.DefValue) // the default is always valid
 		}
-		l.warnf("--%s: without effect, as %s", strings.Join(names, ", --"), rule.reason)
+		l.warnf("ignoring --%s because %s", strings.Join(names, ", --"), rule.reason)
 	}
 
 	// Discovered members may use https even if no configured endpoint does.
 	mayUseTLS := hasScheme(l.Endpoints, "https") || l.Shadow && l.DiscoverMembers
 	names := l.nonDefaultOptions("cacert cert key insecure-skip-tls-verify tls-server-name shadow-cert shadow-key")
 	if len(names) > 0 && !mayUseTLS {
-		l.warnf("--%s: without effect, as no endpoint is https", strings.Join(names, ", --"))
+		l.warnf("ignoring --%s because --endpoints has no https:// URL", strings.Join(names, ", --"))
 	}
 }
 
@@ -79,43 +80,55 @@ func (l *loader) validateOptionPairs() {
 		"key cert",
 		"shadow-cert shadow-key",
 		"shadow-key shadow-cert",
-		"shadow-user shadow-password-file",
-		"shadow-password-file shadow-user",
 	} {
 		option, required, _ := strings.Cut(pair, " ")
 		if len(l.nonDefaultOptions(option)) > 0 && len(l.nonDefaultOptions(required)) == 0 {
-			l.addConflictf("--%s is set without --%s: give both", option, required)
+			l.addConflictf("--%s requires --%s; set both flags or neither", option, required)
 		}
 	}
-	if strings.Contains(l.ShadowUser, ":") { // etcdctl's USER:PASSWORD syntax
-		l.addConflictf(
-			"--shadow-user: the value (not shown) holds a colon, as USER:PASSWORD does: give the user only, " +
-				"and the password in the file of --shadow-password-file")
+}
+
+// validatePasswordIsSet rejects a user without a password, because a service
+// cannot prompt for one.
+func (l *loader) validatePasswordIsSet() {
+	switch {
+	case l.User == "" || l.Password != "" || l.PasswordFile != "":
+	case l.sources["user"] == sourceEtcdctlEnv:
+		// The variable was exported for etcdctl, which prompts for the password.
+		l.warnf("ignoring ETCDCTL_USER because there is no password for it; set --password-file to use this user")
+		l.User = ""
+	default:
+		l.addConflictf("%s", MissingPasswordMessage)
+	}
+}
+
+func (l *loader) validateEndpointsNotEmpty() {
+	if len(l.Endpoints) == 0 {
+		l.addConflictf("--endpoints is empty; specify at least one etcd member as %s", endpoint.Server)
 	}
 }
 
 // validateAddresses checks the endpoints and listeners against each other and
 // against the TLS options.
 func (l *loader) validateAddresses() {
-	if len(l.Endpoints) == 0 {
-		l.addConflictf("--endpoints is empty: give at least one %s", endpoint.Server)
-	}
 	if hasScheme(l.ListenClientURLs, "https") && len(l.nonDefaultOptions("cert-file key-file")) == 0 {
-		l.addConflictf("--listen-client-urls: an https listener has no certificate: give --cert-file and --key-file")
+		l.addConflictf("--listen-client-urls has an https:// URL, which requires a server certificate; set " +
+			"--cert-file and --key-file")
 	}
 	clientCertOptions := l.nonDefaultOptions("trusted-ca-file client-crl-file client-cert-allowed-cn")
 	if len(clientCertOptions) > 0 && !hasScheme(l.ListenClientURLs, "https") {
-		l.addConflictf("--%s: no client would be asked for a certificate, as no listener of --listen-client-urls is "+
-			"https: write https://IP:PORT, or remove it", clientCertOptions[0])
+		l.addConflictf("--%s requires an https:// URL in --listen-client-urls, because client certificates can "+
+			"be verified only over TLS; change the listener to https:// or remove the flag", clientCertOptions[0])
 	}
 	if l.InsecureSkipTLSVerify && l.CACert != "" {
-		l.addConflictf("--insecure-skip-tls-verify takes any certificate, whatever --cacert says: remove one of them")
+		l.addConflictf("--insecure-skip-tls-verify and --cacert cannot be used together, because the CA would be " +
+			"ignored; remove one of them")
 	}
 	for _, ep := range l.Endpoints {
 		if l.isOwnListener(ep) {
 			l.addConflictf(
-				"--endpoints: %s is an address of --listen-client-urls, so that is Parallax itself: give one "+
-					"of them another port", ep)
+				"%s is in both --endpoints and --listen-client-urls, so Parallax would connect to itself; point "+
+					"--endpoints at etcd, or listen on a different port", ep)
 		}
 	}
 }
@@ -128,35 +141,45 @@ func (l *loader) validateClientAuth() {
 		return
 	}
 
-	cert := l.Cert
-	reject := l.addConflictf
-	if l.certFromEtcdctl {
-		// The variable was exported for etcdctl and not for Parallax, so drop the
-		// certificate instead of refusing to start.
-		reject = func(format string, args ...any) {
-			l.warnf("ETCDCTL_CERT is not used: "+format, args...)
-			l.Cert, l.Key = "", ""
+	var problems []string
+	for _, listener := range l.ListenClientURLs {
+		switch {
+		case listener.Scheme == "http" || listener.Scheme == "https" && l.TrustedCAFile == "":
+			problems = append(problems, fmt.Sprintf(unauthenticatedListenerFormat, listener, l.Cert))
+		case listener.Scheme == "unix" && l.UnixSocketMode&0o007 != 0:
+			problems = append(problems,
+				fmt.Sprintf(worldAccessibleSocketFormat, listener, uint32(l.UnixSocketMode), l.Cert))
 		}
 	}
 
-	var unauthenticated []string
-	for _, listener := range l.ListenClientURLs {
-		if listener.Scheme == "http" || listener.Scheme == "https" && l.TrustedCAFile == "" {
-			unauthenticated = append(unauthenticated, listener.String())
-		}
+	if len(problems) > 0 && l.sources["cert"] == sourceEtcdctlEnv {
+		// The variable was exported for etcdctl and not for Parallax, so drop the
+		// certificate instead of refusing to start.
+		l.warnf("ignoring ETCDCTL_CERT because clients that are not authenticated would get the etcd permissions "+
+			"of %s; to use it, require client certificates with --trusted-ca-file, listen on a private Unix socket, "+
+			"or set --allow-unauthenticated-clients", l.Cert)
+		l.Cert, l.Key = "", ""
+		return
 	}
-	if len(unauthenticated) > 0 {
-		reject("--listen-client-urls: whoever reaches %s acts with the certificate of Parallax (--cert=%s), and "+
-			"shows none: ask for one (https with --trusted-ca-file), "+
-			"listen on unix:///PATH, or allow it with --allow-unauthenticated-clients",
-			strings.Join(unauthenticated, ", "), cert)
-	}
-	if hasScheme(l.ListenClientURLs, "unix") && l.UnixSocketMode&0o007 != 0 {
-		reject("--unix-socket-mode: with %04o every user of this machine acts with the certificate of Parallax "+
-			"(--cert=%s): use 0660 or less, "+
-			"or allow it with --allow-unauthenticated-clients", uint32(l.UnixSocketMode), cert)
+	for _, problem := range problems {
+		l.addConflictf("%s", problem)
 	}
 }
+
+const (
+	unauthenticatedListenerFormat = "listener %s does not authenticate clients, so anyone who can connect to it " +
+		`would get the etcd permissions of %s (--cert).
+Do one of the following:
+  - Require client certificates: use an https:// listener with --trusted-ca-file.
+  - Listen on a Unix socket: --listen-client-urls unix:///PATH
+  - Accept the risk: --allow-unauthenticated-clients`
+
+	worldAccessibleSocketFormat = "listener %s has mode %04o, so every user of this host " +
+		`would get the etcd permissions of %s (--cert).
+Do one of the following:
+  - Restrict access to the socket: --unix-socket-mode 0660
+  - Accept the risk: --allow-unauthenticated-clients`
+)
 
 // nonDefaultOptions returns the options in names, a space-separated list, whose
 // values differ from their defaults.

@@ -29,9 +29,10 @@ func joinArgs(args ...string) string { return strings.Join(args, " ") }
 // Each conflict must produce exactly one error.
 func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
-		unauthenticatedSuffix = " acts with the certificate of Parallax (--cert=p.crt), and shows none: " +
-			"ask for one (https with --trusted-ca-file), listen on unix:///PATH, " +
-			"or allow it with --allow-unauthenticated-clients"
+		unauthenticatedSuffix = " does not authenticate clients, so anyone who can connect to it would get the " +
+			"etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client certificates: " +
+			"use an https:// listener with --trusted-ca-file.\n  - Listen on a Unix socket: " +
+			"--listen-client-urls unix:///PATH\n  - Accept the risk: --allow-unauthenticated-clients"
 	)
 	for _, tt := range []struct {
 		name, args string
@@ -39,53 +40,54 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	}{
 		{"defaults", "", ""},
 		{"empty endpoints",
-			"--endpoints=", "--endpoints is empty: give at least one http://HOST:PORT, https://HOST:PORT " +
+			"--endpoints=",
+			"--endpoints is empty; specify at least one etcd member as http://HOST:PORT, https://HOST:PORT " +
 				"or unix:///PATH"},
 		{"TLS for clients", httpsListenerFlag + " " + serverCertFlags, ""},
 		{"all client TLS options",
 			httpsListenerFlag + " " + clientCAFlags + " --client-crl-file=crl --client-cert-allowed-cn=a,b", ""},
 		{"https without certificate", httpsListenerFlag,
-			"--listen-client-urls: an https listener has no certificate: give --cert-file and --key-file"},
+			"--listen-client-urls has an https:// URL, which requires a server certificate; set --cert-file and " +
+				"--key-file"},
 		{"certificate without key",
-			httpsListenerFlag + " --cert-file=a", "--cert-file is set without --key-file: give both"},
+			httpsListenerFlag + " --cert-file=a", "--cert-file requires --key-file; set both flags or neither"},
 		{"key without certificate",
-			httpsListenerFlag + " --key-file=a", "--key-file is set without --cert-file: give both"},
+			httpsListenerFlag + " --key-file=a", "--key-file requires --cert-file; set both flags or neither"},
 		{"CRL without a CA", httpsListenerFlag + " " + serverCertFlags + " --client-crl-file=a",
-			"--client-crl-file is set without --trusted-ca-file: give both"},
+			"--client-crl-file requires --trusted-ca-file; set both flags or neither"},
 		{"allowed common names without a CA", httpsListenerFlag + " " + serverCertFlags + " --client-cert-allowed-cn=a",
-			"--client-cert-allowed-cn is set without --trusted-ca-file: give both"},
-		{"cert without key", httpsEndpointFlag + " --cert=a", "--cert is set without --key: give both"},
+			"--client-cert-allowed-cn requires --trusted-ca-file; set both flags or neither"},
+		{"cert without key", httpsEndpointFlag + " --cert=a", "--cert requires --key; set both flags or neither"},
 		{"shadow key without cert", httpsEndpointFlag + " " + clientCertFlags + " --shadow-key=a",
-			"--shadow-key is set without --shadow-cert: give both"},
-		{"user without password", "--shadow-user=root",
-			"--shadow-user is set without --shadow-password-file: give both"},
-		{"password without user", "--shadow-password-file=p",
-			"--shadow-password-file is set without --shadow-user: give both"},
-		{"password in user name", "--shadow-user=root:hunter2 --shadow-password-file=p",
-			"--shadow-user: the value (not shown) holds a colon, as USER:PASSWORD does: give the user only, and the " +
-				"password in the file of --shadow-password-file"},
+			"--shadow-key requires --shadow-cert; set both flags or neither"},
+		{"user without password", "--user=root",
+			"--user is set, but there is no password for it; set --password-file, --password or ETCDCTL_PASSWORD"},
+		{"password without user", "--password-file=p",
+			"--password-file requires --user; set both flags or neither"},
+		{"password in user name", "--user=root:hunter2", ""},
 		{"client CA without an https listener", httpListenerFlag + " " + clientCAFlags,
-			"--trusted-ca-file: no client would be asked for a certificate, as no listener of --listen-client-urls " +
-				"is https: write https://IP:PORT, or remove it"},
+			"--trusted-ca-file requires an https:// URL in --listen-client-urls, because client certificates can " +
+				"be verified only over TLS; change the listener to https:// or remove the flag"},
 		{"cacert with insecure-skip-tls-verify", httpsEndpointFlag + " --cacert=ca --insecure-skip-tls-verify",
-			"--insecure-skip-tls-verify takes any certificate, whatever --cacert says: remove one of them"},
+			"--insecure-skip-tls-verify and --cacert cannot be used together, because the CA would be ignored; " +
+				"remove one of them"},
 		{"endpoint is own listener", "--listen-client-urls=http://127.0.0.1:5 --endpoints=127.0.0.1:5",
-			"--endpoints: http://127.0.0.1:5 is an address of --listen-client-urls, so that is Parallax itself: give " +
-				"one of them another port"},
+			"http://127.0.0.1:5 is in both --endpoints and --listen-client-urls, so Parallax would connect to " +
+				"itself; point --endpoints at etcd, or listen on a different port"},
 		{"endpoint is own wildcard listener", "--listen-client-urls=http://0.0.0.0:5 --endpoints=localhost:5",
-			"--endpoints: http://localhost:5 is an address of --listen-client-urls, so that is Parallax itself: give " +
-				"one of them another port"},
+			"http://localhost:5 is in both --endpoints and --listen-client-urls, so Parallax would connect to " +
+				"itself; point --endpoints at etcd, or listen on a different port"},
 		{"same port on another address", "--listen-client-urls=http://10.0.0.1:5 --endpoints=127.0.0.1:5", ""},
 
 		{"http listener with member certificate", joinArgs(httpListenerFlag, httpsEndpointFlag, clientCertFlags),
-			"--listen-client-urls: whoever reaches http://127.0.0.1:5" + unauthenticatedSuffix},
+			"listener http://127.0.0.1:5" + unauthenticatedSuffix},
 		{"TLS without client certificates",
 			joinArgs(httpsListenerFlag, serverCertFlags, httpsEndpointFlag, clientCertFlags),
-			"--listen-client-urls: whoever reaches https://0.0.0.0:5" + unauthenticatedSuffix},
+			"listener https://0.0.0.0:5" + unauthenticatedSuffix},
 		{"error lists only unauthenticated listeners",
 			"--listen-client-urls=http://[::1]:5,unix:///run/p,https://127.0.0.1:6 " +
-				joinArgs(serverCertFlags, httpsEndpointFlag, clientCertFlags),
-			"--listen-client-urls: whoever reaches http://[::1]:5, https://127.0.0.1:6" + unauthenticatedSuffix},
+				joinArgs(clientCAFlags, httpsEndpointFlag, clientCertFlags),
+			"listener http://[::1]:5" + unauthenticatedSuffix},
 		{"unauthenticated clients allowed",
 			joinArgs(httpListenerFlag, httpsEndpointFlag, clientCertFlags, allowUnauthFlag), ""},
 		{"with client certificates",
@@ -94,8 +96,9 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 			joinArgs(unixListenerFlag, httpsEndpointFlag, clientCertFlags) + " --unix-socket-mode=0660", ""},
 		{"world-accessible socket",
 			joinArgs(unixListenerFlag, httpsEndpointFlag, clientCertFlags) + " --unix-socket-mode=0666",
-			"--unix-socket-mode: with 0666 every user of this machine acts with the certificate of Parallax " +
-				"(--cert=p.crt): use 0660 or less, or allow it with --allow-unauthenticated-clients"},
+			"listener unix:///run/p.sock has mode 0666, so every user of this host would get the etcd " +
+				"permissions of p.crt (--cert).\nDo one of the following:\n  - Restrict access to the " +
+				"socket: --unix-socket-mode 0660\n  - Accept the risk: --allow-unauthenticated-clients"},
 		{"world-accessible socket allowed",
 			joinArgs(unixListenerFlag, httpsEndpointFlag, clientCertFlags, "--unix-socket-mode=0666", allowUnauthFlag),
 			""},
@@ -129,23 +132,23 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 func TestValidate_WarnsAboutIneffectiveOptions(t *testing.T) {
 	for _, tt := range []struct{ name, args, equivalentArgs, want string }{
 		{"server certificate without https listener", httpListenerFlag + " " + serverCertFlags, httpListenerFlag,
-			"--cert-file, --key-file: without effect, as no listener of clients is https"},
+			"ignoring --cert-file, --key-file because --listen-client-urls has no https:// URL"},
 		{"client CA without listeners", "--trusted-ca-file=ca", "",
-			"--trusted-ca-file: without effect, as there is no listener of clients"},
+			"ignoring --trusted-ca-file because --listen-client-urls is not set"},
 		{"cert-file alone without https listener", httpListenerFlag + " --cert-file=a", httpListenerFlag,
-			"--cert-file: without effect, as no listener of clients is https"},
+			"ignoring --cert-file because --listen-client-urls has no https:// URL"},
 		{"TLS version without listeners", "--tls-min-version=TLS1.3", "",
-			"--tls-min-version: without effect, as no listener of clients is https"},
+			"ignoring --tls-min-version because --listen-client-urls has no https:// URL"},
 		{"explicit default values", "--tls-min-version=TLS1.2 --unix-socket-mode=600", "", ""},
 		{"mode without a socket", httpListenerFlag + " --unix-socket-mode=0660", httpListenerFlag,
-			"--unix-socket-mode: without effect, as no listener is a unix socket"},
+			"ignoring --unix-socket-mode because Parallax does not listen on a Unix socket"},
 		{"CA for discovered members", "--endpoints=http://a:2379 --cacert=ca",
 			"--endpoints=http://a:2379 --cacert=ca", ""},
 		{"client certificate for discovered members", httpListenerFlag + " --endpoints=http://a:1 " + clientCertFlags,
 			httpListenerFlag + " --endpoints=http://a:1 " + clientCertFlags, ""},
 		{"CA without https or discovery", "--endpoints=http://a:1 --discover-members=false --cacert=ca",
 			"--endpoints=http://a:1 --discover-members=false --cacert=ca",
-			"--cacert: without effect, as no endpoint is https"},
+			"ignoring --cacert because --endpoints has no https:// URL"},
 		{"one https member is enough", "--endpoints=http://127.0.0.1:1,https://a:2 --cacert=ca",
 			"--endpoints=127.0.0.1:1,http://127.0.0.1:1,a:2 --cacert=ca", ""},
 		{"dash means stdout", "--divergence-log=-", "", ""},

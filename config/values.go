@@ -85,22 +85,39 @@ func splitList(s string) []string {
 
 func identity(s string) string { return s }
 
+func parseText(s string) (string, error) {
+	if !utf8.ValidString(s) {
+		return "", errors.New("the value is not valid UTF-8 text")
+	}
+	return s, nil
+}
+
 // stringValue returns a flag value that accepts any valid UTF-8 string.
 func stringValue(target *string, typeName string) pflag.Value {
-	parse := func(s string) (string, error) {
-		if !utf8.ValidString(s) {
-			return "", errors.New("the value is not UTF-8: write it in plain text")
-		}
-		return s, nil
+	return scalarValue[string]{target, typeName, parseText, identity}
+}
+
+// userValue returns a flag value for "name" or "name:password". It stores the
+// whole text, but its String method returns only the name.
+func userValue(target *string) pflag.Value {
+	name := func(s string) string {
+		name, _, _ := strings.Cut(s, ":")
+		return name
 	}
-	return scalarValue[string]{target, typeName, parse, identity}
+	return scalarValue[string]{target, "name[:password]", parseText, name}
+}
+
+// passwordValue returns a flag value whose String method reveals nothing.
+func passwordValue(target *string) pflag.Value {
+	parse := func(s string) (string, error) { return s, nil }
+	return scalarValue[string]{target, "password", parse, func(string) string { return "" }}
 }
 
 func boolValue(target *bool) pflag.Value {
 	parse := func(s string) (bool, error) {
 		b, err := strconv.ParseBool(s)
 		if err != nil {
-			return false, fmt.Errorf("%s is neither true nor false", endpoint.QuoteRedacted(s))
+			return false, fmt.Errorf("%s is not a boolean; use true or false", endpoint.QuoteRedacted(s))
 		}
 		return b, nil
 	}
@@ -116,7 +133,7 @@ func EnumValue[T comparable](target *T, names string, values ...T) pflag.Value {
 		if i := slices.Index(choices, s); i >= 0 {
 			return values[i], nil
 		}
-		return *target, fmt.Errorf("%s is unknown: use one of %s",
+		return *target, fmt.Errorf("%s is not a supported value; use one of: %s",
 			endpoint.QuoteRedacted(s), strings.Join(choices, ", "))
 	}
 	format := func(v T) string { return choices[slices.Index(values, v)] }
@@ -124,17 +141,17 @@ func EnumValue[T comparable](target *T, names string, values ...T) pflag.Value {
 }
 
 // boundedValue returns a flag value that accepts values from minValue to
-// maxValue inclusive. syntaxHint follows the word "write" in the error message.
+// maxValue inclusive. example is shown in the error message.
 func boundedValue[T cmp.Ordered](
-	target *T, typeName string, minValue, maxValue T, syntaxHint string,
+	target *T, typeName string, minValue, maxValue T, example string,
 	parse func(string) (T, error), format func(T) string,
 ) pflag.Value {
 	parseBounded := func(s string) (T, error) {
 		v, err := parse(strings.TrimSpace(s))
 		inRange := v >= minValue && v <= maxValue // false for NaN
 		if err != nil || !inRange {
-			return v, fmt.Errorf("%s is not a %s of %s to %s: write %s",
-				endpoint.QuoteRedacted(s), typeName, format(minValue), format(maxValue), syntaxHint)
+			return v, fmt.Errorf("%s is not a valid %s; use a value from %s to %s, such as %s",
+				endpoint.QuoteRedacted(s), typeName, format(minValue), format(maxValue), example)
 		}
 		return v, nil
 	}
@@ -144,7 +161,7 @@ func boundedValue[T cmp.Ordered](
 func durationValue(target *time.Duration, minValue, maxValue time.Duration) pflag.Value {
 	dropZeroUnits := strings.NewReplacer("h0m0s", "h", "m0s", "m")
 	format := func(d time.Duration) string { return dropZeroUnits.Replace(d.String()) }
-	return boundedValue(target, "duration", minValue, maxValue, "it with its unit, as 500ms, 2s or 1m30s",
+	return boundedValue(target, "duration", minValue, maxValue, "500ms, 2s or 1m30s",
 		time.ParseDuration, format)
 }
 
@@ -152,11 +169,11 @@ func durationValue(target *time.Duration, minValue, maxValue time.Duration) pfla
 func floatValue(target *float64, maxValue float64) pflag.Value {
 	parse := func(s string) (float64, error) { return strconv.ParseFloat(s, 64) }
 	format := func(f float64) string { return strconv.FormatFloat(f, 'f', -1, 64) }
-	return boundedValue(target, "number", 0, maxValue, "it as 50 or 0.1", parse, format)
+	return boundedValue(target, "number", 0, maxValue, "50 or 0.1", parse, format)
 }
 
 func intValue(target *int, minValue, maxValue int) pflag.Value {
-	return boundedValue(target, "number", minValue, maxValue, "it as 4096", strconv.Atoi, strconv.Itoa)
+	return boundedValue(target, "number", minValue, maxValue, "4096", strconv.Atoi, strconv.Itoa)
 }
 
 // maxByteSize is the largest value that a size option accepts, 1 TiB.
@@ -174,7 +191,7 @@ var byteUnits = []byteUnit{{"TiB", 1 << 40}, {"GiB", 1 << 30}, {"MiB", 1 << 20},
 // ByteSizeValue returns a flag value for a size from minBytes to 1 TiB. It
 // accepts a plain number of bytes, "4MiB", or "4Mi" as in Kubernetes.
 func ByteSizeValue(target *int64, minBytes int64) pflag.Value {
-	return boundedValue(target, "size", minBytes, maxByteSize, "it as 4MiB, or in bytes", parseByteSize, formatByteSize)
+	return boundedValue(target, "size", minBytes, maxByteSize, "512KiB or 4MiB", parseByteSize, formatByteSize)
 }
 
 func parseByteSize(s string) (int64, error) {
@@ -206,7 +223,7 @@ func fileModeValue(target *fs.FileMode) pflag.Value {
 		return fs.FileMode(n), err
 	}
 	format := func(mode fs.FileMode) string { return fmt.Sprintf("%04o", uint32(mode)) }
-	return boundedValue(target, "mode", 0, fs.ModePerm, "it in octal, as 0600 or 0660", parse, format)
+	return boundedValue(target, "mode", 0, fs.ModePerm, "0600 or 0660 (octal)", parse, format)
 }
 
 func urlListValue(target *[]endpoint.Endpoint, kind endpoint.Kind) pflag.Value {
@@ -231,7 +248,7 @@ func stringListValue(target *[]string, typeName string, validate func(string) er
 func nameListValue(target *[]string) pflag.Value {
 	return stringListValue(target, "names", func(s string) error {
 		if s == "" {
-			return errors.New("an entry is empty: remove it")
+			return errors.New("the list contains an empty entry; remove it")
 		}
 		return nil
 	})
@@ -245,7 +262,8 @@ func hostListValue(target *[]string) pflag.Value {
 			return nil
 		}
 		if s == "" || strings.ContainsAny(s, ":/*[] ") {
-			return fmt.Errorf("%s is not a host name or IP address: omit schemes, ports, brackets and wildcards",
+			return fmt.Errorf("%s is not a host name or IP address; remove any scheme, port, brackets or "+
+				"wildcards",
 				endpoint.QuoteRedacted(s))
 		}
 		return nil

@@ -97,7 +97,7 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 	assertDetected := func(distribution, name, wantOutput string, command ...string) {
 		code, stdout, stderr := newFakeNode(t, binaryPath, c, distribution).run(0, command...)
 		if code != 0 || !strings.HasPrefix(stdout, wantOutput) ||
-			!strings.HasPrefix(stderr, "parallax: found the etcd of "+name+": --endpoints="+
+			!strings.HasPrefix(stderr, "parallax: detected etcd settings from "+name+": --endpoints="+
 				c.Members[0].ClientURL+" --cacert=/") {
 			t.Errorf("%s, %s: exit code %d\n%s%s", distribution, command, code, stdout, stderr)
 		}
@@ -119,15 +119,15 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 		wantOutput     string
 	}{
 		"two distributions": {[]string{"rke2", "k3s"}, "", 2,
-			"parallax: several files on this machine say where etcd is: give the flags of one\n  RKE2: --endpoints="},
+			"parallax: found more than one etcd configuration on this host; choose one by passing its flags:\n  " +
+				"RKE2: --endpoints="},
 		"not root": {[]string{"kubeadm"}, manifest, 2,
-			"parallax: cannot see where the etcd of kubeadm is: open /" + manifest +
-				": permission denied: run it as root, or give --endpoints"},
+			"parallax: cannot read the kubeadm configuration to locate etcd: open /" + manifest +
+				": permission denied; run Parallax as root, or specify the cluster with --endpoints"},
 		"unreadable key": {[]string{"kubeadm"}, keyFile, 2,
-			"key file /" + keyFile + " may not be read: permission denied: " +
-				"let the user who runs parallax (uid 1000) read it"},
-		"no etcd": {nil, "", 3, "connection refused\n  nothing says where etcd is: no flag, no variable, and no file " +
-			"of kube-apiserver, kOps, kubeadm, "},
+			"key file /" + keyFile + " may not be read: permission denied: give read access to the user that " +
+				"runs Parallax (UID 1000)"},
+		"no etcd": {nil, "", 3, "connection refused\n  no etcd endpoint is configured, and no kube-apiserver, "},
 	} {
 		n := newFakeNode(t, binaryPath, c, tc.distributions...)
 		if tc.unreadableFile != "" {

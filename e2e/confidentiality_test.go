@@ -53,8 +53,8 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 
 	dataDir := t.TempDir()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-		"--log-level=debug", "--data-dir=" + dataDir, "--shadow-user=root",
-		"--shadow-password-file=" + passwordFile,
+		"--log-level=debug", "--data-dir=" + dataDir, "--user=root",
+		"--password-file=" + passwordFile,
 	}})
 	sub := subscribe(t, p.AdminURL)
 	token := accessSecret(t, p)
@@ -63,7 +63,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	outputs := map[string][]byte{"the log": p.Log()}
 	for _, path := range []string{
 		"/", "/metrics", "/readyz?verbose", "/version", "/v1/incident", "/v1/incident?after=0", "/v1/incident/keys",
-		"/v1/coverage", "/debug/pprof/goroutine?debug=2", "/debug/pprof/cmdline",
+		"/v1/coverage", "/debug/pprof/goroutine?debug=2",
 	} {
 		outputs[path] = harness.HTTPGet(t, p.AdminURL+path, nil)
 	}

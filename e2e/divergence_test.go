@@ -196,7 +196,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 			passwordFile := enableAuthWithReader(t, c, "/odd", "/last")
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				NoClientListener: true,
-				Flags:            []string{"--shadow-user=reader", "--shadow-password-file=" + passwordFile}})
+				Flags:            []string{"--user=reader", "--password-file=" + passwordFile}})
 			harness.WaitForMembers(t, p, 3)
 			wantCoverage := "[i]coverage On all members: keys accessed by clients, revisions, leases, member lists\n"
 			harness.Eventually(t, wantCoverage, func() bool {
@@ -230,7 +230,7 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	editDBWithoutWaiting(t, rejecting, fault.IncrementAuthRevision)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true,
 		Flags: []string{
-			"--shadow-user=reader", "--shadow-password-file=" + passwordFile,
+			"--user=reader", "--password-file=" + passwordFile,
 		}})
 	root, err := clientv3.New(clientv3.Config{Endpoints: c.Endpoints()[:1], Username: "root", Password: testPassword,
 		Logger: zap.NewNop()})

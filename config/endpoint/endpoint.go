@@ -140,7 +140,8 @@ func ParseList(kind Kind, texts []string) (list []Endpoint, errs error) {
 		case list[i].Scheme == "":
 			list[i] = e
 		case e.Scheme != "" && e != list[i]:
-			errs = errors.Join(errs, fmt.Errorf("%s is the same address as %s: remove one", quote(s),
+			errs = errors.Join(errs, fmt.Errorf("%s and %s are the same address with different schemes; remove "+
+				"one of them", quote(s),
 				quote(list[i].String())))
 		}
 	}
@@ -183,16 +184,16 @@ func parse(kind Kind, s string, quote func(string) string) (Endpoint, error) {
 		return parseSocketPath(rest, quote(s))
 	case isSocket:
 		return Endpoint{}, fmt.Errorf(
-			"%s has a relative path, which means another file in another directory: use "+
-				"unix:///PATH, with three slashes", quote(s))
+			"%s has a relative socket path; use an absolute path, as in unix:///PATH (three slashes)", quote(s))
 	case strings.Contains(s, "@"):
-		return Endpoint{}, fmt.Errorf("a URL (not shown) holds a user name or password: leave it out, use %s", kind)
+		return Endpoint{}, fmt.Errorf("a URL must not contain a user name or password (the value is not shown); "+
+			"use %s", kind)
 	case !hasScheme && !kind.isListener && s != "":
 		scheme, rest = "", s // a bare HOST:PORT, as etcdctl accepts
 	case !hasScheme:
-		return Endpoint{}, fmt.Errorf("%s is not a URL: use %s", quote(s), kind)
+		return Endpoint{}, fmt.Errorf("%s is not a valid URL; use %s", quote(s), kind)
 	case !slices.Contains(kind.schemes, scheme):
-		return Endpoint{}, fmt.Errorf("%s has a scheme that is not possible here: use %s", quote(s), kind)
+		return Endpoint{}, fmt.Errorf("%s has an unsupported scheme; use %s", quote(s), kind)
 	}
 
 	address, err := parseHostPort(kind, scheme, strings.TrimSuffix(rest, "/"), quote(s))
@@ -212,18 +213,21 @@ func parseSocketPath(path, quoted string) (Endpoint, error) {
 	clean := filepath.Clean(path)
 	switch {
 	case strings.ContainsAny(path, "?#%"):
-		return Endpoint{}, errors.New("a URL has one of ?, # and % in its path: use unix:///PATH without them")
+		return Endpoint{}, errors.New("a socket path must not contain ?, # or %; choose a path without these " +
+			"characters")
 	case !utf8.ValidString(path) || strings.ContainsFunc(path, unicode.IsControl):
-		return Endpoint{}, fmt.Errorf("%s holds control characters or is not UTF-8: use plain text", quoted)
+		return Endpoint{}, fmt.Errorf("%s contains control characters or invalid UTF-8; choose a path without "+
+			"them", quoted)
 	case strings.Contains(path, "://"):
 		return Endpoint{}, errors.New(
-			"a socket (not shown) has :// in its path, as when a list is given as one text: give " +
-				"each address by itself")
+			"a socket path must not contain \"://\"; to specify several URLs, make each one a separate list item")
 	case strings.HasSuffix(path, "/"), clean == "/":
-		return Endpoint{}, fmt.Errorf("%s is a directory: name the socket in it, as unix:///run/parallax/client.sock",
+		return Endpoint{}, fmt.Errorf("%s is a directory; include the name of the socket, as in "+
+			"unix:///run/parallax/client.sock",
 			quoted)
 	case len(clean) > maxPathLen:
-		return Endpoint{}, fmt.Errorf("%s has a path of %d bytes: a socket can have %d at most",
+		return Endpoint{}, fmt.Errorf("%s has a socket path of %d bytes, but the limit is %d; choose a shorter "+
+			"path",
 			quoted, len(clean), maxPathLen)
 	}
 	return Endpoint{"unix", clean}, nil
@@ -242,34 +246,36 @@ func parseHostPort(kind Kind, scheme, rest, quoted string) (string, error) {
 	syntax = scheme + "://" + syntax
 
 	if strings.ContainsAny(rest, "/?#") {
-		return "", fmt.Errorf("a URL has a path, query or fragment behind its address: use only %s", syntax)
+		return "", fmt.Errorf("the URL must not have a path, query or fragment; use %s", syntax)
 	}
 	host, port, err := net.SplitHostPort(rest)
 	if err != nil || port == "" {
-		return "", fmt.Errorf("%s has no port (or an IPv6 address without brackets): use %s", quoted, syntax)
+		return "", fmt.Errorf("%s has no port, or has an IPv6 address without brackets; use %s", quoted, syntax)
 	}
 	n, err := strconv.ParseUint(port, 10, 16)
 	if err != nil || n == 0 && !kind.isListener {
-		return "", fmt.Errorf("%s has a port that is not a number of 1 to 65535: use %s", quoted, syntax)
+		return "", fmt.Errorf("%s has an invalid port; use %s with a port from 1 to 65535", quoted, syntax)
 	}
 
 	host, ip := normalizeHost(host)
 	switch {
 	case ip.Is6() && ip.IsLinkLocalUnicast() && ip.Zone() == "":
 		// Without this check, the kernel would report only "invalid argument".
-		return "", fmt.Errorf("%s is link-local, and does not name its interface: write it as [fe80::1%%25eth0]",
+		return "", fmt.Errorf("%s is a link-local address without a network interface; add the interface, as in "+
+			"[fe80::1%%25eth0]",
 			quoted)
 	case kind.loopbackOnly && !ip.IsLoopback() && host != "localhost":
-		return "", fmt.Errorf("%s is not a loopback address, and the admin API has no authentication: use %s; for "+
-			"Prometheus and probes on other hosts, set --listen-metrics-urls", quoted, kind)
+		return "", fmt.Errorf("%s is not a loopback address. The admin API has no authentication, so it must "+
+			"listen on %s; to serve metrics and health probes to other hosts, use --listen-metrics-urls", quoted, kind)
 	case ip.IsValid():
 	case kind.isListener && host != "localhost":
 		// Like etcd, reject host names for listeners, because a name can resolve to
 		// a different address later.
-		return "", fmt.Errorf("%s does not name an IP address to listen on: use %s (0.0.0.0 for all) or localhost",
+		return "", fmt.Errorf("%s does not have an IP address to listen on; use %s or localhost (0.0.0.0 listens "+
+			"on all interfaces)",
 			quoted, syntax)
 	case !hostNamePattern.MatchString(strings.TrimSuffix(host, ".")): // a final dot disables DNS search domains
-		return "", fmt.Errorf("%s has no valid host: use %s", quoted, syntax)
+		return "", fmt.Errorf("%s has an invalid host name; use %s", quoted, syntax)
 	}
 	return net.JoinHostPort(host, strconv.FormatUint(n, 10)), nil
 }
@@ -298,7 +304,7 @@ func QuoteRedacted(s string) string {
 	const maxLen = 300 // long enough to include the file name at the end of a path
 	switch {
 	case strings.Contains(s, "@"):
-		return "(not shown: it may hold a password)"
+		return "(value hidden because it may contain a password)"
 	case len(s) > maxLen:
 		return fmt.Sprintf("%q…", strings.ToValidUTF8(s[:maxLen], ""))
 	}

@@ -45,36 +45,36 @@ func TestParse_RejectsInvalidAddresses(t *testing.T) {
 		kind       Kind
 		text, want string
 	}{
-		{Server, "", "is not a URL: use http://HOST:PORT"},
+		{Server, "", "is not a valid URL; use http://HOST:PORT"},
 		{Server, "a", "has no port"},
-		{Server, "fe80::1:2379", "has no port (or an IPv6 address without brackets)"},
-		{Server, "http://a:0", "is not a number of 1 to 65535"},
-		{Server, "http://a:65536", "is not a number of 1 to 65535"},
-		{Server, "http://a:1/v3", "has a path"},
-		{Server, "http://a..:1", "no valid host"},
-		{Server, "http://.:1", "no valid host"},
-		{Server, "http://[fe80::1%a b]:1", "no valid host"},
-		{Server, "http://[fe80::1%]:1", "no valid host"},
-		{Server, "http://[fe80::1]:1", "does not name its interface"},
-		{ClientListener, "https://[fe80::1]:1", "write it as [fe80::1%25eth0]"},
-		{Server, "ftp://a:1", "a scheme that is not possible here"},
-		{ClientListener, "127.0.0.1:1", "is not a URL"},
-		{ClientListener, "http://example.org:1", "does not name an IP address to listen on"},
-		{ClientListener, "unix://run/p", "relative path"},
-		{ClientListener, "unix://@p", "relative path"},
-		{ClientListener, "unixs:///run/p", "a scheme that is not possible here"},
+		{Server, "fe80::1:2379", "has no port, or has an IPv6 address without brackets"},
+		{Server, "http://a:0", "has an invalid port"},
+		{Server, "http://a:65536", "has an invalid port"},
+		{Server, "http://a:1/v3", "must not have a path"},
+		{Server, "http://a..:1", "invalid host name"},
+		{Server, "http://.:1", "invalid host name"},
+		{Server, "http://[fe80::1%a b]:1", "invalid host name"},
+		{Server, "http://[fe80::1%]:1", "invalid host name"},
+		{Server, "http://[fe80::1]:1", "without a network interface"},
+		{ClientListener, "https://[fe80::1]:1", "as in [fe80::1%25eth0]"},
+		{Server, "ftp://a:1", "an unsupported scheme"},
+		{ClientListener, "127.0.0.1:1", "is not a valid URL"},
+		{ClientListener, "http://example.org:1", "does not have an IP address to listen on"},
+		{ClientListener, "unix://run/p", "relative socket path"},
+		{ClientListener, "unix://@p", "relative socket path"},
+		{ClientListener, "unixs:///run/p", "an unsupported scheme"},
 		{ClientListener, "unix:///run/", "is a directory"},
-		{ClientListener, "unix:///run/p%41?x", "has one of ?, # and % in its path"},
+		{ClientListener, "unix:///run/p%41?x", "must not contain ?, # or %"},
 		{ClientListener, "unix:///run/\x00p", "control characters"},
 		{ClientListener, "unix:///" + strings.Repeat("x", 107), "path of 108 bytes"},
-		{ClientListener, "passthrough://127.0.0.1:1", "a scheme that is not possible here"},
-		{AdminListener, "https://127.0.0.1:1", "a scheme that is not possible here"},
+		{ClientListener, "passthrough://127.0.0.1:1", "an unsupported scheme"},
+		{AdminListener, "https://127.0.0.1:1", "an unsupported scheme"},
 		{AdminListener, "http://0.0.0.0:1", "is not a loopback address"},
 		{AdminListener, "http://[::]:1", "is not a loopback address"},
 		{AdminListener, "http://10.0.0.1:1", "is not a loopback address"},
 		{AdminListener, "http://node-1.example:1", "is not a loopback address"},
-		{MetricsListener, "https://0.0.0.0:1", "a scheme that is not possible here"},
-		{MetricsListener, "unix:///run/p", "a scheme that is not possible here"},
+		{MetricsListener, "https://0.0.0.0:1", "an unsupported scheme"},
+		{MetricsListener, "unix:///run/p", "an unsupported scheme"},
 	} {
 		if e, err := Parse(tt.kind, tt.text); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%q: got %v, %v; want %q", tt.text, e, err, tt.want)
@@ -86,7 +86,7 @@ func TestParseList_RemovesDuplicates(t *testing.T) {
 	list, err := ParseList(Server, []string{"a:1", " http://A:1/", "b:1", "a:1", "https://a:1", "b:1"})
 	want := []Endpoint{{"http", "a:1"}, {"", "b:1"}}
 	if !slices.Equal(list, want) || err == nil ||
-		!strings.HasPrefix(err.Error(), `"https://a:1" is the same address as`) {
+		!strings.HasPrefix(err.Error(), `"https://a:1" are the same address`) {
 		t.Errorf("got %v, %v; want %v and an error about conflicting schemes", list, err, want)
 	}
 	list = WithDefaultScheme(list, true)

@@ -52,16 +52,17 @@ func readChecked(kind, path string, maxSize int, isAcceptable func(fileAccess) b
 	content, info, err := smallfile.Read(path, maxSize)
 	switch {
 	case info != nil && !info.Mode().IsRegular():
-		return nil, fmt.Errorf("%s %s is not a regular file: name one", kind, path)
+		return nil, fmt.Errorf("%s %s is not a regular file; check the path", kind, path)
 	case info != nil && !isAcceptable(accessOf(path, info)):
-		return nil, fmt.Errorf("%s %s may be read or changed by others (%s): set its mode to 0600 (for a Kubernetes "+
+		return nil, fmt.Errorf("%s %s is accessible to other users (%s); set its mode to 0600 (for a Kubernetes "+
 			"Secret, set defaultMode to 0400, and set fsGroup unless the container runs as root)", kind, path,
 			info.Mode().Perm())
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("%s %s: %w: create it for the user who runs parallax (uid %d), with mode 0600", kind,
+		return nil, fmt.Errorf("cannot read %s %s: %w; make sure that it exists, has mode 0600 and is owned by "+
+			"the user that runs Parallax (UID %d)", kind,
 			path, err, os.Geteuid())
 	case err != nil:
-		return nil, fmt.Errorf("%s %s: %w", kind, path, err)
+		return nil, fmt.Errorf("cannot read %s %s: %w", kind, path, err)
 	}
 	return content, nil
 }

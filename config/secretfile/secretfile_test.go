@@ -73,9 +73,9 @@ func TestRead_RejectsUnsafeOrInvalidFiles(t *testing.T) {
 		{createFile("own", 0o600), ""},
 		{createFile("kubernetes", 0o440), ""},
 		{createFile("fsgroup-volume", 0o660), ""}, // the file has the process's group
-		{createFile("writable", 0o602), "may be read or changed by others"},
-		{createFile("readable", 0o664), "may be read or changed by others"},
-		{link, "may be read or changed by others (-rw-r--r--)"},
+		{createFile("writable", 0o602), "is accessible to other users"},
+		{createFile("readable", 0o664), "is accessible to other users"},
+		{link, "is accessible to other users (-rw-r--r--)"},
 		{fifo, "is not a regular file"},
 		{dir, "is not a regular file"},
 		{filepath.Join(dir, "none"), "no such file"},
@@ -85,7 +85,7 @@ func TestRead_RejectsUnsafeOrInvalidFiles(t *testing.T) {
 			t.Errorf("%s: got %q, %v; want the content", tt.path, got, err)
 		}
 		if tt.want != "" && (err == nil || !strings.Contains(err.Error(), tt.want) ||
-			!strings.HasPrefix(err.Error(), "password file "+tt.path) || strings.Contains(err.Error(), "hunter2")) {
+			!strings.Contains(err.Error(), "password file "+tt.path) || strings.Contains(err.Error(), "hunter2")) {
 			t.Errorf("%s: error = %v, want %q with the path and without the content", tt.path, err, tt.want)
 		}
 	}
@@ -95,12 +95,12 @@ func TestRead_RejectsUnsafeOrInvalidFiles(t *testing.T) {
 			testkit.MissingPrerequisite(t, "changing the group of a file requires root: %v", err)
 		}
 		if _, err := Read("token file", foreign, 7); err == nil ||
-			!strings.Contains(err.Error(), "may be read or changed by others") {
+			!strings.Contains(err.Error(), "is accessible to other users") {
 			t.Errorf("a file that another group can write was not rejected: %v", err)
 		}
 	})
 	if _, err := Read("token file", createFile("large", 0o600), 6); err == nil ||
-		!strings.Contains(err.Error(), "larger than 6 bytes") {
+		!strings.Contains(err.Error(), "the file is larger than the limit of 6 bytes") {
 		t.Errorf("oversized file: error = %v, want one about the size", err)
 	}
 }

@@ -23,7 +23,8 @@ import (
 const readTimeout = 10 * time.Second
 
 // ErrTimeout is returned by [Read] if the file could not be read in time.
-var ErrTimeout = errors.New("it does not answer: look at its disk or, if it is a pipe, at who writes to it")
+var ErrTimeout = errors.New("the read timed out (the file system may be hung, or the file is a pipe that was " +
+	"never closed)")
 
 // A pendingRead is a read of a file that runs in its own goroutine.
 type pendingRead struct {
@@ -105,9 +106,9 @@ func (r *pendingRead) run(path string, maxSize int, deadline time.Time) {
 		r.err = err
 	case len(r.content) > maxSize:
 		r.content = nil
-		r.err = fmt.Errorf("it is larger than %d bytes", maxSize)
+		r.err = fmt.Errorf("the file is larger than the limit of %d bytes", maxSize)
 	case len(r.content) == 0 && r.info.Mode()&fs.ModeNamedPipe != 0:
-		r.err = errors.New("it is a pipe to which nobody writes")
+		r.err = errors.New("the file is a pipe that no process is writing to")
 	}
 }
 

@@ -42,16 +42,16 @@ func TestRead_LimitsSizeAndTimeForAnyFileType(t *testing.T) {
 		wantErr string // a prefix of the error, or "" for success
 	}{
 		{file, 7, ""},
-		{file, 6, "it is larger than 6 bytes"},
-		{"/dev/zero", 1 << 20, "it is larger than 1048576 bytes"},
-		{makeFIFO("no-writer"), 7, "it is a pipe to which nobody writes"},
-		{makeFIFOWithWriter("idle", ""), 7, "it does not answer"},
-		{makeFIFOWithWriter("partial", "123"), 7, "it does not answer"},
-		{makeFIFOWithWriter("endless", "12345678"), 7, "it is larger than 7 bytes"},
+		{file, 6, "the file is larger than the limit of 6 bytes"},
+		{"/dev/zero", 1 << 20, "the file is larger than the limit of 1048576 bytes"},
+		{makeFIFO("no-writer"), 7, "the file is a pipe that no process is writing to"},
+		{makeFIFOWithWriter("idle", ""), 7, "the read timed out"},
+		{makeFIFOWithWriter("partial", "123"), 7, "the read timed out"},
+		{makeFIFOWithWriter("endless", "12345678"), 7, "the file is larger than the limit of 7 bytes"},
 		{dir, 7, "is a directory"},
 	} {
 		timeout := readTimeout
-		if tt.wantErr == "it does not answer" {
+		if tt.wantErr == "the read timed out" {
 			timeout = time.Second / 10
 		}
 		content, _, err := readWithTimeout(timeout, tt.path, tt.maxSize)

@@ -31,23 +31,23 @@ func TestLoad_ErrorsNameFileAndOmitKeyMaterial(t *testing.T) {
 		want          string
 	}{
 		"no certificate file": {nil, valid.key, ca.pem,
-			"certificate file CERT does not exist: create it"},
+			"certificate file CERT does not exist; check the path"},
 		"no key file": {valid.cert, nil, ca.pem,
-			"key file KEY does not exist: create it"},
+			"key file KEY does not exist; check the path"},
 		"no CA file": {valid.cert, valid.key, nil,
-			"CA file CA does not exist: create it"},
+			"CA file CA does not exist; check the path"},
 		"empty certificate": {[]byte{}, valid.key, ca.pem,
-			"certificate file CERT holds no certificate"},
+			"certificate file CERT does not contain a certificate"},
 		"certificate is not PEM": {block.Bytes, valid.key, ca.pem,
-			"certificate file CERT holds no certificate"},
+			"certificate file CERT does not contain a certificate"},
 		"certificate is a key": {valid.key, valid.key, ca.pem,
-			"certificate file CERT holds no certificate"},
+			"certificate file CERT does not contain a certificate"},
 		"certificate is damaged": {corruptCert, valid.key, ca.pem,
-			"certificate file CERT: certificate 1: x509"},
+			"certificate file CERT is invalid: cannot parse certificate 1: x509"},
 		"certificate truncated": {valid.cert[:len(valid.cert)-20], valid.key, ca.pem,
-			"certificate file CERT ends in the middle or is damaged after certificate 0"},
+			"certificate file CERT is truncated or corrupt (complete certificates read: 0)"},
 		"chain truncated": {concat(valid.cert, other.cert[:99]), valid.key, ca.pem,
-			"certificate file CERT ends in the middle or is damaged after certificate 1"},
+			"certificate file CERT is truncated or corrupt (complete certificates read: 1)"},
 		"empty key": {valid.cert, []byte{}, ca.pem,
 			"key file KEY cannot be used with certificate file CERT"},
 		"key is a certificate": {valid.cert, valid.cert, ca.pem,
@@ -57,21 +57,22 @@ func TestLoad_ErrorsNameFileAndOmitKeyMaterial(t *testing.T) {
 		"key truncated": {valid.cert, valid.key[:len(valid.key)-30], ca.pem,
 			"key file KEY cannot be used with certificate file CERT"},
 		"key of another certificate": {valid.cert, other.key, ca.pem,
-			"private key does not match public key: give the key, in PEM, that this certificate was issued for"},
+			"private key does not match public key; use the PEM-encoded private key that belongs to this " +
+				"certificate"},
 		"encrypted key": {valid.cert, encrypted, ca.pem,
-			"the key in KEY is protected by a passphrase"},
+			"the private key in KEY is encrypted with a passphrase"},
 		"legacy encrypted key": {valid.cert, legacyEncrypted, ca.pem,
-			"the key in KEY is protected by a passphrase"},
+			"the private key in KEY is encrypted with a passphrase"},
 		"empty CA": {valid.cert, valid.key, []byte{},
-			"CA file CA holds no certificate"},
+			"CA file CA does not contain a certificate"},
 		"CA is a key": {valid.cert, valid.key, valid.key,
-			"CA file CA holds no certificate"},
+			"CA file CA does not contain a certificate"},
 		"CA is damaged": {valid.cert, valid.key, concat(ca.pem, corruptCert),
-			"CA file CA: certificate 2: x509"},
+			"CA file CA is invalid: cannot parse certificate 2: x509"},
 		"CA truncated": {valid.cert, valid.key, concat(ca.pem, ca.pem[:200]),
-			"CA file CA ends in the middle or is damaged after certificate 1"},
+			"CA file CA is truncated or corrupt (complete certificates read: 1)"},
 		"file too large": {bytes.Repeat([]byte("x"), maxFileSize+1), valid.key, ca.pem,
-			"certificate file CERT cannot be read: it is larger than 8388608 bytes"},
+			"cannot read certificate file CERT: the file is larger than the limit of 8388608 bytes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -121,12 +122,12 @@ func TestLoad_RejectsInvalidPaths(t *testing.T) {
 		want    string
 	}{
 		"no key": {ServerOptions{CertFile: volume.certPath()},
-			"certificate file " + volume.certPath() + " is given without a key"},
+			"certificate file " + volume.certPath() + " is configured without a private key"},
 		"no cert": {ServerOptions{KeyFile: volume.keyPath()},
-			"key file " + volume.keyPath() + " is given without a certificate"},
+			"key file " + volume.keyPath() + " is configured without a certificate"},
 		"PEM data as path": {ServerOptions{CertFile: volume.certPath(), KeyFile: string(valid.key)},
-			"give the name of a file"},
-		"NUL in path": {ServerOptions{CertFile: "a\x00", KeyFile: volume.keyPath()}, "give the name of a file"},
+			"pass the path of a file"},
+		"NUL in path": {ServerOptions{CertFile: "a\x00", KeyFile: volume.keyPath()}, "pass the path of a file"},
 	} {
 		_, err := NewServer(tt.options)
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
@@ -136,9 +137,9 @@ func TestLoad_RejectsInvalidPaths(t *testing.T) {
 		checkNoKeyMaterial(t, err.Error(), valid)
 	}
 	_, err := NewClient(ClientOptions{Cert: volume.certPath()})
-	checkError(t, err, "is given without a key")
+	checkError(t, err, "is configured without a private key")
 	_, err = NewClient(ClientOptions{Key: volume.keyPath()})
-	checkError(t, err, "is given without a certificate")
+	checkError(t, err, "is configured without a certificate")
 }
 
 func TestNewServer_ExplainsUnreadableFiles(t *testing.T) {
@@ -146,7 +147,7 @@ func TestNewServer_ExplainsUnreadableFiles(t *testing.T) {
 	volume := newSecretVolume(t, ca.issuePEM(t, nil, "parallax"), ca.pem)
 	t.Run("a directory", func(t *testing.T) {
 		_, err := NewServer(ServerOptions{CertFile: volume.certPath(), KeyFile: volume.dir})
-		checkError(t, err, "key file "+volume.dir+" cannot be read: is a directory")
+		checkError(t, err, "cannot read key file "+volume.dir+": is a directory")
 	})
 	t.Run("no permission", func(t *testing.T) {
 		issued := ca.issuePEM(t, nil, "parallax")
@@ -159,7 +160,7 @@ func TestNewServer_ExplainsUnreadableFiles(t *testing.T) {
 		}
 		_, err := NewServer(ServerOptions{CertFile: volume.certPath(), KeyFile: volume.keyPath()})
 		checkError(t, err,
-			"key file "+volume.keyPath()+" may not be read: permission denied: let the user who runs parallax")
+			"cannot read key file "+volume.keyPath()+": permission denied; give read access")
 	})
 }
 

@@ -170,25 +170,25 @@ func TestWatcher_KeepsOldConfigWhileFilesAreInvalid(t *testing.T) {
 		advancePolls(1)
 		log.expectNewLines(t) // the first failed poll is not logged
 		advancePolls(100)
-		log.expectNewLines(t, "role=listener error=\"certs: key file "+volume.keyPath())
+		log.expectNewLines(t, `role=listener error="key file `+volume.keyPath())
 
 		volume.replaceFiles(t, good, []byte("not a CA"))
 		advancePolls(100)
-		log.expectNewLines(t, "CA file "+volume.caPath()+" holds no certificate") // a new cause is logged
+		log.expectNewLines(t, "CA file "+volume.caPath()+" does not contain a certificate") // a new cause is logged
 		if server.Config() != oldConfig {
 			t.Error("the config was replaced although a file is invalid")
 		}
 
 		volume.replaceFiles(t, good, ca.pem)
 		advancePolls(10)
-		log.expectNewLines(t, "can be used again")
+		log.expectNewLines(t, "are valid again")
 		if server.Config() != oldConfig {
 			t.Error("unchanged files produced a new config, which invalidates session tickets")
 		}
 
 		volume.replaceFiles(t, ca.issuePEM(t, nil, "parallax 2"), ca.pem)
 		advancePolls(10)
-		log.expectNewLines(t, "level=INFO msg=\"new certificate files are in use\" role=listener")
+		log.expectNewLines(t, `level=INFO msg="reloaded TLS certificate files" role=listener`)
 		if server.Config() == oldConfig {
 			t.Error("the new files are not in use")
 		}
@@ -227,7 +227,7 @@ func TestWatcher_ToleratesBriefKeyMismatch(t *testing.T) {
 		if err != nil || presented.Leaf.Subject.CommonName != "parallax 2" {
 			t.Fatalf("%v, %v", presented.Leaf.Subject, err)
 		}
-		log.expectNewLines(t, "new certificate files are in use")
+		log.expectNewLines(t, "reloaded TLS certificate files")
 	})
 }
 
@@ -246,7 +246,7 @@ func TestWatcher_TriggerReloadPollsImmediately(t *testing.T) {
 		w.TriggerReload()
 		w.TriggerReload() // repeated calls must not block
 		synctest.Wait()
-		if got := log.readNewLines(); !strings.Contains(got[0], "new certificate files are in use") {
+		if got := log.readNewLines(); !strings.Contains(got[0], "reloaded TLS certificate files") {
 			t.Error(got)
 		}
 		if time.Since(start) != 0 {
@@ -284,7 +284,7 @@ func TestWatcher_ReportsExpiry(t *testing.T) {
 		volume.replaceFiles(t, ca.issuePEM(t, validFor(time.Hour), "parallax"), ca.pem)
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		log.expectNewLines(t, "in use")
+		log.expectNewLines(t, "reloaded TLS certificate files")
 		checkExpiryMetric("leaf", time.Now().Add(59*time.Minute))
 		time.Sleep(3 * day)
 		synctest.Wait()

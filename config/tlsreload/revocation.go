@@ -29,7 +29,7 @@ func (r revokedSet) verifyConnection(state tls.ConnectionState) error {
 	for _, chain := range append(slices.Clone(state.VerifiedChains), state.PeerCertificates) {
 		for _, cert := range chain {
 			if _, isRevoked := r[revocationKey(cert.RawIssuer, cert.SerialNumber.Bytes())]; isRevoked {
-				return fmt.Errorf("certs: certificate %x of %s, which the client needs, is revoked",
+				return fmt.Errorf("certificate %x (%s) in the client's certificate chain has been revoked",
 					cert.SerialNumber, cert.Subject)
 			}
 		}
@@ -54,8 +54,8 @@ func parseCRL(path string, content []byte, caPath string, cas []*x509.Certificat
 	for _, der := range derLists {
 		list, err := x509.ParseRevocationList(der)
 		if err != nil {
-			return nil, time.Time{}, fmt.Errorf("certs: revocation list %s: %w: give a file in PEM, with "+
-				"-----BEGIN X509 CRL----- in it, or in DER", path, err)
+			return nil, time.Time{}, fmt.Errorf("cannot parse revocation list %s: %w; the file must be in DER "+
+				"format, or in PEM format with an \"X509 CRL\" block", path, err)
 		}
 
 		// CheckSignatureFrom cannot be used, because it requires the CA to have
@@ -64,8 +64,9 @@ func parseCRL(path string, content []byte, caPath string, cas []*x509.Certificat
 			return ca.CheckSignature(list.SignatureAlgorithm, list.RawTBSRevocationList, list.Signature) == nil
 		})
 		if issuerIndex < 0 {
-			return nil, time.Time{}, fmt.Errorf("certs: revocation list %s is of %s, and no CA in %s has signed it: "+
-				"give the list of the clients' CA, or add that CA there", path, list.Issuer, caPath)
+			return nil, time.Time{}, fmt.Errorf("revocation list %s was issued by %s and is not signed by any CA "+
+				"in %s; use a list from the CA that issues your client certificates, or add its issuer to "+
+				"the CA file", path, list.Issuer, caPath)
 		}
 
 		for _, entry := range list.RevokedCertificateEntries {
@@ -88,16 +89,16 @@ func splitCRLFile(path string, content []byte) ([][]byte, error) {
 		var block *pem.Block
 		block, rest = pem.Decode(rest)
 		if block == nil {
-			return nil, fmt.Errorf("certs: revocation list %s ends in the middle or is damaged after "+
-				"list %d: write it anew", path, len(derLists))
+			return nil, fmt.Errorf("revocation list %s is truncated or corrupt (complete lists read: %d); "+
+				"replace the file", path, len(derLists))
 		}
 		if block.Type == "X509 CRL" {
 			derLists = append(derLists, block.Bytes)
 		}
 	}
 	if len(derLists) == 0 {
-		return nil, fmt.Errorf("certs: revocation list %s holds no list: give a file in PEM, with "+
-			"-----BEGIN X509 CRL----- in it, or in DER", path)
+		return nil, fmt.Errorf("%s does not contain a revocation list; the file must be in DER format, or in PEM "+
+			"format with an \"X509 CRL\" block", path)
 	}
 	return derLists, nil
 }

@@ -128,11 +128,11 @@ func TestNewServer_RejectsUnusableCRL(t *testing.T) {
 	validCRL := crlToPEM(ca.createCRL(t, tomorrow))
 	for content, want := range map[string]string{
 		string(validCRL): "",
-		string(crlToPEM(otherCA.createCRL(t, tomorrow))): "no CA in " + volume.caPath() + " has signed it",
-		string(validCRL[:len(validCRL)-30]):              "ends in the middle",
-		string(ca.pem):                                   "holds no list",
-		"":                                               "give a file in PEM",
-		string(validCRL) + string(crlToPEM([]byte("no"))): "give a file in PEM",
+		string(crlToPEM(otherCA.createCRL(t, tomorrow))): "is not signed by any CA in " + volume.caPath(),
+		string(validCRL[:len(validCRL)-30]):              "is truncated or corrupt",
+		string(ca.pem):                                   "does not contain a revocation list",
+		"":                                               "or in PEM format",
+		string(validCRL) + string(crlToPEM([]byte("no"))): "or in PEM format",
 	} {
 		crlPath := filepath.Join(t.TempDir(), "crl")
 		mustWriteFile(t, crlPath, []byte(content))
@@ -205,7 +205,8 @@ func TestReload_RenewsCertificatesDespiteUnusableCRL(t *testing.T) {
 						parseErr, wantChanged, wantCN)
 				}
 				checkError(t, server.Config().VerifyConnection(
-					tls.ConnectionState{PeerCertificates: []*x509.Certificate{parseLeaf(t, alice)}}), "is revoked")
+					tls.ConnectionState{PeerCertificates: []*x509.Certificate{parseLeaf(t, alice)}}),
+					"has been revoked")
 				if server.Expiry().CRL.IsZero() {
 					t.Error("no CRL is being enforced")
 				}
@@ -270,6 +271,6 @@ func TestWatcher_LogsPathOfUnusableCRL(t *testing.T) {
 		log.expectNewLines(t, "revocation list "+crlPath)
 		volume.replaceFiles(t, ca.issuePEM(t, nil, "parallax"), ca.pem)
 		advancePolls(3)
-		log.expectNewLines(t, "new certificate files are in use")
+		log.expectNewLines(t, "reloaded TLS certificate files")
 	})
 }

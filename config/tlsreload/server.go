@@ -98,7 +98,7 @@ func (o *ServerOptions) verifyCommonName(state tls.ConnectionState) error {
 		return slices.Contains(o.AllowedCNs, chain[0].Subject.CommonName)
 	}
 	if len(o.AllowedCNs) > 0 && !slices.ContainsFunc(state.VerifiedChains, hasAllowedCN) {
-		return errors.New("certs: the client's certificate has none of the allowed names")
+		return errors.New("the common name of the client's certificate is not listed in --client-cert-allowed-cn")
 	}
 	return nil
 }

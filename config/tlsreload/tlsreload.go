@@ -237,11 +237,11 @@ func (l *fileLoader) parseKeyPair(certPEM, keyPEM []byte) (*tls.Certificate, err
 		// This word occurs in the PEM type of an encrypted PKCS #8 key, and in
 		// the Proc-Type header of the legacy format.
 		if bytes.Contains(keyPEM, []byte("ENCRYPTED")) {
-			return nil, fmt.Errorf("certs: the key in %s is protected by a passphrase, which nobody could type in at "+
-				"a restart: write it without (openssl pkey)", l.keyPath)
+			return nil, fmt.Errorf("the private key in %s is encrypted with a passphrase, which Parallax does "+
+				"not support; decrypt it with \"openssl pkey\"", l.keyPath)
 		}
-		return nil, fmt.Errorf("certs: key file %s cannot be used with certificate file %s: %w: give the key, in PEM, "+
-			"that this certificate was issued for", l.keyPath, l.certPath, err)
+		return nil, fmt.Errorf("key file %s cannot be used with certificate file %s: %w; use the PEM-encoded "+
+			"private key that belongs to this certificate", l.keyPath, l.certPath, err)
 	}
 	return &pair, nil
 }
@@ -256,8 +256,8 @@ func parseCertificates(kind, path string, content []byte) ([]*x509.Certificate, 
 		block, remainder := pem.Decode(rest)
 		if block == nil {
 			if bytes.Contains(rest, []byte(pemBlockStart)) {
-				return nil, fmt.Errorf("certs: %s file %s ends in the middle or is damaged after certificate %d: "+
-					"write it anew", kind, path, len(certs))
+				return nil, fmt.Errorf("%s file %s is truncated or corrupt (complete certificates read: %d); "+
+					"replace the file", kind, path, len(certs))
 			}
 			break
 		}
@@ -267,14 +267,14 @@ func parseCertificates(kind, path string, content []byte) ([]*x509.Certificate, 
 		}
 		cert, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
-			return nil, fmt.Errorf("certs: %s file %s: certificate %d: %w: write it anew",
+			return nil, fmt.Errorf("%s file %s is invalid: cannot parse certificate %d: %w; replace the file",
 				kind, path, len(certs)+1, err)
 		}
 		certs = append(certs, cert)
 	}
 	if len(certs) == 0 {
-		return nil, fmt.Errorf("certs: %s file %s holds no certificate: give a file in PEM, "+
-			"with -----BEGIN CERTIFICATE----- in it", kind, path)
+		return nil, fmt.Errorf("%s file %s does not contain a certificate; it must be in PEM format, with a "+
+			"\"-----BEGIN CERTIFICATE-----\" line", kind, path)
 	}
 	return certs, nil
 }
@@ -285,12 +285,13 @@ func readFile(kind, path string) ([]byte, error) {
 	content, _, err := smallfile.Read(path, maxFileSize)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("certs: %s file %s does not exist: create it, or name another", kind, path)
+		return nil, fmt.Errorf("%s file %s does not exist; check the path", kind, path)
 	case errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("certs: %s file %s may not be read: %w: let the user who runs parallax (uid %d) read it",
+		return nil, fmt.Errorf("cannot read %s file %s: %w; give read access to the user that runs Parallax (UID "+
+			"%d)",
 			kind, path, err, os.Geteuid())
 	case err != nil:
-		return nil, fmt.Errorf("certs: %s file %s cannot be read: %w", kind, path, err)
+		return nil, fmt.Errorf("cannot read %s file %s: %w", kind, path, err)
 	}
 	return content, nil
 }
@@ -313,16 +314,16 @@ func (l *fileLoader) validatePaths() error {
 		if strings.Contains(path, "-----BEGIN") || strings.ContainsAny(path, "\n\x00") {
 			// The path may be the content of a private key, so it must not be
 			// included in the error.
-			return errors.New("certs: the content of a certificate or key is given as its path: " +
-				"give the name of a file")
+			return errors.New("a TLS flag contains the content of a certificate or key; pass the path of a file " +
+				"instead")
 		}
 	}
 	switch {
 	case l.certPath != "" && l.keyPath == "":
-		return fmt.Errorf("certs: certificate file %s is given without a key: give the file of its key, too",
+		return fmt.Errorf("certificate file %s is configured without a private key; specify the key file too",
 			l.certPath)
 	case l.certPath == "" && l.keyPath != "":
-		return fmt.Errorf("certs: key file %s is given without a certificate: give the file of its certificate, too",
+		return fmt.Errorf("key file %s is configured without a certificate; specify the certificate file too",
 			l.keyPath)
 	}
 	return nil

@@ -118,9 +118,9 @@ func (p *poller) poll() {
 	lastProblemWasLogged := p.lastProblem != "" && p.consecutivePolls >= pollsBeforeLogging
 	switch {
 	case changed:
-		p.log.Info("new certificate files are in use")
+		p.log.Info("reloaded TLS certificate files")
 	case problem == "" && lastProblemWasLogged:
-		p.log.Info("the certificate files can be used again, they are those in use")
+		p.log.Info("TLS certificate files are valid again")
 	}
 
 	if problem != p.lastProblem {
@@ -129,7 +129,8 @@ func (p *poller) poll() {
 	}
 	p.consecutivePolls++
 	if problem != "" && p.consecutivePolls == pollsBeforeLogging {
-		p.log.Error("something is wrong with the certificate files: what is in use stays, and they are tried again",
+		p.log.Error("TLS certificate files are invalid or expired; Parallax keeps using the ones it loaded last "+
+			"and will retry",
 			"error", problem)
 	}
 }
@@ -142,10 +143,11 @@ func describeProblems(expiry Expiry, reloadErr error) string {
 
 	var problems []string
 	if hasExpired(expiry.Cert) {
-		problems = append(problems, "the certificate has expired: renew it, whoever verifies it refuses it")
+		problems = append(problems, "the certificate has expired and will be rejected in TLS handshakes, so it "+
+			"must be renewed")
 	}
 	if hasExpired(expiry.CRL) {
-		problems = append(problems, "the revocation list has expired: give the next one")
+		problems = append(problems, "the revocation list has expired and should be replaced with a current one")
 	}
 	if reloadErr != nil {
 		problems = append(problems, reloadErr.Error())

@@ -75,7 +75,7 @@ func (r runner) testCronJob(ctx context.Context) error {
 	if err := testkit.CheckNoCrash(out); err != nil {
 		return err
 	}
-	if !bytes.Contains(out, []byte("found the etcd of kubeadm: --endpoints=https://127.0.0.1:2379 ")) ||
+	if !bytes.Contains(out, []byte("detected etcd settings from kubeadm: --endpoints=https://127.0.0.1:2379 ")) ||
 		!bytes.Contains(out, []byte("the cluster has one member")) {
 		return errors.Join(runErr, fmt.Errorf("unexpected output from the CronJob's command:\n%s", out))
 	}

@@ -440,7 +440,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	}
 	setThirdMember(&pb.Member{})
 	stderr := &clitest.OutputTrigger{
-		Substring: "was added to the cluster but has never started; waiting 1m0s for it (--wait)",
+		Substring: "was added to the cluster but has never started; waiting up to 1m0s (--wait)",
 		Action:    func() { setThirdMember(&pb.Member{Name: "C", ClientURLs: c.URLs()[2:]}) },
 	}
 

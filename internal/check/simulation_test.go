@@ -399,7 +399,7 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 				if tc.wantWait > 0 {
 					wantExitCode = cli.ExitInconclusive
 					wantHeadline = "INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
-					wantStderr = fmt.Sprintf("parallax: m3 does not answer; waiting %v for it (--wait)\n", tc.wantWait)
+					wantStderr = fmt.Sprintf("parallax: m3 is unreachable; waiting up to %v (--wait)\n", tc.wantWait)
 				}
 				run.expect(t, wantExitCode)
 				if !strings.HasPrefix(run.stdout, wantHeadline) {

@@ -89,7 +89,7 @@ func ParseEndpoints(
 	}
 	endpoints = endpoint.WithDefaultScheme(endpoints, tlsOptions != tlsreload.ClientOptions{})
 	if len(endpoints) == 0 {
-		return nil, UsageErrorf("%s is empty: give at least one %s", flagName, endpoint.Server)
+		return nil, UsageErrorf("%s is empty; specify at least one address as %s", flagName, endpoint.Server)
 	}
 	return endpoints, nil
 }

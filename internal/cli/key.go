@@ -76,10 +76,9 @@ type RedactionFlags struct {
 // AddFlags adds --redact-keys and --show-secret-names to fs.
 func (f *RedactionFlags) AddFlags(fs *pflag.FlagSet) {
 	fs.StringArrayVar(&f.prefixes, "redact-keys", nil,
-		"comma-separated `prefixes` of keys: what follows one is hidden, and the revision at which the key was "+
-			"created stands for it; besides, the names of Secrets always are, see --show-secret-names")
+		"comma-separated key `prefixes`; Parallax redacts the rest of each matching key name in its output")
 	fs.BoolVar(&f.ShowSecrets, "show-secret-names", false,
-		"show the names of Kubernetes' Secrets and of OpenShift's OAuth tokens, which are hidden otherwise; values "+
+		"show the names of Kubernetes Secrets and OpenShift OAuth tokens, which are redacted by default; values "+
 			"are never shown")
 }
 

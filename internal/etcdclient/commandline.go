@@ -11,6 +11,8 @@ import (
 
 // CommandLine returns a shell command that runs the given parallax subcommand
 // with the flags that were passed to the current command, except omitFlags.
+// It never includes a password. If none is available from a file or the
+// environment, the command prompts for it.
 func (t *Target) CommandLine(subcommand string, omitFlags ...string) string {
 	return t.formatCommandLine(func(f *pflag.Flag) bool { return f.Changed }, subcommand, omitFlags...)
 }
@@ -24,19 +26,27 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 		switch f.Name {
 		case "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name", "redact-keys":
 			return f.Value.String() != f.DefValue
-		case "user", "password-file":
-			return f.Changed || t.passwordFile != ""
+		case "user":
+			return f.Changed || t.settings.PasswordFile != "" || t.Flags.Changed("config") && t.settings.User != ""
+		case "password-file":
+			return t.settings.PasswordFile != ""
 		}
 		return f.Changed
 	}
-	command := t.formatCommandLine(includeFlag, subcommand, append(omitFlags, "endpoints")...)
+	command := t.formatCommandLine(includeFlag, subcommand, append(omitFlags, "endpoints", "config")...)
 	return command + " --endpoints=" + cli.ShellQuote(strings.Join(urls, ","))
 }
 
 func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcommand string, omitFlags ...string) string {
 	words := []string{"parallax", subcommand}
+	resolved := t.settings.ConnectionFlags()
 	t.Flags.VisitAll(func(f *pflag.Flag) {
-		if f.Hidden || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {
+		if option := resolved.Lookup(f.Name); option != nil {
+			// The connection flags only record their arguments, which may
+			// include a password. The resolved values do not reveal it.
+			f = &pflag.Flag{Name: f.Name, Value: option.Value, DefValue: f.DefValue, Changed: f.Changed}
+		}
+		if f.Hidden || f.Name == "password" || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {
 			return
 		}
 		value := f.Value.String()
@@ -66,17 +76,18 @@ func (t *Target) etcdctlEnv(url string) []string {
 	if t.TLSOptions.InsecureSkipVerify {
 		assignments = append(assignments, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true")
 	}
-	if t.user == "" {
+	user := t.settings.User
+	if user == "" {
 		return assignments
 	}
 
 	// The password itself is never printed. The shell reads it from the file,
-	// or etcdctl inherits it from the environment.
-	userAssignment := "ETCDCTL_USER=" + cli.ShellQuote(t.user)
+	// or etcdctl inherits it from the environment or prompts for it.
+	userAssignment := "ETCDCTL_USER=" + cli.ShellQuote(user)
 	switch {
-	case t.passwordFile != "":
-		assignments = append(assignments, userAssignment+`:"$(cat `+cli.ShellQuote(t.passwordFile)+`)"`)
-	case t.getenv("ETCDCTL_PASSWORD") != "":
+	case t.settings.PasswordFile != "":
+		assignments = append(assignments, userAssignment+`:"$(cat `+cli.ShellQuote(t.settings.PasswordFile)+`)"`)
+	case t.getenv("ETCDCTL_PASSWORD") != "" || !strings.HasPrefix(t.getenv("ETCDCTL_USER"), user+":"):
 		assignments = append(assignments, userAssignment)
 	}
 	return assignments

@@ -42,6 +42,14 @@ func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 			check:   "parallax check --user=root",
 			etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
 		},
+		"password in --user": {
+			args:  []string{"--user=root:secret"},
+			check: "parallax check --user=root", etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
+		},
+		"password flag": {
+			args:  []string{"--user=root", "--password=secret"},
+			check: "parallax check --user=root", etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
+		},
 		"parallax variables": {
 			environ: []string{"PARALLAX_ENDPOINTS=https://a:1", "PARALLAX_CACERT=ca.crt"},
 			check:   "parallax check", etcdctl: "ETCDCTL_CACERT=ca.crt ETCDCTL_ENDPOINTS=http://m:1 etcdctl get a",
@@ -120,8 +128,8 @@ func TestPortableCommandLine_IncludesDetectedSettings(t *testing.T) {
 		"TLS settings from the environment": {
 			environ: []string{"ETCDCTL_CACERT=ca.crt", "ETCDCTL_ENDPOINTS=https://a:1"},
 			want:    "--cacert=ca.crt "},
-		"user with a password file": {environ: []string{"PARALLAX_SHADOW_USER=u",
-			"PARALLAX_SHADOW_PASSWORD_FILE=" + password}, want: "--password-file=" + password + " --user=u "},
+		"user with a password file": {environ: []string{"PARALLAX_USER=u",
+			"PARALLAX_PASSWORD_FILE=" + password}, want: "--password-file=" + password + " --user=u "},
 		"password from the environment": {environ: []string{"ETCDCTL_USER=root:secret"}},
 	} {
 		var target Target

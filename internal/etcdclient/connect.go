@@ -75,7 +75,7 @@ func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster,
 	if err := c.discoverMembers(ctx, progress); err != nil {
 		c.Close()
 		if ctx.Err() != nil {
-			err = errors.New("interrupted before the members were known")
+			err = errors.New("interrupted before the etcd members could be discovered")
 		}
 		return nil, cli.ExitError{Code: cli.ExitInconclusive, Err: err}
 	}
@@ -119,11 +119,12 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 	cfg := cluster.Config{
 		Endpoints:       t.Seeds,
 		DiscoverMembers: true,
+		DialTimeout:     t.settings.DialTimeout,
 		TLSConfigFor:    tlsFiles.Config,
 		NewConn:         t.DialMember,
 	}
-	if t.user != "" {
-		cfg.Credentials = &cluster.Credentials{User: t.user, PasswordFile: t.passwordFile, Password: t.password}
+	if s := t.settings; s.User != "" {
+		cfg.Credentials = &cluster.Credentials{User: s.User, PasswordFile: s.PasswordFile, Password: s.Password}
 	}
 	c := &Cluster{
 		Target:     t,
@@ -216,7 +217,7 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 // member, unless progress has already printed it.
 func (c *Cluster) ReportWaiting(progress *cli.Progress, reasons ...string) {
 	for _, reason := range reasons {
-		progress.PrintOnce(fmt.Sprintf("%s; waiting %v for it (--wait)", reason, c.WaitTimeout))
+		progress.PrintOnce(fmt.Sprintf("%s; waiting up to %v (--wait)", reason, c.WaitTimeout))
 	}
 }
 
@@ -235,7 +236,7 @@ func (c *Cluster) DescribeUnreachable() []string {
 		}
 		memberURLs[member.URL] = true
 		if !member.LastProbe().Reachable && !problem.IsPermanent() {
-			descriptions = append(descriptions, MemberName(view, id)+" does not answer")
+			descriptions = append(descriptions, MemberName(view, id)+" is unreachable")
 		}
 	}
 
@@ -256,7 +257,9 @@ func (c *Cluster) temporaryProblem(e endpoint.Endpoint) cluster.Problem {
 	}
 	if problem.Kind == "" && !c.IsReachable(e) {
 		// The tracker reports a problem only after the second attempt.
-		return cluster.Problem{Kind: cluster.ProblemUnreachable, URL: e.String(), Message: "has not answered yet"}
+		return cluster.Problem{
+			Kind: cluster.ProblemUnreachable, URL: e.String(), Message: "the endpoint has not responded yet",
+		}
 	}
 	return problem
 }
@@ -279,7 +282,8 @@ func (c *Cluster) UnreachableNonMembers() []cluster.Problem {
 	var problems []cluster.Problem
 	for _, e := range c.Endpoints() {
 		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
-			problem.Message += ", and no member is listed there: was it removed, and is to come back?"
+			problem.Message += "; this endpoint is not in the member list, so its member may have been removed " +
+				"or may not have rejoined yet"
 			problems = append(problems, problem)
 		}
 	}
@@ -318,7 +322,8 @@ func (c *Cluster) describeLagging() []string {
 			descriptions = append(descriptions, MemberName(view, member.ID)+" has no leader")
 		case status.GetRaftAppliedIndex() < c.CatchUpTarget.GetRaftAppliedIndex() &&
 			status.GetHeader().GetRevision() < c.CatchUpTarget.GetHeader().GetRevision():
-			descriptions = append(descriptions, MemberName(view, member.ID)+" has not caught up")
+			descriptions = append(descriptions, MemberName(view, member.ID)+" has not caught up with the other "+
+				"members")
 		}
 	}
 	return descriptions

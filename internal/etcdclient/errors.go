@@ -56,9 +56,11 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 	case clientCertRejected && t.TLSOptions.Cert == "":
 		message = "the server requires a client certificate; set --cert and --key"
 	case clientCertRejected:
-		message = "the server rejected " + t.TLSOptions.Cert + ": " + t.explainRejectedCert(tlsAlert)
+		message = "the server rejected the client certificate " + t.TLSOptions.Cert + ": " + t.explainRejectedCert(tlsAlert)
 	case isUnknownCA && t.TLSOptions.CACert != "":
 		message = "the server certificate is not signed by any CA in " + t.TLSOptions.CACert
+	case isWrongHostname && t.TLSOptions.ServerName != "":
+		message += "; change --tls-server-name to one of those names"
 	case isWrongHostname:
 		message += "; use one of those addresses, or set --tls-server-name"
 	}
@@ -76,11 +78,11 @@ func (t *Target) explainRejectedCert(tlsAlert string) string {
 		case now.After(cert.NotAfter):
 			return "it expired on " + cert.NotAfter.UTC().Format(time.DateOnly)
 		case now.Before(cert.NotBefore):
-			return "it is valid only from " + cert.NotBefore.UTC().Format(time.DateOnly)
+			return "it is not valid until " + cert.NotBefore.UTC().Format(time.DateOnly)
 		}
 	}
 	if tlsAlert == "bad certificate" || tlsAlert == "unknown certificate authority" {
-		return "no CA that the member knows has signed it"
+		return "it is not signed by a CA that the member trusts"
 	}
 	return tlsAlert
 }

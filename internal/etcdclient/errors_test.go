@@ -79,13 +79,14 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"client certificate has expired": {
 			args: tlsFlags(tlsURL, expiredClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server rejected " + expiredClient.CertFile + ": it expired on " +
+			want: tlsURL + ": the server rejected the client certificate " + expiredClient.CertFile + ": it expired on " +
 				yesterday.UTC().Format(time.DateOnly),
 		},
 		"client certificate of another CA": {
 			args: tlsFlags(tlsURL, otherCAClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server rejected " + otherCAClient.CertFile + ": no CA that the member knows has signed it",
+			want: tlsURL + ": the server rejected the client certificate " + otherCAClient.CertFile + ": it is not signed by a CA that " +
+				"the member trusts",
 		},
 		"no client certificate": {
 			args: []string{"--endpoints", tlsURL, "--cacert", ca.CertFile},

@@ -12,7 +12,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -54,17 +53,16 @@ type Target struct {
 	// set by Resolve.
 	Seeds []endpoint.Endpoint
 
-	// TLSOptions holds the values of the TLS flags.
+	// TLSOptions holds the values of the TLS flags. It is set by Resolve.
 	TLSOptions tlsreload.ClientOptions
 
 	// WaitTimeout is how long Connect waits for all members to be reachable and
 	// caught up. It is the value of --wait.
 	WaitTimeout time.Duration
 
-	endpointArgs []string // the unparsed values of --endpoints
-	user         string
-	passwordFile string
-	password     string // taken from etcdctl's environment variables
+	// settings holds the connection options from all sources, including those
+	// that were detected on this host.
+	settings config.Config
 
 	// If no flag or variable selects a cluster, Resolve tries to detect an etcd
 	// installation on this host. detectionNotes describes the result for the
@@ -73,86 +71,71 @@ type Target struct {
 	detectionErr   error
 }
 
-const defaultWaitTimeout = 5 * time.Second
-
-// AddFlags adds the connection flags to fs. The endpoint and TLS flags have the
-// same names as those of serve. There is no flag for the password, which is
-// accepted only from a file or from the environment.
+// AddFlags adds --wait, and the connection flags that all commands share, to
+// fs.
 func (t *Target) AddFlags(fs *pflag.FlagSet, system System) {
 	t.Flags, t.System = fs, system
-	fs.StringSliceVar(&t.endpointArgs, "endpoints", []string{"127.0.0.1:2379"},
-		"client addresses of members, http://HOST:PORT, https://HOST:PORT, unix:///PATH or HOST:PORT (https where an "+
-			"option of TLS is given, else http); the others are found by the member list. Without them and flags of "+
-			"TLS: the etcd that the kube-apiserver of this node uses, or its own, if there is one")
-	addTLSFlags(fs, &t.TLSOptions)
-	fs.StringVar(&t.user, "user", "", "etcd user, where etcd's authentication is on; it needs READ on all keys")
-	fs.StringVar(&t.passwordFile, "password-file", "", "file with the password of --user, one line")
-	fs.DurationVar(&t.WaitTimeout, "wait", defaultWaitTimeout,
-		"how long to wait at most until all members are there, and have caught up; who does not answer then is left "+
-			"out")
+	fs.DurationVar(&t.WaitTimeout, "wait", config.Default().CommandTimeout,
+		"how long to wait for all members to be reachable and caught up; members that are still unreachable are "+
+			"then skipped")
+	config.RegisterConnectionFlags(fs)
 }
 
-// addTLSFlags adds the flags for TLS connections to members, and stores their
-// values in options.
-func addTLSFlags(fs *pflag.FlagSet, options *tlsreload.ClientOptions) {
-	fs.StringVar(&options.CACert, "cacert", "",
-		"PEM file with the CAs of the certificate that a member shows; none: the CAs of the system")
-	fs.StringVar(&options.Cert, "cert", "", "PEM file with the client certificate that a member sees")
-	fs.StringVar(&options.Key, "key", "", "PEM file with the key of --cert")
-	fs.BoolVar(&options.InsecureSkipVerify, "insecure-skip-tls-verify", false,
-		"take any certificate of a member (CAUTION: only for testing)")
-	fs.StringVar(&options.ServerName, "tls-server-name", "",
-		"name that the certificate of a member must hold; none: the host of its address")
-}
-
-// Resolve fills in the settings that no flag has set, from the environment and
-// from the etcd installation on this host, and validates the result. It does
-// not connect to any member. All errors that it returns are usage errors.
+// Resolve fills in the settings that no flag has set, from the environment, the
+// configuration file and the etcd installation on this host, and validates the
+// result. If a user has no password, it prompts for one on the terminal. It
+// does not connect to any member. All errors that it returns are usage errors.
 func (t *Target) Resolve() error {
-	isSet, err := config.ApplyEnv(t.Flags, t.Environ)
-	if err != nil {
+	if err := t.resolve(); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
+	return nil
+}
 
-	t.detectionNotes, err = config.ApplyDetectedEtcd(t.RootDir, t.Flags, isSet)
+func (t *Target) resolve() error {
+	loaded, isSet, err := config.LoadConnection(t.Flags, t.Environ)
+	if err != nil {
+		return err
+	}
+	if _, err := config.ApplyEnv(t.Flags, t.Environ); err != nil {
+		return err
+	}
+	t.settings = *loaded
+	s := &t.settings
+
+	t.detectionNotes, err = config.ApplyDetectedEtcd(t.RootDir, s.ConnectionFlags(), isSet)
 	if errors.Is(err, config.ErrNoEtcdDetected) {
 		// The default endpoint may still work. Report this only if it does not.
 		t.detectionErr = err
 	} else if err != nil {
-		return cli.UsageErrorf("%w", err)
-	}
-
-	if isSet("user") {
-		t.password = t.getenv("ETCDCTL_PASSWORD")
-	} else {
-		t.user, t.password = config.EtcdctlCredentials(t.Environ)
-	}
-
-	if t.Seeds, err = cli.ParseEndpoints("--endpoints", t.endpointArgs, t.TLSOptions); err != nil {
 		return err
 	}
+
+	t.Seeds = endpoint.WithDefaultScheme(s.Endpoints, s.DefaultsToTLS())
+	t.TLSOptions = tlsreload.ClientOptions{
+		CACert: s.CACert, Cert: s.Cert, Key: s.Key,
+		InsecureSkipVerify: s.InsecureSkipTLSVerify, ServerName: s.TLSServerName,
+	}
+
 	if t.WaitTimeout < 0 {
-		return cli.UsageErrorf("--wait cannot be negative")
+		return errors.New("--wait must not be negative; use a duration such as 30s, or 0s to skip waiting")
 	}
-	return t.validateCredentials()
-}
-
-func (t *Target) validateCredentials() error {
-	if strings.Contains(t.user, ":") {
-		return cli.UsageErrorf("--user (not shown) holds a colon, as USER:PASSWORD does: give the user only, and the " +
-			"password in the file of --password-file")
-	}
-
-	missingUser := t.user == "" && t.passwordFile != ""
-	missingPassword := t.user != "" && t.passwordFile == "" && t.password == ""
-	if missingUser || missingPassword {
-		return cli.UsageErrorf("--user and --password-file stand together: give both, or none")
-	}
-
-	if t.passwordFile != "" {
-		if _, err := secretfile.ReadLine("password file", t.passwordFile); err != nil {
-			return cli.UsageErrorf("%w", err)
+	if !t.Flags.Changed("wait") {
+		if isSet("command-timeout") {
+			t.WaitTimeout = s.CommandTimeout
 		}
+		if isSet("dial-timeout") { // leave time for one connection attempt
+			t.WaitTimeout = max(t.WaitTimeout, s.DialTimeout)
+		}
+	}
+
+	switch {
+	case s.PasswordFile != "":
+		_, err = secretfile.ReadLine("password file", s.PasswordFile)
+		return err
+	case s.User != "" && s.Password == "":
+		s.Password, err = promptForPassword(s.User)
+		return err
 	}
 	return nil
 }

@@ -3,6 +3,7 @@ package etcdclient
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spf13/pflag"
 
@@ -54,10 +55,18 @@ func TestResolve_ReadsEnvironment(t *testing.T) {
 			args:     []string{"--endpoints=d:1"},
 			endpoint: "http://d:1",
 		},
-		"shadow user variables": {
-			environ:  []string{"PARALLAX_SHADOW_USER=shadow", "PARALLAX_SHADOW_PASSWORD_FILE=" + passwordFile},
+		"parallax user variables": {
+			environ:  []string{"PARALLAX_USER=shadow", "PARALLAX_PASSWORD_FILE=" + passwordFile},
 			endpoint: "http://127.0.0.1:2379",
 			user:     "shadow",
+		},
+		"secure transport": {
+			args:     []string{"--endpoints=a:1", "--insecure-transport=false"},
+			endpoint: "https://a:1",
+		},
+		"configuration file": {
+			args:     []string{"--config=" + clitest.WriteFile(t, "p.yaml", "endpoints: e:1")},
+			endpoint: "http://e:1",
 		},
 		"empty etcdctl variable is ignored": {
 			environ:  []string{"ETCDCTL_ENDPOINTS="},
@@ -71,13 +80,31 @@ func TestResolve_ReadsEnvironment(t *testing.T) {
 		},
 	} {
 		target, err := resolveTarget(t, tt.environ, tt.args...)
-		if err != nil || target.Seeds[0].String() != tt.endpoint || target.user != tt.user ||
-			target.password != tt.password || target.TLSOptions.CACert != tt.cacert {
+		if err != nil || target.Seeds[0].String() != tt.endpoint || target.settings.User != tt.user ||
+			target.settings.Password != tt.password || target.TLSOptions.CACert != tt.cacert {
 			t.Errorf("%s: %v, %+v", name, err, target)
 		}
 	}
 	if _, err := resolveTarget(t, []string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=perhaps"}); clitest.ExitCode(err) != 2 ||
 		!strings.Contains(err.Error(), "ETCDCTL_INSECURE_SKIP_TLS_VERIFY") {
 		t.Errorf("got %v, want a usage error that names the variable", err)
+	}
+}
+
+func TestResolve_AppliesEtcdctlTimeouts(t *testing.T) {
+	for _, tt := range []struct {
+		args, environ string
+		wait, dial    time.Duration
+	}{
+		{"", "", 5 * time.Second, 2 * time.Second},
+		{"--command-timeout=1s", "", time.Second, 2 * time.Second},
+		{"--dial-timeout=1m", "", time.Minute, time.Minute},
+		{"--dial-timeout=1m --command-timeout=1m --wait=1s", "", time.Second, time.Minute},
+		{"", "ETCDCTL_COMMAND_TIMEOUT=1m ETCDCTL_DIAL_TIMEOUT=1s", time.Minute, time.Second},
+	} {
+		target, err := resolveTarget(t, strings.Fields(tt.environ), strings.Fields(tt.args)...)
+		if err != nil || target.WaitTimeout != tt.wait || target.settings.DialTimeout != tt.dial {
+			t.Errorf("%+v: got wait %v, dial %v, error %v", tt, target.WaitTimeout, target.settings.DialTimeout, err)
+		}
 	}
 }

@@ -20,7 +20,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -168,7 +167,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 	cfg := cluster.Config{
 		Endpoints:       s.cfg.Endpoints,
 		DiscoverMembers: s.cfg.DiscoverMembers && s.cfg.Shadow,
-		DialTimeout:     proxy.DefaultDialTimeout,
+		DialTimeout:     s.cfg.DialTimeout,
 		TLSConfigFor:    s.certs.shadow.Config,
 		Logger:          s.log,
 		Metrics:         cluster.NewMetrics(s.registerer),
@@ -184,9 +183,9 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 			return rawconn.WrapNetConn(buffers, conn), nil
 		},
 	}
-	if user := cmp.Or(s.cfg.ShadowUser, s.cfg.User); user != "" {
+	if s.cfg.User != "" {
 		cfg.Credentials = &cluster.Credentials{
-			User: user, PasswordFile: s.cfg.ShadowPasswordFile, Password: s.cfg.Password,
+			User: s.cfg.User, PasswordFile: s.cfg.PasswordFile, Password: s.cfg.Password,
 		}
 	}
 	if len(s.cfg.ListenClientURLs) > 0 {

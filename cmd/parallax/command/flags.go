@@ -17,13 +17,13 @@ func rejectArgs(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	hint := "write lists with commas and no blanks, and bools as --shadow=false"
+	hint := "Separate list items with commas and no spaces, and write boolean flags as --NAME=false"
 	for _, flag := range []string{"admin", "endpoints"} {
 		if strings.Contains(args[0], "://") && cmd.Flags().Lookup(flag) != nil {
-			hint = "write addresses as --" + flag + "=URL,URL without blanks"
+			hint = "Pass addresses as --" + flag + "=URL,URL, with no spaces"
 		}
 	}
-	return cli.UsageErrorf("unexpected argument %s: %s takes only flags; %s",
+	return cli.UsageErrorf("unexpected argument %s: \"%s\" accepts only flags. %s.",
 		endpoint.QuoteRedacted(args[0]), cmd.CommandPath(), hint)
 }
 
@@ -33,11 +33,18 @@ func rejectArgs(cmd *cobra.Command, args []string) error {
 func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...string) {
 	*format = formats[0]
 	value := config.EnumValue(format, strings.Join(formats, "|"), formats...)
-	cmd.Flags().VarP(value, "output", "o", usage)
+	output := cmd.Flags().VarPF(value, "output", "o", usage+" (alias: -w, --write-out)")
 
 	// A flag can have only one shorthand, so etcdctl's -w is a hidden flag that
-	// sets the same value.
-	cmd.Flags().VarPF(value, "w", "w", "what etcdctl calls -o").Hidden = true
+	// sets the same value. Its two text formats select the default.
+	cmd.Flags().FuncP("write-out", "w", "same as --output", func(name string) error {
+		if name == "simple" || name == "table" {
+			name = formats[0]
+		}
+		output.Changed = true
+		return value.Set(name)
+	})
+	cmd.Flags().Lookup("write-out").Hidden = true
 
 	// Registration fails only for an unknown flag or a duplicate.
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))

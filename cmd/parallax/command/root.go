@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"syscall"
 	"time"
 
@@ -136,23 +137,43 @@ clients. Its checks never modify your data.`,
 		newVersion(),
 	)
 	addCompletion(root)
-
-	root.SetGlobalNormalizationFunc(resolveEtcdctlFlagAlias)
 	return root
 }
 
 // explainFlagError converts an error from parsing flags into a usage error that
 // suggests a correction.
 func explainFlagError(cmd *cobra.Command, err error) error {
-	if unknownFlag, ok := errors.AsType[*pflag.NotExistError](err); ok {
-		if suggestion := config.SuggestFlag(unknownFlag.GetSpecifiedName(), cmd.Flags()); suggestion != "" {
-			return cli.UsageErrorf("%w: did you mean --%s?", err, suggestion)
+	seeHelp := fmt.Sprintf("run \"%s --help\" to list the available flags", cmd.CommandPath())
+	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+		name := unknown.GetSpecifiedName()
+		flag := "--" + name
+		if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" {
+			// This may be a long flag with one dash, whose value must not be
+			// shown because it could be a password.
+			name, _, _ = strings.Cut(shorthands, "=")
+			flag = "-" + unknown.GetSpecifiedName()
 		}
+		if suggestion := config.SuggestFlag(name, cmd.Flags()); suggestion != "" {
+			return cli.UsageErrorf("unknown flag %s; did you mean --%s?", flag, suggestion)
+		}
+		return cli.UsageErrorf("unknown flag %s; %s", flag, seeHelp)
 	}
-	if missingValue, ok := errors.AsType[*pflag.ValueRequiredError](err); ok {
-		return cli.UsageErrorf("%w: write it behind the flag, as --%s=VALUE", err, missingValue.GetFlag().Name)
+	if missing, ok := errors.AsType[*pflag.ValueRequiredError](err); ok {
+		return cli.UsageErrorf("--%[1]s requires a value; pass it as --%[1]s=VALUE", missing.GetFlag().Name)
 	}
-	return cli.UsageErrorf("%w: see %s --help", err, cmd.CommandPath())
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
+		flag, value := invalid.GetFlag(), endpoint.QuoteRedacted(invalid.GetValue())
+		switch flag.Value.Type() {
+		case "duration":
+			return cli.UsageErrorf("--%s: %s is not a valid duration; include a unit, as in 30s or 5m", flag.Name, value)
+		case "int", "int64":
+			return cli.UsageErrorf("--%s: %s is not a valid integer", flag.Name, value)
+		case "bool":
+			return cli.UsageErrorf("--%s: %s is not a boolean; use true or false", flag.Name, value)
+		}
+		return cli.UsageErrorf("--%s: %w", flag.Name, invalid.Unwrap())
+	}
+	return cli.UsageErrorf("a flag is malformed; write flags as --NAME or --NAME=VALUE, and %s", seeHelp)
 }
 
 // asCommandGroup configures cmd as a command that only has subcommands, and
@@ -166,23 +187,11 @@ func asCommandGroup(cmd *cobra.Command) *cobra.Command {
 		if len(args) == 0 {
 			return cmd.Help()
 		}
-		hint := "see " + cmd.CommandPath() + " --help"
+		hint := fmt.Sprintf("run %q to list the available commands", cmd.CommandPath()+" --help")
 		if suggestions := cmd.SuggestionsFor(args[0]); len(suggestions) > 0 {
-			hint = "did you mean " + cmd.CommandPath() + " " + suggestions[0] + "?"
+			hint = fmt.Sprintf("did you mean %q?", cmd.CommandPath()+" "+suggestions[0])
 		}
-		return cli.UsageErrorf("unknown command %s: %s", endpoint.QuoteRedacted(args[0]), hint)
+		return cli.UsageErrorf("unknown command %s; %s", endpoint.QuoteRedacted(args[0]), hint)
 	}
 	return cmd
-}
-
-// resolveEtcdctlFlagAlias maps the names of etcdctl's flags to the equivalent
-// Parallax flags, so that both spellings are accepted.
-func resolveEtcdctlFlagAlias(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-	switch name {
-	case "write-out":
-		name = "output"
-	case "command-timeout", "dial-timeout":
-		name = "wait"
-	}
-	return pflag.NormalizedName(name)
 }

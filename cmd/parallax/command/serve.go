@@ -15,43 +15,54 @@ import (
 func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
-		Short: "Relay clients to the members, and check what the members hold",
-		Long: `Relay clients to the members, and check what the members hold.
+		Short: "Monitor a cluster continuously, optionally as a proxy",
+		Example: `  # Monitor a cluster without handling any client traffic.
+  parallax serve --endpoints http://10.0.0.1:2379
 
-Without --listen-client-urls it serves no clients and only observes. Then, without --endpoints and options of TLS, it
-takes the etcd that the kube-apiserver of this node uses, or its own, and warns that it did: for a service, write down
-what "parallax config print" shows.
+  # Also act as a proxy, and check the keys that clients read and write.
+  parallax serve --listen-client-urls http://127.0.0.1:23790 \
+    --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
 
-CONFIGURATION
-  Each flag is also an environment variable (--max-connections is PARALLAX_MAX_CONNECTIONS) and a key of the YAML file
-  that --config names (max-connections: 2000). A flag goes before the environment, the environment before the file,
-  and the file before the variables of etcdctl (ETCDCTL_ENDPOINTS, …). A variable of Parallax that is set to nothing
-  counts as set. Lists are written with commas, in the file also as YAML sequences. Everything that is wrong is listed
-  at once, and nothing is started then; an option that does nothing is a warning. "parallax config print" shows what
-  holds in the end.
-
-SIGNALS
-  SIGHUP             reads the configuration again; a bad one changes nothing,
-                     and a change of anything but these needs a restart:
-    ` + strings.Join(config.ReloadableOptions(), ", ") + `
-  SIGTERM, SIGINT    stop in order: clients within --shutdown-timeout, then the logs within seconds;
-                     a second one ends at once
-
-OUTPUT
-  stdout   the divergence log, a line of JSON for each change (unless --divergence-log names a file), and nothing else
-  stderr   the operational log
-
-EXIT CODES
-  0    stopped in order
-  1    could not be done, and why is on stderr
-  2    the command line or the configuration is wrong`,
-		Example: `  parallax serve --listen-client-urls http://127.0.0.1:23790 \
-    --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
+  # Read the settings from a file.
   parallax serve --config /etc/parallax.yaml`,
+		Long: `Parallax compares the members in the background and reports the results on its status page
+(http://127.0.0.1:23791 by default), in metrics and in the divergence log. It writes the divergence
+log to stdout as one JSON object per line, and all other log messages to stderr.
+
+With --listen-client-urls, Parallax also relays client connections to etcd. List every member in
+--endpoints, because clients are routed only to those endpoints. A member on the same host is
+preferred.
+
+Authentication:
+  --user and --password-file are used only for Parallax's own requests. They are never applied to
+  clients, which log in to etcd with their own credentials. However, etcd sees the certificate in
+  --cert on all relayed connections, instead of the client's certificate.
+
+Configuration:
+  You can also set a flag such as --max-connections with an environment variable
+  (PARALLAX_MAX_CONNECTIONS) or in the --config file (max-connections: 2000). Flags take precedence,
+  followed by PARALLAX_ variables, the file, and etcdctl's ETCDCTL_ variables. Run
+  "parallax config print" to see the result. Certificate files are reloaded when they change.
+
+Signals:
+  SIGHUP           Reload the configuration and reopen the divergence log. Changes to the following
+                   options take effect immediately, and all others require a restart:
+                   ` + strings.Join(config.ReloadableOptions(), ", ") + `
+  SIGTERM, SIGINT  Shut down gracefully. A second signal stops Parallax immediately.
+
+Exit codes:
+  0  Parallax shut down gracefully.
+  1  Parallax failed to start or to keep running. The reason is printed to stderr.
+  2  The command line or the configuration is invalid.`,
 		Args: rejectArgs,
 	}
+	var format string
+	addOutputFlag(cmd, &format, "same as --log-format", "text", "json")
 	addServeFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if cmd.Flags().Changed("output") {
+			_ = cmd.Flags().Set("log-format", format) // this only records the value
+		}
 		loadConfig := func() (*config.Config, error) { return config.Load(cmd.Flags(), environ) }
 		return server.Run(cmd.Context(), loadConfig, stdout, stderr)
 	}

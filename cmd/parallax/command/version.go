@@ -13,9 +13,11 @@ import (
 func newVersion() *cobra.Command {
 	var format string
 	cmd := &cobra.Command{
-		Use:   "version",
-		Short: "Print the version of Parallax and of Go",
-		Args:  rejectArgs,
+		Use:     "version",
+		Short:   "Print the version of Parallax",
+		Example: "  parallax version\n  parallax version -o json",
+		Long:    "The output includes the Go version that Parallax was built with. JSON output adds the platform.",
+		Args:    rejectArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if format == "json" {
 				return cli.NewJSONEncoder(cmd.OutOrStdout(), "  ").Encode(server.ReadVersion())
@@ -24,6 +26,6 @@ func newVersion() *cobra.Command {
 			return err
 		},
 	}
-	addOutputFlag(cmd, &format, "form of the version", "text", "json")
+	addOutputFlag(cmd, &format, "output format", "text", "json")
 	return cmd
 }

@@ -67,7 +67,8 @@ func TestDiagnose_ReportsEndpointOfRemovedMember(t *testing.T) {
 		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
 	}
 	c.Members[2].Stop()
-	const want = ", and no member is listed there: was it removed, and is to come back?"
+	const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +
+		"rejoined yet"
 	args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
 	if code, out := clitest.Run(t, CheckCommand, args...); code != 3 || !strings.Contains(out, want) {
 		t.Errorf("check: exit %d\n%s", code, out)

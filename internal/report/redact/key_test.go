@@ -71,7 +71,7 @@ func TestLoadOrCreateHMACKey(t *testing.T) {
 	); err != nil {
 		t.Fatal(err)
 	}
-	assertRejected("symlink to a world-readable file", "may be read or changed by others")
+	assertRejected("symlink to a world-readable file", "is accessible to other users")
 
 	if err := errors.Join(os.Remove(path), syscall.Mkfifo(path, 0o600)); err != nil {
 		t.Fatal(err)

@@ -86,7 +86,7 @@ func TestServer_ServesPprofOnlyAtDebugLevel(t *testing.T) {
 	srv := startServer(t, func(s *Server) { s.Logger = slog.New(dynamicLevelHandler{s.Logger.Handler(), &level}) })
 	for logLevel, want := range map[slog.Level]int{slog.LevelInfo: 404, slog.LevelDebug: 200, slog.LevelError: 404} {
 		level.Set(logLevel)
-		for _, path := range []string{"/debug/pprof/", "/debug/pprof/goroutine?debug=1", "/debug/pprof/cmdline"} {
+		for _, path := range []string{"/debug/pprof/", "/debug/pprof/goroutine?debug=1"} {
 			if status, _ := httpGet(t, "http://"+srv.adminAddr+path); status != want {
 				t.Errorf("%s at level %s: %d, want %d", path, logLevel, status, want)
 			}

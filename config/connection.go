@@ -1,0 +1,166 @@
+package config
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// ConnectionSection is the title under which the help lists the flags that all
+// commands share for connecting to etcd.
+const ConnectionSection = "Connection flags"
+
+// connectionSection returns the options for the connection to etcd, bound to
+// the fields of c. Their names and meanings follow those of etcdctl.
+func (c *Config) connectionSection() section {
+	s := newSection(ConnectionSection)
+	s.add(configFileOption, stringValue(&c.ConfigFile, "file"),
+		"YAML configuration file, whose keys are the flag names of \"parallax serve\"; other commands read the "+
+			"connection settings and redact-keys from it")
+	s.add("endpoints", urlListValue(&c.Endpoints, endpoint.Server),
+		"comma-separated client URLs of etcd members (http://HOST:PORT, https://HOST:PORT, unix:///PATH or "+
+			"HOST:PORT); Parallax discovers the other members. On a Kubernetes control plane node, omit this flag and "+
+			"the TLS flags to detect etcd automatically")
+	s.add("cacert", stringValue(&c.CACert, "file"),
+		"CA bundle for verifying the TLS certificates of the etcd members (default: the system's CAs)")
+	s.add("cert", stringValue(&c.Cert, "file"), "TLS client certificate that Parallax presents to the etcd members")
+	s.add("key", stringValue(&c.Key, "file"), "private key for the client certificate in --cert")
+	s.add("insecure-skip-tls-verify", boolValue(&c.InsecureSkipTLSVerify),
+		"do not verify the TLS certificates of the etcd members (insecure; use only for testing)")
+	s.add("insecure-transport", boolValue(&c.InsecureTransport),
+		"use plain HTTP for endpoints that have no scheme, unless a TLS flag is set; set it to false to use HTTPS")
+	s.add("tls-server-name", stringValue(&c.TLSServerName, "name"),
+		"host name to verify the members' TLS certificates against (default: the host of each endpoint)")
+	s.add("user", userValue(&c.User),
+		"etcd user for Parallax's own requests, if etcd has authentication enabled; the user needs read access to "+
+			"all keys. These credentials are never applied to clients of the proxy")
+	s.add(passwordOption, passwordValue(&c.Password),
+		"password for --user; prefer --password-file, because other users of this host can see command lines")
+	s.add("password-file", stringValue(&c.PasswordFile, "file"),
+		"file that contains the password for --user; other users must not have access to it")
+	s.add("dial-timeout", durationValue(&c.DialTimeout, time.Millisecond, 24*time.Hour),
+		"timeout for each of Parallax's own attempts to connect to an etcd member")
+	s.add("command-timeout", durationValue(&c.CommandTimeout, 0, 24*time.Hour),
+		"how long to wait for an unresponsive member if --wait is not set; it does not limit the total run time. "+
+			"\"parallax serve\" does not need it, because it keeps retrying")
+	return s
+}
+
+// RegisterConnectionFlags adds the connection flags to a command other than
+// serve, which gets them from [RegisterFlags]. [LoadConnection] parses them.
+func RegisterConnectionFlags(flags *pflag.FlagSet) {
+	registerRawFlags(flags, Default().connectionSection().FlagSet)
+	registerIgnoredEtcdctlFlags(flags)
+}
+
+// registerIgnoredEtcdctlFlags adds the flags of etcdctl that Parallax does not
+// need. They are accepted so that an etcdctl command line can be reused.
+func registerIgnoredEtcdctlFlags(flags *pflag.FlagSet) {
+	flags.Bool("cluster", false,
+		"accepted for compatibility with etcdctl; it is unnecessary because Parallax discovers all members by default")
+	flags.Duration("keepalive-time", 0,
+		"accepted for compatibility with etcdctl; it is unnecessary because Parallax probes each member every second")
+	flags.Duration("keepalive-timeout", 0,
+		"accepted for compatibility with etcdctl; it is unnecessary because Parallax reconnects to a member that "+
+			"misses five probes in a row")
+	for _, name := range []string{"cluster", "keepalive-time", "keepalive-timeout"} {
+		flags.Lookup(name).Annotations = map[string][]string{SectionAnnotation: {ConnectionSection}}
+	}
+}
+
+// LoadConnection loads the connection options for a command other than serve,
+// from the same sources as [Load]. Only those options are valid in the result,
+// and endpoints may lack a scheme; see [Config.DefaultsToTLS]. The result may
+// have a user without a password. isSet reports whether any source has set an
+// option.
+//
+// An invalid environment variable is ignored if a flag overrides it or if it is
+// not a connection option. Errors are of type [ValidationErrors].
+func LoadConnection(flags *pflag.FlagSet, environ []string) (cfg *Config, isSet func(option string) bool, err error) {
+	l, err := loadFileAndEnv(flags, environ)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	// These commands make the same kind of requests as the consistency checks
+	// of serve, so they prefer the same certificate.
+	for _, name := range []string{"cert", "key"} {
+		if shadow := l.options.Lookup("shadow-" + name); shadow.Changed {
+			option := l.options.Lookup(name)
+			l.markSet(shadow.Name, option, option.Value.Set(shadow.Value.String()))
+		}
+	}
+	l.ShadowCert, l.ShadowKey = "", ""
+
+	l.connectionSection().VisitAll(func(option *pflag.Flag) {
+		if flags.Changed(option.Name) {
+			delete(l.invalidOptions, option.Name)
+		} else if err := l.invalidOptions[option.Name]; err != nil {
+			l.errs = append(l.errs, strings.Split(err.Error(), "\n")...)
+		}
+	})
+	l.readFlags(flags)
+	l.readEtcdctlEnv(environ)
+	l.resolveCredentials()
+	l.validateEndpointsNotEmpty()
+	if len(l.errs) > 0 {
+		return nil, nil, l.errs
+	}
+	return l.Config, func(option string) bool { return l.options.Lookup(option).Changed }, nil
+}
+
+// ConnectionFlags returns the connection options, bound to the fields of c. No
+// flag reveals a password through its String method.
+func (c *Config) ConnectionFlags() *pflag.FlagSet { return c.connectionSection().FlagSet }
+
+// DefaultsToTLS reports whether endpoints without a scheme use https.
+func (c *Config) DefaultsToTLS() bool {
+	return !c.InsecureTransport || c.InsecureSkipTLSVerify ||
+		slices.ContainsFunc([]string{c.CACert, c.Cert, c.Key, c.ShadowCert, c.TLSServerName},
+			func(value string) bool { return value != "" })
+}
+
+// MissingPasswordMessage is the error message for a user without a password.
+const MissingPasswordMessage = "--user is set, but there is no password for it; " +
+	"set --password-file, --password or ETCDCTL_PASSWORD"
+
+// resolveCredentials removes the password from a user of the form
+// "name:password", and leaves at most one of Password and PasswordFile set. The
+// source with the highest precedence decides. Within one source, a separate
+// password overrides the one in the user, as in etcdctl.
+func (l *loader) resolveCredentials() {
+	var passwordSource, fileSource source
+	if l.Password != "" {
+		passwordSource = l.sources[passwordOption]
+	}
+	if l.PasswordFile != "" {
+		fileSource = l.sources["password-file"]
+	}
+	name, inlinePassword, _ := strings.Cut(l.User, ":")
+	l.User = name
+
+	switch {
+	case inlinePassword != "" && l.sources["user"] > max(passwordSource, fileSource):
+		l.Password, l.PasswordFile = inlinePassword, ""
+	case passwordSource > fileSource:
+		l.PasswordFile = ""
+	case fileSource > passwordSource:
+		l.Password = ""
+	case l.Password != "":
+		l.addConflictf("--password and --password-file cannot be used together; remove one of them")
+	}
+
+	switch {
+	case l.User != "":
+	case l.PasswordFile != "":
+		l.addConflictf("--password-file requires --user; set both flags or neither")
+	case l.Password != "" && (passwordSource > sourceEtcdctlEnv || inlinePassword != ""):
+		l.addConflictf("a password is set without a user name; pass the name with --user")
+	default:
+		l.Password = "" // ETCDCTL_PASSWORD alone has no effect in etcdctl either
+	}
+}

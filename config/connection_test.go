@@ -1,0 +1,44 @@
+package config
+
+import (
+	"strings"
+	"testing"
+)
+
+// Serve and the other commands must choose the same credentials.
+func TestCredentials_SourceWithHighestPrecedenceDecides(t *testing.T) {
+	file := "--config=" + writeConfigFile(t, "user: filed\npassword-file: f\n")
+	for _, tt := range []struct {
+		args, environ string
+		want          string // user, password and password file, or "error"
+	}{
+		{"--user=root:a:b", "", "root|a:b|"},
+		{"--user=root --password=a", "", "root|a|"},
+		{"--user=root:a --password=b", "", "root|b|"},
+		{"--user=root:a --password-file=f", "", "root||f"},
+		{"--user=root:a", "ETCDCTL_PASSWORD=b", "root|a|"},
+		{"--user=root", "ETCDCTL_USER=other:a ETCDCTL_PASSWORD=b", "root|b|"},
+		{"--password-file=f", "ETCDCTL_USER=root:a", "root||f"},
+		{"", "PARALLAX_USER=root PARALLAX_PASSWORD=a ETCDCTL_PASSWORD=b", "root|a|"},
+		{"", "ETCDCTL_PASSWORD=a", "||"},
+		{file, "ETCDCTL_USER=root:a", "filed||f"},
+		{file + " --user=root:a", "", "root|a|"},
+		{file + " --password=a", "", "filed|a|"},
+		{"--password=a", "", "error"},
+		{"--user=:a", "", "error"},
+		{"--user=root --password=a --password-file=f", "", "error"},
+	} {
+		args, environ := strings.Fields(tt.args), strings.Fields(tt.environ)
+		check := func(cfg *Config, err error) {
+			got := "error"
+			if err == nil {
+				got = cfg.User + "|" + cfg.Password + "|" + cfg.PasswordFile
+			}
+			if got != tt.want {
+				t.Errorf("%s %s: got %s (%v), want %s", tt.environ, tt.args, got, err, tt.want)
+			}
+		}
+		check(loadArgs(t, args, environ))
+		check(loadConnection(t, environ, args...))
+	}
+}

@@ -1,0 +1,47 @@
+package etcdclient
+
+import (
+	"errors"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"golang.org/x/term"
+
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// promptForPassword reads the password of user from the terminal, as etcdctl
+// does. Suggested commands never contain a password, so this is what lets them
+// run when the original command got one on its command line.
+func promptForPassword(user string) (string, error) {
+	errMissing := errors.New(config.MissingPasswordMessage)
+	stdin := int(os.Stdin.Fd())
+	state, err := term.GetState(stdin)
+	if err != nil {
+		return "", errMissing // standard input is not a terminal
+	}
+
+	// A signal does not interrupt ReadPassword, which would leave echo off.
+	interrupted := make(chan os.Signal, 1)
+	signal.Notify(interrupted, os.Interrupt, syscall.SIGTERM)
+	defer signal.Stop(interrupted)
+
+	escape.Fprintf(os.Stderr, "Password for etcd user %s: ", user)
+	defer escape.Fprintf(os.Stderr, "\n")
+	entered := make(chan []byte, 1)
+	go func() {
+		password, _ := term.ReadPassword(stdin) // an error counts as no password
+		entered <- password
+	}()
+	select {
+	case password := <-entered:
+		if len(password) > 0 {
+			return string(password), nil
+		}
+	case <-interrupted:
+		_ = term.Restore(stdin, state)
+	}
+	return "", errMissing
+}
