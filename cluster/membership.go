@@ -22,7 +22,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 	clusterID := t.routes.clusterID()
 	if clusterID == 0 {
 		// No endpoint has identified a cluster, so the previous View still applies.
-		t.recordConnProblems(conns, t.View().ClusterID)
+		t.recordConnProblems(t.View(), conns, t.View().ClusterID)
 		t.cfg.Metrics.observeView(t.View(), time.Now())
 		return
 	}
@@ -38,7 +38,7 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 	switch prev := t.View(); {
 	case list == nil && prev.ClusterID != clusterID:
 		// The previous list cannot be reused, because it is from another cluster.
-		t.recordConnProblems(conns, clusterID)
+		t.recordConnProblems(prev, conns, clusterID)
 		return
 	case list == nil:
 		list, voterIDs = prev.memberList, prev.VoterIDs
@@ -340,7 +340,7 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 		case t.cfg.wouldDowngradeTLS(ep):
 			p.Message = tlsDowngradeMessage
 		case !t.cfg.DiscoverMembers:
-			p.Message = "the member is not listed in --endpoints, and --discover-members is disabled"
+			p.Message = "the member is not listed in --endpoints, and member discovery is turned off"
 		default:
 			p.Message = "the endpoint is unreachable"
 		}
@@ -427,7 +427,7 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 	}
 	slices.SortFunc(view.Members, func(a, b *Member) int { return cmp.Compare(a.ID, b.ID) })
 
-	t.recordConnProblems(conns, clusterID)
+	t.recordConnProblems(view, conns, clusterID)
 	for _, c := range conns {
 		if state := c.state.Load(); c.belongsTo(clusterID) && state.unusableReason == "" {
 			if m := view.Member(state.memberID); m != nil {
@@ -474,10 +474,22 @@ func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointC
 }
 
 // recordConnProblems records the current problem of each endpoint in conns.
-func (t *Tracker) recordConnProblems(conns []*endpointConn, clusterID uint64) {
+//
+// A Kubernetes Service often appears among the endpoints or the advertised
+// URLs. As long as every member of view has an endpoint of its own, it is not a
+// problem that such an address is a load balancer, or that it is advertised but
+// has never been reachable from here.
+func (t *Tracker) recordConnProblems(view *View, conns []*endpointConn, clusterID uint64) {
+	allFound := !slices.ContainsFunc(view.Members, func(m *Member) bool { return m.problem.Kind != "" })
 	for _, c := range conns {
-		member := t.View().Member(c.state.Load().memberID)
-		t.problems.record(c.url, member, c.currentProblem(clusterID))
+		state, problem := c.state.Load(), c.currentProblem(clusterID)
+		isLoadBalancer := state.isLoadBalancer && problem.Message == state.unusableReason
+		isSpareURL := state.memberID == 0 && !slices.Contains(t.cfg.Endpoints, c.endpoint) &&
+			!slices.ContainsFunc(view.Members, func(m *Member) bool { return m.conn == c })
+		if allFound && (isLoadBalancer || isSpareURL) {
+			problem = Problem{URL: c.url}
+		}
+		t.problems.record(c.url, t.View().Member(state.memberID), problem)
 	}
 }
 

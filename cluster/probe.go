@@ -253,7 +253,7 @@ func (t *Tracker) detectLoadBalancer(ctx context.Context, c *endpointConn, membe
 		}
 		if id := quorum.MemberID(resp.GetHeader().GetMemberId()); id != memberID {
 			return fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
-				"list the individual members in --endpoints, or enable --discover-members", memberID, id)
+				"list the individual members in --endpoints", memberID, id)
 		}
 	}
 	return ""

@@ -141,12 +141,35 @@ func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 		return n == 3
 	})
 
-	waitForLogOnce(t, log, "load balancer")
+	if problems := tracker.Problems(); len(problems) > 0 || log.Count("load balancer") > 0 {
+		t.Errorf("got problems %v although all members were found; log:\n%s", problems, log.String())
+	}
 	if epoch := epochAtEndpoint(tracker, balancer); epoch != 0 {
 		t.Errorf("the load balancer has epoch %d, want 0", epoch)
 	}
 	if reason := tracker.ExclusionReason(balancer); reason != routing.ReasonNone {
 		t.Errorf("exclusion reason = %v, want the load balancer to stay in rotation", reason)
+	}
+}
+
+// Helm charts make each member advertise a Service in addition to its own URL.
+func TestTracker_DoesNotWarnAboutAdvertisedServiceURL(t *testing.T) {
+	c := membertest.Start(t, 3, 7)
+	const unreachableService = "http://127.0.0.1:1"
+	services := []string{startLoadBalancer(t, c).String(), unreachableService}
+	var list []*pb.Member
+	for i, url := range c.URLs() {
+		list = append(list, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: append([]string{url}, services...)})
+	}
+	for _, fake := range c.Members {
+		fake.Update(func(m *membertest.Member) { m.MemberListOverride = list })
+	}
+	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
+	waitFor(t, "several probe rounds", func() bool {
+		return numCalls(c.Members[2], pb.Maintenance_Status_FullMethodName) > 15
+	})
+	if problems := tracker.Problems(); len(problems) > 0 || log.Count("load balancer") > 0 {
+		t.Errorf("got problems %v although all members were found; log:\n%s", problems, log.String())
 	}
 }
 
