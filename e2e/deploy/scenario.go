@@ -149,6 +149,9 @@ func waitForSingleMember(ctx context.Context) error {
 		if n := parallax.Sum(samples, "parallax_members"); n != 1 {
 			return fmt.Errorf("got %v members, want 1", n)
 		}
+		if n := parallax.Sum(samples, "parallax_unmonitored_members"); n != 0 {
+			return fmt.Errorf("got %v unmonitored members, want 0", n)
+		}
 		return nil
 	})
 }
