@@ -42,8 +42,8 @@ A value of 0 means only that no difference has been found, so also alert when ve
 [alerting rules](../../deploy/prometheus/parallax.rules.yaml) do both. There is also a
 [Grafana dashboard](../../deploy/grafana/parallax.json).
 
-Every metric below also has the label 'etcd_cluster', which is '--cluster-name' or, by default, the cluster ID once it is
-known. No label contains a key or a client address. Parallax also exports the standard 'go_*' and 'process_*' metrics.
+Every metric below also has the label 'etcd_cluster', which is '--cluster-name' or, by default, the cluster ID.
+No label contains a key or a client address. Parallax also exports the standard 'go_*' and 'process_*' metrics.
 With '--shadow=false', the metrics of the consistency checks are absent.
 `
 

@@ -152,7 +152,9 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 	eventually(t, "Coverage to report the skipped member and the reason", func() bool {
 		coverage := h.Coverage()
 		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"lease", 1, "A", "", false}) &&
-			coverage[4] == (RuleCoverage{"lease", 2, "B", "the member's etcd version does not support this check", true})
+			coverage[4] == (RuleCoverage{
+				"lease", 2, "B", "the member's etcd version does not support this check", true,
+			})
 	})
 	h.updateMember(1, func(m *membertest.Member) {
 		if n := m.CallCounts[pb.Lease_LeaseLeases_FullMethodName]; n != 1 {
