@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/disk"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -59,7 +60,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	if text := readEventLog(t, d.Path); bytes.Contains(text, []byte(keys[1])) {
 		t.Errorf("the event was written although the disk is full: %s", text)
 	}
-	if event := sub.waitForEvent(t, keys[1], mentionsKey(keys[1])); !strings.Contains(event.raw, `"synced":false`) {
+	if event := sub.waitForEvent(t, keys[1], mentionsKey(keys[1])); !event.HasCode(report.CodeLogNotDurable) {
 		t.Errorf("the unwritten event is not marked as unsynced: %s", event.raw)
 	}
 

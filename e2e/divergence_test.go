@@ -21,6 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // TestServe_ChecksKeysOfRangeStream checks that a divergent key is found in the
@@ -47,7 +48,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 		}
 		return harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	assertKeyReported(t, p, numberedKey("/list/", 10), "different", c.Members[0])
+	assertKeyReported(t, p, numberedKey("/list/", 10), report.ChangedKey, c.Members[0])
 }
 
 // TestScrub_FindsColdKeysAfterMemberRestart checks that the scrub finds
@@ -68,8 +69,8 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 		return errors.Join(fault.DeleteKey(db, missing), fault.ChangeValue(db, changed, "other"))
 	})
 	restartedAt := time.Now()
-	assertKeyReported(t, p, missing, "missing", c.Members[2])
-	assertKeyReported(t, p, changed, "different", c.Members[2])
+	assertKeyReported(t, p, missing, report.MissingKey, c.Members[2])
+	assertKeyReported(t, p, changed, report.ChangedKey, c.Members[2])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 	if keys, err := p.DivergentKeys(t.Context()); len(keys) != 2 || err != nil {
 		t.Errorf("got divergent keys %+v, %v; want 2 keys", keys, err)
@@ -88,8 +89,8 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	if _, err := c.Client().Txn(t.Context()).If(keyIsMissing).Then(clientv3.OpPut("/extra", "v")).Commit(); err != nil {
 		t.Fatal(err)
 	}
-	assertKeyReported(t, p, "/quiet", "missing", c.Members[0])
-	assertKeyReported(t, p, "/extra", "extra", c.Members[0])
+	assertKeyReported(t, p, "/quiet", report.MissingKey, c.Members[0])
+	assertKeyReported(t, p, "/extra", report.ExtraKey, c.Members[0])
 	if n := harness.SumMetric(t, p, "parallax_shadow_client_requests_total"); n != 0 {
 		t.Errorf("the shadow observed %v client requests, want 0", n)
 	}
@@ -119,7 +120,7 @@ func TestServe_FindsSkippedWriteOnIdleCluster(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			assertKeyReported(t, p, "/refused", "missing", divergent)
+			assertKeyReported(t, p, "/refused", report.MissingKey, divergent)
 			if out, code := harness.RunParallax(t, "check", "--endpoints="+divergent.ClientURL); code != 1 ||
 				!strings.Contains(out, "/refused") {
 				t.Errorf("exit %d\n%s", code, out)
@@ -158,8 +159,8 @@ func TestServe_ReportsRevisionOffsetOfEachMember(t *testing.T) {
 	defer cancel()
 	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
 		event := r.Decode()
-		return len(event.Members) == 2 && event.MismatchCount(ahead.Name, "revision_gap") == 2 &&
-			event.MismatchCount(behind.Name, "revision_gap") == -1
+		return strings.Count(event.DivergentMemberNames(), ",") == 1 && !event.HasCode(report.CodeNoMajority) &&
+			event.MemberNamed(ahead.Name).RevisionOffset == 2 && event.MemberNamed(behind.Name).RevisionOffset == -1
 	}); err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
@@ -180,7 +181,7 @@ func TestServe_FindsZombieMember(t *testing.T) {
 	defer cancel()
 	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
 		return r.Decode().DivergentMemberNames() == divergent.Name &&
-			r.Decode().MismatchCount(divergent.Name, "member_list") != 0
+			r.Decode().MemberNamed(divergent.Name).DifferenceCounts.MemberListMismatches != 0
 	}); err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
@@ -213,7 +214,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			// The restart also invalidates the member's authentication tokens.
 			editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/odd", "other") })
-			assertKeyReported(t, p, "/odd", "different", divergent) // found by the scrub
+			assertKeyReported(t, p, "/odd", report.ChangedKey, divergent) // found by the scrub
 		})
 	}
 }
@@ -260,7 +261,7 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 		return records[len(records)-1].Decode()
 	}
 	harness.Eventually(t, "the stuck member to fall behind", func() bool {
-		return lastEvent().MismatchCount(rejecting.Name, "revision_gap") < -10
+		return lastEvent().MemberNamed(rejecting.Name).RevisionOffset < -10
 	})
 
 	// The stuck member never reaches the revision of this key, so the key
@@ -276,7 +277,7 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	})
 	editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/quiet", "other") })
 	harness.Eventually(t, "the corrupted member to be reported", func() bool {
-		return lastEvent().MismatchCount(divergent.Name, "different") == 1
+		return lastEvent().MemberNamed(divergent.Name).DifferenceCounts.ChangedKeys == 1
 	})
 }
 
@@ -336,7 +337,9 @@ func editDBWithoutWaiting(t *testing.T, m *cluster.Member, edit func(db string) 
 // assertKeyReported waits until Parallax reports the key as divergent, and
 // checks the kind of mismatch and that it is attributed only to the given
 // member.
-func assertKeyReported(t *testing.T, p *parallax.Process, key, wantKind string, wantMember *cluster.Member) {
+func assertKeyReported(
+	t *testing.T, p *parallax.Process, key string, wantKind report.DifferenceType, wantMember *cluster.Member,
+) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
@@ -344,7 +347,7 @@ func assertKeyReported(t *testing.T, p *parallax.Process, key, wantKind string, 
 	if err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
-	if k.MismatchKind != wantKind || !slices.Equal(k.Members, []string{wantMember.Name}) {
+	if k.Type != wantKind || !slices.Equal(k.MemberIDs, []string{wantMember.HexID()}) {
 		t.Errorf("want %s to be %s on %s: %+v", key, wantKind, wantMember.Name, k)
 	}
 }

@@ -96,7 +96,7 @@ func (p *exampleProgram) ticketActions() (actions []string) {
 }
 
 // TestExamplePrograms_FollowIncident runs the example programs of
-// docs/divergence-log.md. The ticket program must open exactly one ticket per
+// docs/reference/api.md. The ticket program must open exactly one ticket per
 // incident, even if it or Parallax is killed. This is tested against an
 // instance with --data-dir, one without, and both together. The table program
 // must display the changes of state.
@@ -190,8 +190,7 @@ func TestExamplePrograms_FollowIncident(t *testing.T) {
 			t.Errorf("%s: got tickets %q, want %q", p.spec.Args, got, want)
 		}
 	}
-	for _, text := range []string{"is not whole", c.Members[1].Name, "is whole again", "is not whole",
-		c.Members[1].Name} {
+	for _, text := range []string{"DIVERGENT", c.Members[1].Name, "CONSISTENT", "DIVERGENT", c.Members[1].Name} {
 		table.waitForOutput(t, text)
 	}
 }

@@ -50,13 +50,13 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
 	r, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		return r.Decode().MismatchCount(learner.Name, "revision_gap") == -2
+		return r.Decode().MemberNamed(learner.Name).RevisionOffset == -2
 	})
 	if err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
-	if first := p.Records()[0].Decode(); strings.Contains(first.Message, "is whole") {
-		t.Errorf("the first event reports a consistent cluster: %s; later event: %s", first.Message, r.Decode().Message)
+	if first := p.Records()[0].Decode(); !first.IsOpen() {
+		t.Errorf("the first event reports a consistent cluster: %s; later event: %s", first.Summary, r.Decode().Summary)
 	}
 
 	out, code := harness.RunParallax(t, "diagnose", "--duration=2s", "--endpoints="+c.Endpoints()[0])

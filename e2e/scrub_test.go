@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
 	"github.com/etcd-parallax/parallax/e2e/netfault"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // proxyThirdMember puts a network link in front of the third member. It returns
@@ -48,7 +50,7 @@ func TestScrub_ToleratesSlowMember(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Race: true, NoClientListener: true})
 
 	start := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 4999), "different", c.Members[1])
+	assertKeyReported(t, p, numberedKey("/cold/", 4999), report.ChangedKey, c.Members[1])
 	t.Logf("serve reported the key after %v", time.Since(start).Round(time.Millisecond))
 
 	out, code := harness.RunParallax(t, "check", "--wait=30s", "--endpoints="+strings.Join(endpoints, ","))
@@ -79,7 +81,7 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 	waitForScrubRounds(2)
 	corruptValue(t, c, c.Members[1], numberedKey("/cold/", 7))
 	restartedAt := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 7), "different", c.Members[1])
+	assertKeyReported(t, p, numberedKey("/cold/", 7), report.ChangedKey, c.Members[1])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 
 	if err := c.Members[2].Stop(); err != nil {
@@ -92,7 +94,11 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*harness.WaitTimeout)
 	defer cancel()
 	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		return r.Decode().Event == "closed" && strings.Contains(r.Decode().Message, "not compared since: m3")
+		event := r.Decode()
+		return event.Event == report.EventResolved && slices.ContainsFunc(event.InconclusiveReasons,
+			func(n report.Notice) bool {
+				return n.Code == report.CodeMemberNotCompared && slices.Equal(n.MemberIDs, []string{c.Members[2].HexID()})
+			})
 	}); err != nil {
 		t.Error(err)
 	}

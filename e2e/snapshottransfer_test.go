@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // TestSnapshotTransfer_ReceiverIsNotAnIndependentVote corrupts the leader,
@@ -64,9 +65,9 @@ func TestSnapshotTransfer_ReceiverIsNotAnIndependentVote(t *testing.T) {
 
 			harness.Eventually(t, "Parallax to group "+receiver.Name+" with the sender", func() bool {
 				keys, err := p.DivergentKeys(t.Context())
-				return err == nil && slices.ContainsFunc(keys, func(k parallax.DivergentKey) bool {
-					return slices.ContainsFunc(k.Groups, func(s struct{ Members []string }) bool {
-						return len(s.Members) == 2
+				return err == nil && slices.ContainsFunc(keys, func(k report.Difference) bool {
+					return slices.ContainsFunc(k.Groups, func(s report.Group) bool {
+						return len(s.MemberIDs) == 2
 					})
 				})
 			})
@@ -109,18 +110,18 @@ func transferSnapshot(t *testing.T, c *cluster.Cluster, sender, receiver *cluste
 
 // waitForKey waits until Parallax has compared the key on three members and
 // found a difference.
-func waitForKey(t *testing.T, p *parallax.Process, name string) (found parallax.DivergentKey) {
+func waitForKey(t *testing.T, p *parallax.Process, name string) (found report.Difference) {
 	t.Helper()
 	harness.Eventually(t, name+" to be reported", func() bool {
 		keys, _ := p.DivergentKeys(t.Context()) // retried on error
-		i := slices.IndexFunc(keys, func(k parallax.DivergentKey) bool { return k.Key == name })
+		i := slices.IndexFunc(keys, func(k report.Difference) bool { return k.Key == name })
 		if i < 0 {
 			return false
 		}
 		found = keys[i]
 		members := 0
 		for _, group := range found.Groups {
-			members += len(group.Members)
+			members += len(group.MemberIDs)
 		}
 		return members == 3
 	})
@@ -172,13 +173,13 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			if k := waitForKey(t, p, "/guarded"); len(k.Members) > 0 {
-				t.Errorf("serve blames %v for %s", k.Members, k.Key)
+			if k := waitForKey(t, p, "/guarded"); len(k.MemberIDs) > 0 {
+				t.Errorf("serve blames %v for %s", k.MemberIDs, k.Key)
 			}
 			waitForMonitorPolls(t, p)
 			for _, r := range p.Records() {
 				if blamed := r.Decode().DivergentMemberNames(); blamed != "" {
-					t.Errorf("serve blames %s: %s", blamed, r.Decode().Message)
+					t.Errorf("serve blames %s: %s", blamed, r.Decode().Summary)
 				}
 			}
 			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
@@ -245,8 +246,8 @@ func TestSnapshotTransfer_NoDrainWithoutMetrics(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if !strings.Contains(string(r.Raw), `"majority_unverified":true`) {
-				t.Errorf("the report has no caveat: %s", r.Decode().Message)
+			if event := r.Decode(); !event.HasCode(report.CodeMajorityUnverified) {
+				t.Errorf("the report has no caveat: %s", r.Decode().Summary)
 			}
 			waitForMonitorPolls(t, p)
 			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {

@@ -14,14 +14,13 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // streamEvent is an event as received from Parallax's incident stream.
 type streamEvent struct {
 	parallax.IncidentEvent
-	Seq    int64
-	Time   time.Time
-	Opened time.Time
 
 	raw string // the JSON line as received
 }
@@ -29,6 +28,7 @@ type streamEvent struct {
 // eventSubscriber follows the incident stream. If Parallax restarts, it resumes
 // after the last event that it received.
 type eventSubscriber struct {
+	t      *testing.T
 	url    string
 	cancel context.CancelFunc
 	done   chan struct{}
@@ -41,7 +41,7 @@ type eventSubscriber struct {
 func subscribe(t *testing.T, adminURL string) *eventSubscriber {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
-	s := &eventSubscriber{url: adminURL + "/v1/incident?follow=true", cancel: cancel, done: make(chan struct{})}
+	s := &eventSubscriber{t: t, url: adminURL + "/v1/incident?follow=true", cancel: cancel, done: make(chan struct{})}
 	go func() {
 		defer close(s.done)
 		client := &http.Client{Transport: new(http.Transport)}
@@ -87,10 +87,15 @@ func (s *eventSubscriber) follow(ctx context.Context, client *http.Client) error
 		if len(scanner.Bytes()) == 0 {
 			continue // a keepalive
 		}
-		event := streamEvent{raw: scanner.Text()}
-		if err := json.Unmarshal(scanner.Bytes(), &event); err != nil {
+		if !json.Valid(scanner.Bytes()) {
 			return nil // Parallax was killed in the middle of a line
 		}
+		decoded, err := reporttest.Parse(scanner.Bytes())
+		if err != nil {
+			s.t.Errorf("%v: %s", err, scanner.Text())
+			continue
+		}
+		event := streamEvent{parallax.IncidentEvent{Report: *decoded}, scanner.Text()}
 		s.mu.Lock()
 		s.events = append(s.events, event)
 		s.mu.Unlock()
@@ -133,9 +138,11 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 	t.Helper()
 	events := s.receivedEvents()
 	for i, event := range events {
-		valid := event.Event == "opened"
+		valid := event.Event == report.EventOpened
 		if i > 0 {
-			valid = event.Event == "changed" && event.Seq > events[i-1].Seq && event.Opened.Equal(events[0].Opened)
+			valid = event.Event == report.EventUpdated && event.Seq > events[i-1].Seq &&
+				events[0].Incident != nil && event.Incident.ID == events[0].Incident.ID &&
+				event.Incident.OpenedAt.Equal(events[0].Incident.OpenedAt.Time)
 		}
 		if !valid {
 			t.Errorf("unexpected event %d: %s", i+1, event.raw)

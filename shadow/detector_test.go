@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -23,8 +24,8 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 	f.waitAndCountChecks(5, sampler.TriggerWrite, verify.Divergent, "")
 
 	f.checkOnlyDivergentKey("a", "C")
-	if got := f.divergentKeys()[0].Category; got != "different" {
-		t.Fatalf("category = %q, want %q", got, "different")
+	if got := f.divergentKeys()[0].Category; got != incident.DifferentKeys {
+		t.Fatalf("category = %q, want %q", got, incident.DifferentKeys)
 	}
 }
 

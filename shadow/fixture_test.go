@@ -2,7 +2,6 @@ package shadow
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"sync"
@@ -18,9 +17,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -143,16 +142,22 @@ func (f *detectorFixture) hasDivergence() bool {
 }
 
 // divergentKeys returns the keys that the incident tracker lists as divergent.
-func (f *detectorFixture) divergentKeys() (keys []incidentlog.DivergentKey) {
-	f.t.Helper()
-	for line := range (incidentlog.Renderer{}).KeysJSON(f.incident.DivergentKeys()) {
-		var key incidentlog.DivergentKey
-		if err := json.Unmarshal(line, &key); err != nil {
-			f.t.Fatalf("failed to decode %s: %v", line, err)
+func (f *detectorFixture) divergentKeys() (keys []divergentKey) {
+	for key := range f.incident.DivergentKeys() {
+		described := divergentKey{Key: string(key.Key), Category: key.Category}
+		for _, m := range key.Minority {
+			described.Members = append(described.Members, m.Name)
 		}
-		keys = append(keys, key)
+		keys = append(keys, described)
 	}
 	return keys
+}
+
+// A divergentKey is an [incident.DivergentKey] in a form that is easy to compare.
+type divergentKey struct {
+	Key      string
+	Category incident.Category
+	Members  []string // the names of the minority
 }
 
 // checkOnlyDivergentKey verifies that key is the only divergent key, and that

@@ -226,7 +226,7 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 			f.waitFor("only the foreign endpoint to respond", func() bool { return f.members.NumReachable(false) == 1 })
 			<-time.After(3 * time.Second) // Let the detector poll the members several times.
 			event := f.pollEvent()
-			if (event != nil && event.Type == incident.EventClosed) || !f.hasDivergence() {
+			if (event != nil && !event.IsOpen()) || !f.hasDivergence() {
 				t.Errorf("the incident was closed because a foreign endpoint responded; event: %+v", event)
 			}
 		})

@@ -78,7 +78,7 @@ func TestServe_SurvivesHungFileSystem(t *testing.T) {
 	mustReadKey(t, servetest.NewKVClient(t, p.clientAddr), grpc.WaitForReady(true))
 
 	abortHungFS()
-	p.waitForLog(t, "hashes of values cannot be compared")
+	p.waitForLog(t, "failed to load the key for hashing values")
 }
 
 // If a file that clients depend on is on a hung file system, serve must fail

@@ -30,7 +30,7 @@ func TestServe_SurvivesClosedStdout(t *testing.T) {
 	// Descriptor 3 is a temporary reader, without which opening would block.
 	redirectToClosedPipe := "exec 3<>" + fifo + " 1>" + fifo + " 3<&-"
 	p := startServeProcessAfter(t, redirectToClosedPipe, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
-	p.waitForLog(t, "divergence log cannot be written")
+	p.waitForLog(t, "failed to write the divergence log")
 
 	kv := servetest.NewKVClient(t, p.clientAddr)
 	if _, err := kv.Range(t.Context(), newReadRequest("/a"), grpc.WaitForReady(true)); err != nil {

@@ -1,59 +1,79 @@
 #!/usr/bin/env python3
-"""One ticket for each incident, over any restart, and for any number of Parallaxes.
+"""Keeps one ticket per incident, across restarts and for several Parallax instances.
 
-    tickets.py STATE http://127.0.0.1:23791 http://127.0.0.1:23792 ...
+    tickets.py STATE_FILE http://127.0.0.1:23791 http://127.0.0.1:23792 ...
 
-A Parallax answers its own machine alone: the ports of others come by ssh -L or kubectl port-forward.
+Parallax serves its API only on localhost. To follow an instance on another host,
+forward its port with "ssh -L" or "kubectl port-forward".
 
-STATE is a file in which it remembers its tickets. Put your ticket system into ticket(): the only place that knows one.
-Killed between ticket() and writing STATE, it opens that ticket again, with the same number.
-A ticket closes when all Parallaxes that had said that the cluster is not whole say that it is. Take one that is gone for good off the command line.
+To connect your ticket system, replace the body of update_ticket(). If this program
+is killed after that call but before it saves STATE_FILE, it repeats the call with
+the same ticket number.
+
+A ticket is closed when every instance that reported the incident has reported its
+end. If you remove an instance permanently, remove its URL from the command line.
 """
 import http.client, json, os, sys, threading, time, urllib.request
 
-FILE, *URLS = sys.argv[1:]
-state = json.load(open(FILE)) if os.path.exists(FILE) else {"open": {}, "tickets": {}}
-open_at = {url: cluster for url, cluster in state["open"].items() if url in URLS}  # which cluster each Parallax calls not whole
-tickets = state["tickets"]  # cluster_id -> its newest ticket
+STATE_FILE, *URLS = sys.argv[1:]
+state = json.load(open(STATE_FILE)) if os.path.exists(STATE_FILE) else {"divergent": {}, "tickets": {}}
+
+# Maps the URL of each instance that has an open incident to the ID of its cluster.
+divergent = {url: cluster for url, cluster in state["divergent"].items() if url in URLS}
+
+# Maps a cluster ID to its latest ticket. Each instance assigns its own incident IDs,
+# so one ticket can cover several.
+tickets = state["tickets"]
 lock = threading.Lock()
 
 
-def ticket(verb, t, text):
-    print(time.strftime("%T"), verb, t["number"], text, flush=True)
+def update_ticket(action, ticket, text):
+    print(time.strftime("%T"), action, ticket["number"], text, flush=True)
 
 
-def handle(url, e):
-    cluster, t = e["cluster_id"], tickets.get(e["cluster_id"])
-    if e["event"] == "closed":
-        open_at.pop(url, None)
+def record_open_incident(event):
+    cluster, incident = event["cluster"]["id"], event["incident"]["id"]
+    ticket = tickets.get(cluster)
+    if ticket and ticket["open"]:
+        action = "EDIT"
+    elif ticket and incident in ticket["incidents"]:
+        action = "REOPEN"
     else:
-        open_at[url] = cluster
-        if t and not t["closed"]:
-            ticket("EDIT", t, e["message"])
-        elif t and e["opened"] <= t["closed"]:  # it is the same incident, within the hour
-            t["closed"] = ""
-            ticket("REOPEN", t, e["message"])
-        else:
-            t = tickets[cluster] = {"number": t["number"] + 1 if t else 1, "closed": ""}
-            ticket("OPEN", t, e["message"])
-    for cluster, t in tickets.items():
-        if not t["closed"] and cluster not in open_at.values():
-            t["closed"] = e["time"]
-            ticket("CLOSE", t, e["message"])
-    with open(FILE + ".new", "w") as f:
-        json.dump({"open": open_at, "tickets": tickets}, f)
-    os.replace(FILE + ".new", FILE)
+        action = "OPEN"
+        ticket = tickets[cluster] = {"number": ticket["number"] + 1 if ticket else 1, "incidents": []}
+    ticket["open"] = True
+    if incident not in ticket["incidents"]:
+        ticket["incidents"].append(incident)
+    update_ticket(action, ticket, event["summary"])
+
+
+def handle(url, event):
+    if event["event"] in ("opened", "updated"):
+        divergent[url] = event["cluster"]["id"]
+        record_open_incident(event)
+    elif event["event"] in ("resolved", "verified"):
+        divergent.pop(url, None)
+
+    for cluster, ticket in tickets.items():
+        if ticket["open"] and cluster not in divergent.values():
+            ticket["open"] = False
+            update_ticket("CLOSE", ticket, event["summary"])
+
+    with open(STATE_FILE + ".new", "w") as f:
+        json.dump({"divergent": divergent, "tickets": tickets}, f)
+    os.replace(STATE_FILE + ".new", STATE_FILE)
 
 
 def follow(url):
     while True:
-        try:  # the newest line comes first, also after a break: nothing else is to be remembered
+        try:
+            # The stream starts with the latest event, so a reconnect loses nothing.
             for line in urllib.request.urlopen(url + "/v1/incident?follow=true", timeout=60):
                 if line.strip():
                     with lock:
                         handle(url, json.loads(line))
         except (OSError, ValueError, http.client.HTTPException):
-            pass  # it is restarted, or was killed within a line
+            pass  # Parallax is restarting, or was killed in the middle of a line.
         time.sleep(1)
 
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -254,3 +255,6 @@ func TailLog(path string, n int) string {
 	lines := strings.Split(strings.TrimSpace(text), "\n")
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
+
+// HexID returns the member's ID as reports show it.
+func (m *Member) HexID() string { return strconv.FormatUint(m.ID, 16) }

@@ -281,13 +281,13 @@ func (d *demo) showParallaxReport(
 
 	event := record.Decode()
 	key, _ := event.FindKey(checkoutKey)
-	if !slices.Equal(key.Members, []string{divergent.Name}) {
+	if !slices.Equal(event.MemberNames(key.MemberIDs), []string{divergent.Name}) {
 		return 0, fmt.Errorf("it is %s that lacks %s, and Parallax says %+v", divergent.Name, checkoutKey, key)
 	}
 	d.printf(
 		"%s\n\n%s is %s on %s. What to do next: %s\n\nThe line itself, %d ms after etcdctl was started to send the "+
 			"transaction:",
-		event.Message, key.Key, key.MismatchKind, strings.Join(key.Members, ", "), event.Next, latency.Milliseconds())
+		event.Summary, key.Key, "missing", divergent.Name, event.NextCommand, latency.Milliseconds())
 	d.printOutput(string(record.Raw))
 	return latency, nil
 }

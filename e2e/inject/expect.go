@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // These are the project's targets for how quickly Parallax reports a divergence
@@ -27,17 +28,16 @@ const (
 
 // An ExpectedFinding describes a divergence that Parallax must report.
 type ExpectedFinding struct {
-	// Category is "keys" or the name of another per-member counter in
-	// docs/divergence-log.md, such as "revision_gap" or "leases".
+	// Category is "keys", "revision_offset" or "leases".
 	Category string
 
 	// KeyPrefix is set if Category is "keys". Parallax must report every
 	// divergent key that has this prefix.
 	KeyPrefix string
 
-	// MismatchKinds lists the acceptable classifications of each divergent key:
-	// "missing", "extra" or "different". If it is empty, any is accepted.
-	MismatchKinds []string
+	// MismatchKinds lists the acceptable classifications of each divergent key.
+	// If it is empty, any is accepted.
+	MismatchKinds []report.DifferenceType
 
 	// DetectionTarget is how soon Parallax should report the divergence after
 	// it becomes detectable.
@@ -46,7 +46,7 @@ type ExpectedFinding struct {
 
 // ExpectKeys returns the expectation that Parallax reports every divergent key
 // under prefix, with one of the given mismatch kinds.
-func ExpectKeys(prefix string, mismatchKinds ...string) ExpectedFinding {
+func ExpectKeys(prefix string, mismatchKinds ...report.DifferenceType) ExpectedFinding {
 	return ExpectedFinding{
 		Category:        "keys",
 		KeyPrefix:       prefix,
@@ -58,7 +58,7 @@ func ExpectKeys(prefix string, mismatchKinds ...string) ExpectedFinding {
 // ExpectRevisionGap returns the expectation that Parallax reports a member
 // whose revision differs from that of its peers at the same raft index.
 func ExpectRevisionGap(detectionTarget time.Duration) ExpectedFinding {
-	return ExpectedFinding{Category: "revision_gap", DetectionTarget: detectionTarget}
+	return ExpectedFinding{Category: "revision_offset", DetectionTarget: detectionTarget}
 }
 
 // ExpectLeases returns the expectation that Parallax reports a member with
@@ -75,18 +75,45 @@ func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member strin
 		return false
 	}
 	if f.KeyPrefix == "" {
-		return event.MismatchCount(member, f.Category) != 0
+		if event.DivergentMemberNames() == "" {
+			return slices.Contains(reportedCategories(event), f.Category)
+		}
+		m := event.MemberNamed(member)
+		return slices.Contains(nonzeroCategories(m.DifferenceCounts, m.RevisionOffset != 0), f.Category)
 	}
 
 	reported, found := event.FindKey(key)
 	if !found {
 		return false
 	}
-	unattributed := len(reported.Members) == 0 && event.DivergentMemberNames() == ""
-	if !unattributed && !slices.Equal(reported.Members, []string{member}) {
+	unattributed := len(reported.MemberIDs) == 0 && event.DivergentMemberNames() == ""
+	if !unattributed && !slices.Equal(event.MemberNames(reported.MemberIDs), []string{member}) {
 		return false
 	}
-	return len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, reported.MismatchKind)
+	return len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, reported.Type)
+}
+
+// reportedCategories returns the categories of all differences in event, whether
+// or not they are attributed to a member.
+func reportedCategories(event parallax.IncidentEvent) []string {
+	isOffset := func(d report.Difference) bool { return d.Type == report.RevisionOffset }
+	return nonzeroCategories(event.DifferenceCounts, slices.ContainsFunc(event.Differences, isOffset))
+}
+
+// nonzeroCategories returns the categories in which there are differences.
+func nonzeroCategories(counts report.Counts, hasRevisionOffset bool) []string {
+	var categories []string
+	add := func(category string, isNonzero bool) {
+		if isNonzero {
+			categories = append(categories, category)
+		}
+	}
+	add("keys", counts.MissingKeys+counts.ExtraKeys+counts.ChangedKeys != 0)
+	add("revisions", counts.KeyRevisionMismatches != 0)
+	add("revision_offset", hasRevisionOffset)
+	add("leases", counts.LeaseMismatches != 0)
+	add("member_list", counts.MemberListMismatches != 0)
+	return categories
 }
 
 // describe formats the expected finding for an error message.
@@ -127,24 +154,22 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 
 	allowed := []string{"revisions"}
 	if e.RevisionsDiverge {
-		allowed = append(allowed, "keys", "revision_gap", "leases")
+		allowed = append(allowed, "keys", "revision_offset", "leases")
 	}
 	for _, f := range e.Findings {
 		allowed = append(allowed, f.Category)
 	}
-	for _, reported := range event.Members {
-		if reported.Name != "" && reported.Name != member {
-			return "the divergent member is " + member
-		}
-		for _, category := range []string{"keys", "revisions", "revision_gap", "leases", "member_list"} {
-			if reported.MismatchCount(category) != 0 && !slices.Contains(allowed, category) {
-				return "the fault does not affect " + category
-			}
+	if names := event.DivergentMemberNames(); names != "" && names != member {
+		return "the divergent member is " + member
+	}
+	for _, category := range reportedCategories(event) {
+		if !slices.Contains(allowed, category) {
+			return "the fault does not affect " + category
 		}
 	}
 
-	for _, reported := range event.Keys {
-		if !e.RevisionsDiverge && !e.expectsKey(reported.Key) {
+	for _, reported := range event.Differences {
+		if reported.Type.IsKey() && !e.RevisionsDiverge && !e.expectsKey(reported.Key) {
 			return "the fault does not affect a reported key"
 		}
 	}

@@ -7,27 +7,32 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// These are sample lines of the divergence log.
+// These are lines of the divergence log, reduced to the relevant fields.
 const (
-	keyEvent = `{"event":"opened","members":[{"name":"m2","different":1}],` +
-		`"keys":[{"key":"/edited/key","differs":"different","members":["m2"]}]}`
-	unattributedGapEvent = `{"event":"changed","members":[{"name":"","revision_gap":3}],"keys":[]}`
-	revisionGapEvent     = `{"event":"changed","members":[{"name":"m2","revision_gap":-3}],"keys":[]}`
-	leaseEvent           = `{"event":"opened","members":[{"name":"m2","leases":1}],"keys":[]}`
+	keyEvent = `{"event":"opened","difference_counts":{"changed_keys":1},` +
+		`"members":[{"id":"m2","name":"m2","status":"divergent","difference_counts":{"changed_keys":1}}],` +
+		`"differences":[{"type":"changed_key","key":"/edited/key","member_ids":["m2"]}]}`
+	unattributedGapEvent = `{"event":"updated","differences":[{"type":"revision_offset"}]}`
+	revisionGapEvent     = `{"event":"updated","differences":[{"type":"revision_offset"}],` +
+		`"members":[{"name":"m2","status":"divergent","revision_offset":-3}]}`
+	leaseEvent = `{"event":"opened","difference_counts":{"lease_mismatches":1},` +
+		`"members":[{"name":"m2","status":"divergent","difference_counts":{"lease_mismatches":1}}]}`
 )
 
 func decodeEvent(t *testing.T, line string) parallax.IncidentEvent {
 	t.Helper()
-	if !json.Valid([]byte(line)) {
-		t.Fatalf("invalid JSON: %s", line)
+	var event parallax.IncidentEvent
+	if err := json.Unmarshal([]byte(line), &event); err != nil {
+		t.Fatalf("%v: %s", err, line)
 	}
-	return parallax.Record{Raw: json.RawMessage(line)}.Decode()
+	return event
 }
 
 func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
-	wantKey := ExpectKeys(editedPrefix, "different")
+	wantKey := ExpectKeys(editedPrefix, report.ChangedKey)
 	wantGap := ExpectRevisionGap(RevisionDetectionTarget)
 	wantLeases := ExpectLeases()
 
@@ -38,11 +43,11 @@ func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
 	}{
 		"expected key":        {wantKey, keyEvent, editedKey, true},
 		"key is not reported": {wantKey, keyEvent, "/edited/other", false},
-		"wrong mismatch kind": {wantKey, strings.ReplaceAll(keyEvent, "different", "missing"), editedKey, false},
+		"wrong mismatch kind": {wantKey, strings.ReplaceAll(keyEvent, "changed", "missing"), editedKey, false},
 		"key on wrong member": {wantKey, strings.ReplaceAll(keyEvent, "m2", "m1"), editedKey, false},
 		"key on two members":  {wantKey, strings.Replace(keyEvent, `["m2"]`, `["m1","m2"]`, 1), editedKey, false},
-		"closed incident":     {wantKey, strings.Replace(keyEvent, "opened", "closed", 1), editedKey, false},
-		"undecodable line":    {wantKey, `[]`, editedKey, false},
+		"closed incident":     {wantKey, strings.Replace(keyEvent, "opened", "resolved", 1), editedKey, false},
+		"empty event":         {wantKey, `{}`, editedKey, false},
 
 		"unattributed revision gap":    {wantGap, unattributedGapEvent, "", true},
 		"attributed revision gap":      {wantGap, revisionGapEvent, "", true},
@@ -74,7 +79,7 @@ func TestExpectations_RejectFalseReports(t *testing.T) {
 		"wrong member":                         {"value", strings.ReplaceAll(keyEvent, "m2", "m1"), true},
 		"revision gap after a value change":    {"value", unattributedGapEvent, true},
 		"lease mismatch after a value change":  {"value", leaseEvent, true},
-		"incident closed while divergent":      {"value", strings.Replace(keyEvent, "opened", "closed", 1), true},
+		"incident closed while divergent":      {"value", strings.Replace(keyEvent, "opened", "resolved", 1), true},
 		"unrelated key after a lost revision":  {"newest", unrelatedKeyEvent, false},
 		"lease mismatch after a lost revision": {"newest", leaseEvent, false},
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/internal/wait"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A Detection records that Parallax reported an expected finding.
@@ -61,7 +62,12 @@ func (f ExpectedFinding) WaitForDetection(
 		if err != nil {
 			return detection, f.notDetectedError(p, key, member, err)
 		}
-		event := parallax.IncidentEvent{Event: "changed", Keys: []parallax.DivergentKey{reported}}
+		var event parallax.IncidentEvent
+		event.Event = report.EventUpdated
+		event.Differences = []report.Difference{reported}
+		for _, m := range c.Members {
+			event.Members = append(event.Members, report.Member{ID: m.HexID(), Name: m.Name})
+		}
 		if !f.matches(event, key, member) {
 			return detection, fmt.Errorf("incorrect report: got %+v, want %s", reported, f.describe(key, member))
 		}

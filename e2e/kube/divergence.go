@@ -55,7 +55,7 @@ func testMissingNode(
 	if err != nil {
 		return "", err
 	}
-	if !slices.Equal(reported.Members, []string{divergent.Name}) {
+	if !slices.Equal(reported.MemberIDs, []string{divergent.HexID()}) {
 		return "", fmt.Errorf("want only %s to be reported as divergent, got %+v", divergent.Name, reported)
 	}
 
@@ -81,9 +81,9 @@ func testMissingNode(
 
 	// docs/design/measurements.md quotes this text.
 	summary = fmt.Sprintf("\nThen %s lost Node `%s`. An API server at %s said `%s`, and that it is ready. Parallax "+
-		"said after %.1f s: `%s` is %s on %s.\n",
+		"said after %.1f s: `%s` is a %s on %s.\n",
 		divergent.Name, missingNodeName, divergent.Name, apiError.Message,
-		reportedAt.Sub(restartedAt).Seconds(), missingNodeKey, reported.MismatchKind, divergent.Name)
+		reportedAt.Sub(restartedAt).Seconds(), missingNodeKey, reported.Type, divergent.Name)
 
 	// Every health check must still pass despite the divergence.
 	return summary, errors.Join(

@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // fakeEnvVar names the environment variable that makes the test binary act as a
@@ -62,13 +64,15 @@ func runFakeParallax(failure string) (exitCode int) {
 	sighup, sigterm := make(chan os.Signal, 1), make(chan os.Signal, 1)
 	signal.Notify(sighup, syscall.SIGHUP)
 	signal.Notify(sigterm, syscall.SIGTERM)
-	fmt.Print(`{"message":"a"}` + "\n" + `{"message":`)
+	second := fakeRecord("b")
+	firstHalf, secondHalf := second[:len(second)/2], second[len(second)/2:]
+	fmt.Print(fakeRecord("a") + firstHalf)
 	for {
 		select {
 		case <-sighup:
-			fmt.Print(`"b"}` + "\n")
+			fmt.Print(secondHalf)
 		case <-sigterm:
-			fmt.Println(`"b"}`)
+			fmt.Print(secondHalf)
 			switch failure {
 			case "non-zero exit":
 				return 1
@@ -77,11 +81,19 @@ func runFakeParallax(failure string) (exitCode int) {
 			case "recovered panic":
 				slog.Error("any message", "stack", string(debug.Stack()))
 			case "invalid stdout":
-				fmt.Println("hello")
+				fmt.Println(`{"valid JSON":"but not a report"}`)
 			}
 			return 0
 		}
 	}
+}
+
+// fakeRecord returns a valid line of the divergence log with the given summary.
+func fakeRecord(summary string) string {
+	r := report.New(time.Now())
+	r.Seq, r.Event, r.Status, r.Summary = 1, report.EventOpened, report.StatusDivergent, summary
+	r.Incident = &report.Incident{ID: "1", OpenedAt: r.Time}
+	return string(report.JSONLine(r))
 }
 
 func startFakeParallax(t *testing.T, failure string) (*Process, error) {
@@ -91,7 +103,7 @@ func startFakeParallax(t *testing.T, failure string) (*Process, error) {
 
 // hasMessage returns a WaitRecord predicate that matches the given message.
 func hasMessage(message string) func(Record) bool {
-	return func(r Record) bool { return r.Decode().Message == message }
+	return func(r Record) bool { return r.Decode().Summary == message }
 }
 
 func TestProcess_ReadsRecordsAndMetrics(t *testing.T) {

@@ -10,17 +10,21 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 )
 
 // A Record is one line of the divergence log that Parallax writes to stdout.
 type Record struct {
 	Raw        json.RawMessage
 	ReceivedAt time.Time // when this process read the line
+
+	event IncidentEvent
 }
 
-// Records returns all records that have been received so far. It omits "closed"
-// events that do not belong to an incident, so it is empty for a cluster that
-// has never been reported as divergent.
+// Records returns all records that have been received so far. It omits verified
+// events, so it is empty for a cluster that has never been reported as divergent.
 func (p *Process) Records() []Record {
 	records, _ := p.records.recordsFrom(0)
 	return records
@@ -68,8 +72,8 @@ func newRecordCollector() *recordCollector {
 	return &recordCollector{appended: make(chan struct{})}
 }
 
-// Write parses each complete line as a record. It never fails; malformed lines
-// are reported by checkWellFormed.
+// Write parses each complete line as a record. It never fails; lines that are
+// not valid events are reported by checkWellFormed.
 func (c *recordCollector) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -82,16 +86,16 @@ func (c *recordCollector) Write(b []byte) (int, error) {
 		record := Record{Raw: bytes.Clone(line), ReceivedAt: time.Now()}
 		c.partialLine = rest
 
-		var event IncidentEvent
-		if err := json.Unmarshal(line, &event); err != nil {
+		event, err := incidentlogtest.ParseLine(append(bytes.Clone(line), '\n'))
+		if err != nil {
 			c.parseErrs = append(c.parseErrs, fmt.Errorf("invalid record on stdout: %q: %w", line, err))
 			continue
 		}
-		if event.Event == "closed" && event.Opened == "" {
-			// Parallax found all members consistent, and no incident was open.
+		if event.Event == report.EventVerified {
 			continue
 		}
 
+		record.event = IncidentEvent{*event}
 		c.records = append(c.records, record)
 		close(c.appended)
 		c.appended = make(chan struct{})

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"regexp"
 	"syscall"
 	"testing"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -65,7 +67,7 @@ func TestServe_ReportsSkippedWrite(t *testing.T) {
 		"/refused", "v"); err != nil {
 		t.Fatal(err)
 	}
-	waitForDivergentMember(t, env.Parallax, "/refused", "missing")
+	waitForDivergentMember(t, env.Parallax, "/refused", report.MissingKey)
 	clients.Stop(t)
 }
 
@@ -93,20 +95,18 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 		_, err := client.Get(t.Context(), "/lost")
 		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_member_divergent") > 0
 	})
-	if member := waitForDivergentMember(t, env.Parallax, "/lost", "missing"); member != env.Cluster.Members[1].Name {
+	member := waitForDivergentMember(t, env.Parallax, "/lost", report.MissingKey)
+	if member != env.Cluster.Members[1].HexID() {
 		t.Errorf("the divergence was attributed to the wrong member, %s", member)
 	}
 
-	for source, output := range map[string]func() []byte{
-		"the log": env.Parallax.Log,
-		"/readyz?verbose": func() []byte {
-			return harness.HTTPGet(t, env.Parallax.AdminURL+"/readyz?verbose", nil)
-		},
-	} {
-		harness.Eventually(t, source+" to mention the key", func() bool {
-			return bytes.Contains(output(), []byte("is not whole: "+env.Cluster.Members[1].Name+" lacks 1 key (/lost)"))
-		})
-	}
+	name := env.Cluster.Members[1].Name
+	logEntry := regexp.MustCompile(`has diverged from the majority.* member=` + name + ` .* example_key=/lost `)
+	harness.Eventually(t, "the log to mention the key", func() bool { return logEntry.Match(env.Parallax.Log()) })
+	harness.Eventually(t, "/readyz?verbose to mention the key", func() bool {
+		readyz := harness.HTTPGet(t, env.Parallax.AdminURL+"/readyz?verbose", nil)
+		return bytes.Contains(readyz, []byte(name+" is missing 1 key (/lost)"))
+	})
 
 	if err := env.Parallax.Kill(); err != nil {
 		t.Fatal(err)
@@ -150,9 +150,9 @@ func TestRestart_HandoffIsInvisibleToClients(t *testing.T) {
 }
 
 // waitForDivergentMember waits until Parallax reports the key with the given
-// kind of mismatch, and returns the name of the one member that has diverged
+// kind of mismatch, and returns the ID of the one member that has diverged
 // from the majority.
-func waitForDivergentMember(t *testing.T, p *parallax.Process, key, wantKind string) string {
+func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind report.DifferenceType) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
@@ -160,8 +160,8 @@ func waitForDivergentMember(t *testing.T, p *parallax.Process, key, wantKind str
 	if err != nil {
 		t.Fatalf("%v; metrics %v", err, harness.Metrics(t, p))
 	}
-	if reported.MismatchKind != wantKind || len(reported.Members) != 1 {
+	if reported.Type != wantKind || len(reported.MemberIDs) != 1 {
 		t.Fatalf("want the key to be %s on exactly one member, got %+v", wantKind, reported)
 	}
-	return reported.Members[0]
+	return reported.MemberIDs[0]
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/inject"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A testCase is a way to make a member diverge, applied to one etcd version.
@@ -81,7 +82,7 @@ func allTestCases() []testCase {
 		description:  "a client's transaction, a put with a get at a future revision, while clients write",
 		fixedVersion: binary.Etcd37,
 		reproduce:    reproduce18667UnderLoad,
-		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, "missing"), revisionGap),
+		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, report.MissingKey), revisionGap),
 		checkPrefix:  txnPrefix,
 	}, binary.Etcd35, binary.Etcd36)
 
@@ -114,7 +115,7 @@ func allTestCases() []testCase {
 		fixedVersion: binary.Etcd34,
 		enableAuth:   true,
 		reproduce:    reproduce11651WithEqualRevisions,
-		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, "different")),
+		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, report.ChangedKey)),
 		checkPrefix:  maskedPrefix,
 	}, binary.Etcd343)
 
@@ -148,7 +149,7 @@ func allTestCases() []testCase {
 		upgradeVersion: binary.Etcd33,
 		enableAuth:     true,
 		reproduce:      reproduce11689,
-		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, "extra")),
+		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, report.ExtraKey)),
 		checkPrefix:    "/",
 	}, binary.Etcd32)
 

@@ -105,7 +105,7 @@ func TestMarkdownTable_ShowsDetectionsAndFailures(t *testing.T) {
 	detections[1].AttributedTo = ""
 	results[bugCase] = results[bugCase][:1]
 	table = results.markdownTable(cases)
-	if !strings.Contains(table, "by its `revision_gap` (not by name in 1 of 1)") {
+	if !strings.Contains(table, "by its `revision_offset` (not by name in 1 of 1)") {
 		t.Errorf("the table does not show that the revision gap was not attributed to a member:\n%s", table)
 	}
 }

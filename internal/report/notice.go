@@ -49,6 +49,12 @@ const (
 	// CodeMajorityUnverified means that Parallax cannot rule out that one member
 	// of the majority received its data from another in a raft snapshot.
 	CodeMajorityUnverified Code = "majority_unverified"
+	// CodeVoterMissing means that the cluster has fewer voting members than when
+	// the incident opened, so a repair may be unfinished.
+	CodeVoterMissing Code = "voter_missing"
+	// CodeClusterReplaced means that the endpoints now belong to a cluster with
+	// another ID, as they do after a restore from a backup.
+	CodeClusterReplaced Code = "cluster_replaced"
 	// CodeEmptyCluster means that the cluster has no keys.
 	CodeEmptyCluster Code = "empty_cluster"
 )
@@ -102,9 +108,12 @@ const (
 	// CodeInstanceUnreachable means that "parallax status" could not obtain a
 	// report from the instance.
 	CodeInstanceUnreachable Code = "instance_unreachable"
-	// CodeLogNotDurable means that the divergence log cannot be written to disk,
-	// or that this event has not been written yet.
+	// CodeLogNotDurable means that the divergence log, or the event that has this
+	// warning, has not been saved to disk.
 	CodeLogNotDurable Code = "log_not_durable"
+	// CodeMembersOmitted means that the cluster has too many members to list all
+	// of them in one line of the divergence log.
+	CodeMembersOmitted Code = "members_omitted"
 )
 
 // isUrgent reports whether the condition affects the availability of the cluster,

@@ -10,7 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/internal/server/statuspage"
@@ -80,7 +80,7 @@ func (s *server) newStatusServer() *status.Server {
 		IsPaused:          d.IsPaused,
 		QuarantinedRanges: func() []string { return d.Quarantine().Describe(cli.RangeQuoter(redactor)) },
 		RedactRange:       cli.RangeFormatter(redactor),
-		IncidentStatus:    func() incidentlog.Event { return s.recorder.incidentStatus() },
+		IncidentStatus:    func() *report.Report { return s.recorder.incidentStatus() },
 		HasMismatch:       d.Incident().HasMismatch,
 		RoutingNotes:      s.describeExcludedEndpoints,
 		LogLocation:       func() string { return s.recorder.describeLogLocation(s.cfg.DataDir) },

@@ -1,12 +1,15 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"io"
 	"iter"
+	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -14,8 +17,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
@@ -33,9 +38,8 @@ type recorder struct {
 	outputFailing atomic.Bool // true while writes to output fail
 
 	// loggedFindings records what the operational log has already reported
-	// about the open incident. It has one entry for each divergent member, and
-	// another for each member for which a divergent key is known.
-	loggedFindings map[string]bool
+	// about the open incident. Only writeEvent accesses it.
+	loggedFindings map[finding]bool
 
 	server *server
 
@@ -43,10 +47,16 @@ type recorder struct {
 	stopFuncs []func() error
 }
 
+// A finding identifies an entry about a divergence in the operational log.
+type finding struct {
+	memberID string // empty for the differences that have no majority
+	hasKey   bool   // the entry names a divergent key
+}
+
 // newRecorder returns a recorder that, once started, continues the divergence
 // log in --data-dir. An unusable data directory is logged and is not fatal.
 func (s *server) newRecorder() *recorder {
-	r := &recorder{server: s, output: s.stdout}
+	r := &recorder{server: s, output: s.stdout, loggedFindings: map[finding]bool{}}
 	r.renderer = incidentlog.Renderer{
 		ClusterName:   s.cfg.ClusterName,
 		RedactKey:     s.redactor.Key,
@@ -54,13 +64,10 @@ func (s *server) newRecorder() *recorder {
 	}
 	r.eventLog = eventlog.New(eventlog.Options{
 		Dir:       s.cfg.DataDir,
-		Schema:    incidentlog.Schema,
+		Schema:    report.Schema,
 		OnRecover: r.restoreIncident,
 		OnDamaged: r.logDamagedState,
-		OnError: s.failureLogger(
-			"the divergence log in --data-dir has a problem; clients are served, and its lines stay in memory and on "+
-				"stdout or in the file",
-			"the divergence log is kept in --data-dir again"),
+		OnError:   r.logSaveResult,
 	})
 	if s.cfg.DivergenceLog != "" {
 		r.outputFile = &eventlog.OutputFile{Path: s.cfg.DivergenceLog}
@@ -83,13 +90,11 @@ func (s *server) loadHashKey() []byte {
 	// The key is passed through a channel because the function below keeps
 	// running after a timeout.
 	loaded := make(chan []byte, 1)
-	const fileDescription = "hash.key in --data-dir; restart Parallax then, as hashes cannot be compared with those " +
-		"of other runs"
-	s.withDiskTimeout(fileDescription, func() {
+	s.withDiskTimeout(filepath.Join(s.cfg.DataDir, "hash.key"), func() {
 		storedKey, err := redact.LoadOrCreateHMACKey(s.cfg.DataDir)
 		if err != nil {
-			s.log.Error("hashes of values cannot be compared with those of other runs: "+
-				"mend it, and restart Parallax", "error", err)
+			s.log.Error("failed to load the key for hashing values; hashes will not match those of other runs",
+				"error", err, "hint", "make --data-dir readable and writable, then restart Parallax")
 			return
 		}
 		loaded <- storedKey
@@ -148,18 +153,34 @@ func (r *recorder) start(ctx context.Context) {
 	r.startTask(ctx, func(ctx context.Context) error { return r.server.detector.EmitEvents(ctx, r.writeEvent) })
 
 	r.eventLog.ReopenOutput()
-	logResult := r.server.failureLogger(
-		"divergence log cannot be written; its lines wait, and it is tried again: check "+
-			"path, permissions, disk, or the reader of stdout",
-		"divergence log can be written again")
-	r.startTask(ctx, func(ctx context.Context) error {
-		return r.eventLog.StreamTo(ctx, r.output, func(err error) {
-			r.outputFailing.Store(err != nil)
-			logResult(err)
-		})
-	})
+	r.startTask(ctx, func(ctx context.Context) error { return r.eventLog.StreamTo(ctx, r.output, r.logOutputResult) })
 
 	r.startTask(ctx, r.eventLog.Run)
+}
+
+// logSaveResult logs that saving the divergence log in the data directory has
+// started to fail or, if err is nil, that it works again.
+func (r *recorder) logSaveResult(err error) {
+	log, dataDir := r.server.log, r.server.cfg.DataDir
+	if err == nil {
+		log.Info("saving the divergence log to the data directory works again", "path", dataDir)
+		return
+	}
+	log.Error("failed to save the divergence log to the data directory; keeping events in memory and retrying",
+		"path", dataDir, "error", err)
+}
+
+// logOutputResult records and logs that writing events to the output has started
+// to fail or, if err is nil, that it works again.
+func (r *recorder) logOutputResult(err error) {
+	r.outputFailing.Store(err != nil)
+	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
+	if err == nil {
+		log.Info("writing the divergence log works again", "path", path)
+		return
+	}
+	log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
+		"hint", "check the file's permissions and free disk space, or the process that reads stdout")
 }
 
 // startTask runs task in the background and restarts it if it panics. The stop
@@ -191,44 +212,101 @@ func (r *recorder) stop() error {
 // writeEvent appends event to the divergence log, which saves the state of the
 // incident along with it.
 func (r *recorder) writeEvent(event incident.Event) {
-	rendered := r.renderer.Event(event)
-	r.server.detector.Incident().MarkReported(event.Keys[:len(rendered.Keys)])
+	rendered := r.renderer.Event(event, status.Members(r.server.members))
+	r.server.detector.Incident().MarkReported(event.Keys[:incidentlog.NumKeys(rendered)])
 
 	state, err := json.Marshal(event.State())
 	if err != nil {
 		r.server.log.Error("failed to encode the incident state", "error", err)
 	}
-	r.eventLog.Append(rendered.JSON, state)
+	r.eventLog.Append(incidentlog.Encoder(rendered), state)
 	r.logEvent(rendered)
 }
 
-// logEvent writes the event's message to the operational log if the incident
-// closes, or if the event is the first of the incident to name a member, or the
-// first to name a key of that member. The key often becomes known shortly after
-// the member does.
-func (r *recorder) logEvent(event incidentlog.Event) {
-	if event.Type != incident.EventChanged || r.loggedFindings == nil {
-		r.loggedFindings = map[string]bool{}
-	}
-	numLogged := len(r.loggedFindings)
-	for _, member := range event.Members {
-		r.loggedFindings[member.Name] = true
-
-		// The entry without a name stands for the keys that have no majority.
-		belongsToMember := func(key incidentlog.DivergentKey) bool {
-			return slices.Contains(key.Members, member.Name) || member.Name == "" && len(key.Members) == 0
-		}
-		if slices.ContainsFunc(event.Keys, belongsToMember) {
-			r.loggedFindings["a key of "+member.Name] = true
-		}
+// logEvent repeats the important parts of an event in the operational log.
+func (r *recorder) logEvent(event *report.Report) {
+	if event.Event != report.EventUpdated {
+		clear(r.loggedFindings)
 	}
 
+	log, cluster := r.server.log, cmp.Or(event.Cluster.Name, event.Cluster.ID)
 	switch {
-	case event.Type == incident.EventClosed:
-		r.server.log.Info(event.Message)
-	case len(r.loggedFindings) > numLogged:
-		r.server.log.Error(event.Message, "next", event.NextCommand)
+	case event.Status == report.StatusDivergent:
+		r.logFindings(event, r.loggedFindings)
+	case event.Incident == nil:
+		log.Info("full scan found all members consistent", "cluster", cluster)
+	case event.Incident.Resolution == report.ResolutionAbandoned:
+		log.Warn("incident abandoned because its members can no longer be compared",
+			"cluster", cluster, "incident", event.Incident.ID, "summary", event.Summary)
+	default:
+		log.Info("incident resolved", "cluster", cluster, "incident", event.Incident.ID, "summary", event.Summary)
 	}
+}
+
+// logFindings logs each divergent member of an open incident, and the lack of a
+// majority, unless logged shows that this has been done. It logs a member once
+// more when its first divergent key becomes known, which often happens shortly
+// after the member is found to diverge.
+func (r *recorder) logFindings(event *report.Report, logged map[finding]bool) {
+	log := r.server.log.With("cluster", cmp.Or(event.Cluster.Name, event.Cluster.ID))
+	markIfNew := func(memberID string) bool {
+		f := finding{memberID, exampleKey(event, memberID) != ""}
+		isNew := !logged[f]
+		logged[f] = true
+		logged[finding{memberID: memberID}] = true
+		return isNew
+	}
+	appendCommonFields := func(fields []any, memberID string) []any {
+		if key := exampleKey(event, memberID); key != "" {
+			fields = append(fields, "example_key", key)
+		}
+		return append(fields, "incident", event.Incident.ID,
+			"since", event.Incident.OpenedAt.UTC().Format(time.RFC3339), "next_command", event.NextCommand)
+	}
+
+	var conflicting []string
+	for _, m := range event.Members {
+		if m.Status == report.MemberConflicting {
+			conflicting = append(conflicting, m.DisplayName())
+		}
+		if m.Status == report.MemberDivergent && markIfNew(m.ID) {
+			log.Error("etcd member has diverged from the majority", appendCommonFields(memberFields(m), m.ID)...)
+		}
+	}
+	if event.HasCode(report.CodeNoMajority) && markIfNew("") {
+		fields := []any{"members", strings.Join(conflicting, ",")}
+		log.Error("etcd members have different data and there is no majority", appendCommonFields(fields, "")...)
+	}
+}
+
+// memberFields returns the log fields that identify a divergent member and give
+// its nonzero counts.
+func memberFields(m report.Member) []any {
+	fields := []any{"member", m.DisplayName(), "member_id", m.ID}
+	add := func(name string, count int64) {
+		if count != 0 {
+			fields = append(fields, name, count)
+		}
+	}
+	add("missing_keys", m.DifferenceCounts.MissingKeys)
+	add("changed_keys", m.DifferenceCounts.ChangedKeys)
+	add("extra_keys", m.DifferenceCounts.ExtraKeys)
+	add("key_revision_mismatches", m.DifferenceCounts.KeyRevisionMismatches)
+	add("revision_offset", m.RevisionOffset)
+	add("lease_mismatches", m.DifferenceCounts.LeaseMismatches)
+	add("member_list_mismatches", m.DifferenceCounts.MemberListMismatches)
+	return fields
+}
+
+// exampleKey returns a key that the event lists as differing on a member, or
+// one that has no majority if memberID is empty. It returns "" if there is none.
+func exampleKey(event *report.Report, memberID string) string {
+	for _, d := range event.Differences {
+		if d.Type.IsKey() && (slices.Contains(d.MemberIDs, memberID) || memberID == "" && len(d.MemberIDs) == 0) {
+			return d.Key
+		}
+	}
+	return ""
 }
 
 // restoreIncident restores the incident from the state that a previous run
@@ -244,21 +322,24 @@ func (r *recorder) restoreIncident(line, encodedState []byte) {
 		return
 	}
 
-	// Repeat the message for operators who read only this run's log.
-	var event incidentlog.Event
-	if state.IsOpen && json.Unmarshal(line, &event) == nil {
-		r.server.log.Error(event.Message, "next", event.NextCommand)
+	// Repeat the findings for operators who read only this run's log.
+	var event report.Report
+	if state.IsOpen && json.Unmarshal(line, &event) == nil && event.Incident != nil {
+		r.server.log.Warn("resuming an incident that was open when Parallax last stopped",
+			"incident", event.Incident.ID)
+		r.logFindings(&event, map[finding]bool{})
 	}
 	r.server.detector.Incident().Restore(state, time.Now())
 }
 
 func (r *recorder) logDamagedState(err error) {
-	r.server.log.Error("ignoring damaged incident state", "data_dir", r.server.cfg.DataDir, "error", err)
+	r.server.log.Error("saved incident state is damaged; starting without it",
+		"path", r.server.cfg.DataDir, "error", err)
 }
 
 // incidentStatus renders the current state of the incident.
-func (r *recorder) incidentStatus() incidentlog.Event {
-	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()))
+func (r *recorder) incidentStatus() *report.Report {
+	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()), status.Members(r.server.members))
 }
 
 // divergentKeysJSON yields one line of JSON for each divergent key.
@@ -266,16 +347,16 @@ func (r *recorder) divergentKeysJSON() iter.Seq[[]byte] {
 	return r.renderer.KeysJSON(r.server.detector.Incident().DivergentKeys())
 }
 
-// describeLogLocation returns a line for the status API that states whether the
-// divergence log is stored in dataDir or only in memory.
+// describeLogLocation returns a sentence for the status API that states whether
+// the divergence log is stored in dataDir or only in memory.
 func (r *recorder) describeLogLocation(dataDir string) string {
 	if err := r.eventLog.Err(); err != nil {
-		return "divergence log: in memory only: " + err.Error()
+		return "The divergence log is kept in memory only because it cannot be saved: " + err.Error() + "."
 	}
 	if dataDir == "" {
-		return "divergence log: in memory only, there is no --data-dir"
+		return "The divergence log is kept in memory only because --data-dir is not set."
 	}
-	return "divergence log: in " + dataDir
+	return "The latest event of the divergence log is saved in " + dataDir + "."
 }
 
 // collectors returns the metrics of the divergence log.

@@ -17,7 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -46,9 +46,9 @@ func TestRecorder_DescribesLogLocation(t *testing.T) {
 	}
 
 	for dataDir, want := range map[string]string{
-		"":                                "in memory only, there is no --data-dir",
-		filepath.Join(t.TempDir(), "new"): "divergence log: in /",
-		regularFile:                       "in memory only: ",
+		"":                                "--data-dir is not set",
+		filepath.Join(t.TempDir(), "new"): "is saved in /",
+		regularFile:                       "cannot be saved: ",
 	} {
 		r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
 		waitFor(t, "the log location for "+dataDir, func() bool {
@@ -69,8 +69,9 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 
 	// Each finding has the form "MEMBER" or "MEMBER KEY". The member is empty
 	// for a key that has no majority.
-	var messages []string
+	numEvents := int64(0)
 	writeEvent := func(eventType incident.EventType, findings ...string) {
+		numEvents++
 		now := time.Now()
 		event := incident.Event{Type: eventType}
 		event.Snapshot = incident.Snapshot{ClusterID: 0x64, Time: now, FirstOpenedAt: now, LastOpenedAt: now}
@@ -85,29 +86,22 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 				member.MemberRef = incident.MemberRef{ID: quorum.MemberID(name[1] - '0'), Name: name}
 				minority = append(minority, member.MemberRef)
 			}
-			member.MissingKeys = int64(len(messages) + 1) // makes each message unique
+			member.MissingKeys = numEvents // identifies the event in the log
 			event.Members = append(event.Members, member)
 			if hasKey {
 				event.Keys = append(event.Keys, incident.DivergentKey{Key: []byte(key), Minority: minority})
 			}
 		}
-		messages = append(messages, r.renderer.Event(event).Message)
 		r.writeEvent(event)
 	}
-	var want []string
-	expectLogged := func(level string) { want = append(want, level+" "+messages[len(messages)-1]) }
 
 	writeEvent(incident.EventOpened, "e2")
-	expectLogged("ERROR")
 	writeEvent(incident.EventChanged, "e2 /a")
-	expectLogged("ERROR")
 	for range 100 {
 		writeEvent(incident.EventChanged, "e2 /b")
 	}
 	writeEvent(incident.EventChanged, "e2 /b", "e3")
-	expectLogged("ERROR")
 	writeEvent(incident.EventChanged, "e2 /b", "e3", " /c")
-	expectLogged("ERROR")
 	writeEvent(incident.EventChanged, "e2")
 	if err := r.stop(); err != nil {
 		t.Error(err)
@@ -115,16 +109,25 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 
 	// After a restart, the last event of the open incident is logged again.
 	r = startRecorder(t, dataDir, log.Logger())
-	expectLogged("ERROR")
+	waitFor(t, "the last event to be repeated", func() bool { return strings.Contains(log.String(), "keys=105") })
 	writeEvent(incident.EventClosed)
-	expectLogged("INFO")
 	if err := r.stop(); err != nil {
 		t.Error(err)
 	}
 
+	const diverged = `ERROR msg="etcd member has diverged from the majority" cluster=64 `
+	want := []string{
+		diverged + "member=e2 member_id=2 missing_keys=1",
+		diverged + "member=e2 member_id=2 missing_keys=2 example_key=/a",
+		diverged + "member=e3 member_id=3 missing_keys=103",
+		`ERROR msg="etcd members have different data and there is no majority" cluster=64 members="" example_key=/c`,
+		`WARN msg="resuming an incident that was open when Parallax last stopped"`,
+		diverged + "member=e2 member_id=2 missing_keys=105",
+		`INFO msg="incident resolved" cluster=64`,
+	}
 	var entries []string
-	for _, match := range regexp.MustCompile(`level=(\w+) msg="([^"]+)`).FindAllStringSubmatch(log.String(), -1) {
-		entries = append(entries, match[1]+" "+match[2])
+	for _, match := range regexp.MustCompile(`level=(.*?)( incident=|\n)`).FindAllStringSubmatch(log.String(), -1) {
+		entries = append(entries, match[1])
 	}
 	if !slices.Equal(entries, want) {
 		t.Errorf("operational log:\n%s\nwant:\n%s", strings.Join(entries, "\n"), strings.Join(want, "\n"))
@@ -135,7 +138,7 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 // next event.
 func TestRecorder_IgnoresDamagedState(t *testing.T) {
 	withState := func(state string) string {
-		return `{"schema":"` + incidentlog.Schema + `","seq":7,"line":"{}\n","state":` + state + `}`
+		return `{"schema":"` + report.Schema + `","seq":7,"line":"{}\n","state":` + state + `}`
 	}
 	for _, content := range []string{
 		withState(`{"open":tr`),
@@ -159,7 +162,7 @@ func TestRecorder_IgnoresDamagedState(t *testing.T) {
 		if status.IsOpen() {
 			t.Errorf("an incident was restored from %s", content)
 		}
-		r.writeEvent(incident.Event{Type: incident.EventClosed, Snapshot: status})
+		r.writeEvent(incident.Event{Type: incident.EventVerified, Snapshot: status})
 		if err := r.stop(); err != nil {
 			t.Error(err)
 		}

@@ -297,18 +297,6 @@ func (s *server) stopRecorder() {
 	}
 }
 
-// failureLogger returns a callback that logs failedMsg when it is called with
-// an error, and recoveredMsg when it is called with nil.
-func (s *server) failureLogger(failedMsg, recoveredMsg string) func(error) {
-	return func(err error) {
-		if err != nil {
-			s.log.Error(failedMsg, "error", err)
-		} else {
-			s.log.Info(recoveredMsg)
-		}
-	}
-}
-
 // withDiskTimeout runs access, which reads a file that clients do not depend
 // on, and reports whether it finished within diskTimeout. On a timeout it logs
 // an error with the file's path, and leaves access running in the background.

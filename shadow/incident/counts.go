@@ -199,7 +199,57 @@ func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
 	return nonzero
 }
 
-// summarizeMembers returns the summaries of up to maxMembersPerEvent members
+// totalCounts counts each divergence once, under its most severe category.
+func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
+	// It is unknown whether the untracked divergences of two members have the
+	// same subjects, so only the higher of their counts is certain.
+	for key, count := range t.untracked {
+		if key.category == RevisionGap {
+			continue
+		}
+		total := totals.Field(key.category)
+		isLowerBound = isLowerBound || count.isLowerBound || *total > 0 && count.amount > 0
+		*total = max(*total, count.amount)
+	}
+
+	for _, d := range t.tracked {
+		mostSevere := NumCategories
+		d.forEachMinority(t.voterIDs, func(_ quorum.MemberID, c Category, _ int64) { mostSevere = min(mostSevere, c) })
+		if mostSevere != NumCategories && mostSevere != RevisionGap {
+			*totals.Field(mostSevere)++
+		}
+	}
+	return totals, isLowerBound
+}
+
+// conflictingMembers returns the sorted IDs of the members that are part of a
+// divergence without a majority.
+func (t *Tracker) conflictingMembers() []quorum.MemberID {
+	conflicting := map[quorum.MemberID]bool{}
+	add := func(ids []quorum.MemberID) {
+		for _, id := range ids {
+			conflicting[id] = true
+		}
+	}
+	for _, d := range t.tracked {
+		if len(d.groups) > 1 && d.majority(t.voterIDs) == nil {
+			add(d.members())
+		}
+	}
+	for key, count := range t.untracked {
+		// The groups of untracked divergences are not stored, but their members
+		// are among those that have to be scanned.
+		if key.memberID == unattributed && count.amount != 0 {
+			add(t.membersToScan())
+			if t.mustScanAll {
+				add(memberIDs(t.members))
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(conflicting))
+}
+
+// summarizeMembers returns the summaries of up to MaxMembersPerEvent members
 // with nonzero counts, most severe first.
 func (t *Tracker) summarizeMembers() []MemberSummary {
 	var summaries []MemberSummary
@@ -223,7 +273,7 @@ func (t *Tracker) summarizeMembers() []MemberSummary {
 		}
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
-	return summaries[:min(len(summaries), maxMembersPerEvent)]
+	return summaries[:min(len(summaries), MaxMembersPerEvent)]
 }
 
 func abs(n int64) int64 {

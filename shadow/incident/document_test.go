@@ -11,11 +11,12 @@ import (
 	"strings"
 	"testing"
 	"text/template"
+	"time"
 
 	"github.com/cockroachdb/datadriven"
 	"go.yaml.in/yaml/v4"
 
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	. "github.com/etcd-parallax/parallax/shadow/incident"
 )
@@ -55,7 +56,7 @@ func TestIncidentExamples_AreUpToDate(t *testing.T) {
 // of Markdown fragments. Each event of an open incident is also returned in
 // openEvents, and is followed by an empty fragment as a placeholder for its
 // headline and alerts.
-func runExampleScript(t *testing.T) (fragments []string, openEvents []incidentlog.Event) {
+func runExampleScript(t *testing.T) (fragments []string, openEvents []renderedEvent) {
 	add := func(format string, args ...any) { fragments = append(fragments, fmt.Sprintf(format, args...)) }
 	var s *scenario
 	sawRescanEvent := false
@@ -76,20 +77,19 @@ func runExampleScript(t *testing.T) (fragments []string, openEvents []incidentlo
 		for _, event := range s.events[numEventsBefore:] {
 			// Omit the initial report of a consistent cluster, and show the
 			// event that announces the final scan only once in the document.
-			isInitialAllClear := event.Type == EventClosed && len(s.events) == 1
+			isInitialAllClear := event.Type == EventVerified && len(s.events) == 1
 			isRescanEvent := event.Type == EventChanged && len(event.Members) == 0
 			if isInitialAllClear || isRescanEvent && sawRescanEvent {
 				continue
 			}
 			sawRescanEvent = sawRescanEvent || isRescanEvent
 
-			label := "**" + string(event.Type) + "**"
-			if event.Reason != "" {
-				label += " (" + string(event.Reason) + ")"
+			label := "**" + string(event.line.Event) + "**"
+			if !event.IsOpen() {
+				label += " (" + string(event.line.Status) + ")"
 			}
-			timeOfDay := event.Time[len("2006-01-02T"):len("2006-01-02T15:04:05")]
-			add("- %s %s %s\n", timeOfDay, label, event.Message)
-			if event.Type != EventClosed {
+			add("- %s %s: %s\n", event.Time.Format(time.TimeOnly), label, event.line.Summary)
+			if event.IsOpen() {
 				fragments = append(fragments, "")
 				openEvents = append(openEvents, event)
 			}
@@ -102,7 +102,7 @@ func runExampleScript(t *testing.T) (fragments []string, openEvents []incidentlo
 // fillInHeadlinesAndAlerts replaces each empty fragment with the status page
 // headline and the alerts for the next element of openEvents. It omits lines
 // that already appear in the same section.
-func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []incidentlog.Event) {
+func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []renderedEvent) {
 	headlines := statusPageHeadlines(t, openEvents)
 	seenInSection := map[string]bool{}
 	next := 0
@@ -114,7 +114,7 @@ func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []inc
 			continue
 		}
 
-		lines := slices.Insert(renderAlerts(t, openEvents[next]), 0, "- the page: **"+headlines[next]+"**\n")
+		lines := slices.Insert(renderAlerts(t, openEvents[next]), 0, "- Status page: **"+headlines[next]+"**\n")
 		next++
 		for _, line := range lines {
 			if !seenInSection[line] {
@@ -127,7 +127,7 @@ func fillInHeadlinesAndAlerts(t *testing.T, fragments []string, openEvents []inc
 
 // statusPageHeadlines runs the status page's JavaScript in Node.js and returns
 // the headline that it displays for each event.
-func statusPageHeadlines(t *testing.T, events []incidentlog.Event) []string {
+func statusPageHeadlines(t *testing.T, events []renderedEvent) []string {
 	node := testkit.RequireProgram(t, "node")
 	dir := t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS("../../internal/server/statuspage/assets")); err != nil {
@@ -135,10 +135,9 @@ func statusPageHeadlines(t *testing.T, events []incidentlog.Event) []string {
 	}
 	const script = `
 		import { createInterface } from 'node:readline';
-		import { headline, take } from './incident.js';
+		import { headline } from './describe.js';
 		for await (const line of createInterface({ input: process.stdin })) {
-			take([JSON.parse(line)]);
-			console.log(headline());
+			console.log(headline(JSON.parse(line)));
 		}`
 	for name, content := range map[string]string{"package.json": `{"type": "module"}`, "test.js": script} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
@@ -149,7 +148,7 @@ func statusPageHeadlines(t *testing.T, events []incidentlog.Event) []string {
 	command := exec.CommandContext(t.Context(), node, filepath.Join(dir, "test.js"))
 	var stdin, stderr bytes.Buffer
 	for _, event := range events {
-		stdin.Write(event.JSON(1, true))
+		stdin.Write(report.JSONLine(event.line))
 	}
 	command.Stdin, command.Stderr = &stdin, &stderr
 	out, err := command.Output()
@@ -162,7 +161,7 @@ func statusPageHeadlines(t *testing.T, events []incidentlog.Event) []string {
 
 // renderAlerts returns the summaries of the Prometheus alerts for an event, as
 // Markdown list items. The tests in deploy/prometheus cover when they fire.
-func renderAlerts(t *testing.T, event incidentlog.Event) (lines []string) {
+func renderAlerts(t *testing.T, event renderedEvent) (lines []string) {
 	rulesYAML, err := os.ReadFile("../../deploy/prometheus/parallax.rules.yaml")
 	if err != nil {
 		t.Fatal(err)
@@ -196,7 +195,9 @@ func renderAlerts(t *testing.T, event incidentlog.Event) (lines []string) {
 		}
 		var out strings.Builder
 		if err := summary.Execute(&out, map[string]any{
-			"Labels": map[string]string{"etcd_cluster": event.ClusterName, "member_id": m.ID, "member_name": m.Name},
+			"Labels": map[string]string{
+				"etcd_cluster": event.line.Cluster.Name, "member_id": m.ID.String(), "member_name": m.Name,
+			},
 		}); err != nil || out.Len() == 0 {
 			t.Fatal(alert, err)
 		}

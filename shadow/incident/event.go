@@ -6,11 +6,13 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// An Event reports that the incident has opened, changed or closed. It holds
-// the complete state, so a consumer does not need the earlier events.
+// An Event reports that the incident has opened, changed or closed, or that the
+// cluster is consistent at startup. It holds the complete state, so a consumer
+// does not need the earlier events.
 type Event struct {
 	Type EventType
 	Snapshot
@@ -24,6 +26,10 @@ const (
 	EventOpened  EventType = "opened"
 	EventChanged EventType = "changed"
 	EventClosed  EventType = "closed"
+
+	// EventVerified is emitted when the first full scan finds all members
+	// consistent, unless the tracker has already emitted an event.
+	EventVerified EventType = "verified"
 )
 
 // A Snapshot describes the incident at one point in time. Names and keys are
@@ -34,13 +40,34 @@ type Snapshot struct {
 	ClusterID      uint64
 	ClusterMembers []Member
 
-	// FirstOpenedAt identifies the incident, and LastOpenedAt is when it was
-	// last opened or reopened. They are zero until an incident has opened.
+	// IncidentID identifies the incident. It is preserved when the incident is
+	// reopened or restored, and is zero until an incident has opened.
+	IncidentID uint64
+
+	// FirstOpenedAt is when the incident was first opened, and LastOpenedAt is
+	// when it was last opened or reopened. They are zero until then.
 	FirstOpenedAt, LastOpenedAt time.Time
 
 	// Members lists up to 10 members that diverge from the majority, most severe
 	// first. It may include an entry for unattributed divergences.
 	Members []DivergentMember
+
+	// Totals counts the divergences of the whole cluster. A key that differs on
+	// several members is counted once, and RevisionGap is unused.
+	Totals              Counts
+	TotalsAreLowerBound bool
+
+	// Conflicting lists the members that are part of a divergence without a
+	// majority.
+	Conflicting []quorum.MemberID
+
+	// MustScan lists the members that have been involved in the open incident,
+	// and that a full scan must cover before it can close.
+	MustScan []quorum.MemberID
+
+	// Metadata is a sample of up to five divergences in revisions, leases and
+	// member lists.
+	Metadata []DivergentMetadata
 
 	// Keys is a sample of up to 20 divergent keys. Keys that have not been
 	// passed to [Tracker.MarkReported] come first, and otherwise newer keys
@@ -118,8 +145,18 @@ type DivergentKey struct {
 	Groups []Group
 }
 
-// A Group describes the version of a divergent key that a set of members
-// stores. It holds no value; see [verify.Group.WithoutValue].
+// A DivergentMetadata describes a store revision, lease or member list entry on
+// which members disagree.
+type DivergentMetadata struct {
+	Rule     verify.Rule
+	Subject  string
+	Category Category
+	Minority []MemberRef // empty if there is no majority
+	Groups   []Group
+}
+
+// A Group describes the state of a divergent subject on a set of members that
+// agree. It holds no value; see [verify.Group.WithoutValue].
 type Group struct {
 	Members []MemberRef
 	verify.State
@@ -152,9 +189,12 @@ const (
 )
 
 const (
-	maxKeysPerEvent    = 20
-	maxMembersPerEvent = 10
+	maxKeysPerEvent     = 20
+	maxMetadataPerEvent = 5
 )
+
+// MaxMembersPerEvent limits the length of [Snapshot.Members].
+const MaxMembersPerEvent = 10
 
 // Status returns the current state, without emitting an event or opening or
 // closing the incident.
@@ -163,7 +203,12 @@ func (t *Tracker) Status(now time.Time) Snapshot {
 	defer t.mu.Unlock()
 
 	if members := t.summarizeMembers(); t.isOpen || len(members) > 0 {
-		return t.openSnapshot(members, now)
+		s := t.openSnapshot(members, now)
+		if !t.isOpen && !t.canReopen(now) {
+			// The next event opens a new incident, which has no identity yet.
+			s.IncidentID, s.FirstOpenedAt, s.LastOpenedAt, s.Timeline = 0, time.Time{}, time.Time{}, nil
+		}
+		return s
 	}
 	return t.closedSnapshot(ReasonResolved, now)
 }
@@ -174,6 +219,7 @@ func (t *Tracker) baseSnapshot(now time.Time) Snapshot {
 		Time:           now,
 		ClusterID:      t.clusterID,
 		ClusterMembers: slices.Clone(t.members),
+		IncidentID:     t.incidentID,
 		FirstOpenedAt:  t.firstOpenedAt,
 		LastOpenedAt:   t.lastOpenedAt,
 	}
@@ -186,6 +232,11 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 	for _, d := range t.keysForEvent() {
 		s.Keys = append(s.Keys, t.describeKey(d))
 	}
+
+	s.Totals, s.TotalsAreLowerBound = t.totalCounts()
+	s.Conflicting = t.conflictingMembers()
+	s.MustScan = t.membersToScan()
+	s.Metadata = t.metadataForEvent()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {
@@ -248,6 +299,22 @@ func (t *Tracker) keysForEvent() []*divergence {
 		return -1
 	})
 	return keys[:min(len(keys), maxKeysPerEvent)]
+}
+
+// metadataForEvent returns the most severe of the divergences whose subject is
+// not a key.
+func (t *Tracker) metadataForEvent() []DivergentMetadata {
+	var sample []DivergentMetadata
+	for _, info := range monitor.PeriodicRules {
+		for _, d := range t.tracked[len(t.trackedKeys()):] {
+			if d.rule == info.Rule && len(d.groups) > 1 && len(sample) < maxMetadataPerEvent {
+				described := t.describeKey(d)
+				sample = append(sample,
+					DivergentMetadata{d.rule, d.name, described.Category, described.Minority, described.Groups})
+			}
+		}
+	}
+	return sample
 }
 
 // MarkReported records that keys have been shown to the operator, so that later

@@ -11,8 +11,10 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -41,9 +43,9 @@ func startPersistentTracker(t *testing.T, dataDir string) *persistentTracker {
 		if err != nil {
 			t.Error(err)
 		}
-		p.log.Append(incidentlog.Renderer{}.Event(e).JSON, state)
+		p.log.Append(incidentlog.Encoder(incidentlog.Renderer{}.Event(e, nil)), state)
 	}
-	p.log = eventlog.New(eventlog.Options{Dir: dataDir, Schema: incidentlog.Schema, OnRecover: restore})
+	p.log = eventlog.New(eventlog.Options{Dir: dataDir, Schema: report.Schema, OnRecover: restore})
 
 	var trackerWG, logWG sync.WaitGroup
 	trackerCtx, stopTracker := context.WithCancel(t.Context())
@@ -110,14 +112,16 @@ func TestTracker_KeepsOneIncidentAcrossRestarts(t *testing.T) {
 
 		lines, _, _ := p.log.Since(0)
 		var got []string
+		ids := map[string]bool{}
 		for _, line := range lines {
-			var event incidentlog.Event
-			if err := json.Unmarshal(line, &event); err != nil {
-				t.Fatal(err)
-			}
-			got = append(got, fmt.Sprint(event.Type, " ", len(event.Members), " ", event.OpenedAt))
+			event := reporttest.Decode(t, line)
+			ids[event.Incident.ID] = true
+			got = append(got, fmt.Sprint(event.Event, " ", event.Status, " ", event.Incident.OpenedAt.Format("05.000")))
 		}
-		const want = "opened 1 2000-01-01T00:00:02.050Z, closed 0 2000-01-01T00:00:02.050Z"
+		if len(ids) != 1 {
+			t.Errorf("got incident IDs %v, want one", ids)
+		}
+		const want = "opened divergent 02.050, resolved consistent 02.050"
 		if strings.Join(got, ", ") != want {
 			t.Errorf("got events %q, want %q", got, want)
 		}

@@ -2,6 +2,8 @@ package incident
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
 	"slices"
 	"time"
 )
@@ -10,7 +12,8 @@ import (
 // about it.
 type lifecycle struct {
 	isOpen        bool
-	firstOpenedAt time.Time // preserved if the incident reopens within reopenWindow
+	incidentID    uint64    // preserved if the incident reopens within reopenWindow
+	firstOpenedAt time.Time // preserved like incidentID
 	lastOpenedAt  time.Time
 	closedAt      time.Time
 
@@ -18,6 +21,8 @@ type lifecycle struct {
 	// or restored.
 	reportedMembers []MemberSummary
 	lastEventAt     time.Time
+
+	hasEmitted bool // an event was emitted, rather than only restored
 
 	numEvents int // number of events since firstOpenedAt; selects the delay of the next one
 
@@ -131,10 +136,10 @@ func (t *Tracker) NextEvent(now time.Time) (event *Event, retryAt time.Time) {
 	case len(members) > 0:
 		t.openIncident(now)
 		return t.emitEvent(EventOpened, members, now), now
-	case !t.hasReported() && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
-		// This process has no saved state. Report once that the cluster is
-		// consistent, which ends any incident that an earlier process opened.
-		return t.emitEvent(EventClosed, nil, now), now
+	case !t.hasEmitted && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
+		// Report once that the cluster is consistent. For consumers, this also
+		// ends an incident that an earlier process opened and did not save.
+		return t.emitEvent(EventVerified, nil, now), now
 	}
 	return nil, time.Time{}
 }
@@ -167,20 +172,37 @@ func (t *Tracker) nextEventWhileOpen(members []MemberSummary, now time.Time) (ev
 }
 
 // openIncident opens a new incident, or reopens the previous one if it closed
-// recently. A reopened incident keeps its opening time and its event backoff.
+// recently. A reopened incident keeps its ID, its opening time and its event
+// backoff.
 func (t *Tracker) openIncident(now time.Time) {
-	firstOpenedAt, numEvents := t.firstOpenedAt, t.numEvents
-	if now.Sub(t.closedAt) > reopenWindow || firstOpenedAt.IsZero() {
-		firstOpenedAt, numEvents = now, 0
+	id, firstOpenedAt, numEvents := t.incidentID, t.firstOpenedAt, t.numEvents
+	if !t.canReopen(now) {
+		id, firstOpenedAt, numEvents = newIncidentID(t.clusterID, now), now, 0
 	}
 	t.lifecycle = lifecycle{
 		isOpen:          true,
+		incidentID:      id,
 		firstOpenedAt:   firstOpenedAt,
 		lastOpenedAt:    now,
 		closedAt:        t.closedAt,
 		numEvents:       numEvents,
 		numVotersAtOpen: len(t.voterIDs),
 	}
+}
+
+// canReopen reports whether a divergence at the given time belongs to the
+// previous incident.
+func (t *Tracker) canReopen(now time.Time) bool {
+	return !t.firstOpenedAt.IsZero() && now.Sub(t.closedAt) <= reopenWindow
+}
+
+// newIncidentID returns the ID of the incident that opens at the given time. It
+// is a hash rather than a counter, so that it is unique even if no state is
+// saved across restarts.
+func newIncidentID(clusterID uint64, openedAt time.Time) uint64 {
+	input := binary.BigEndian.AppendUint64(nil, clusterID)
+	sum := sha256.Sum256(binary.BigEndian.AppendUint64(input, uint64(openedAt.UnixNano())))
+	return binary.BigEndian.Uint64(sum[:])
 }
 
 // closeIncident marks the incident as resolved and stops draining members.
@@ -242,7 +264,7 @@ func (t *Tracker) hasNewNonzeroCount(members []MemberSummary) bool {
 func (t *Tracker) emitEvent(eventType EventType, members []MemberSummary, now time.Time) *Event {
 	t.updateTimeline(members, now)
 	event := &Event{Type: eventType}
-	if eventType == EventClosed {
+	if eventType == EventClosed || eventType == EventVerified {
 		event.Snapshot = t.closedSnapshot(ReasonResolved, now)
 		t.closeCause = CloseCause{}
 	} else {
@@ -251,6 +273,7 @@ func (t *Tracker) emitEvent(eventType EventType, members []MemberSummary, now ti
 
 	t.reportedMembers = members
 	t.lastEventAt = now
+	t.hasEmitted = true
 	t.numEvents++
 	t.trackedChanged = false
 	return event

@@ -19,6 +19,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	. "github.com/etcd-parallax/parallax/shadow/incident"
@@ -99,14 +100,20 @@ type scenario struct {
 	startedAt, now time.Time
 	scanStartedAt  time.Time
 
-	savedState State               // the state of the last event, which a restart restores
-	events     []incidentlog.Event // all emitted events
-	messages   strings.Builder     // the rendered message and keys of each event
+	savedState State           // the state of the last event, which a restart restores
+	events     []renderedEvent // all emitted events
+	messages   strings.Builder // the rendered message and keys of each event
 
 	// These fields are returned by transfersIf.
 	transfers          []quorum.SnapshotTransfer
 	metricsPending     []quorum.MemberID // members whose snapshot counters have not been read yet
 	metricsUnavailable []quorum.MemberID // members whose snapshot counters cannot be read
+}
+
+// A renderedEvent is an event together with its line in the divergence log.
+type renderedEvent struct {
+	Event
+	line *report.Report
 }
 
 func newScenario() *scenario {
@@ -168,28 +175,49 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 		if typed == nil {
 			return out.String()
 		}
-		event := renderer.Event(*typed)
-		s.MarkReported(typed.Keys[:len(event.Keys)])
+		event := renderer.Event(*typed, reachableMembers(typed.ClusterMembers))
+		s.MarkReported(typed.Keys[:incidentlog.NumKeys(event)])
 
 		elapsed := s.now.Sub(s.startedAt)
 		fmt.Fprintf(&out, "%v %s\n", elapsed, summarizeEvent(*typed))
-		fmt.Fprintf(&s.messages, "%v %s: %s", elapsed, event.Type, event.Message)
-		for i, key := range event.Keys {
-			if i == 3 && len(event.Keys) > 5 {
-				fmt.Fprintf(&s.messages, " … %d more", len(event.Keys)-i)
-				break
-			}
-			fmt.Fprintf(&s.messages, " [%s %s %s]", key.Key, key.Category, strings.Join(key.Members, ","))
-		}
-		fmt.Fprintln(&s.messages)
-
-		incidentlogtest.RequireValidLine(t, event.JSON(elapsed.Milliseconds(), true))
-		event.Seq = elapsed.Milliseconds()
-		s.events = append(s.events, event)
+		line := incidentlogtest.RequireValidLine(t, incidentlog.Encoder(event)(int64(len(s.events)+1), true))
+		fmt.Fprintf(&s.messages, "%v %s\n", elapsed, formatLine(line))
+		s.events = append(s.events, renderedEvent{*typed, line})
 		s.saveState(t, typed.State())
 	}
 	t.Fatal("NextEvent does not stop returning events")
 	return ""
+}
+
+// reachableMembers describes members as package status does if all respond.
+func reachableMembers(members []Member) []report.Member {
+	var described []report.Member
+	for _, m := range members {
+		described = append(described,
+			report.Member{ID: m.ID.String(), Name: m.Name, Endpoint: m.URL, Status: report.MemberOK})
+	}
+	return described
+}
+
+// formatLine returns the text of a rendered event, with its member statuses and
+// the first few of its differences.
+func formatLine(r *report.Report) string {
+	var out strings.Builder
+	fmt.Fprintf(&out, "%s, %s: %s\n ", r.Event, r.Status, r.Summary)
+	for _, m := range r.Members {
+		fmt.Fprintf(&out, " %s=%s", m.DisplayName(), m.Status)
+	}
+	for i, d := range r.Differences {
+		if i == 3 && len(r.Differences) > 5 {
+			fmt.Fprintf(&out, " … %d more", len(r.Differences)-i)
+			break
+		}
+		fmt.Fprintf(&out, " [%s %s %s]", d.Type, d.Key+d.Subject, strings.Join(r.MemberNames(d.MemberIDs), ","))
+	}
+	for _, n := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
+		fmt.Fprintf(&out, "\n  %s: %s", n.Code, n.Message)
+	}
+	return out.String()
 }
 
 // summarizeEvent returns the fields of an event on one line. It does not depend
@@ -197,7 +225,7 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 func summarizeEvent(e Event) string {
 	words := []string{string(e.Type) + ":"}
 	add := func(format string, args ...any) { words = append(words, fmt.Sprintf(format, args...)) }
-	if !e.IsOpen() {
+	if e.Type == EventClosed {
 		words = append(words, summarizeClosure(e.Snapshot)...)
 	}
 	for _, m := range e.Members {
@@ -457,7 +485,7 @@ func (s *scenario) runPrintCommand(t *testing.T, command string, args commandArg
 	case "drained":
 		fmt.Fprintln(&out, s.DivergentMembers(s.now))
 	case "json":
-		indented, err := json.MarshalIndent(s.events[len(s.events)-1], "", " ")
+		indented, err := json.MarshalIndent(s.events[len(s.events)-1].line, "", " ")
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -13,8 +13,10 @@ type State struct {
 	Time          time.Time       `json:"time"`
 	ClusterID     uint64          `json:"cluster_id,string"`
 	IsOpen        bool            `json:"open"`
+	IncidentID    uint64          `json:"incident_id,string,omitzero"`
 	FirstOpenedAt time.Time       `json:"first_opened_at,omitzero"`
 	LastOpenedAt  time.Time       `json:"last_opened_at,omitzero"`
+	ClosedAt      time.Time       `json:"closed_at,omitzero"`
 	Members       []MemberSummary `json:"members,omitempty"`
 	Timeline      []TimelineEntry `json:"timeline,omitempty"`
 }
@@ -25,9 +27,13 @@ func (s Snapshot) State() State {
 		Time:          s.Time,
 		ClusterID:     s.ClusterID,
 		IsOpen:        s.IsOpen(),
+		IncidentID:    s.IncidentID,
 		FirstOpenedAt: s.FirstOpenedAt,
 		LastOpenedAt:  s.LastOpenedAt,
 		Timeline:      s.Timeline,
+	}
+	if s.Closure != nil {
+		state.ClosedAt = s.Closure.At
 	}
 	for _, m := range s.Members {
 		state.Members = append(state.Members, m.MemberSummary)
@@ -40,11 +46,11 @@ func (s Snapshot) State() State {
 func (s State) Validate() error {
 	switch {
 	case s.ClusterID == 0:
-		return errors.New("missing cluster ID")
+		return errors.New("the saved state has no cluster ID")
 	case s.Time.IsZero():
-		return errors.New("missing time")
+		return errors.New("the saved state has no timestamp")
 	case s.IsOpen && (s.FirstOpenedAt.IsZero() || s.LastOpenedAt.IsZero()):
-		return errors.New("missing opening time")
+		return errors.New("the saved incident is open but has no opening time")
 	}
 	return nil
 }
@@ -75,8 +81,9 @@ func (t *Tracker) Restore(saved State, now time.Time) {
 	lastOpenedAt := earlier(saved.LastOpenedAt, now)
 	if t.hasReported() && !eventAt.After(t.lastEventAt) {
 		// This process has already emitted a newer event. Adopt only the
-		// earlier opening time.
+		// ID and opening time of the earlier incident.
 		if t.isOpen && saved.IsOpen && openedAt.Before(t.firstOpenedAt) {
+			t.incidentID = saved.IncidentID
 			t.firstOpenedAt = openedAt
 			t.lastOpenedAt = lastOpenedAt
 			t.trackedChanged = true
@@ -86,6 +93,7 @@ func (t *Tracker) Restore(saved State, now time.Time) {
 	}
 
 	t.clusterID = saved.ClusterID
+	t.incidentID = saved.IncidentID
 	t.firstOpenedAt = openedAt
 	t.lastOpenedAt = lastOpenedAt
 	t.reportedMembers = saved.Members
@@ -95,6 +103,9 @@ func (t *Tracker) Restore(saved State, now time.Time) {
 		// If this process has already found divergences, they reopen it.
 		t.isOpen = false
 		t.closedAt = eventAt
+		if !saved.ClosedAt.IsZero() {
+			t.closedAt = earlier(saved.ClosedAt, now)
+		}
 		t.notify()
 		return
 	}

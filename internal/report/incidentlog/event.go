@@ -1,272 +1,337 @@
-// Package incidentlog renders the typed events of package incident as the lines
-// of the divergence log, as messages for operators, and as metrics. It redacts
-// and escapes keys and names.
+// Package incidentlog renders the typed events of package incident as reports,
+// which are the lines of the divergence log, and as metrics. It redacts
+// sensitive key names.
 package incidentlog
 
 import (
-	"bytes"
+	"cmp"
 	"encoding/hex"
-	"encoding/json"
+	"fmt"
 	"iter"
 	"slices"
 	"strconv"
-	"time"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// Schema identifies the JSON format of an [Event], which is documented in
-// docs/divergence-log.md.
-const Schema = "parallax.divergence/v1"
-
-// A Renderer converts the events and keys of an [incident.Tracker] to their
-// output format.
+// A Renderer converts the events and keys of an [incident.Tracker] to reports.
 type Renderer struct {
-	// ClusterName is the cluster's display name. If it is empty, messages use
-	// the cluster ID.
+	// ClusterName is the value of --cluster-name.
 	ClusterName string
 
 	// RedactKey returns a key's name as it may appear in output. If nil, names
 	// are not redacted.
 	RedactKey func(key string, createRevision int64) string
 
-	// DiagnoseFlags are added to the "parallax diagnose" command that events
+	// DiagnoseFlags are added to the "parallax diagnose" command that reports
 	// suggest.
 	DiagnoseFlags []string
 }
 
-// An Event describes the complete state of the incident at one point in time.
-// It is written to the divergence log as one line of JSON.
-type Event struct {
-	Schema string `json:"schema"`
-	Seq    int64  `json:"seq"` // sequence number assigned by the event log
-	Time   string `json:"time"`
-
-	// Synced points to false if the event should have been written to disk but
-	// has not been yet. Otherwise it is nil.
-	Synced *bool `json:"synced,omitempty"`
-
-	Level       string               `json:"level"`
-	Type        incident.EventType   `json:"event"`
-	Reason      incident.CloseReason `json:"reason,omitempty"` // set only in closing events
-	Message     string               `json:"message"`
-	ClusterID   string               `json:"cluster_id"`
-	ClusterName string               `json:"cluster_name"`
-	OpenedAt    string               `json:"opened,omitempty"`
-
-	// Members lists only the members that diverge from the majority, most
-	// severe first. It may include an entry for unattributed divergences.
-	Members []MemberSummary `json:"members"`
-
-	Keys        []DivergentKey  `json:"keys"` // a sample of the divergent keys
-	Timeline    []TimelineEntry `json:"timeline"`
-	NextCommand string          `json:"next"` // the command that the operator should run
-}
-
-// A MemberSummary holds the divergence counts of one member. If Name and ID are
-// empty, it holds the counts of divergences that have no majority.
-type MemberSummary struct {
-	Name string `json:"name"`
-	ID   string `json:"id"`
-	incident.Counts
-
-	// IsLowerBound is set if at least one of the counts is only a lower bound.
-	IsLowerBound bool `json:"at_least,omitempty"`
-
-	// MajorityUnverified is set if a snapshot transfer between the members that
-	// agree against this one cannot be ruled out. The member is not drained.
-	MajorityUnverified bool `json:"majority_unverified,omitempty"`
-}
-
-// A DivergentKey describes a key on which members disagree.
-type DivergentKey struct {
-	Key       string   `json:"key"`
-	KeyBase64 string   `json:"key_base64,omitempty"` // set if Key had to be escaped
-	Category  string   `json:"differs"`              // the most severe way in which the key differs
-	Members   []string `json:"members"`              // names of the minority members in that category
-
-	// Revision is the highest revision at which the divergence was confirmed.
-	// Revision and Groups are set by [Renderer.KeysJSON], and omitted
-	// from events.
-	Revision int64   `json:"seen,omitempty"`
-	Groups   []Group `json:"sides,omitempty"`
-}
-
-// A Group describes the version of a divergent key that a set of members
-// stores.
-type Group struct {
-	Members        []string `json:"members"`
-	Present        bool     `json:"present"`
-	Size           int      `json:"size,omitempty"`
-	Hash           string   `json:"hash,omitempty"` // truncated HMAC-SHA-256 of the value
-	CreateRevision int64    `json:"create_revision,omitempty"`
-	ModRevision    int64    `json:"mod_revision,omitempty"`
-	Version        int64    `json:"version,omitempty"`
-	Lease          string   `json:"lease,omitempty"`
-}
-
-// A TimelineEntry records a notable point in the history of an incident.
-type TimelineEntry struct {
-	Time    string `json:"time"`
-	Message string `json:"message"`
-}
-
-const (
-	// maxEventBytes limits the size of an encoded event, because CRI-O splits
-	// log lines that exceed 8 KiB.
-	maxEventBytes = 8000
-
-	// maxSeq is an upper bound on sequence numbers, which is used to reserve
-	// space for one in an event.
-	maxSeq = 1 << 53
-)
-
-// JSON encodes the event as a newline-terminated line with the given sequence
-// number. If synced is false, the line states that it is not yet on disk.
-func (e Event) JSON(seq int64, synced bool) []byte {
-	e.Seq = seq
-	if !synced {
-		e.Synced = &synced
-	}
-	return encodeJSONLine(e)
-}
-
-func encodeJSONLine(v any) []byte {
-	var buf bytes.Buffer
-	encoder := json.NewEncoder(&buf)
-	encoder.SetEscapeHTML(false)
-	if err := encoder.Encode(v); err != nil {
-		// The types in this package contain nothing that can fail to encode.
-		panic("incidentlog: a line cannot be encoded: " + err.Error())
-	}
-	return escape.JSON(buf.Bytes())
-}
-
-// Status returns an event that describes a snapshot. Its type is
-// [incident.EventChanged] while the cluster is divergent and
-// [incident.EventClosed] otherwise.
-func (r Renderer) Status(s incident.Snapshot) Event {
-	if s.IsOpen() {
-		return r.Event(incident.Event{Type: incident.EventChanged, Snapshot: s})
-	}
-	return r.Event(incident.Event{Type: incident.EventClosed, Snapshot: s})
-}
-
-// Event renders e. The result lists the longest prefix of e.Keys that fits
-// within the size limit of a line.
-func (r Renderer) Event(e incident.Event) Event {
-	event := Event{
-		Schema:      Schema,
-		Time:        formatTimestamp(e.Time),
-		Level:       "error",
-		Type:        e.Type,
-		Message:     r.formatMessage(e.Snapshot),
-		ClusterID:   formatID(e.ClusterID),
-		ClusterName: escapeName(r.ClusterName),
-		Members:     []MemberSummary{},
-		Keys:        []DivergentKey{},
-		Timeline:    []TimelineEntry{},
-		NextCommand: r.diagnoseCommand(e.ClusterMembers),
-	}
-	for _, m := range e.Members {
-		event.Members = append(event.Members, describeSummary(m.MemberSummary))
-	}
-	for _, entry := range e.Timeline {
-		event.Timeline = append(event.Timeline, TimelineEntry{formatTimestamp(entry.Time), describeEntry(entry)})
-	}
-	if !e.FirstOpenedAt.IsZero() {
-		event.OpenedAt = formatTimestamp(e.FirstOpenedAt)
-	}
-	if !e.IsOpen() {
-		event.Level = "info"
-		event.Reason = e.Closure.Reason
-		event.NextCommand = ""
-		return event
+// Status returns a report on the current state of the incident. It is divergent
+// while an incident is open, and otherwise consistent: the caller has to add the
+// reasons, if any, why the members have not been fully compared.
+//
+// members lists all members, each with the status ok or unreachable. It is not
+// modified.
+func (r Renderer) Status(s incident.Snapshot, members []report.Member) *report.Report {
+	out := r.newReport(s, members)
+	if !s.IsOpen() {
+		out.Summary = "no divergence has been confirmed"
+		return out
 	}
 
-	remainingBytes := maxEventBytes - len(event.JSON(maxSeq, false))
-	for _, d := range e.Keys {
-		key := r.describeKey(d, maxEventKeyLen)
-		// The encoded key's trailing newline accounts for the separating comma.
-		remainingBytes -= len(encodeJSONLine(key))
-		if remainingBytes <= 0 {
-			break
-		}
-		event.Keys = append(event.Keys, key)
+	r.describeOpenIncident(out, s)
+	for _, key := range s.Keys {
+		out.Differences = append(out.Differences, r.keyDifference(key))
 	}
-	return event
+	slices.SortFunc(out.Differences, func(a, b report.Difference) int { return cmp.Compare(a.Key, b.Key) })
+	out.Differences = append(out.Differences, metadataDifferences(s)...)
+	return out
 }
 
-func describeSummary(m incident.MemberSummary) MemberSummary {
-	summary := MemberSummary{Counts: m.Counts, IsLowerBound: m.IsLowerBound, MajorityUnverified: m.MajorityUnverified}
-	if !m.IsUnattributed() {
-		summary.Name = displayName(m.MemberRef)
-		summary.ID = m.ID.String()
+// Event returns the report for one line of the divergence log. It is small
+// enough to be passed to [Encoder], and lists the first [NumKeys] of e.Keys.
+// members is as for [Renderer.Status].
+func (r Renderer) Event(e incident.Event, members []report.Member) *report.Report {
+	if !e.IsOpen() && e.Closure.Cause.Kind == incident.CauseClusterReplaced {
+		members = nil // they belong to the new cluster
 	}
-	return summary
+	out := r.newReport(e.Snapshot, members)
+
+	switch e.Type {
+	case incident.EventOpened:
+		out.Event = report.EventOpened
+		r.describeOpenIncident(out, e.Snapshot)
+	case incident.EventChanged:
+		out.Event = report.EventUpdated
+		r.describeOpenIncident(out, e.Snapshot)
+	case incident.EventClosed:
+		out.Event = report.EventResolved
+		r.describeClosedIncident(out, e.Snapshot)
+	case incident.EventVerified:
+		out.Event = report.EventVerified
+		out.Summary = fmt.Sprintf("a full scan found the same data on all %d members", len(e.ClusterMembers))
+	}
+
+	var keys []report.Difference
+	for _, key := range e.Keys {
+		keys = append(keys, r.keyDifference(key))
+	}
+	fitIntoLine(out, keys, metadataDifferences(e.Snapshot))
+	return out
 }
 
-// KeysJSON yields each key as a [DivergentKey] that is encoded as one line of
-// JSON.
+// KeysJSON yields each key that differs as a [report.Difference] that is encoded
+// as one line of JSON.
 func (r Renderer) KeysJSON(keys iter.Seq[incident.DivergentKey]) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for key := range keys {
-			if !yield(encodeJSONLine(r.describeKeyWithGroups(key))) {
+			if len(key.Groups) < 2 {
+				continue // the members that disagreed have left the cluster
+			}
+			difference := r.keyDifference(key)
+			if !yield(report.JSONLine(&difference)) {
 				return
 			}
 		}
 	}
 }
 
-func (r Renderer) redactedName(d incident.DivergentKey) string {
-	if r.RedactKey == nil {
-		return string(d.Key)
+// newReport returns a consistent report that lists the given members, or those
+// of the snapshot if there are none.
+func (r Renderer) newReport(s incident.Snapshot, members []report.Member) *report.Report {
+	out := report.New(s.Time)
+	out.Cluster.Name = r.ClusterName
+	if s.ClusterID != 0 {
+		out.Cluster.ID = formatID(s.ClusterID)
 	}
-	return r.RedactKey(string(d.Key), d.CreateRevision)
-}
 
-// describeKey returns the short description of a key that events use. The name
-// is redacted, escaped and truncated to about maxKeyLen bytes.
-func (r Renderer) describeKey(d incident.DivergentKey, maxKeyLen int) DivergentKey {
-	key := DivergentKey{Members: displayNames(d.Minority)}
-	key.Key, key.KeyBase64 = escapeForDisplay(r.redactedName(d), maxKeyLen)
-	if len(d.Groups) > 1 {
-		key.Category = d.Category.String()
-	}
-	slices.Sort(key.Members)
-	return key
-}
-
-// describeKeyWithGroups returns the full description of a key, including what
-// each group of members stores.
-func (r Renderer) describeKeyWithGroups(d incident.DivergentKey) DivergentKey {
-	// Allow for every byte of the name to be escaped.
-	key := r.describeKey(d, len(d.Key)*len(`\x00`))
-	key.Revision = d.Revision
-
-	for _, g := range d.Groups {
-		group := Group{Members: displayNames(g.Members), ModRevision: g.Revision}
-		if kv := g.KV; kv != nil {
-			group.Present = true
-			group.Size = g.Digest.Size
-			group.Hash = hex.EncodeToString(g.Digest.Hash[:])
-			group.CreateRevision = kv.CreateRevision
-			group.Version = kv.Version
-			if kv.Lease != 0 {
-				group.Lease = formatID(uint64(kv.Lease))
-			}
+	out.Members = slices.Clone(members)
+	if len(members) == 0 {
+		for _, m := range s.ClusterMembers {
+			findOrAddMember(out, incident.MemberRef{ID: m.ID, Name: m.Name}).Endpoint = m.URL
 		}
-		slices.Sort(group.Members)
-		key.Groups = append(key.Groups, group)
 	}
-	return key
+	return out
 }
 
-const timestampLayout = "2006-01-02T15:04:05.000Z"
+// findOrAddMember returns the report's entry for a member. A restored incident
+// can concern a member before any member list has been obtained.
+func findOrAddMember(out *report.Report, m incident.MemberRef) *report.Member {
+	id := m.ID.String()
+	if out.Member(id) == nil {
+		out.Members = append(out.Members, report.Member{ID: id, Name: m.Name, Status: report.MemberUnverified})
+	}
+	return out.Member(id)
+}
 
-func formatTimestamp(t time.Time) string {
-	return t.UTC().Format(timestampLayout)
+// markUnverified changes a member's status from ok to unverified.
+func markUnverified(m *report.Member) {
+	if m != nil && m.Status == report.MemberOK {
+		m.Status = report.MemberUnverified
+	}
+}
+
+func markAllUnverified(out *report.Report) {
+	for i := range out.Members {
+		markUnverified(&out.Members[i])
+	}
+}
+
+// describeOpenIncident adds everything about an open incident to out, except for
+// the list of differences.
+func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) {
+	out.Status = report.StatusDivergent
+	out.Summary = r.summarizeOpenIncident(s)
+	out.DifferenceCounts = convertCounts(s.Totals, s.TotalsAreLowerBound)
+	out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
+	out.Incident = convertIncident(s)
+
+	if len(s.Members) == incident.MaxMembersPerEvent {
+		markAllUnverified(out) // further members may have diverged
+	}
+	for _, id := range s.MustScan {
+		markUnverified(out.Member(id.String()))
+	}
+	for _, id := range s.Conflicting {
+		if m := out.Member(id.String()); m != nil {
+			m.Status = report.MemberConflicting
+		}
+	}
+
+	var notDrained []incident.MemberRef
+	for _, summary := range s.Members {
+		if summary.IsUnattributed() {
+			out.Warn(noMajorityNotice().About(formatIDs(s.Conflicting[:min(len(s.Conflicting), maxNoticeIDs)])...))
+			continue
+		}
+		m := findOrAddMember(out, summary.MemberRef)
+		m.Status = report.MemberDivergent
+		m.RevisionOffset = summary.RevisionGap
+		m.DifferenceCounts = convertCounts(summary.Counts, summary.IsLowerBound)
+		if summary.MajorityUnverified {
+			notDrained = append(notDrained, summary.MemberRef)
+		}
+	}
+	if len(notDrained) > 0 {
+		out.Warn(majorityUnverifiedNotice(notDrained))
+	}
+}
+
+// describeClosedIncident adds the outcome of an incident to out. The result is
+// consistent only if the final scan covered every member.
+func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot) {
+	closure := s.Closure
+	out.Incident = convertIncident(s)
+
+	if closure.Reason == incident.ReasonAbandoned {
+		var reason report.Notice
+		out.Summary, reason = describeAbandonment(closure.Cause)
+		out.MarkInconclusive(reason)
+		markAllUnverified(out)
+		return
+	}
+
+	out.Summary = summarizeResolution(s)
+	if len(closure.UnscannedMembers) > 0 {
+		out.MarkInconclusive(notScannedNotice(closure.UnscannedMembers))
+	}
+	for _, m := range closure.UnscannedMembers {
+		markUnverified(out.Member(m.ID.String()))
+	}
+	if closure.NumVoters < closure.NumVotersAtOpen {
+		// The operator must not conclude that the repair is finished.
+		out.Warn(voterMissingNotice(closure))
+		out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
+	}
+}
+
+// convertIncident returns the identity and history of the snapshot's incident,
+// or nil if it has not been opened yet.
+func convertIncident(s incident.Snapshot) *report.Incident {
+	if s.FirstOpenedAt.IsZero() {
+		return nil
+	}
+	out := &report.Incident{ID: fmt.Sprintf("%016x", s.IncidentID), OpenedAt: report.Time{Time: s.FirstOpenedAt}}
+	for _, entry := range s.Timeline {
+		out.Timeline = append(out.Timeline,
+			report.TimelineEntry{Time: report.Time{Time: entry.Time}, Message: describeEntry(entry)})
+	}
+	if !s.IsOpen() {
+		out.Resolution = report.ResolutionConsistent
+		if s.Closure.Reason == incident.ReasonAbandoned {
+			out.Resolution = report.ResolutionAbandoned
+		}
+	}
+	return out
+}
+
+func convertCounts(counts incident.Counts, isLowerBound bool) report.Counts {
+	out := report.Counts{IsLowerBound: isLowerBound}
+	for c := range incident.NumCategories {
+		out.Add(categories[c].differenceType, *counts.Field(c))
+	}
+	return out
+}
+
+func (r Renderer) redactedName(key incident.DivergentKey) string {
+	if r.RedactKey == nil {
+		return formatKey(string(key.Key))
+	}
+	return formatKey(r.RedactKey(string(key.Key), key.CreateRevision))
+}
+
+// keyDifference describes a key, including what each group of members stores.
+func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
+	difference := report.Difference{
+		Type:      categories[key.Category].differenceType,
+		Key:       r.redactedName(key),
+		Revision:  key.Revision,
+		MemberIDs: memberIDs(key.Minority),
+	}
+	for _, g := range key.Groups {
+		record := convertRecord(g.State)
+		difference.Groups = append(difference.Groups,
+			report.Group{MemberIDs: memberIDs(g.Members), Description: report.DescribeRecord(record), Record: record})
+	}
+	return difference
+}
+
+// convertRecord returns the stored key of a group, or nil if it has none.
+func convertRecord(state verify.State) *report.Record {
+	if state.KV == nil {
+		return nil
+	}
+	record := &report.Record{
+		ValueBytes:     state.Digest.Size,
+		ValueHash:      hex.EncodeToString(state.Digest.Hash[:]),
+		CreateRevision: state.KV.CreateRevision,
+		ModRevision:    state.Revision,
+		Version:        state.KV.Version,
+	}
+	if state.KV.Lease != 0 {
+		record.Lease = formatID(uint64(state.KV.Lease))
+	}
+	return record
+}
+
+// metadataDifferences describes the differences that do not concern a key.
+func metadataDifferences(s incident.Snapshot) []report.Difference {
+	var differences []report.Difference
+	for _, d := range s.Metadata {
+		difference := report.Difference{
+			Type:      categories[d.Category].differenceType,
+			Subject:   d.Subject,
+			MemberIDs: memberIDs(d.Minority),
+		}
+		for _, g := range d.Groups {
+			group := report.Group{MemberIDs: memberIDs(g.Members), Description: describe.State(d.Rule, g.State)}
+			if d.Rule == verify.RuleRevision {
+				group.Revision = g.Revision
+			}
+			difference.Groups = append(difference.Groups, group)
+		}
+		differences = append(differences, difference)
+	}
+	if len(s.Metadata) > 0 && s.Metadata[0].Category == incident.RevisionGap {
+		return differences
+	}
+
+	// After a restart, a revision offset is known only from the saved counts.
+	for _, m := range s.Members {
+		if m.RevisionGap == 0 {
+			continue
+		}
+		difference := report.Difference{Type: report.RevisionOffset}
+		if !m.IsUnattributed() {
+			difference.MemberIDs = []string{m.ID.String()}
+		}
+		differences = append(differences, difference)
+	}
+	return differences
+}
+
+// memberIDs returns the sorted IDs of members.
+func memberIDs(members []incident.MemberRef) []string {
+	var ids []quorum.MemberID
+	for _, m := range members {
+		ids = append(ids, m.ID)
+	}
+	slices.Sort(ids)
+	return formatIDs(ids)
+}
+
+func formatIDs(ids []quorum.MemberID) []string {
+	var formatted []string
+	for _, id := range ids {
+		formatted = append(formatted, id.String())
+	}
+	return formatted
 }
 
 func formatID(id uint64) string {

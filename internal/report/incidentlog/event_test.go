@@ -2,11 +2,9 @@ package incidentlog
 
 import (
 	"bytes"
-	"encoding/json"
 	"fmt"
-	"maps"
-	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,24 +12,14 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
-
-func TestEvent_FieldsOfEveryRuleAreDocumented(t *testing.T) {
-	document, err := os.ReadFile("../../../docs/divergence-log.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for field := range incidentlogtest.FieldTypes {
-		if !bytes.Contains(document, []byte("\n| `"+strings.TrimSuffix(field, "[]")+"` |")) {
-			t.Errorf("docs/divergence-log.md does not document %s", field)
-		}
-	}
-}
 
 // Each rule's divergences must appear in its own counter and in no other.
 func TestEveryRule_HasOwnCounter(t *testing.T) {
@@ -49,20 +37,250 @@ func TestEveryRule_HasOwnCounter(t *testing.T) {
 			{Members: []quorum.MemberID{2, 3}},
 		}}, noTransfers, now)
 
-		event := Renderer{}.Status(tracker.Status(now))
-		var got map[string]int
-		if err := json.Unmarshal(encodeJSONLine(event.Members[0].Counts), &got); err != nil {
-			t.Fatal(err)
-		}
-		maps.DeleteFunc(got, func(_ string, count int) bool { return count == 0 })
-		if want := map[string]int{info.Counter.Name: 1}; !maps.Equal(got, want) {
-			t.Errorf("shadow/incident: %s is counted as %v, want %v", info.Rule, got, want)
+		snapshot := tracker.Status(now)
+		for c := range incident.NumCategories {
+			if own, _ := incident.CategoryFor(info.Rule); (*snapshot.Members[0].Field(c) != 0) != (c == own) {
+				t.Errorf("shadow/incident: %s is counted as %+v", info.Rule, snapshot.Members[0].Counts)
+			}
 		}
 
-		wantPhrase := fmt.Sprintf(info.Counter.MemberFormat, "1 "+info.Counter.Unit)
-		if !strings.Contains(event.Message, wantPhrase) {
-			t.Errorf("%s: message %q does not contain %q", info.Rule, event.Message, wantPhrase)
+		// The report must have a difference of the right type, and count it.
+		wantType := map[verify.Rule]report.DifferenceType{
+			verify.RuleRevision:   report.RevisionOffset,
+			verify.RuleLease:      report.LeaseMismatch,
+			verify.RuleMembership: report.MemberListMismatch,
+		}[info.Rule]
+		var wantCounts report.Counts
+		wantCounts.Add(wantType, 1)
+		got := reporttest.Decode(t, report.JSONLine(Renderer{}.Status(snapshot, nil)))
+		if len(got.Differences) != 1 || got.Differences[0].Type != wantType || got.DifferenceCounts != wantCounts ||
+			got.Member("1").DifferenceCounts != wantCounts || got.Member("1").Status != report.MemberDivergent {
+			t.Errorf("%s: want one difference of type %q on member 1: %s", info.Rule, wantType, report.JSONLine(got))
 		}
+	}
+}
+
+// A fixture is a tracker for the members m1, m2 and m3, with a fake clock.
+type fixture struct {
+	*incident.Tracker
+	t         *testing.T
+	now       time.Time
+	lastState incident.State
+}
+
+func newFixture(t *testing.T) *fixture {
+	f := &fixture{Tracker: incident.New(incident.Config{}), t: t, now: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC)}
+	f.setMembers(1, 1, 2, 3)
+	return f
+}
+
+func (f *fixture) setMembers(clusterID uint64, ids ...quorum.MemberID) {
+	var members []incident.Member
+	for _, id := range ids {
+		members = append(members, incident.Member{ID: id, Name: "m" + id.String(), IsVoter: true})
+	}
+	f.SetMembers(clusterID, members, true, true, f.now)
+}
+
+// restart replaces the tracker with one that has restored the last event.
+func (f *fixture) restart() {
+	f.Tracker = incident.New(incident.Config{})
+	f.Restore(f.lastState, f.now)
+	f.setMembers(1, 1, 2, 3)
+}
+
+// compare records the values of a key on m1, m2 and so on. An empty value means
+// that the key is missing.
+func (f *fixture) compare(key string, values ...string) {
+	f.now = f.now.Add(time.Second)
+	var responses []kvcheck.Response
+	for i, value := range values {
+		response := kvcheck.Response{MemberID: quorum.MemberID(i + 1), Epoch: 1}
+		if value != "" {
+			response.KVs, response.Count = []kvcheck.KV{{Key: []byte(key), Value: []byte(value)}}, 1
+		}
+		responses = append(responses, response)
+	}
+	f.RecordResult(compareResponses(kvcheck.Range{Key: []byte(key), Revision: 9}, responses), &noTransfers, f.now, f.now)
+}
+
+// scan records a full scan of the given members, two minutes from now.
+func (f *fixture) scan(ids ...quorum.MemberID) {
+	f.now = f.now.Add(2 * time.Minute)
+	since := map[quorum.MemberID]time.Time{}
+	for _, id := range ids {
+		since[id] = f.now
+	}
+	f.RecordCoverage(since, &noTransfers)
+}
+
+// next returns the event that is due, which must have the given type and status.
+func (f *fixture) next(wantEvent report.Event, wantStatus report.Status) *report.Report {
+	f.t.Helper()
+	event, _ := f.NextEvent(f.now)
+	if event == nil {
+		f.t.Fatalf("no event is due, want %s", wantEvent)
+	}
+	f.lastState = event.State()
+	line := Encoder(Renderer{}.Event(*event, reachable(event.ClusterMembers)))(1, true)
+	got := incidentlogtest.RequireValidLine(f.t, line)
+	if got.Event != wantEvent || got.Status != wantStatus {
+		f.t.Fatalf("want event %s with status %s, got %s", wantEvent, wantStatus, line)
+	}
+	return got
+}
+
+// reachable describes members with every field that package status sets.
+func reachable(members []incident.Member) []report.Member {
+	var described []report.Member
+	for _, m := range members {
+		described = append(described, report.Member{
+			ID: m.ID.String(), Name: m.Name, Endpoint: m.URL, Role: report.RoleFollower, Status: report.MemberOK,
+			Version: "3.6.16", Revision: 1 << 40, LastVerifiedAt: report.Time{Time: time.Now()},
+		})
+	}
+	return described
+}
+
+func memberStatuses(r *report.Report) string {
+	var statuses []string
+	for _, m := range r.Members {
+		statuses = append(statuses, string(m.Status))
+	}
+	return strings.Join(statuses, " ")
+}
+
+func TestEvent_HealthyStartIsVerified(t *testing.T) {
+	f := newFixture(t)
+	for range 2 {
+		f.scan(1, 2, 3)
+		f.next(report.EventVerified, report.StatusConsistent)
+		if event, _ := f.NextEvent(f.now); event != nil {
+			t.Errorf("got a second event: %+v", event)
+		}
+		f.restart()
+	}
+}
+
+func TestEvent_IncidentIDIsStable(t *testing.T) {
+	f := newFixture(t)
+	open := func() string {
+		f.compare("/a", "x", "x", "")
+		return f.next(report.EventOpened, report.StatusDivergent).Incident.ID
+	}
+	resolve := func() string {
+		f.compare("/a", "x", "x", "x")
+		f.scan(1, 2, 3)
+		return f.next(report.EventResolved, report.StatusConsistent).Incident.ID
+	}
+
+	first := open()
+	f.now = f.now.Add(-time.Hour) // the clock is set back during the restart
+	f.restart()
+	if got := []string{resolve(), open(), resolve()}; !slices.Equal(got, []string{first, first, first}) {
+		t.Errorf("got IDs %q after a restart and a reopening, want %s", got, first)
+	}
+
+	// A verified event must not extend the hour in which the incident reopens.
+	f.now = f.now.Add(50 * time.Minute)
+	f.restart()
+	f.scan(1, 2, 3)
+	f.next(report.EventVerified, report.StatusConsistent)
+	f.now = f.now.Add(20 * time.Minute)
+	f.restart()
+	if open() == first {
+		t.Errorf("a later incident has the same ID %s", first)
+	}
+}
+
+func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
+	for _, tt := range []struct {
+		name        string
+		end         func(*fixture)
+		wantStatus  report.Status
+		wantCode    report.Code
+		wantMembers string
+	}{
+		{"member not scanned", func(f *fixture) {
+			f.compare("/a", "x", "x", "x")
+			f.scan(2, 3)
+		}, report.StatusInconclusive, report.CodeMemberNotCompared, "unverified ok ok"},
+		{"member removed", func(f *fixture) {
+			f.setMembers(1, 1, 2)
+			f.compare("/a", "x", "x")
+			f.scan(1, 2)
+		}, report.StatusConsistent, report.CodeVoterMissing, "ok ok"},
+		{"one member left", func(f *fixture) {
+			f.setMembers(1, 1)
+		}, report.StatusInconclusive, report.CodeTooFewMembers, "unverified"},
+		{"cluster replaced", func(f *fixture) {
+			f.setMembers(2, 4, 5)
+		}, report.StatusInconclusive, report.CodeClusterReplaced, "unverified unverified unverified"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f := newFixture(t)
+			f.compare("/a", "x", "x", "")
+			f.next(report.EventOpened, report.StatusDivergent)
+			tt.end(f)
+			got := f.next(report.EventResolved, tt.wantStatus)
+			if !got.HasCode(tt.wantCode) || memberStatuses(got) != tt.wantMembers {
+				t.Errorf("want code %s and members %q, got %s", tt.wantCode, tt.wantMembers, report.JSONLine(got))
+			}
+		})
+	}
+}
+
+func TestEvent_CountsEachKeyOnce(t *testing.T) {
+	f := newFixture(t)
+	f.setMembers(1, 1, 2, 3, 4, 5)
+	f.compare("/a", "x", "x", "x", "", "")
+	got := f.next(report.EventOpened, report.StatusDivergent)
+	if got.DifferenceCounts != (report.Counts{MissingKeys: 1}) || memberStatuses(got) != "ok ok ok divergent divergent" {
+		t.Errorf("want one key that is missing on two members, got %s", report.JSONLine(got))
+	}
+}
+
+func TestEvent_NoMajority(t *testing.T) {
+	f := newFixture(t)
+	f.compare("/a", "x", "y")
+	got := f.next(report.EventOpened, report.StatusDivergent)
+	if !got.HasCode(report.CodeNoMajority) || memberStatuses(got) != "conflicting conflicting ok" {
+		t.Errorf("want a conflict between m1 and m2, got %s", report.JSONLine(got))
+	}
+}
+
+func TestEncoder_WarnsUntilSynced(t *testing.T) {
+	f := newFixture(t)
+	f.compare("/a", "x", "x", "")
+	encode := Encoder(f.next(report.EventOpened, report.StatusDivergent))
+	for _, synced := range []bool{false, true} {
+		if line := encode(1, synced); reporttest.Decode(t, line).HasCode(report.CodeLogNotDurable) == synced {
+			t.Errorf("synced is %t, but the line is %s", synced, line)
+		}
+	}
+}
+
+func TestStatus_DescribesCurrentState(t *testing.T) {
+	f := newFixture(t)
+	status := func() *report.Report {
+		s := f.Status(f.now)
+		return reporttest.Decode(t, report.JSONLine(Renderer{}.Status(s, reachable(s.ClusterMembers))))
+	}
+	if got := status(); got.Status != report.StatusConsistent || got.Incident != nil {
+		t.Errorf("want a consistent report without an incident, got %s", report.JSONLine(got))
+	}
+
+	f.compare("/a", "x", "x", "")
+	opened := f.next(report.EventOpened, report.StatusDivergent)
+	got := status()
+	if got.Event != "" || got.Incident.ID != opened.Incident.ID || got.Summary != "m3 is missing 1 key (/a)" ||
+		len(got.Differences[0].Groups) != 2 || memberStatuses(got) != "ok ok divergent" || got.NextCommand == "" {
+		t.Errorf("want the open incident, got %s", report.JSONLine(got))
+	}
+
+	f.compare("/a", "x", "x", "x")
+	if got := status(); got.Status != report.StatusDivergent || memberStatuses(got) != "ok ok unverified" {
+		t.Errorf("want m3 to be unverified until the next scan, got %s", report.JSONLine(got))
 	}
 }
 
@@ -101,8 +319,11 @@ func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
 				if event == nil {
 					return
 				}
-				line := renderer.Event(*event).JSON(now.UnixMilli(), rapid.Bool().Draw(t, "synced"))
-				incidentlogtest.RequireValidLine(t, line)
+				encode := Encoder(renderer.Event(*event, reachable(event.ClusterMembers)))
+				got := incidentlogtest.RequireValidLine(t, encode(now.UnixMilli(), rapid.Bool().Draw(t, "synced")))
+				if len(got.Members) != len(event.ClusterMembers) && !got.HasCode(report.CodeMembersOmitted) {
+					t.Fatalf("the event lists %d of %d members", len(got.Members), len(event.ClusterMembers))
+				}
 				numEvents++
 			}
 			t.Fatalf("NextEvent does not stop returning events")
@@ -186,34 +407,33 @@ func TestEvent_StaysValidWithHostileNames(t *testing.T) {
 		}
 
 		event, _ := tracker.NextEvent(now)
-		line := renderer.Event(*event).JSON(1<<52, false)
-		incidentlogtest.RequireValidLine(t, line)
-		if len(event.Members) == 0 {
+		line := Encoder(renderer.Event(*event, reachable(members)))(1<<52, false)
+		if got := incidentlogtest.RequireValidLine(t, line); len(got.Members) == 0 {
 			t.Errorf("%s: event lists no members: %s", name, line)
 		}
 		for key := range renderer.KeysJSON(tracker.DivergentKeys()) {
-			if !json.Valid(key) {
-				t.Errorf("%s: invalid JSON: %s", name, key)
+			// Embed the line in a report, so that it is validated against the schema.
+			embedded := fmt.Appendf(nil, `"differences":[%s]`, key)
+			empty := report.JSONLine(renderer.Status(incident.Snapshot{Closure: &incident.Closure{}}, nil))
+			got := reporttest.Decode(t, bytes.Replace(empty, []byte(`"differences":[]`), embedded, 1))
+			if len(got.Differences) != 1 || len(got.Differences[0].Groups) != 2 {
+				t.Errorf("%s: want a difference with two groups: %s", name, key)
 			}
 		}
 	}
 }
 
-func TestEscapeForDisplay(t *testing.T) {
-	for _, tt := range []struct {
-		input, wantEscaped, wantBase64 string
-	}{
-		{"/registry/pods/a", "/registry/pods/a", ""},
-		{"\x01", `\x01`, "AQ=="},
-		{`\x01`, `\x5cx01`, "XHgwMQ=="}, // must be distinguishable from the previous case
-		{"a\u3164b", `a\xe3\x85\xa4b`, "YeOFpGI="},
-		{"ключ", "ключ", ""},
-		{strings.Repeat("x", 40), strings.Repeat("x", 20) + "…", ""},
+func TestFormatKey(t *testing.T) {
+	for key, want := range map[string]string{
+		"/registry/pods/a": "/registry/pods/a",
+		"\x01":             "base64:AQ==",
+		`\x01`:             `\x01`,
+		"a\u3164b":         "base64:YeOFpGI=",
+		"ключ":             "ключ",
+		"base64:":          "base64:YmFzZTY0Og==",
 	} {
-		escaped, base64Text := escapeForDisplay(tt.input, 20)
-		if escaped != tt.wantEscaped || base64Text != tt.wantBase64 {
-			t.Errorf("escapeForDisplay(%q) = %q, %q; want %q, %q",
-				tt.input, escaped, base64Text, tt.wantEscaped, tt.wantBase64)
+		if got := formatKey(key); got != want {
+			t.Errorf("formatKey(%q) = %q, want %q", key, got, want)
 		}
 	}
 }

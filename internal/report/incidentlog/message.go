@@ -8,233 +8,227 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf8"
 
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
-// categoryInfo holds the unit and message formats of each category. The wording
-// must not imply that the minority is wrong: in etcd #18667, the minority is
-// the member whose state matches the response that the client received.
-var categoryInfo = func() []monitor.CounterInfo {
-	infos := []monitor.CounterInfo{
-		incident.MissingKeys: {
-			Unit:         "key",
-			MemberFormat: "lacks %s", NoMajorityFormat: "%s that some lack",
-		},
-		incident.DifferentKeys: {
-			Unit:         "key",
-			MemberFormat: "has other content in %s", NoMajorityFormat: "the content of %s",
-		},
-		incident.ExtraKeys: {
-			Unit:         "key",
-			MemberFormat: "has %s that others do not have", NoMajorityFormat: "%s that some have",
-		},
-		incident.RevisionOnlyKeys: {
-			Unit:         "key",
-			MemberFormat: "has %s with other revisions", NoMajorityFormat: "the revisions of %s",
-		},
-	}
-	for _, rule := range monitor.PeriodicRules {
-		infos = append(infos, rule.Counter)
-	}
-	return infos
-}()
+// A categoryInfo says how reports present one [incident.Category].
+type categoryInfo struct {
+	differenceType report.DifferenceType
 
-// maxMembersPerMessage limits the number of members that an event's message
-// describes individually.
-const maxMembersPerMessage = 3
+	// unit is what is counted, as a singular noun with a regular plural.
+	unit string
 
-// formatMessage returns the one-sentence summary of a snapshot. Its members are
-// sorted by severity, so that the message starts with the worst divergence.
-func (r Renderer) formatMessage(s incident.Snapshot) string {
-	closure, members := s.Closure, s.Members
-	text := "Cluster " + cmp.Or(escapeName(r.ClusterName), formatID(s.ClusterID))
-	if closure != nil && closure.Reason == incident.ReasonAbandoned {
-		return text + " " + describeCause(closure.Cause) + "."
-	}
-	if closure != nil && closure.NumVoters < closure.NumVotersAtOpen {
-		// A member was removed and has not been added back. The operator must
-		// not conclude that the repair is finished.
-		return text + fmt.Sprintf(" holds the same on all members again, but has %d of its %d voters: "+
-			"parallax diagnose has the next step.", closure.NumVoters, closure.NumVotersAtOpen)
-	}
+	// memberFormat follows the name of a member, and noMajorityFormat follows "no
+	// majority of the members agrees on". Their %s receives the count and unit.
+	memberFormat, noMajorityFormat string
+}
 
-	text += " is "
-	switch {
-	case closure != nil && s.FirstOpenedAt.IsZero():
-		return text + "whole: all members were found equal."
-	case closure != nil:
-		return text + describeResolution(s) + "."
-	case len(members) == 0:
-		return text + "compared once more: nothing is known to differ any more."
+// categories is indexed by [incident.Category]. The wording must not imply that
+// the minority is wrong: in etcd #18667, the minority is the member whose state
+// matches the response that the client received.
+var categories = []categoryInfo{
+	{report.MissingKey, "key", "is missing %s", "the existence of %s"},
+	{report.ChangedKey, "key", "has different content for %s", "the content of %s"},
+	{report.ExtraKey, "extra key", "has %s", "the existence of %s"},
+	{report.KeyRevisionMismatch, "key", "has different revision numbers for %s", "the revision numbers of %s"},
+	{report.RevisionOffset, "revision", "has a revision number %s than the majority's after the same raft entries",
+		"the current revision (they are %s apart after the same raft entries)"},
+	{report.LeaseMismatch, "lease", "disagrees with the majority about %s", "the existence of %s"},
+	{report.MemberListMismatch, "member", "lists %s differently from the majority", "how to list %s"},
+}
+
+// maxNamesPerSentence limits the number of members that a sentence names.
+const maxNamesPerSentence = 3
+
+// summarizeOpenIncident returns the summary of a divergent report. The snapshot's
+// members are sorted by severity, so it starts with the worst divergence.
+func (r Renderer) summarizeOpenIncident(s incident.Snapshot) string {
+	if len(s.Members) == 0 {
+		return "no known differences remain, but the incident stays open until Parallax has verified the members again"
 	}
 
 	var clauses []string
-	for _, m := range members[:min(len(members), maxMembersPerMessage)] {
-		clauses = append(clauses, r.describeMember(m, s.Timeline))
+	for _, m := range s.Members[:min(len(s.Members), maxNamesPerSentence)] {
+		clauses = append(clauses, r.describeMember(m))
 	}
-	if omitted := len(members) - maxMembersPerMessage; omitted > 0 {
-		clauses = append(clauses, "and "+formatCount(int64(omitted), "member")+" more")
+	if len(s.Members) > maxNamesPerSentence {
+		clauses = append(clauses, "other members differ as well")
 	}
-	return text + "not whole: " + strings.Join(clauses, "; ") + "."
+	return strings.Join(clauses, "; ")
 }
 
-// describeResolution returns the part of a closing message that states how long
-// the incident lasted, how it was resolved, and which members were not scanned.
-func describeResolution(s incident.Snapshot) string {
-	text := "whole again, after " + formatDuration(s.Closure.At.Sub(s.LastOpenedAt))
-	if s.Closure.Cause.Kind != incident.CauseUnknown {
-		text += ": " + describeCause(s.Closure.Cause)
+// describeMember returns the clause that describes the divergences of one
+// member, or those that have no majority. It names one key as an example, which
+// helps an operator more than the counts alone.
+func (r Renderer) describeMember(m incident.DivergentMember) string {
+	var phrases []string
+	hasExample := false
+	for c := range incident.NumCategories {
+		count := *m.Field(c)
+		if count == 0 {
+			continue
+		}
+
+		amount := report.Plural(max(count, -count), categories[c].unit)
+		isLowerBound := slices.Contains(m.LowerBounds, c)
+		if isLowerBound {
+			amount = "at least " + amount
+		}
+		if key, ok := m.FirstKeys[c]; ok && !hasExample {
+			amount += " (" + r.describeExample(key, count == 1 && !isLowerBound) + ")"
+			hasExample = true
+		}
+
+		format := categories[c].memberFormat
+		if m.IsUnattributed() {
+			format = categories[c].noMajorityFormat
+		} else if c == incident.RevisionGap {
+			amount = describeOffset(count)
+		}
+		phrases = append(phrases, fmt.Sprintf(format, amount))
 	}
-	if unscanned := s.Closure.UnscannedMembers; len(unscanned) > 0 {
-		text += "; not compared since: " + strings.Join(displayNames(unscanned), ", ")
+
+	if m.IsUnattributed() {
+		return "no majority of the members agrees on " + report.JoinWords(phrases)
+	}
+	return displayName(m.MemberRef) + " " + report.JoinWords(phrases)
+}
+
+// describeOffset describes a revision offset. It avoids the word "behind", which
+// would suggest replication lag that goes away by itself.
+func describeOffset(offset int64) string {
+	if offset < 0 {
+		return report.FormatCount(-offset) + " lower"
+	}
+	return report.FormatCount(offset) + " higher"
+}
+
+// describeExample names a key. If the key is the only one of its kind and has no
+// majority, it also names the members that do not have it.
+func (r Renderer) describeExample(key incident.DivergentKey, isOnlyKey bool) string {
+	name := truncate(r.redactedName(key), maxExampleKeyLen)
+	if !isOnlyKey {
+		return "including " + name
+	}
+
+	var withoutKey []incident.MemberRef
+	for _, g := range key.Groups {
+		if g.KV == nil {
+			withoutKey = append(withoutKey, g.Members...)
+		}
+	}
+	if len(key.Minority) > 0 || len(withoutKey) == 0 {
+		return name
+	}
+	return name + ", which is missing on " + joinNames(withoutKey)
+}
+
+// summarizeResolution returns the summary of an incident that closed because no
+// divergence remains.
+func summarizeResolution(s incident.Snapshot) string {
+	closure := s.Closure
+	subject := "all members"
+	switch {
+	case len(closure.UnscannedMembers) > 0:
+		subject = "the members that could be compared"
+	case closure.NumVoters < closure.NumVotersAtOpen:
+		subject = "the remaining members"
+	}
+
+	text := subject + " are consistent again after " + formatDuration(closure.At.Sub(s.LastOpenedAt))
+	if cause := describeCause(closure.Cause); cause != "" {
+		text += " (" + cause + ")"
+	}
+
+	var caveats []string
+	if len(closure.UnscannedMembers) > 0 {
+		caveats = append(caveats, joinNames(closure.UnscannedMembers)+" could not be verified")
+	}
+	if closure.NumVoters < closure.NumVotersAtOpen {
+		caveats = append(caveats, fmt.Sprintf("the cluster has only %d of its original %d voting members",
+			closure.NumVoters, closure.NumVotersAtOpen))
+	}
+	if len(caveats) > 0 {
+		text += ", but " + report.JoinWords(caveats)
 	}
 	return text
 }
 
-// describeCause returns the cause as a clause of a closing message. For an
-// abandoned incident, the cluster's name precedes the clause as its subject.
+// describeCause returns a clause that says how an incident was resolved, or ""
+// if that is unknown.
 func describeCause(c incident.CloseCause) string {
 	switch c.Kind {
 	case incident.CauseRestored:
-		return "the members were restored"
+		return "the members were restored to an earlier revision"
 	case incident.CauseKeyRewritten:
-		return "the last key that differed was written anew"
+		return "the last divergent key was overwritten"
 	case incident.CauseKeyDeleted:
-		return "the last key that differed was deleted"
+		return "the last divergent key was deleted"
 	case incident.CauseMemberReplaced:
 		return displayName(c.Member) + " was replaced"
 	case incident.CauseMemberRemoved:
-		return displayName(c.Member) + " left the cluster"
-	case incident.CauseClusterReplaced:
-		return "was replaced by another one, " + formatID(c.NewClusterID) + ", which is compared from now on"
-	case incident.CauseTooFewMembers:
-		return "is not compared any more: fewer than two members are left"
+		return displayName(c.Member) + " was removed"
 	}
 	return ""
 }
 
-// describeMember returns the clause of a message that describes the divergences
-// of one member, or the unattributed ones.
-func (r Renderer) describeMember(m incident.DivergentMember, timeline []incident.TimelineEntry) string {
-	var phrases []string
-	for c := range incident.NumCategories {
-		if count := *m.Field(c); count != 0 {
-			phrases = append(phrases, r.describeCount(m, c, count))
-		}
+// describeAbandonment returns the summary and the inconclusive reason of an
+// incident whose members can no longer be compared.
+func describeAbandonment(c incident.CloseCause) (summary string, reason report.Notice) {
+	const prefix = "the incident was closed without verifying a repair, because "
+	if c.Kind == incident.CauseClusterReplaced {
+		id := formatID(c.NewClusterID)
+		return prefix + "the cluster was replaced by cluster " + id, report.Noticef(report.CodeClusterReplaced,
+			"The cluster ID has changed to %s, which usually means that etcd was restored from a backup. "+
+				"Parallax now checks the new cluster.", id)
 	}
-	if m.IsUnattributed() {
-		return "no majority agrees on " + joinWithAnd(phrases) + describeOnset(timeline, m.MemberRef)
-	}
-
-	text := displayName(m.MemberRef) + " " + joinWithAnd(phrases) + describeOnset(timeline, m.MemberRef)
-	if m.MajorityUnverified {
-		text += " (not drained: /metrics was unavailable, " +
-			"so the majority may be a damaged member and its snapshot copy)"
-	}
-	return text
+	return prefix + "fewer than two members remain", report.Noticef(report.CodeTooFewMembers,
+		"The cluster has fewer than two members, so Parallax cannot compare its data.")
 }
 
-// describeCount returns the phrase of a message that describes one nonzero
-// count of a member.
-func (r Renderer) describeCount(m incident.DivergentMember, c incident.Category, count int64) string {
-	format := categoryInfo[c].MemberFormat
-	if m.IsUnattributed() {
-		format = categoryInfo[c].NoMajorityFormat
-	} else if count < 0 {
-		// The member has applied the same log entries, so it is not lagging.
-		format = "stays %s behind"
-	}
-	if m.IsUnattributed() && c == incident.MissingKeys && count == 1 {
-		if d, ok := m.FirstKeys[c]; ok {
-			format = "%s that " + describeMembersMissingKey(d)
-		}
-	}
-
-	amount := formatCount(max(count, -count), categoryInfo[c].Unit)
-	if slices.Contains(m.LowerBounds, c) {
-		amount = "at least " + amount
-	}
-	return fmt.Sprintf(format, amount+r.formatExampleKey(m, c, count))
+func noMajorityNotice() report.Notice {
+	return report.Noticef(report.CodeNoMajority,
+		"For some differences no majority of the members agrees, so Parallax cannot tell which member has diverged.")
 }
 
-// formatExampleKey returns the first key behind a member's count in
-// parentheses, or "" if no such key is tracked. A key name helps an operator
-// more than the count alone.
-func (r Renderer) formatExampleKey(m incident.DivergentMember, c incident.Category, count int64) string {
-	d, ok := m.FirstKeys[c]
-	if !ok {
-		return ""
-	}
-	name, _ := escapeForDisplay(r.redactedName(d), maxExampleKeyLen)
-	if count > 1 {
-		name += ", …"
-	}
-	return " (" + name + ")"
+func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {
+	return report.Noticef(report.CodeMajorityUnverified,
+		"Parallax does not move clients away from %s, because it could not read etcd's /metrics to verify the "+
+			"majority. One member of the majority may have copied bad data from another in a raft snapshot.",
+		joinNames(members)).About(memberIDs(members)...)
 }
 
-// describeMembersMissingKey returns a phrase that names the members on which
-// the key does not exist.
-func describeMembersMissingKey(d incident.DivergentKey) string {
-	var names []string
-	for _, g := range d.Groups {
-		if g.KV == nil {
-			names = append(names, displayNames(g.Members)...)
-		}
-	}
-
-	slices.Sort(names)
-	if len(names) == 1 {
-		return names[0] + " lacks"
-	}
-	return joinWithAnd(names) + " lack"
+func notScannedNotice(members []incident.MemberRef) report.Notice {
+	ids := memberIDs(members)
+	return report.Noticef(report.CodeMemberNotCompared,
+		"The full scan that closed this incident did not cover %s.",
+		joinNames(members)).About(ids[:min(len(ids), maxNoticeIDs)]...)
 }
 
-// describeOnset returns the part of a message that states since when a member
-// has diverged. It gives the time of the member's reconnect if all members were
-// consistent before that, and otherwise the time when the divergence was first
-// found.
-func describeOnset(timeline []incident.TimelineEntry, m incident.MemberRef) string {
-	wasConsistent := slices.ContainsFunc(timeline, func(entry incident.TimelineEntry) bool {
-		return entry.Kind == incident.EntryAllConsistent
-	})
-
-	text := ""
-	for _, entry := range timeline {
-		if !entry.IsAbout(m) {
-			continue
-		}
-		formatted := entry.Time.UTC().Format("2006-01-02 15:04:05 MST")
-		switch {
-		case entry.Kind == incident.EntryReconnected && wasConsistent:
-			return ", since it came back at " + formatted
-		case entry.Kind == incident.EntryFirstFound:
-			text = ", first seen " + formatted
-		}
-	}
-	return text
+func voterMissingNotice(c *incident.Closure) report.Notice {
+	return report.Noticef(report.CodeVoterMissing,
+		`The cluster had %d voting members when the incident opened and now has %d, so the repair may be `+
+			`unfinished. Run "parallax diagnose" for the next step.`, c.NumVotersAtOpen, c.NumVoters)
 }
 
 // describeEntry returns the message of a timeline entry.
 func describeEntry(entry incident.TimelineEntry) string {
-	name := "members"
-	if !entry.Member.IsUnattributed() {
-		name = displayName(entry.Member)
-	}
 	switch entry.Kind {
 	case incident.EntryAllConsistent:
-		return "all members found equal"
+		return "A full scan found all members consistent."
 	case incident.EntryReconnected:
-		// This wording is vague because it is unknown whether the member
-		// restarted or only lost its connection.
-		return name + " came back"
+		// It is unknown which of the two happened.
+		return displayName(entry.Member) + " restarted or reconnected."
 	case incident.EntryFirstFound:
-		return name + " first found different"
+		if entry.Member.IsUnattributed() {
+			return "Parallax first found a difference on which no majority agrees."
+		}
+		return "Parallax first found a difference on " + displayName(entry.Member) + "."
 	case incident.EntryLastFound:
-		return "last found different"
+		return "Parallax confirmed a difference for the last time."
 	}
 	return ""
 }
@@ -244,28 +238,31 @@ func displayName(m incident.MemberRef) string {
 	return cmp.Or(escapeName(m.Name), m.ID.String())
 }
 
-func displayNames(members []incident.MemberRef) []string {
-	names := make([]string, len(members))
-	for i, m := range members {
-		names[i] = displayName(m)
-	}
-	return names
+// escapeName escapes and truncates a member name for use in a sentence.
+func escapeName(name string) string {
+	return truncate(escape.Text(name), maxNameLen)
 }
 
-// formatCount returns n followed by unit, which is pluralized if necessary.
-func formatCount(n int64, unit string) string {
-	if n != 1 {
-		unit += "s"
+// joinNames lists the first few members by name, and counts the others.
+func joinNames(members []incident.MemberRef) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, displayName(m))
 	}
-	return strconv.FormatInt(n, 10) + " " + unit
+	slices.Sort(names)
+	if omitted := len(names) - maxNamesPerSentence; omitted > 0 {
+		names = append(names[:maxNamesPerSentence], report.Plural(int64(omitted), "other member"))
+	}
+	return report.JoinWords(names)
 }
 
-// joinWithAnd joins items into an English list, such as "a, b, and c".
-func joinWithAnd(items []string) string {
-	if n := len(items); n > 2 {
-		return strings.Join(items[:n-1], ", ") + ", and " + items[n-1]
+// formatKey returns a key in the form that [report.Difference] specifies.
+func formatKey(key string) string {
+	const marker = "base64:"
+	if escape.IsPrintable(key) && !strings.HasPrefix(key, marker) {
+		return key
 	}
-	return strings.Join(items, " and ")
+	return marker + base64.StdEncoding.EncodeToString([]byte(key))
 }
 
 // formatDuration returns d in words, rounded down to minutes, hours or days.
@@ -274,106 +271,39 @@ func formatDuration(d time.Duration) string {
 	case d < time.Minute:
 		return "less than a minute"
 	case d < 2*time.Hour:
-		return formatCount(int64(d.Minutes()), "minute")
+		return report.Plural(int64(d.Minutes()), "minute")
 	case d < 48*time.Hour:
-		return formatCount(int64(d.Hours()), "hour")
+		return report.Plural(int64(d.Hours()), "hour")
 	}
-	return formatCount(int64(d.Hours()/24), "day")
+	return report.Plural(int64(d.Hours()/24), "day")
 }
 
 // diagnoseCommand returns a "parallax diagnose" command for this cluster that
 // can be pasted into a shell. It omits URLs and flags that contain unprintable
 // characters or would make the command too long.
 func (r Renderer) diagnoseCommand(members []incident.Member) string {
-	// maxLen applies separately to the URLs and to the rest of the command.
+	// maxLen applies separately to the URLs and to the rest of the command. It
+	// includes the quoting for the shell and for JSON.
 	const maxLen = 1000
-	fits := func(arg, appendTo string) bool {
-		escaped, _ := escapeForDisplay(arg, maxLen)
-		return escaped == arg && len(appendTo)+len(arg) < maxLen
-	}
 
 	urls := ""
 	for _, m := range members {
-		if m.URL != "" && fits(m.URL, urls) {
-			urls += "," + m.URL
+		extended := urls + "," + m.URL
+		if m.URL != "" && escape.IsPrintable(m.URL) && len(strconv.Quote(escape.ShellWord(extended))) < maxLen {
+			urls = extended
 		}
 	}
 
 	// Allow time for a long scan, because the divergent keys may come last.
 	command := "parallax diagnose --duration=30s"
 	for _, flag := range r.DiagnoseFlags {
-		if fits(flag, command) {
-			command += " " + shellQuote(flag)
+		extended := command + " " + escape.ShellWord(flag)
+		if escape.IsPrintable(flag) && len(strconv.Quote(extended)) < maxLen {
+			command = extended
 		}
 	}
 	if urls == "" {
 		return command
 	}
-	return command + " --endpoints=" + shellQuote(urls[1:])
-}
-
-// shellQuote puts text in single quotes unless it consists only of characters
-// that are safe in any shell. The brackets of an IPv6 address are not, because
-// some shells treat them as a glob pattern.
-func shellQuote(text string) string {
-	isUnsafe := func(r rune) bool {
-		if r > unicode.MaxASCII {
-			return true
-		}
-		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_./:,=", r)
-	}
-	if !strings.ContainsFunc(text, isUnsafe) {
-		return text
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-}
-
-// Names are truncated to these lengths in bytes.
-const (
-	maxEventKeyLen   = 1000 // for an event's key list; Kubernetes keys have at most about 700 bytes
-	maxExampleKeyLen = 120  // for a key in an event's message
-	maxNameLen       = 64   // for member and cluster names
-)
-
-// escapeName escapes and truncates a member or cluster name for display.
-func escapeName(name string) string {
-	escaped, _ := escapeForDisplay(name, maxNameLen)
-	return escaped
-}
-
-// invisibleRunes are characters that Unicode classifies as printable, but that
-// are displayed as blank space.
-const invisibleRunes = "\u115f\u1160\u2800\u3164\uffa0"
-
-// escapeForDisplay replaces backslashes, invalid UTF-8, and characters that a
-// terminal would not display faithfully with \xNN escapes. It truncates the
-// result once it reaches maxLen bytes.
-//
-// If s had to be escaped and is at most maxLen bytes long, base64Text holds its
-// exact bytes. It is always empty for a truncated result.
-func escapeForDisplay(s string, maxLen int) (escaped, base64Text string) {
-	var b strings.Builder
-	for rest := s; rest != ""; {
-		r, size := utf8.DecodeRuneInString(rest)
-		if r != utf8.RuneError && unicode.IsPrint(r) && !strings.ContainsRune(invisibleRunes, r) && r != '\\' {
-			b.WriteString(rest[:size])
-		} else {
-			for _, c := range []byte(rest[:size]) {
-				fmt.Fprintf(&b, `\x%02x`, c)
-			}
-		}
-
-		rest = rest[size:]
-		if b.Len() >= maxLen && rest != "" {
-			return b.String() + "…", ""
-		}
-	}
-	escaped = b.String()
-
-	// A key that starts with "base64:" is ambiguous too, because Parallax's
-	// commands would decode it if it were passed as an argument.
-	if (escaped != s || strings.HasPrefix(s, "base64:")) && len(s) <= maxLen {
-		base64Text = base64.StdEncoding.EncodeToString([]byte(s))
-	}
-	return escaped, base64Text
+	return command + " --endpoints=" + escape.ShellWord(urls[1:])
 }

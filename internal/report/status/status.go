@@ -18,8 +18,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
-	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -52,7 +51,7 @@ type Server struct {
 	RedactRange func(first, end []byte) (from, to string)
 
 	// IncidentStatus returns the current state of the incident.
-	IncidentStatus func() incidentlog.Event
+	IncidentStatus func() *report.Report
 
 	// HasMismatch reports whether members have returned different responses,
 	// even if no divergence has been confirmed yet.
@@ -288,8 +287,8 @@ const maxListedReasons = 3
 // divergent while an incident is open. A member that could not be compared is
 // never assumed to be consistent.
 func (s *Server) decideVerdict(now time.Time, c Cluster, rules []monitor.RuleCoverage) (verify.Verdict, string) {
-	if event := s.IncidentStatus(); event.Type != incident.EventClosed {
-		return verify.Divergent, event.Message
+	if event := s.IncidentStatus(); event.Status == report.StatusDivergent {
+		return verify.Divergent, event.Summary
 	}
 
 	reasons := s.inconclusiveReasons(now, c, rules)

@@ -12,8 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
-	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -33,14 +32,14 @@ type fixture struct {
 	quarantinedRanges []string
 	routingNotes      []string
 	scrubStatus       *scrub.Status
-	incidentStatus    incidentlog.Event
+	incidentStatus    report.Report
 	now               time.Time
 }
 
 func newFixture() *fixture {
 	f := &fixture{
 		cluster:        Cluster{ID: "64"},
-		incidentStatus: incidentlog.Event{Type: incident.EventClosed},
+		incidentStatus: report.Report{Status: report.StatusConsistent},
 		scrubStatus:    &scrub.Status{Verdict: verify.Consistent},
 		now:            time.Now(),
 	}
@@ -72,7 +71,7 @@ func newFixture() *fixture {
 		QuarantinedRanges: func() []string { return f.quarantinedRanges },
 		HasMismatch:       func() bool { return f.hasMismatch },
 		ScrubStatus:       func() *scrub.Status { return f.scrubStatus },
-		IncidentStatus:    func() incidentlog.Event { return f.incidentStatus },
+		IncidentStatus:    func() *report.Report { return &f.incidentStatus },
 		LogLocation:       func() string { return "in /data" },
 		RoutingNotes:      func() []string { return f.routingNotes },
 		TrafficCounts:     func() TrafficCounts { return TrafficCounts{Forwarded: 120} },
@@ -129,8 +128,8 @@ func TestServer_Verdict(t *testing.T) {
 	}{
 		{"healthy", func(*fixture) {}, verify.Consistent, "all 3 members answer, and nothing is known to differ"},
 		{"open incident", func(f *fixture) {
-			f.incidentStatus.Type = incident.EventChanged
-			f.incidentStatus.Message = "Cluster prod is not whole: m1 lacks 1 key."
+			f.incidentStatus.Status = report.StatusDivergent
+			f.incidentStatus.Summary = "Cluster prod is not whole: m1 lacks 1 key."
 			f.cluster.Members[0].Reachable = false
 		}, verify.Divergent, "Cluster prod is not whole: m1 lacks 1 key."},
 		{"unconfirmed mismatch", func(f *fixture) {

@@ -58,9 +58,10 @@ const maxValidSeq = 1 << 52
 const maxLockHolderLen = 200
 
 var (
-	errLocked = errors.New("another Parallax writes there: this one goes on when it ends; if both are to stay, give " +
-		"each its own --data-dir")
-	errUnrecognizedFile = errors.New("is not of this Parallax, or of a newer one: move it away")
+	errLocked = errors.New("another Parallax instance is using this data directory; this instance takes over when " +
+		"that one exits, so give each its own --data-dir if both should keep running")
+	errUnrecognizedFile = errors.New("the file was written by another program or another version of Parallax; " +
+		"move it out of the data directory")
 )
 
 func (s *dirStorage) path() string {
@@ -109,11 +110,11 @@ func decodeStateFile(content []byte, schema string) (entry, error) {
 	case err != nil:
 		return entry{}, err
 	case file.Schema == "":
-		return entry{}, errors.New("missing schema")
+		return entry{}, errors.New("the file has no schema field")
 	case file.Seq <= 0 || file.Seq > maxValidSeq:
-		return entry{}, fmt.Errorf("invalid sequence number %d", file.Seq)
+		return entry{}, fmt.Errorf("the file has the invalid sequence number %d", file.Seq)
 	case !strings.HasSuffix(file.Line, "\n") || !json.Valid([]byte(file.Line)):
-		return entry{}, errors.New("invalid log line")
+		return entry{}, errors.New("the saved event is not a complete line of JSON")
 	}
 	return entry{seq: file.Seq, line: []byte(file.Line), state: file.State}, nil
 }
@@ -127,7 +128,7 @@ func (s *dirStorage) write(content []byte) error {
 		return err
 	}
 	if currentInfo, err := os.Stat(s.lockFile.Name()); err != nil || !os.SameFile(lockedInfo, currentInfo) {
-		return fmt.Errorf("%s was deleted by somebody: %w", s.dir, errors.Join(fs.ErrNotExist, err))
+		return fmt.Errorf("directory %s was deleted while Parallax was using it: %w", s.dir, errors.Join(fs.ErrNotExist, err))
 	}
 	return smallfile.WriteAtomic(s.path(), content)
 }
@@ -152,12 +153,12 @@ func openAndLock(path string) (*os.File, error) {
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
 		defer f.Close()
 		if !errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, fmt.Errorf("lock %s: %w", path, err)
+			return nil, fmt.Errorf("failed to lock %s: %w", path, err)
 		}
 		// The file may be empty if the holder is rewriting it right now.
 		holder, _ := io.ReadAll(io.LimitReader(f, maxLockHolderLen))
-		return nil, fmt.Errorf("%s is held by %s: %w", path,
-			cmp.Or(strings.TrimSpace(string(holder)), "somebody"), errLocked)
+		return nil, fmt.Errorf("%s is locked by %s: %w", path,
+			cmp.Or(strings.TrimSpace(string(holder)), "an unknown process"), errLocked)
 	}
 
 	// The content is only informational, so errors are ignored.

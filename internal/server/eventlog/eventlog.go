@@ -203,7 +203,8 @@ func (l *Log) requestSaveAndWait() {
 	case <-saveDone:
 	case <-l.stopped: // Run will not save anything else
 	case <-timer.C:
-		l.recordSaveResult(saveDone, false, fmt.Errorf("%s does not answer: look at the disk", l.opts.Dir))
+		l.recordSaveResult(saveDone, false,
+			fmt.Errorf("writing to %s timed out after %v; check whether its disk is working", l.opts.Dir, syncTimeout))
 	}
 }
 

@@ -120,7 +120,7 @@ func TestLog_HungDiskDelaysOnlyFirstLine(t *testing.T) {
 		resume()
 		advanceTime(time.Second)
 		l.assertPublished("a b c")
-		l.assertReportedErrors("does not answer", "<nil>")
+		l.assertReportedErrors("timed out", "<nil>")
 		l.cancel()
 	})
 }
@@ -228,7 +228,7 @@ func TestLog_DoesNotOverwriteUnrecognizedFile(t *testing.T) {
 			l.appendText("a")
 			advanceTime(time.Hour)
 			l.assertPublished("a!")
-			l.assertReportedErrors("newer one")
+			l.assertReportedErrors("another version")
 			if got, isLocked := disk.inspect(); got != content || isLocked {
 				t.Errorf("file contains %q and is locked: %t; want %q and not locked", got, isLocked, content)
 			}

@@ -32,7 +32,7 @@ const (
 func (l *Log) RegisterHandlers(mux *http.ServeMux, keys func() iter.Seq[[]byte]) {
 	serveKeys := func(out *lineWriter, r *http.Request) error {
 		if r.URL.RawQuery != "" {
-			return errors.New("keys take no parameters: leave out what is behind the question mark")
+			return errors.New("/v1/incident/keys does not accept query parameters")
 		}
 		out.setContentType()
 		for key := range keys() {
@@ -55,7 +55,7 @@ func (l *Log) newHandler(serve func(*lineWriter, *http.Request) error) http.Hand
 		w.Header().Set("X-Content-Type-Options", "nosniff")
 		if r.Method != http.MethodGet {
 			w.Header().Set("Allow", http.MethodGet)
-			message := fmt.Sprintf("method %.40q is not served here: use GET", r.Method)
+			message := fmt.Sprintf("method %.40q is not allowed; use GET", r.Method)
 			writeError(w, http.StatusMethodNotAllowed, message)
 			return
 		}
@@ -65,7 +65,8 @@ func (l *Log) newHandler(serve func(*lineWriter, *http.Request) error) http.Hand
 			defer func() { <-l.readerSlots }()
 		default:
 			w.Header().Set("Retry-After", "10")
-			writeError(w, http.StatusServiceUnavailable, "there are too many readers: end some, or try again later")
+			writeError(w, http.StatusServiceUnavailable,
+				"too many clients are reading the divergence log; close some connections or retry later")
 			return
 		}
 
@@ -133,7 +134,7 @@ func (l *Log) serveLines(out *lineWriter, r *http.Request) error {
 func parseQuery(rawQuery string) (after int64, follow bool, err error) {
 	params, err := url.ParseQuery(rawQuery)
 	if err != nil {
-		return 0, false, errors.New("what is behind the question mark is no query")
+		return 0, false, errors.New("the query string is not correctly URL-encoded")
 	}
 
 	after = -1
@@ -143,16 +144,16 @@ func parseQuery(rawQuery string) (after int64, follow bool, err error) {
 		case "after":
 			after, err = strconv.ParseInt(value, 10, 64)
 			if err != nil || after < 0 {
-				return 0, false, fmt.Errorf("after=%.40q is no number of a line: take seq from one, or 0 for all",
-					value)
+				return 0, false, fmt.Errorf(
+					`invalid value %.40q for "after": use the seq field of an event, or 0 for all events`, value)
 			}
 		case "follow":
 			follow, err = strconv.ParseBool(value)
 			if err != nil {
-				return 0, false, fmt.Errorf("follow=%.40q is neither true nor false", value)
+				return 0, false, fmt.Errorf(`invalid value %.40q for "follow": use true or false`, value)
 			}
 		default:
-			return 0, false, fmt.Errorf("parameter %.40q is unknown: there are after and follow", name)
+			return 0, false, fmt.Errorf(`unknown query parameter %.40q: use "after" or "follow"`, name)
 		}
 	}
 	return after, follow, nil

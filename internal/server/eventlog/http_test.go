@@ -136,15 +136,15 @@ func TestHandlers_RejectInvalidRequests(t *testing.T) {
 
 		veryLongNumber := strings.Repeat("9", 5000)
 		for suffix, wantMessage := range map[string]string{
-			"?after=-1":                   "no number of a line",
-			"?after=":                     "no number",
-			"?after=1e3":                  "no number",
-			"?after=99999999999999999999": "no number",
-			"?after=" + veryLongNumber:    "no number",
-			"?follow=yes":                 "neither true nor false",
-			"?folow=true":                 "unknown: there are after and follow",
-			"?%zz":                        "no query",
-			"/keys?prefix=/a":             "take no parameters",
+			"?after=-1":                   "use the seq field",
+			"?after=":                     "use the seq field",
+			"?after=1e3":                  "use the seq field",
+			"?after=99999999999999999999": "use the seq field",
+			"?after=" + veryLongNumber:    "use the seq field",
+			"?follow=yes":                 "use true or false",
+			"?folow=true":                 "unknown query parameter",
+			"?%zz":                        "URL-encoded",
+			"/keys?prefix=/a":             "does not accept query parameters",
 		} {
 			code, _, body := doRequest(t, client, http.MethodGet, suffix)
 			if code != http.StatusBadRequest || !strings.Contains(body, wantMessage) || len(body) > 300 {

@@ -18,7 +18,7 @@ const (
 )
 
 var errOutputBlocked = errors.New(
-	"nobody takes the lines: the reader of a pipe is busy or stopped, or a disk does not answer")
+	"the write is blocked because the process that reads the output is not keeping up, or the disk is not responding")
 
 // StreamTo writes each line that this process appends to w, which is typically
 // an [OutputFile] or a pipe. Failed writes are retried with backoff. If w falls

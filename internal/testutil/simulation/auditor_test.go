@@ -15,9 +15,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -353,10 +352,10 @@ func (v *verdictAuditor) run(ctx context.Context) {
 // auditClosedEvent records a violation if event declares the cluster consistent
 // despite an active contradiction. Log entries are permanent, so this must not
 // happen even once.
-func (v *verdictAuditor) auditClosedEvent(event incidentlog.Event) {
+func (v *verdictAuditor) auditClosedEvent(event *report.Report) {
 	for _, c := range v.activeContradictions() {
-		if event.Reason == incident.ReasonResolved {
-			v.recordViolation(c, event.Message)
+		if event.Incident == nil || event.Incident.Resolution == report.ResolutionConsistent {
+			v.recordViolation(c, event.Summary)
 		}
 	}
 }
@@ -397,7 +396,7 @@ func (h *harness) statusPageLines() []string {
 		IsPaused:          h.detector.IsPaused,
 		QuarantinedRanges: func() []string { return h.detector.Quarantine().Describe(redactEntireRange) },
 		RedactRange:       redactEntireRange,
-		IncidentStatus:    h.incidentStatus,
+		IncidentStatus:    h.incidentReport,
 		HasMismatch:       h.incidents.HasMismatch,
 		LogLocation:       func() string { return "" },
 		RoutingNotes:      func() []string { return nil },

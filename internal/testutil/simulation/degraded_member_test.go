@@ -12,7 +12,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // A degradeFunc impairs m so that it cannot be compared like a healthy member.
@@ -217,13 +216,13 @@ func TestIncident_ClosesDespiteDegradedMember(t *testing.T) {
 					h.releaseQuarantineAfterKill()
 
 					start := time.Now()
-					isClosed := func() bool { return h.incidentStatus().Type == incident.EventClosed }
+					isClosed := func() bool { return !h.incidentStatus().IsOpen() }
 					for time.Since(start) < 3*time.Minute && !isClosed() {
 						time.Sleep(time.Second)
 					}
 					if got, want := isClosed(), !degradation.causesDivergence; got != want {
 						t.Errorf("incident closed after %v: %v, want %v: %s",
-							time.Since(start), got, want, h.incidentStatus().Message)
+							time.Since(start), got, want, h.incidentStatus().summary)
 					}
 					bystander.SetPaused(false)
 				})

@@ -14,7 +14,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -190,7 +189,7 @@ func (ft *faultTrial) waitForOutcome() {
 			visibleFor += time.Second
 		}
 
-		if f := newFinding(h.incidentStatus()); f.Type != incident.EventClosed {
+		if f := h.incidentStatus(); f.IsOpen() {
 			ft.lastStatus = f.text
 			ft.timeToDetect = cmp.Or(ft.timeToDetect, time.Since(start))
 			ft.verifyFinding(f, h.divergentKeys())
@@ -227,7 +226,7 @@ func (ft *faultTrial) repairAndWaitForClose() {
 	h.detector.Quarantine().ReleaseAll()
 
 	for start := time.Now(); len(h.incidentStatus().Members) > 0; time.Sleep(time.Second) {
-		ft.verifyFinding(newFinding(h.incidentStatus()), h.divergentKeys())
+		ft.verifyFinding(h.incidentStatus(), h.divergentKeys())
 		if time.Since(start) <= 10*time.Minute {
 			continue
 		}
@@ -236,7 +235,7 @@ func (ft *faultTrial) repairAndWaitForClose() {
 			return
 		}
 		ft.outcome = outcomeNeverClosed
-		ft.falseReports = append(ft.falseReports, "the incident is still open: "+h.incidentStatus().Message)
+		ft.falseReports = append(ft.falseReports, "the incident is still open: "+h.incidentStatus().summary)
 		return
 	}
 }
@@ -357,7 +356,7 @@ func (ft *faultTrial) wereInSameMinority(names []string) bool {
 
 // keyReallyDiverges reports whether the two stores disagree on key at its
 // reported revision. It assumes so if that revision has been compacted.
-func (ft *faultTrial) keyReallyDiverges(key incidentlog.DivergentKey) bool {
+func (ft *faultTrial) keyReallyDiverges(key divergentKey) bool {
 	ft.h.cluster.mu.Lock()
 	defer ft.h.cluster.mu.Unlock()
 	if key.Revision < ft.correctStore.latestState().compactRevision {
@@ -380,7 +379,7 @@ func (s *store) recordAt(name string, revision int64) *mvccpb.KeyValue {
 // has really diverged, and every blamed member has been in the minority. It
 // does not check the groups of a key, which are not a verdict: an unreachable
 // member stays in the group of the value that it last returned.
-func (ft *faultTrial) verifyFinding(f finding, keys []incidentlog.DivergentKey) {
+func (ft *faultTrial) verifyFinding(f finding, keys []divergentKey) {
 	// Categories before this range count keys, which are verified below.
 	firstCategory := incident.RevisionOnlyKeys
 	lastCategory := firstCategory + incident.Category(len(monitor.PeriodicRules))

@@ -1,8 +1,8 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -19,8 +19,11 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -245,13 +248,13 @@ var renderer = incidentlog.Renderer{RedactKey: redact.New(nil, false).Key}
 // A finding is a report of a divergence: either an incident event or the
 // incident's current status.
 type finding struct {
-	incidentlog.Event
-	// text is the report as it appears in the event log.
-	text string
+	incident.Snapshot
+	// summary and text are the finding's summary and its entire JSON report.
+	summary, text string
 }
 
-func newFinding(event incidentlog.Event) finding {
-	return finding{Event: event, text: string(event.JSON(1, true))}
+func newFinding(s incident.Snapshot, rendered *report.Report) finding {
+	return finding{Snapshot: s, summary: rendered.Summary, text: string(report.JSONLine(rendered))}
 }
 
 // blamedMembers returns the sorted, comma-separated names of the members to
@@ -259,8 +262,8 @@ func newFinding(event incidentlog.Event) finding {
 func (f finding) blamedMembers() string {
 	var names []string
 	for _, m := range f.Members {
-		if m.Name != "" {
-			names = append(names, m.Name)
+		if !m.IsUnattributed() {
+			names = append(names, cmp.Or(m.Name, m.ID.String()))
 		}
 	}
 	slices.Sort(names)
@@ -278,15 +281,18 @@ func (f finding) blamesOtherThan(name string) bool {
 // incident is audited and is not a finding.
 func (h *harness) collectEvents(ctx context.Context) error {
 	return h.detector.EmitEvents(ctx, func(e incident.Event) {
-		event := renderer.Event(e)
-		h.incidents.MarkReported(e.Keys[:len(event.Keys)])
+		event := renderer.Event(e, status.Members(h.tracker))
+		if _, err := reporttest.Parse(incidentlog.Encoder(event)(1, true)); err != nil {
+			panic(fmt.Sprintf("invalid event: %v: %s", err, report.JSONLine(event)))
+		}
+		h.incidents.MarkReported(e.Keys[:incidentlog.NumKeys(event)])
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		if event.Type == incident.EventClosed {
-			h.auditor.auditClosedEvent(event)
-			h.allClearMessages = append(h.allClearMessages, event.Message)
+		if e.IsOpen() {
+			h.findings = append(h.findings, newFinding(e.Snapshot, event))
 		} else {
-			h.findings = append(h.findings, newFinding(event))
+			h.auditor.auditClosedEvent(event)
+			h.allClearMessages = append(h.allClearMessages, event.Summary)
 		}
 	})
 }
@@ -300,19 +306,34 @@ func (h *harness) takeFindings() []finding {
 	return findings
 }
 
-func (h *harness) incidentStatus() incidentlog.Event {
-	return renderer.Status(h.incidents.Status(time.Now()))
+// incidentStatus returns the current state of the incident.
+func (h *harness) incidentStatus() finding {
+	s := h.incidents.Status(time.Now())
+	return newFinding(s, renderer.Status(s, status.Members(h.tracker)))
+}
+
+// incidentReport returns the current state of the incident as a report.
+func (h *harness) incidentReport() *report.Report {
+	return renderer.Status(h.incidents.Status(time.Now()), status.Members(h.tracker))
+}
+
+// A divergentKey is an [incident.DivergentKey] in a form that is easy to compare.
+type divergentKey struct {
+	Key      string
+	Revision int64
+	Members  []string // the sorted names of the minority
 }
 
 // divergentKeys returns the keys that the incident currently lists.
-func (h *harness) divergentKeys() []incidentlog.DivergentKey {
-	var keys []incidentlog.DivergentKey
-	for line := range renderer.KeysJSON(h.incidents.DivergentKeys()) {
-		var key incidentlog.DivergentKey
-		if err := json.Unmarshal(line, &key); err != nil {
-			panic(err)
+func (h *harness) divergentKeys() []divergentKey {
+	var keys []divergentKey
+	for key := range h.incidents.DivergentKeys() {
+		described := divergentKey{Key: string(key.Key), Revision: key.Revision}
+		for _, m := range key.Minority {
+			described.Members = append(described.Members, cmp.Or(m.Name, m.ID.String()))
 		}
-		keys = append(keys, key)
+		slices.Sort(described.Members)
+		keys = append(keys, described)
 	}
 	return keys
 }
@@ -353,7 +374,7 @@ const anyKey = ""
 // waitForKeyBlamedOn waits until the incident lists key as divergent on m and
 // on no other member.
 func (h *harness) waitForKeyBlamedOn(key string, m *Member, timeout time.Duration) error {
-	matches := func(k incidentlog.DivergentKey) bool {
+	matches := func(k divergentKey) bool {
 		return (key == anyKey || k.Key == key) && slices.Equal(k.Members, []string{m.Name})
 	}
 	for start := time.Now(); time.Since(start) < timeout; time.Sleep(time.Second) {
@@ -377,11 +398,11 @@ func (h *harness) expectNewFaultIsDetected(c *client, m *Member) error {
 // revision of m exceeds the majority's by gap, which may be negative.
 func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 	status := h.incidentStatus()
-	hasGap := func(summary incidentlog.MemberSummary) bool {
+	hasGap := func(summary incident.DivergentMember) bool {
 		return summary.Name == m.Name && summary.RevisionGap == gap
 	}
 	if !slices.ContainsFunc(status.Members, hasGap) {
-		return fmt.Errorf("%s is not reported with a revision gap of %d: %s", m.Name, gap, status.Message)
+		return fmt.Errorf("%s is not reported with a revision gap of %d: %s", m.Name, gap, status.summary)
 	}
 	return nil
 }
@@ -401,7 +422,7 @@ func (h *harness) expectNoFindingsFor(d time.Duration) error {
 func (h *harness) expectIncidentClosedAfter(d time.Duration) error {
 	time.Sleep(d)
 	if status := h.incidentStatus(); len(status.Members) > 0 {
-		return fmt.Errorf("the incident is still open after %v: %s", d, status.Message)
+		return fmt.Errorf("the incident is still open after %v: %s", d, status.summary)
 	}
 	return nil
 }

@@ -10,7 +10,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -240,12 +239,12 @@ func TestUnreadRange_KeepsIncidentOpen(t *testing.T) {
 		c.put("k1", "overwritten")
 
 		time.Sleep(3 * time.Minute)
-		if status := h.incidentStatus(); status.Type == incident.EventClosed {
-			t.Errorf("the incident was closed while a range was unread: %s", status.Message)
+		if status := h.incidentStatus(); !status.IsOpen() {
+			t.Errorf("the incident was closed while a range was unread: %s", status.summary)
 		}
 		time.Sleep(5 * time.Minute)
-		if status := h.incidentStatus(); status.Type != incident.EventClosed {
-			t.Errorf("the incident is still open after the range was read: %s", status.Message)
+		if status := h.incidentStatus(); status.IsOpen() {
+			t.Errorf("the incident is still open after the range was read: %s", status.summary)
 		}
 	})
 }

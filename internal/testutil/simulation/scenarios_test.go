@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -317,9 +318,10 @@ var regressionScenarios = []regressionScenario{
 			h.releaseQuarantineAfterKill()
 			time.Sleep(5 * time.Minute)
 			status := h.incidentStatus()
-			if status.Type != incident.EventClosed || !strings.Contains(status.Message, m2.Name) {
-				return fmt.Errorf("want a closed incident that mentions %s, got %s: %s",
-					m2.Name, status.Type, status.Message)
+			isM2 := func(m incident.MemberRef) bool { return m.Name == m2.Name }
+			if status.IsOpen() || !slices.ContainsFunc(status.Closure.UnscannedMembers, isM2) {
+				return fmt.Errorf("want a closed incident that lists %s as not scanned, got %+v: %s",
+					m2.Name, status.Closure, status.summary)
 			}
 			return nil
 		},

@@ -1,0 +1,138 @@
+package incidentlog
+
+import (
+	"slices"
+	"unicode/utf8"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+const (
+	// maxLineBytes is an exclusive limit on the size of an encoded event,
+	// because CRI-O splits log lines that exceed 8 KiB.
+	maxLineBytes = 8000
+
+	// maxSeq is an upper bound on sequence numbers, which is used to reserve
+	// space for one in an event.
+	maxSeq = 1 << 53
+)
+
+// These limits, in bytes, keep the text of an event within the size of a line,
+// whatever the names of its members and keys.
+const (
+	maxKeyLen        = 1000 // for the list of differences; Kubernetes keys have at most about 700 bytes
+	maxExampleKeyLen = 120  // for a key in the summary
+	maxNameLen       = 64   // for a member name in a sentence, and for the cluster name
+	maxShortNameLen  = 16   // for the list of members, if it does not fit otherwise
+)
+
+// maxNoticeIDs limits the number of member IDs in a notice.
+const maxNoticeIDs = 15
+
+// Encoder returns a function that encodes a result of [Renderer.Event] as a
+// newline-terminated line with the given sequence number. If synced is false,
+// the line has a warning that it is not on disk yet.
+func Encoder(event *report.Report) func(seq int64, synced bool) []byte {
+	return func(seq int64, synced bool) []byte {
+		line := *event
+		line.Seq = seq
+		if !synced {
+			line.Warnings = slices.Clone(line.Warnings)
+			line.Warn(report.Noticef(report.CodeLogNotDurable,
+				"This event has not been saved to the data directory yet, and may be lost if Parallax stops."))
+		}
+		return report.JSONLine(&line)
+	}
+}
+
+// NumKeys returns the number of keys that an event lists.
+func NumKeys(event *report.Report) int {
+	n := 0
+	for _, d := range event.Differences {
+		if d.Type.IsKey() {
+			n++
+		}
+	}
+	return n
+}
+
+// spareBytes returns how many bytes can be added to the longest encoding of
+// event. It is negative if the event is too large.
+func spareBytes(event *report.Report) int {
+	return maxLineBytes - 1 - len(Encoder(event)(maxSeq, false))
+}
+
+// fitIntoLine shortens event to the size of a line if necessary, and then adds as
+// many of the differences as there is room for, without their groups.
+func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
+	event.Cluster.Name = truncate(event.Cluster.Name, maxNameLen)
+	if spareBytes(event) < 0 {
+		shortenMembers(event)
+	}
+
+	spare := spareBytes(event)
+	takeWhileFitting := func(differences []report.Difference) []report.Difference {
+		var taken []report.Difference
+		for _, d := range differences {
+			d.Key = truncate(d.Key, maxKeyLen)
+			d.Subject = truncate(d.Subject, maxNameLen)
+			d.Groups = nil
+			// The trailing newline accounts for the separating comma.
+			size := len(report.JSONLine(&d))
+			if size > spare {
+				break
+			}
+			spare -= size
+			taken = append(taken, d)
+		}
+		return taken
+	}
+
+	// There are few other differences, and long keys must not displace them.
+	metadata = takeWhileFitting(metadata)
+	event.Differences = append(takeWhileFitting(keys), metadata...)
+}
+
+// shortenMembers removes the optional details of all members. If the event is
+// still too large, which takes dozens of members, it omits members as well,
+// starting with those that have not diverged.
+func shortenMembers(event *report.Report) {
+	for i, m := range event.Members {
+		event.Members[i] = report.Member{
+			ID:               m.ID,
+			Name:             truncate(m.Name, maxNameLen),
+			Status:           m.Status,
+			RevisionOffset:   m.RevisionOffset,
+			DifferenceCounts: m.DifferenceCounts,
+		}
+	}
+	if spareBytes(event) >= 0 {
+		return
+	}
+	for i, m := range event.Members {
+		event.Members[i].Name = truncate(m.Name, maxShortNameLen)
+	}
+	if spareBytes(event) >= 0 {
+		return
+	}
+
+	event.Warn(report.Noticef(report.CodeMembersOmitted,
+		`Not all of the %d members fit into this log line. Run "parallax status" to list them.`, len(event.Members)))
+	for len(event.Members) > 0 && spareBytes(event) < 0 {
+		i := slices.IndexFunc(event.Members, func(m report.Member) bool { return m.Status != report.MemberDivergent })
+		i = max(i, 0)
+		event.Members = slices.Delete(event.Members, i, i+1)
+	}
+}
+
+// truncate cuts s at a character boundary and appends an ellipsis if it is
+// longer than maxLen bytes.
+func truncate(s string, maxLen int) string {
+	if len(s) <= maxLen {
+		return s
+	}
+	for maxLen > 0 && !utf8.RuneStart(s[maxLen]) {
+		maxLen--
+	}
+	return s[:maxLen] + "…"
+}
