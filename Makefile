@@ -189,8 +189,10 @@ rules: ## Generate deploy/kubernetes/monitoring/rules.yaml from
 	  grep -v '^#' deploy/prometheus/parallax.rules.yaml | sed 's/^./  &/'; } > deploy/kubernetes/monitoring/rules.yaml
 
 .PHONY: reference
-reference: ## Generate the flag and metric references in docs.
-	$(GO) test ./internal/server -count=1 -run='^(TestReferenceDocIsUpToDate|TestMetricsReference_IsUpToDate)$$' -args -update
+reference: ## Generate docs/reference from the code.
+	$(GO) test ./cmd/parallax/command -count=1 -run='^TestReferenceDocsAreUpToDate$$' -update
+	$(GO) test ./internal/server -count=1 -run='^TestMetricsReference_IsUpToDate$$' -update
+	$(GO) test ./internal/report -count=1 -run=TestReferenceDocIsUpToDate -update
 
 .PHONY: pictures
 pictures: ## Take the status page screenshots in docs/images. Needs Chromium.

@@ -86,7 +86,7 @@ func TestParseList_RemovesDuplicates(t *testing.T) {
 	list, err := ParseList(Server, []string{"a:1", " http://A:1/", "b:1", "a:1", "https://a:1", "b:1"})
 	want := []Endpoint{{"http", "a:1"}, {"", "b:1"}}
 	if !slices.Equal(list, want) || err == nil ||
-		!strings.HasPrefix(err.Error(), `"https://a:1" are the same address`) {
+		!strings.HasPrefix(err.Error(), `"https://a:1" and "http://a:1" are the same address`) {
 		t.Errorf("got %v, %v; want %v and an error about conflicting schemes", list, err, want)
 	}
 	list = WithDefaultScheme(list, true)

@@ -112,6 +112,14 @@ func (s *server) loadHashKey() []byte {
 // suggest, so that it reaches the same members and redacts the same keys.
 func diagnoseFlags(cfg *config.Config) []string {
 	flags := diagnoseTLSFlags(cfg)
+	if cfg.User != "" {
+		// Without a password file, diagnose takes the password from the
+		// environment or prompts for it.
+		flags = append(flags, "--user="+cfg.User)
+	}
+	if cfg.PasswordFile != "" {
+		flags = append(flags, "--password-file="+cfg.PasswordFile)
+	}
 	if len(cfg.RedactKeys) > 0 {
 		flags = append(flags, "--redact-keys="+config.FormatKeyPrefixes(cfg.RedactKeys))
 	}

@@ -190,3 +190,14 @@ func TestDiagnoseTLSFlags(t *testing.T) {
 		t.Errorf("with --shadow-cert: flags = %q, want %q", got, want)
 	}
 }
+
+func TestDiagnoseFlags_IncludeUserButNotPassword(t *testing.T) {
+	for want, cfg := range map[string]*config.Config{
+		"--user=root":                   {User: "root", Password: "hunter2"},
+		"--user=root --password-file=f": {User: "root", PasswordFile: "f"},
+	} {
+		if got := strings.Join(diagnoseFlags(cfg), " "); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
