@@ -76,8 +76,8 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("unix-socket-mode", fileModeValue(&c.UnixSocketMode),
 		"file permissions, in octal, of the Unix sockets that Parallax listens on")
 	s.add("allow-unauthenticated-clients", boolValue(&c.AllowUnauthenticatedClients),
-		"allow listeners that do not authenticate clients even though --cert is set; anyone who can connect to "+
-			"them gets the etcd permissions of that certificate")
+		"allow listeners that do not authenticate clients even though --cert is set; every client that connects "+
+			"to them gets the etcd permissions of that certificate")
 	s.add("host-whitelist", hostListValue(&c.HostWhitelist),
 		"comma-separated host names and IP addresses to accept in the Host header of plain HTTP/1.1 client "+
 			"requests, as protection against DNS rebinding; * or an empty list accepts any host")
@@ -94,7 +94,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("shadow", boolValue(&c.Shadow),
 		"run consistency checks; with --shadow=false, Parallax only relays client traffic")
 	s.add("discover-members", boolValue(&c.DiscoverMembers),
-		"check every member in the cluster's member list, including those that are not in --endpoints")
+		"check every member in the cluster's member list, even if it is not in --endpoints")
 	s.add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"),
 		"pause all reads of keys for consistency checks while this file exists; client traffic is not affected")
 	s.add("shadow-cert", stringValue(&c.ShadowCert, "file"),

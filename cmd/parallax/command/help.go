@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
 // helpColumns is the width at which flag descriptions are wrapped.
@@ -88,6 +89,26 @@ func flagSections(cmd *cobra.Command) []*pflag.FlagSet {
 		}
 	})
 	return slices.DeleteFunc(sections, func(s *pflag.FlagSet) bool { return !s.HasAvailableFlags() })
+}
+
+// newHelp returns the "parallax help" command. Unlike cobra's, it treats an
+// unknown command as a usage error.
+func newHelp() *cobra.Command {
+	return &cobra.Command{
+		Use:     "help [COMMAND]",
+		Short:   "Show the help of a command",
+		Example: "  parallax help check",
+		RunE: func(help *cobra.Command, args []string) error {
+			cmd, rest, err := help.Root().Find(args)
+			if err != nil {
+				return cli.UsageErrorf("%w", err)
+			}
+			if len(rest) > 0 && cmd.HasSubCommands() {
+				return cmd.RunE(cmd, rest) // reports the unknown subcommand
+			}
+			return cmd.Help()
+		},
+	}
 }
 
 // addCompletion adds cobra's "completion" command to root, with help in the

@@ -122,6 +122,7 @@ clients. Its checks never modify your data.`,
 	root.SetVersionTemplate("{{.Version}}\n")
 	root.SetFlagErrorFunc(explainFlagError)
 	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) { _, _ = io.WriteString(cmd.OutOrStdout(), helpText(cmd)) })
+	root.SetHelpCommand(newHelp())
 	root.Flags().Bool("version", false, "print the version of Parallax")
 
 	system := etcdclient.System{Environ: environ}
