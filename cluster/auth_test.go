@@ -289,7 +289,8 @@ func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
 	tracker, log := startTracker(t, cfg)
 	waitFor(t, "one successful and one failed login", func() bool {
-		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone && log.Count("authentication as user") == 1
+		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone &&
+			log.Count("authentication as user") == 1
 	})
 
 	c.Members[0].Restart(t)

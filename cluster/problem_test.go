@@ -68,8 +68,8 @@ func TestProblem_IsPermanent(t *testing.T) {
 	}{
 		"connection closed":           {closesWith("http", ""), "closed the connection immediately", false},
 		"closed during TLS handshake": {closesWith("https", ""), "during the TLS handshake", false},
-		"server requires TLS":         {closesWith("http", "\x15\x03\x01\x00\x02\x02\x46"), "use an https:// URL", true},
-		"HTTP/1 server":               {closesWith("http", "HTTP/1.1 400 Bad Request\r\n\r\n"), "may be a peer port", true},
+		"server requires TLS":         {closesWith("http", "\x15\x03\x01\x00\x02\x02\x46"), "use an https://", true},
+		"HTTP/1 server":               {closesWith("http", "HTTP/1.1 400 Bad Request\r\n\r\n"), "a peer port", true},
 		"login times out in etcd": {
 			failsLoginWith(codes.Unavailable, "etcdserver: request timed out"),
 			"authentication as user parallax failed: etcdserver: request timed out", false,

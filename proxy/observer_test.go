@@ -99,7 +99,8 @@ func TestObserver_FailuresDoNotAffectClients(t *testing.T) {
 				if got := testutil.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
 					t.Errorf("counted %v tap panics, want 3", got)
 				}
-				if log.Count("traffic inspection panicked") != 1 || log.Count("observer_test.go") == 0 || log.Count("boom") != 0 {
+				if log.Count("traffic inspection panicked") != 1 ||
+					log.Count("observer_test.go") == 0 || log.Count("boom") != 0 {
 					t.Errorf("want the panic logged once, with its stack but not its value:\n%s", log.String())
 				}
 			})

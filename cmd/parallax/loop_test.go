@@ -64,7 +64,7 @@ func (p serveProcess) rejectedConns(t *testing.T) int {
 func countLoopWarnings(processes ...serveProcess) int {
 	total := 0
 	for _, p := range processes {
-		total += strings.Count(p.stderr.String(), "points back to this Parallax")
+		total += strings.Count(p.stderr.String(), "the endpoint points back to this")
 	}
 	return total
 }

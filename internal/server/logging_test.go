@@ -137,7 +137,7 @@ func TestLogEscapesTextFromEtcd(t *testing.T) {
 	for _, format := range []string{"text", "json"} {
 		var output strings.Builder
 		log := slog.New(newLogHandler(&output, slog.LevelInfo, format))
-		log.Warn(servetest.HostileText, "reason", servetest.HostileText)
+		log.Warn(servetest.HostileText, "reason", servetest.HostileText) //nolint:sloglint // tests escaping
 		servetest.CheckEscaped(t, format, output.String())
 	}
 }

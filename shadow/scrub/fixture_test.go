@@ -200,7 +200,9 @@ func newScanFixture(t testing.TB) *scanFixture {
 		f.cluster.Members[i].Update(func(m *membertest.Member) { m.RangeFunc = f.stores[i].serveRange })
 	}
 
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: f.cluster.Endpoints(), ProbeInterval: 20 * time.Millisecond})
+	tracker := cluster.NewTracker(cluster.Config{
+		Endpoints: f.cluster.Endpoints(), ProbeInterval: 20 * time.Millisecond,
+	})
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })

@@ -528,7 +528,8 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		h.withLock(func() { h.hasMismatch = false })
 
 		h.killMember(h.thirdMember)
-		waitForSummary(`100% of keys have been compared since Parallax started; m3 was not compared: the member is unreachable`)
+		waitForSummary(`100% of keys have been compared since Parallax started; ` +
+			`m3 was not compared: the member is unreachable`)
 
 		h.injectFault(t, faultChangedRecord, h.thirdMember)
 		h.thirdMember.Start()

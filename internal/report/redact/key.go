@@ -35,7 +35,7 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 	case err == nil && len(key) == hmacKeySize:
 		return key, nil
 	case err == nil:
-		return nil, fmt.Errorf("hash key file %s has %d bytes instead of %d; " +
+		return nil, fmt.Errorf("hash key file %s has %d bytes instead of %d; "+
 			"restore it from a backup, or delete it to generate a new key",
 			path, len(key), hmacKeySize)
 	case !errors.Is(err, fs.ErrNotExist):
