@@ -106,7 +106,7 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 		"kubespray": "kubespray", "kops": "kOps", "openshift": "OpenShift", "kubeasz": "kube-apiserver"} {
 		assertDetected(distribution, name, "CONSISTENT", "check")
 	}
-	assertDetected("kubeadm", "kubeadm", "NOTHING FOUND", "diagnose", "--duration=5s")
+	assertDetected("kubeadm", "kubeadm", "CONSISTENT: ", "diagnose", "--duration=5s")
 
 	const (
 		manifest = "etc/kubernetes/manifests/etcd.yaml"

@@ -52,7 +52,7 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 
 	// Resume the collection while the member is still down.
 	out, code := harness.RunParallax(t, append(args, dir)...)
-	if last := lastLine(out); code != 3 || !strings.Contains(last, downMember.Name+" is missing") {
+	if last := lastLine(out); code != 3 || !strings.Contains(last, "missing all files of "+downMember.Name) {
 		t.Errorf("exit %d, without %s:\n%s", code, downMember.Name, out)
 	}
 	statusAfter := readBundleFiles(t, dir, "status.json")
@@ -68,7 +68,7 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 	t.Run("insufficient disk space", func(t *testing.T) {
 		small := newDisk(t, "size=4m").Path
 		out, code := harness.RunParallax(t, append(args, small)...)
-		if code != 3 || !strings.Contains(out, "has room for") || len(bundleFiles(t, small, "snapshot.db*")) > 0 ||
+		if code != 3 || !strings.Contains(out, "not enough disk space") || len(bundleFiles(t, small, "snapshot.db*")) > 0 ||
 			len(bundleFiles(t, small, "status.json")) != 2 {
 			t.Errorf("exit %d\n%s", code, out)
 		}
@@ -90,7 +90,7 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 	assertBundleIsSelfContained(t, c, dir)
 }
 
-// killDuringFirstSnapshot runs Parallax with args to collect evidence into dir
+// killDuringFirstSnapshot runs Parallax with args to collect a bundle into dir
 // at a low rate, and kills it once it has written part of a snapshot.
 func killDuringFirstSnapshot(t *testing.T, args []string, dir string) {
 	t.Helper()
@@ -182,7 +182,7 @@ func lastLine(text string) string {
 }
 
 // bundleFiles returns the paths of the files that match name in the member
-// directories of an evidence bundle.
+// directories of a diagnostic bundle.
 func bundleFiles(t *testing.T, dir, name string) []string {
 	t.Helper()
 	paths, err := filepath.Glob(filepath.Join(dir, "*", name))

@@ -106,8 +106,8 @@ func TestDiagnose_RecognizesRestoreFromDifferentSnapshots(t *testing.T) {
 	}
 
 	output, code := harness.RunParallax(t, "diagnose", "--duration=2s", "--endpoints="+b.c.Endpoints()[0])
-	if code != 1 || !strings.Contains(output, "were they restored from different files?") ||
-		strings.Contains(output, "* 18667") {
+	if code != 1 || !strings.Contains(output, "restored from different snapshots") ||
+		strings.Contains(output, "issues/18667") {
 		t.Errorf("exit %d\n%s", code, output)
 	}
 }

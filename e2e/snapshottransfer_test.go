@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // TestSnapshotTransfer_ReceiverIsNotAnIndependentVote corrupts the leader,
@@ -187,7 +188,11 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 			}
 			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s"}} {
 				out, code := harness.RunParallax(t, append(command, "--output=json", "--endpoints="+good.ClientURL)...)
-				if code != 1 || strings.Contains(out, `"differs":`) || strings.Contains(out, `"replace":`) {
+				r := reporttest.Decode(t, out)
+				blamesMember := func(d report.Difference) bool { return len(d.MemberIDs) > 0 }
+				d := r.Diagnosis
+				replacesMember := d != nil && d.Repair != nil && len(d.Repair.ReplaceMemberIDs) > 0
+				if code != 1 || slices.ContainsFunc(r.Differences, blamesMember) || replacesMember {
 					t.Errorf("%s: got exit code %d, want 1 and no member blamed:\n%s", command[0], code, out)
 				}
 			}

@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 var runAllCases = flag.Bool("all", false, "run all cases on all etcd versions (half an hour on two cores)")
@@ -28,9 +29,9 @@ var runAllCases = flag.Bool("all", false, "run all cases on all etcd versions (h
 type terminalMessage string
 
 const (
-	msgDifferentSnapshots terminalMessage = "were they restored from different files?"
+	msgDifferentSnapshots terminalMessage = "restored from different snapshots"
 	msgNoQuorum           terminalMessage = "no quorum comes back: parallax runbook restore"
-	msgTwoClusters        terminalMessage = "Nobody but you can tell which of the two goes on"
+	msgTwoClusters        terminalMessage = "decide which of the two clusters to keep"
 )
 
 // repairCases lists the failures that TestRepair recovers from.
@@ -66,16 +67,18 @@ var repairCases = []struct {
 	{name: "two of five diverged, leader changes on join", size: 5, runByDefault: true, setup: func(op *operator) {
 		op.corruptMember(op.Members[3], 3)
 		op.corruptMember(op.Members[4], 4)
-		op.afterStep["add"] = op.transferLeadership
-		op.afterStep["join"] = op.transferLeadership
+		op.afterStep[report.ActionAddLearner] = op.transferLeadership
+		op.afterStep[report.ActionStartLearner] = op.transferLeadership
 	}},
 	{name: "one of three diverged, the other two crash", size: 3, setup: func(op *operator) {
 		op.corruptMember(op.Members[2], 3)
-		op.afterStep["save"] = func() { op.must(errors.Join(op.Members[0].Kill(), op.Members[1].Kill())) }
+		op.afterStep[report.ActionSaveSnapshot] = func() {
+			op.must(errors.Join(op.Members[0].Kill(), op.Members[1].Kill()))
+		}
 	}},
 	{name: "one of five diverged, three others crash", size: 5, setup: func(op *operator) {
 		op.corruptMember(op.Members[4], 3)
-		op.afterStep["save"] = func() {
+		op.afterStep[report.ActionSaveSnapshot] = func() {
 			op.must(errors.Join(op.Members[1].Kill(), op.Members[2].Kill(), op.Members[3].Kill()))
 		}
 	}},
@@ -90,9 +93,9 @@ var repairCases = []struct {
 	}},
 	{name: "one diverged, operator makes mistakes", size: 3, setup: func(op *operator) {
 		op.corruptMember(op.Members[2], 3)
-		op.afterStep["stop"] = op.makeMistakes
-		op.afterStep["add"] = op.makeMistakes
-		op.afterStep["remove"] = func() { // restart the leader
+		op.afterStep[report.ActionStop] = op.makeMistakes
+		op.afterStep[report.ActionAddLearner] = op.makeMistakes
+		op.afterStep[report.ActionRemove] = func() { // restart the leader
 			if leader, err := op.Leader(op.Context()); err == nil {
 				op.must(errors.Join(leader.Stop(), leader.Launch(op.Context())))
 			}
@@ -100,22 +103,22 @@ var repairCases = []struct {
 	}},
 	{name: "learner crashes before promotion", size: 3, setup: func(op *operator) {
 		op.corruptMember(op.Members[2], 3)
-		op.afterStep["join"] = func() { op.must(op.Members[2].Kill()) }
+		op.afterStep[report.ActionStartLearner] = func() { op.must(op.Members[2].Kill()) }
 	}},
 	{name: "learner crashes before promotion and fails to restart", size: 3, setup: func(op *operator) {
 		op.corruptMember(op.Members[2], 3)
-		op.afterStep["join"] = func() {
+		op.afterStep[report.ActionStartLearner] = func() {
 			op.must(op.Members[2].Kill())
 			op.hosts[2].failsToStart = true
 
 			// The host is fixed once the learner has been removed.
-			op.afterStep["remove"] = func() { op.hosts[2].failsToStart = false }
+			op.afterStep[report.ActionRemove] = func() { op.hosts[2].failsToStart = false }
 		}
 	}},
 	{name: "one diverged, snap directory moved as etcd.io advises", size: 3, setup: func(op *operator) {
 		divergent := op.Members[2]
 		op.corruptMember(divergent, 3)
-		op.afterStep["save"] = func() {
+		op.afterStep[report.ActionSaveSnapshot] = func() {
 			// The member either exits, or replays its log if the log is still
 			// complete.
 			op.must(errors.Join(divergent.Stop(),
@@ -125,7 +128,7 @@ var repairCases = []struct {
 	}},
 	{name: "one diverged and removed manually", size: 3, setup: func(op *operator) {
 		op.corruptMember(op.Members[2], 3)
-		op.afterStep["save"] = func() {
+		op.afterStep[report.ActionSaveSnapshot] = func() {
 			_, err := op.Client().MemberRemove(op.Context(), op.Members[2].ID)
 			op.must(err)
 		}
@@ -169,7 +172,7 @@ var repairCases = []struct {
 			op.corruptMember(op.Members[2], 3)
 			op.stopMemberAndWrite(op.Members[1], 200)
 			op.must(os.RemoveAll(op.Members[1].DataDir))
-			op.afterStep["ask"] = func() {
+			op.afterStep[report.ActionInspectDataDir] = func() {
 				op.must(errors.Join(op.Members[2].Kill(), os.RemoveAll(op.Members[2].DataDir)))
 				op.hosts[1].failsToStart = true
 				op.hosts[2].failsToStart = true

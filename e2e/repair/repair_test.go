@@ -26,30 +26,9 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
-
-// repairPlan is the repair plan in the output of "parallax diagnose --output
-// json".
-type repairPlan struct {
-	Next struct {
-		Kind    string
-		Name    string
-		PeerURL string `json:"peer_url"`
-		Command string
-		Reason  string `json:"rests_on"`
-		Note    string `json:"also"`
-		Choices []struct {
-			Condition string `json:"if"`
-			Keep      []string
-			Stopped   string
-		}
-	}
-	Later []struct {
-		PeerURL string `json:"peer_url"`
-		// Command is set for a step that starts a member to end a write outage.
-		Command string
-	}
-}
 
 // operator simulates a person who repairs a cluster by following the output of
 // "parallax diagnose".
@@ -68,7 +47,7 @@ type operator struct {
 	printedCommands []repairCommand
 	// afterStep holds functions that run once, after the first step of the
 	// given kind.
-	afterStep map[string]func()
+	afterStep map[report.RepairAction]func()
 	// hadSplitBrain is set if a member accepted writes that the others never
 	// received.
 	hadSplitBrain bool
@@ -113,7 +92,9 @@ func newOperator(t *testing.T, opts cluster.Options) *operator {
 	opts.TLS = true
 	opts.ExtraFlags = append(opts.ExtraFlags, "--snapshot-count="+logEntries, catchUpFlag+logEntries)
 
-	op := &operator{T: t, Cluster: cluster.StartT(t, opts), dir: t.TempDir(), afterStep: map[string]func(){}}
+	op := &operator{
+		T: t, Cluster: cluster.StartT(t, opts), dir: t.TempDir(), afterStep: map[report.RepairAction]func(){},
+	}
 	for _, m := range op.Members {
 		op.hosts = append(op.hosts, newFakeHost(t, m))
 	}
@@ -145,7 +126,7 @@ func (op *operator) must(err error) {
 // diagnose runs "parallax diagnose" with the extra flags, and returns the
 // repair plan and the text that explains it. If there is no plan, it returns
 // the zero plan and the complete output.
-func (op *operator) diagnose(ctx context.Context, extraFlags ...string) (plan repairPlan, explanation string) {
+func (op *operator) diagnose(ctx context.Context, extraFlags ...string) (plan report.RepairPlan, explanation string) {
 	op.Helper()
 	args := append([]string{"cd", op.dir, "&&", "parallax", "diagnose", "--output=json",
 		"--endpoints=" + strings.Join(op.Endpoints()[:2], ",")}, op.ClientFlags()...)
@@ -158,35 +139,35 @@ func (op *operator) diagnose(ctx context.Context, extraFlags ...string) (plan re
 	}
 	output, err := runShell(ctx, command+" 2>"+op.dir+"/stderr; echo; cat "+op.dir+"/stderr >&2")
 	if ctx.Err() != nil {
-		return repairPlan{}, ""
+		return plan, ""
 	}
 	op.must(err)
 
-	report := struct {
-		Conclusion struct {
-			Summary string
-			Next    []string
-		}
-		Repair *repairPlan
-	}{}
-	if start := strings.Index(output, "{"); start >= 0 {
-		err = json.NewDecoder(strings.NewReader(output[start:])).Decode(&report)
-	}
-	if err == nil && strings.Contains(strings.Join(report.Conclusion.Next, " "), "the repair has ended") {
-		// The member has recovered on its own.
-		plan.Next.Kind = "whole"
-		plan.Next.Reason = report.Conclusion.Summary
+	start := strings.Index(output, "{")
+	if start < 0 {
+		op.Logf("no report:\n%.3000s", output)
 		return plan, output
 	}
-	if err != nil || report.Repair == nil {
-		op.Logf("no repair plan: %v\n%.3000s", err, output)
-		_, keep, found := strings.Cut(strings.Join(report.Conclusion.Next, " "), " --keep=")
+	var raw json.RawMessage
+	op.must(json.NewDecoder(strings.NewReader(output[start:])).Decode(&raw))
+	r := reporttest.Decode(op.T, raw)
+	if r.HasCode(report.CodeRepairEnded) {
+		// The member has recovered on its own.
+		plan.NextStep = report.RepairStep{Action: report.ActionDone, Reason: r.Summary}
+		return plan, output
+	}
+
+	diagnosis := cmp.Or(r.Diagnosis, &report.Diagnosis{})
+	if diagnosis.Repair == nil {
+		op.Logf("no repair plan:\n%.3000s", output)
+		_, keep, found := strings.Cut(strings.Join(diagnosis.NextSteps, " "), " --keep=")
 		if op.downPermanently && found {
 			op.keepFlag, _, _ = strings.Cut(keep, " ")
 		}
-		return repairPlan{}, output
+		return plan, output
 	}
-	return *report.Repair, report.Repair.Next.Reason + report.Repair.Next.Note
+	plan = *diagnosis.Repair
+	return plan, plan.NextStep.Reason + plan.NextStep.Note
 }
 
 // repair follows the steps that diagnose prints until it reports that the
@@ -204,21 +185,21 @@ func (op *operator) repair(wantMessage terminalMessage) {
 		if wantMessage != "" && strings.Contains(explanation, string(wantMessage)) {
 			return
 		}
-		if plan.Next.Kind == "" {
+		if plan.NextStep.Action == "" {
 			continue
 		}
 
 		op.numSteps++
 		op.Logf("%4.1fs %d: %s %s: %s",
-			op.elapsed.Seconds(), op.numSteps, plan.Next.Kind, plan.Next.Name, plan.Next.Reason)
-		if plan.Next.Kind == "whole" {
+			op.elapsed.Seconds(), op.numSteps, plan.NextStep.Action, plan.NextStep.MemberID, plan.NextStep.Reason)
+		if plan.NextStep.Action == report.ActionDone {
 			return
 		}
 
 		output := op.runNextStep(ctx, plan)
 		op.makeChoices(plan, output)
-		if hook := op.afterStep[plan.Next.Kind]; hook != nil {
-			delete(op.afterStep, plan.Next.Kind)
+		if hook := op.afterStep[plan.NextStep.Action]; hook != nil {
+			delete(op.afterStep, plan.NextStep.Action)
 			hook()
 		}
 	}
@@ -242,14 +223,14 @@ func (op *operator) takePendingFlags() (flags []string) {
 // runNextStep runs the command of the plan's next step, if it has one, and
 // returns its output. If the command reports DONE and the plan already includes
 // the command of the following step, that is run too.
-func (op *operator) runNextStep(ctx context.Context, plan repairPlan) (output string) {
-	if plan.Next.Command != "" {
-		cmd := repairCommand{plan.Next.Command, plan.Next.PeerURL}
+func (op *operator) runNextStep(ctx context.Context, plan report.RepairPlan) (output string) {
+	if plan.NextStep.Command != "" {
+		cmd := repairCommand{plan.NextStep.Command, plan.NextStep.PeerURL}
 		op.printedCommands = append(op.printedCommands, cmd)
 		output = op.runCommand(ctx, cmd, cmd.peerURL)
 	}
-	if len(plan.Later) > 0 && plan.Later[0].Command != "" && strings.Contains("\n"+output, "\nDONE: ") {
-		cmd := repairCommand{plan.Later[0].Command, plan.Later[0].PeerURL}
+	if len(plan.LaterSteps) > 0 && plan.LaterSteps[0].Command != "" && strings.Contains("\n"+output, "\nDONE: ") {
+		cmd := repairCommand{plan.LaterSteps[0].Command, plan.LaterSteps[0].PeerURL}
 		op.printedCommands = append(op.printedCommands, cmd)
 		op.numSteps++
 		op.runCommand(ctx, cmd, cmd.peerURL)
@@ -260,15 +241,15 @@ func (op *operator) runNextStep(ctx context.Context, plan repairPlan) (output st
 // makeChoices selects among the choices that the plan's next step offers, given
 // the output of its command, and sets the flags for the next run of diagnose
 // accordingly.
-func (op *operator) makeChoices(plan repairPlan, output string) {
-	if plan.Next.Kind == "start" {
+func (op *operator) makeChoices(plan report.RepairPlan, output string) {
+	if plan.NextStep.Action == report.ActionStart {
 		// The choices are for a member that cannot be started, but the operator
 		// always starts it.
 		return
 	}
-	for _, choice := range plan.Next.Choices {
+	for _, choice := range plan.NextStep.Choices {
 		if choice.Stopped != "" {
-			op.stoppedFlag = op.idIfDataBackedUp(plan.Next.PeerURL, choice.Stopped)
+			op.stoppedFlag = op.idIfDataBackedUp(plan.NextStep.PeerURL, choice.Stopped)
 			continue
 		}
 

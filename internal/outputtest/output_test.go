@@ -132,8 +132,11 @@ var masks = []mask{
 	{regexp.MustCompile(`(read in|watched for) [0-9.]+m?s`), "$1 DURATION"},
 	{regexp.MustCompile(`("seconds":) [0-9.]+`), "$1 DURATION"},
 
+	{regexp.MustCompile(`("duration_seconds":) [0-9.]+`), "$1 DURATION"},
+	{regexp.MustCompile(`("bytes_read":) \d+`), "$1 SIZE"},
+
 	// The time of the run, which also appears in generated names.
-	{regexp.MustCompile(`("began": "|\.json since |MEMBERS of cluster \w+, )[0-9T:.+-]+Z?`), "${1}TIME"},
+	{regexp.MustCompile(`("time": "|\.json since )[0-9T:.+-]+Z?`), "${1}TIME"},
 	{regexp.MustCompile(`(repair|evidence|restored)-\d{8}-\d+`), "$1-TIME"},
 
 	// The number of bytes read from the members, which depends on timing.

@@ -134,7 +134,7 @@ func (s *ClusterState) requestFullScan() *Step {
 	step := newStep(ActionFullScan, unscanned,
 		"not all of its keys were compared. If it differs, too, others may copy it")
 	if pending := s.Progress.PendingStep; pending != nil && pending.Action == ActionFullScan {
-		step.Note = "they could not be compared this time either. Above, NOT KNOWN says why: mend that first"
+		step.Note = "they could not be compared this time either. The warnings above say why: mend that first"
 	}
 	return step
 }

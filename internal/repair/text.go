@@ -1,7 +1,6 @@
 package repair
 
 import (
-	"fmt"
 	"net/url"
 	"strings"
 
@@ -77,15 +76,6 @@ func (s Step) Text() string {
 		return "the cluster is whole"
 	}
 	return string(s.Action)
-}
-
-// Title returns a headline that shows how far the repair has progressed.
-func (p *Plan) Title() string {
-	if p.NextStep.Action == ActionDone {
-		return "THE CLUSTER IS WHOLE"
-	}
-	next := len(p.CompletedSteps) + 1
-	return fmt.Sprintf("THE REPAIR HAS NOT ENDED: step %d of %d is next, see below", next, next+len(p.LaterSteps))
 }
 
 // Text formats the plan for a terminal. Commands are not indented, so that they

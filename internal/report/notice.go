@@ -131,6 +131,9 @@ func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
 	case "CORRUPT":
 		effect = " The cluster rejects writes until the alarm is disarmed. Repair the data before you disarm it."
 	}
+	if len(memberIDs) == 0 {
+		return Noticef(CodeAlarmActive, "The etcd alarm %s is active.%s", alarm, effect)
+	}
 	return Noticef(CodeAlarmActive, "The etcd alarm %s is active for %s.%s",
 		alarm, JoinWords(r.MemberNames(memberIDs)), effect).About(memberIDs...)
 }

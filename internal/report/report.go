@@ -75,6 +75,10 @@ type Report struct {
 	// Monitoring describes the state of a running "parallax serve". Only status
 	// reports have it.
 	Monitoring *Monitoring `json:"monitoring,omitempty"`
+	// Diagnosis is the analysis and repair plan of "parallax diagnose".
+	Diagnosis *Diagnosis `json:"diagnosis,omitempty"`
+	// Bundle describes the directory that "parallax collect" has written.
+	Bundle *Bundle `json:"bundle,omitempty"`
 }
 
 // New returns an empty report for the given time. Its status is consistent until

@@ -16,45 +16,52 @@ func NewCollect(system etcdclient.System, stdout, stderr io.Writer) *cobra.Comma
 	opts := collect.Options{BytesPerSecond: collect.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
 		Use:   "collect DIR",
-		Short: "Keep what every member holds, before anything is repaired",
-		Long: `Keep what every member holds in a folder, before anything is repaired: what is lost first comes first.
+		Short: "Save snapshots and diagnostics from every member",
+		Example: `  # On a Kubernetes control plane node, save a bundle before you repair the cluster.
+  sudo parallax collect /var/tmp/etcd-incident
 
-  1. of each member its status with its alarms, its own member list, leases, version and metrics: some seconds
-  2. the incident, with --admin: the divergence log of a Parallax, and the keys that differ
-  3. of each member a snapshot of its database, one after the other, at --rate. Until it is through,
-     that member cannot use freed space again
-  4. a check of all keys, as by "parallax check"
+  # Anywhere else, pass one endpoint. Parallax discovers the other members.
+  parallax collect --endpoints https://10.0.0.1:2379 \
+    --cacert ca.crt --cert client.crt --key client.key /var/tmp/etcd-incident
 
-manifest.json has a checksum of each file, and why one is missing. "parallax check-snapshot DIR" compares the snapshots with
-each other: offline, and on any machine. What was taken is never taken again. So the same command goes on where it was
-cut off, and fetches a member that was away. Once all is there, it begins anew in DIR-2. Use a folder for each
-incident: a snapshot that is older than the damage does not show it.
+  # Compare the saved snapshots later, on any host.
+  parallax check-snapshot /var/tmp/etcd-incident`,
+		Long: `Save a diagnostic bundle in DIR, so that you can investigate an incident after the repair.
+The most short-lived data is saved first:
 
-The folder holds ALL SECRETS of the cluster: its files are for their owner alone, and a folder of another user is
-refused. A snapshot is taken only where as much again stays free on the disk. The members are only read; with --user,
-a login appends an entry to the raft log. Snapshots want the root role where etcd's authentication is on.
+  1. Each member's status, alarms, member list, leases, version and metrics.
+  2. The divergence log and the divergent keys of a running Parallax instance, if --admin is set.
+  3. A snapshot of each member. A member cannot reuse free database pages while it sends one.
+  4. The result of comparing all keys, as "parallax check" does (check.json).
 
-ENVIRONMENT
-  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, as by "parallax check".
+The bundle contains every secret in the cluster, so only its owner can read it. A snapshot is
+saved only if the free disk space is at least twice its size. This command never modifies your
+data. If etcd has authentication enabled, snapshots require the root role.
 
-EXIT CODES
-  0  all of it is there
-  2  the command line is wrong
-  3  something is missing: the last line says what`,
-		Example: `  parallax collect --endpoints https://10.0.0.1:2379 --cacert ca.crt \
-    --cert client.crt --key client.key /var/tmp/evidence-monday
-  parallax check-snapshot /var/tmp/evidence-monday`,
+Run the same command again to resume an interrupted collection, or to add a member that was
+unreachable. Files that are already saved are kept, so use a new directory for each incident.
+If DIR already holds a complete bundle, the new one is saved in DIR-2. The file manifest.json
+lists each file with its checksum, or with the reason why it is missing.
+
+The exit code shows only whether the bundle is complete. The status in the output is the result
+in check.json, except that an incomplete bundle is never reported as consistent.
+
+Exit codes:
+  0  The bundle is complete, whether or not the members are consistent.
+  2  The command line is invalid, or DIR cannot be used.
+  3  The bundle is incomplete, or the cluster is unreachable.`,
 	}
 	cmd.Flags().Var(config.ByteSizeValue(&opts.BytesPerSecond, 0), "rate",
-		"how much is read from a member in a second at most; 0: as much as it sends")
+		"maximum amount of data to read from a member per second, or 0 for no limit")
 	cmd.Flags().StringSliceVar(&opts.AdminURLs, "admin", nil,
-		"admin address of a Parallax that has the incident, http://127.0.0.1:PORT or unix:///PATH; of several the "+
-			"first that answers")
+		"admin URL of a running Parallax instance whose divergence log is added to the bundle "+
+			"(http://HOST:PORT or unix:///PATH); if you list several, the first that responds is used")
+	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
 	opts.AddFlags(cmd.Flags(), system)
 
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {
-			return cli.UsageErrorf("name one folder for the evidence: parallax collect DIR")
+			return cli.UsageErrorf("expected exactly one directory to save the bundle in: parallax collect DIR")
 		}
 		return nil
 	}

@@ -23,57 +23,58 @@ func NewDiagnose(system etcdclient.System, stdout, stderr io.Writer) *cobra.Comm
 	var duration time.Duration
 	cmd := &cobra.Command{
 		Use:   "diagnose",
-		Short: "Look at a cluster for half a minute: do its members differ, where lies it, what to do",
-		Long: `Look at a cluster for half a minute, and print a page: who the members are, whether they differ,
-what kind of damage it is, and the repair: one list for this cluster, with one next step that can be pasted
-as it stands.
+		Short: "Explain a divergence and show the repair plan",
+		Example: `  # On a Kubernetes control plane node, find etcd and diagnose it.
+  sudo parallax diagnose
 
-Run it again after each step, on the same machine and in the same folder: it ticks off what is done, and prints the
-next one. A small file in --dir remembers the repair (repair-*.json; no keys, no values). It executes nothing itself.
+  # Anywhere else, pass one endpoint. Parallax discovers the other members.
+  parallax diagnose --endpoints https://10.0.0.1:2379 \
+    --cacert ca.crt --cert client.crt --key client.key
 
-It asks the members directly, needs no proxy, and only reads: Status some hundred times a second while it watches
-revisions, leases and member lists, and the keys in their order for five seconds (all of them with --duration=30s),
-8 MiB of each member in a second at most. With --user, a login appends an entry to the raft log. For every key of a
-large cluster use "parallax check". Names of Secrets are hidden unless --show-secret-names.
+  # If no majority agrees, choose the members whose data you want to keep.
+  sudo parallax diagnose --keep etcd-1,etcd-3`,
+		Long: `Observe the cluster for about 30 seconds, and report whether its members have diverged, the
+likely cause, and how to repair it. This command only prints the repair steps. It never runs
+them, and it never modifies your data.
 
-etcd exits when any client reads a key whose record is missing from its database. If that happens, this command reports
-the member and the range, and stops reading keys before a second member is affected: see "parallax runbook member-lost".
+Run it again after each step, on the same host and in the same directory, to get the next step.
+Progress is saved in a file named repair-TIME.json in --dir, which contains no keys or values.
 
-What it calls divergent is proved (docs/design/detection.md). It names who differs from a quorum, and not who is
-wrong. Ctrl-C ends it with what was seen so far. --output json is the same page (schema parallax.diagnose/v1:
-conclusion, bugs, facts, repair), with ids in hex.
+Parallax compares keys for up to 5 seconds, reading at most 8 MiB/s from each member, and then
+monitors revisions, leases and member lists. To compare all keys of a large cluster, pass
+--duration=30s or use "parallax check". Users and roles are not compared. If you press Ctrl-C,
+Parallax reports what it has found so far.
 
-ENVIRONMENT
-  What is not given as a flag is taken from ETCDCTL_ENDPOINTS and its like, or found on a control-plane node, as by
-  "parallax check".
+etcd crashes when a client reads a key whose record is missing from its database. If that happens,
+Parallax stops reading keys to protect the other members. See "parallax runbook member-lost".
 
-EXIT CODES
-  0  nothing was found
-  1  members differ
-  2  the command line is wrong
-  3  inconclusive: too little could be compared, and why is on the page`,
-		Example: `  parallax diagnose
-  parallax diagnose --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
-  parallax diagnose --keep etcd-1,etcd-3`,
+Exit codes:
+  0  No divergence was found, or the repair is complete.
+  1  The members have diverged, or a repair is still in progress.
+  2  The command line is invalid.
+  3  The result is inconclusive. The output says why.`,
 	}
 	cmd.Flags().DurationVar(&duration, "duration", diagnose.DefaultMonitorDuration,
-		"how long revisions, leases and member lists are watched, 1s to 10m; where nobody writes, a difference is "+
-			"proved only after 12s. Over 20s all keys are compared, too, however long that takes")
+		"how long to monitor revisions, leases and member lists, from 1s to 10m; an idle cluster needs at least "+
+			"12s, and a value above 20s also enables a full scan of all keys")
 	cmd.Flags().BoolVar(&o.RequestHashes, "hash", false,
-		"also ask for HashKV, which blocks each member for a scan of all its keys, wants root, and is no evidence by "+
-			"itself")
-	addOutputFlag(cmd, &o.OutputFormat, "form of the page", "text", "json")
-	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil, "names or ids of all members that stay, "+
-		"where no quorum agrees, or one of them never starts again")
+		"also show etcd's own hash of each member's keys (HashKV); this makes each member scan all of its keys, "+
+			"and requires the root role if authentication is enabled")
+	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
+	cmd.Flags().BoolVarP(&o.Verbose, "verbose", "v", false,
+		"also show each member's raft state, more differences, and all known bugs of the members' etcd versions")
+	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil,
+		"names or IDs of the members to keep, while all others are replaced; use this if no majority agrees, or if "+
+			"a member is permanently lost")
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
-		"ids of members that do not start again by themselves, as somebody saw on their machines")
-	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "folder that keeps what is done of a repair, and the evidence")
+		"IDs of members that you have confirmed are stopped and will not restart automatically")
+	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "directory for the repair's progress file and snapshots")
 	o.RedactionFlags.AddFlags(cmd.Flags())
 	o.Target.AddFlags(cmd.Flags(), system)
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if duration < minMonitorDuration || duration > maxMonitorDuration {
-			return cli.UsageErrorf("--duration is %s: use %s to %s", duration, minMonitorDuration, maxMonitorDuration)
+			return cli.UsageErrorf("--duration must be between 1s and 10m, but is %s", duration)
 		}
 		// Without the flag, Run chooses the duration. It is shorter during a repair.
 		if cmd.Flags().Changed("duration") {

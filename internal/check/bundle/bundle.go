@@ -2,7 +2,7 @@
 //
 // A bundle is a directory with each member's status and snapshot, and a
 // manifest that lists these files with their checksums. "parallax collect"
-// writes bundles, and "parallax check" reads them.
+// writes bundles, and "parallax check-snapshot" reads them.
 package bundle
 
 import (
@@ -15,7 +15,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -27,7 +26,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A Bundle is a diagnostic bundle directory that is open for writing. A file
@@ -56,7 +55,7 @@ const (
 	CheckResultFileName = "check.json"
 
 	manifestFileName = "manifest.json"
-	manifestSchema   = "parallax.evidence/v1"
+	manifestSchema   = "parallax.bundle/v1"
 
 	// partialFileSuffix is appended to a file's name while it is being written.
 	partialFileSuffix = ".part"
@@ -66,7 +65,7 @@ const (
 type Manifest struct {
 	Schema    string    `json:"schema"`
 	ClusterID string    `json:"cluster_id"`
-	CreatedAt time.Time `json:"began"`
+	CreatedAt time.Time `json:"created_at"`
 	Files     []*Entry  `json:"files"`
 }
 
@@ -75,13 +74,13 @@ type Entry struct {
 	// Path is relative to the bundle directory.
 	Path string `json:"path"`
 	// MemberName is the member that the file came from, if any.
-	MemberName  string    `json:"member,omitempty"`
-	CollectedAt time.Time `json:"taken,omitzero"`
-	Size        int64     `json:"size"`
+	MemberName  string    `json:"member_name,omitempty"`
+	CollectedAt time.Time `json:"collected_at,omitzero"`
+	Size        int64     `json:"size_bytes"`
 	SHA256      string    `json:"sha256,omitempty"`
 	// MissingReason explains why the file is not in the bundle. It is empty if
 	// the file has been collected.
-	MissingReason string `json:"missing,omitempty"`
+	MissingReason string `json:"missing_reason,omitempty"`
 	LogPosition
 
 	// WriteContent fetches the content of the file and writes it to the writer.
@@ -94,11 +93,11 @@ func (e *Entry) isCollected() bool { return e.MissingReason == "" }
 // can be compared with the snapshots of other members.
 type LogPosition struct {
 	// AppliedIndex is the member's applied index just before the snapshot.
-	AppliedIndex uint64 `json:"applied,omitempty"`
+	AppliedIndex uint64 `json:"applied_index,omitempty"`
 	// CaptureID is shared by the snapshots of one run whose members still
 	// responded on the same connection after the last snapshot. The cluster
 	// cannot have been restored between them. It is 0 for any other snapshot.
-	CaptureID int `json:"together,omitempty"`
+	CaptureID int `json:"capture_id,omitempty"`
 }
 
 // ReadManifest reads and validates the manifest of the bundle at root. The
@@ -114,11 +113,12 @@ func ReadManifest(root *os.Root) (Manifest, error) {
 
 	manifestPath := filepath.Join(root.Name(), manifestFileName)
 	if err := json.NewDecoder(io.LimitReader(file, maxManifestSize)).Decode(&manifest); err != nil {
-		return manifest, fmt.Errorf("%s is damaged: %w", manifestPath, err)
+		return manifest, fmt.Errorf("failed to parse the bundle manifest %s: %w", manifestPath, err)
 	}
 	isInvalid := func(entry *Entry) bool { return entry == nil || !filepath.IsLocal(entry.Path) }
 	if manifest.Schema != manifestSchema || slices.ContainsFunc(manifest.Files, isInvalid) {
-		return manifest, fmt.Errorf("%s is not of `parallax collect`, or of a newer one", manifestPath)
+		return manifest, fmt.Errorf("%s is not a valid bundle manifest, or was written by a newer version of Parallax",
+			manifestPath)
 	}
 	return manifest, nil
 }
@@ -131,7 +131,7 @@ func OpenRegular(root *os.Root, name string) (*os.File, error) {
 		return nil, err
 	}
 	if info, err := file.Stat(); err != nil || !info.Mode().IsRegular() {
-		notRegular := fmt.Errorf("%s is no regular file", filepath.Join(root.Name(), name))
+		notRegular := fmt.Errorf("%s is not a regular file", filepath.Join(root.Name(), name))
 		return nil, errors.Join(notRegular, err, file.Close())
 	}
 	return file, nil
@@ -186,7 +186,7 @@ func openDir(dir, clusterID string) (*Bundle, error) {
 func (b *Bundle) lockAndLoad(clusterID string) error {
 	// Other errors are ignored, because some file systems do not support locks.
 	if errors.Is(syscall.Flock(int(b.lockedDir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
-		return fmt.Errorf("another `parallax collect` writes to %s: let it end", b.Path)
+		return fmt.Errorf(`another "parallax collect" process is writing to %s; wait for it to finish`, b.Path)
 	}
 	wasWritableByOthers, err := b.checkOwner()
 	if err != nil {
@@ -200,24 +200,25 @@ func (b *Bundle) lockAndLoad(clusterID string) error {
 	b.Manifest, err = ReadManifest(b.root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && len(names) > 0:
-		return fmt.Errorf("%s is not empty, and holds no evidence: name a new folder", b.Path)
+		return fmt.Errorf("%s is not empty and is not a diagnostic bundle; choose a new or empty directory", b.Path)
 	case errors.Is(err, fs.ErrNotExist):
 		b.Manifest = Manifest{Schema: manifestSchema, ClusterID: clusterID, CreatedAt: time.Now().UTC()}
 	case err != nil:
 		return err
 	case b.ClusterID != clusterID:
-		return fmt.Errorf("%s holds evidence of cluster %s, and this is %s: name a new folder",
+		return fmt.Errorf("%s holds a bundle from cluster %s, not from cluster %s; choose a new directory",
 			b.Path, b.ClusterID, clusterID)
 	}
 
 	if err := b.lockedDir.Chmod(0o700); err != nil {
-		return fmt.Errorf("%s stays open to others: name a new folder, on a disk that keeps permissions: %w",
-			b.Path, err)
+		return fmt.Errorf("failed to make %s private: %w; choose a directory on a file system that supports "+
+			"permissions", b.Path, err)
 	}
 	// Other users could have added files until the chmod, so list them again.
 	names, err = b.listDir()
 	if wasWritableByOthers && (err != nil || len(names) > 0) {
-		return fmt.Errorf("others could write to %s, and nobody knows what they left there: name a new folder", b.Path)
+		return fmt.Errorf("%s was writable by other users, so the files in it cannot be trusted; choose a new "+
+			"directory", b.Path)
 	}
 	return nil
 }
@@ -235,11 +236,11 @@ func (b *Bundle) checkOwner() (writableByOthers bool, err error) {
 		return false, err
 	}
 	if !os.SameFile(dirInfo, pathInfo) {
-		return false, fmt.Errorf("%s is a link: name the folder itself, or a new one", b.Path)
+		return false, fmt.Errorf("%s is a symbolic link; pass the directory that it points to, or a new one", b.Path)
 	}
 	if stat, ok := dirInfo.Sys().(*syscall.Stat_t); ok && int(stat.Uid) != os.Geteuid() {
-		return false, fmt.Errorf("%s belongs to another user, who could take the secrets in it: name a new folder",
-			b.Path)
+		return false, fmt.Errorf("%s belongs to another user, who could read the secrets in the bundle; choose a "+
+			"new directory", b.Path)
 	}
 	return dirInfo.Mode().Perm()&0o022 != 0, nil
 }
@@ -312,7 +313,7 @@ func (b *Bundle) addToManifest(wanted *Entry) *Entry {
 
 		switch info, err := b.root.Stat(entry.Path); {
 		case errors.Is(err, fs.ErrNotExist) && entry.isCollected():
-			entry.MissingReason = "was removed"
+			entry.MissingReason = "the file was deleted after it had been collected"
 			// The position does not apply to the file that will replace this one.
 			entry.LogPosition = LogPosition{}
 		case err == nil && !entry.isCollected():
@@ -325,7 +326,7 @@ func (b *Bundle) addToManifest(wanted *Entry) *Entry {
 		return entry
 	}
 
-	wanted.MissingReason = "not taken yet"
+	wanted.MissingReason = "the collection stopped before it reached this file"
 	b.Files = append(b.Files, wanted)
 	return wanted
 }
@@ -358,7 +359,7 @@ func (b *Bundle) collectFile(ctx context.Context, entry *Entry) error {
 	case err == nil:
 		entry.markCollected(startedAt, size, hex.EncodeToString(hash.Sum(nil)))
 	case ctx.Err() != nil:
-		entry.MissingReason = "interrupted"
+		entry.MissingReason = "the collection was interrupted"
 	default:
 		entry.MissingReason = err.Error()
 	}
@@ -407,67 +408,27 @@ func Checksum(root *os.Root, name string) (string, error) {
 	return hex.EncodeToString(hash.Sum(nil)), err
 }
 
-// PrintSummary prints the size of the bundle, warns about snapshots that were
-// collected before runStartedAt, and lists the missing files. It returns a
-// [cli.ExitError] if files are missing or the summary cannot be written.
-func (b *Bundle) PrintSummary(stdout io.Writer, runStartedAt time.Time, interrupted bool) error {
-	var (
-		out              strings.Builder
-		totalSize        int64
-		missing          []string
-		oldestSnapshotAt = runStartedAt
-	)
-	for _, entry := range b.Files {
-		totalSize += entry.Size
-		if entry.isCollected() {
-			if path.Base(entry.Path) == SnapshotFileName && entry.CollectedAt.Before(oldestSnapshotAt) {
-				oldestSnapshotAt = entry.CollectedAt
-			}
-			continue
-		}
-
-		// If all files of a member are missing, name the member only once.
-		label := entry.Path
-		if entry.MemberName != "" && !b.hasFileFromMember(entry.MemberName) {
-			label = entry.MemberName
-		}
-		if !slices.Contains(missing, label) {
-			missing = append(missing, label)
-			escape.Fprintf(&out, "  %s: %s\n", label, entry.MissingReason)
-		}
+// ReadCheckResult returns the report that is saved as [CheckResultFileName].
+func (b *Bundle) ReadCheckResult() (*report.Report, error) {
+	const maxSize = 256 << 20
+	file, err := OpenRegular(b.root, CheckResultFileName)
+	if err != nil {
+		return nil, err
 	}
+	defer file.Close()
 
-	escape.Fprintf(&out,
-		"%s holds %s, all secrets of the cluster among them. To compare its snapshots: parallax check %s\n",
-		b.Path, cli.FormatSize(totalSize), cli.ShellQuote(b.Path))
-	if oldestSnapshotAt.Before(runStartedAt) {
-		escape.Fprintf(&out, "Snapshots from %s on were there, and stay. If members came to differ since, name a new "+
-			"folder\n", cli.FormatTime(oldestSnapshotAt))
+	var saved report.Report
+	if err := json.NewDecoder(io.LimitReader(file, maxSize)).Decode(&saved); err != nil {
+		return nil, err
 	}
-
-	var exitErr error
-	if missing != nil {
-		exitErr = cli.ExitError{Code: cli.ExitInconclusive}
-		cause := ""
-		advice := "Start no member for it: a repair may go on without. Ask parallax diagnose"
-		if interrupted {
-			cause = "interrupted, "
-			advice = "The same command goes on where this one ended. " + advice
-		}
-		verb := "is"
-		if len(missing) > 1 {
-			verb = "are"
-		}
-		escape.Fprintf(&out, "INCOMPLETE: %s%s %s missing. %s\n", cause, strings.Join(missing, ", "), verb, advice)
+	if saved.Schema != report.Schema {
+		return nil, fmt.Errorf("%s has the unknown schema %q", CheckResultFileName, saved.Schema)
 	}
-
-	if _, err := io.WriteString(stdout, out.String()); err != nil {
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
-	}
-	return exitErr
+	return &saved, nil
 }
 
-func (b *Bundle) hasFileFromMember(name string) bool {
+// HasFileFromMember reports whether any file of the named member was collected.
+func (b *Bundle) HasFileFromMember(name string) bool {
 	return slices.ContainsFunc(b.Files, func(entry *Entry) bool {
 		return entry.MemberName == name && entry.isCollected()
 	})

@@ -10,7 +10,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -115,7 +114,7 @@ func TestBundle_RejectsPlantedSymlinksAndSpecialFiles(t *testing.T) {
 			tamper: func(dir, attackerDir string) error {
 				return errors.Join(os.Remove(dir), os.Symlink(attackerDir, dir))
 			},
-			wantErr: "is a link",
+			wantErr: "is a symbolic link",
 		},
 		"member directory is a symlink": {
 			tamper:  func(dir, attackerDir string) error { return os.Symlink(attackerDir, filepath.Join(dir, "m-1")) },
@@ -131,11 +130,11 @@ func TestBundle_RejectsPlantedSymlinksAndSpecialFiles(t *testing.T) {
 			tamper: func(dir, _ string) error {
 				return errors.Join(writeManifest(dir, `{"path":"m-1/snapshot.db"}`), os.Chmod(dir, 0o777))
 			},
-			wantErr: "others could write to",
+			wantErr: "was writable by other users",
 		},
 		"manifest is a named pipe": {
 			tamper:  func(dir, _ string) error { return syscall.Mkfifo(filepath.Join(dir, manifestFileName), 0o600) },
-			wantErr: "is no regular file",
+			wantErr: "is not a regular file",
 		},
 		"manifest is a symlink to a device": {
 			tamper:  func(dir, _ string) error { return os.Symlink("/dev/zero", filepath.Join(dir, manifestFileName)) },
@@ -185,14 +184,13 @@ func TestOpen_RejectsDirectoryOfAnotherUser(t *testing.T) {
 	}
 }
 
-// Repeating the command resumes an incomplete bundle, with a warning that it
-// has older snapshots. A complete bundle is preserved, and the snapshots of the
-// next incident go to a new directory.
+// Repeating the command resumes an incomplete bundle. A complete bundle is
+// preserved, and the snapshots of the next incident go to a new directory.
 func TestOpen_ResumesIncompleteBundleAndPreservesCompleteOne(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "evidence")
 	// collect stores content as the snapshot of members a and b. Member b is
 	// unreachable in the first run.
-	collect := func(content string) (path, summary string) {
+	collect := func(content string) (path string, complete bool) {
 		t.Helper()
 		b, err := Open(dir, "1")
 		if err != nil {
@@ -200,7 +198,6 @@ func TestOpen_ResumesIncompleteBundleAndPreservesCompleteOne(t *testing.T) {
 		}
 		defer b.Close()
 
-		startedAt := time.Now()
 		var entries []*Entry
 		for _, name := range []string{"a", "b"} {
 			entries = append(entries, &Entry{
@@ -218,24 +215,19 @@ func TestOpen_ResumesIncompleteBundleAndPreservesCompleteOne(t *testing.T) {
 		if err := b.Collect(t.Context(), entries); err != nil {
 			t.Fatal(err)
 		}
-		var out strings.Builder
-		_ = b.PrintSummary(&out, startedAt, false) // The error only signals that files are missing.
-		return b.Path, out.String()
+		return b.Path, b.isComplete()
 	}
 
-	path, summary := collect("monday")
-	if path != dir || strings.Contains(summary, "stay") || !strings.Contains(summary, "INCOMPLETE: b is missing") {
-		t.Errorf("first run wrote to %s, want an incomplete bundle in %s:\n%s", path, dir, summary)
+	if path, complete := collect("monday"); path != dir || complete {
+		t.Errorf("first run wrote to %s (complete: %t), want an incomplete bundle in %s", path, complete, dir)
 	}
-	path, summary = collect("monday, later")
-	if path != dir || !strings.Contains(summary, "were there, and stay") {
-		t.Errorf("second run wrote to %s, want %s and a warning about older snapshots:\n%s", path, dir, summary)
+	if path, complete := collect("monday, later"); path != dir || !complete {
+		t.Errorf("second run wrote to %s (complete: %t), want a complete bundle in %s", path, complete, dir)
 	}
 	for _, suffix := range []string{"-2", "-3"} {
-		path, summary := collect("tuesday")
-		if path != dir+suffix || !strings.Contains(summary, "parallax check "+dir+suffix) ||
-			!slices.Equal(clitest.ReadSnapshots(t, path), []string{"tuesday", "tuesday"}) {
-			t.Errorf("later run wrote to %s, want new snapshots in %s:\n%s", path, dir+suffix, summary)
+		path, _ := collect("tuesday")
+		if path != dir+suffix || !slices.Equal(clitest.ReadSnapshots(t, path), []string{"tuesday", "tuesday"}) {
+			t.Errorf("later run wrote to %s, want new snapshots in %s", path, dir+suffix)
 		}
 	}
 	if got := clitest.ReadSnapshots(t, dir); !slices.Equal(got, []string{"monday", "monday, later"}) {

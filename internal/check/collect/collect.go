@@ -27,9 +27,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/httpget"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // Options configures [Run]. It must not be copied after flags have been bound
@@ -42,6 +42,8 @@ type Options struct {
 	// AdminURLs are the admin addresses of running Parallax instances. If empty,
 	// the incident is not collected.
 	AdminURLs []string
+	// OutputFormat is "text" or "json".
+	OutputFormat string
 }
 
 // DefaultBytesPerSecond is the recommended value for [Options.BytesPerSecond].
@@ -57,12 +59,12 @@ const (
 )
 
 // Run collects a diagnostic bundle from the cluster at o.Target into dir, or
-// continues an incomplete bundle there. It writes a summary to stdout and
+// continues an incomplete bundle there. It writes a report to stdout and
 // progress messages to stderr. It returns an error unless the bundle is
 // complete.
 func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
-		return err
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
 	incidentEntries, err := o.incidentEntries()
 	if err != nil {
@@ -71,17 +73,17 @@ func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) 
 	progress := cli.NewProgress(stderr)
 	client, err := o.Connect(ctx, progress)
 	if err != nil {
-		return err
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
 	defer client.Close()
 
 	b, err := bundle.Open(dir, cluster.FormatID(client.View().ClusterID))
 	if err != nil {
-		return cli.UsageErrorf("%w", err)
+		return cli.UsageErrorf("cannot use the directory for the bundle: %w", err)
 	}
 	defer b.Close()
 	if b.Path != filepath.Clean(dir) {
-		progress.PrintOnce(fmt.Sprintf("%s is complete, and stays as it is: what the members hold now goes to %s",
+		progress.PrintOnce(fmt.Sprintf("%s already holds a complete bundle, so the new one is saved in %s",
 			dir, b.Path))
 	}
 
@@ -95,17 +97,17 @@ func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) 
 		statusEntries(client, members),
 		incidentEntries,
 		o.snapshotEntries(client, members, b.Path, progress, sources),
-		[]*bundle.Entry{o.checkResultEntry(client, progress, stdout)},
+		[]*bundle.Entry{o.checkResultEntry(client, progress)},
 	))
 	if err == nil {
 		err = recordLogPositions(ctx, b, sources)
 	}
-	if err != nil {
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("%s cannot be written: %w", b.Path, err)}
-	}
-
 	progress.Clear()
-	return b.PrintSummary(stdout, startedAt, ctx.Err() != nil)
+	if err != nil {
+		err = fmt.Errorf("failed to write the bundle to %s: %w", b.Path, err)
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeFileNotCollected, err)
+	}
+	return o.printReport(stdout, newReport(b, members, startedAt), ctx.Err() != nil)
 }
 
 // A fetchFunc requests the content of a bundle file from a member and writes it
@@ -126,7 +128,7 @@ func memberEntry(client *etcdclient.Cluster, listed *pb.Member, fileName string,
 			}
 			// m is nil if the member has only just been added.
 			if m == nil || !m.LastProbe().Reachable {
-				return errors.New("does not answer")
+				return errors.New("the member is unreachable")
 			}
 			return fetch(ctx, m, w)
 		},
@@ -164,7 +166,7 @@ func statusEntries(client *etcdclient.Cluster, members []*pb.Member) []*bundle.E
 func withResponseTimeout(fetch fetchFunc) fetchFunc {
 	return func(ctx context.Context, m *cluster.Member, w io.Writer) error {
 		ctx, cancel := context.WithTimeoutCause(ctx, responseTimeout,
-			fmt.Errorf("%s does not answer for %s", m.URL, responseTimeout))
+			fmt.Errorf("%s did not respond within %s", m.URL, responseTimeout))
 		defer cancel()
 		err := fetch(ctx, m, w)
 		if err != nil && ctx.Err() != nil {
@@ -181,7 +183,7 @@ func writeResponseJSON[T any](w io.Writer, resp cluster.Response[T]) error {
 		return errors.New(status.Convert(resp.Err).Message())
 	}
 	if resp.IDMismatch {
-		return errors.New("another member answers at its address")
+		return errors.New("a different member responded at this member's address")
 	}
 	return cli.NewJSONEncoder(w, "  ").Encode(resp.Body)
 }
@@ -204,7 +206,7 @@ func download(ctx context.Context, from endpoint.Endpoint, path string, tlsFiles
 	const maxSize = 64 << 20
 	body, err := httpget.Get(ctx, from, path, tlsFiles)
 	if err != nil {
-		return fmt.Errorf("%s%s: %w", from, path, err)
+		return fmt.Errorf("failed to download %s%s: %w", from, path, err)
 	}
 	defer body.Close()
 
@@ -281,10 +283,11 @@ func (o *Options) snapshotEntries(
 				return err
 			}
 
-			progress.PrintOnce(fmt.Sprintf("%s: a snapshot of %s", name, cli.FormatSize(dbSize)))
+			progress.PrintOnce(fmt.Sprintf("saving a snapshot of %s (%s)", name, cli.FormatSize(dbSize)))
 			sources[path] = snapshotSource{member: m, statusBefore: requestStatus(ctx, m)}
 			return downloadSnapshot(ctx, m, w, o.BytesPerSecond, func(received int64) {
-				progress.Update(fmt.Sprintf("%s: %s of %s", name, cli.FormatSize(received), cli.FormatSize(dbSize)))
+				progress.Update(fmt.Sprintf("saving a snapshot of %s: received %s of %s",
+					name, cli.FormatSize(received), cli.FormatSize(dbSize)))
 			})
 		}
 		entries = append(entries, memberEntry(client, listed, bundle.SnapshotFileName, fetch))
@@ -343,11 +346,12 @@ func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotS
 func checkFreeSpace(dir string, snapshotSize int64) error {
 	var stat syscall.Statfs_t
 	if err := syscall.Statfs(dir, &stat); err != nil {
-		return fmt.Errorf("nobody can tell how much room %s has: %w", dir, err)
+		return fmt.Errorf("failed to determine the free disk space in %s: %w", dir, err)
 	}
 	if free := float64(stat.Bavail) * float64(stat.Bsize); free < 2*float64(snapshotSize) {
-		return fmt.Errorf("the snapshot takes %s, as much again is to stay free, and %s has room for %s: make room, "+
-			"or name a folder on another disk", cli.FormatSize(snapshotSize), dir, cli.FormatSize(int64(free)))
+		return fmt.Errorf("not enough disk space: Parallax requires twice the snapshot size of %s, but %s has only "+
+			"%s free; free up space, or choose a directory on another disk",
+			cli.FormatSize(snapshotSize), dir, cli.FormatSize(int64(free)))
 	}
 	return nil
 }
@@ -374,7 +378,7 @@ func downloadSnapshot(
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	idleTimer := time.AfterFunc(responseTimeout, func() {
-		cancel(fmt.Errorf("%s sent nothing for %s", m.URL, responseTimeout))
+		cancel(fmt.Errorf("the snapshot download from %s stalled for %s", m.URL, responseTimeout))
 	})
 	defer idleTimer.Stop()
 
@@ -382,7 +386,7 @@ func downloadSnapshot(
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		return fmt.Errorf("%s gives no snapshot: %s", m.URL, status.Convert(err).Message())
+		return fmt.Errorf("failed to download a snapshot from %s: %s", m.URL, status.Convert(err).Message())
 	}
 	stream, err := m.Snapshot(ctx)
 	if err != nil {
@@ -419,7 +423,7 @@ func downloadSnapshot(
 	}
 
 	if !bytes.Equal(lastChunk, hash.Sum(nil)) {
-		return fmt.Errorf("what %s sent does not fit its checksum", m.URL)
+		return fmt.Errorf("the snapshot received from %s does not match its checksum", m.URL)
 	}
 	return nil
 }
@@ -427,13 +431,9 @@ func downloadSnapshot(
 // checkResultEntry returns the bundle entry for a comparison of all keys on the
 // live members. A later run does not repeat it for members that were
 // unreachable, because their snapshots can be compared instead.
-func (o *Options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress, stdout io.Writer) *bundle.Entry {
+func (o *Options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress) *bundle.Entry {
 	return &bundle.Entry{Path: bundle.CheckResultFileName, WriteContent: func(ctx context.Context, w io.Writer) error {
-		headline, err := check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
-		if headline != "" {
-			// A closed stdout must not prevent the file from being saved.
-			escape.Fprintf(stdout, "%s\n", headline)
-		}
+		_, err := check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
 		return err
 	}}
 }

@@ -20,8 +20,10 @@ import (
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
@@ -42,8 +44,7 @@ func runCollect(t *testing.T, args ...string) (exitCode int, output string) {
 const initialSnapshotPrefix = "database of "
 
 // startClusterWithSnapshots starts three fake members that serve placeholder
-// snapshots. They do not serve HTTP/1, so version.json and metrics.txt are
-// always missing from their bundles.
+// snapshots.
 func startClusterWithSnapshots(t *testing.T) *membertest.Cluster {
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
@@ -179,15 +180,65 @@ func TestCollect_SecondRunAddsOnlyPreviouslyUnreachableMember(t *testing.T) {
 	code, out := runCollect(t, "--endpoints", c.URLs()[0], "--wait", "1s", dir)
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	lastLine := lines[len(lines)-1]
-	if code != 3 || !strings.HasPrefix(lastLine, "INCOMPLETE: ") || !strings.Contains(lastLine, ": C is missing") ||
+	if code != 3 || !strings.HasPrefix(lastLine, "INCONCLUSIVE: ") || !strings.Contains(lastLine, "all files of C") ||
+		strings.Contains(out, "earlier run") ||
 		len(clitest.ReadSnapshots(t, dir)) != 2 {
 		t.Errorf("exit code %d, want 3 with two snapshots and C reported as missing:\n%s", code, out)
 	}
 
 	c.Members[0].Update(func(m *membertest.Member) { m.SnapshotData = []byte("after the repair") })
 	c.Members[2].Restart(t)
-	runCollect(t, "--endpoints", c.URLs()[0], dir)
+	_, out = runCollect(t, "--endpoints", c.URLs()[0], "--output=json", dir)
 	checkHasInitialSnapshots(t, dir)
+	if r := reporttest.Decode(t, out); !r.HasCode(report.CodeBundleResumed) || len(r.Snapshots) != 3 {
+		t.Errorf("want three snapshots and a warning that some are older:\n%s", out)
+	}
+}
+
+// The status is that of the saved check, but never consistent while files are
+// missing. The report must not reveal the unredacted keys in the bundle.
+func TestCollect_StatusReflectsCheckAndMissingFiles(t *testing.T) {
+	t.Parallel()
+	for want, c := range map[report.Status]*membertest.Cluster{
+		report.StatusInconclusive: startClusterWithSnapshots(t),
+		report.StatusDivergent:    clitest.StartClusterWithSecrets(t),
+	} {
+		c.Members[0].Update(func(m *membertest.Member) {
+			m.MutateResponse = func(resp any) {
+				if chunk, ok := resp.(*pb.SnapshotResponse); ok {
+					chunk.Blob = []byte("corrupt")
+				}
+			}
+		})
+		code, out := runCollect(t, "--endpoints", c.URLs()[0], "--output=json", t.TempDir())
+		r := reporttest.Decode(t, out)
+		if code != 3 || r.Status != want || !r.HasCode(report.CodeFileNotCollected) || r.Bundle.Complete ||
+			!slices.Contains(r.Bundle.MissingFiles, "A-1/snapshot.db") || strings.Contains(out, "token-") {
+			t.Errorf("exit code %d, want 3, the status %s and missing files:\n%s", code, want, out)
+		}
+	}
+}
+
+// The exit code shows whether the bundle is complete, not whether the members agree.
+func TestCollect_CompleteBundleSucceedsWithStatusOfCheck(t *testing.T) {
+	t.Parallel()
+	for want, c := range map[report.Status]*membertest.Cluster{
+		report.StatusConsistent: startClusterWithSnapshots(t),
+		report.StatusDivergent:  clitest.StartCluster(t, 5),
+	} {
+		code, out := runCollect(t, "--endpoints", c.URLs()[0], "--output=json", t.TempDir())
+		if r := reporttest.Decode(t, out); code != 0 || r.Status != want || !r.Bundle.Complete {
+			t.Errorf("exit code %d, want 0, the status %s and a complete bundle:\n%s", code, want, out)
+		}
+	}
+}
+
+func TestCollect_PrintsJSONReportIfClusterIsUnreachable(t *testing.T) {
+	t.Parallel()
+	code, out := runCollect(t, "--endpoints=127.0.0.1:1", "--wait=10ms", "--output=json", t.TempDir())
+	if r := reporttest.Decode(t, out); code != 3 || !r.HasCode(report.CodeConnectionFailed) {
+		t.Errorf("exit code %d, want 3 and a connection failure:\n%s", code, out)
+	}
 }
 
 // A file that was deleted is fetched again, even though the manifest lists it
@@ -214,7 +265,7 @@ func TestCollect_KeepsFilesNotYetRecordedInManifest(t *testing.T) {
 	c, dir := startClusterWithSnapshots(t), t.TempDir()
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
 
-	const pendingReason = "not taken yet"
+	const pendingReason = "pending"
 	b, err := bundle.Open(dir, "64")
 	if err != nil {
 		t.Fatal(err)
@@ -381,7 +432,7 @@ func TestCollect_WritesManifestWhenInterruptedImmediately(t *testing.T) {
 		"--endpoints", c.URLs()[0], "--wait", "1m", dir)
 
 	manifest, err := readManifest(t, dir)
-	if err != nil || len(manifest.Files) < 10 || !strings.Contains(out.String(), "INCOMPLETE: interrupted, ") {
+	if err != nil || len(manifest.Files) < 10 || !strings.Contains(out.String(), "The collection was interrupted.") {
 		t.Errorf("the manifest has %d files with error %v, want at least 10 and an interrupted run:\n%s",
 			len(manifest.Files), err, &out)
 	}
@@ -399,7 +450,7 @@ func TestCollect_DiscardsSnapshotWithWrongChecksum(t *testing.T) {
 	})
 
 	code, out := runCollect(t, "--endpoints", c.URLs()[0], dir)
-	want := "/snapshot.db: what " + c.URLs()[1] + " sent does not fit its checksum"
+	want := "/snapshot.db: the snapshot received from " + c.URLs()[1] + " does not match its checksum"
 	if code != 3 || !strings.Contains(out, want) || len(clitest.ReadSnapshots(t, dir)) != 2 {
 		t.Errorf("exit code %d, want 3, two snapshots and %q in:\n%s", code, want, out)
 	}
@@ -413,7 +464,7 @@ func TestCollect_RejectsUnsuitableDirectory(t *testing.T) {
 	}
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	code, out := runCollect(t, "--endpoints", otherCluster.URLs()[0], dir)
-	if code != 2 || !strings.Contains(out, "holds evidence of cluster") {
+	if code != 2 || !strings.Contains(out, "holds a bundle from cluster") {
 		t.Errorf("bundle of another cluster: exit code %d, want a usage error:\n%s", code, out)
 	}
 
@@ -426,7 +477,7 @@ func TestCollect_RejectsUnsuitableDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	code, out = runCollect(t, "--endpoints", c.URLs()[0], unrelatedDir)
-	if code != 2 || !strings.Contains(out, "is not empty, and holds no evidence") {
+	if code != 2 || !strings.Contains(out, "is not empty and is not a diagnostic bundle") {
 		t.Errorf("directory with unrelated files: exit code %d, want a usage error:\n%s", code, out)
 	}
 	if info, err := os.Stat(unrelatedDir); err != nil || info.Mode().Perm() != 0o755 {

@@ -13,13 +13,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // Options configures [Run]. It must not be copied after flags have been bound
@@ -37,6 +37,9 @@ type Options struct {
 	RequestHashes bool
 	// OutputFormat is "text" or "json".
 	OutputFormat string
+	// Verbose adds raft details, all listed differences and all known bugs to the
+	// text output.
+	Verbose bool
 
 	// KeepMembers holds the names or IDs of the members that a repair keeps.
 	KeepMembers []string
@@ -55,7 +58,7 @@ const DefaultMonitorDuration = 20 * time.Second
 // error, which carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
-		return err
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
 	_, redactor, err := o.NewRedactor()
 	if err != nil {
@@ -79,7 +82,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		return o.reportUnreachableCluster(ctx, stdout, resumed, unreachable)
 	}
 	if err != nil {
-		return errors.Join(err, resumeErr)
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, errors.Join(err, resumeErr))
 	}
 	defer c.Close()
 
@@ -89,7 +92,10 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		MonitorDuration: o.MonitorDuration,
 		RequestHashes:   o.RequestHashes,
 		FormatKey:       redactor.QuotedKey,
-		ScanAllKeys:     resumed.needsFullScan() || o.MonitorDuration > DefaultMonitorDuration,
+		ReportKey: func(key []byte, createRevision int64) string {
+			return cli.FormatKey([]byte(redactor.Key(string(key), createRevision)))
+		},
+		ScanAllKeys: resumed.needsFullScan() || o.MonitorDuration > DefaultMonitorDuration,
 		OnProgress: func(activity string) {
 			// A failure to print progress must not end the run.
 			_, _ = fmt.Fprintf(stderr, "parallax: %s\n", activity)
@@ -97,18 +103,18 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		Commands: o.suggestedCommands(startedAt),
 	})
 	addConnectionProblems(c, &observations)
-	report := diagnosis.NewReport(observations, startedAt, time.Since(startedAt))
-	return o.planAndReport(ctx, stdout, c, resumed, resumeErr, report)
+	result := diagnosis.NewResult(observations, startedAt, time.Since(startedAt))
+	return o.planAndReport(ctx, stdout, c, resumed, resumeErr, result)
 }
 
 // suggestedCommands returns the command lines that the report may suggest. They
 // repeat the connection flags of this run.
 func (o *Options) suggestedCommands(startedAt time.Time) diagnosis.SuggestedCommands {
-	diagnoseOnlyFlags := []string{"duration", "hash", "output", "keep", "stopped", "dir"}
+	diagnoseOnlyFlags := []string{"duration", "hash", "output", "verbose", "keep", "stopped", "dir"}
 	collectCommand := o.CommandLine("collect", append(diagnoseOnlyFlags, "redact-keys", "show-secret-names")...)
 	return diagnosis.SuggestedCommands{
 		Check:            o.CommandLine("check", diagnoseOnlyFlags...),
-		Evidence:         collectCommand + startedAt.UTC().Format(" evidence-20060102-1504"),
+		Collect:          collectCommand + startedAt.UTC().Format(" evidence-20060102-1504"),
 		RunbookVariables: o.RunbookShellSetup,
 	}
 }
@@ -141,7 +147,7 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 		}
 		obs.UnusableEndpoints = append(obs.UnusableEndpoints, diagnosis.UnusableEndpoint{
 			URL:       problem.URL,
-			Reason:    strings.TrimPrefix(c.DescribeError(problem), problem.URL+" "),
+			Reason:    c.DescribeError(problem),
 			ErrorKind: problem.Kind,
 		})
 	}

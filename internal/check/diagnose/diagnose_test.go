@@ -1,7 +1,6 @@
 package diagnose
 
 import (
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -19,8 +18,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
@@ -35,7 +36,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, StoppedAtKey: "/registry/pods/default/web-0"},
 		Commands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
-			Evidence: "parallax collect " +
+			Collect: "parallax collect " +
 				"--endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
 			RunbookVariables: new(etcdclient.Target).RunbookShellSetup,
 		},
@@ -51,10 +52,10 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 			MemberList: []monitor.MemberInfo{{ID: 0x1a}, {ID: 0x2b}, {ID: 0x3c}},
 		})
 	}
-	obs.Members[1].Alarms = []string{"memberID:43 alarm:NOSPACE "}
+	obs.Alarms = map[string][]quorum.MemberID{"NOSPACE": {0x2b}}
 	if thirdIsDown {
 		obs.Members[2] = diagnosis.Member{ID: 0x3c, Name: "m3\x1b[2J", URL: "http://10.0.0.3:2379",
-			SkipReason: "unreachable: connection refused"}
+			SkipReason: "the member is unreachable"}
 	}
 	return obs
 }
@@ -72,13 +73,15 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 		{Member: 0x2b, FailureReason: "permission denied"}}
 
 	for name, obs := range map[string]diagnosis.Observations{
-		"divergent":     divergent,
-		"nothing-found": exampleObservations(false),
-		"inconclusive":  exampleObservations(true),
+		"divergent":         divergent,
+		"divergent-verbose": divergent,
+		"consistent":        exampleObservations(false),
+		"inconclusive":      exampleObservations(true),
 	} {
 		t.Run(name, func(t *testing.T) {
 			startedAt := time.Date(2026, 11, 22, 3, 4, 5, 0, time.UTC)
-			got := formatReport(diagnosis.NewReport(obs, startedAt, 22*time.Second), nil)
+			result := diagnosis.NewResult(obs, startedAt, 22*time.Second)
+			got := formatReport(result.Report(), "", report.TextOptions{Verbose: strings.HasSuffix(name, "-verbose")})
 			file := filepath.Join("testdata", name+".txt")
 			if os.Getenv("PARALLAX_WRITE_GOLDEN") != "" {
 				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
@@ -113,7 +116,7 @@ func TestDiagnose_WriteErrorIsInconclusive(t *testing.T) {
 	_ = r.Close()
 	err := clitest.Execute(t.Context(), Command(etcdclient.System{}, w, io.Discard), "--endpoints",
 		clitest.StartCluster(t).URLs()[0], "--duration", "1s")
-	if clitest.ExitCode(err) != 3 || !strings.Contains(err.Error(), "the report could not be written") {
+	if clitest.ExitCode(err) != 3 || !strings.Contains(err.Error(), "failed to write the report") {
 		t.Errorf("exit %d: %v", clitest.ExitCode(err), err)
 	}
 }
@@ -140,37 +143,51 @@ func TestDiagnose_JSONReportExplainsDownMember(t *testing.T) {
 	if got := clitest.ExitCode(err); got != cli.ExitInconclusive {
 		t.Fatalf("exit code %d (%v), want 3", got, err)
 	}
-	var r struct {
-		Schema     string
-		Conclusion struct {
-			Verdict       string
-			Because, Next []string
-		}
-		Facts struct {
-			ClusterID string `json:"cluster_id"`
-			Members   []struct{ ID, Name, URL string }
-		}
+	r := reporttest.Decode(t, out)
+	if r.Status != report.StatusInconclusive || !r.HasCode(report.CodeMemberUnreachable) || r.Cluster.ID != "64" ||
+		len(r.Members) != 3 || r.Members[0].Endpoint == "" || r.Members[2].Status != report.MemberUnreachable ||
+		!strings.Contains(fmt.Sprint(r.InconclusiveReasons), c.URLs()[2]) {
+		t.Errorf("got %s", out)
 	}
-	if err := json.Unmarshal([]byte(out), &r); err != nil {
-		t.Fatalf("%v\n%s", err, out)
-	}
-	if r.Schema != diagnosis.Schema || r.Conclusion.Verdict != "inconclusive" ||
-		!strings.Contains(strings.Join(r.Conclusion.Because, " "),
-			"could not be asked: "+c.URLs()[2]+": the endpoint is unreachable") || r.Facts.ClusterID != "64" ||
-		len(r.Facts.Members) != 3 || r.Facts.Members[0].URL == "" {
-		t.Errorf("got %+v", r)
-	}
-	if next := strings.Join(r.Conclusion.Next, "\n"); !strings.Contains(next,
-		"only if C can never start again: parallax diagnose --dir=") || !strings.Contains(next, " --keep=1,2") {
+	if next := strings.Join(r.Diagnosis.NextSteps, "\n"); !strings.Contains(next, "If C can never be started again") ||
+		!strings.Contains(next, "parallax diagnose --dir=") || !strings.Contains(next, " --keep=1,2") {
 		t.Errorf("the report does not show how to replace C: %s", next)
+	}
+}
+
+func TestDiagnose_PrintsJSONReportIfClusterIsUnreachable(t *testing.T) {
+	t.Parallel()
+	out, err := runDiagnose(t, "--endpoints=127.0.0.1:1", "--wait=10ms", "--output=json")
+	if r := reporttest.Decode(t, out); clitest.ExitCode(err) != 3 || !r.HasCode(report.CodeConnectionFailed) {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// etcd reports an alarm with a decimal member ID, which appears nowhere else.
+func TestDiagnose_PrintsAlarmFirstWithMemberName(t *testing.T) {
+	t.Parallel()
+	c := membertest.Start(t, 3, 1)
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) {
+			m.MutateResponse = func(resp any) {
+				if status, ok := resp.(*pb.StatusResponse); ok {
+					status.Errors = []string{"memberID:2 alarm:NOSPACE "}
+				}
+			}
+		})
+	}
+	out, _ := runDiagnoseUntilConclusive(t, "--endpoints", c.URLs()[0], "--verbose")
+	if firstLine, _, _ := strings.Cut(out, "\n"); !strings.Contains(firstLine, "NOSPACE is active for B.") ||
+		strings.Contains(out, "memberID") {
+		t.Error(out)
 	}
 }
 
 func TestDiagnose_EmptyClusterIsConsistent(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 3, 1)
-	out, err := runDiagnoseUntilConclusive(t, "--endpoints", c.URLs()[0])
-	if err != nil || !strings.HasPrefix(out, "NOTHING FOUND: ") || strings.Count(out, c.URLs()[2]) == 0 {
+	out, err := runDiagnoseUntilConclusive(t, "--endpoints", c.URLs()[0], "--verbose")
+	if err != nil || !strings.Contains(out, "\nCONSISTENT: ") || !strings.Contains(out, c.URLs()[2]) {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -202,7 +219,7 @@ func TestDiagnose_RedactsKeyNames(t *testing.T) {
 // diagnose command with a long --duration. That run must reach every key.
 func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 	t.Parallel()
-	const partialScanNote = "keys behind "
+	const partialScanNote = "The key scan "
 	for duration, wantFullScan := range map[string]bool{"20s": false, "30s": true} {
 		synctest.Test(t, func(t *testing.T) {
 			sim := simulation.New(1, 3)

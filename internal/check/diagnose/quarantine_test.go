@@ -70,7 +70,7 @@ func TestDiagnose_SharesQuarantineBetweenScans(t *testing.T) {
 		if crashes != 1 {
 			t.Errorf("the member crashed %d times, want once", crashes)
 		}
-		if !strings.Contains(out, "the connection to m1 broke") {
+		if !strings.Contains(out, "m1 disconnected while reading") {
 			t.Errorf("the report does not name the member:\n%s", out)
 		}
 	})

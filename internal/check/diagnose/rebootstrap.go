@@ -60,9 +60,9 @@ func (o *Options) findRebootstrapped(
 				return nil
 			}
 			if sharesData {
-				return fmt.Errorf("%s has data of this cluster, and is in a cluster of its own, as after a restore "+
-					"or a reset of one member. Nobody but you can tell which of the two goes on: "+
-					"parallax runbook membership", m.ClientURL)
+				return fmt.Errorf("%s has this cluster's data but runs as a separate single-member cluster, as it "+
+					"would after being restored or reset on its own; decide which of the two clusters to keep, "+
+					`as described in "parallax runbook membership"`, m.ClientURL)
 			}
 			m.ID = quorum.MemberID(soleMember.GetID())
 			m.Name = soleMember.GetName()

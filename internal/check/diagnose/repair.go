@@ -25,6 +25,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -43,50 +44,49 @@ type savedPlan struct {
 // progress, if any, and resumeErr is the error from loading it.
 func (o *Options) planAndReport(
 	ctx context.Context, stdout io.Writer, c *etcdclient.Cluster,
-	resumed *repairFile, resumeErr error, report diagnosis.Report,
+	resumed *repairFile, resumeErr error, result diagnosis.Result,
 ) error {
-	if mayHaveCrashedKeptMember(report, resumed) {
+	if mayHaveCrashedKeptMember(result, resumed) {
 		// The members' status may predate the crash, and every step of a repair
 		// ends with another scan, which could crash the next member.
-		return o.printReport(stdout, report, nil)
+		return o.printReport(stdout, result.Report(), nil)
 	}
 
 	var plan *savedPlan
 	planErr := resumeErr
 	if resumeErr == nil {
-		plan, planErr = o.planRepairIfNeeded(ctx, c, resumed, &report)
+		plan, planErr = o.planRepairIfNeeded(ctx, c, resumed, &result)
 	}
 	if usageErr, ok := errors.AsType[cli.ExitError](planErr); ok {
 		return usageErr
 	}
 
-	conclusion := &report.Conclusion
+	conclusion := &result.Conclusion
 	switch {
 	case plan != nil:
-		conclusion.NextSteps = nil
 	case resumeErr != nil && conclusion.Verdict != verify.Divergent:
 		// The unfinished repair may have removed a member without replacing it,
 		// so the cluster must not be reported as consistent.
-		conclusion.NextSteps = append([]string{resumeErr.Error()}, conclusion.NextSteps...)
-		if conclusion.Verdict == verify.Consistent {
-			conclusion.Verdict = verify.Inconclusive
-			conclusion.Summary = "nothing was found, but a repair has not ended"
-		}
+		conclusion.Verdict = verify.Inconclusive
+		conclusion.InconclusiveReasons = append(conclusion.InconclusiveReasons,
+			report.Noticef(report.CodeRepairBlocked, "An earlier repair may be unfinished: %v.", resumeErr))
 	case planErr != nil:
-		conclusion.NextSteps = []string{planErr.Error()}
+		conclusion.NextSteps = nil
+		conclusion.Warnings = append(conclusion.Warnings,
+			report.Noticef(report.CodeRepairBlocked, "Parallax cannot plan a repair yet: %v.", planErr))
 	default:
-		conclusion.NextSteps = append(conclusion.NextSteps, o.suggestReplacingDownMembers(report.Observations)...)
+		conclusion.NextSteps = append(conclusion.NextSteps, o.suggestReplacingDownMembers(result.Observations)...)
 	}
-	return o.printReport(stdout, report, plan)
+	return o.printReport(stdout, result.Report(), plan)
 }
 
 // mayHaveCrashedKeptMember reports whether a member disconnected during a read
 // of this run. It ignores members that are divergent or already being replaced:
 // they may crash on every run, which must not block their replacement.
-func mayHaveCrashedKeptMember(report diagnosis.Report, resumed *repairFile) bool {
-	return slices.ContainsFunc(report.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
+func mayHaveCrashedKeptMember(result diagnosis.Result, resumed *repairFile) bool {
+	return slices.ContainsFunc(result.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
 		isBeingReplaced := resumed != nil && slices.Contains(resumed.Progress.ToReplace, id)
-		return !isBeingReplaced && !slices.Contains(report.Conclusion.DivergentMembers, id)
+		return !isBeingReplaced && !slices.Contains(result.Conclusion.DivergentMembers, id)
 	})
 }
 
@@ -100,33 +100,33 @@ func (o *Options) reportUnreachableCluster(
 		Progress: resumed.Progress,
 		Members:  resumed.Progress.LastKnownMembers(),
 	}
-	report := diagnosis.Report{
-		Schema:    diagnosis.Schema,
-		StartedAt: state.Now.UTC(),
-		Conclusion: diagnosis.Conclusion{
-			Verdict:  verify.Inconclusive,
-			Summary:  "no member answers",
-			Evidence: strings.Split(string(cause), "\n  "),
-		},
-	}
-	report.Observations.ClusterID = resumed.ClusterID
+	r := report.New(state.Now)
+	r.Cluster.ID = resumed.ClusterID.String()
+	r.Diagnosis = &report.Diagnosis{}
+	r.Summary = "no member is reachable"
+	r.Warn(report.Noticef(report.CodeNoQuorum,
+		"No member responded. The repair plan is based on the last known member list."))
+	r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed, "%s",
+		strings.Join(strings.Fields(cause.Error()), " ")))
 	for i, m := range state.Members {
-		skipReason := "it does not answer"
+		r.Members = append(r.Members, report.Member{
+			ID: m.ID.String(), Name: m.Name, Endpoint: m.ClientURL, Status: report.MemberUnreachable,
+		})
 		if o.AcceptsConnections(ctx, m.ClientURL) {
 			state.Members[i].AwaitingLeader = true
-			skipReason = "etcd runs there, and answers once a member leads"
+			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
+				"%s accepts connections, but probably will not respond until the cluster has a leader.",
+				displayName(m.Name, m.ID)).About(m.ID.String()))
 		}
-		report.Observations.Members = append(report.Observations.Members,
-			diagnosis.Member{ID: m.ID, Name: m.Name, URL: m.ClientURL, SkipReason: skipReason})
 	}
 
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: o.Seeds})
 	unconnected := &etcdclient.Cluster{Target: &o.Target, Tracker: tracker}
 	plan, err := o.planAndSave(unconnected, resumed, state)
 	if err != nil {
-		return err
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeRepairBlocked, err)
 	}
-	return o.printReport(stdout, report, plan)
+	return o.printReport(stdout, r, plan)
 }
 
 // suggestReplacingDownMembers returns a next step that shows how to replace the
@@ -159,8 +159,8 @@ func (o *Options) suggestReplacingDownMembers(obs diagnosis.Observations) []stri
 		return nil
 	}
 	return []string{
-		"only if " + strings.Join(downNames, ", ") + " can never start again: " + o.rerunCommand() + " --keep=" +
-			strings.Join(reachableIDs, ","),
+		"If " + report.JoinWords(downNames) + " can never be started again, plan a replacement: " +
+			o.rerunCommand() + " --keep=" + strings.Join(reachableIDs, ","),
 	}
 }
 
@@ -174,31 +174,31 @@ func displayName(name string, id quorum.MemberID) string {
 // Otherwise, it returns nil. Members that differ mainly in their member lists,
 // or that started from different data, need another procedure and do not by
 // themselves lead to a plan. An error explains why no step can be recommended.
-// If a repair has become unnecessary, the method ends it and may add a next
-// step to report.
+// If a repair has become unnecessary, the method ends it and may add a
+// warning to result.
 func (o *Options) planRepairIfNeeded(
-	ctx context.Context, c *etcdclient.Cluster, resumed *repairFile, report *diagnosis.Report,
+	ctx context.Context, c *etcdclient.Cluster, resumed *repairFile, result *diagnosis.Result,
 ) (*savedPlan, error) {
-	obs := &report.Observations
+	obs := &result.Observations
 	if obs.Interrupted {
-		return nil, errors.New("the look was interrupted, and a step rests on a whole one")
+		return nil, errors.New("the diagnosis was interrupted; run this command again and let it finish")
 	}
 	// The cluster ID changes during a run if a wiped member responded first.
 	if currentID := c.View().ClusterID; cluster.ID(currentID) != obs.ClusterID {
-		return nil, fmt.Errorf("the members that were asked first are of cluster %s, and the others of %x: run this "+
-			"again", obs.ClusterID, currentID)
+		return nil, fmt.Errorf("the members that responded first belong to cluster %s, but the others belong to "+
+			"cluster %x; run this command again", obs.ClusterID, currentID)
 	}
 	file := resumed
 	if file == nil || file.ClusterID != obs.ClusterID {
-		file = o.newRepairFile(report)
+		file = o.newRepairFile(result)
 	}
 	if err := file.advanceRaftIndex(obs.Members); err != nil {
 		return nil, err
 	}
 
-	state := newClusterState(c, report)
+	state := newClusterState(c, result)
 	state.Progress = file.Progress
-	verdict, cause := report.Conclusion.Verdict, report.Conclusion.Cause
+	verdict, cause := result.Conclusion.Verdict, result.Conclusion.Cause
 	inProgress := file.path != "" || len(o.KeepMembers) > 0
 	isRepairable := verdict == verify.Divergent &&
 		cause != diagnosis.CauseRestore && cause != diagnosis.CauseMembership
@@ -215,7 +215,7 @@ func (o *Options) planRepairIfNeeded(
 			return nil, nil
 		}
 		if verdict == verify.Consistent && state.IsResolvedWithoutRepair() {
-			return nil, endUnneededRepair(file, report)
+			return nil, endUnneededRepair(file, result)
 		}
 	}
 
@@ -231,9 +231,9 @@ func (o *Options) planRepairIfNeeded(
 	return o.planAndSave(c, file, state)
 }
 
-// newRepairFile returns the unsaved state of a repair that begins with report.
-func (o *Options) newRepairFile(report *diagnosis.Report) *repairFile {
-	file := &repairFile{Schema: repairFileSchema, ClusterID: report.Observations.ClusterID, StartedAt: report.StartedAt}
+// newRepairFile returns the unsaved state of a repair that begins with result.
+func (o *Options) newRepairFile(result *diagnosis.Result) *repairFile {
+	file := &repairFile{Schema: repairFileSchema, ClusterID: result.Observations.ClusterID, StartedAt: result.StartedAt}
 	for _, e := range o.Seeds {
 		file.Endpoints = append(file.Endpoints, e.String())
 	}
@@ -246,8 +246,9 @@ func (o *Options) newRepairFile(report *diagnosis.Report) *repairFile {
 func (f *repairFile) advanceRaftIndex(members []diagnosis.Member) error {
 	for _, m := range members {
 		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < f.RaftIndex {
-			return fmt.Errorf("run this again. If it says so again, the cluster was built anew under the ids of "+
-				"before (raft index %d, after %d), and %s is of the old one: move it away",
+			return fmt.Errorf("the leader's raft index (%d) is lower than earlier in this repair (%d); run this "+
+				"command again, and if this message persists, the cluster was rebuilt with the same IDs and you "+
+				"should move the old repair file %s to another directory",
 				m.CommitIndex, f.RaftIndex, f.path)
 		}
 	}
@@ -259,12 +260,13 @@ func (f *repairFile) advanceRaftIndex(members []diagnosis.Member) error {
 
 // endUnneededRepair marks the repair as ended. The snapshot step instructs the
 // operator to stop the Kubernetes controllers, so if the repair got that far,
-// it adds a reminder to report to start them again.
-func endUnneededRepair(file *repairFile, report *diagnosis.Report) error {
+// it adds a reminder to result to start them again.
+func endUnneededRepair(file *repairFile, result *diagnosis.Result) error {
 	file.Ended = true
 	if file.Progress.SnapshotDir != "" || file.isPending(repair.ActionSaveSnapshot) {
-		report.Conclusion.NextSteps = append(report.Conclusion.NextSteps,
-			"the repair has ended. In Kubernetes, start the controllers again: parallax runbook kubernetes")
+		result.Conclusion.Warnings = append(result.Conclusion.Warnings, report.Noticef(report.CodeRepairEnded,
+			"The repair is no longer needed, because the members agree again. If you stopped the Kubernetes "+
+				`controllers, start them now. See "parallax runbook kubernetes".`))
 	}
 	return file.save()
 }
@@ -280,30 +282,30 @@ func checkPlanPreconditions(
 		problem := c.MemberProblem(m.ID)
 		isHandledByPlan := problem.Kind == cluster.ProblemUnstarted || problem.Kind == cluster.ProblemForeignCluster
 		if !m.Reachable && problem.IsPermanent() && !isHandledByPlan {
-			return fmt.Errorf("%s may run, and cannot be asked: %s. That comes before any repair",
+			return fmt.Errorf("%s may be running, but cannot be queried until this problem is fixed: %s",
 				displayName(m.Name, m.ID), c.DescribeError(problem))
 		}
 	}
 	if caveat := obs.RevisionCaveat(); caveat != "" && len(state.Divergences) > 0 && hasLeader {
-		return fmt.Errorf("%s. Who differs from whom is known only once that is: run this again with "+
+		return fmt.Errorf("the members' revisions must be compared first, but %s; run this command again with "+
 			"--duration=%s", caveat, 2*revisionSkewConfirmTime)
 	}
 	for _, m := range obs.Members {
 		if m.SkipReason == "" && len(m.MemberList) == 1 && len(state.Members) > 1 {
-			return fmt.Errorf("%s lists itself alone, as after a reset. Nobody but you can tell whether it goes "+
-				"on, or the others do: parallax runbook membership", displayName(m.Name, m.ID))
+			return fmt.Errorf("%s lists itself as the only member, as it would after --force-new-cluster; decide "+
+				`whether to keep it or the other members, as described in "parallax runbook membership"`, displayName(m.Name, m.ID))
 		}
 	}
 	return nil
 }
 
-// newClusterState converts a report into the input of the repair planner. It
+// newClusterState converts a result into the input of the repair planner. It
 // omits divergent member lists, which need a different repair procedure.
-func newClusterState(c *etcdclient.Cluster, report *diagnosis.Report) repair.ClusterState {
-	obs := &report.Observations
+func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
+	obs := &result.Observations
 	state := repair.ClusterState{
-		Now:             report.StartedAt,
-		QuorumCaveat:    obs.TransferCaveat(),
+		Now:             result.StartedAt,
+		QuorumCaveat:    obs.TransferQuestion(),
 		CorruptAlarm:    len(obs.CorruptAlarmMembers) > 0,
 		VotersUnknown:   len(obs.Voters) == 0,
 		ScanComplete:    obs.KeyScan.Complete,
@@ -410,7 +412,8 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	for _, arg := range o.StoppedMembers {
 		var id quorum.MemberID
 		if err := id.UnmarshalText([]byte(arg)); err != nil {
-			return nil, cli.UsageErrorf("--stopped: %s is no id, as diagnose prints it", endpoint.QuoteRedacted(arg))
+			return nil, cli.UsageErrorf("--stopped: %s is not a member ID; pass the hexadecimal ID from the repair plan",
+				endpoint.QuoteRedacted(arg))
 		}
 		state.Stopped = append(state.Stopped, id)
 	}
@@ -418,7 +421,7 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	if state.Progress.SnapshotDir == "" {
 		hasSnapshot, err := hasSnapshotOfKeptMember(bundleDir, state)
 		if err != nil {
-			return nil, fmt.Errorf("cannot check whether a snapshot has been saved: %w", err)
+			return nil, fmt.Errorf("failed to check whether a snapshot has been saved: %w", err)
 		}
 		if hasSnapshot {
 			state.Progress.SnapshotDir = bundleDir
@@ -437,8 +440,7 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	file.Progress = progress
 	file.Ended = plan.NextStep.Action == repair.ActionDone
 	if err := file.save(); err != nil {
-		return nil, fmt.Errorf("what is done cannot be kept, and the next step rests on it: name a folder with "+
-			"--dir: %w", err)
+		return nil, fmt.Errorf("failed to save the progress of the repair: %w; pass a writable directory to --dir", err)
 	}
 	return &savedPlan{Plan: &plan, file: file}, nil
 }
@@ -473,10 +475,11 @@ func (o *Options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, e
 		matches := func(m repair.Member) bool { return m.Name == arg || m.ID.String() == arg }
 		i := slices.IndexFunc(members, matches)
 		if i < 0 {
-			return nil, cli.UsageErrorf("--keep: no member %s is listed", endpoint.QuoteRedacted(arg))
+			return nil, cli.UsageErrorf("--keep: the cluster has no member %s; pass the name or ID of a current member",
+				endpoint.QuoteRedacted(arg))
 		}
 		if slices.ContainsFunc(members[i+1:], matches) {
-			return nil, cli.UsageErrorf("--keep: %s is the name of several members: give their ids",
+			return nil, cli.UsageErrorf("--keep: %s is the name of several members; pass member IDs instead",
 				endpoint.QuoteRedacted(arg))
 		}
 		ids = append(ids, members[i].ID)
@@ -498,7 +501,7 @@ func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bu
 		managedBy = installation.Installer
 	}
 
-	omittedFlags := []string{"duration", "hash", "output", "wait", "keep", "stopped", "dir"}
+	omittedFlags := []string{"duration", "hash", "output", "verbose", "wait", "keep", "stopped", "dir"}
 	collectCommand := o.PortableCommandLine(reachableURLs(c), "collect",
 		append(omittedFlags, "redact-keys", "show-secret-names")...)
 	return repair.Environment{
@@ -508,12 +511,12 @@ func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bu
 		CheckCommand: func(subcommand string, urls []string, args string) string {
 			return o.PortableCommandLine(urls, subcommand, omittedFlags...) + " " + args
 		},
-		Quote:           cli.ShellQuote,
+		Quote:          cli.ShellQuote,
 		CollectCommand: collectCommand + " " + cli.ShellQuote(bundleDir),
-		DataDir:         cmp.Or(installation.DataDir, "/var/lib/etcd"),
-		WALDir:          installation.WALDir,
-		StaticPod:       installation.Installer == "kubeadm",
-		ManagedBy:       managedBy,
+		DataDir:        cmp.Or(installation.DataDir, "/var/lib/etcd"),
+		WALDir:         installation.WALDir,
+		StaticPod:      installation.Installer == "kubeadm",
+		ManagedBy:      managedBy,
 	}
 }
 

@@ -26,7 +26,7 @@ import (
 type repairFile struct {
 	Schema    string     `json:"schema"`
 	ClusterID cluster.ID `json:"cluster_id"`
-	StartedAt time.Time  `json:"began"`
+	StartedAt time.Time  `json:"started_at"`
 	// Endpoints lists the endpoints that the first run of diagnose was given.
 	Endpoints []string `json:"endpoints"`
 	// RaftIndex is the highest commit index seen during the repair. Every later
@@ -34,11 +34,11 @@ type repairFile struct {
 	RaftIndex uint64 `json:"raft_index"`
 	// Ended is true once the repair is complete or is no longer needed.
 	Ended    bool            `json:"ended"`
-	Progress repair.Progress `json:"memory"`
+	Progress repair.Progress `json:"progress"`
 	// Installation describes how etcd is installed on the local host. It is
 	// saved because it cannot be detected once a repair step has moved the
 	// static Pod manifest away.
-	Installation config.LocalInstallation `json:"installer"`
+	Installation config.LocalInstallation `json:"installation"`
 
 	// path is where the file is stored. It is empty until a plan is saved.
 	path string
@@ -67,7 +67,7 @@ const (
 func findUnfinishedRepair(dir string, match func(*repairFile) bool) (*repairFile, error) {
 	entries, err := os.ReadDir(dir) // sorted by name, and therefore by time
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("cannot look for a repair in progress; check --dir: %w", err)
+		return nil, fmt.Errorf("failed to search --dir for a repair in progress: %w", err)
 	}
 	for _, entry := range slices.Backward(entries) {
 		if !strings.HasPrefix(entry.Name(), "repair-") || !strings.HasSuffix(entry.Name(), ".json") {
@@ -76,8 +76,8 @@ func findUnfinishedRepair(dir string, match func(*repairFile) bool) (*repairFile
 		path := filepath.Join(dir, entry.Name())
 		file, err := readRepairFile(path)
 		if err != nil {
-			return nil, fmt.Errorf("%s is damaged, or of a newer Parallax: without it, the repair begins anew: %w",
-				path, err)
+			return nil, fmt.Errorf("the repair file %s is damaged or was written by a newer version of Parallax "+
+				"(%w); move it to another directory to start the repair from the beginning", path, err)
 		}
 		if !file.Ended && match(file) {
 			return file, nil
@@ -149,15 +149,15 @@ func (o *Options) resumeRepair(ctx context.Context) (*repairFile, error) {
 		return nil, err
 	}
 	if time.Since(info.ModTime()) > repairFileMaxAge {
-		return nil, fmt.Errorf("%s holds a repair of %s that has not ended. The same incident? touch it. "+
-			"Otherwise move it away", file.path, file.StartedAt.Format(time.DateOnly))
+		return nil, fmt.Errorf("%s records a repair that started on %s and has not been updated for over a day; "+
+			`run "touch" on the file to resume that repair, or move it to another directory to start over`, file.path, file.StartedAt.Format(time.DateOnly))
 	}
 	if len(file.Progress.ToReplace) == 0 && len(o.KeepMembers) == 0 {
 		return file, nil
 	}
 
 	if urls := clientURLsExcept(file.Progress.KnownMembers, file.Progress.ToReplace); len(urls) > 0 {
-		o.Seeds, err = cli.ParseEndpoints("the repair's memory", urls, o.TLSOptions)
+		o.Seeds, err = cli.ParseEndpoints("the endpoints in the repair file", urls, o.TLSOptions)
 		if err != nil {
 			return nil, err
 		}
@@ -202,7 +202,7 @@ func (o *Options) endpointsLeadToOtherCluster(ctx context.Context, file *repairF
 // file. It omits wiped members, which may have bootstrapped a new cluster.
 func (o *Options) lastKnownEndpoints(file *repairFile) ([]endpoint.Endpoint, error) {
 	urls := clientURLsExcept(file.Progress.LastKnownMembers(), file.Progress.Wiped)
-	return cli.ParseEndpoints("the repair's memory", urls, o.TLSOptions)
+	return cli.ParseEndpoints("the endpoints in the repair file", urls, o.TLSOptions)
 }
 
 // clientURLsExcept returns the distinct client URLs of the members whose IDs

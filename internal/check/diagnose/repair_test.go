@@ -19,10 +19,11 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A divergent cluster gets one repair file and a plan with exactly one next
@@ -41,8 +42,8 @@ func TestDiagnose_DoesNotResumeExpiredRepair(t *testing.T) {
 	out, err := runDiagnose(t, args...)
 	if clitest.ExitCode(err) != 1 || len(files()) != 1 ||
 		!strings.Contains(out, "THE REPAIR, remembered in "+files()[0]+" since ") ||
-		strings.Contains(out, "\nNEXT\n") || strings.Count(out, " NOW ") != 1 ||
-		strings.Contains(out, "; replace ") && strings.Contains(out, "who is wrong") {
+		strings.Contains(out, "\nNext steps:\n") || strings.Count(out, " NOW ") != 1 ||
+		strings.Contains(out, "; replace ") && strings.Contains(out, "does not prove that it has the correct data") {
 		t.Fatalf("%v, %v\n%s", err, files(), out)
 	}
 	expiredAt := time.Now().Add(-repairFileMaxAge - time.Minute)
@@ -51,7 +52,7 @@ func TestDiagnose_DoesNotResumeExpiredRepair(t *testing.T) {
 	}
 	out, err = runDiagnose(t, args...)
 	if clitest.ExitCode(err) != 1 || strings.Contains(out, "THE REPAIR, ") ||
-		!strings.Contains(out, "\nNEXT\n  - "+files()[0]+" holds a repair of ") {
+		!strings.Contains(out, files()[0]+" records a repair that started on ") {
 		t.Errorf("after the repair file expired: %v\n%s", err, out)
 	}
 }
@@ -72,9 +73,8 @@ func TestDiagnose_ExpiredRepairMakesVerdictInconclusive(t *testing.T) {
 		t.Fatal(files, err)
 	}
 	out, err := runDiagnose(t, args...)
-	if clitest.ExitCode(err) != 3 || !strings.HasPrefix(out,
-		"INCONCLUSIVE: nothing was found, but a repair has not ended") ||
-		!strings.Contains(out, "\nNEXT\n  - "+files[0]+" holds a repair of ") {
+	if clitest.ExitCode(err) != 3 || !strings.Contains(out, "\nINCONCLUSIVE: ") ||
+		!strings.Contains(out, files[0]+" records a repair that started on ") {
 		t.Errorf("after the repair file expired: %v\n%s", err, out)
 	}
 }
@@ -104,7 +104,7 @@ func TestDiagnose_IgnoresRepairFileOfOtherCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, err := runDiagnose(t, "--endpoints", otherCluster.URLs()[0], "--duration", "1s", "--dir", dir)
-	if err != nil || !strings.HasPrefix(out, "NOTHING FOUND") {
+	if err != nil || !strings.Contains(out, "\nCONSISTENT: ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -126,7 +126,7 @@ func TestDiagnose_DetectsClusterRebuiltWithSameIDs(t *testing.T) {
 	}
 	setRaftIndex(20)
 	out, err := runDiagnose(t, args...)
-	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was built anew") || strings.Contains(out, " NOW ") {
+	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was rebuilt with the same IDs") || strings.Contains(out, " NOW ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -137,7 +137,7 @@ func TestDiagnose_PrintsNoPlanIfProgressCannotBeSaved(t *testing.T) {
 	t.Parallel()
 	out, err := runDiagnose(t, "--endpoints", clitest.StartCluster(t, 5).URLs()[0], "--duration", "1s", "--dir",
 		"/nowhere")
-	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "name a folder with --dir") ||
+	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "pass a writable directory to --dir") ||
 		strings.Contains(out, " NOW ") {
 		t.Errorf("%v\n%s", err, out)
 	}
@@ -160,8 +160,8 @@ func TestNewClusterState_MonitorCompleteIgnoresOtherPhases(t *testing.T) {
 				OnProgress:      func(string) {},
 				FormatKey:       func(key []byte, _ int64) string { return string(key) },
 			})
-			report := diagnosis.NewReport(obs, time.Now(), time.Minute)
-			if got := newClusterState(c, &report).MonitorComplete; got != want {
+			result := diagnosis.NewResult(obs, time.Now(), time.Minute)
+			if got := newClusterState(c, &result).MonitorComplete; got != want {
 				t.Errorf("MonitorComplete = %t after monitoring for %s, want %t", got, duration, want)
 			}
 		})
@@ -169,31 +169,31 @@ func TestNewClusterState_MonitorCompleteIgnoresOtherPhases(t *testing.T) {
 }
 
 func TestPlanRepairIfNeeded_RejectsInterruptedRun(t *testing.T) {
-	r := diagnosis.Report{Observations: diagnosis.Observations{Interrupted: true}}
+	r := diagnosis.Result{Observations: diagnosis.Observations{Interrupted: true}}
 	if plan, err := new(Options).planRepairIfNeeded(t.Context(), nil, nil, &r); plan != nil || err == nil {
 		t.Errorf("got plan %v and error %v, want only an error", plan, err)
 	}
 }
 
-// During a repair, the report must not begin with "NOTHING FOUND". The operator
-// would stop there while a member is still missing.
-func TestFormatReport_HeadlineShowsRepairProgress(t *testing.T) {
-	for want, tt := range map[string]struct {
-		verdict verify.Verdict
-		plan    *repair.Plan
+// During a repair, the verdict must not be "consistent". The operator would stop
+// there while a member is still missing.
+func TestAddPlan_StatusShowsRepairProgress(t *testing.T) {
+	unfinished := &repair.Plan{CompletedSteps: make([]repair.Step, 2), LaterSteps: make([]repair.Step, 1)}
+	done := &repair.Plan{NextStep: repair.Step{Action: repair.ActionDone}}
+	for _, tt := range []struct {
+		observed     report.Status
+		plan         *repair.Plan
+		wantLastLine string
 	}{
-		"DIVERGENT: ":     {verify.Divergent, &repair.Plan{}},
-		"NOTHING FOUND: ": {verify.Consistent, nil},
-		"THE REPAIR HAS NOT ENDED: step 3 of 4 is next": {
-			verify.Consistent, &repair.Plan{CompletedSteps: make([]repair.Step, 2),
-				LaterSteps: make([]repair.Step, 1)},
-		},
-		"THE CLUSTER IS WHOLE\n": {verify.Consistent,
-			&repair.Plan{NextStep: repair.Step{Action: repair.ActionDone}}},
+		{report.StatusDivergent, unfinished, "DIVERGENT: finding."},
+		{report.StatusDivergent, done, "DIVERGENT: finding."},
+		{report.StatusConsistent, unfinished, "DIVERGENT: the repair is not finished yet; continue with step 3 of 4."},
+		{report.StatusConsistent, done, "CONSISTENT: the repair is complete."},
 	} {
-		report := diagnosis.Report{Conclusion: diagnosis.Conclusion{Verdict: tt.verdict}}
-		if got := formatReport(report, tt.plan); !strings.HasPrefix(got, want) {
-			t.Errorf("want prefix %q, got:\n%s", want, got)
+		r := &report.Report{Status: tt.observed, Summary: "finding", Diagnosis: &report.Diagnosis{}}
+		addPlan(r, &savedPlan{Plan: tt.plan, file: &repairFile{}})
+		if got := formatReport(r, "plan", report.TextOptions{}); got != "plan\n\n"+tt.wantLastLine+"\n" {
+			t.Errorf("want the plan followed by %q, got:\n%s", tt.wantLastLine, got)
 		}
 	}
 }
@@ -246,7 +246,7 @@ func TestDiagnose_ContinuesRepairWhileMembersAreDown(t *testing.T) {
 	c.Members[1].Stop()
 	runAndExpectStep()
 	c.Members[2].Stop()
-	if out := runAndExpectStep(); !strings.Contains(out, "C (3) was not asked: it does not answer") {
+	if out := runAndExpectStep(); !strings.Contains(out, "WARNING: No member responded.") {
 		t.Error(out)
 	}
 	invalidArgs := []string{"--endpoints", c.URLs()[0], "--cacert", "/nowhere", "--dir", dir}
@@ -273,7 +273,7 @@ func TestDiagnose_PlansRepairOfMemberThatCrashesOnRead(t *testing.T) {
 		if recordChanged := simulation.Faults()[3]; err != nil || !sim.InjectFault(recordChanged, corrupted) {
 			t.Fatal("failed to inject the fault", err)
 		}
-		wantActions := []repair.Action{repair.ActionFullScan, repair.ActionSaveSnapshot, repair.ActionSaveSnapshot}
+		wantActions := []report.RepairAction{report.ActionFullScan, report.ActionSaveSnapshot, report.ActionSaveSnapshot}
 		for _, want := range wantActions {
 			corrupted.Start() // systemd would restart the member.
 			time.Sleep(10 * time.Second)
@@ -295,7 +295,7 @@ func TestDiagnose_InaccessibleBundleDoesNotCountAsSnapshot(t *testing.T) {
 			t.Fatal("failed to inject the fault")
 		}
 		plan, out := diagnoseSimulated(t, sim, dir)
-		if plan == nil || plan.NextStep.Action != repair.ActionSaveSnapshot {
+		if plan == nil || plan.NextStep.Action != report.ActionSaveSnapshot {
 			t.Fatal(out)
 		}
 
@@ -334,12 +334,12 @@ func TestDiagnose_EndsRepairWhenDivergentKeyIsOverwritten(t *testing.T) {
 			t.Fatal("failed to inject the fault")
 		}
 		plan, out := diagnoseSimulated(t, sim, dir)
-		if plan == nil || plan.NextStep.Action != repair.ActionSaveSnapshot {
+		if plan == nil || plan.NextStep.Action != report.ActionSaveSnapshot {
 			t.Fatal(out)
 		}
 		put()
 		plan, out = diagnoseSimulated(t, sim, dir)
-		if plan != nil || !strings.Contains(out, "start the controllers") {
+		if plan != nil || !strings.Contains(out, string(report.CodeRepairEnded)) {
 			t.Error(out)
 		}
 	})
@@ -368,12 +368,10 @@ func TestDiagnose_JSONHasFullStepButRepairFileHasNoKeys(t *testing.T) {
 	for range 2 {
 		out, _ = runDiagnose(t, "--endpoints", c.URLs()[0], "--duration=1s", "--wait=1s", "--dir", dir, "--output=json")
 	}
-	_, next, _ := strings.Cut(out, `"repair": {`)
-	for _, want := range []string{`"kind": "ask"`, `"member": "2"`, `"on": "127.0.0.2"`, `"command": "bash `,
-		`"rests_on": "no quorum agrees on \"/k/0005\"`} {
-		if !strings.Contains(next, want) {
-			t.Errorf("want %s in\n%s", want, out)
-		}
+	next := reporttest.Decode(t, out).Diagnosis.Repair.NextStep
+	if next.Action != report.ActionInspectDataDir || next.MemberID != "2" || next.Host != "127.0.0.2" ||
+		!strings.HasPrefix(next.Command, "bash ") || !strings.Contains(next.Reason, `"/k/0005"`) {
+		t.Errorf("want a step that inspects member 2 because of /k/0005:\n%s", out)
 	}
 	files, err := filepath.Glob(dir + "/repair-*")
 	if err != nil || len(files) != 1 {
@@ -463,7 +461,7 @@ func TestDiagnose_DoesNotStopMemberWhileVoterIsOutOfSync(t *testing.T) {
 				}
 				// nextSteps runs diagnose several times, since some runs only
 				// request a full scan.
-				nextSteps := func() (actions []repair.Action) {
+				nextSteps := func() (actions []report.RepairAction) {
 					for range 3 {
 						if plan, _ := diagnoseSimulated(t, o.Cluster, dir); plan != nil {
 							actions = append(actions, plan.NextStep.Action)
@@ -479,7 +477,7 @@ func TestDiagnose_DoesNotStopMemberWhileVoterIsOutOfSync(t *testing.T) {
 				}
 				put()
 				plan, out := diagnoseSimulated(t, o.Cluster, dir)
-				if plan == nil || plan.NextStep.Action != repair.ActionSaveSnapshot {
+				if plan == nil || plan.NextStep.Action != report.ActionSaveSnapshot {
 					t.Fatalf("the first step is not the snapshot: %s", out)
 				}
 				o.performStep(plan.NextStep)
@@ -487,12 +485,12 @@ func TestDiagnose_DoesNotStopMemberWhileVoterIsOutOfSync(t *testing.T) {
 				time.AfterFunc(tt.partitionAfter, func() { m2.SetPartitioned(true) })
 				time.Sleep(-tt.partitionAfter)
 				got := nextSteps()
-				if slices.Contains(got, repair.ActionStop) || !slices.Contains(got, repair.ActionWaitForSync) {
+				if slices.Contains(got, report.ActionStop) || !slices.Contains(got, report.ActionWaitForSync) {
 					t.Errorf("steps while m2 is cut off = %v, want wait and no stop", got)
 				}
 				m2.SetPartitioned(false)
 				time.Sleep(5 * time.Second)
-				if got := nextSteps(); !slices.Contains(got, repair.ActionStop) {
+				if got := nextSteps(); !slices.Contains(got, report.ActionStop) {
 					t.Errorf("steps after m2 has rejoined = %v, want stop", got)
 				}
 			})

@@ -1,240 +1,170 @@
 package diagnose
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// printReport writes the report, followed by the repair plan if saved is not
-// nil. It returns the error that determines the exit code.
-func (o *Options) printReport(stdout io.Writer, report diagnosis.Report, saved *savedPlan) error {
-	var plan *repair.Plan
+// printReport writes r, together with the repair plan if that is not nil. It
+// returns the error that determines the exit code.
+func (o *Options) printReport(stdout io.Writer, r *report.Report, plan *savedPlan) error {
 	planText := ""
-	if saved != nil {
-		plan = saved.Plan
-		planText = saved.format(o.rerunCommand())
+	if plan != nil {
+		addPlan(r, plan)
+		planText = plan.format(o.rerunCommand())
+	} else if cause := r.Diagnosis.Cause; cause != "" {
+		r.NextCommand = "parallax runbook " + string(cause)
 	}
 
 	var err error
 	if o.OutputFormat == "json" {
-		err = cli.NewJSONEncoder(stdout, "  ").Encode(struct {
-			diagnosis.Report
-			Repair *repair.Plan `json:"repair,omitempty"`
-		}{report, plan})
+		err = r.WriteJSON(stdout)
 	} else {
-		_, err = io.WriteString(stdout, formatReport(report, plan)+planText)
+		opts := report.TextOptions{Verbose: o.Verbose, Color: cli.UseColor()}
+		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
-	if err != nil {
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("the report could not be written: %w", err)}
-	}
-
-	if plan == nil {
-		return cli.ExitErrorFor(report.Conclusion.Verdict)
-	}
-	if plan.NextStep.Action != repair.ActionDone {
-		// An unfinished repair counts as divergent even if the running members
-		// agree.
-		return cli.ExitErrorFor(verify.Divergent)
+	switch {
+	case err != nil:
+		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
+	case r.Status == report.StatusDivergent:
+		return cli.ExitError{Code: cli.ExitDivergent}
+	case r.Status == report.StatusInconclusive:
+		return cli.ExitError{Code: cli.ExitInconclusive}
 	}
 	return nil
 }
 
-// formatReport formats the report for a terminal. If there is a plan and the
-// report found no divergence, the plan's title replaces the headline, because a
-// member may still be missing from the cluster.
-func formatReport(report diagnosis.Report, plan *repair.Plan) string {
+// formatReport formats r for a terminal. planText, which must already be escaped,
+// is inserted unchanged before the verdict.
+func formatReport(r *report.Report, planText string, opts report.TextOptions) string {
+	sections := [][]string{causeLines(r), bulleted("Evidence:", r.Diagnosis.Evidence), knownBugLines(r, true)}
+	if opts.Verbose {
+		sections = append(sections, knownBugLines(r, false), raftTable(r))
+	}
+	for _, lines := range append(sections, hashTable(r)) {
+		if len(lines) > 0 && len(opts.Details) > 0 {
+			opts.Details = append(opts.Details, "")
+		}
+		opts.Details = append(opts.Details, lines...)
+	}
+	if steps := bulleted("Next steps:", r.Diagnosis.NextSteps); steps != nil {
+		opts.Advice = append(steps, "")
+	}
+
 	var b strings.Builder
-	conclusion, obs := report.Conclusion, report.Observations
-	writeHeadline(&b, report, plan != nil && len(plan.Replace) > 0)
-	writeSection(&b, "WHY", conclusion.Evidence)
-	writeSection(&b, "NEXT", conclusion.NextSteps)
-
-	duration := time.Duration(report.DurationSeconds * float64(time.Second)).Round(time.Second)
-	escape.Fprintf(&b, "\nMEMBERS of cluster %s, %s, watched for %s\n",
-		obs.ClusterID, report.StartedAt.Format(time.RFC3339), duration)
-	writeMemberTable(&b, obs.Members)
-	writeKnownIssues(&b, report)
-	writeHashes(&b, obs)
-	writeSection(&b, "NOT KNOWN", conclusion.NotChecked)
-
-	if plan == nil || conclusion.Verdict == verify.Divergent {
-		return b.String()
+	_ = r.WriteText(&b, opts) // A strings.Builder never fails.
+	text := b.String()
+	if planText == "" {
+		return text
 	}
-	_, body, _ := strings.Cut(b.String(), "\n")
-	return plan.Title() + "\n" + body
+	verdictStart := strings.LastIndex(strings.TrimSuffix(text, "\n"), "\n") + 1
+	return text[:verdictStart] + strings.Trim(planText, "\n") + "\n\n" + text[verdictStart:]
 }
 
-// writeHeadline writes the verdict and, for a divergent cluster, the members
-// that have diverged. Unless a plan replaces members, it adds that diverging
-// from the majority does not prove a member wrong.
-func writeHeadline(b *strings.Builder, report diagnosis.Report, planReplacesMembers bool) {
-	conclusion := report.Conclusion
-	labels := map[verify.Verdict]string{
-		verify.Divergent:    "DIVERGENT",
-		verify.Inconclusive: "INCONCLUSIVE",
-		verify.Consistent:   "NOTHING FOUND",
+// bulleted returns items as a list under title, or nil if there are none.
+func bulleted(title string, items []string) []string {
+	if len(items) == 0 {
+		return nil
 	}
-	escape.Fprintf(b, "%s: %s\n", labels[conclusion.Verdict], conclusion.Summary)
-	if conclusion.Verdict != verify.Divergent {
-		return
+	lines := []string{title}
+	for _, item := range items {
+		lines = append(lines, "  - "+item)
 	}
-
-	attribution := "No quorum is known to agree"
-	divergent := conclusion.DivergentMembers
-	if len(divergent) > 0 && report.Observations.HasAgreeingQuorum(divergent) {
-		verb := " differs"
-		if len(divergent) > 1 {
-			verb = " differ"
-		}
-		attribution = formatMembers(report.Observations.Members, divergent...) + verb + " from a quorum that agrees"
-		if !planReplacesMembers {
-			attribution += "; that is not to say who is wrong"
-		}
-	}
-	escape.Fprintf(b, "%s. About this kind of damage: parallax runbook %s\n", attribution, conclusion.Cause)
+	return lines
 }
 
-// writeSection writes lines as a bulleted list under title, or nothing if there
-// are none. A line that starts with a space continues the previous item.
-func writeSection(b *strings.Builder, title string, lines []string) {
-	if len(lines) == 0 {
-		return
+// causeLines explains the likely cause. Unless a plan replaces members, it adds
+// that differing from the majority does not prove a member wrong.
+func causeLines(r *report.Report) []string {
+	d := r.Diagnosis
+	if d.Cause == "" {
+		return nil
 	}
-	escape.Fprintf(b, "\n%s\n", title)
-	for _, line := range lines {
-		bullet := "- "
-		if strings.HasPrefix(line, " ") {
-			bullet = ""
-		}
-		escape.Fprintf(b, "  %s%s\n", bullet, cli.EscapeText(line))
+	lines := []string{
+		"Likely cause: " + d.Explanation + ".",
+		fmt.Sprintf(`Run "parallax runbook %s" to read about this kind of failure.`, d.Cause),
 	}
+	isDivergent := func(m report.Member) bool { return m.Status == report.MemberDivergent }
+	if slices.ContainsFunc(r.Members, isDivergent) && (d.Repair == nil || len(d.Repair.ReplaceMemberIDs) == 0) {
+		lines = append(lines, "The majority agrees, but that does not prove that it has the correct data.")
+	}
+	return lines
 }
 
-// formatMembers returns a comma-separated list of ids, each as "name (ID)" if
-// members has a name for it.
-func formatMembers(members []diagnosis.Member, ids ...quorum.MemberID) string {
-	var labels []string
-	for _, id := range ids {
-		label := id.String()
-		for _, m := range members {
-			if m.ID == id && m.Name != "" {
-				label = cli.EscapeText(m.Name) + " (" + id.String() + ")"
-			}
-		}
-		labels = append(labels, label)
-	}
-	return strings.Join(labels, ", ")
-}
-
-// writeMemberTable writes the status of each member, followed by the members'
-// alarms and the reasons why any were skipped.
-func writeMemberTable(b *strings.Builder, members []diagnosis.Member) {
-	// Write errors are ignored, because a strings.Builder never returns one.
-	table := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
-	printf := func(format string, cells ...any) { _, _ = fmt.Fprintf(table, format, cells...) }
-
-	printf("  NAME\tID\tVERSION\tROLE\tTERM\tRAFT INDEX\tAPPLIED\tREVISION\tDB\tIN USE\tLEASES\tURL\n")
-	for _, m := range members {
-		name, url := cli.EscapeText(m.Name), cli.EscapeText(m.URL)
-		if m.SkipReason != "" {
-			printf("  %s\t%s\t%s%s\n", name, m.ID, strings.Repeat("-\t", 9), url)
+// knownBugLines lists either the known bugs that match the symptoms, or the
+// remaining ones.
+func knownBugLines(r *report.Report, matching bool) []string {
+	var items []string
+	for _, bug := range r.Diagnosis.KnownBugs {
+		if bug.MatchesSymptoms != matching {
 			continue
 		}
-		leases := "-" // A learner does not serve lease requests.
-		if m.NumLeases != nil {
-			leases = strconv.Itoa(*m.NumLeases)
-		}
-		printf("  %s\t%s\t%s\t%s\t%d\t%d\t%d\t%d\t", name, m.ID, cli.EscapeText(m.Version), formatRaftRole(m, members),
-			m.RaftTerm, m.CommitIndex, m.AppliedIndex, m.Revision)
-		printf("%s\t%s\t%s\t%s\n", cli.FormatSize(m.DBSize), cli.FormatSize(m.DBSizeInUse), leases, url)
-	}
-	_ = table.Flush()
-
-	for _, m := range members {
-		label := formatMembers(members, m.ID)
-		if m.SkipReason != "" {
-			escape.Fprintf(b, "  %s was not asked: %s\n", label, cli.EscapeText(m.SkipReason))
-		}
-		for _, alarm := range m.Alarms {
-			escape.Fprintf(b, "  %s says: %s\n", label, cli.EscapeText(strings.TrimSpace(alarm)))
-		}
-	}
-}
-
-// formatRaftRole describes whether m is a learner or the leader, or else which
-// of members it follows.
-func formatRaftRole(m diagnosis.Member, members []diagnosis.Member) string {
-	switch {
-	case m.Learner:
-		return "learner"
-	case m.Leader == m.ID:
-		return "leader"
-	case m.Leader == 0:
-		return "no leader"
-	}
-	for _, other := range members {
-		if other.ID == m.Leader && other.Name != "" {
-			return "follows " + cli.EscapeText(other.Name)
-		}
-	}
-	return "follows " + m.Leader.String()
-}
-
-// writeKnownIssues lists the known bugs of the members' etcd versions, and
-// marks the bugs that match the symptoms.
-func writeKnownIssues(b *strings.Builder, report diagnosis.Report) {
-	if len(report.KnownIssues) == 0 {
-		return
-	}
-	b.WriteString("\nKNOWN BUGS of these versions (github.com/etcd-io/etcd/issues/…)")
-	if report.Conclusion.Verdict == verify.Divergent {
-		b.WriteString(". * may be the cause. Repair first, then upgrade")
-	}
-	b.WriteString("\n")
-
-	members := report.Observations.Members
-	for _, issue := range report.KnownIssues {
-		marker := " "
-		if issue.MatchesSymptoms {
-			marker = "*"
-		}
 		affected := "all members"
-		if len(issue.AffectedMembers) < len(members) {
-			affected = formatMembers(members, issue.AffectedMembers...)
+		if len(bug.MemberIDs) < len(r.Members) {
+			affected = report.JoinWords(r.MemberNames(bug.MemberIDs))
 		}
-		escape.Fprintf(b, "  %s %d  %s; %s; upgrade to %s\n",
-			marker, issue.Number, issue.Description, affected, issue.UpgradeTo)
+		items = append(items, fmt.Sprintf("https://github.com/etcd-io/etcd/issues/%d: %s Upgrade %s to %s.",
+			bug.Issue, bug.Description, affected, bug.UpgradeTo))
 	}
+	if matching {
+		return bulleted("Known etcd bugs that could explain this (repair the data before you upgrade):", items)
+	}
+	return bulleted("Known etcd bugs that affect this version, but do not match any finding:", items)
 }
 
-// writeHashes lists the members' HashKV responses, if they were requested.
-func writeHashes(b *strings.Builder, obs diagnosis.Observations) {
-	if len(obs.Hashes) == 0 {
-		return
-	}
-	b.WriteString("\nHASHES (no evidence by themselves: healthy members can give different ones; compare only those " +
-		"with the same two revisions)\n")
-	for _, h := range obs.Hashes {
-		text := fmt.Sprintf("%08x at revision %d, compacted at %d", h.Hash, h.Revision, h.CompactRevision)
-		if h.FailureReason != "" {
-			text = "not given: " + cli.EscapeText(h.FailureReason)
+// raftTable lists the raft and database state of each member that responded.
+func raftTable(r *report.Report) []string {
+	var rows [][]string
+	for _, details := range r.Diagnosis.Members {
+		m := r.Member(details.ID)
+		leases := "-" // A learner does not serve lease requests.
+		if details.Leases != nil {
+			leases = strconv.Itoa(*details.Leases)
 		}
-		escape.Fprintf(b, "  %s  %s\n", formatMembers(obs.Members, h.Member), text)
+		leader := cmp.Or(r.MemberNames([]string{details.LeaderID})[0], "none")
+		rows = append(rows, []string{
+			escape.Text(m.DisplayName()), m.ID, escape.Text(m.Version), escape.Text(leader),
+			fmt.Sprint(details.RaftTerm), fmt.Sprint(details.RaftIndex), fmt.Sprint(details.RaftAppliedIndex),
+			cli.FormatSize(details.DBSizeBytes), cli.FormatSize(details.DBSizeInUseBytes), leases,
+			escape.Text(m.Endpoint),
+		})
 	}
+	if rows == nil {
+		return nil
+	}
+	return append([]string{"Raft and database state of cluster " + r.Cluster.ID + ":"}, report.FormatTable([]string{
+		"MEMBER", "ID", "VERSION", "LEADER", "TERM", "RAFT INDEX", "APPLIED", "DB SIZE", "IN USE", "LEASES", "ENDPOINT",
+	}, rows)...)
 }
 
-// format returns the repair section, which ends the text report. rerunCommand
+// hashTable lists the members' HashKV responses, if they were requested.
+func hashTable(r *report.Report) []string {
+	var rows [][]string
+	for _, details := range r.Diagnosis.Members {
+		if h := details.HashKV; h != nil {
+			name := escape.Text(r.Member(details.ID).DisplayName())
+			rows = append(rows, []string{name, h.Hash, fmt.Sprint(h.Revision), fmt.Sprint(h.CompactRevision)})
+		}
+	}
+	if rows == nil {
+		return nil
+	}
+	return append(report.FormatTable([]string{"MEMBER", "HASH", "REVISION", "COMPACT REVISION"}, rows),
+		"Compare hashes only if both revisions are equal. Even then, healthy members can return different hashes.")
+}
+
+// format returns the repair section of the text report. rerunCommand
 // is the command line that produces the next plan.
 func (p *savedPlan) format(rerunCommand string) string {
 	var b strings.Builder

@@ -3,7 +3,6 @@ package diagnose
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
@@ -25,8 +24,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
 
@@ -56,18 +56,17 @@ func simulatedSystem(sim *simulation.Cluster) etcdclient.System {
 // error.
 func diagnoseSimulated(
 	t *testing.T, sim *simulation.Cluster, dir string, args ...string,
-) (plan *repair.Plan, output string) {
+) (plan *report.RepairPlan, output string) {
 	t.Helper()
 	var stdout, stderr strings.Builder
 	err := clitest.Execute(t.Context(), Command(simulatedSystem(sim), &stdout, &stderr),
 		append(args, "--output=json", "--dir="+dir, "--endpoints="+strings.Join(sim.URLs()[:2], ","))...)
-	report := struct{ Repair *repair.Plan }{}
 	if stdout.Len() > 0 {
-		if err := json.Unmarshal([]byte(stdout.String()), &report); err != nil {
-			t.Fatal(err, stdout.String())
+		if d := reporttest.Decode(t, stdout.String()).Diagnosis; d != nil {
+			plan = d.Repair
 		}
 	}
-	return report.Repair, fmt.Sprint(stdout.String(), stderr.String(), err)
+	return plan, fmt.Sprint(stdout.String(), stderr.String(), err)
 }
 
 // A simulatedOperator performs the steps that diagnose prints for a simulated
@@ -90,9 +89,9 @@ type simulatedOperator struct {
 }
 
 // findMember returns the member with the given ID, or nil.
-func (o *simulatedOperator) findMember(id quorum.MemberID) *simulation.Member {
+func (o *simulatedOperator) findMember(id string) *simulation.Member {
 	for _, m := range o.Members() {
-		if m.ID == id {
+		if m.ID.String() == id {
 			return m
 		}
 	}
@@ -133,7 +132,7 @@ func (o *simulatedOperator) remainingProblem() string {
 }
 
 // summaryPattern extracts the conclusion from a JSON report, for the trace.
-var summaryPattern = regexp.MustCompile(`"(summary|next)": [^]]*`)
+var summaryPattern = regexp.MustCompile(`"summary": .*`)
 
 // runRepair follows the printed plans, and reports whether the repair finished.
 func (o *simulatedOperator) runRepair() bool {
@@ -157,8 +156,8 @@ func (o *simulatedOperator) runRepair() bool {
 			continue
 		}
 
-		o.trace = append(o.trace, plan.NextStep.Text()+": "+plan.NextStep.Reason)
-		if plan.NextStep.Action == repair.ActionDone {
+		o.trace = append(o.trace, plan.NextStep.Description+": "+plan.NextStep.Reason)
+		if plan.NextStep.Action == report.ActionDone {
 			return true
 		}
 		o.writeRandomKeys(o.IntN(20))
@@ -178,26 +177,26 @@ func (o *simulatedOperator) runRepair() bool {
 
 // performStep applies step to the simulated cluster, and picks the flags for
 // the next run from the step's choices.
-func (o *simulatedOperator) performStep(step repair.Step) {
-	m := o.findMember(step.Member)
+func (o *simulatedOperator) performStep(step report.RepairStep) {
+	m := o.findMember(step.MemberID)
 	switch step.Action {
-	case repair.ActionSaveSnapshot:
+	case report.ActionSaveSnapshot:
 		words := strings.Fields(step.Command)
 		o.createEmptySnapshotFiles(words[len(words)-1])
-	case repair.ActionStop:
+	case report.ActionStop:
 		if m != nil {
 			m.Kill()
 			o.movedAside = append(o.movedAside, m.ID)
 		}
-	case repair.ActionStart, repair.ActionStartLearner:
-		if m != nil && (step.SkipCorruptCheck || !slices.Contains(o.movedAside, m.ID)) {
+	case report.ActionStart, report.ActionStartLearner:
+		if m != nil && (step.SkipsCorruptionCheck || !slices.Contains(o.movedAside, m.ID)) {
 			m.Start()
 		}
-	case repair.ActionRemove:
+	case report.ActionRemove:
 		if m != nil && o.Remove(m) {
 			o.Destroy(m)
 		}
-	case repair.ActionMoveLeader:
+	case report.ActionMoveLeader:
 		// The simulation cannot transfer leadership. Pausing a random member
 		// eventually gets the right one elected.
 		if members := o.Members(); len(members) > 1 {
@@ -206,9 +205,9 @@ func (o *simulatedOperator) performStep(step repair.Step) {
 			time.Sleep(5 * time.Second)
 			paused.SetPaused(false)
 		}
-	case repair.ActionAddLearner:
+	case report.ActionAddLearner:
 		o.AddLearner(o.originalMembers[step.PeerURL])
-	case repair.ActionPromoteLearner:
+	case report.ActionPromoteLearner:
 		o.checkAndPromote(m)
 	}
 	o.pickChoice(step, m)
@@ -244,7 +243,7 @@ func (o *simulatedOperator) checkAndPromote(learner *simulation.Member) {
 // pickChoice sets nextArgs from the choices of step, which applies to m. If the
 // step requires a decision, it keeps the largest set of members that have no
 // injected fault, as an operator with perfect knowledge of the data would.
-func (o *simulatedOperator) pickChoice(step repair.Step, m *simulation.Member) {
+func (o *simulatedOperator) pickChoice(step report.RepairStep, m *simulation.Member) {
 	isFaulty := func(nameOrID string) bool {
 		return slices.ContainsFunc(o.Members(), func(m *simulation.Member) bool {
 			return (m.Name == nameOrID || m.ID.String() == nameOrID) && m.HasInjectedFault()
@@ -256,11 +255,11 @@ func (o *simulatedOperator) pickChoice(step repair.Step, m *simulation.Member) {
 		switch {
 		case choice.Stopped != "":
 			o.nextArgs = []string{"--stopped=" + choice.Stopped}
-		case step.Action == repair.ActionStart:
+		case step.Action == report.ActionStart:
 			if m == nil || !m.IsRunning() {
 				o.nextArgs = keepArgs
 			}
-		case step.Action == repair.ActionInspectDataDir || step.Action == repair.ActionChooseSurvivors:
+		case step.Action == report.ActionInspectDataDir || step.Action == report.ActionChooseSurvivors:
 			if !slices.ContainsFunc(choice.Keep, isFaulty) && len(choice.Keep) > numKept {
 				o.nextArgs = keepArgs
 				numKept = len(choice.Keep)

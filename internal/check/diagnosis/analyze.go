@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -43,20 +44,24 @@ const (
 
 // A Conclusion is the interpretation of a set of [Observations].
 type Conclusion struct {
-	Verdict verify.Verdict `json:"verdict"`
-	// Cause is empty if no specific problem was identified.
-	Cause   Cause  `json:"layer,omitempty"`
-	Summary string `json:"summary"`
+	Verdict verify.Verdict
+	// Cause is empty if no specific problem was identified. Explanation describes
+	// it in a lower-case clause.
+	Cause       Cause
+	Explanation string
 	// DivergentMembers lists the members that disagree with a quorum in at least
 	// one divergence. This does not prove that their data is the wrong version, or
 	// that the others form a quorum; see [Observations.HasAgreeingQuorum].
-	DivergentMembers []quorum.MemberID `json:"differs,omitempty"`
-	// Evidence describes the observations that support the verdict.
-	Evidence []string `json:"because,omitempty"`
-	// NotChecked lists what the diagnosis did not or could not verify.
-	NotChecked []string `json:"unknown,omitempty"`
+	DivergentMembers []quorum.MemberID
+	// Evidence describes the observations that point to the cause.
+	Evidence []string
+	// InconclusiveReasons lists what prevents the verdict that the cluster is
+	// consistent, other than divergences.
+	InconclusiveReasons []report.Notice
+	// Warnings lists further limitations of the diagnosis.
+	Warnings []report.Notice
 	// NextSteps lists the actions that are recommended to the operator.
-	NextSteps []string `json:"next,omitempty"`
+	NextSteps []string
 }
 
 // Analyze determines the verdict and the likely cause from obs. It is a pure
@@ -68,25 +73,27 @@ func Analyze(obs Observations) Conclusion {
 	} else {
 		c = obs.analyzeWithoutDivergence()
 	}
-	c.NotChecked = obs.describeNotChecked()
+
+	reasons, warnings := obs.coverageGaps()
+	c.InconclusiveReasons = slices.Concat(c.InconclusiveReasons, obs.interruptionNotices(), reasons)
+	c.Warnings = append(c.Warnings, warnings...)
+	if c.Verdict == verify.Consistent && len(c.InconclusiveReasons) > 0 {
+		c.Verdict = verify.Inconclusive
+	}
 	c.NextSteps = obs.nextSteps(c)
 	return c
 }
 
 // maxDescribedDivergences limits the number of divergences that are listed as
 // evidence, to keep the report readable.
-const maxDescribedDivergences = 12
+const maxDescribedDivergences = 5
 
 func (o *Observations) analyzeDivergences() Conclusion {
 	c := Conclusion{Verdict: verify.Divergent, DivergentMembers: o.divergentMembers()}
 	if o.CorruptAlarmMembers != nil {
 		c.Evidence = append(c.Evidence, o.describeCorruptAlarm(c.DivergentMembers))
 	}
-	for i, d := range o.Divergences {
-		if i == maxDescribedDivergences {
-			c.Evidence = append(c.Evidence, "… and more: parallax check names all keys")
-			break
-		}
+	for _, d := range o.Divergences[:min(len(o.Divergences), maxDescribedDivergences)] {
 		c.Evidence = append(c.Evidence, o.describeDivergence(d))
 	}
 
@@ -106,17 +113,32 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		}
 
 		if c.Cause == "" {
-			c.Cause, c.Summary = cause, summary
+			c.Cause, c.Explanation = cause, summary
 		} else if cause != CauseStorage {
 			// Divergent keys are not listed as a second cause, because skipped
 			// or repeated entries already explain them.
-			c.Evidence = append(c.Evidence, "also "+string(cause)+": "+summary)
+			c.Evidence = append(c.Evidence, fmt.Sprintf(`In addition, %s. See "parallax runbook %s".`, summary, cause))
 		}
 	}
 
-	c.Evidence = append(c.Evidence, o.DescribeSharedVotes()...)
-	c.Evidence = append(c.Evidence, o.describeInterruptions()...)
+	c.Warnings = o.majorityWarnings(c.DivergentMembers)
 	return c
+}
+
+// majorityWarnings lists the reasons to doubt which members have diverged.
+func (o *Observations) majorityWarnings(divergent []quorum.MemberID) []report.Notice {
+	var warnings []report.Notice
+	if len(divergent) == 0 || !o.HasAgreeingQuorum(divergent) {
+		warnings = append(warnings, report.Noticef(report.CodeNoMajority,
+			"No majority of the members is known to agree, so Parallax cannot tell which members have diverged."))
+	}
+	for _, sharedVote := range o.DescribeSharedVotes() {
+		warnings = append(warnings, report.Noticef(report.CodeSnapshotTransfer, "%s.", sharedVote))
+	}
+	if caveat := o.TransferCaveat(); caveat != "" {
+		warnings = append(warnings, report.Noticef(report.CodeMajorityUnverified, "%s.", caveat))
+	}
+	return warnings
 }
 
 // describeDifferentInitialData returns a summary if the members cannot have
@@ -131,9 +153,8 @@ func (o *Observations) describeDifferentInitialData() string {
 			for _, id := range group.Members {
 				m := o.member(id)
 				if m != nil && m.AppliedIndex > 0 && d.RevisionGap > 0 && uint64(d.RevisionGap) > m.AppliedIndex {
-					return fmt.Sprintf("members began with different data: "+
-						"they are %d revisions apart, after %d entries of the log; "+
-						"were they restored from different files?", d.RevisionGap, m.AppliedIndex)
+					return fmt.Sprintf("the members were probably restored from different snapshots, because their "+
+						"revisions differ by %d after only %d raft log entries", d.RevisionGap, m.AppliedIndex)
 				}
 			}
 		}
@@ -185,122 +206,104 @@ func (o *Observations) describeDivergence(d Divergence) string {
 		groups = append(groups, o.memberNames(group.Members...)+": "+group.State)
 	}
 
-	line := string(d.Rule)
-	if d.Rule == verify.RuleKey {
-		line = "key"
+	var finding string
+	switch d.Rule {
+	case verify.RuleKey:
+		finding = "The key " + cmp.Or(d.Key, d.Subject) + " differs"
+	case verify.RuleRevision:
+		finding = fmt.Sprintf("The store revision differs by at least %d", d.RevisionGap)
+	case verify.RuleLease:
+		finding = "The lease " + d.Subject + " exists on only some members"
+	case verify.RuleMembership:
+		finding = "The member lists disagree about member " + d.Subject
 	}
-	if d.Subject != "" {
-		line += " " + d.Subject
-	}
-	line += ": " + strings.Join(groups, " | ")
-	if d.RevisionGap != 0 {
-		line += fmt.Sprintf(", %d apart", d.RevisionGap)
-	}
-	return line
+	return finding + " (" + strings.Join(groups, "; ") + ")."
 }
 
-// corruptAlarmMemberNames returns the names of the members that etcd's CORRUPT
-// alarm blames. etcd 3.5 raises the alarm with member ID 0, which is no member.
-func (o *Observations) corruptAlarmMemberNames() string {
-	if slices.Contains(o.CorruptAlarmMembers, 0) {
-		return "nobody"
-	}
-	return o.memberNames(o.CorruptAlarmMembers...)
-}
-
-// corruptAlarmCaveat explains why etcd's CORRUPT alarm is not proof. The
-// periodic corruption check trusts the leader, so a corrupt leader blames
-// healthy members.
-const corruptAlarmCaveat = "etcd lets its leader judge, right or wrong"
+// corruptAlarmCaveat explains why etcd's CORRUPT alarm is not proof.
+const corruptAlarmCaveat = "etcd compares each member with the leader, so a corrupt leader can blame healthy members."
 
 // describeCorruptAlarm lists the members that etcd's CORRUPT alarm blames, and
 // points out any of them that in fact agree with the quorum.
 func (o *Observations) describeCorruptAlarm(divergent []quorum.MemberID) string {
+	// etcd 3.5 raises the alarm with member ID 0, which is no member.
+	if slices.Contains(o.CorruptAlarmMembers, 0) {
+		return "etcd has raised the CORRUPT alarm without identifying a member."
+	}
+
 	var wronglyBlamed []quorum.MemberID
 	for _, m := range o.majorityVoters(divergent) {
 		if slices.Contains(o.CorruptAlarmMembers, m.ID) {
 			wronglyBlamed = append(wronglyBlamed, m.ID)
 		}
 	}
-
-	text := "etcd's alarm CORRUPT names " + o.corruptAlarmMemberNames()
+	text := "etcd has raised the CORRUPT alarm for " + o.memberNames(o.CorruptAlarmMembers...)
 	if wronglyBlamed == nil {
-		return text + "; " + corruptAlarmCaveat
+		return text + ", but that is not proof. " + corruptAlarmCaveat
 	}
-	return text + ". The alarm is wrong: the quorum that agrees has " + o.memberNames(wronglyBlamed...) +
-		" in it. " + corruptAlarmCaveat
+	return text + ", although the majority that agrees includes " + o.memberNames(wronglyBlamed...) + ". " +
+		corruptAlarmCaveat
 }
 
-// describeInterruptions returns the reads during which a connection broke,
-// followed by a warning. It returns nil if there were none.
-func (o *Observations) describeInterruptions() []string {
-	if len(o.KeyScan.Interruptions) == 0 {
-		return nil
+// interruptionNotices describes each read during which a connection broke.
+func (o *Observations) interruptionNotices() []report.Notice {
+	var notices []report.Notice
+	for _, interruption := range o.KeyScan.Interruptions {
+		notices = append(notices, report.Noticef(report.CodeRangeQuarantined, "%s. %s",
+			interruption, InterruptionWarning).About(FormatIDs(o.KeyScan.DisconnectedMembers)...))
 	}
-	return append(slices.Clone(o.KeyScan.Interruptions), InterruptionWarning)
+	return notices
 }
 
 // A healthProblem is a problem of the cluster that is not a divergence, such as
 // a lagging member. It is present only if its evidence is non-nil.
 type healthProblem struct {
 	cause    Cause
+	code     report.Code
 	summary  string
 	evidence []string
 }
 
 // analyzeWithoutDivergence returns the conclusion for a cluster in which no
-// divergence was confirmed. The verdict is consistent only if there is no other
-// problem and enough could be compared.
+// divergence was confirmed. The verdict is inconclusive if there is another
+// problem.
 func (o *Observations) analyzeWithoutDivergence() Conclusion {
-	detectors := []func() healthProblem{
-		o.detectLostMember,
+	if len(o.KeyScan.Interruptions) > 0 {
+		return Conclusion{
+			Verdict:     verify.Inconclusive,
+			Cause:       CauseMemberLost,
+			Explanation: "a member disconnected while Parallax was reading its keys",
+		}
+	}
+
+	for _, detect := range []func() healthProblem{
 		o.detectForeignEndpoint,
 		o.detectLeaderDisagreement,
 		o.detectLaggingMember,
 		o.detectCorruptAlarm,
 		o.detectMemberListMismatch,
-	}
-	for _, detect := range detectors {
+	} {
 		if p := detect(); p.evidence != nil {
-			return Conclusion{Verdict: verify.Inconclusive, Cause: p.cause, Summary: p.summary, Evidence: p.evidence}
+			reason := report.Noticef(p.code, "Parallax cannot confirm that the data is consistent, because %s.", p.summary)
+			return Conclusion{
+				Verdict: verify.Inconclusive, Cause: p.cause, Explanation: p.summary, Evidence: p.evidence,
+				InconclusiveReasons: []report.Notice{reason},
+			}
 		}
 	}
-
-	if gaps := o.describeCoverageGaps(); gaps != nil {
-		return Conclusion{
-			Verdict:  verify.Inconclusive,
-			Summary:  "nothing was found, and not enough could be compared",
-			Evidence: gaps,
-		}
-	}
-
-	var compared []string
-	for _, result := range o.MetadataResults() {
-		if result.InconclusiveReasons == nil {
-			compared = append(compared, result.Subject)
-		}
-	}
-	return Conclusion{
-		Verdict: verify.Consistent,
-		Summary: fmt.Sprintf("no difference in %s and %d keys", strings.Join(compared, ", "), o.KeyScan.NumCompared),
-	}
-}
-
-// detectLostMember reports members that disconnected while they served a read.
-func (o *Observations) detectLostMember() healthProblem {
-	return healthProblem{
-		cause:    CauseMemberLost,
-		summary:  "a member was lost while it read keys for this command",
-		evidence: o.describeInterruptions(),
-	}
+	return Conclusion{Verdict: verify.Consistent}
 }
 
 // detectForeignEndpoint reports endpoints that belong to another cluster.
 func (o *Observations) detectForeignEndpoint() healthProblem {
-	p := healthProblem{cause: CauseMembership, summary: "an endpoint belongs to another cluster; this is no divergence"}
+	p := healthProblem{
+		cause:   CauseMembership,
+		code:    report.CodeEndpointUnusable,
+		summary: "an endpoint belongs to another cluster",
+	}
 	for _, endpoint := range o.UnusableEndpoints {
 		if endpoint.ErrorKind == cluster.ProblemForeignCluster {
-			p.evidence = append(p.evidence, endpoint.URL+" "+endpoint.Reason)
+			p.evidence = append(p.evidence, endpoint.Reason)
 		}
 	}
 	return p
@@ -309,22 +312,23 @@ func (o *Observations) detectForeignEndpoint() healthProblem {
 // detectLeaderDisagreement reports a problem if a member has no leader, or if
 // members follow different leaders.
 func (o *Observations) detectLeaderDisagreement() healthProblem {
-	p := healthProblem{cause: CauseReplication}
+	p := healthProblem{cause: CauseReplication, code: report.CodeLeaderMismatch}
 	leaders := map[quorum.MemberID]bool{}
 	for _, m := range o.respondingMembers() {
 		leaders[m.Leader] = true
-		state := "follows " + o.memberNames(m.Leader)
+		state := "reports " + o.memberNames(m.Leader) + " as the leader"
 		if m.Leader == 0 {
-			state = "knows of no leader"
+			state = "has no leader"
 		}
-		p.evidence = append(p.evidence, fmt.Sprintf("%s %s (raft term %d)", o.memberNames(m.ID), state, m.RaftTerm))
+		p.evidence = append(p.evidence, fmt.Sprintf("%s %s in raft term %d.", o.memberNames(m.ID), state, m.RaftTerm))
 	}
 
 	switch {
 	case leaders[0]:
-		p.summary = "a member is without a leader: cut off, or there is no quorum; this is no divergence"
+		p.summary = "a member has no leader (it may be partitioned, or the cluster may have lost quorum)"
 	case len(leaders) > 1:
-		p.summary = "members follow different leaders: an election, or the cluster is split; this is no divergence"
+		p.summary = "the members follow different leaders (an election may be in progress, or the network may be " +
+			"partitioned)"
 	default:
 		return healthProblem{}
 	}
@@ -339,17 +343,22 @@ func (o *Observations) detectLaggingMember() healthProblem {
 		targetIndex = max(targetIndex, m.InitialAppliedIndex)
 	}
 
-	p := healthProblem{cause: CauseReplication, summary: "a member is behind in the log: lag, not divergence"}
+	p := healthProblem{
+		cause:   CauseReplication,
+		code:    report.CodeReplicationLag,
+		summary: "a member is lagging behind the others in applying the raft log",
+	}
 	for _, m := range o.respondingMembers() {
 		if m.AppliedIndex >= targetIndex {
 			continue
 		}
 		progress := "is catching up"
 		if m.AppliedIndex == m.InitialAppliedIndex {
-			progress = "does not move"
+			progress = "is making no progress"
 		}
 		p.evidence = append(p.evidence,
-			fmt.Sprintf("%s has applied %d of the log and %s; others had %d at the beginning",
+			fmt.Sprintf("%s is at applied index %d and %s. Another member had already reached index %d when the "+
+				"diagnosis started.",
 				o.memberNames(m.ID), m.AppliedIndex, progress, targetIndex))
 	}
 	return p
@@ -361,8 +370,9 @@ func (o *Observations) detectCorruptAlarm() healthProblem {
 	}
 	return healthProblem{
 		cause:    CauseAlarm,
-		summary:  "etcd itself has raised the alarm CORRUPT, and no key that was compared differs",
-		evidence: []string{"it names " + o.corruptAlarmMemberNames() + ", which proves nothing: " + corruptAlarmCaveat},
+		code:     report.CodeAlarmUnexplained,
+		summary:  "etcd has raised the CORRUPT alarm",
+		evidence: []string{o.describeCorruptAlarm(nil)},
 	}
 }
 
@@ -376,13 +386,14 @@ func (o *Observations) detectMemberListMismatch() healthProblem {
 
 	var evidence []string
 	for _, group := range groups {
-		evidence = append(evidence, o.memberNames(group.reportedBy...)+" lists "+formatMemberList(group.list))
+		evidence = append(evidence,
+			fmt.Sprintf("The member list on %s is: %s.", o.memberNames(group.reportedBy...), formatMemberList(group.list)))
 	}
 	slices.Sort(evidence)
 	return healthProblem{
-		cause: CauseMembership,
-		summary: "members list different members, and it could not be proved that this lasts (without writes " +
-			"one that is behind looks the same)",
+		cause:    CauseMembership,
+		code:     report.CodeMismatchUnconfirmed,
+		summary:  "the members report different member lists (one of them may just be lagging)",
 		evidence: evidence,
 	}
 }

@@ -1,6 +1,7 @@
 package diagnosis
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -8,6 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/docs"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -24,8 +26,8 @@ func memberGroups(lists ...memberIDs) []Group {
 }
 
 var testCommands = SuggestedCommands{
-	Check:    "parallax check",
-	Evidence: "parallax collect DIR",
+	Check:   "parallax check",
+	Collect: "parallax collect DIR",
 	RunbookVariables: func(allURLs []string, keepURL string) string {
 		return "ALL=" + strings.Join(allURLs, ",") + " KEEP=" + keepURL
 	},
@@ -81,7 +83,9 @@ var analyzeTests = []struct {
 	wantVerdict   verify.Verdict
 	wantCause     Cause
 	wantDivergent []quorum.MemberID
-	// wantEvidence is a substring of the conclusion's evidence.
+	// wantCode, if set, is the code of a warning or an inconclusive reason.
+	wantCode report.Code
+	// wantEvidence is a substring of the conclusion's evidence or notices.
 	wantEvidence string
 	// wantNextStep is a substring of the conclusion's next steps.
 	wantNextStep string
@@ -89,10 +93,17 @@ var analyzeTests = []struct {
 	wantIssues []int
 }{
 	{
-		name:         "healthy cluster with writes",
+		name:        "healthy cluster with writes",
+		version:     "3.7.3",
+		modify:      func(*Observations) {},
+		wantVerdict: verify.Consistent,
+	},
+	{
+		name:         "healthy cluster with more keys than can be compared in time",
 		version:      "3.7.3",
-		modify:       func(*Observations) {},
+		modify:       func(obs *Observations) { obs.KeyScan.Complete = false },
 		wantVerdict:  verify.Consistent,
+		wantCode:     report.CodeScanIncomplete,
 		wantNextStep: "parallax check",
 	},
 	{
@@ -113,7 +124,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
-		wantEvidence:  "revision: m1, m2: ahead",
+		wantEvidence:  "at least 7 (m1 and m2: ahead",
 		wantIssues:    []int{12535, 13766, 14685, 17780, 18667, 18799},
 	},
 	{
@@ -191,7 +202,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{2},
-		wantEvidence:  "revision:",
+		wantEvidence:  "The store revision differs",
 		wantIssues:    []int{18667},
 	},
 	{
@@ -299,7 +310,8 @@ var analyzeTests = []struct {
 		},
 		wantVerdict:  verify.Divergent,
 		wantCause:    CauseStorage,
-		wantEvidence: "m1, m3 count as one",
+		wantEvidence: "m1 and m3 count as one",
+		wantCode:     report.CodeSnapshotTransfer,
 		wantIssues:   []int{18667},
 	},
 	{
@@ -396,7 +408,8 @@ var analyzeTests = []struct {
 		modify:       func(obs *Observations) { obs.Members[2].Leader = 0 },
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
-		wantEvidence: "m3 knows of no leader",
+		wantEvidence: "m3 has no leader",
+		wantCode:     report.CodeLeaderMismatch,
 	},
 	{
 		name:         "members follow different leaders",
@@ -404,7 +417,7 @@ var analyzeTests = []struct {
 		modify:       func(obs *Observations) { obs.Members[2].Leader = 3 },
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
-		wantEvidence: "m3 follows m3",
+		wantEvidence: "m3 reports m3 as the leader",
 	},
 	{
 		name:    "a lagging member makes no progress",
@@ -414,7 +427,8 @@ var analyzeTests = []struct {
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
-		wantEvidence: "m2 has applied 90 of the log and does not move; others had 120",
+		wantEvidence: "m2 is at applied index 90 and is making no progress. Another member had already reached index 120",
+		wantCode:     report.CodeReplicationLag,
 	},
 	{
 		name:    "a lagging member is catching up",
@@ -432,7 +446,8 @@ var analyzeTests = []struct {
 		modify:       func(obs *Observations) { obs.CorruptAlarmMembers = memberIDs{3} },
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseAlarm,
-		wantEvidence: "it names m3, which proves nothing",
+		wantEvidence: "for m3, but that is not proof",
+		wantCode:     report.CodeAlarmUnexplained,
 		wantNextStep: "parallax runbook alarm",
 	},
 	{
@@ -447,7 +462,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{1},
-		wantEvidence:  "The alarm is wrong: the quorum that agrees has m2, m3 in it",
+		wantEvidence:  "although the majority that agrees includes m2 and m3",
 	},
 	{
 		name:    "each key has a majority, but no two members agree on all keys",
@@ -462,7 +477,8 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{2, 3},
-		wantEvidence:  "names m1; " + corruptAlarmCaveat,
+		wantEvidence:  "for m1, but that is not proof",
+		wantCode:      report.CodeNoMajority,
 	},
 	{
 		name:    "the CORRUPT alarm blames one of two members while the third is down",
@@ -476,7 +492,7 @@ var analyzeTests = []struct {
 		},
 		wantVerdict:  verify.Divergent,
 		wantCause:    CauseStorage,
-		wantEvidence: "names m2; etcd lets its leader judge",
+		wantEvidence: "for m2, but that is not proof",
 	},
 	{
 		name:    "the leader diverges and one of five voters was not compared",
@@ -498,8 +514,9 @@ var analyzeTests = []struct {
 		name:    "NOSPACE alarm does not affect the verdict",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[1].Alarms = []string{"memberID:3 alarm:NOSPACE "}
+			obs.Alarms = map[string]memberIDs{"NOSPACE": {3}}
 		},
+		wantCode:    report.CodeAlarmActive,
 		wantVerdict: verify.Consistent,
 	},
 	{
@@ -520,37 +537,38 @@ var analyzeTests = []struct {
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseMembership,
-		wantEvidence: "m3 lists 1, 2, 3, 9 (learner)",
+		wantEvidence: "on m3 is: 1, 2, 3, 9 (learner)",
 	},
 	{
 		name:         "a member is unreachable",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.Members[2].SkipReason = "unreachable" },
 		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "m3 could not be asked: unreachable",
+		wantEvidence: "could not query m3: unreachable",
+		wantCode:     report.CodeMemberUnreachable,
 	},
 	{
-		name:         "the cluster has one member",
-		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.Voters, obs.Members = obs.Voters[:1], obs.Members[:1] },
-		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "fewer than two members",
+		name:        "the cluster has one member",
+		version:     "3.7.3",
+		modify:      func(obs *Observations) { obs.Voters, obs.Members = obs.Voters[:1], obs.Members[:1] },
+		wantVerdict: verify.Inconclusive,
+		wantCode:    report.CodeTooFewMembers,
 	},
 	{
 		name:    "reading keys is not permitted",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.KeyScan = ScanSummary{SkipReasons: []string{"permission_denied"}}
+			obs.KeyScan = ScanSummary{SkipReasons: []report.Notice{{Code: report.CodeMemberNotCompared}}}
 		},
-		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "keys: permission_denied",
+		wantVerdict: verify.Inconclusive,
+		wantCode:    report.CodeMemberNotCompared,
 	},
 	{
 		name:         "an idle cluster rejects linearizable reads",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.UnverifiedMembers = memberIDs{1, 2} },
 		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "no write was seen at m1, m2, and no linearizable read",
+		wantEvidence: "m1 and m2 neither applied a write nor served a linearizable read",
 	},
 	{
 		name:    "writes are too frequent to sample members at the same index",
@@ -559,7 +577,7 @@ var analyzeTests = []struct {
 			obs.UnverifiedPairs = []monitor.MemberPair{{A: 1, B: 2}}
 		},
 		wantVerdict:  verify.Inconclusive,
-		wantEvidence: "never seen at the same revision after the same entry of the log: m1 with m2",
+		wantEvidence: "never observed at the same revision and raft index: m1 and m2",
 	},
 	{
 		name:    "a learner is idle",
@@ -597,14 +615,19 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 			got := Analyze(obs)
 
 			if got.Verdict != tc.wantVerdict || got.Cause != tc.wantCause ||
-				!slices.Equal(got.DivergentMembers, tc.wantDivergent) || got.Summary == "" {
-				t.Errorf("got %+v, want a summary, verdict %s, cause %q and divergent members %v",
+				!slices.Equal(got.DivergentMembers, tc.wantDivergent) || (got.Explanation == "") != (got.Cause == "") {
+				t.Errorf("got %+v, want verdict %s, cause %q and divergent members %v",
 					got, tc.wantVerdict, tc.wantCause, tc.wantDivergent)
 			}
-			if !strings.Contains(strings.Join(got.Evidence, "\n"), tc.wantEvidence) {
-				t.Errorf("evidence = %q, want it to contain %q", got.Evidence, tc.wantEvidence)
+			if !evidenceContains(got, tc.wantEvidence) {
+				t.Errorf("got %+v, want evidence that contains %q", got, tc.wantEvidence)
 			}
-			if !strings.Contains(strings.Join(got.NextSteps, "\n"), tc.wantNextStep) || len(got.NextSteps) == 0 {
+			r := validReport(t, obs)
+			if tc.wantCode != "" && !r.HasCode(tc.wantCode) || string(r.Status) != fmt.Sprint(tc.wantVerdict) {
+				t.Errorf("got %+v, want the status %s and the code %q", r, tc.wantVerdict, tc.wantCode)
+			}
+			if !strings.Contains(strings.Join(got.NextSteps, "\n"), tc.wantNextStep) ||
+				len(got.NextSteps) == 0 && got.Verdict != verify.Consistent {
 				t.Errorf("next steps = %q, want one that contains %q", got.NextSteps, tc.wantNextStep)
 			}
 
@@ -655,13 +678,13 @@ func TestAnalyze_NeverDivergentWithoutConfirmedDifference(t *testing.T) {
 func TestAnalyze_HandlesEveryRule(t *testing.T) {
 	for _, info := range monitor.Rules {
 		obs := healthyObservations("3.7.3")
-		if reasons := obs.inconclusiveReasons(info.Rule); reasons != nil {
+		if reasons := obs.inconclusiveReasons(info.Rule); reasons != nil && info.Rule != verify.RuleKey {
 			t.Errorf("rules.go: inconclusiveReasons(%s) = %q for a healthy cluster, want nil", info.Rule, reasons)
 		}
 
 		obs.Divergences = []Divergence{{Rule: info.Rule, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})}}
-		if c := Analyze(obs); string(c.Cause) != info.RunbookSection || c.Summary != info.Summary {
-			t.Errorf("%s is diagnosed as %s: %s", info.Rule, c.Cause, c.Summary)
+		if c := Analyze(obs); string(c.Cause) != info.RunbookSection || c.Explanation != info.Summary {
+			t.Errorf("%s is diagnosed as %s: %s", info.Rule, c.Cause, c.Explanation)
 		}
 		if !strings.Contains(docs.Runbook, "\n## "+info.RunbookSection+"\n") {
 			t.Errorf("docs/runbook.md has no section %q for %s", info.RunbookSection, info.Rule)

@@ -25,6 +25,7 @@ package diagnosis
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"slices"
 	"time"
@@ -56,9 +57,12 @@ type Options struct {
 	// OnProgress is called with a description of each phase as it starts. It
 	// must not be nil.
 	OnProgress func(phase string)
-	// FormatKey returns a key as it should appear in the report. createRevision
+	// FormatKey returns a key as it should appear in a message. createRevision
 	// is 0 if it is unknown. FormatKey must not be nil.
 	FormatKey func(key []byte, createRevision int64) string
+	// ReportKey is like FormatKey, but returns the key as it is written in a
+	// [report.Difference]. If nil, FormatKey is used.
+	ReportKey func(key []byte, createRevision int64) string
 	// Commands are the command lines that the conclusion suggests as next steps.
 	Commands SuggestedCommands
 }
@@ -71,12 +75,14 @@ const hashKVTimeout = time.Minute
 type collector struct {
 	Options
 	observations Observations
+	// hashKey is the random HMAC key for the hashes of values.
+	hashKey string
 }
 
 // Collect compares keys, revisions, leases and member lists across the members.
 // If ctx ends, it returns what it has observed so far with Interrupted set.
 func Collect(ctx context.Context, opts Options) Observations {
-	c := &collector{Options: opts, observations: Observations{Commands: opts.Commands}}
+	c := &collector{Options: opts, observations: Observations{Commands: opts.Commands}, hashKey: rand.Text()}
 	c.recordMembers()
 
 	runPhase := func(description string, run func(context.Context)) {
@@ -86,14 +92,14 @@ func Collect(ctx context.Context, opts Options) Observations {
 		}
 	}
 	runPhase("comparing keys", c.scanKeysAtCommonRevision)
-	runPhase("watching revisions, leases and member lists for "+opts.MonitorDuration.String(), c.runMonitor)
+	runPhase("monitoring revisions, leases and member lists for "+opts.MonitorDuration.String(), c.runMonitor)
 	if c.observations.hasDivergence(verify.RuleRevision) {
-		runPhase("comparing keys again, on each member at its own revision", c.rescanKeysAtCommonIndex)
+		runPhase("comparing keys again, reading each member at the same raft index", c.rescanKeysAtCommonIndex)
 		// A member may have received a snapshot during that comparison.
 		c.observations.recordSnapshotTransfers(c.Members)
 	}
 	if opts.RequestHashes {
-		runPhase("asking for hashes", c.requestHashes)
+		runPhase("requesting a hash of all keys from each member (--hash)", c.requestHashes)
 	}
 
 	c.observations.Interrupted = ctx.Err() != nil
@@ -109,12 +115,12 @@ func (c *collector) recordMembers() {
 	obs.Voters = slices.Clone(view.VoterIDs)
 
 	for _, id := range view.MemberIDs {
-		member := Member{ID: id, SkipReason: "it never started"}
+		member := Member{ID: id, SkipReason: "the member has been added to the cluster but has never started"}
 		if tracked := view.Member(id); tracked != nil {
 			member.Name = tracked.Name
 			member.URL = tracked.URL
 			member.Learner = tracked.IsLearner
-			member.SkipReason = "it does not answer"
+			member.SkipReason = "the member is unreachable"
 			if probe := tracked.LastProbe(); probe.Reachable && probe.Status != nil {
 				member.updateFromStatus(probe.Status)
 				member.InitialAppliedIndex = member.AppliedIndex
@@ -147,7 +153,6 @@ func (m *Member) updateFromStatus(resp *pb.StatusResponse) {
 	m.Revision = resp.GetHeader().GetRevision()
 	m.DBSize = resp.GetDbSize()
 	m.DBSizeInUse = resp.GetDbSizeInUse()
-	m.Alarms = resp.GetErrors()
 	m.Learner = resp.GetIsLearner()
 }
 
@@ -186,7 +191,7 @@ func requestHashKV(ctx context.Context, m *cluster.Member, revision int64) (*pb.
 
 	resp := m.HashKV(ctx, revision)
 	if resp.Err == nil && (resp.EpochChanged || resp.IDMismatch) {
-		return nil, errors.New("its connection changed meanwhile")
+		return nil, errors.New("the member reconnected during the request")
 	}
 	return resp.Body, resp.Err
 }

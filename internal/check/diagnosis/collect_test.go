@@ -125,16 +125,17 @@ func diagnoseUntil(t *testing.T, tracker *cluster.Tracker, isExpected func(Obser
 		if isExpected(obs, conclusion) {
 			return
 		}
-		t.Logf("after %s: %s: %s\n%s\nnot checked: %s\n%+v", duration, conclusion.Verdict, conclusion.Summary,
-			strings.Join(conclusion.Evidence, "\n"), strings.Join(conclusion.NotChecked, "\n"), obs)
+		t.Logf("after %s: %+v\n%+v", duration, conclusion, obs)
 		if duration > testTimeout {
 			t.Fatal("the diagnosis never reached the expected conclusion")
 		}
 	}
 }
 
+// evidenceContains reports whether the evidence or a notice of c contains
+// substring.
 func evidenceContains(c Conclusion, substring string) bool {
-	return strings.Contains(strings.Join(c.Evidence, "\n"), substring)
+	return strings.Contains(fmt.Sprint(c.Evidence, c.InconclusiveReasons, c.Warnings), substring)
 }
 
 func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
@@ -178,7 +179,7 @@ func TestCollect_DetectsKeyPresentOnOneMember(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
 		return got.Verdict == verify.Divergent && got.Cause == CauseStorage &&
-			slices.Equal(got.DivergentMembers, memberIDs{2}) && evidenceContains(got, `aaa" (present)`)
+			slices.Equal(got.DivergentMembers, memberIDs{2}) && evidenceContains(got, `aaa" differs`)
 	})
 }
 
@@ -188,7 +189,7 @@ func TestCollect_InconclusiveWithStoppedMember(t *testing.T) {
 	c.Members[2].Stop()
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
-		return got.Verdict == verify.Inconclusive && evidenceContains(got, "C could not be asked") &&
+		return got.Verdict == verify.Inconclusive && evidenceContains(got, "could not query C") &&
 			obs.KeyScan.NumCompared > 0
 	})
 }
@@ -238,7 +239,7 @@ func TestCollect_InconclusiveWhenAllMembersStop(t *testing.T) {
 	c := startFakeCluster(t, 3)
 	opts := testOptions(startTrackerAndWrites(t, c), 100*time.Millisecond)
 	opts.OnProgress = func(phase string) {
-		if strings.HasPrefix(phase, "watching") {
+		if strings.HasPrefix(phase, "monitoring") {
 			for _, m := range c.Members {
 				m.Stop()
 			}
@@ -323,7 +324,7 @@ func TestCollect_ReturnsPromptlyWhenCanceled(t *testing.T) {
 	result := make(chan Observations)
 	go func() { result <- Collect(ctx, opts) }()
 	for phase := range phases {
-		if strings.HasPrefix(phase, "watching") {
+		if strings.HasPrefix(phase, "monitoring") {
 			break
 		}
 	}

@@ -2,6 +2,7 @@ package diagnosis
 
 import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -10,47 +11,58 @@ import (
 // Its key is redacted, and the states of its groups are described in words.
 type Divergence struct {
 	// Rule is the check that found the divergence.
-	Rule verify.Rule `json:"rule"`
+	Rule verify.Rule
 
 	// Subject identifies what the members disagree on: a key followed by the
 	// fields that differ, or a lease ID or member ID in hexadecimal. It is empty
 	// for the revision check.
-	Subject string `json:"subject,omitempty"`
+	Subject string
 
 	// Key is the formatted key that Subject starts with. It is set by the key
 	// check.
-	Key string `json:"-"`
+	Key string
+	// ReportedKey is the same key as it is written in a [report.Difference], and
+	// Revision is the revision at which it was compared.
+	ReportedKey string
+	Revision    int64
+	// NumOmitted counts the further keys that differ in the same way, but are not
+	// listed.
+	NumOmitted int64
 
 	// Groups has at least two elements. Except for the key check, the first
 	// group has the highest revision, or has the lease or member that the
 	// others are missing.
-	Groups []Group `json:"groups"`
+	Groups []Group
 
 	// RevisionsOnly is set by the key check if the key differs only in its
 	// revision numbers. That is true of every key that is written after a
 	// member has skipped a log entry.
-	RevisionsOnly bool `json:"shifted,omitempty"`
+	RevisionsOnly bool
 
 	// RevisionGap is set by the revision check. It is a lower bound on the
 	// difference between the groups' revisions.
-	RevisionGap int64 `json:"gap,omitempty"`
+	RevisionGap int64
 }
 
 // A Group is a set of members that returned the same state.
 type Group struct {
 	// Members holds the member IDs in ascending order.
-	Members []quorum.MemberID `json:"members"`
+	Members []quorum.MemberID
 
 	// State briefly describes what the members returned, such as "has the
 	// lease".
-	State string `json:"shows"`
+	State string
 
 	// Revision is the members' store revision. It is set by the revision check.
-	Revision int64 `json:"revision,omitempty"`
+	Revision int64
+
+	// Record describes the key as the members store it. It is nil if they do not
+	// have the key, and for the other checks.
+	Record *report.Record
 
 	// HasNewerWrite is set by the key check if these members store the latest
 	// write to the key and other members are missing it.
-	HasNewerWrite bool `json:"-"`
+	HasNewerWrite bool
 }
 
 // newDivergence converts a divergence to its form in the report. For a key,

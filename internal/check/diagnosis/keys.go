@@ -3,12 +3,17 @@ package diagnosis
 import (
 	"bytes"
 	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
+	"fmt"
 	"hash/maphash"
 	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -28,9 +33,9 @@ const (
 
 // InterruptionWarning is the advice that is printed after the connection to a
 // member broke during a read.
-const InterruptionWarning = "WARNING: The read may have crashed that member, and reading the same keys again can " +
-	"crash another one. Do not run \"parallax check\" or \"parallax diagnose\" again until all members are " +
-	"healthy. See \"parallax runbook member-lost\"."
+const InterruptionWarning = "If the read crashed that member, reading the same keys again can crash another one. " +
+	`Do not run "parallax check" or "parallax diagnose" again until all members are healthy. ` +
+	`See "parallax runbook member-lost".`
 
 // scanKeysAtCommonRevision compares keys in order, reading each page from all
 // members at the same revision. The default time limit is enough only for a
@@ -119,19 +124,21 @@ func (c *collector) scanKeys(ctx context.Context, revisions scrub.RevisionSource
 
 // recordScanSummary records how far a key scan got, and which members and
 // ranges it skipped. Its arguments are the results of the scan.
-func (c *collector) recordScanSummary(report scrub.Report, err error) {
+func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	scan := &c.observations.KeyScan
-	scan.NumCompared = report.Keys
-	scan.Complete = err == nil && report.NumSkippedRanges == 0
-	scan.ComparedAtOldRevision = report.HasLaggingMember()
-	if report.ResumeKey != nil && scan.NumCompared > 0 {
-		scan.StoppedAtKey = c.FormatKey(report.ResumeKey, 0)
+	scan.NumCompared = result.Keys
+	scan.BytesRead = result.Bytes
+	scan.Complete = err == nil && result.NumSkippedRanges == 0
+	scan.ComparedAtOldRevision = result.HasLaggingMember()
+	if result.ResumeKey != nil && scan.NumCompared > 0 {
+		scan.StoppedAtKey = c.FormatKey(result.ResumeKey, 0)
 	}
 	if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
-		scan.SkipReasons = append(scan.SkipReasons, err.Error())
+		scan.SkipReasons = append(scan.SkipReasons,
+			report.Noticef(report.CodeScanIncomplete, "The key scan stopped early: %v.", err))
 	}
 
-	for _, skipped := range report.SkippedMembers {
+	for _, skipped := range result.SkippedMembers {
 		id := skipped.ID
 		if !skipped.ComparedAtOldRevision {
 			scan.SkippedMembers = append(scan.SkippedMembers, id)
@@ -144,12 +151,14 @@ func (c *collector) recordScanSummary(report scrub.Report, err error) {
 		if problem := c.Members.MemberProblem(skipped.ID); problem.IsPermanent() {
 			reason = problem.Message
 		}
-		scan.SkipReasons = append(scan.SkipReasons, c.observations.memberNames(id)+": "+reason)
+		scan.SkipReasons = append(scan.SkipReasons, report.Noticef(report.CodeMemberNotCompared,
+			"The keys of %s were not fully compared: %s.", c.observations.memberNames(id), reason).About(id.String()))
 	}
 
-	for _, skipped := range report.SkippedRanges {
-		scan.SkipReasons = append(scan.SkipReasons,
-			"from "+c.FormatKey(skipped.From, 0)+" on: "+skipped.Reason.Message())
+	for _, skipped := range result.SkippedRanges {
+		scan.SkipReasons = append(scan.SkipReasons, report.Noticef(report.CodeRangeSkipped,
+			"The key range that starts at %s was not compared: %s.",
+			c.FormatKey(skipped.From, 0), skipped.Reason.Message()))
 	}
 	for _, interruption := range c.Quarantine.Interruptions() {
 		scan.Complete = false
@@ -170,25 +179,32 @@ func (c *collector) formatRange(key, end []byte) (from, to string) {
 func (c *collector) recordKeyDivergence(diff verify.Divergence) {
 	obs := &c.observations
 	divergence := c.newKeyDivergence(diff)
-	isKnownPattern := slices.ContainsFunc(obs.Divergences, func(known Divergence) bool {
+	i := slices.IndexFunc(obs.Divergences, func(known Divergence) bool {
 		return sameDisagreementPattern(known, divergence)
 	})
 	switch {
-	case !isKnownPattern:
+	case i < 0:
 		// Put each new pattern first, so that the first few lines of the report
 		// already name every divergent member.
 		obs.Divergences = slices.Insert(obs.Divergences, 0, divergence)
 	case len(obs.Divergences) < maxReportedKeys:
 		obs.Divergences = append(obs.Divergences, divergence)
+	default:
+		obs.Divergences[i].NumOmitted++
 	}
 }
 
 // newKeyDivergence converts a key difference to its form in the report. Values
-// may be secret, so it includes only their sizes (the confidentiality guarantee
-// in docs/design/guarantees.md).
+// may be secret, so it includes only their sizes and keyed hashes (the
+// confidentiality guarantee in docs/design/guarantees.md).
 func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	divergence := newDivergence(diff)
 	divergence.Key = c.FormatKey(diff.Key, diff.MaxCreateRevision())
+	divergence.ReportedKey = divergence.Key
+	if c.ReportKey != nil {
+		divergence.ReportedKey = c.ReportKey(diff.Key, diff.MaxCreateRevision())
+	}
+	divergence.Revision = diff.Revision
 	divergence.Subject = divergence.Key + " (" + diff.Fields.String() + ")"
 	divergence.RevisionsOnly = diff.DiffersOnlyInRevisions()
 
@@ -210,20 +226,39 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 		if group.KV == nil {
 			continue
 		}
+		reported.Record = c.newRecord(group.KV)
 		isSameValue := func(value []byte) bool { return bytes.Equal(value, group.KV.Value) }
 		if earlierValues != nil && !slices.ContainsFunc(earlierValues, isSameValue) {
-			reported.State = "another value, " + reported.State
+			reported.State = "a different value, " + reported.State
 		}
 		earlierValues = append(earlierValues, group.KV.Value)
 	}
 	return divergence
 }
 
+func (c *collector) newRecord(kv *verify.KV) *report.Record {
+	const hashBytes = 16
+	mac := hmac.New(sha256.New, []byte(c.hashKey))
+	mac.Write(kv.Value)
+	record := &report.Record{
+		ValueBytes:     len(kv.Value),
+		ValueHash:      hex.EncodeToString(mac.Sum(nil)[:hashBytes]),
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+	}
+	if kv.Lease != 0 {
+		record.Lease = fmt.Sprintf("%016x", uint64(kv.Lease))
+	}
+	return record
+}
+
 // sameDisagreementPattern reports whether two divergences split the members
-// into the same groups, have the newest write in the same groups, and either
-// both or neither differ only in revisions.
+// into the same groups, have the key and its newest write in the same groups,
+// and either both or neither differ only in revisions.
 func sameDisagreementPattern(a, b Divergence) bool {
 	return a.RevisionsOnly == b.RevisionsOnly && slices.EqualFunc(a.Groups, b.Groups, func(x, y Group) bool {
-		return x.HasNewerWrite == y.HasNewerWrite && slices.Equal(x.Members, y.Members)
+		return x.HasNewerWrite == y.HasNewerWrite && (x.Record == nil) == (y.Record == nil) &&
+			slices.Equal(x.Members, y.Members)
 	})
 }

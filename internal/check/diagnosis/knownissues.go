@@ -11,17 +11,17 @@ import (
 // A KnownIssue is an etcd bug that can make members diverge.
 type KnownIssue struct {
 	// Number is the issue number in github.com/etcd-io/etcd.
-	Number      int    `json:"issue"`
-	Description string `json:"what"`
+	Number      int
+	Description string
 	// UpgradeTo names the etcd versions that fix the bug.
-	UpgradeTo string `json:"upgrade"`
+	UpgradeTo string
 	// AffectedMembers lists the members that run a version with the bug.
-	AffectedMembers []quorum.MemberID `json:"members"`
+	AffectedMembers []quorum.MemberID
 	// MatchesSymptoms is true if the bug can explain the divergence that was
 	// found.
-	MatchesSymptoms bool `json:"fits"`
+	MatchesSymptoms bool
 	// Causes lists the kinds of failure that the bug can produce.
-	Causes []Cause `json:"layers"`
+	Causes []Cause
 
 	affectedVersions []versionRange
 }
@@ -33,76 +33,82 @@ type versionRange struct{ first, last string }
 // can be determined from a member's version.
 func allKnownIssues() []KnownIssue {
 	return []KnownIssue{{
-		Number:           11613,
-		Description:      "killed in a defragmentation, users, leases and members come back",
+		Number: 11613,
+		Description: "If a member is killed during defragmentation, deleted users, leases and members can " +
+			"reappear on it.",
 		UpgradeTo:        "3.4.4",
 		Causes:           []Cause{CauseLease, CauseMembership},
 		affectedVersions: []versionRange{{"3.3.0", "3.4.3"}},
 	}, {
-		Number:           11651,
-		Description:      "the auth revision runs ahead at a restart, and later writes are refused there",
-		UpgradeTo:        "3.3.21, 3.4.8",
+		Number: 11651,
+		Description: "After a restart, a member's auth revision can be ahead of the others, so it rejects " +
+			"writes that they apply.",
+		UpgradeTo:        "3.3.21 or 3.4.8",
 		Causes:           []Cause{CauseAuth, CauseApply},
 		affectedVersions: []versionRange{{"3.0.0", "3.3.20"}, {"3.4.0", "3.4.7"}},
 	}, {
-		Number:           12535,
-		Description:      "a lease with a negative id is lost at a restart, its keys stay",
-		UpgradeTo:        "3.4.20, 3.5.3",
+		Number: 12535,
+		Description: "A member loses leases with negative IDs when it restarts, so it never deletes their " +
+			"keys.",
+		UpgradeTo:        "3.4.20 or 3.5.3",
 		Causes:           []Cause{CauseLease, CauseApply, CauseStorage},
 		affectedVersions: []versionRange{{"3.0.0", "3.4.19"}, {"3.5.0", "3.5.2"}},
 	}, {
 		Number:           13196,
-		Description:      "removed members come back, and cannot be removed",
+		Description:      "Removed members can reappear in the member list, and then cannot be removed again.",
 		UpgradeTo:        "3.5.1",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.0"}},
 	}, {
-		Number:           13766,
-		Description:      "killed under load, a member skips entries: its revision is lower",
+		Number: 13766,
+		Description: "If a member is killed under load, it can skip raft log entries, which leaves its " +
+			"revision lower than the others.",
 		UpgradeTo:        "3.5.3",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.2"}},
 	}, {
-		Number:           14571,
-		Description:      "users are not loaded, and a member refuses writes of all but root",
-		UpgradeTo:        "3.4.22, 3.5.6",
+		Number: 14571,
+		Description: "A member can fail to load its users' permissions, and then rejects writes from every " +
+			"user except root.",
+		UpgradeTo:        "3.4.22 or 3.5.6",
 		Causes:           []Cause{CauseAuth, CauseApply},
 		affectedVersions: []versionRange{{"3.4.20", "3.4.21"}, {"3.5.5", "3.5.5"}},
 	}, {
-		Number:           14685,
-		Description:      "killed in a defragmentation, a member applies entries twice: its revision is higher",
+		Number: 14685,
+		Description: "If a member is killed during defragmentation, it can apply raft log entries twice, which " +
+			"leaves its revision higher than the others.",
 		UpgradeTo:        "3.5.6",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.5"}},
 	}, {
 		Number:           17780,
-		Description:      "killed in a compaction, a member's revision goes back at the restart",
-		UpgradeTo:        "3.4.32, 3.5.14",
+		Description:      "If a member is killed during compaction, it can restart with a lower revision.",
+		UpgradeTo:        "3.4.32 or 3.5.14",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.0.0", "3.4.31"}, {"3.5.0", "3.5.13"}},
 	}, {
 		Number: 18667,
-		Description: "one ordinary write txn with a get at a compacted or future revision: the member that " +
-			"serves it refuses, the others apply it",
+		Description: "If a write transaction also reads at a compacted or future revision, the member that " +
+			"serves it rejects the transaction, but the other members apply it.",
 		UpgradeTo:        "3.7.0",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.0.0", "3.6.9999"}},
 	}, {
 		Number:           18799,
-		Description:      "a part of a txn is applied",
-		UpgradeTo:        "the newest 3.5",
+		Description:      "A member can apply only part of a transaction.",
+		UpgradeTo:        "the latest 3.5 release",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.16"}},
 	}, {
 		Number:           19557,
-		Description:      "voters become learners at the upgrade to 3.6",
-		UpgradeTo:        "3.5.26, before 3.6",
+		Description:      "Voting members can turn back into learners during the upgrade to 3.6.",
+		UpgradeTo:        "3.5.26 before you upgrade to 3.6",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.5.1", "3.5.19"}},
 	}, {
 		Number:           20967,
-		Description:      "removed members come back at the upgrade to 3.6",
-		UpgradeTo:        "3.5.26, before 3.6",
+		Description:      "Removed members can reappear during the upgrade to 3.6.",
+		UpgradeTo:        "3.5.26 before you upgrade to 3.6",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.4.0", "3.5.25"}},
 	}}

@@ -47,12 +47,14 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.UnverifiedPairs = summary.UnverifiedPairs
 	obs.recordSnapshotTransfers(c.Members)
 
+	obs.Alarms = map[string][]quorum.MemberID{}
 	for id, alarms := range mon.Alarms() {
-		if slices.Contains(alarms, "CORRUPT") {
-			obs.CorruptAlarmMembers = append(obs.CorruptAlarmMembers, id)
+		for _, alarm := range alarms {
+			obs.Alarms[alarm] = append(obs.Alarms[alarm], id)
+			slices.Sort(obs.Alarms[alarm])
 		}
 	}
-	slices.Sort(obs.CorruptAlarmMembers)
+	obs.CorruptAlarmMembers = obs.Alarms["CORRUPT"]
 
 	for _, tracked := range c.membersToQuery() {
 		member := obs.member(tracked.ID)
@@ -66,7 +68,7 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 			member.AppliedIndex = sample.AppliedIndex
 			member.Revision = sample.Revision
 		} else if ctx.Err() == nil {
-			member.SkipReason = "it stopped answering"
+			member.SkipReason = "the member stopped responding"
 		}
 
 		if count, ok := summary.LeaseCounts[tracked.ID]; ok {

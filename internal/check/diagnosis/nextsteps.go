@@ -11,26 +11,32 @@ import (
 // repair does not provide a plan.
 func (o *Observations) nextSteps(c Conclusion) []string {
 	checkCommand := o.Commands.Check
+	runbookCommand := "parallax runbook " + string(c.Cause)
 	switch {
 	case len(o.KeyScan.Interruptions) > 0:
 		return []string{
-			"find out why the member disconnected, and bring it back: parallax runbook " + string(CauseMemberLost),
-			"only when all members are healthy, run this command again",
+			"Find out why the member disconnected, and restart it as described in: parallax runbook " +
+				string(CauseMemberLost),
+			"Wait until all members are healthy before you run this command again.",
 		}
 	case c.Verdict == verify.Divergent:
 		return []string{
-			"keep evidence before anything is changed: " + o.Commands.Evidence,
-			"see which keys: " + checkCommand,
-			"parallax runbook " + string(c.Cause) + ": what it means, and how it is mended; a restart mends no data",
-			"its commands use these: " + o.runbookVariables(c.DivergentMembers),
+			"Save a diagnostic bundle before you change anything: " + o.Commands.Collect,
+			"List all keys that differ: " + checkCommand,
+			"Set the shell variables that the runbook uses: " + o.runbookVariables(c.DivergentMembers),
+			"Restarting a member does not repair its data. Follow the procedure in: " + runbookCommand,
 		}
 	case c.Cause != "":
-		return []string{"parallax runbook " + string(c.Cause), "when that is mended: " + checkCommand}
+		return []string{
+			"Resolve the problem as described in: " + runbookCommand,
+			"Then compare all keys: " + checkCommand,
+		}
 	case c.Verdict == verify.Inconclusive:
-		return []string{"see why not all could be asked, and look again; or " + checkCommand}
-	default:
-		return []string{"to be certain of every key: " + checkCommand}
+		return []string{"Resolve the problems that prevented the comparison, and then compare all keys: " + checkCommand}
+	case !o.KeyScan.Complete:
+		return []string{"Compare all keys with a full scan: " + checkCommand}
 	}
+	return nil
 }
 
 // runbookVariables returns shell commands that set the runbook's variables: the

@@ -1,40 +1,64 @@
 package diagnosis
 
 import (
-	"encoding/json"
-	"strings"
+	"fmt"
 	"testing"
+	"time"
 
-	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// Scripts parse the JSON report, which embeds types from package monitor. A
-// change to those types must not change the report's field names.
-func TestObservations_JSONFieldNamesAreStable(t *testing.T) {
-	ahead := []Group{{Members: memberIDs{0xa, 0xb}, State: "ahead", Revision: 9}}
-	absent := []Group{{Members: memberIDs{0xc}, State: "absent", HasNewerWrite: true}}
-	list := []monitor.MemberInfo{{ID: 0xb, Name: "m", IsLearner: true, PeerURLs: []string{"u"}}}
-	obs := Observations{
-		Members:         []Member{{ID: 0xa, MemberList: list}},
-		UnverifiedPairs: []monitor.MemberPair{{A: 0xa, B: 0xb}},
-		Divergences: []Divergence{
-			{Rule: verify.RuleRevision, RevisionGap: 1, Groups: ahead},
-			{Rule: verify.RuleKey, Subject: "k", RevisionsOnly: true, Groups: absent},
+// validReport returns the report for obs, after validating it against the schema.
+func validReport(t *testing.T, obs Observations) *report.Report {
+	t.Helper()
+	result := NewResult(obs, time.Now(), time.Second)
+	return reporttest.Decode(t, report.JSONLine(result.Report()))
+}
+
+func TestReport_CountsKeysThatAreNotListed(t *testing.T) {
+	c := newOfflineCollector()
+	c.observations = healthyObservations("3.7.3")
+	record := func(n int, fields verify.FieldMask, majority, minority *verify.KV) {
+		for i := range n {
+			c.recordKeyDivergence(verify.Divergence{
+				Rule: verify.RuleKey, Key: fmt.Append(nil, n, "/", i), Fields: fields,
+				Groups: []verify.Group{
+					{Members: memberIDs{1, 2}, State: verify.State{KV: majority}},
+					{Members: memberIDs{3}, State: verify.State{KV: minority}},
+				},
+			})
+		}
+	}
+	current, stale := &verify.KV{ModRevision: 5, Value: []byte("b")}, &verify.KV{ModRevision: 4, Value: []byte("a")}
+	record(50, verify.FieldPresence, current, nil)
+	record(3, verify.FieldValue, current, stale)
+	record(2, verify.FieldPresence, nil, current)
+
+	r := validReport(t, c.observations)
+	want := report.Counts{MissingKeys: 50, ChangedKeys: 3, ExtraKeys: 2}
+	if m := r.Member("3"); r.DifferenceCounts != want || m.DifferenceCounts != want ||
+		m.Status != report.MemberDivergent || r.Member("1").Status != report.MemberOK {
+		t.Errorf("got counts %+v and members %+v, want %+v for member 3 only", r.DifferenceCounts, r.Members, want)
+	}
+}
+
+func TestReport_WarnsAboutLostQuorum(t *testing.T) {
+	for name, tc := range map[string]struct {
+		modify func(*Observations)
+		want   bool
+	}{
+		"one member is down": {func(o *Observations) { o.Members[2].SkipReason = "down" }, false},
+		"two members are down": {
+			func(o *Observations) { o.Members[1].SkipReason, o.Members[2].SkipReason = "down", "down" }, true,
 		},
-	}
-	got, err := json.Marshal(obs)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{
-		`"lists":[{"id":"b","name":"m","learner":true,"peer_urls":["u"]}]`,
-		`"unequal":[{"a":"a","b":"b"}]`,
-		`"found":[{"rule":"revision","groups":[{"members":["a","b"],"shows":"ahead","revision":9}],"gap":1},` +
-			`{"rule":"key","subject":"k","groups":[{"members":["c"],"shows":"absent"}],"shifted":true}]`,
+		"no leader": {func(o *Observations) { o.updateAllMembers(func(m *Member) { m.Leader = 0 }) }, true},
 	} {
-		if !strings.Contains(string(got), want) {
-			t.Errorf("%s\ndoes not contain %s", got, want)
+		obs := healthyObservations("3.7.3")
+		tc.modify(&obs)
+		if got := validReport(t, obs).HasCode(report.CodeNoQuorum); got != tc.want {
+			t.Errorf("%s: warns about quorum = %t, want %t", name, got, tc.want)
 		}
 	}
 }
@@ -47,10 +71,5 @@ func TestMetadataResults_UsesRuleAndFlagOfFailedCheck(t *testing.T) {
 		if want := result.Rule == verify.RuleLease; result.Unsupported != want {
 			t.Errorf("%s: Unsupported = %v, want %v", result.Rule, result.Unsupported, want)
 		}
-	}
-
-	got, err := json.Marshal(obs)
-	if want := `"refused":["lease: membership: too old"]`; err != nil || !strings.Contains(string(got), want) {
-		t.Errorf("got %s and error %v, want it to contain %s", got, err, want)
 	}
 }

@@ -1,12 +1,11 @@
 package diagnosis
 
 import (
-	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -47,7 +46,7 @@ func (o *Observations) MetadataResults() []RuleResult {
 				}
 				if result.InconclusiveReasons != nil {
 					result.InconclusiveReasons = append(result.InconclusiveReasons,
-						o.memberNames(m.ID)+": "+failure.Reason)
+						"the check failed on "+o.memberNames(m.ID)+": "+failure.Reason)
 				}
 			}
 		}
@@ -70,14 +69,12 @@ func (o *Observations) hasDivergence(rule verify.Rule) bool {
 // hasMembersToCompare reports whether at least two members responded.
 func (o *Observations) hasMembersToCompare() bool { return len(o.respondingMembers()) >= 2 }
 
-// inconclusiveReasons explains why a check could not show that the members are
-// equal. It returns nil if nothing prevented that.
+// inconclusiveReasons explains why a periodic check could not show that the
+// members are equal. It returns nil if nothing prevented that.
 func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 	switch rule {
 	case verify.RuleRevision:
 		return o.revisionInconclusiveReasons()
-	case verify.RuleKey:
-		return o.keyInconclusiveReasons()
 	case verify.RuleLease:
 		return o.leaseInconclusiveReasons()
 	case verify.RuleMembership:
@@ -85,7 +82,7 @@ func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 	}
 	// A check that is not handled above must not appear to have passed (the
 	// explicit outcomes guarantee in docs/design/guarantees.md).
-	return []string{"not looked at"}
+	return []string{"this check did not run"}
 }
 
 // revisionInconclusiveReasons explains why the members could not be shown to be
@@ -97,17 +94,17 @@ func (o *Observations) revisionInconclusiveReasons() []string {
 		return m == nil || m.Learner
 	})
 	if len(unverifiedVoters) > 0 {
-		reasons = append(reasons, "no write was seen at "+o.memberNames(unverifiedVoters...)+
-			", and no linearizable read was answered there")
+		reasons = append(reasons, o.memberNames(unverifiedVoters...)+
+			" neither applied a write nor served a linearizable read during the check")
 	}
 
 	var pairs []string
 	for _, pair := range o.UnverifiedPairs {
-		pairs = append(pairs, o.memberNames(pair.A)+" with "+o.memberNames(pair.B))
+		pairs = append(pairs, o.memberNames(pair.A, pair.B))
 	}
 	if len(pairs) > 0 {
 		reasons = append(reasons,
-			"never seen at the same revision after the same entry of the log: "+strings.Join(pairs, ", "))
+			"the following members were never observed at the same revision and raft index: "+strings.Join(pairs, ", "))
 	}
 	return reasons
 }
@@ -120,13 +117,6 @@ func (o *Observations) RevisionCaveat() string {
 		return ""
 	}
 	return strings.Join(o.revisionInconclusiveReasons(), "; ")
-}
-
-func (o *Observations) keyInconclusiveReasons() []string {
-	if !o.KeyScan.Complete && o.KeyScan.NumCompared == 0 && len(o.KeyScan.SkipReasons) == 0 {
-		return []string{"no key was compared in time"}
-	}
-	return o.KeyScan.SkipReasons
 }
 
 func (o *Observations) leaseInconclusiveReasons() []string {
@@ -145,14 +135,14 @@ func (o *Observations) leaseInconclusiveReasons() []string {
 	if o.LeasesEqual || numReported == 1 {
 		return nil
 	}
-	return []string{"some were on a part of the members for as long as was looked, and it could not be proved " +
-		"that this lasts: look again when fewer come and go"}
+	return []string{"some leases existed on only some members, but the difference could be temporary; " +
+		"try again when fewer leases are being granted and revoked"}
 }
 
 func (o *Observations) membershipInconclusiveReasons() []string {
 	reasons := o.describeMissingData("member list", reportedMemberList)
 	if len(o.groupByMemberList()) > 1 {
-		reasons = append(reasons, "lists differ, and it could not be proved that this lasts")
+		reasons = append(reasons, "the member lists differ, but the difference could be temporary")
 	}
 	return reasons
 }
@@ -173,87 +163,93 @@ func (o *Observations) describeMissingData(dataName string, hasData func(Member)
 	if len(missingFrom) == 0 {
 		return nil
 	}
-	return []string{"no " + dataName + " of " + o.memberNames(missingFrom...)}
+	return []string{"Parallax could not read the " + dataName + " from " + o.memberNames(missingFrom...)}
 }
 
-// describeCoverageGaps lists the reasons why finding no divergence does not
-// show that the cluster is consistent. It returns nil if there are none.
-func (o *Observations) describeCoverageGaps() []string {
-	var gaps []string
-	if !o.hasMembersToCompare() {
-		gaps = append(gaps, "fewer than two members could be asked")
-	}
+// coverageGaps lists what could not be compared. Each of the reasons prevents
+// the verdict that the cluster is consistent; the warnings do not.
+func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 	for _, m := range o.Members {
 		if m.SkipReason != "" {
-			gaps = append(gaps, o.memberNames(m.ID)+" could not be asked: "+m.SkipReason)
+			reasons = append(reasons, report.Noticef(report.CodeMemberUnreachable,
+				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).About(m.ID.String()))
 		}
 	}
-	gaps = append(gaps, o.UnlistedEndpoints...)
+	for _, problem := range o.UnlistedEndpoints {
+		reasons = append(reasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
+	}
+	for _, endpoint := range o.UnusableEndpoints {
+		warnings = append(warnings, report.Noticef(report.CodeEndpointUnusable, "%s", endpoint.Reason))
+	}
 	if o.Interrupted {
-		gaps = append(gaps, "interrupted before everything was looked at")
+		reasons = append(reasons, report.Noticef(report.CodeScanIncomplete,
+			"The diagnosis was interrupted before all checks had finished."))
 	}
 	if !o.hasMembersToCompare() {
-		return gaps
+		return append(reasons, report.Noticef(report.CodeTooFewMembers,
+			"There is nothing to compare, because fewer than two members responded.")), warnings
 	}
 
-	if reasons := o.revisionInconclusiveReasons(); reasons != nil {
-		gaps = append(gaps, "revisions: "+strings.Join(reasons, "; "))
+	// A diagnosis has a time limit, so it is enough to compare some keys.
+	if o.KeyScan.NumCompared == 0 {
+		reasons = append(reasons, o.keyScanGaps()...)
+	} else {
+		warnings = append(warnings, o.keyScanGaps()...)
 	}
-	if reasons := o.keyInconclusiveReasons(); reasons != nil && o.KeyScan.NumCompared == 0 {
-		gaps = append(gaps, "keys: "+strings.Join(reasons, "; "))
-	}
-	// The first result is that of the revision check, which is handled above.
-	for _, result := range o.MetadataResults()[1:] {
-		if result.InconclusiveReasons != nil && !result.Unsupported {
-			gaps = append(gaps, result.Subject+": "+strings.Join(result.InconclusiveReasons, "; "))
+
+	for _, result := range o.MetadataResults() {
+		if result.InconclusiveReasons == nil {
+			continue
 		}
+		notice := report.Noticef(report.CodeCheckSkipped, "The %s could not be compared: %s.",
+			result.Subject, strings.Join(result.InconclusiveReasons, "; "))
+		if result.Unsupported && result.Rule != verify.RuleRevision {
+			warnings = append(warnings, notice)
+		} else {
+			reasons = append(reasons, notice)
+		}
+	}
+	return reasons, append(warnings, o.memberWarnings()...)
+}
+
+// keyScanGaps lists the members and keys that the key scan did not compare.
+func (o *Observations) keyScanGaps() []report.Notice {
+	gaps := slices.Clone(o.KeyScan.SkipReasons)
+	switch {
+	case o.KeyScan.Complete:
+	case o.KeyScan.StoppedAtKey != "":
+		gaps = append(gaps, report.Noticef(report.CodeScanIncomplete,
+			"The key scan stopped at %s, so later keys were not compared.", o.KeyScan.StoppedAtKey))
+	default:
+		gaps = append(gaps, report.Noticef(report.CodeScanIncomplete,
+			"The key scan ended before it had compared all keys."))
 	}
 	return gaps
 }
 
-// describeNotChecked lists everything that the diagnosis did not or could not
-// verify.
-func (o *Observations) describeNotChecked() []string {
-	var notChecked []string
-	for _, info := range monitor.Rules {
-		// With fewer than two members no check can run, and the conclusion
-		// already reports that.
-		reasons := o.inconclusiveReasons(info.Rule)
-		if reasons == nil || o.hasDivergence(info.Rule) || !o.hasMembersToCompare() {
-			continue
-		}
-		subject := info.ComparedData
-		if info.Rule == verify.RuleKey {
-			// Unlike the proxy, a diagnosis is not limited to keys that clients use.
-			subject = "keys"
-		}
-		notChecked = append(notChecked, subject+": "+strings.Join(reasons, "; "))
-	}
-
+// memberWarnings lists the optional checks that failed on individual members.
+func (o *Observations) memberWarnings() []report.Notice {
+	var warnings []report.Notice
 	for _, m := range o.respondingMembers() {
+		name := o.memberNames(m.ID)
 		if m.Learner && slices.Contains(o.UnverifiedMembers, m.ID) {
-			notChecked = append(notChecked, "the revision of learner "+o.memberNames(m.ID)+
-				": no write was seen there, and learners take no linearizable read")
+			warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
+				"The revision of the learner %s was not compared, because it applied no write during the check.",
+				name).About(m.ID.String()))
 		}
-	}
-	if caveat := o.TransferCaveat(); caveat != "" {
-		notChecked = append(notChecked, caveat)
-	}
-	if !o.KeyScan.Complete {
-		notChecked = append(notChecked, fmt.Sprintf("keys behind %s: parallax check compares them",
-			cmp.Or(o.KeyScan.StoppedAtKey, "the first that could not be compared")))
-	}
-	for _, m := range o.Members {
 		for _, failure := range m.FailedChecks {
-			notChecked = append(notChecked, o.memberNames(m.ID)+": "+failure.String())
+			// If the check is inconclusive, its reasons include the failure.
+			if o.hasDivergence(failure.Rule) || o.inconclusiveReasons(failure.Rule) == nil {
+				warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
+					"The %s check failed on %s: %s.", failure.Rule, name, failure.Reason).About(m.ID.String()))
+			}
 		}
 	}
-	// Without a divergence, describeCoverageGaps reports these endpoints.
-	if len(o.Divergences) > 0 {
-		notChecked = append(notChecked, o.UnlistedEndpoints...)
+	for _, h := range o.Hashes {
+		if h.FailureReason != "" {
+			warnings = append(warnings, report.Noticef(report.CodeHashUnavailable, "The HashKV request to %s failed: %s.",
+				o.memberNames(h.Member), h.FailureReason).About(h.Member.String()))
+		}
 	}
-	for _, endpoint := range o.UnusableEndpoints {
-		notChecked = append(notChecked, endpoint.URL+": "+endpoint.Reason)
-	}
-	return append(notChecked, "users and roles: where they differ, keys come to differ, too")
+	return warnings
 }

@@ -32,8 +32,7 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 	var lines []string
 	for _, ids := range attribution.SharedVotes() {
 		lines = append(lines, formatNames(ids)+
-			" count as one: etcd copied the database of one of them to the others, "+
-			"as it does where a member is far behind")
+			" count as one vote, because etcd copied the database from one of them to another in a raft snapshot")
 	}
 	return lines
 }
@@ -43,7 +42,14 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	caveat := "whether one of " + memberNames + " is only a copy of another"
+	return "Parallax cannot tell " + formatTransferQuestion(memberNames, processStartTimes)
+}
+
+// formatTransferQuestion returns the part of the caveat that starts with
+// "whether".
+func formatTransferQuestion(memberNames string, processStartTimes []time.Time) string {
+	caveat := "whether " + memberNames +
+		" agree only because one received its data from another in a raft snapshot"
 	slices.SortFunc(processStartTimes, time.Time.Compare)
 	// Either the sender or the receiver can report a transfer, so the member
 	// that restarted last does not limit what is known.
@@ -51,10 +57,10 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 		processStartTimes = processStartTimes[:len(processStartTimes)-1]
 	}
 	if len(processStartTimes) == 0 || processStartTimes[0].IsZero() {
-		return caveat + ": their /metrics do not tell"
+		return caveat + " (their /metrics endpoints do not report this)"
 	}
 	knownSince := processStartTimes[len(processStartTimes)-1]
-	return caveat + ": etcd remembers no copy from before " + knownSince.UTC().Format(time.RFC3339)
+	return caveat + " (etcd has no record of transfers before " + knownSince.UTC().Format(time.RFC3339) + ")"
 }
 
 // DescribeSharedVotes returns a sentence for each set of members that agree in
@@ -72,6 +78,15 @@ func (o *Observations) DescribeSharedVotes() []string {
 // TransferCaveat returns the warning of [FormatTransferCaveat] for the majority
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
+	if question := o.TransferQuestion(); question != "" {
+		return "Parallax cannot tell " + question
+	}
+	return ""
+}
+
+// TransferQuestion returns the part of [Observations.TransferCaveat] that starts
+// with "whether".
+func (o *Observations) TransferQuestion() string {
 	isInAnyMinority := func(id quorum.MemberID) bool {
 		return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {
 			return slices.Contains(o.Minority(d), id)
@@ -95,7 +110,7 @@ func (o *Observations) TransferCaveat() string {
 				startTimes[i] = *m.ProcessStartedAt
 			}
 		}
-		return FormatTransferCaveat(o.memberNames(majority...), startTimes)
+		return formatTransferQuestion(o.memberNames(majority...), startTimes)
 	}
 	return ""
 }

@@ -13,7 +13,7 @@ func TestTransferCaveat_ExcludesMembersThatDivergeElsewhere(t *testing.T) {
 			{Groups: memberGroups(memberIDs{1, 2, 3, 5}, memberIDs{4})},
 		},
 	}
-	if got := obs.TransferCaveat(); !strings.Contains(got, "one of 1, 2, 3 is") {
+	if got := obs.TransferCaveat(); !strings.Contains(got, "whether 1, 2 and 3 agree") {
 		t.Errorf("TransferCaveat() = %q, want it to name only members 1, 2 and 3", got)
 	}
 }

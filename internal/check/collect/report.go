@@ -1,0 +1,168 @@
+package collect
+
+import (
+	"fmt"
+	"io"
+	"path"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/bundle"
+	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// newReport describes the bundle after a run that began at startedAt. Saving
+// files proves nothing about the cluster, so the status is that of the check
+// result in the bundle, and is never consistent while a file is missing.
+func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *report.Report {
+	r := report.New(time.Now())
+	r.Cluster.ID = b.ClusterID
+	for _, m := range members {
+		r.Members = append(r.Members, report.Member{
+			ID: quorum.MemberID(m.GetID()).String(), Name: m.GetName(), Status: report.MemberUnverified,
+		})
+	}
+
+	finding := "the members were not compared"
+	if saved, err := b.ReadCheckResult(); err != nil {
+		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
+			"The bundle has no readable result of the consistency check (%s).", bundle.CheckResultFileName))
+	} else {
+		finding = addCheckResult(r, saved, startedAt)
+	}
+
+	r.Summary = "the bundle is complete, and " + finding
+	if missing := addFiles(r, b, startedAt); len(missing) > 0 {
+		r.Summary = finding + ", and the bundle is missing " + report.JoinWords(missing)
+	}
+	return r
+}
+
+// addCheckResult copies the outcome of the saved check to r, and returns a
+// clause that describes it. It omits everything that can contain a key, because
+// key names in a bundle are not redacted.
+func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding string) {
+	r.Status = saved.Status
+	r.DifferenceCounts = saved.DifferenceCounts
+	for _, m := range saved.Members {
+		if current := r.Member(m.ID); current != nil {
+			*current = m
+		}
+	}
+
+	for _, reason := range saved.InconclusiveReasons {
+		switch reason.Code {
+		case report.CodeRangeQuarantined:
+			reason.Message = "A member disconnected during a read. " + diagnosis.InterruptionWarning
+		case report.CodeRangeSkipped, report.CodeScanIncomplete:
+			reason.Message = "Some keys could not be compared. See " + bundle.CheckResultFileName + " in the bundle."
+		}
+		isRepeat := func(n report.Notice) bool { return n.Message == reason.Message }
+		if !slices.ContainsFunc(r.InconclusiveReasons, isRepeat) {
+			r.MarkInconclusive(reason)
+		}
+	}
+
+	finding = map[report.Status]string{
+		report.StatusConsistent:   "the consistency check found no differences",
+		report.StatusDivergent:    "the consistency check found differences between the members",
+		report.StatusInconclusive: "the consistency check could not compare everything",
+	}[saved.Status]
+	// Times in a report are truncated to milliseconds.
+	if saved.Time.Before(startedAt.Truncate(time.Millisecond)) {
+		return finding + " in an earlier run (" + cli.FormatTime(saved.Time.Time) + ")"
+	}
+	for _, warning := range saved.Warnings {
+		if warning.Code == report.CodeAlarmActive || warning.Code == report.CodeNoQuorum {
+			r.Warn(warning)
+		}
+	}
+	return finding
+}
+
+// addFiles adds the contents of b to r, and returns a description of each
+// missing item. If all files of a member are missing, they are one item.
+func addFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing []string) {
+	r.Bundle = &report.Bundle{Path: b.Path}
+	oldestSnapshotAt := startedAt
+	for _, entry := range b.Files {
+		if entry.MissingReason != "" {
+			r.Bundle.MissingFiles = append(r.Bundle.MissingFiles, entry.Path)
+			item := entry.Path
+			if entry.MemberName != "" && !b.HasFileFromMember(entry.MemberName) {
+				item = "all files of " + entry.MemberName
+			}
+			if !slices.Contains(missing, item) {
+				missing = append(missing, item)
+				r.MarkInconclusive(report.Noticef(report.CodeFileNotCollected,
+					"The bundle is missing %s: %s.", item, entry.MissingReason))
+			}
+			continue
+		}
+
+		r.Bundle.SizeBytes += entry.Size
+		if path.Base(entry.Path) != bundle.SnapshotFileName {
+			continue
+		}
+		r.Snapshots = append(r.Snapshots, report.Snapshot{
+			Name: entry.MemberName, Status: report.SnapshotUnverified, SizeBytes: entry.Size, ChecksumVerified: true,
+		})
+		if entry.CollectedAt.Before(oldestSnapshotAt) {
+			oldestSnapshotAt = entry.CollectedAt
+		}
+	}
+
+	r.Bundle.Complete = len(missing) == 0
+	if len(r.Snapshots) > 0 {
+		r.NextCommand = "parallax check-snapshot " + cli.ShellQuote(b.Path)
+	}
+	if oldestSnapshotAt.Before(startedAt) {
+		r.Warn(report.Noticef(report.CodeBundleResumed, "The bundle keeps the snapshots that an earlier run saved "+
+			"at %s. If the members have diverged since then, collect again into a new directory.",
+			cli.FormatTime(oldestSnapshotAt)))
+	}
+	return missing
+}
+
+// printReport writes r in the requested format. It returns an error unless the
+// bundle is complete, whatever the status of r.
+func (o *Options) printReport(stdout io.Writer, r *report.Report, interrupted bool) error {
+	var err error
+	if o.OutputFormat == "json" {
+		err = r.WriteJSON(stdout)
+	} else {
+		// The table of snapshots is for files that have been compared.
+		text := *r
+		text.Snapshots = nil
+		err = text.WriteText(stdout, report.TextOptions{Color: cli.UseColor(), Advice: advice(r, interrupted)})
+	}
+	switch {
+	case err != nil:
+		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
+	case !r.Bundle.Complete:
+		return cli.ExitError{Code: cli.ExitInconclusive}
+	}
+	return nil
+}
+
+func advice(r *report.Report, interrupted bool) []string {
+	lines := []string{fmt.Sprintf("Saved %s in %s. Keep this directory private: its snapshots contain every "+
+		"secret in the cluster.", cli.FormatSize(r.Bundle.SizeBytes), r.Bundle.Path)}
+	if r.NextCommand != "" {
+		lines = append(lines, "To compare the snapshots, run: "+r.NextCommand)
+	}
+	switch {
+	case r.Bundle.Complete:
+	case interrupted:
+		lines = append(lines, "The collection was interrupted. Run the same command again to resume it.")
+	default:
+		lines = append(lines, "Run the same command again to retry the missing files. Do not start a stopped member "+
+			`just to collect them: "parallax diagnose" can plan a repair without them.`)
+	}
+	return lines
+}
