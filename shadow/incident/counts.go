@@ -29,12 +29,12 @@ const (
 // NumCategories is the number of categories.
 var NumCategories = RevisionGap + Category(len(monitor.PeriodicRules))
 
-// String returns the category's name in events and metric labels.
+// String returns the category's name, which is also its field in a saved [State].
 func (c Category) String() string {
 	if c.countsKeys() {
 		return [...]string{"missing", "different", "extra", "revisions"}[c]
 	}
-	return c.ruleInfo().Counter.Name
+	return c.ruleInfo().CounterName
 }
 
 // inferCategory is passed to countUntracked in place of a category, to derive

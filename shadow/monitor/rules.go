@@ -28,9 +28,9 @@ type RuleInfo struct {
 	RunbookSection string
 	Summary        string
 
-	// Counter describes how an incident counts the check's divergences. It is
-	// empty for the key check, for which package incident has four counters.
-	Counter CounterInfo
+	// CounterName names the counter in which an incident counts the check's
+	// divergences. It is empty for the key check, which has four counters.
+	CounterName string
 
 	// AffectsReads is set if clients of a member with such a divergence read
 	// different keys or revisions. Clients are drained from that member.
@@ -39,21 +39,6 @@ type RuleInfo struct {
 	// Propagates is set if such a divergence causes more keys to diverge for as
 	// long as it lasts. Keys must be compared again after it is resolved.
 	Propagates bool
-}
-
-// CounterInfo describes a per-member counter of divergences in an incident.
-type CounterInfo struct {
-	// Name is the counter's JSON field in the divergence log, and the value of
-	// the "what" label of its metric.
-	Name string
-
-	// Unit is what is counted, as a singular noun.
-	Unit string
-
-	// MemberFormat and NoMajorityFormat are format strings whose %s receives
-	// the count and its unit. The first follows the name of a member, and the
-	// second follows "no majority agrees on".
-	MemberFormat, NoMajorityFormat string
 }
 
 // Rules describes all checks, in the order in which their divergences should be
@@ -69,7 +54,7 @@ var Rules = []RuleInfo{{
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "apply",
 	Summary:            "the members applied the same raft log differently, so an entry was skipped or applied twice",
-	Counter:            CounterInfo{"revision_gap", "revision", "stays %s ahead", "the newest revision (%s apart)"},
+	CounterName:        "revision_gap",
 	// A transaction that compares a revision read from the divergent member
 	// has a different outcome on the other members.
 	AffectsReads: true,
@@ -90,7 +75,7 @@ var Rules = []RuleInfo{{
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "lease",
 	Summary:            "a lease exists on only some members, so the keys attached to it will diverge when it expires",
-	Counter:            CounterInfo{"leases", "lease", "differs in %s", "%s"},
+	CounterName:        "leases",
 	Propagates:         true,
 }, {
 	Rule:               verify.RuleMembership,
@@ -99,7 +84,7 @@ var Rules = []RuleInfo{{
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "membership",
 	Summary:            "the members disagree about the cluster membership",
-	Counter:            CounterInfo{"member_list", "member", "lists %s otherwise", "how they list %s"},
+	CounterName:        "member_list",
 }}
 
 const (

@@ -66,12 +66,8 @@ func TestEveryRule_HasDescriptionsAndProof(t *testing.T) {
 			"RunbookSection":     info.RunbookSection,
 			"Summary":            info.Summary,
 		}
-		if counter := info.Counter; info.Rule != verify.RuleKey {
-			required["Counter.Name"] = counter.Name
-			required["Counter.Unit"] = counter.Unit
-			if strings.Count(counter.MemberFormat, "%s") != 1 || strings.Count(counter.NoMajorityFormat, "%s") != 1 {
-				t.Errorf("rules.go: each format string in the Counter of %s needs exactly one %%s", info.Rule)
-			}
+		if info.Rule != verify.RuleKey {
+			required["CounterName"] = info.CounterName
 		}
 		for field, text := range required {
 			if text == "" {
