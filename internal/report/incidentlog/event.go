@@ -1,6 +1,5 @@
 // Package incidentlog renders the typed events of package incident as reports,
-// which are the lines of the divergence log, and as metrics. It redacts
-// sensitive key names.
+// which are the lines of the divergence log. It redacts sensitive key names.
 package incidentlog
 
 import (

@@ -3,6 +3,7 @@ package incidentlog
 import (
 	"bytes"
 	"fmt"
+	"os"
 	"reflect"
 	"slices"
 	"strings"
@@ -21,11 +22,25 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
+func TestEvent_DocumentedExampleIsValid(t *testing.T) {
+	document, err := os.ReadFile("../../../docs/reference/api.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, example, _ := strings.Cut(string(document), "```json\n")
+	example, _, _ = strings.Cut(example, "```")
+	incidentlogtest.RequireValidLine(t, []byte(strings.ReplaceAll(example, "\n", "")+"\n"))
+}
+
 // Each rule's divergences must appear in its own counter and in no other.
 func TestEveryRule_HasOwnCounter(t *testing.T) {
 	if numFields := reflect.TypeFor[incident.Counts]().NumField(); numFields != int(incident.NumCategories) {
 		t.Fatalf("incident.Counts has %d fields for %d categories; each rule needs a field and an entry in Field",
 			numFields, incident.NumCategories)
+	}
+
+	if len(categories) != int(incident.NumCategories) {
+		t.Fatalf("message.go describes %d of %d categories", len(categories), incident.NumCategories)
 	}
 
 	for _, info := range monitor.PeriodicRules {
