@@ -251,7 +251,7 @@ func (r *recorder) logEvent(event *report.Report) {
 	}
 }
 
-// logFindings logs each divergent member of an open incident, and the lack of a
+// logFindings logs each divergent member of an open incident, and the absence of a
 // majority, unless logged shows that this has been done. It logs a member once
 // more when its first divergent key becomes known, which often happens shortly
 // after the member is found to diverge.
@@ -307,7 +307,7 @@ func memberFields(m report.Member) []any {
 }
 
 // exampleKey returns a key that the event lists as differing on a member, or
-// one that has no majority if memberID is empty. It returns "" if there is none.
+// a key without a majority if memberID is empty. It returns "" if there is none.
 func exampleKey(event *report.Report, memberID string) string {
 	for _, d := range event.Differences {
 		if d.Type.IsKey() && (slices.Contains(d.MemberIDs, memberID) || memberID == "" && len(d.MemberIDs) == 0) {
@@ -330,7 +330,7 @@ func (r *recorder) restoreIncident(line, encodedState []byte) {
 		return
 	}
 
-	// Repeat the findings for operators who read only this run's log.
+	// Repeat the findings so that this run's log is complete by itself.
 	var event report.Report
 	if state.IsOpen && json.Unmarshal(line, &event) == nil && event.Incident != nil {
 		r.server.log.Warn("resuming an incident that was open when Parallax last stopped",

@@ -97,7 +97,7 @@ func (f *fixture) setMembers(clusterID uint64, ids ...quorum.MemberID) {
 	f.SetMembers(clusterID, members, true, true, f.now)
 }
 
-// restart replaces the tracker with one that has restored the last event.
+// restart replaces the tracker and restores the last event.
 func (f *fixture) restart() {
 	f.Tracker = incident.New(incident.Config{})
 	f.Restore(f.lastState, f.now)
@@ -453,7 +453,7 @@ func TestFormatKey(t *testing.T) {
 	}
 }
 
-// noTransfers says that no member has sent a snapshot to another.
+// noTransfers is a history in which no member has sent a snapshot to another.
 var noTransfers quorum.TransferHistory
 
 // compareResponses returns the result of a key comparison in which the members

@@ -95,7 +95,7 @@ func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 
 // shortenMembers removes the optional details of all members. If the event is
 // still too large, which takes dozens of members, it omits members as well,
-// starting with those that have not diverged.
+// starting with members that have not diverged.
 func shortenMembers(event *report.Report) {
 	for i, m := range event.Members {
 		event.Members[i] = report.Member{

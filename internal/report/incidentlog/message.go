@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
-// A categoryInfo says how reports present one [incident.Category].
+// A categoryInfo defines how reports present one [incident.Category].
 type categoryInfo struct {
 	differenceType report.DifferenceType
 
@@ -61,8 +61,8 @@ func (r Renderer) summarizeOpenIncident(s incident.Snapshot) string {
 }
 
 // describeMember returns the clause that describes the divergences of one
-// member, or those that have no majority. It names one key as an example, which
-// helps an operator more than the counts alone.
+// member, or the divergences without a majority. It names one key as an example,
+// which helps an operator more than the counts alone.
 func (r Renderer) describeMember(m incident.DivergentMember) string {
 	var phrases []string
 	hasExample := false
@@ -157,8 +157,8 @@ func summarizeResolution(s incident.Snapshot) string {
 	return text
 }
 
-// describeCause returns a clause that says how an incident was resolved, or ""
-// if that is unknown.
+// describeCause returns a clause that explains how an incident was resolved, or
+// "" if that is unknown.
 func describeCause(c incident.CloseCause) string {
 	switch c.Kind {
 	case incident.CauseRestored:
@@ -191,7 +191,7 @@ func describeAbandonment(c incident.CloseCause) (summary string, reason report.N
 
 func noMajorityNotice() report.Notice {
 	return report.Noticef(report.CodeNoMajority,
-		"For some differences no majority of the members agrees, so Parallax cannot tell which member has diverged.")
+		"The members have different data and no majority agrees, so Parallax cannot determine which have diverged.")
 }
 
 func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {

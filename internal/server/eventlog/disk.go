@@ -59,7 +59,7 @@ const maxLockHolderLen = 200
 
 var (
 	errLocked = errors.New("another Parallax instance is using this data directory; this instance takes over when " +
-		"that one exits, so give each its own --data-dir if both should keep running")
+		"the other exits, so give each its own --data-dir if both should keep running")
 	errUnrecognizedFile = errors.New("the file was written by another program or another version of Parallax; " +
 		"move it out of the data directory")
 )
