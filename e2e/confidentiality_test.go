@@ -65,7 +65,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	outputs := map[string][]byte{"the log": p.Log()}
 	for _, path := range []string{
 		"/", "/metrics", "/readyz?verbose", "/version", "/v1/incident", "/v1/incident?after=0", "/v1/incident/keys",
-		"/v1/coverage", "/debug/pprof/goroutine?debug=2",
+		"/v1/status", "/debug/pprof/goroutine?debug=2",
 	} {
 		outputs[path] = harness.HTTPGet(t, p.AdminURL+path, nil)
 	}

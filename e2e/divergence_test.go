@@ -199,9 +199,8 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 				NoClientListener: true,
 				Flags:            []string{"--user=reader", "--password-file=" + passwordFile}})
 			harness.WaitForMembers(t, p, 3)
-			wantCoverage := "[i]coverage On all members: keys accessed by clients, revisions, leases, member lists\n"
-			harness.Eventually(t, wantCoverage, func() bool {
-				return strings.Contains(string(harness.HTTPGet(t, p.AdminURL+"/readyz?verbose", nil)), wantCoverage)
+			harness.Eventually(t, "every check to cover every member", func() bool {
+				return harness.StatusReport(t, p).Status == report.StatusConsistent
 			})
 
 			if out, code := harness.RunParallax(t, "check", "--endpoints="+c.Endpoints()[0], "--user=reader",

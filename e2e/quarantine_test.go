@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // fatalKeys are keys that crash any member that reads them. The tests write
@@ -85,8 +86,7 @@ func readWithScrub(t *testing.T, c *cluster.Cluster) string {
 	t.Helper()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true})
 	harness.Eventually(t, "the scrub to suspend its reads", func() bool {
-		_, scrubStatus, _ := strings.Cut(readyz(t, p), "scrub: ")
-		return strings.Contains(scrubStatus, "waits: ")
+		return harness.StatusReport(t, p).HasCode(report.CodeScanOnHold)
 	})
 	return closeAndReport(t, p)
 }

@@ -212,7 +212,7 @@ func TestSnapshotTransfer_ExpiresAfterFullComparison(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	waitForMonitorPolls(t, p) // Parallax notices the transfer
 	harness.Eventually(t, "the scan to finish", func() bool {
-		return strings.Contains(string(harness.HTTPGet(t, p.AdminURL+"/v1/coverage", nil)), `"state":"equal"`)
+		return !harness.StatusReport(t, p).Monitoring.FullScan.InProgress
 	})
 	waitForMonitorPolls(t, p) // revisions, leases and member lists are compared too
 

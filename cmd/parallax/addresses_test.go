@@ -72,7 +72,8 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 				adminURL = adminListenURL
 			}
 			waitFor(t, "readiness", func() bool {
-				return clitest.Execute(t.Context(), command.NewHealthcheck(nil), "--admin", adminURL) == nil
+				cmd := command.NewStatus(nil, io.Discard)
+				return clitest.Execute(t.Context(), cmd, "--probe=ready", "--admin", adminURL) == nil
 			})
 
 			for _, call := range []struct {
@@ -83,7 +84,7 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 					[]string{"--wait=1m", "--endpoints", endpoints}},
 				{command.NewDiagnose(etcdclient.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--duration=1s", "--endpoints", endpoints}},
-				{command.NewHealthcheck(nil), []string{"--livez", "--admin", adminURL + ", " + adminURL}},
+				{command.NewStatus(nil, io.Discard), []string{"--probe=live", "--admin", adminURL + ", " + adminURL}},
 			} {
 				// A single member cannot be compared with anything, so a
 				// command that connects may return an ExitError, but one

@@ -137,7 +137,7 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 				return strings.Contains(divergenceLog.String(), "configmaps")
 			})
 			for _, path := range []string{
-				"/readyz?verbose", "/metrics", "/v1/coverage", "/v1/incident?after=0", "/v1/incident/keys",
+				"/readyz?verbose", "/metrics", "/v1/status", "/v1/incident?after=0", "/v1/incident/keys",
 			} {
 				_, body := servetest.HTTPGet(t, "http://"+adminAddr+path)
 				servetest.CheckEscaped(t, path, body)

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
@@ -75,7 +75,7 @@ func TestResult_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped}, redactor)
 	res.setScope(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"), redactor)
 
-	wantRanges := []status.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
+	wantRanges := []report.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
 	if !slices.Equal(res.SkippedRanges, wantRanges) {
 		t.Errorf("skipped ranges = %+v, want %+v", res.SkippedRanges, wantRanges)
 	}

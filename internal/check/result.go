@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	reportpkg "github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -50,8 +51,8 @@ type result struct {
 
 	// SkippedRanges lists the first key ranges that could not be compared, and
 	// NumSkippedRanges counts all of them.
-	SkippedRanges    []status.SkippedRange `json:"gaps,omitempty"`
-	NumSkippedRanges int64                 `json:"gap_count,omitempty"`
+	SkippedRanges    []reportpkg.SkippedRange `json:"gaps,omitempty"`
+	NumSkippedRanges int64                    `json:"gap_count,omitempty"`
 	// ResumeKey is the value of --from-key that continues an unfinished scan.
 	ResumeKey string `json:"from_key,omitempty"`
 
@@ -351,7 +352,7 @@ func (r *result) addSkippedRanges(report scrub.Report, redactor *redact.Redactor
 	r.SkippedRanges = status.RedactSkippedRanges(report.SkippedRanges, cli.RangeFormatter(redactor))
 	r.NumSkippedRanges = report.NumSkippedRanges
 	for _, skipped := range r.SkippedRanges {
-		r.markInconclusive("keys from %s on were not compared: %s", cli.ShellQuote(skipped.From), skipped.Reason)
+		r.markInconclusive("keys from %s on were not compared: %s", cli.ShellQuote(skipped.From), skipped.Message)
 	}
 	if unlisted := r.NumSkippedRanges - int64(len(r.SkippedRanges)); unlisted > 0 {
 		r.markInconclusive("and %d more parts of the key space", unlisted)

@@ -88,6 +88,9 @@ const (
 	CodeRangeQuarantined Code = "range_quarantined"
 	// CodeScanIncomplete means that the scan of all keys has not finished.
 	CodeScanIncomplete Code = "scan_incomplete"
+	// CodeScanOnHold means that the background scan is not reading keys at the
+	// moment.
+	CodeScanOnHold Code = "scan_on_hold"
 	// CodeNoKeysSelected means that no key matches the requested selection.
 	CodeNoKeysSelected Code = "no_keys_selected"
 	// CodeMismatchUnconfirmed means that members returned different responses,

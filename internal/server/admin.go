@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -16,46 +17,47 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server/statuspage"
 )
 
-// minVerificationValidity is the minimum time for which the status API treats a
-// successful comparison as recent, however short --scrub-interval is.
-const minVerificationValidity = 10 * time.Minute
-
 // newAdminServer returns the HTTP server for the admin and metrics listeners.
 func (s *server) newAdminServer() *admin.Server {
 	adminServer := &admin.Server{
-		AdminURLs:      s.cfg.ListenAdminURLs,
-		MetricsURLs:    s.cfg.ListenMetricsURLs,
-		SocketMode:     s.cfg.UnixSocketMode,
-		MaxConnections: maxAdminConns(openFileLimit()),
-		Gatherer:       prometheus.GathererFunc(s.gatherMetrics),
-		Version:        ReadVersion(),
-		Logger:         s.log,
-		Metrics:        admin.NewMetrics(s.registerer),
-
-		// A divergence does not affect readiness, because taking Parallax out
-		// of service would not repair it.
-		ReadinessChecks: []admin.ReadinessCheck{
-			{Name: "listening", Ready: s.checkListening},
-			{Name: "member-reachable", Ready: s.checkMemberReachable},
-		},
+		AdminURLs:       s.cfg.ListenAdminURLs,
+		MetricsURLs:     s.cfg.ListenMetricsURLs,
+		SocketMode:      s.cfg.UnixSocketMode,
+		MaxConnections:  maxAdminConns(openFileLimit()),
+		Gatherer:        prometheus.GathererFunc(s.gatherMetrics),
+		Version:         ReadVersion(),
+		Logger:          s.log,
+		Metrics:         admin.NewMetrics(s.registerer),
+		ReadinessChecks: s.readinessChecks(),
+		StatusLines:     func() []string { return status.SummaryLines(s.statusReport()) },
 	}
 
-	if s.detector != nil {
-		statusServer := s.newStatusServer()
-		adminServer.Coverage = statusServer.SummaryLines
-		adminServer.RegisterHandlers = func(mux *http.ServeMux) {
+	adminServer.RegisterHandlers = func(mux *http.ServeMux) {
+		mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "application/json")
+			_ = s.statusReport().WriteJSON(w) // fails if the client has disconnected
+		})
+		if s.detector != nil {
 			s.recorder.eventLog.RegisterHandlers(mux, s.recorder.divergentKeysJSON)
-			statusServer.RegisterHandlers(mux)
 			statuspage.RegisterHandlers(mux)
 		}
 	}
 	return adminServer
 }
 
+// readinessChecks returns the checks behind /readyz. A divergence does not affect
+// readiness, because taking Parallax out of service would not repair it.
+func (s *server) readinessChecks() []admin.ReadinessCheck {
+	return []admin.ReadinessCheck{
+		{Name: "listening", Ready: s.checkListening},
+		{Name: "member-reachable", Ready: s.checkMemberReachable},
+	}
+}
+
 // checkListening is a readiness check that fails once shutdown has begun.
 func (s *server) checkListening() error {
 	if s.inShutdown.Load() {
-		return errors.New("clients cannot connect: Parallax stops")
+		return errors.New("this Parallax instance is shutting down")
 	}
 	return nil
 }
@@ -64,44 +66,53 @@ func (s *server) checkListening() error {
 // to its most recent probe.
 func (s *server) checkMemberReachable() error {
 	if s.members.NumReachable(s.proxy != nil) == 0 {
-		return errors.New("no member answered its last probe: check --endpoints, and the members")
+		return errors.New("no etcd member is reachable; check --endpoints and that etcd is running")
 	}
 	return nil
 }
 
-// newStatusServer returns the part of the admin API that reports the state of
-// the members and how much of their data has been compared.
-func (s *server) newStatusServer() *status.Server {
-	d, redactor := s.detector, s.redactor
-	statusServer := &status.Server{
-		ClusterName:       s.cfg.ClusterName,
-		ClusterStatus:     func() status.Cluster { return status.DescribeCluster(s.members, d.Alarms) },
-		RuleCoverage:      d.RuleCoverage,
-		IsPaused:          d.IsPaused,
-		QuarantinedRanges: func() []string { return d.Quarantine().Describe(cli.RangeQuoter(redactor)) },
-		RedactRange:       cli.RangeFormatter(redactor),
-		IncidentStatus:    func() *report.Report { return s.recorder.incidentStatus() },
-		HasMismatch:       d.Incident().HasMismatch,
-		RoutingNotes:      s.describeExcludedEndpoints,
-		LogLocation:       func() string { return s.recorder.describeLogLocation(s.cfg.DataDir) },
-		TrafficCounts:     s.trafficCounts,
-		MaxVerifiedAge:    max(minVerificationValidity, 2*s.cfg.ScrubInterval),
-	}
-	if s.cfg.ScrubInterval != 0 {
-		statusServer.ScrubStatus = d.ScrubStatus
-	}
-	return statusServer
-}
-
-// trafficCounts returns how many client calls have been forwarded, sampled,
-// compared and dropped since startup.
-func (s *server) trafficCounts() status.TrafficCounts {
-	var counts status.TrafficCounts
-	counts.Sampled, counts.Compared, counts.Dropped = s.detector.TrafficCounts()
+// statusReport returns the current state of the cluster and of this instance.
+func (s *server) statusReport() *report.Report {
+	obs := status.Observation{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members)}
 	if s.proxy != nil {
-		counts.Forwarded = s.proxy.Metrics.TotalCalls()
+		obs.Mode = report.ModeProxy
 	}
-	return counts
+
+	var r *report.Report
+	if s.detector == nil {
+		r = report.New(time.Now())
+		r.Members = status.Members(s.members)
+		status.Complete(r, obs)
+	} else {
+		obs.Checks = status.ObserveChecks(s.detector, s.cfg.ScrubInterval,
+			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
+		r = s.recorder.incidentStatus()
+		status.Complete(r, obs)
+
+		traffic := &r.Monitoring.Traffic
+		traffic.Sampled, traffic.Compared, traffic.Dropped = s.detector.TrafficCounts()
+		r.Monitoring.DivergenceLog = s.recorder.describeLogLocation(s.cfg.DataDir)
+		if s.recorder.eventLog.Err() != nil {
+			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLog))
+		}
+	}
+
+	r.Cluster.Name = s.cfg.ClusterName
+	if id := s.members.View().ClusterID; id != 0 {
+		r.Cluster.ID = cluster.FormatID(id)
+	}
+	if s.proxy != nil {
+		r.Monitoring.Traffic.Relayed = s.proxy.Metrics.TotalCalls()
+	}
+	for _, check := range s.readinessChecks() {
+		if err := check.Ready(); err != nil {
+			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
+		}
+	}
+	for _, description := range s.describeExcludedEndpoints() {
+		r.Warn(report.Noticef(report.CodeEndpointExcluded, "%s.", description))
+	}
+	return r
 }
 
 // describeExcludedEndpoints returns a line for each endpoint that is out of
@@ -113,16 +124,17 @@ func (s *server) describeExcludedEndpoints() []string {
 
 	var lines []string
 	for _, exclusion := range s.members.RoutingDecision().Exclusions {
-		effect := "gets clients where no other endpoint can be reached"
+		action := "has used %s only as a last resort"
 		switch {
 		case exclusion.Reason >= routing.ReasonLoop:
-			effect = "gets no clients"
+			action = "has sent no clients to %s"
 		case exclusion.DrainClients:
-			effect = "is left by its clients"
+			action = "has been moving clients away from %s"
 		}
 
 		since := exclusion.Since.UTC().Format(time.RFC3339)
-		line := fmt.Sprintf("%s %s, since %s: it %s", exclusion.Endpoint, effect, since, exclusion.Reason.Description())
+		line := fmt.Sprintf("Parallax "+action+" since %s, because it %s",
+			exclusion.Endpoint, since, exclusion.Reason.Description())
 		if exclusion.Reason == routing.ReasonDivergent || exclusion.Reason == routing.ReasonForeignCluster {
 			line += ". Its former clients must list again if they keep a watch cache"
 		}

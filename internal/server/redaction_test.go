@@ -52,7 +52,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	outputs := map[string]string{"--divergence-log": readLogFile()}
 	adminAddr := servetest.WaitForAddress(t, &log, servetest.AdminListenerLog)
 	for _, path := range []string{
-		"/v1/incident?after=0", "/v1/incident/keys", "/v1/coverage", "/metrics", "/readyz?verbose", "/",
+		"/v1/incident?after=0", "/v1/incident/keys", "/v1/status", "/metrics", "/readyz?verbose", "/",
 	} {
 		_, outputs[path] = servetest.HTTPGet(t, "http://"+adminAddr+path)
 	}

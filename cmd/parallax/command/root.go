@@ -1,7 +1,7 @@
 // Package command defines the command line of parallax, with one file for each
 // command. A file declares the command's flags and help text, validates them,
 // and calls the package below internal that implements the command. Only small
-// commands such as healthcheck are implemented here.
+// commands such as status are implemented here.
 //
 // The package is separate from main so that the tests of other packages can run
 // the commands.
@@ -134,7 +134,7 @@ clients. Its checks never modify your data.`,
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 		newConfig(environ),
-		NewHealthcheck(environ),
+		NewStatus(environ, stdout),
 		newVersion(),
 	)
 	addCompletion(root)

@@ -2,9 +2,7 @@ package status
 
 import (
 	"context"
-	"net/http"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -12,14 +10,14 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-// DescribeCluster returns every entry of the member list, together with that
+// Members returns every entry of the member list, together with that
 // member's latest Status response.
-func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
+func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 	fakeCluster := membertest.Start(t, 3, 100)
 	var memberList []*pb.Member
 	for i, m := range fakeCluster.Members {
@@ -47,55 +45,39 @@ func TestDescribeCluster_ReportsLatestStatusOfEachMember(t *testing.T) {
 	defer wg.Wait()
 	defer cancel()
 
-	describe := func() Cluster {
-		return DescribeCluster(tracker, func() map[quorum.MemberID][]string {
-			return map[quorum.MemberID][]string{2: {"NOSPACE"}}
-		})
-	}
 	testkit.Eventually(t, "all three voters to respond", func() bool {
-		return len(describe().Members) == 4 &&
-			!slices.ContainsFunc(describe().Members[1:], func(m Member) bool { return m.MemberStats == nil })
+		members := Members(tracker)
+		return len(members) == 4 &&
+			!slices.ContainsFunc(members[1:], func(m report.Member) bool { return m.Status != report.MemberOK })
 	})
 
 	// Members are sorted by name, so the unnamed learner is first.
-	got := describe()
-	learner, a, b := got.Members[0], got.Members[1], got.Members[2]
-	if got.ID != "64" || learner.ID != 0xff || learner.Role != roleLearner || learner.Reachable ||
-		learner.Endpoint != "" || learner.MemberStats != nil {
-		t.Errorf("unexpected cluster ID or learner: %+v", got)
+	want := []report.Member{{ID: "ff", Role: report.RoleLearner, Status: report.MemberUnreachable}}
+	for i, m := range fakeCluster.Members {
+		want = append(want, report.Member{
+			ID: m.ID.String(), Name: string(rune('a' + i)), Endpoint: m.URL, Role: report.RoleFollower,
+			Status: report.MemberOK, Version: "3.6.16", Revision: 100,
+		})
 	}
-	if a.Name != "a" || !a.IsLeader || !a.Reachable || a.Revision != 100 || a.AppliedIndex != 1000 ||
-		a.Version != "3.6.16" || !a.LastVerifiedAt.IsZero() || len(a.Alarms) != 0 {
-		t.Errorf("unexpected member a: %+v %+v", a, a.MemberStats)
+	want[1].Role = report.RoleLeader
+	if got := Members(tracker); !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
-	if b.IsLeader || b.AppliedIndex != 999 || b.Endpoint != fakeCluster.Members[1].URL ||
-		!slices.Equal(b.Alarms, []string{"NOSPACE"}) {
-		t.Errorf("unexpected member b: %+v %+v", b, b.MemberStats)
+	if problems := MemberProblems(tracker); len(problems) != 1 || problems["ff"] == "" {
+		t.Errorf("got problems %v, want one for the learner", problems)
 	}
 
 	verifiedAt := time.Now()
 	tracker.View().Member(1).MarkVerified(verifiedAt)
-	if got := describe().Members[1].LastVerifiedAt; !got.Equal(verifiedAt) {
+	if got := Members(tracker)[1].LastVerifiedAt; !got.Equal(verifiedAt) {
 		t.Errorf("LastVerifiedAt = %v, want %v", got, verifiedAt)
 	}
 
 	fakeCluster.Members[1].Stop()
-	testkit.Eventually(t, "member b to be unreachable", func() bool { return !describe().Members[2].Reachable })
-	if b := describe().Members[2]; b.MemberStats == nil || b.Revision != 100 {
-		t.Errorf("the last status of an unreachable member was not kept: %+v", b)
-	}
-}
-
-// Before any member has responded, the member list must be encoded as an empty
-// JSON array rather than null.
-func TestDescribeCluster_EncodesEmptyMemberListAsArray(t *testing.T) {
-	tracker := cluster.NewTracker(cluster.Config{})
-	f := newFixture()
-	f.ClusterStatus = func() Cluster {
-		return DescribeCluster(tracker, func() map[quorum.MemberID][]string { return nil })
-	}
-
-	if body := f.serveRequest(http.MethodGet, "/v1/coverage").Body.String(); !strings.Contains(body, `"members":[]`) {
-		t.Errorf("response has no empty members array: %s", body)
+	testkit.Eventually(t, "member b to be unreachable", func() bool {
+		return Members(tracker)[2].Status == report.MemberUnreachable
+	})
+	if b := Members(tracker)[2]; b.Revision != 100 {
+		t.Errorf("the last revision of an unreachable member was not kept: %+v", b)
 	}
 }

@@ -1,358 +1,342 @@
-// Package status serves GET /v1/coverage, the JSON document behind the status
-// page. It describes the members, which checks are able to compare them (their
-// coverage), the progress of the scrub (the background scan of all keys), and
-// an overall verdict on the cluster's consistency.
+// Package status builds the report in which a running "parallax serve" describes
+// its cluster. GET /v1/status serves that report, and "parallax status", the
+// status page and /readyz?verbose display it.
 //
-// The package keeps no state. Every value is read on demand from the proxy or
-// from the components that compare members.
+// The divergence log reports only what has been confirmed. A status report adds
+// what has not been checked, so that a member that cannot be compared is never
+// presented as consistent.
 package status
 
 import (
-	"cmp"
-	"encoding/json"
 	"fmt"
-	"net/http"
+	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A Server builds and serves the status document.
-//
-// Its fields must be set before any method is called and must not be modified
-// afterwards. The functions are called for each request and must not block.
-type Server struct {
-	// ClusterName is the cluster's display name.
-	ClusterName string
-
-	// ClusterStatus returns the current state of the members.
-	ClusterStatus func() Cluster
-
-	// RuleCoverage returns which of the monitor's checks can query which
-	// members.
-	RuleCoverage func() []monitor.RuleCoverage
-
-	// IsPaused reports whether the operator has paused all comparisons.
-	IsPaused func() bool
-
-	// ScrubStatus returns the status of the background scan, or nil if it has
-	// not started yet. The field is nil if the scan is disabled.
-	ScrubStatus func() *scrub.Status
-
-	// RedactRange formats the bounds of a key range for display, without
-	// revealing sensitive key names.
-	RedactRange func(first, end []byte) (from, to string)
-
-	// IncidentStatus returns the current state of the incident.
-	IncidentStatus func() *report.Report
-
-	// HasMismatch reports whether members have returned different responses,
-	// even if no divergence has been confirmed yet.
-	HasMismatch func() bool
-
-	// LogLocation describes where the divergence log is stored.
-	LogLocation func() string
-
-	// RoutingNotes describes each endpoint to which clients are not routed, with
-	// the reason.
-	RoutingNotes func() []string
-
-	// QuarantinedRanges describes each key range that is not read because
-	// reading it may crash a member.
-	QuarantinedRanges func() []string
-
-	// TrafficCounts returns the current request counters.
-	TrafficCounts func() TrafficCounts
-
-	// MaxVerifiedAge is how long a member counts as consistent after one of its
-	// responses last matched those of other members.
-	MaxVerifiedAge time.Duration
+// An Observation is the state of a running instance, apart from its incident.
+type Observation struct {
+	// Mode says whether the instance relays client traffic.
+	Mode report.Mode
+	// MemberProblems explains, by member ID, why Parallax cannot use a member.
+	MemberProblems map[string]string
+	// Checks is nil if the consistency checks are disabled.
+	Checks *Checks
 }
 
-// RegisterHandlers adds the handler for GET /v1/coverage to mux. The caller is
-// responsible for access control.
-func (s *Server) RegisterHandlers(mux *http.ServeMux) {
-	mux.HandleFunc("GET /v1/coverage", func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "application/json")
-		// A write error means that the client has disconnected.
-		_ = json.NewEncoder(escape.JSONWriter(w)).Encode(s.buildCoverage())
-	})
+// Checks is the state of the consistency checks.
+type Checks struct {
+	// IsPaused is true if an operator has paused all key reads.
+	IsPaused bool
+	// HasMismatch is true if members have returned different responses, even if
+	// no divergence has been confirmed.
+	HasMismatch bool
+	// Alarms holds the names of the active etcd alarms of each member.
+	Alarms map[quorum.MemberID][]string
+	// Coverage says which members the revision, lease and membership checks can
+	// query.
+	Coverage []monitor.RuleCoverage
+	// QuarantinedRanges describes each key range that is not read because reading
+	// it may crash a member.
+	QuarantinedRanges []string
+
+	// ScanInterval is the time within which the background scan compares all
+	// keys, or zero if periodic scans are disabled.
+	ScanInterval time.Duration
+	// Scan is the state of that scan, or nil if it has not started.
+	Scan *scrub.Status
+	// SkippedRanges holds the ranges in Scan.SkippedRanges in redacted form.
+	SkippedRanges []report.SkippedRange
 }
 
-// buildCoverage returns the status document for the current time.
-func (s *Server) buildCoverage() Coverage {
-	now := time.Now()
-	cluster := s.ClusterStatus()
-	cluster.Name = s.ClusterName
-	rules := s.coverageOfAllRules(cluster)
+// A RangeFormatter returns the bounds of a key range for display, without
+// revealing sensitive key names.
+type RangeFormatter func(first, end []byte) (from, to string)
 
-	c := Coverage{
-		Time:          now.UTC(),
-		Cluster:       cluster,
-		Checks:        summarizeChecks(rules),
-		Scrub:         s.summarizeScrub(now),
-		TrafficCounts: s.TrafficCounts(),
-		RoutingNotes:  append([]string{}, s.RoutingNotes()...),
-		LogLocation:   s.LogLocation(),
+// ObserveChecks returns the current state of a detector whose periodic scans
+// have the given interval. It does not block.
+func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange RangeFormatter) *Checks {
+	checks := &Checks{
+		IsPaused:          d.IsPaused(),
+		HasMismatch:       d.Incident().HasMismatch(),
+		Alarms:            d.Alarms(),
+		Coverage:          d.RuleCoverage(),
+		QuarantinedRanges: d.Quarantine().Describe(quoteRange),
+		ScanInterval:      scanInterval,
+		Scan:              d.ScrubStatus(),
 	}
-	verdict, reason := s.decideVerdict(now, cluster, rules)
-	c.Verdict, c.Reason = verdictLabels[verdict], reason
-	return c
-}
-
-// SummaryLines returns a plain-text summary of the status document, for
-// /readyz?verbose.
-func (s *Server) SummaryLines() []string {
-	c := s.buildCoverage()
-	var lines []string
-	for _, check := range c.Checks {
-		lines = append(lines, check.Scope+": "+check.Description)
+	if checks.Scan != nil {
+		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
 	}
-	lines = append(lines, c.RoutingNotes...)
-	return append(lines, "scrub: "+c.Scrub.Text, c.Verdict+": "+c.Reason, c.LogLocation)
-}
-
-// Coverage is the status document that /v1/coverage returns.
-type Coverage struct {
-	Time    time.Time `json:"time"`
-	Verdict string    `json:"verdict"` // see verdictLabels
-	Reason  string    `json:"why"`     // explains the verdict
-	Cluster
-	Checks        []CheckSummary `json:"compared"`
-	Scrub         ScrubSummary   `json:"scrub"`
-	TrafficCounts TrafficCounts  `json:"rates"`
-	RoutingNotes  []string       `json:"clients"` // which endpoints receive no clients, since when and why
-	LogLocation   string         `json:"log"`     // where the divergence log is stored
-}
-
-// A CheckSummary describes either the data that is compared on all members, or
-// data that is not compared on one member, with the reason.
-type CheckSummary struct {
-	Scope       string `json:"members"` // "On all members" or "Not on NAME"
-	Description string `json:"what"`
-}
-
-// A ScrubSummary describes the state of the background scan of all keys.
-type ScrubSummary struct {
-	State string `json:"state"` // "off", or the verdict of the scan
-	Text  string `json:"text"`
-
-	// Progress is the fraction of the keys that have been compared since the
-	// event that last triggered a scan.
-	Progress float64 `json:"progress"`
-
-	SkippedRanges []SkippedRange `json:"gaps,omitempty"`
-}
-
-// A SkippedRange is a range of keys that could not be compared.
-type SkippedRange struct {
-	From   string `json:"from"`
-	To     string `json:"to,omitempty"` // empty means the end of the key space
-	Reason string `json:"reason"`
+	return checks
 }
 
 // RedactSkippedRanges converts the ranges that a scan skipped for display. Their
-// bounds are passed through redact, because they may contain the names of
-// sensitive keys.
-func RedactSkippedRanges(ranges []scrub.SkippedRange, redact func(first, end []byte) (from, to string)) []SkippedRange {
-	var redacted []SkippedRange
+// bounds may contain the names of sensitive keys.
+func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange RangeFormatter) []report.SkippedRange {
+	var redacted []report.SkippedRange
 	for _, r := range ranges {
-		from, to := redact(r.From, r.To)
-		redacted = append(redacted, SkippedRange{from, to, r.Reason.Message()})
+		from, to := formatRange(r.From, r.To)
+		redacted = append(redacted, report.SkippedRange{From: from, To: to, Message: r.Reason.Message()})
 	}
 	return redacted
 }
 
-// TrafficCounts holds counters of client requests and of the comparisons that
-// they triggered, since the process started.
-type TrafficCounts struct {
-	Forwarded int64 `json:"forwarded"`
-	Sampled   int64 `json:"sampled"`
-	Compared  int64 `json:"compared"`
-	Dropped   int64 `json:"dropped"`
-}
-
-// summarizeChecks returns one summary of the data that is compared on all
-// members, followed by one for each member and reason for which some data is
-// not compared.
-func summarizeChecks(rules []monitor.RuleCoverage) []CheckSummary {
-	type exclusion struct{ memberName, reason string }
-	var (
-		comparedOnAll []string
-		exclusions    []exclusion // in order of first occurrence
-		excludedData  = map[exclusion][]string{}
-	)
-	skipsAnyMember := func(rule verify.Rule) bool {
-		return slices.ContainsFunc(rules, func(r monitor.RuleCoverage) bool {
-			return r.Rule == rule && r.SkipReason != ""
-		})
+// Complete turns r into a status report. On entry, r must list the members as
+// [Members] returns them, and describe the open incident if there is one.
+func Complete(r *report.Report, obs Observation) {
+	r.Monitoring = &report.Monitoring{Mode: obs.Mode, Coverage: describeCoverage(obs)}
+	addClusterHealth(r, obs)
+	if obs.Checks == nil {
+		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
+			"Consistency checks are disabled (--shadow=false)."))
+		markReachableMembersUnverified(r)
+	} else {
+		addAlarms(r, obs.Checks.Alarms)
+		addCheckProblems(r, obs.Checks)
+		addFullScan(r, obs.Checks)
 	}
 
-	for _, r := range rules {
-		data := monitor.InfoFor(r.Rule).ComparedData
-		switch {
-		case r.SkipReason != "":
-			e := exclusion{cmp.Or(r.MemberName, r.MemberID.String()), r.SkipReason}
-			if excludedData[e] == nil {
-				exclusions = append(exclusions, e)
+	switch r.Status {
+	case report.StatusConsistent:
+		r.Summary = fmt.Sprintf("all %d members are being compared, and no difference has been found", len(r.Members))
+	case report.StatusInconclusive:
+		r.Summary = summarizeInconclusive(r)
+	}
+}
+
+// addClusterHealth reports unreachable members and a lost quorum.
+func addClusterHealth(r *report.Report, obs Observation) {
+	if len(r.Members) == 0 {
+		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
+			"No endpoint has returned a member list. Check --endpoints, the TLS flags and the Parallax log."))
+		return
+	}
+
+	numVoters, numReachableVoters, hasLeader := 0, 0, false
+	for _, m := range r.Members {
+		problem, isUnreachable := obs.MemberProblems[m.ID]
+		if isUnreachable {
+			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
+				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).About(m.ID))
+		}
+		if m.Role != report.RoleLearner {
+			numVoters++
+			if !isUnreachable {
+				numReachableVoters++
 			}
-			excludedData[e] = append(excludedData[e], data)
-		case !skipsAnyMember(r.Rule) && !slices.Contains(comparedOnAll, data):
-			comparedOnAll = append(comparedOnAll, data)
+		}
+		hasLeader = hasLeader || m.Role == report.RoleLeader
+	}
+
+	switch {
+	case !quorum.IsMajority(numReachableVoters, numVoters):
+		r.Warn(report.Noticef(report.CodeNoQuorum,
+			"Parallax can reach only %d of %d voting members. The cluster may have lost quorum.",
+			numReachableVoters, numVoters))
+	case !hasLeader:
+		r.Warn(report.Noticef(report.CodeNoQuorum, "The cluster has no leader, so it cannot accept writes."))
+	}
+}
+
+// addAlarms reports the active etcd alarms. A CORRUPT alarm is etcd's own finding
+// that members differ, so it rules out a consistent status.
+func addAlarms(r *report.Report, alarmsByMember map[quorum.MemberID][]string) {
+	membersByAlarm := map[string][]string{}
+	for _, id := range slices.Sorted(maps.Keys(alarmsByMember)) {
+		for _, alarm := range alarmsByMember[id] {
+			membersByAlarm[alarm] = append(membersByAlarm[alarm], id.String())
 		}
 	}
-
-	summaries := []CheckSummary{}
-	if comparedOnAll != nil {
-		summaries = append(summaries, CheckSummary{"On all members", strings.Join(comparedOnAll, ", ")})
-	}
-	for _, e := range exclusions {
-		description := strings.Join(excludedData[e], ", ") + ": " + e.reason
-		summaries = append(summaries, CheckSummary{"Not on " + e.memberName, description})
-	}
-	return summaries
-}
-
-// coverageOfAllRules returns the coverage of the key check, followed by that of
-// the monitor's checks. The key check covers every reachable member unless
-// comparisons are paused.
-func (s *Server) coverageOfAllRules(c Cluster) []monitor.RuleCoverage {
-	rules := []monitor.RuleCoverage{}
-	unreachableReasons := map[quorum.MemberID]string{} // by member ID
-	for _, m := range c.Members {
-		switch {
-		case m.Endpoint == "":
-			unreachableReasons[m.ID] = "no way to it is known"
-		case !m.Reachable:
-			unreachableReasons[m.ID] = "does not answer"
+	for _, alarm := range slices.Sorted(maps.Keys(membersByAlarm)) {
+		notice := r.AlarmNotice(alarm, membersByAlarm[alarm]...)
+		if alarm == "CORRUPT" {
+			markUnverified(r, notice)
+		} else {
+			r.Warn(notice)
 		}
+	}
+}
 
-		skipReason := unreachableReasons[m.ID]
-		if skipReason == "" && s.IsPaused() {
-			skipReason = "the shadow is paused"
+// minVerificationValidity is the minimum time for which a successful comparison
+// counts as recent, however short the scan interval is.
+const minVerificationValidity = 10 * time.Minute
+
+// addCheckProblems reports everything, other than an unreachable member or an
+// unfinished scan, that keeps the checks from verifying the members.
+func addCheckProblems(r *report.Report, checks *Checks) {
+	if len(r.Members) == 1 {
+		r.MarkInconclusive(report.Noticef(report.CodeTooFewMembers,
+			"The cluster has only one member, so there is nothing to compare it with."))
+		markReachableMembersUnverified(r)
+		return
+	}
+	if checks.IsPaused {
+		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
+			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
+	}
+	for _, description := range checks.QuarantinedRanges {
+		r.MarkInconclusive(report.Noticef(report.CodeRangeQuarantined, "A key range is quarantined: %s.", description))
+	}
+	if checks.HasMismatch && r.Status != report.StatusDivergent {
+		r.MarkInconclusive(report.Noticef(report.CodeMismatchUnconfirmed,
+			"Members returned different responses. Parallax is comparing them again to confirm the difference."))
+	}
+
+	maxAge := max(minVerificationValidity, 2*checks.ScanInterval)
+	for _, m := range r.Members {
+		if m.Status != report.MemberOK {
+			continue // there is already a reason, or a confirmed difference
 		}
-		rules = append(rules, monitor.RuleCoverage{
-			Rule:       verify.RuleKey,
-			MemberID:   m.ID,
-			MemberName: m.Name,
-			SkipReason: skipReason,
-		})
-	}
-
-	for _, r := range s.RuleCoverage() {
-		// A check's last request may have succeeded before the member became
-		// unreachable.
-		r.SkipReason = cmp.Or(r.SkipReason, unreachableReasons[r.MemberID])
-		rules = append(rules, r)
-	}
-	return rules
-}
-
-func (s *Server) summarizeScrub(now time.Time) ScrubSummary {
-	if s.ScrubStatus == nil {
-		return ScrubSummary{State: "off", Text: "off (--scrub-interval=0): only keys that clients touch are compared"}
-	}
-	status := s.ScrubStatus()
-	if status == nil {
-		// Summary accepts a nil receiver.
-		return ScrubSummary{State: scrub.StateName(verify.Inconclusive), Text: status.Summary(now)}
-	}
-	return ScrubSummary{
-		State:         scrub.StateName(status.Verdict),
-		Text:          status.Summary(now),
-		Progress:      min(1, status.Progress),
-		SkippedRanges: RedactSkippedRanges(status.SkippedRanges, s.RedactRange),
-	}
-}
-
-// verdictLabels holds the word that the status document uses for each verdict.
-var verdictLabels = map[verify.Verdict]string{
-	verify.Consistent:   "well",
-	verify.Divergent:    "divergent",
-	verify.Inconclusive: "unknown",
-}
-
-// maxListedReasons limits the number of reasons that are spelled out for an
-// inconclusive verdict.
-const maxListedReasons = 3
-
-// decideVerdict returns the overall verdict and its explanation. The verdict is
-// divergent while an incident is open. A member that could not be compared is
-// never assumed to be consistent.
-func (s *Server) decideVerdict(now time.Time, c Cluster, rules []monitor.RuleCoverage) (verify.Verdict, string) {
-	if event := s.IncidentStatus(); event.Status == report.StatusDivergent {
-		return verify.Divergent, event.Summary
-	}
-
-	reasons := s.inconclusiveReasons(now, c, rules)
-	if len(reasons) == 0 {
-		return verify.Consistent, fmt.Sprintf("all %d members answer, and nothing is known to differ", len(c.Members))
-	}
-	if omitted := len(reasons) - maxListedReasons; omitted > 0 {
-		reasons = append(reasons[:maxListedReasons], fmt.Sprintf("and %d more", omitted))
-	}
-	return verify.Inconclusive, strings.Join(reasons, "; ")
-}
-
-// inconclusiveReasons returns the reasons, if any, why the cluster cannot be
-// reported as consistent although no incident is open.
-func (s *Server) inconclusiveReasons(now time.Time, c Cluster, rules []monitor.RuleCoverage) []string {
-	switch len(c.Members) {
-	case 0:
-		return []string{"no member has told who the members are: check --endpoints"}
-	case 1:
-		return []string{"there is one member only, and nobody to compare it with"}
-	}
-
-	var reasons []string
-	add := func(format string, args ...any) { reasons = append(reasons, fmt.Sprintf(format, args...)) }
-	if s.IsPaused() {
-		add("the shadow is paused")
-	}
-	for _, description := range s.QuarantinedRanges() {
-		add("a range is quarantined: %s", description)
-	}
-	if s.HasMismatch() {
-		add("some answers differ: members are being compared again")
-	}
-
-	// Skipped checks are not listed for unreachable members, which already have
-	// a reason, or for learners, which cannot serve most checks.
-	ignoreSkippedChecks := map[quorum.MemberID]bool{}
-	for _, m := range c.Members {
-		ignoreSkippedChecks[m.ID] = !m.Reachable || m.Role == roleLearner
-		name := cmp.Or(m.Name, m.ID.String())
-		switch verifiedAge := now.Sub(m.LastVerifiedAt); {
-		case !m.Reachable && m.ConnError != "":
-			add("%s: %s", name, m.ConnError)
-		case !m.Reachable:
-			add("%s does not answer", name)
-		case slices.Contains(m.Alarms, "CORRUPT"):
-			add("etcd itself has raised the alarm CORRUPT for %s", name)
+		switch age := r.Time.Sub(m.LastVerifiedAt.Time); {
 		case m.LastVerifiedAt.IsZero():
-			add("no key of %s was compared yet", name)
-		case verifiedAge > s.MaxVerifiedAge:
-			add("no key of %s was found equal to others' for %v", name, verifiedAge.Round(time.Minute))
-		}
-	}
-	for _, r := range rules {
-		if r.SkipReason != "" && !ignoreSkippedChecks[r.MemberID] && r.Rule != verify.RuleKey {
-			name := cmp.Or(r.MemberName, r.MemberID.String())
-			add("%s of %s are not compared: %s", monitor.InfoFor(r.Rule).ComparedData, name, r.SkipReason)
+			markUnverified(r, report.Noticef(report.CodeMemberNotCompared,
+				"No key has been verified on %s since Parallax connected to it.", m.DisplayName()).About(m.ID))
+		case age > maxAge:
+			markUnverified(r, report.Noticef(report.CodeMemberNotCompared,
+				"No key has been verified on %s for %v.", m.DisplayName(), age.Round(time.Minute)).About(m.ID))
 		}
 	}
 
-	// A scan is also in progress after a member has reconnected, because it may
-	// have restarted with different data.
-	if scan := s.summarizeScrub(now); len(reasons) == 0 && scan.State == scrub.StateName(verify.Inconclusive) {
-		add("not all keys are compared yet: %s", scan.Text)
+	for _, c := range checks.Coverage {
+		// Learners do not serve the requests that these checks need.
+		m := r.Member(c.MemberID.String())
+		if c.SkipReason == "" || m == nil || m.Status == report.MemberUnreachable || m.Role == report.RoleLearner {
+			continue
+		}
+		markUnverified(r, report.Noticef(report.CodeCheckSkipped, "Parallax cannot compare %s on %s: %s.",
+			monitor.InfoFor(c.Rule).ComparedData, m.DisplayName(), c.SkipReason).About(m.ID))
 	}
-	return reasons
+}
+
+// addFullScan describes the background scan. A scan is also in progress after a
+// member has reconnected, because it may have restarted with different data.
+func addFullScan(r *report.Report, checks *Checks) {
+	if checks.ScanInterval == 0 {
+		return
+	}
+	scan := checks.Scan
+	if scan == nil {
+		scan = &scrub.Status{Verdict: verify.Inconclusive}
+	}
+	r.Monitoring.FullScan = &report.FullScan{
+		InProgress:    scan.Verdict == verify.Inconclusive,
+		Progress:      min(1, scan.Progress),
+		VerifiedSince: report.Time{Time: scan.OldestComparisonAt},
+		SkippedRanges: checks.SkippedRanges,
+	}
+
+	if scan.BlockedBy != "" && !checks.IsPaused {
+		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
+	}
+	if len(checks.SkippedRanges) > 0 {
+		r.Warn(report.Noticef(report.CodeRangeSkipped, "The full scan skipped %s. The first starts at %q: %s.",
+			report.Plural(int64(len(checks.SkippedRanges)), "key range"),
+			checks.SkippedRanges[0].From, checks.SkippedRanges[0].Message))
+	}
+	for _, skipped := range scan.SkippedMembers {
+		m := r.Member(skipped.ID.String())
+		if m != nil && m.Status != report.MemberUnreachable {
+			markUnverified(r, report.Noticef(report.CodeMemberNotCompared, "The full scan is skipping %s: %s.",
+				m.DisplayName(), skipped.Reason.Message()).About(m.ID))
+		}
+	}
+
+	// Any other reason also explains why the scan has not finished.
+	if scan.Verdict != verify.Consistent && r.Status == report.StatusConsistent {
+		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
+			"The full scan is not finished: %s.", checks.Scan.Summary(r.Time.Time)))
+	}
+}
+
+// markUnverified adds an inconclusive reason, and withdraws the ok status of the
+// members that it concerns.
+func markUnverified(r *report.Report, reason report.Notice) {
+	r.MarkInconclusive(reason)
+	for _, id := range reason.MemberIDs {
+		if m := r.Member(id); m != nil && m.Status == report.MemberOK {
+			m.Status = report.MemberUnverified
+		}
+	}
+}
+
+func markReachableMembersUnverified(r *report.Report) {
+	for i, m := range r.Members {
+		if m.Status == report.MemberOK {
+			r.Members[i].Status = report.MemberUnverified
+		}
+	}
+}
+
+// summarizeInconclusive condenses the first inconclusive reason into a summary.
+func summarizeInconclusive(r *report.Report) string {
+	var memberIDs []string
+	code := r.InconclusiveReasons[0].Code
+	for _, reason := range r.InconclusiveReasons {
+		for _, id := range reason.MemberIDs {
+			if reason.Code == code && !slices.Contains(memberIDs, id) {
+				memberIDs = append(memberIDs, id)
+			}
+		}
+	}
+	names := report.JoinWords(r.MemberNames(memberIDs))
+
+	switch code {
+	case report.CodeConnectionFailed:
+		return "Parallax cannot reach the cluster"
+	case report.CodeChecksDisabled:
+		return "consistency checks are disabled"
+	case report.CodeTooFewMembers:
+		return "the cluster has only one member"
+	case report.CodeAlarmActive:
+		return "etcd has raised the CORRUPT alarm for " + names
+	case report.CodeMismatchUnconfirmed:
+		return "members returned different responses, and Parallax is comparing them again"
+	case report.CodeMemberUnreachable:
+		return "no difference has been found, but Parallax cannot reach " + names
+	case report.CodeChecksPaused:
+		return "no difference has been found, but key comparisons are paused"
+	case report.CodeRangeQuarantined:
+		return "no difference has been found, but a key range is quarantined"
+	case report.CodeScanIncomplete:
+		return "no difference has been found so far, but the full scan has not finished"
+	}
+	return "no difference has been found, but Parallax has not fully verified " + names
+}
+
+// describeCoverage says which kinds of data the configuration compares. Members
+// on which that is currently impossible are reported as inconclusive reasons.
+func describeCoverage(obs Observation) []string {
+	if obs.Checks == nil {
+		return []string{"Parallax relays client traffic, but does not compare the members."}
+	}
+	lines := []string{"Revisions, leases and member lists are compared continuously."}
+	if obs.Mode == report.ModeProxy {
+		lines = append(lines, "Keys in gRPC requests through this proxy are sampled and compared. "+
+			"Requests to the JSON gateway, and clients that bypass the proxy, are not sampled.")
+	} else {
+		lines = append(lines, "Client requests are not sampled, because this instance is not a proxy.")
+	}
+	if interval := obs.Checks.ScanInterval; interval != 0 {
+		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
+	}
+	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), so other keys are not compared.")
+}
+
+// formatInterval formats whole hours and minutes without trailing zero units.
+func formatInterval(d time.Duration) string {
+	switch {
+	case d%time.Hour == 0:
+		return fmt.Sprintf("%dh", d/time.Hour)
+	case d%time.Minute == 0:
+		return fmt.Sprintf("%dm", d/time.Minute)
+	}
+	return d.String()
 }

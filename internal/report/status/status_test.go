@@ -1,18 +1,16 @@
 package status
 
 import (
-	"encoding/json"
-	"net/http"
-	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -21,228 +19,175 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A fixture is a Server whose inputs are fields that tests can modify. They
-// initially describe a healthy cluster of three members.
+// A fixture holds the inputs of Complete. They initially describe a healthy
+// cluster of the members m1 (the leader), m2 and m3, whose IDs are 1 to 3.
 type fixture struct {
-	*Server
-	cluster           Cluster
-	ruleCoverage      []monitor.RuleCoverage // revision check for m0 to m2, then lease check
-	isPaused          bool
-	hasMismatch       bool
-	quarantinedRanges []string
-	routingNotes      []string
-	scrubStatus       *scrub.Status
-	incidentStatus    report.Report
-	now               time.Time
+	*report.Report
+	Observation
 }
 
 func newFixture() *fixture {
-	f := &fixture{
-		cluster:        Cluster{ID: "64"},
-		incidentStatus: report.Report{Status: report.StatusConsistent},
-		scrubStatus:    &scrub.Status{Verdict: verify.Consistent},
-		now:            time.Now(),
-	}
-	for i, name := range []string{"m0", "m1", "m2"} {
-		f.cluster.Members = append(f.cluster.Members, Member{
-			ID:             quorum.MemberID(0xa + i),
-			Name:           name,
-			Role:           roleVoter,
-			Endpoint:       "http://" + name,
-			Reachable:      true,
-			MemberStats:    &MemberStats{Version: "3.6.16", Revision: 5},
-			LastVerifiedAt: f.now.Add(-time.Minute),
-			Alarms:         []string{},
+	now := time.Date(2026, 12, 26, 12, 0, 0, 0, time.UTC)
+	f := &fixture{report.New(now), Observation{
+		Mode:           report.ModeProxy,
+		MemberProblems: map[string]string{},
+		Checks: &Checks{
+			ScanInterval: 24 * time.Hour,
+			Scan:         &scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
+		},
+	}}
+	for _, id := range []string{"1", "2", "3"} {
+		f.Members = append(f.Members, report.Member{
+			ID: id, Name: "m" + id, Role: report.RoleFollower, Status: report.MemberOK, Revision: 5,
+			LastVerifiedAt: report.Time{Time: now.Add(-time.Minute)},
 		})
 	}
-	for _, rule := range []verify.Rule{verify.RuleRevision, verify.RuleLease} {
-		for _, m := range f.cluster.Members {
-			coverage := monitor.RuleCoverage{Rule: rule, MemberID: m.ID, MemberName: m.Name}
-			f.ruleCoverage = append(f.ruleCoverage, coverage)
-		}
-	}
-
-	f.Server = &Server{
-		ClusterName:       "prod",
-		MaxVerifiedAge:    48 * time.Hour,
-		ClusterStatus:     func() Cluster { return f.cluster },
-		RuleCoverage:      func() []monitor.RuleCoverage { return f.ruleCoverage },
-		IsPaused:          func() bool { return f.isPaused },
-		QuarantinedRanges: func() []string { return f.quarantinedRanges },
-		HasMismatch:       func() bool { return f.hasMismatch },
-		ScrubStatus:       func() *scrub.Status { return f.scrubStatus },
-		IncidentStatus:    func() *report.Report { return &f.incidentStatus },
-		LogLocation:       func() string { return "in /data" },
-		RoutingNotes:      func() []string { return f.routingNotes },
-		TrafficCounts:     func() TrafficCounts { return TrafficCounts{Forwarded: 120} },
-		RedactRange: func(first, end []byte) (from, to string) {
-			return strings.TrimSuffix(string(first), "name"), string(end)
-		},
-	}
+	f.Members[0].Role = report.RoleLeader
 	return f
 }
 
-func (f *fixture) serveRequest(method, path string) *httptest.ResponseRecorder {
-	mux := http.NewServeMux()
-	f.RegisterHandlers(mux)
-	recorder := httptest.NewRecorder()
-	mux.ServeHTTP(recorder, httptest.NewRequest(method, path, nil))
-	return recorder
+func (f *fixture) disconnect(id string) {
+	f.Member(id).Status = report.MemberUnreachable
+	f.MemberProblems[id] = "connection refused"
 }
 
-func TestServer_ServesCoverageAsJSON(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const path = "/v1/coverage"
-		f := newFixture()
+func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
+	f.Checks.Coverage = []monitor.RuleCoverage{{Rule: verify.RuleLease, MemberID: id, SkipReason: "permission denied"}}
+}
 
-		resp := f.serveRequest(http.MethodGet, path)
-		if resp.Code != http.StatusOK || resp.Header().Get("Content-Type") != "application/json" {
-			t.Errorf("GET: got status %d and header %v, want 200 and JSON", resp.Code, resp.Header())
-		}
-		for _, want := range []string{
-			`{"time":"2000-01-01T00:00:00Z","verdict":"well",` +
-				`"why":"all 3 members answer, and nothing is known to differ","cluster_id":"64","cluster_name":"prod",`,
-			`"members":[{"id":"a","name":"m0","role":"voter","leader":false,"endpoint":"http://m0","reachable":true,`,
-			`"compared":[{"members":"On all members","what":"keys accessed by clients, revisions, leases"}],`,
-		} {
-			if !strings.Contains(resp.Body.String(), want) {
-				t.Errorf("body %s does not contain %s", resp.Body, want)
-			}
-		}
-
-		resp = f.serveRequest(http.MethodPost, path)
-		if resp.Code != http.StatusMethodNotAllowed || resp.Header().Get("Allow") != "GET, HEAD" {
-			t.Errorf("POST: got status %d and header %v, want 405 and Allow: GET, HEAD", resp.Code, resp.Header())
-		}
-	})
+// complete returns the status report after validating it against the schema.
+func (f *fixture) complete(t *testing.T) *report.Report {
+	t.Helper()
+	Complete(f.Report, f.Observation)
+	return reporttest.Decode(t, report.JSONLine(f.Report))
 }
 
 // An incomplete comparison must not be reported as consistent, and an open
 // incident takes precedence over any reason to be inconclusive.
-func TestServer_Verdict(t *testing.T) {
+func TestComplete_DecidesStatus(t *testing.T) {
+	type codes = []report.Code
+	const consistent, inconclusive = report.StatusConsistent, report.StatusInconclusive
 	for _, tt := range []struct {
-		name        string
-		modify      func(*fixture)
-		wantVerdict verify.Verdict
-		wantReason  string
+		name       string
+		modify     func(*fixture)
+		wantStatus report.Status
+		wantCodes  codes               // the inconclusive reasons, then the warnings
+		wantM2     report.MemberStatus // not checked if empty
 	}{
-		{"healthy", func(*fixture) {}, verify.Consistent, "all 3 members answer, and nothing is known to differ"},
+		{"healthy", func(*fixture) {}, consistent, nil, report.MemberOK},
 		{"open incident", func(f *fixture) {
-			f.incidentStatus.Status = report.StatusDivergent
-			f.incidentStatus.Summary = "Cluster prod is not whole: m1 lacks 1 key."
-			f.cluster.Members[0].Reachable = false
-		}, verify.Divergent, "Cluster prod is not whole: m1 lacks 1 key."},
+			f.Status, f.Summary = report.StatusDivergent, "m2 is missing 1 key"
+			f.Member("2").Status = report.MemberDivergent
+			f.Checks.HasMismatch = true
+			f.disconnect("3")
+		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
 		{"unconfirmed mismatch", func(f *fixture) {
-			f.hasMismatch = true
-		}, verify.Inconclusive, "some answers differ: members are being compared again"},
+			f.Checks.HasMismatch = true
+		}, inconclusive, codes{report.CodeMismatchUnconfirmed}, ""},
 		{"no members", func(f *fixture) {
-			f.cluster.Members = nil
-		}, verify.Inconclusive, "no member has told who the members are: check --endpoints"},
+			f.Members = nil
+		}, inconclusive, codes{report.CodeConnectionFailed}, ""},
 		{"single member", func(f *fixture) {
-			f.cluster.Members = f.cluster.Members[:1]
-		}, verify.Inconclusive, "there is one member only, and nobody to compare it with"},
+			f.Members = f.Members[:1]
+		}, inconclusive, codes{report.CodeTooFewMembers}, ""},
+		{"checks disabled", func(f *fixture) {
+			f.Checks = nil
+		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
 		{"quarantined range", func(f *fixture) {
-			f.quarantinedRanges = []string{"m1 was lost"}
-		}, verify.Inconclusive, "a range is quarantined: m1 was lost"},
+			f.Checks.QuarantinedRanges = []string{"m1 disconnected"}
+		}, inconclusive, codes{report.CodeRangeQuarantined}, ""},
 		{"paused", func(f *fixture) {
-			f.isPaused = true
-		}, verify.Inconclusive, "the shadow is paused"},
+			f.Checks.IsPaused = true
+		}, inconclusive, codes{report.CodeChecksPaused}, ""},
 		{"unreachable member is reported once", func(f *fixture) {
-			f.cluster.Members[1].Reachable = false
-			f.ruleCoverage[1].SkipReason = "does not answer"
-		}, verify.Inconclusive, "m1 does not answer"},
-		{"member without a usable endpoint", func(f *fixture) {
-			f.cluster.Members[2].Endpoint = ""
-			f.cluster.Members[2].Reachable = false
-			f.cluster.Members[2].ConnError = "http://localhost:2379 is advertised by m2, and m0 answers there"
-		}, verify.Inconclusive, "m2: http://localhost:2379 is advertised by m2, and m0 answers there"},
+			f.disconnect("2")
+			f.skipLeaseCheck(2)
+			f.Checks.Scan.SkippedMembers = []scrub.SkippedMember{{ID: 2, Reason: kvcheck.Unreachable.Reason()}}
+		}, inconclusive, codes{report.CodeMemberUnreachable}, report.MemberUnreachable},
+		{"lost quorum", func(f *fixture) {
+			f.disconnect("2")
+			f.disconnect("3")
+		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable, report.CodeNoQuorum}, ""},
+		{"no leader", func(f *fixture) {
+			f.Member("1").Role = report.RoleFollower
+		}, consistent, codes{report.CodeNoQuorum}, ""},
 		{"check skips a voter", func(f *fixture) {
-			f.ruleCoverage[1].SkipReason = "permission denied"
-		}, verify.Inconclusive, "revisions of m1 are not compared: permission denied"},
+			f.skipLeaseCheck(2)
+		}, inconclusive, codes{report.CodeCheckSkipped}, report.MemberUnverified},
 		{"check skips a learner", func(f *fixture) {
-			f.cluster.Members[1].Role = roleLearner
-			f.ruleCoverage[4].SkipReason = "a learner, which answers nothing but Status"
-		}, verify.Consistent, "all 3 members answer, and nothing is known to differ"},
+			f.Member("2").Role = report.RoleLearner
+			f.skipLeaseCheck(2)
+		}, consistent, nil, report.MemberOK},
 		{"member never verified", func(f *fixture) {
-			f.cluster.Members[0].LastVerifiedAt = time.Time{}
-		}, verify.Inconclusive, "no key of m0 was compared yet"},
+			f.Member("2").LastVerifiedAt = report.Time{}
+		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"member verified too long ago", func(f *fixture) {
-			f.cluster.Members[0].LastVerifiedAt = f.now.Add(-49 * time.Hour)
-		}, verify.Inconclusive, "no key of m0 was found equal to others' for 49h0m0s"},
+			f.Member("2").LastVerifiedAt.Time = f.Time.Add(-49 * time.Hour)
+		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
+		{"scan not started", func(f *fixture) {
+			f.Checks.Scan = nil
+		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan in progress", func(f *fixture) {
-			f.scrubStatus = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4, Trigger: "m2 came back"}
-		}, verify.Inconclusive, "not all keys are compared yet: 40% of keys have been compared since m2 came back"},
+			f.Checks.Scan = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4}
+		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		{"scan found a difference that is not yet an incident", func(f *fixture) {
+			f.Checks.Scan.Verdict = verify.Divergent
+		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		{"scan on hold", func(f *fixture) {
+			f.Checks.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
+		}, consistent, codes{report.CodeScanOnHold}, ""},
+		{"scans disabled", func(f *fixture) {
+			f.Checks.ScanInterval, f.Checks.Scan = 0, nil
+		}, consistent, nil, ""},
+		{"value too large to scan", func(f *fixture) {
+			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Message: "too large"}}
+		}, consistent, codes{report.CodeRangeSkipped}, ""},
 		{"CORRUPT alarm", func(f *fixture) {
-			f.cluster.Members[0].Alarms = []string{"CORRUPT"}
-		}, verify.Inconclusive, "etcd itself has raised the alarm CORRUPT for m0"},
-		{"long list of reasons is truncated", func(f *fixture) {
-			f.isPaused = true
-			for i := range f.cluster.Members {
-				f.cluster.Members[i].Reachable = false
-			}
-		}, verify.Inconclusive, "the shadow is paused; m0 does not answer; m1 does not answer; and 1 more"},
+			f.Checks.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
+		}, inconclusive, codes{report.CodeAlarmActive}, report.MemberUnverified},
+		{"NOSPACE alarm", func(f *fixture) {
+			f.Checks.Alarms = map[quorum.MemberID][]string{1: {"NOSPACE"}, 2: {"NOSPACE"}}
+		}, consistent, codes{report.CodeAlarmActive}, report.MemberOK},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFixture()
 			tt.modify(f)
-			if got := f.buildCoverage(); got.Verdict != verdictLabels[tt.wantVerdict] || got.Reason != tt.wantReason {
-				t.Errorf("got %s: %q, want %s: %q", got.Verdict, got.Reason, verdictLabels[tt.wantVerdict],
-					tt.wantReason)
+			r := f.complete(t)
+
+			var gotCodes codes
+			for _, notice := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
+				gotCodes = append(gotCodes, notice.Code)
+			}
+			if r.Status != tt.wantStatus || !slices.Equal(gotCodes, tt.wantCodes) {
+				t.Errorf("got %s with codes %v, want %s with %v", r.Status, gotCodes, tt.wantStatus, tt.wantCodes)
+			}
+			if tt.wantM2 != "" && r.Member("2").Status != tt.wantM2 {
+				t.Errorf("status of m2 = %s, want %s", r.Member("2").Status, tt.wantM2)
 			}
 		})
 	}
 }
 
-func TestServer_SummaryLines(t *testing.T) {
-	f := newFixture()
-	f.scrubStatus = nil
-	f.ruleCoverage[5].SkipReason = "denied"
-	f.cluster.Members[0].Reachable = false
-	f.routingNotes = []string{"http://m0 is left by its clients"}
-
-	want := `Not on m0: keys accessed by clients, revisions, leases: does not answer
-Not on m2: leases: denied
-http://m0 is left by its clients
-scrub: the first full scan has not started yet
-unknown: m0 does not answer; leases of m2 are not compared: denied
-in /data`
-	if got := strings.Join(f.SummaryLines(), "\n"); got != want {
-		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+// Only gRPC calls through the proxy are sampled, so the coverage must not claim
+// the keys of other clients.
+func TestComplete_CoverageNamesUnsampledClients(t *testing.T) {
+	for mode, want := range map[report.Mode]string{
+		report.ModeProxy:    "JSON gateway, and clients that bypass the proxy, are not sampled",
+		report.ModeObserver: "Client requests are not sampled",
+	} {
+		f := newFixture()
+		f.Mode = mode
+		if got := strings.Join(SummaryLines(f.complete(t)), "\n"); !strings.Contains(got, want) {
+			t.Errorf("%s: the summary does not contain %q:\n%s", mode, want, got)
+		}
 	}
 }
 
-func TestServer_ScrubSummary(t *testing.T) {
-	f := newFixture()
-	paused := kvcheck.Paused.Reason()
-	for _, tt := range []struct {
-		status *scrub.Status
-		want   string
-	}{{
-		nil,
-		`{"state":"comparing","text":"the first full scan has not started yet","progress":0}`,
-	}, {
-		&scrub.Status{Verdict: verify.Inconclusive, Progress: 0.62, Trigger: "etcd-3 came back"},
-		`{"state":"comparing","text":"62% of keys have been compared since etcd-3 came back","progress":0.62}`,
-	}, {
-		&scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: f.now.Add(-time.Minute), BlockedBy: paused},
-		`{"state":"equal","text":"all keys are consistent and were compared within the last 1m0s; ` +
-			`the scan is on hold: consistency checks are paused","progress":0}`,
-	}, {
-		&scrub.Status{Verdict: verify.Consistent, SkippedRanges: []scrub.SkippedRange{
-			{From: []byte("/big"), To: []byte("/big\x00"), Reason: paused},
-			{From: []byte("/hidden/name"), Reason: paused},
-		}},
-		`{"state":"equal","text":"all keys are consistent; 2 key ranges were not compared","progress":0,` +
-			`"gaps":[{"from":"/big","to":"/big\u0000","reason":"consistency checks are paused"},` +
-			`{"from":"/hidden/","reason":"consistency checks are paused"}]}`,
-	}, {
-		&scrub.Status{Verdict: verify.Divergent, DivergentKeys: 2, Progress: 1.1},
-		`{"state":"differs","text":"the full scan found divergent keys","progress":1}`,
-	}} {
-		f.scrubStatus = tt.status
-		got, err := json.Marshal(f.buildCoverage().Scrub)
-		if err != nil || string(got) != tt.want {
-			t.Errorf("got %s and error %v, want %s", got, err, tt.want)
-		}
+func TestRedactSkippedRanges_FormatsBothBounds(t *testing.T) {
+	reason := kvcheck.Paused.Reason()
+	got := RedactSkippedRanges([]scrub.SkippedRange{{From: []byte("/secret"), Reason: reason}},
+		func(_, _ []byte) (from, to string) { return "a", "b" })
+	if want := []report.SkippedRange{{From: "a", To: "b", Message: reason.Message()}}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -57,9 +57,9 @@ type Server struct {
 	// ReadinessChecks must all pass for /readyz to report success.
 	ReadinessChecks []ReadinessCheck
 
-	// Coverage, if non-nil, returns lines that describe which members and keys
-	// are being compared. Admin listeners append them to /readyz?verbose.
-	Coverage func() []string
+	// StatusLines, if non-nil, returns lines that describe the state of the
+	// cluster. Admin listeners append them to /readyz?verbose.
+	StatusLines func() []string
 
 	// Version is served as JSON at /version on the admin listeners.
 	Version any

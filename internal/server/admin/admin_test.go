@@ -40,7 +40,7 @@ func TestServer_ServesAdminEndpoints(t *testing.T) {
 			}
 			return nil
 		}}}
-		s.Coverage = func() []string { return []string{"revision check: 2 of 3 members"} }
+		s.StatusLines = func() []string { return []string{"revision check: 2 of 3 members"} }
 		s.RegisterHandlers = func(mux *http.ServeMux) {
 			mux.HandleFunc("GET /custom", func(w http.ResponseWriter, _ *http.Request) {
 				writeText(w, http.StatusTeapot, "custom")
@@ -57,7 +57,7 @@ func TestServer_ServesAdminEndpoints(t *testing.T) {
 	expect("/livez", 200, "ok\n")
 	expect("/readyz", 200, "ok\n")
 	expect("/readyz?verbose", 200,
-		"[+]listening ok\n[+]member ok\n[i]coverage revision check: 2 of 3 members\nok\n")
+		"[+]listening ok\n[+]member ok\n[i]revision check: 2 of 3 members\nok\n")
 	unreachable.Store(true)
 	expect("/readyz", 503, "[+]listening ok\n[-]member failed: no member is reachable\nnot ready\n")
 	expect("/livez", 200, "ok\n")

@@ -49,7 +49,7 @@ func (s *Server) newHandler(kind string) http.Handler {
 
 // serveReadyz responds in the same format as etcd and Kubernetes. It lists the
 // individual checks if one fails or if the query has "verbose". Error messages
-// and coverage are included only if showDetails is true.
+// and status lines are included only if showDetails is true.
 func (s *Server) serveReadyz(w http.ResponseWriter, r *http.Request, showDetails bool) {
 	status, body := http.StatusOK, "ok\n"
 	var report strings.Builder
@@ -69,9 +69,9 @@ func (s *Server) serveReadyz(w http.ResponseWriter, r *http.Request, showDetails
 	}
 
 	verbose := r.URL.Query().Has("verbose")
-	if s.Coverage != nil && verbose && showDetails {
-		for _, line := range s.Coverage() {
-			escape.Fprintf(&report, "[i]coverage %s\n", line)
+	if s.StatusLines != nil && verbose && showDetails {
+		for _, line := range s.StatusLines() {
+			escape.Fprintf(&report, "[i]%s\n", line)
 		}
 	}
 	if verbose || status != http.StatusOK {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -18,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A verdictAuditor checks that Parallax never reports a cluster as consistent
@@ -94,10 +94,6 @@ const (
 	maxTrackedRanges = 200
 
 	leasesSubject = "leases"
-
-	// These prefixes mark the lines of the status page that report consistency.
-	consistentLinePrefix      = "well: "
-	scrubConsistentLinePrefix = "scrub: all keys are consistent"
 )
 
 func newVerdictAuditor(h *harness) *verdictAuditor {
@@ -363,10 +359,12 @@ func (v *verdictAuditor) auditClosedEvent(event *report.Report) {
 // auditStatusPage records a violation for each line of the status page that
 // reports consistency despite c.
 func (v *verdictAuditor) auditStatusPage(c contradiction) {
-	for _, line := range v.h.statusPageLines() {
-		if strings.HasPrefix(line, scrubConsistentLinePrefix) || strings.HasPrefix(line, consistentLinePrefix) {
-			v.recordViolation(c, line)
-		}
+	if r := v.h.statusReport(); r.Status == report.StatusConsistent {
+		v.recordViolation(c, "status: "+r.Summary)
+	}
+	scan := v.h.detector.ScrubStatus()
+	if v.h.scrubInterval != 0 && scan != nil && scan.Verdict == verify.Consistent {
+		v.recordViolation(c, "full scan: "+scan.Summary(time.Now()))
 	}
 }
 
@@ -388,31 +386,15 @@ func (v *verdictAuditor) reportViolations(t *testing.T) {
 	}
 }
 
-// statusPageLines returns the summary that /readyz?verbose would show now.
-func (h *harness) statusPageLines() []string {
-	server := &status.Server{
-		ClusterStatus:     func() status.Cluster { return status.DescribeCluster(h.tracker, h.detector.Alarms) },
-		RuleCoverage:      h.detector.RuleCoverage,
-		IsPaused:          h.detector.IsPaused,
-		QuarantinedRanges: func() []string { return h.detector.Quarantine().Describe(redactEntireRange) },
-		RedactRange:       redactEntireRange,
-		IncidentStatus:    h.incidentReport,
-		HasMismatch:       h.incidents.HasMismatch,
-		LogLocation:       func() string { return "" },
-		RoutingNotes:      func() []string { return nil },
-		TrafficCounts:     func() status.TrafficCounts { return status.TrafficCounts{} },
-		MaxVerifiedAge:    10 * time.Minute,
-	}
-	if h.scrubInterval != 0 {
-		server.ScrubStatus = h.detector.ScrubStatus
-	}
-	return server.SummaryLines()
-}
-
-// reportsConsistent reports whether a status page with the given lines declares
-// the cluster consistent.
-func reportsConsistent(lines []string) bool {
-	return slices.ContainsFunc(lines, func(line string) bool { return strings.HasPrefix(line, consistentLinePrefix) })
+// statusReport returns the report that /v1/status would serve now.
+func (h *harness) statusReport() *report.Report {
+	r := h.incidentReport()
+	status.Complete(r, status.Observation{
+		Mode:           report.ModeProxy,
+		MemberProblems: status.MemberProblems(h.tracker),
+		Checks:         status.ObserveChecks(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
+	})
+	return r
 }
 
 func redactEntireRange(_, _ []byte) (from, to string) { return "", "" }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"testing"
 	"time"
+
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // The absence of findings is not enough. Within two minutes, both the event log
@@ -22,13 +24,13 @@ func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
 			isReportedConsistent := func() bool {
 				h.mu.Lock()
 				defer h.mu.Unlock()
-				return len(h.allClearMessages) > 0 && reportsConsistent(h.statusPageLines())
+				return len(h.allClearMessages) > 0 && h.statusReport().Status == report.StatusConsistent
 			}
 			for start := time.Now(); !isReportedConsistent(); time.Sleep(time.Second) {
 				if time.Since(start) > 2*time.Minute {
 					t.Errorf("seed %d, %d members, %v operations per second: not reported as consistent; "+
 						"event log: %q, status page: %q",
-						seed, numMembers, opsPerSecond, h.allClearMessages, h.statusPageLines())
+						seed, numMembers, opsPerSecond, h.allClearMessages, h.statusReport().Summary)
 					return
 				}
 			}

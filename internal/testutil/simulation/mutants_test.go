@@ -60,6 +60,13 @@ var (
 		tests:   []string{"TestDetector_RegressionScenarios", "TestDetector_NonKeyDivergenceIsNeverReportedConsistent"},
 		message: msgFalseAllClear,
 	}
+
+	// missedKeyInScenario expects a scripted scenario to make the mutant overlook
+	// a divergent key in a one-time check.
+	missedKeyInScenario = expectedFailure{
+		tests:   []string{"TestDetector_RegressionScenarios"},
+		message: "divergent keys that the check found",
+	}
 )
 
 var mutants = []mutant{
@@ -149,7 +156,7 @@ var mutants = []mutant{
 		file:     "shadow/scrub/table.go",
 		original: ` && other.hash == d.hash`,
 		mutated:  ``,
-		caughtBy: falseAllClearInScenario,
+		caughtBy: missedKeyInScenario,
 	},
 }
 

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -536,8 +537,8 @@ var regressionScenarios = []regressionScenario{
 			// The scrub waits a minute before it reads the member again.
 			for len(h.divergentKeys()) == 0 {
 				time.Sleep(time.Second)
-				if lines := h.statusPageLines(); m3.IsRunning() && reportsConsistent(lines) {
-					return fmt.Errorf("the status page reports consistency before the member was scanned: %q", lines)
+				if r := h.statusReport(); m3.IsRunning() && r.Status == report.StatusConsistent {
+					return fmt.Errorf("the status is consistent before the member was scanned: %s", r.Summary)
 				}
 			}
 			return nil

@@ -1,0 +1,159 @@
+package command
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/tlsreload"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/httpget"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+)
+
+const (
+	// statusTimeout limits the wait for an unresponsive instance. Probes usually
+	// have a shorter timeout of their own, such as kubelet's timeoutSeconds.
+	statusTimeout = 5 * time.Second
+
+	// maxStatusBytes limits the size of the report that is accepted.
+	maxStatusBytes = 16 << 20
+)
+
+// NewStatus returns the "parallax status" command.
+func NewStatus(environ []string, stdout io.Writer) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "status",
+		Short: "Show the state of a running instance",
+		Long: `The status command asks a running "parallax serve" on this host, or in this container, what it has
+found. It does not connect to etcd. It also does not read the configuration file, so that a mistake in the file cannot
+fail a health probe. If the instance has a non-default admin address, pass it with --admin or set
+PARALLAX_LISTEN_ADMIN_URLS.
+
+Exit codes:
+  0  The members are consistent.
+  1  The members have diverged.
+  2  The command line is invalid.
+  3  The result is inconclusive, or the instance did not respond.
+
+With --probe, the command checks the health of Parallax itself and prints no report. It exits with 0 if the probe
+succeeds and 1 if it fails. A divergence does not fail a probe.`,
+		Example: `  # Show whether the members are consistent
+  parallax status
+
+  # Query an instance that has a different admin address, and print JSON
+  parallax status --admin http://127.0.0.1:23794 -o json
+
+  # Use the command as a container readiness probe
+  parallax status --probe ready`,
+		Args: rejectArgs,
+	}
+
+	var format, probe string
+	addresses := cmd.Flags().StringSlice("admin", defaultAdminURLs(environ),
+		"admin `URLs` of the instance (its --listen-admin-urls), which are tried in order")
+	addOutputFlag(cmd, &format, "output format", "text", "json")
+	verbose := cmd.Flags().BoolP("verbose", "v", false,
+		"also show which data is compared, and keys that differ only in revision numbers")
+	cmd.Flags().Var(config.EnumValue(&probe, "ready|live", "ready", "live"), "probe",
+		"check only whether the instance is ready (/readyz) or running (/livez)")
+
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		urls, err := cli.ParseEndpoints("--admin", *addresses, tlsreload.ClientOptions{})
+		if err != nil {
+			return err
+		}
+		if probe != "" && format == "json" {
+			return cli.UsageErrorf("--probe reports its result only in the exit code; remove --probe or --output=json")
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), statusTimeout)
+		defer cancel()
+		if probe != "" {
+			_, err := getFromInstance(ctx, urls, "/"+probe+"z")
+			return err
+		}
+
+		r := fetchStatus(ctx, urls)
+		if format == "json" {
+			err = r.WriteJSON(stdout)
+		} else {
+			err = status.WriteText(stdout, r, *verbose, cli.UseColor())
+		}
+		switch {
+		case err != nil:
+			return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
+		case r.Status == report.StatusConsistent:
+			return nil
+		case r.Status == report.StatusDivergent:
+			return cli.ExitError{Code: cli.ExitDivergent}
+		}
+		return cli.ExitError{Code: cli.ExitInconclusive}
+	}
+	return cmd
+}
+
+// fetchStatus returns the status report of a running instance, or an
+// inconclusive report that explains why it could not be obtained.
+func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
+	body, err := getFromInstance(ctx, urls, "/v1/status")
+	if err == nil {
+		var r report.Report
+		if json.Unmarshal(body, &r) == nil && r.Schema == report.Schema {
+			return &r
+		}
+		err = errors.New("the response is not a report in the format " + report.Schema)
+	}
+
+	r := report.New(time.Now())
+	r.Summary = "could not get a report from a running Parallax instance"
+	r.MarkInconclusive(report.Noticef(report.CodeInstanceUnreachable,
+		`The status request failed: %v. Check that "parallax serve" is running on this host, and that --admin `+
+			`matches its --listen-admin-urls. To compare the members without a running instance, use "parallax check".`,
+		err))
+	return r
+}
+
+// getFromInstance requests path from each URL in turn, and returns the body of
+// the first response. It returns an error unless that response is 200 OK.
+func getFromInstance(ctx context.Context, urls []endpoint.Endpoint, path string) ([]byte, error) {
+	tlsClient, err := tlsreload.NewClient(tlsreload.ClientOptions{})
+	if err != nil {
+		return nil, err
+	}
+
+	var failures []string
+	for _, url := range urls {
+		body, err := httpget.Get(ctx, url, path, tlsClient)
+		if err == nil {
+			content, err := io.ReadAll(io.LimitReader(body, maxStatusBytes))
+			return content, errors.Join(err, body.Close())
+		}
+		if statusErr, ok := errors.AsType[httpget.StatusError](err); ok {
+			return nil, fmt.Errorf("%s%s returned HTTP status %d: %s", url, path, statusErr.StatusCode,
+				strings.ReplaceAll(strings.TrimSpace(statusErr.Body), "\n", "; "))
+		}
+		failures = append(failures, fmt.Sprintf("cannot connect to %s: %v", url, err))
+	}
+	return nil, errors.New(strings.Join(failures, "; "))
+}
+
+// defaultAdminURLs returns the admin and metrics URLs on which an instance
+// listens if it is configured only by the given environment variables. A metrics
+// listener serves the probes, but not the report.
+func defaultAdminURLs(environ []string) []string {
+	adminURLs, isSet := config.LookupEnv(environ, "PARALLAX_LISTEN_ADMIN_URLS")
+	if !isSet {
+		adminURLs = config.Default().ListenAdminURLs[0].String()
+	}
+	metricsURLs, _ := config.LookupEnv(environ, "PARALLAX_LISTEN_METRICS_URLS")
+	return strings.FieldsFunc(adminURLs+","+metricsURLs, func(r rune) bool { return r == ',' })
+}

@@ -1,0 +1,106 @@
+package main
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+)
+
+// A probe takes the admin address from the environment. It must
+// not load the rest of the configuration, so that a configuration error cannot
+// fail the probe of a healthy process.
+func TestStatus_ProbesReadinessAndLiveness(t *testing.T) {
+	c := membertest.Start(t, 1, 10)
+	_, _, adminAddr := startServer(t, endpointsFlag(c))
+	environ := []string{
+		"PARALLAX_LISTEN_ADMIN_URLS=http://" + adminAddr,
+		"PARALLAX_CONFIG=/no/such/file",
+		"PARALLAX_MAX_CONNECTIONS=nonsense",
+	}
+	var output testkit.LogBuffer
+	probe := func(args ...string) int {
+		return command.Run(t.Context(), append([]string{"status"}, args...), environ, &output, &output)
+	}
+
+	waitFor(t, "readiness", func() bool { return probe("--probe=ready") == command.ExitOK })
+	c.Members[0].Stop()
+	waitFor(t, "readiness to fail without the member", func() bool {
+		return probe("--probe=ready") == command.ExitFailure
+	})
+	const want = "/readyz returned HTTP status 503: [+]listening ok; [-]member-reachable failed"
+	if got := output.String(); !strings.Contains(got, want) {
+		t.Errorf("output = %q, want it to contain %q", got, want)
+	}
+	if code := probe("--probe=live"); code != command.ExitOK {
+		t.Errorf("--probe=live: exit code = %d, want %d", code, command.ExitOK)
+	}
+
+	environ = nil
+	if code := probe("--probe=live", "--admin=http://127.0.0.1:1,http://"+adminAddr); code != command.ExitOK {
+		t.Errorf("explicit --admin: exit code = %d, want %d: %s", code, command.ExitOK, output.String())
+	}
+	code := probe("--admin=")
+	if code != cli.ExitUsage || !strings.Contains(output.String(), "--admin") {
+		t.Errorf("empty --admin: exit code = %d, want a usage error: %s", code, output.String())
+	}
+}
+
+// runStatus runs "parallax status" for the given admin address, and returns its
+// standard output and exit code.
+func runStatus(t *testing.T, adminAddr string, args ...string) (string, int) {
+	t.Helper()
+	var stdout bytes.Buffer
+	var stderr testkit.LogBuffer
+	args = append([]string{"status", "--admin=http://" + adminAddr}, args...)
+	code := command.Run(t.Context(), args, nil, &stdout, &stderr)
+	return stdout.String(), code
+}
+
+func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
+	for _, tt := range []struct {
+		name         string
+		valueOnThird string
+		flags        []string
+		wantStatus   report.Status
+		wantExitCode int
+	}{
+		{"consistent", "v", nil, report.StatusConsistent, command.ExitOK},
+		{"divergent", "other", nil, report.StatusDivergent, cli.ExitDivergent},
+		{"checks disabled", "other", []string{"--shadow=false"}, report.StatusInconclusive, cli.ExitInconclusive},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			c := membertest.Start(t, 3, 10)
+			for i, value := range []string{"v", "v", tt.valueOnThird} {
+				servetest.SetKeys(c.Members[i], value, "/k")
+			}
+			_, _, adminAddr := startServer(t, append(tt.flags, endpointsFlag(c))...)
+
+			waitFor(t, "the status "+string(tt.wantStatus), func() bool {
+				stdout, code := runStatus(t, adminAddr, "-o", "json")
+				r := reporttest.Decode(t, stdout)
+				return r.Status == tt.wantStatus && code == tt.wantExitCode && len(r.Members) == 3
+			})
+			text, _ := runStatus(t, adminAddr)
+			lines := strings.Split(strings.TrimSpace(text), "\n")
+			if want := strings.ToUpper(string(tt.wantStatus)) + ": "; !strings.HasPrefix(lines[len(lines)-1], want) {
+				t.Errorf("the last line does not start with %q:\n%s", want, text)
+			}
+		})
+	}
+}
+
+func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
+	stdout, code := runStatus(t, "127.0.0.1:1", "-o", "json")
+	if r := reporttest.Decode(t, stdout); !r.HasCode(report.CodeInstanceUnreachable) || code != cli.ExitInconclusive {
+		t.Errorf("got exit code %d and report %s, want an inconclusive result", code, stdout)
+	}
+}

@@ -1,0 +1,70 @@
+package status
+
+import (
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// WriteText writes a status report as "parallax status" prints it.
+func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
+	opts := report.TextOptions{Verbose: verbose, Color: color}
+	if r.Incident != nil {
+		opts.Details = append(opts.Details,
+			fmt.Sprintf("Incident %s has been open since %s.", r.Incident.ID, formatTime(r.Incident.OpenedAt)))
+	}
+	if m := r.Monitoring; m != nil {
+		if m.FullScan != nil {
+			opts.Details = append(opts.Details, describeFullScan(m.FullScan))
+		}
+		if verbose {
+			opts.Details = append(opts.Details, describeConfiguration(m)...)
+		}
+	}
+	if r.Status == report.StatusDivergent && r.NextCommand != "" {
+		opts.Advice = []string{"Do not restart any member. For a repair plan, run:", "  " + r.NextCommand}
+	}
+	return r.WriteText(w, opts)
+}
+
+// SummaryLines returns a status report as the lines that /readyz?verbose appends
+// to its checks. They are not escaped.
+func SummaryLines(r *report.Report) []string {
+	var lines []string
+	for _, line := range describeConfiguration(r.Monitoring) {
+		lines = append(lines, "monitoring: "+line)
+	}
+	if scan := r.Monitoring.FullScan; scan != nil {
+		lines = append(lines, "monitoring: "+describeFullScan(scan))
+	}
+	for _, reason := range r.InconclusiveReasons {
+		lines = append(lines, "not verified: "+reason.Message)
+	}
+	for _, warning := range r.Warnings {
+		lines = append(lines, "warning: "+warning.Message)
+	}
+	return append(lines, string(r.Status)+": "+r.Summary)
+}
+
+func describeConfiguration(m *report.Monitoring) []string {
+	lines := append([]string{}, m.Coverage...)
+	if m.DivergenceLog != "" {
+		lines = append(lines, m.DivergenceLog)
+	}
+	return lines
+}
+
+func describeFullScan(scan *report.FullScan) string {
+	text := "No full scan has completed yet."
+	if !scan.VerifiedSince.IsZero() {
+		text = "Last full scan: " + formatTime(scan.VerifiedSince) + "."
+	}
+	if scan.InProgress && scan.Progress < 1 {
+		text += fmt.Sprintf(" The current scan is about %d%% complete.", int(100*scan.Progress))
+	}
+	return text
+}
+
+func formatTime(t report.Time) string { return t.UTC().Format(time.DateTime) + " UTC" }
