@@ -112,6 +112,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.publish(report.EventVerified, consistentReport())
 	tab.open(b.url)
 	tab.waitForState("consistent")
+	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#members tr > th", "etcd-0 "+etcd0, "etcd-1 "+etcd1, "etcd-2 "+etcd2)
 	tab.waitForSubstring("#members tr:first-child", "leader 120417 OK")
 	tab.waitForTexts(highlightedMemberCells)
@@ -124,6 +125,8 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 
 func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := divergentReport(missingKey("/registry/minions/worker-007"), changedKey("/registry/pods/shop/cart-7f9c"))
+	r.Summary = "etcd-1 is missing 1 key (/registry/minions/worker-007), has different content for 1 key " +
+		"and has a revision number 2 lower than the majority's after the same raft entries"
 	r.Member(etcd1).Revision -= 2
 	r.Member(etcd1).RevisionOffset = -2
 	r.Member(etcd1).LastVerifiedAt = ago(4 * time.Minute)
@@ -207,6 +210,7 @@ func testHeadlines(_ *testing.T, tab *browserTab, b *fakeBackend) {
 		"Data inconsistency: key /app/config is missing on etcd-1": divergentReport(missingKey("/app/config")),
 		"Data inconsistency: the store revision differs on etcd-1": divergentReport(offset),
 		"Data inconsistency on etcd-1":                             unnamedKeys,
+		"Verifying that the incident is over":                      divergentReport(),
 		"Consistency has not been verified":                        paused,
 	} {
 		b.setStatus(r)

@@ -68,7 +68,7 @@ export async function fetchDivergentKeys(maxKeys) {
 }
 
 // followEvents calls onEvents with each batch of events in the divergence log,
-// starting with the oldest one that the server has. The first batch is empty,
+// starting with the oldest stored event. The first batch is empty,
 // and means that the connection has been established. The function returns or
 // throws when the connection ends or signal is aborted.
 export async function followEvents(signal, onEvents) {

@@ -13,9 +13,12 @@ export function formatDuration(seconds) {
   return plural(Math.floor(s / 86400), 'day');
 }
 
-// sentence terminates a report's summary. It is not capitalized, because it may
-// start with the name of a member.
-export const sentence = (summary) => `${summary}.`;
+// sentence turns a report's summary into a sentence. The first word is not
+// capitalized if it is the name or ID of a member.
+export function sentence({ summary, members }) {
+  const startsWithMember = members.some((member) => summary.startsWith(`${memberName(member)} `));
+  return `${startsWithMember ? summary : summary.charAt(0).toUpperCase() + summary.slice(1)}.`;
+}
 
 export const memberName = (member) => member.name || member.id;
 
@@ -88,6 +91,9 @@ export function byImportance(differences) {
 
 const idsWithStatus = (report, status) => report.members.filter((m) => m.status === status).map((m) => m.id);
 
+export const hasDifferences = (report) => report.differences.length > 0 ||
+  describeCounts(report.difference_counts).length > 0;
+
 export const hasMajority = (report) => idsWithStatus(report, 'divergent').length > 0 ||
   idsWithStatus(report, 'conflicting').length === 0;
 
@@ -100,7 +106,8 @@ export function headline(report) {
     const [first] = byImportance(report.differences);
     if (first) return `Data inconsistency: ${describeSubject(first)} ${describeProblem(report, first)}`;
     const divergent = joinNames(report, idsWithStatus(report, 'divergent'));
-    return divergent ? `Data inconsistency on ${divergent}` : 'Data inconsistency between members';
+    if (divergent) return `Data inconsistency on ${divergent}`;
+    return hasDifferences(report) ? 'Data inconsistency between members' : 'Verifying that the incident is over';
   }
 
   const unreachable = idsWithStatus(report, 'unreachable');

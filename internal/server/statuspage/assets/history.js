@@ -1,5 +1,5 @@
 // Renders the incident history, with one entry for all events of an incident.
-import { formatDuration, sentence } from './describe.js';
+import { formatDuration, hasDifferences, sentence } from './describe.js';
 import { byId, element, formatTime, secondsBetween, setChildren, setText } from './dom.js';
 
 const maxIncidents = 50;
@@ -13,17 +13,16 @@ const incidents = new Map();
 export function recordReport(report) {
   if (!report.incident) return;
   const { id, opened_at: openedAt, resolution } = report.incident;
-  const incident = incidents.get(id) ?? { id, openedAt, updatedAt: '', describedAt: '', summary: report.summary };
+  const incident = incidents.get(id) ?? { id, openedAt, updatedAt: '', describedAt: '', summary: sentence(report) };
   incidents.set(id, incident);
 
   // Timestamps in reports sort correctly as text.
   if (report.time >= incident.updatedAt) Object.assign(incident, { updatedAt: report.time, resolution });
 
-  // The last events of an incident only say that the members agree again. The
+  // The last events of an incident only report that the members agree again. The
   // history describes what was wrong.
-  const hasDifferences = report.differences.length > 0 || Object.values(report.difference_counts).some(Boolean);
-  if (hasDifferences && report.time >= incident.describedAt) {
-    Object.assign(incident, { describedAt: report.time, summary: report.summary });
+  if (hasDifferences(report) && report.time >= incident.describedAt) {
+    Object.assign(incident, { describedAt: report.time, summary: sentence(report) });
   }
 }
 
@@ -31,12 +30,13 @@ export function recordReport(report) {
 // that explains it.
 function describeOutcome(incident, status) {
   const duration = formatDuration(secondsBetween(incident.openedAt, incident.updatedAt));
-  if (incident.resolution === 'consistent') return ['Resolved', `The members were consistent again after ${duration}.`];
+  if (incident.resolution === 'consistent') return ['Resolved', `The incident was resolved after ${duration}.`];
   if (incident.resolution) {
-    return ['Abandoned', `Parallax closed the incident after ${duration} because the members could no longer be compared.`];
+    return ['Abandoned',
+      `Parallax closed the incident after ${duration} because the members could no longer be compared.`];
   }
   if (incident.id === status.incident?.id || incident.updatedAt >= status.time) return ['Open', ''];
-  return ['Unknown', 'The log does not say how this incident ended. Parallax may have restarted while it was open.'];
+  return ['Unknown', 'The end of this incident was not recorded. Parallax may have restarted while it was open.'];
 }
 
 // renderHistory shows the incidents, newest first. status is the latest status
@@ -50,7 +50,7 @@ export function renderHistory(status, isLive) {
     return element('li', {},
       element('span', { class: label === 'Open' ? 'badge differs' : 'badge' }, label),
       element('span', {}, `Opened at ${formatTime(incident.openedAt, status.time)}. ${outcome}`,
-        element('small', {}, `Last finding: ${sentence(incident.summary)}`)));
+        element('small', {}, `Last finding: ${incident.summary}`)));
   }));
 
   let note = sorted.length === 0 ? 'No incidents have been recorded.' : '';

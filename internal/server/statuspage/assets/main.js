@@ -37,7 +37,7 @@ function showStatus(report) {
   renderHistory(report, isFollowingLog);
   status = report;
 
-  showBanner(report.status, headline(report), sentence(report.summary));
+  showBanner(report.status, headline(report), sentence(report));
   const urgent = urgentTitle(report);
   if (urgent) document.title = `! ${urgent} · ${headline(report)} · Parallax`;
   setText(byId('updated'), `Updated at ${formatTime(report.time, report.time)}`);
@@ -94,7 +94,7 @@ async function followLog(signal) {
     if (status) renderHistory(status, isFollowingLog);
   };
   while (!signal.aborted) {
-    // The history says that the log is unavailable, whatever the cause.
+    // The history reports that the log is unavailable, whatever the cause.
     await api.followEvents(signal, onEvents).catch(() => {});
     if (signal.aborted) return;
     isFollowingLog = false;

@@ -35,7 +35,8 @@ function noticeItem(notice) {
   const title = urgentTitles.get(notice.code);
   const topic = runbookTopics.get(notice.code);
   return element('li', {},
-    title && element('strong', {}, `${title}: `), `${notice.message} `, topic && runbookLink(topic, 'Open the runbook'));
+    title && element('strong', {}, `${title}: `), `${notice.message} `,
+    topic && runbookLink(topic, 'Open the runbook'));
 }
 
 function renderNotices(report) {
@@ -98,7 +99,7 @@ function memberRow(member, now) {
 }
 
 function describeLastScan(scan, now) {
-  if (!scan) return 'Full scans are disabled.';
+  if (!scan) return 'Periodic full scans are disabled.';
 
   const since = scan.verified_since;
   const percent = Math.floor(100 * scan.progress);
@@ -109,17 +110,11 @@ function describeLastScan(scan, now) {
   return scan.in_progress ? `${lastScan} A new scan is ${percent}% complete.` : lastScan;
 }
 
-function describeSkippedRange({ from, to, message }) {
-  return `The full scan skipped the keys from ${from || 'the first key'} to ${to || 'the last key'}: ${message}`;
-}
-
 function renderMonitoring({ monitoring, time: now }) {
   const { full_scan: scan, traffic } = monitoring;
   setText(byId('last-scan'), describeLastScan(scan, now));
 
-  const lines = [...monitoring.coverage, ...(scan?.skipped_ranges ?? []).map(describeSkippedRange)];
-  setChildren(byId('coverage'), lines.map((line) => element('li', {}, line)));
-  byId('coverage-section').hidden = lines.length === 0;
+  setChildren(byId('coverage'), monitoring.coverage.map((line) => element('li', {}, line)));
 
   byId('traffic-section').hidden = monitoring.mode !== 'proxy';
   setChildren(byId('traffic'), [
