@@ -42,9 +42,10 @@ type demo struct {
 	opts options
 
 	harness.Env
-	etcdctlPath string
-	client      *clientv3.Client // connects through Parallax
-	traffic     *harness.Traffic
+	parallaxPath string
+	etcdctlPath  string
+	client       *clientv3.Client // connects through Parallax
+	traffic      *harness.Traffic
 
 	// completed means that the demo reached its last step without being
 	// interrupted. Otherwise, the --keep flag is ignored.
@@ -70,10 +71,11 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	d.printf("The transaction writes one key, and then reads another at a revision that does not exist yet.\n" +
 		"etcd should reject the whole transaction. See https://github.com/etcd-io/etcd/issues/18667.")
 	sentAt := time.Now()
-	err := d.runEtcdctl(ctx, etcdctlCommand{
-		args:        []string{"--endpoints=" + d.Parallax.ClientURL, "txn"},
-		stdin:       "\nput " + checkoutKey + " " + checkoutValue + "\nget " + cartKey + " --rev=1000000\n\n\n",
-		wantFailure: true,
+	err := d.runCommand(ctx, command{
+		path:         d.etcdctlPath,
+		args:         []string{"--endpoints=" + d.Parallax.ClientURL, "txn"},
+		stdin:        "\nput " + checkoutKey + " " + checkoutValue + "\nget " + cartKey + " --rev=1000000\n\n\n",
+		wantExitCode: 1,
 	})
 	if err != nil {
 		return 0, err
@@ -98,8 +100,8 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 	// Build Parallax and etcd concurrently, because both builds have long
 	// single-threaded phases.
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error {
-		_, err := binary.Parallax(ctx, false)
+	group.Go(func() (err error) {
+		d.parallaxPath, err = binary.Parallax(ctx, false)
 		return err
 	})
 	group.Go(func() (err error) {
@@ -246,7 +248,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 	revisionFlag := fmt.Sprintf("--rev=%d", revision)
 	for _, m := range d.Cluster.Members {
 		args := []string{"get", checkoutKey, "--consistency=s", "--endpoints=" + m.ClientURL, revisionFlag}
-		if err := d.runEtcdctl(ctx, etcdctlCommand{args: args, comment: m.Name}); err != nil {
+		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args, comment: m.Name}); err != nil {
 			return err
 		}
 	}
@@ -254,7 +256,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 	d.printf("\netcd still reports that all members are healthy, and has not raised an alarm.")
 	endpointsFlag := "--endpoints=" + strings.Join(d.Cluster.Endpoints(), ",")
 	for _, args := range [][]string{{"endpoint", "health", endpointsFlag}, {"alarm", "list", endpointsFlag}} {
-		if err := d.runEtcdctl(ctx, etcdctlCommand{args: args}); err != nil {
+		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args}); err != nil {
 			return err
 		}
 	}
@@ -262,34 +264,37 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 }
 
 // showParallaxReport waits for Parallax to report the divergent key, checks
-// that it names the right member, and prints the report. It returns the time
-// from sentAt until the report was received.
+// that it names the right member, and runs "parallax status". It returns the
+// time from sentAt until the divergence was logged.
 func (d *demo) showParallaxReport(
 	ctx context.Context, divergent *cluster.Member, sentAt time.Time,
 ) (time.Duration, error) {
 	d.printHeading("See what Parallax has detected")
-	ctx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
+	waitCtx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
 	defer cancel()
-	record, err := d.Parallax.WaitRecord(ctx, func(r parallax.Record) bool {
+	record, err := d.Parallax.WaitRecord(waitCtx, func(r parallax.Record) bool {
 		_, found := r.Decode().FindKey(checkoutKey)
 		return found
 	})
 	latency := record.ReceivedAt.Sub(sentAt)
 	if err != nil || latency > d.opts.detectionTimeout {
-		return 0, fmt.Errorf("%w within %v: %w", errNotDetected, d.opts.detectionTimeout, errors.Join(err, ctx.Err()))
+		return 0, fmt.Errorf("%w within %v: %w", errNotDetected, d.opts.detectionTimeout,
+			errors.Join(err, waitCtx.Err()))
 	}
 
 	event := record.Decode()
 	key, _ := event.FindKey(checkoutKey)
-	if !slices.Equal(event.MemberNames(key.MemberIDs), []string{divergent.Name}) {
-		return 0, fmt.Errorf("it is %s that lacks %s, and Parallax says %+v", divergent.Name, checkoutKey, key)
+	if names := event.MemberNames(key.MemberIDs); !slices.Equal(names, []string{divergent.Name}) {
+		return 0, fmt.Errorf("the key %s is missing on member %s, but Parallax attributed the difference to %q",
+			checkoutKey, divergent.Name, names)
 	}
-	d.printf(
-		"%s\n\n%s is %s on %s. What to do next: %s\n\nThe line itself, %d ms after etcdctl was started to send the "+
-			"transaction:",
-		event.Summary, key.Key, "missing", divergent.Name, event.NextCommand, latency.Milliseconds())
-	d.printOutput(string(record.Raw))
-	return latency, nil
+	d.printf("Parallax identified the key and the member %d ms after the transaction was sent.", latency.Milliseconds())
+	err = d.runCommand(ctx, command{
+		path:         d.parallaxPath,
+		args:         []string{"status", "--admin=" + d.Parallax.AdminURL},
+		wantExitCode: 1, // divergent
+	})
+	return latency, err
 }
 
 // printKeepInstructions prints the URL of the status page, followed by shell

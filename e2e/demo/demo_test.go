@@ -60,7 +60,7 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 	for _, want := range []string{
 		"Error: etcdserver: mvcc: required revision is a future revision",
 		"is healthy",
-		`{"schema":`,
+		"DIVERGENT: ",
 		" and 0 failed.",
 	} {
 		if !strings.Contains(out, want) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 )
 
@@ -65,8 +66,8 @@ func (t *terminal) printf(format string, args ...any) {
 }
 
 // printCommand prints a command as it would appear at a shell prompt.
-func (t *terminal) printCommand(command string) {
-	t.printIndented(styleCyan, "$ "+strings.ReplaceAll(command, "\n", "\n> "))
+func (t *terminal) printCommand(commandLine string) {
+	t.printIndented(styleCyan, "$ "+strings.ReplaceAll(commandLine, "\n", "\n> "))
 }
 
 // printOutput prints secondary text, such as the output of another program, in
@@ -77,20 +78,21 @@ func (t *terminal) printOutput(text string) { t.printIndented(styleDim, text) }
 // warnings would repeat, in JSON, the messages that etcdctl prints itself.
 var etcdClientLogLevel = shellVariable{"ETCD_CLIENT_DEBUG", "error"}
 
-// An etcdctlCommand is an invocation of etcdctl that the demo displays and
+// A command is an invocation of etcdctl or Parallax that the demo displays and
 // runs.
-type etcdctlCommand struct {
-	args        []string
-	stdin       string // displayed as a here-document
-	comment     string // displayed as a shell comment after the command
-	wantFailure bool   // the command is expected to exit with a non-zero status
+type command struct {
+	path         string // of the executable
+	args         []string
+	stdin        string // displayed as a here-document
+	comment      string // displayed as a shell comment after the command
+	wantExitCode int
 }
 
-// runEtcdctl prints the command, runs it and prints its output. It returns an
-// error if the command fails although it should succeed, or succeeds although
-// it should fail.
-func (d *demo) runEtcdctl(ctx context.Context, c etcdctlCommand) error {
-	displayed := "etcdctl " + strings.Join(c.args, " ")
+// runCommand prints the command, runs it and prints its output. It returns an
+// error if the exit code is not the expected one.
+func (d *demo) runCommand(ctx context.Context, c command) error {
+	commandLine := filepath.Base(c.path) + " " + strings.Join(c.args, " ")
+	displayed := commandLine
 	if c.stdin != "" {
 		displayed += " <<END\n" + c.stdin + "END"
 	}
@@ -102,11 +104,11 @@ func (d *demo) runEtcdctl(ctx context.Context, c etcdctlCommand) error {
 	}
 	d.printCommand(displayed)
 
-	cmd := exec.CommandContext(ctx, d.etcdctlPath, c.args...)
-	// Drop the user's ETCDCTL_* variables, which would change what the
-	// displayed command does.
+	cmd := exec.CommandContext(ctx, c.path, c.args...)
+	// Drop the user's ETCDCTL_* and PARALLAX_* variables, which would change
+	// what the displayed command does.
 	for _, entry := range append(os.Environ(), etcdClientLogLevel.String()) {
-		if !strings.HasPrefix(entry, "ETCDCTL_") {
+		if !strings.HasPrefix(entry, "ETCDCTL_") && !strings.HasPrefix(entry, "PARALLAX_") {
 			cmd.Env = append(cmd.Env, entry)
 		}
 	}
@@ -118,13 +120,11 @@ func (d *demo) runEtcdctl(ctx context.Context, c etcdctlCommand) error {
 	d.printOutput(string(output))
 
 	if cmd.ProcessState == nil || !cmd.ProcessState.Exited() {
-		return fmt.Errorf("failed to run etcdctl: %w", err)
+		return fmt.Errorf("failed to run %q: %w", commandLine, err)
 	}
-	switch command := "etcdctl " + strings.Join(c.args, " "); {
-	case err == nil && c.wantFailure:
-		return fmt.Errorf("the command %q succeeded, but the demo expected etcd to reject it", command)
-	case err != nil && !c.wantFailure:
-		return fmt.Errorf("the command %q failed: %w", command, err)
+	if code := cmd.ProcessState.ExitCode(); code != c.wantExitCode {
+		return fmt.Errorf("the command %q exited with code %d, but the demo expected %d",
+			commandLine, code, c.wantExitCode)
 	}
 	return nil
 }
