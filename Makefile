@@ -72,7 +72,7 @@ $(RELEASE_BINARIES): bin/parallax-linux-%:
 .PHONY: demo
 demo: ## Reproduce a real etcd inconsistency on three members and
 ## watch Parallax detect it. KEEP=1 leaves it running.
-	@echo "Building the demo, which builds the rest ..."
+	@echo "Building the demo..."
 	@cd e2e && $(GO) build -o bin/demo ./demo && exec bin/demo $(if $(KEEP),--keep)
 
 ##@ Test

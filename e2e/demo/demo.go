@@ -306,7 +306,7 @@ func (d *demo) printKeepInstructions() {
 		"When you are done, run the last command to stop etcd and Parallax and delete their data.\n\n")
 
 	etcdctlDir := filepath.Dir(d.etcdctlPath)
-	parallaxDir := filepath.Dir(etcdctlDir)
+	parallaxDir := filepath.Dir(d.parallaxPath)
 	pids := strings.Trim(fmt.Sprint(append(d.Cluster.PIDs(), d.Parallax.PID())), "[]")
 	lines := []string{
 		d.Parallax.AdminURL + "/",
