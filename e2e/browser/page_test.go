@@ -142,7 +142,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts(highlightedMemberCells,
 		"120415 off by -2", "Divergent 1 missing key 1 key with different content")
 	tab.waitForSubstring("#last-scan", "42%")
-	tab.waitForSubstring("#timeline li:nth-child(2)", "etcd-1 restarted.")
+	tab.waitForSubstring("#timeline li:nth-child(2)", "etcd-1 restarted or reconnected.")
 	tab.waitForTexts("#history .badge", "Open")
 
 	tab.waitUntil("the details of the keys", "document.querySelector('.comparison')")
