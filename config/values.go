@@ -126,7 +126,7 @@ func boolValue(target *bool) pflag.Value {
 
 // EnumValue returns a flag value that accepts one of names, which are separated
 // by "|", and stores the element of values at the same position in target.
-// target must already hold one of values.
+// If target does not already hold one of values, the flag has no default.
 func EnumValue[T comparable](target *T, names string, values ...T) pflag.Value {
 	choices := strings.Split(names, "|")
 	parse := func(s string) (T, error) {
@@ -136,7 +136,12 @@ func EnumValue[T comparable](target *T, names string, values ...T) pflag.Value {
 		return *target, fmt.Errorf("%s is not a supported value; use one of: %s",
 			endpoint.QuoteRedacted(s), strings.Join(choices, ", "))
 	}
-	format := func(v T) string { return choices[slices.Index(values, v)] }
+	format := func(v T) string {
+		if i := slices.Index(values, v); i >= 0 {
+			return choices[i]
+		}
+		return ""
+	}
 	return scalarValue[T]{target, names, parse, format}
 }
 
