@@ -204,7 +204,7 @@ func testHeadlines(_ *testing.T, tab *browserTab, b *fakeBackend) {
 	for headline, r := range map[string]*report.Report{
 		// The lost key matters more than the differences that it causes.
 		"Data inconsistency: node worker-007 is missing on etcd-1": divergentReport(
-			revisionMismatch("/a"), offset, missingKey("/registry/minions/worker-007")),
+			revisionMismatch("/a"), changedKey("/b"), offset, missingKey("/registry/minions/worker-007")),
 		"Data inconsistency: service shop/cart has different content on etcd-1": divergentReport(
 			changedKey("/registry/services/specs/shop/cart")),
 		"Data inconsistency: key /app/config is missing on etcd-1": divergentReport(missingKey("/app/config")),

@@ -82,10 +82,13 @@ export function describeProblem(report, difference) {
   return `${problemPhrases[difference.type] ?? 'differs on'} ${members}`;
 }
 
-// byImportance sorts keys with different data first. Keys that differ only in
-// their revision numbers come last, because one lost write causes many of them.
+const ranks = { missing_key: 0, changed_key: 1, extra_key: 2, key_revision_mismatch: 4 };
+const defaultRank = 3;
+
+// byImportance sorts missing keys first, as summaries do. Keys that differ only
+// in their revision numbers come last, because one lost write causes many.
 export function byImportance(differences) {
-  const rank = (d) => (d.type === 'key_revision_mismatch' ? 2 : Number(!d.key));
+  const rank = (difference) => ranks[difference.type] ?? defaultRank;
   return [...differences].sort((a, b) => rank(a) - rank(b));
 }
 
