@@ -101,23 +101,27 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 }
 
 // assertMatchesReadmeExample checks that every line of the "parallax check"
-// example in README.md appears in checkOutput. It ignores numbers, hashes and
-// member names, which vary between runs.
+// example in README.md appears in checkOutput. It ignores numbers, hashes,
+// member names, roles and column widths, which vary between runs.
 func assertMatchesReadmeExample(t *testing.T, checkOutput string) {
 	t.Helper()
 	readme, err := os.ReadFile("../../README.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, example, _ := strings.Cut(string(readme), "```text\n$ parallax check\n")
+	_, example, _ := strings.Cut(string(readme), "\n$ parallax check\n")
 	example, _, found := strings.Cut(example, "```")
 	if !found || example == "" {
 		t.Fatal("README.md has no example output of parallax check")
 	}
 
-	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|\d+`)
-	checkOutput = "\n" + variableParts.ReplaceAllString(checkOutput, "#")
-	for line := range strings.Lines(variableParts.ReplaceAllString(example, "#")) {
+	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|[-+]?\d+|leader|follower`)
+	padding := regexp.MustCompile(` +`)
+	normalize := func(text string) string {
+		return padding.ReplaceAllString(variableParts.ReplaceAllString(text, "#"), " ")
+	}
+	checkOutput = "\n" + normalize(checkOutput)
+	for line := range strings.Lines(normalize(example)) {
 		if !strings.Contains(checkOutput, "\n"+strings.TrimSuffix(line, "\n")) {
 			t.Errorf("README.md shows the line %q, but parallax check printed:%s", line, checkOutput)
 		}
