@@ -355,8 +355,9 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 		b.setFault(fault, "/v1/status")
 		tab.waitForState("disconnected")
 		tab.waitForTexts("#headline", "Lost contact with Parallax")
-		tab.waitUntil("the title to change and the old report to turn gray", "document.title.includes('Lost contact') && "+
-			"getComputedStyle(document.getElementById('main')).filter === 'grayscale(1)'")
+		tab.waitUntil("the title to change and the old report to turn gray",
+			"document.title.includes('Lost contact') && "+
+				"getComputedStyle(document.getElementById('main')).filter === 'grayscale(1)'")
 	}
 	checkLayouts(t, tab, "disconnected")
 }

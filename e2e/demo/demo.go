@@ -192,7 +192,8 @@ func (d *demo) showMembersConsistent(ctx context.Context) error {
 	}
 
 	if records := d.Parallax.Records(); len(records) > 0 {
-		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s", records[0].Raw)
+		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s",
+			records[0].Raw)
 	}
 	d.printf("Parallax has compared the members %d times so far and has found no differences.", minChecks)
 	return nil
