@@ -189,7 +189,7 @@ func TestProcess_ReportsCrashesAndInvalidOutput(t *testing.T) {
 		"non-zero exit":   "exit status 1",
 		"data race":       "DATA RACE",
 		"recovered panic": "any message",
-		"invalid stdout":  "hello",
+		"invalid stdout":  "does not match the schema",
 	}
 	for failure, wantErr := range wantErrByFailure {
 		t.Run(failure, func(t *testing.T) {
