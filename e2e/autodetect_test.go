@@ -96,7 +96,7 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 
 	assertDetected := func(distribution, name, wantOutput string, command ...string) {
 		code, stdout, stderr := newFakeNode(t, binaryPath, c, distribution).run(0, command...)
-		if code != 0 || !strings.HasPrefix(stdout, wantOutput) ||
+		if code != 0 || !strings.HasPrefix(lastLine(stdout), wantOutput) ||
 			!strings.HasPrefix(stderr, "parallax: detected etcd settings from "+name+": --endpoints="+
 				c.Members[0].ClientURL+" --cacert=/") {
 			t.Errorf("%s, %s: exit code %d\n%s%s", distribution, command, code, stdout, stderr)
@@ -127,15 +127,16 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 		"unreadable key": {[]string{"kubeadm"}, keyFile, 2,
 			"key file /" + keyFile + " may not be read: permission denied: give read access to the user that " +
 				"runs Parallax (UID 1000)"},
-		"no etcd": {nil, "", 3, "connection refused\n  no etcd endpoint is configured, and no kube-apiserver, "},
+		"no etcd": {nil, "", 3, "no etcd endpoint is configured, and no kube-apiserver, "},
 	} {
 		n := newFakeNode(t, binaryPath, c, tc.distributions...)
 		if tc.unreadableFile != "" {
 			n.must(os.Chmod(filepath.Join(n.root, tc.unreadableFile), 0))
 		}
 		for _, command := range []string{"check", "diagnose"} {
-			if code, stdout, stderr := n.run(1000, command, "--wait=0s"); code != tc.code || stdout != "" ||
-				!strings.Contains(stderr, tc.wantOutput) {
+			// An inconclusive check prints a report. A usage error never does.
+			code, stdout, stderr := n.run(1000, command, "--wait=0s")
+			if code != tc.code || (code == 2 && stdout != "") || !strings.Contains(stdout+stderr, tc.wantOutput) {
 				t.Errorf("%s, %s: exit code %d\n%s%s", name, command, code, stdout, stderr)
 			}
 		}

@@ -32,40 +32,39 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 
 			// A backup stays valid when keys are later modified or compacted.
 			monday := b.saveSnapshot(m1, "monday.db")
-			b.assertCheckOutput(0, "all 5 keys in "+monday+" are in the cluster, and alike", monday)
+			b.expectFact(0, "monday.db unchanged=5 modified=0 verified=0", monday)
 			revision := b.put("/b", "second")
-			b.assertCheckOutput(0, "4 of 5 keys in "+monday+
-				" are still in the cluster, and all are alike; the others were changed since, and were alike", monday)
+			b.expectFact(0, "monday.db unchanged=4 modified=1 verified=1", monday)
 			if _, err := b.c.Client().Compact(t.Context(), revision); err != nil {
 				t.Fatal(err)
 			}
-			b.assertCheckOutput(0, "4 of 5 keys in "+monday+
-				" are still in the cluster, and all are alike; the others were changed since (", monday)
+			b.expectFact(0, "monday.db unchanged=4 modified=1 verified=0", monday)
 
 			// A backup of a corrupted member is detected.
 			harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/c", "damaged") })
 			b.put("/last", "x")
 			snapshots := []string{b.saveSnapshot(m1, "m1.db"), b.saveSnapshot(m2, "m2.db"), b.saveSnapshot(m3, "m3.db")}
-			b.assertCheckOutput(1, "  /c: other value on "+snapshots[1]+"\n", snapshots...)
-			b.assertCheckOutput(0, "6 keys compared on 2 files", snapshots[0], snapshots[2])
-			wantOrigin := snapshots[1] + " was made from m2, which differs from the others"
+			b.expectFact(1, "changed_key /c on m2.db", snapshots...)
+			b.expectFact(0, "keys_compared=6", snapshots[0], snapshots[2])
+			wantOrigin := "m2.db result=matches_divergent_member"
 
 			// On etcd 3.4, a short run cannot confirm which members are voters,
 			// so it reports no majority.
 			if version == binary.Etcd34 {
-				wantOrigin = snapshots[1] + " holds the same as m2, and not the same as"
+				wantOrigin = "m2.db result=matches_some_members"
 			}
-			b.assertCheckOutput(1, wantOrigin, snapshots[1])
+			b.expectFact(1, wantOrigin, snapshots[1])
+			b.expectFact(1, "m2.db matching=m2", snapshots[1])
 			harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/c", "first") })
-			wantMismatch := "  /c: other value on " + snapshots[1] + "\n"
+			wantMismatch := "changed_key /c on m2.db"
 
 			// On etcd 3.4 the voters are unknown, so the output shows every
 			// group of members instead of blaming the file.
 			if version == binary.Etcd34 {
-				wantMismatch = "  /c: different value\n"
+				wantMismatch = "changed_key /c without majority"
 			}
-			b.assertCheckOutput(1, wantMismatch, snapshots[1]) // the cluster is repaired, but the file is still corrupt
-			b.assertCheckOutput(0, "keys in "+snapshots[0]+" are still in the cluster, and all are alike", snapshots[0])
+			b.expectFact(1, wantMismatch, snapshots[1]) // the cluster is repaired, but the file is still corrupt
+			b.expectFact(0, "m1.db result=matches", snapshots[0])
 
 			// Roll the cluster back to its state before Tuesday's backup.
 			data := filepath.Join(b.dir, "data")
@@ -75,16 +74,16 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 			b.put("/a", "lost")
 			b.put("/lost", "lost")
 			tuesday := b.saveSnapshot(m1, "tuesday.db")
-			b.assertCheckOutput(0, "all 7 keys in "+tuesday+" are in the cluster, and alike", tuesday)
+			b.expectFact(0, "tuesday.db unchanged=7 modified=0 verified=0", tuesday)
 			if err := b.c.Restore(t.Context(), data); err != nil {
 				t.Fatal(err)
 			}
-			b.assertCheckOutput(3, "the cluster has left the history of "+tuesday, tuesday)
+			b.expectFact(3, "tuesday.db result=forked", tuesday)
 			for _, key := range []string{"/d", "/new", "/d", "/new"} {
 				b.put(key, "of another history")
 			}
-			b.assertCheckOutput(3, "the cluster has left the history of "+tuesday, tuesday)
-			b.assertCheckOutput(0, "keys in "+snapshots[0]+" are still in the cluster, and all are alike", snapshots[0])
+			b.expectFact(3, "tuesday.db result=forked", tuesday)
+			b.expectFact(0, "m1.db result=matches", snapshots[0])
 
 			// A member that missed the latest writes is forced to start a new
 			// cluster.
@@ -109,8 +108,8 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 				}
 			}
 			b.endpoint = m3.ClientURL
-			b.assertCheckOutput(3, "the cluster has left the history of "+wednesday, wednesday)
-			b.assertCheckOutput(0, "keys in "+snapshots[0]+" are still in the cluster, and all are alike", snapshots[0])
+			b.expectFact(3, "wednesday.db result=forked", wednesday)
+			b.expectFact(0, "m1.db result=matches", snapshots[0])
 		})
 	}
 }
@@ -129,11 +128,11 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/b", "evil") })
 	file := b.saveSnapshot(m2, "value.db")
 	b.put("/b", "second")
-	b.assertCheckOutput(1, file+" was made from m2, which differed from the others", file)
+	b.expectFact(1, "value.db result=matches_divergent_member", file)
 
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ShiftConsistentIndex(db, -1) })
 	file = b.saveSnapshot(m2, "ahead.db")
-	b.assertCheckOutput(1, file+" was made from m2, which differs from the others\n", file)
+	b.expectFact(1, "ahead.db result=matches_divergent_member", file)
 	out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
 		"--endpoints="+b.c.Endpoints()[0])
 	if strings.Contains(out, "etcdutl snapshot restore") {
@@ -167,18 +166,17 @@ func TestCheck_ComparesFilesOfDifferentClusters(t *testing.T) {
 		"--endpoints="+b.c.Endpoints()[0])
 	b.runRestoreCommands(bumpRevisionFlags.ReplaceAllString(out, " --skip-hash-check=false"))
 	writeKeys(b, "Tuesday")
-	b.assertCheckOutput(3, "the cluster began anew since "+tuesday+" was taken", tuesday)
+	b.expectFact(3, "tuesday.db result=other_cluster", tuesday)
 	current := b.saveSnapshot(b.c.Members[0], "now.db")
-	b.assertCheckOutput(1, "DIVERGENT: 1 key differs of 11 compared on 2 files by their values", tuesday, current)
+	b.expectFact(1, "divergent_keys=1", tuesday, current)
 
 	mirror := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{}), dir: t.TempDir()}
 	writeKeys(mirror, "Tuesday")
 	mirror.put("/a", "first")
 	mirrorFile := mirror.saveSnapshot(mirror.c.Members[0], "mirror.db")
-	b.assertCheckOutput(0, "CONSISTENT: 11 keys compared on 2 files by their values, and none differs",
-		current, mirrorFile)
+	b.expectFact(0, "values_only=true", current, mirrorFile)
 	mirror.put("/a", "other")
-	b.assertCheckOutput(1, "  /a: different value\n", current, mirror.saveSnapshot(mirror.c.Members[0], "later.db"))
+	b.expectFact(1, "changed_key /a without majority", current, mirror.saveSnapshot(mirror.c.Members[0], "later.db"))
 }
 
 // bumpRevisionFlags matches the flags of a printed restore command that advance
@@ -234,7 +232,7 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 	}
 	check := func(want ...string) {
 		t.Helper()
-		out, _ := harness.RunParallax(t, append([]string{"check-snapshot"}, dbs...)...)
+		out, _ := harness.RunParallax(t, append([]string{"check-snapshot", "--verbose"}, dbs...)...)
 		for _, want := range want {
 			if !strings.Contains(out, want) {
 				t.Errorf("want %q in\n%s", want, out)
@@ -254,9 +252,8 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	check("differs on "+dbs[2]+"\n", dbs[2]+": granted for 60 s\n", "differs on "+dbs[1]+"\n",
-		dbs[1]+": off: whoever reaches the member is let in\n",
-		"/lost in "+dbs[0]+": written with a lease that is gone, so nothing removes it\n")
+	check("Unconfirmed differences:", dbs[2]+": has the lease with a TTL of 60s\n",
+		dbs[1]+": authentication is disabled", "In "+dbs[0]+", the lease attached to /lost no longer exists")
 }
 
 // backupFixture takes snapshots of a cluster and runs "parallax check-snapshot" on them.
@@ -301,18 +298,16 @@ func (b *backupFixture) saveSnapshot(m *cluster.Member, name string) string {
 	return path
 }
 
-// assertCheckOutput runs "parallax check-snapshot" on the files and verifies its exit
-// code and that its output contains want. A single file is compared with the
+// expectFact runs "parallax check-snapshot" on the files, and verifies its exit
+// code and that its report has the given fact. A single file is compared with the
 // cluster.
-func (b *backupFixture) assertCheckOutput(wantCode int, want string, files ...string) {
+func (b *backupFixture) expectFact(wantCode int, fact string, files ...string) {
 	b.t.Helper()
 	args := append([]string{"check-snapshot"}, files...)
 	if len(files) == 1 {
 		args = append(args, "--endpoints="+cmp.Or(b.endpoint, b.c.Endpoints()[0]))
 	}
-	if out, code := harness.RunParallax(b.t, args...); code != wantCode || !strings.Contains(out, want) {
-		b.t.Errorf("exit %d, want %d and %q in\n%s", code, wantCode, want, out)
-	}
+	harness.ExpectReport(b.t, args, wantCode, fact)
 }
 
 // TestCheck_FindsStaleMemberListInFiles promotes learners to voters. etcd 3.5.1
@@ -342,16 +337,18 @@ func TestCheck_FindsStaleMemberListInFiles(t *testing.T) {
 			b.put("/b", "first")
 			file := b.saveSnapshot(b.c.Members[0], "m1.db")
 			if version != binary.Etcd355 {
-				b.assertCheckOutput(0, "all 2 keys in "+file+" are in the cluster, and alike", file)
+				b.expectFact(0, "m1.db unchanged=2 modified=0 verified=0", file)
 				return
 			}
 
-			const advice = ". etcd 3.6 goes by this list: bring all members to 3.5.26 or later before 3.6"
-			b.assertCheckOutput(3, "the member list in "+file+" has voters as learners: ", file)
-			b.assertCheckOutput(3, advice, file)
+			b.expectFact(3, "stale_member_list", file)
 			harness.EditDB(t, b.c, b.c.Members[1], fault.AddZombieMember)
 			other := b.saveSnapshot(b.c.Members[1], "m2.db")
-			b.assertCheckOutput(3, "the member list in "+other+" has removed members: zombie"+advice, file, other)
+			out, _ := harness.RunParallax(t, "check-snapshot", file, other)
+			if !strings.Contains(out, file+" records voting members as learners: ") ||
+				!strings.Contains(out, other+" still contains removed members: zombie. etcd 3.6 relies on") {
+				t.Errorf("want both problems of the member lists in\n%s", out)
+			}
 
 			upgraded := b.c.Members[0]
 			if err := upgraded.Stop(); err != nil {

@@ -73,18 +73,14 @@ func TestCheck_FailsOnLeaseOrMembershipMismatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	assertCheck := func(wantCode int, want ...string) {
+	args := []string{"check", "--wait=1m", "--endpoints=" + strings.Join(c.Endpoints(), ",")}
+	assertConsistent := func(want string) {
 		t.Helper()
-		start := time.Now()
-		out, exitCode := harness.RunParallax(t, "check", "--wait=1m", "--endpoints="+strings.Join(c.Endpoints(), ","))
-		t.Logf("after %v:\n%s", time.Since(start), out)
-		for _, want := range want {
-			if exitCode != wantCode || !strings.Contains(out, want) {
-				t.Errorf("exit %d, want %d and %q in\n%s", exitCode, wantCode, want, out)
-			}
+		if out, exitCode := harness.RunParallax(t, args...); exitCode != 0 || !strings.Contains(out, want) {
+			t.Errorf("exit %d, want 0 and %q in\n%s", exitCode, want, out)
 		}
 	}
-	assertCheck(0, "CONSISTENT", "; revisions, leases and member lists are alike, too")
+	assertConsistent("; revisions, leases and member lists also match")
 
 	// Grant and revoke leases so quickly that no two members are ever observed
 	// with the same set. This must not cause a false positive.
@@ -103,16 +99,42 @@ func TestCheck_FailsOnLeaseOrMembershipMismatch(t *testing.T) {
 		})
 	}
 	leaseClients.WaitForRounds(t, 1000)
-	assertCheck(0, "CONSISTENT", "leases and member lists are alike, too")
+	assertConsistent("leases and member lists also match")
 	leaseClients.Stop(t)
 
 	m := c.Members[1]
 	harness.EditDB(t, c, m, func(db string) error { return fault.DeleteLease(db, int64(grant.ID)) })
-	assertCheck(1, "DIVERGENT", fmt.Sprintf("  leases: %x differs on %s\n", grant.ID, m.Name),
-		"and none differs, but leases do")
+	harness.ExpectReport(t, args, 1, fmt.Sprintf("lease_mismatch %x on %s", grant.ID, m.Name), "divergent_keys=0")
 
 	harness.EditDB(t, c, m, fault.AddZombieMember)
 	writer := harness.StartWriter(t, c.Endpoints()[0], 100)
-	assertCheck(1, "DIVERGENT", "  member lists: deadbeef (zombie) differs on "+m.Name+"\n")
+	harness.ExpectReport(t, args, 1, "member_list_mismatch deadbeef on "+m.Name)
 	writer.Stop(t)
+}
+
+// TestCheck_ShowsLostKeyOnOneScreen reproduces etcd issue 18667, after which
+// every write has a different revision on one member. These keys must not bury
+// the one that was lost.
+func TestCheck_ShowsLostKeyOnOneScreen(t *testing.T) {
+	t.Parallel()
+	const lostKey, maxLines = "/registry/pods/default/lost", 25
+	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{})}
+	populateKeys(t, b.c, "/quiet/", 20, 10)
+	m1 := b.c.Members[0]
+	if err := fault.ReproduceIssue18667(t.Context(), m1.Client(), numberedKey("/quiet/", 1), lostKey, "v"); err != nil {
+		t.Fatal(err)
+	}
+	for i := range 40 {
+		b.put(numberedKey("/later/", i), "v")
+	}
+
+	args := []string{"check", "--endpoints=" + m1.ClientURL}
+	out, code := harness.RunParallax(t, args...)
+	t.Log("\n" + out)
+	if code != 1 || strings.Count(out, "\n") > maxLines || !strings.Contains(out, "\n"+lostKey+" ") ||
+		!strings.HasPrefix(lastLine(out), "DIVERGENT: "+m1.Name) {
+		t.Errorf("exit %d, want 1 and at most %d lines that name %s and end with the verdict", code, maxLines, lostKey)
+	}
+	harness.ExpectReport(t, args, 1, "missing_key "+lostKey+" on m1", "divergent_keys=41", "m1 revision_offset=-1",
+		"key_revision_mismatch "+numberedKey("/later/", 39)+" on m1")
 }

@@ -122,18 +122,14 @@ func assertBundleIsSelfContained(t *testing.T, c *cluster.Cluster, dir string) {
 	if err := c.StopAll(); err != nil {
 		t.Fatal(err)
 	}
-	out, code := harness.RunParallax(t, "check-snapshot", dir)
-	if want := divergentKey(1) + ": other value on " + c.Members[1].Name; code != 1 || !strings.Contains(out, want) {
-		t.Errorf("check of the bundle: exit %d, want %q in\n%s", code, want, out)
-	}
+	args := []string{"check-snapshot", dir}
+	harness.ExpectReport(t, args, 1, "changed_key "+divergentKey(1)+" on "+c.Members[1].Name)
 
 	status := bundleFiles(t, dir, "status.json")[0]
 	if err := os.WriteFile(status, []byte("{}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out, _ = harness.RunParallax(t, "check-snapshot", dir); !strings.Contains(out, "is not as it was taken") {
-		t.Errorf("the modified file was not reported:\n%s", out)
-	}
+	harness.ExpectReport(t, args, 1, "bundle_mismatch")
 }
 
 // TestCollect_CapturesSkippedEntryUnderLoad has a member skip a log entry
@@ -167,8 +163,8 @@ func TestCollect_CapturesSkippedEntryUnderLoad(t *testing.T) {
 
 	for _, dir := range []string{dir, dir + "-2"} {
 		out, code := harness.RunParallax(t, "check-snapshot", dir)
-		skipped := strings.Contains(out, "a member skipped an entry of the log") ||
-			strings.Contains(out, "an entry of the log was skipped") // if the files happen to end at the same entry
+		skipped := strings.Contains(out, "a member skipped a raft log entry") ||
+			strings.Contains(out, "store revision") // if the files happen to end at the same entry
 		if code != 1 || !skipped {
 			t.Errorf("exit %d\n%s", code, out)
 		}
@@ -234,21 +230,16 @@ func TestCollect_FindsSkippedLastEntry(t *testing.T) {
 			if out, code := harness.RunParallax(t, "collect", "--endpoints="+b.c.Endpoints()[0], dir); code != 0 {
 				t.Fatalf("exit %d\n%s", code, out)
 			}
-			out, code := harness.RunParallax(t, "check-snapshot", dir)
-			if code != 1 || !strings.Contains(out, "  /k2: missing on "+m1.Name+"\n") ||
-				!strings.Contains(out, m1.Name+": differs from the quorum in its revision") {
-				t.Errorf("bundle: exit %d\n%s", code, out)
-			}
+			harness.ExpectReport(t, []string{"check-snapshot", dir}, 1,
+				"missing_key /k2 on "+m1.Name, "revision_offset on "+m1.Name)
 
 			// The files of etcd 3.4 record only the log index of the last
 			// write, so the member might just be lagging.
 			if version == binary.Etcd34 {
 				return
 			}
-			out, code = harness.RunParallax(t, append([]string{"check-snapshot"}, standalone...)...)
-			if code != 3 || !strings.Contains(out, "  /k2: missing on "+standalone[0]+"\n") {
-				t.Errorf("standalone files: exit %d\n%s", code, out)
-			}
+			harness.ExpectReport(t, append([]string{"check-snapshot"}, standalone...), 3,
+				"unconfirmed missing_key /k2 on m1.db")
 		})
 	}
 }

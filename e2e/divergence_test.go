@@ -205,7 +205,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			if out, code := harness.RunParallax(t, "check", "--endpoints="+c.Endpoints()[0], "--user=reader",
 				"--password-file="+passwordFile); code != 0 ||
-				!strings.Contains(out, "revisions, leases and member lists are alike, too") {
+				!strings.Contains(out, "revisions, leases and member lists also match") {
 				t.Errorf("exit %d\n%s", code, out)
 			}
 

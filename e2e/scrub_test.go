@@ -54,7 +54,7 @@ func TestScrub_ToleratesSlowMember(t *testing.T) {
 	t.Logf("serve reported the key after %v", time.Since(start).Round(time.Millisecond))
 
 	out, code := harness.RunParallax(t, "check", "--wait=30s", "--endpoints="+strings.Join(endpoints, ","))
-	if code != 1 || !strings.Contains(out, "1 key differs of 5,001 compared on 3 members") {
+	if code != 1 || !strings.Contains(out, "in 1 of 5,001 keys") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	t.Log(out)

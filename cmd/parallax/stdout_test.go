@@ -74,7 +74,7 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 
 	for command, want := range map[string]int{
 		"check " + clusterFlags:                  cli.ExitDivergent,
-		"check --output=ndjson " + clusterFlags:  cli.ExitDivergent,
+		"check --output=json " + clusterFlags:    cli.ExitDivergent,
 		"diagnose --duration=1s " + clusterFlags: cli.ExitDivergent,
 		"runbook":                                command.ExitOK,
 		"runbook evidence":                       command.ExitOK,

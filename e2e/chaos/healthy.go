@@ -220,7 +220,7 @@ func (r *report) runCheckCommandLoop(ctx context.Context, args []string) error {
 		if ctx.Err() != nil && code != checkExitDivergent {
 			return nil
 		}
-		if bytes.Contains(output, []byte("looking whether it lags")) {
+		if bytes.Contains(output, []byte("checking whether it is lagging")) {
 			r.numLagInvestigations++
 		}
 		r.checkExitCodes[code]++

@@ -76,7 +76,7 @@ func (r runner) testCronJob(ctx context.Context) error {
 		return err
 	}
 	if !bytes.Contains(out, []byte("detected etcd settings from kubeadm: --endpoints=https://127.0.0.1:2379 ")) ||
-		!bytes.Contains(out, []byte("the cluster has one member")) {
+		!bytes.Contains(out, []byte("the cluster has only one member")) {
 		return errors.Join(runErr, fmt.Errorf("unexpected output from the CronJob's command:\n%s", out))
 	}
 	command.Logf("the CronJob's command found etcd and its certificates")

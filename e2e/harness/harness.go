@@ -37,6 +37,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -197,6 +199,35 @@ func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 		t.Error(err)
 	}
 	return string(output), cmd.ProcessState.ExitCode()
+}
+
+// RunReport runs parallax with --output=json, and returns the validated report
+// and the exit code.
+func RunReport(t testing.TB, args ...string) (r *report.Report, exitCode int) {
+	t.Helper()
+	path, err := binary.Parallax(t.Context(), false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var stderr testkit.LogBuffer
+	cmd := exec.CommandContext(t.Context(), path, append(slices.Clone(args), "--output=json")...)
+	cmd.Stderr = &stderr
+	stdout, runErr := cmd.Output()
+	if r, err = reporttest.Parse(stdout); err != nil {
+		t.Fatalf("%v (%v)\n%s%s", err, runErr, stdout, stderr.String())
+	}
+	return r, cmd.ProcessState.ExitCode()
+}
+
+// ExpectReport runs parallax as [RunReport] does, and verifies its exit code and
+// that its report has the given facts (see [reporttest.Facts]).
+func ExpectReport(t testing.TB, args []string, wantCode int, facts ...string) {
+	t.Helper()
+	r, code := RunReport(t, args...)
+	if code != wantCode {
+		t.Errorf("%v: exit code %d, want %d: %s\n%v", args, code, wantCode, r.Summary, r.InconclusiveReasons)
+	}
+	reporttest.ExpectFacts(t, r, facts...)
 }
 
 // MemoryUsage returns the current and peak resident memory of a Parallax

@@ -272,7 +272,7 @@ func (t *trial) verifyCheckCommand(ctx context.Context, wantDivergent bool) erro
 		return err
 	}
 
-	args := []string{"check", "--output=ndjson", "--endpoints=" + strings.Join(t.Cluster.Endpoints(), ",")}
+	args := []string{"check", "-ojson", "--limit=0", "--endpoints=" + strings.Join(t.Cluster.Endpoints(), ",")}
 	cmd := exec.CommandContext(ctx, t.parallaxPath, append(args, t.Cluster.ClientFlags()...)...)
 	output, _ := cmd.CombinedOutput() // the exit code is checked below
 	if err := testkit.CheckNoCrash(output); err != nil {
@@ -287,7 +287,7 @@ func (t *trial) verifyCheckCommand(ctx context.Context, wantDivergent bool) erro
 		return fmt.Errorf("parallax check exited with status %d, want %d: %s", code, wantCode, output)
 	}
 	for _, key := range truth.DivergentKeys() {
-		if !bytes.Contains(output, fmt.Appendf(nil, `"key":%q`, key)) {
+		if !bytes.Contains(output, fmt.Appendf(nil, `"key": %q`, key)) {
 			return fmt.Errorf("parallax check did not report the divergent key %s: %s", key, output)
 		}
 	}

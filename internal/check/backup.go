@@ -10,6 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -40,7 +41,6 @@ type backupComparison struct {
 
 	// listChanges enables collecting the keys that a restore would change.
 	listChanges bool
-	changes     []keyChange
 
 	// fileRevisionUnavailable is true once the members cannot be read at the
 	// file's revision, normally because they have compacted it.
@@ -53,31 +53,6 @@ type backupComparison struct {
 	fileErr error
 }
 
-// BackupStats counts how the keys of a snapshot file compare with the current
-// state of the cluster. It is exported only so that encoding/json can decode it
-// as an embedded pointer.
-type BackupStats struct {
-	// NumUnchanged counts the keys that are identical in the file and the cluster.
-	NumUnchanged int64 `json:"keys_alike"`
-	// NumChanged counts the keys that were changed or deleted since the snapshot.
-	NumChanged int64 `json:"keys_changed_since"`
-	// NumEqualAtFileRevision counts the changed keys that were verified to be
-	// equal at the file's revision.
-	NumEqualAtFileRevision int64 `json:"keys_alike_then"`
-	// NumUndoneByRestore counts the keys that restoring the file would change.
-	NumUndoneByRestore int64 `json:"changes_undone"`
-	// ForkRevision is the last revision that the file and the cluster have in
-	// common. It is set only if their histories have forked.
-	ForkRevision int64 `json:"history_left_after,omitempty"`
-}
-
-// A keyChange is a key that has been modified since a snapshot was taken.
-type keyChange struct {
-	Key string `json:"key"`
-	// Kind is "created", "changed" or "deleted".
-	Kind string `json:"change"`
-}
-
 // fileMemberID is the member ID that represents the snapshot file when it is
 // compared with real members.
 const fileMemberID = 1<<64 - 1
@@ -88,7 +63,7 @@ type rangeReader func(kvcheck.Range) []kvcheck.Response
 // newBackupComparison prepares to compare file with members. memberDiffs is the
 // set of keys on which the members disagree with each other.
 func newBackupComparison(file *snapshotFile, memberDiffs *diffSet, listChanges bool) *backupComparison {
-	file.BackupStats = &BackupStats{}
+	file.Comparison = &report.SnapshotComparison{Result: report.ComparisonIncomplete}
 	conflicts := memberDiffs.newEmptyCopy()
 	// Share the seen keys, so that no key is reported in both sets.
 	conflicts.seenKeyHashes = memberDiffs.seenKeyHashes
@@ -304,7 +279,7 @@ func (b *backupComparison) confirmConflicts(
 					confirmedBy[string(key)] = append(confirmedBy[string(key)], group.Members...)
 				}
 			}
-			b.conflicts.add(&viewWithFile, diff)
+			b.conflicts.addKeys(&viewWithFile, diff)
 		}
 	}
 	return confirmedBy, nil
@@ -383,23 +358,23 @@ func (b *backupComparison) recordChanges(pages []memberPage) {
 		// All members were read at the same revision, so any that still match the
 		// file have diverged from the others.
 		b.minorityMatchingFile = append(b.minorityMatchingFile, matchingMembers[key]...)
-		b.file.NumUndoneByRestore++
-		if b.listChanges && (maxListed <= 0 || len(b.changes) < maxListed) {
-			b.changes = append(b.changes, b.newKeyChange(key, responses[0]))
+		b.file.Comparison.KeysAffectedByRestore++
+		if b.listChanges && (maxListed <= 0 || len(b.file.Comparison.Changes) < maxListed) {
+			b.file.Comparison.Changes = append(b.file.Comparison.Changes, b.newKeyChange(key, responses[0]))
 		}
 	}
 }
 
 // newKeyChange describes how a key has changed between the snapshot and a
 // member's response.
-func (b *backupComparison) newKeyChange(key string, resp kvcheck.Response) keyChange {
+func (b *backupComparison) newKeyChange(key string, resp kvcheck.Response) report.KeyChange {
 	keyRange := kvcheck.Range{Key: []byte(key)}
-	kind, kvs := "changed", narrowToKey(resp, keyRange.Key).KVs
+	kind, kvs := report.KeyUpdated, narrowToKey(resp, keyRange.Key).KVs
 	switch {
 	case b.file.reader.CountKeys(keyRange) == 0:
-		kind = "created"
+		kind = report.KeyCreated
 	case len(kvs) == 0:
-		kind = "deleted"
+		kind = report.KeyDeleted
 		// The file is needed only for the create revision, which identifies a
 		// redacted key. After an error, the key is shown without it.
 		if fileResponse, err := b.file.reader.Range(keyRange); err == nil {
@@ -411,5 +386,5 @@ func (b *backupComparison) newKeyChange(key string, resp kvcheck.Response) keyCh
 	if len(kvs) > 0 {
 		createRevision = kvs[0].CreateRevision
 	}
-	return keyChange{Key: cli.FormatKey([]byte(b.conflicts.redactor.Key(key, createRevision))), Kind: kind}
+	return report.KeyChange{Key: cli.FormatKey([]byte(b.conflicts.redactor.Key(key, createRevision))), Type: kind}
 }

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
@@ -63,140 +64,131 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		file         snapshottest.Contents
 		members      []memberSetup
 		wantExitCode int
-		wantOutput   []string
+		wantFacts    []string
 	}{
 		"keys changed since the snapshot": {
 			file:    backup,
 			members: threeIdenticalMembers(serve(14, 0, current...)),
-			wantOutput: []string{
-				"CONSISTENT: 8 of 10 keys in ",
-				" are still in the cluster, and all are alike; " +
-					"the others were changed since, and were alike at revision 11",
-				"now would undo 3 changes (--changes",
-				"--data-dir DATA_DIR --bump-revision 1000000003 --mark-compacted\n",
-				"go on above 14, ",
+			wantFacts: []string{
+				"backup.db result=matches",
+				"backup.db unchanged=8 modified=2 verified=2",
+				"backup.db affected_by_restore=3",
+				"restore_commands=3",
 			},
 		},
 		"keys changed and the snapshot revision is compacted": {
-			file:       backup,
-			members:    threeIdenticalMembers(serve(14, 14, current...)),
-			wantOutput: []string{"; the others were changed since ("},
+			file:      backup,
+			members:   threeIdenticalMembers(serve(14, 14, current...)),
+			wantFacts: []string{"backup.db unchanged=8 modified=2 verified=0"},
 		},
 		"no key changed": {
-			file:       backup,
-			members:    threeIdenticalMembers(serve(11, 0, base...)),
-			wantOutput: []string{"CONSISTENT: all 10 keys in "},
+			file:      backup,
+			members:   threeIdenticalMembers(serve(11, 0, base...)),
+			wantFacts: []string{"backup.db ok", "backup.db unchanged=10 modified=0 verified=0"},
 		},
 		"cluster has one member": {
-			file:       backup,
-			members:    []memberSetup{serve(14, 0, current...)},
-			wantOutput: []string{"CONSISTENT: 8 of 10 keys in "},
+			file:      backup,
+			members:   []memberSetup{serve(14, 0, current...)},
+			wantFacts: []string{"backup.db unchanged=8 modified=2 verified=2"},
 		},
 		"file has a different value than all members": {
 			file:         corruptBackup,
 			members:      threeIdenticalMembers(serve(14, 14, current...)),
 			wantExitCode: 1,
-			wantOutput:   []string{"  /k/4: other value on ", "DIVERGENT: 1 key differs between "},
+			wantFacts:    []string{"changed_key /k/4 on backup.db", "backup.db result=conflicts", "A ok"},
 		},
 		"file comes from the divergent member": {
 			file:         corruptBackup,
 			members:      []memberSetup{corruptAt11, healthyAt11, healthyAt11},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"  /k/4: other value on A\n",
-				"DIVERGENT: 1 key differs of 10 compared on 3 members, each on A (",
-				"was made from A, which differs from the others\n",
+			wantFacts: []string{
+				"changed_key /k/4 on A",
+				"divergent_keys=1",
+				"backup.db result=matches_divergent_member",
+				"backup.db matching=A",
 			},
 		},
 		"file comes from the majority": {
 			file:         backup,
 			members:      []memberSetup{corruptAt11, healthyAt11, healthyAt11},
 			wantExitCode: 1,
-			wantOutput:   []string{"holds the same as B, C, and not the same as A\n"},
+			wantFacts:    []string{"backup.db result=matches_some_members", "backup.db matching=B,C"},
 		},
 		"file comes from the divergent member at an earlier revision": {
 			file:         corruptBackup,
 			members:      []memberSetup{corruptAt12, healthyAt12, healthyAt12},
 			wantExitCode: 1,
-			wantOutput:   []string{"was made from A, which differs from the others\n"},
+			wantFacts:    []string{"backup.db result=matches_divergent_member", "backup.db matching=A"},
 		},
 		"file comes from a member that has an extra key": {
 			file:         snapshottest.Contents{Records: clitest.BaseRecords(extraKey)},
 			members:      []memberSetup{extraKeyAt12, healthyAt12, healthyAt12},
 			wantExitCode: 1,
-			wantOutput:   []string{" holds the same as A, and may have been made from there\n"},
+			wantFacts:    []string{"backup.db result=matches_divergent_member"},
 		},
 		"file matches one of two members": {
 			file:         corruptBackup,
 			members:      []memberSetup{corruptAt11, healthyAt11},
 			wantExitCode: 1,
-			wantOutput:   []string{"holds the same as A, and not the same as B\n"},
+			wantFacts:    []string{"backup.db result=matches_some_members", "backup.db matching=A"},
 		},
 		"file matches neither the majority nor the divergent member": {
 			file:         snapshottest.Contents{Records: differentlyCorrupt},
 			members:      []memberSetup{corruptAt11, healthyAt11, healthyAt11},
 			wantExitCode: 1,
-			wantOutput:   []string{"\n1 key differs between "},
+			wantFacts:    []string{"backup.db result=conflicts", "A divergent"},
 		},
 		"cluster was restored from an older snapshot and written to": {
 			file:         backup,
 			members:      threeIdenticalMembers(serve(12, 9, recordsAfterRestore()...)),
 			wantExitCode: 3,
-			wantOutput: []string{
-				"INCONCLUSIVE: the cluster has left the history of ",
-				" after revision 9: ",
-				"it may be the only copy of what was lost",
-			},
+			wantFacts:    []string{"history_forked", "backup.db result=forked", "backup.db fork_revision=9"},
 		},
 		"cluster was rolled back below the snapshot revision": {
 			file:         backup,
 			members:      threeIdenticalMembers(rolledBackMember),
 			wantExitCode: 3,
-			wantOutput:   []string{" after revision 9: "},
+			wantFacts:    []string{"backup.db fork_revision=9"},
 		},
 		"only a minority confirms the lower revision": {
 			file:         backup,
 			members:      []memberSetup{rolledBackMember, leaderlessMember, leaderlessMember},
 			wantExitCode: 3,
-			wantOutput:   []string{"perhaps they lag"},
+			wantFacts:    []string{"member_lagging"},
 		},
 		"no member confirms the lower revision": {
 			file:         backup,
 			members:      threeIdenticalMembers(leaderlessMember),
 			wantExitCode: 3,
-			wantOutput:   []string{"perhaps they lag"},
+			wantFacts:    []string{"member_lagging"},
 		},
 		"file is a database without a checksum": {
 			file:         snapshottest.Contents{Records: base, OmitChecksum: true},
 			members:      []memberSetup{serve(11, 0, base...), serve(11, 0, base...)},
 			wantExitCode: 3,
-			wantOutput:   []string{"INCONCLUSIVE: all 10 keys ", "it counts only if etcd was stopped"},
+			wantFacts:    []string{"backup.db result=matches", "snapshot_no_checksum"},
 		},
 		"database of a stopped member breaks a tie": {
 			file:         snapshottest.Contents{Records: base, OmitChecksum: true},
 			members:      []memberSetup{corruptAt12, healthyAt12},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"holds the same as B, and not the same as A\n",
-				"Start and restore nothing yet: the list of parallax diagnose says how to go on from this answer\n",
-			},
+			wantFacts:    []string{"backup.db matching=B", "restore_commands=0"},
 		},
 		"database of a stopped member predates the divergence": {
 			file:         snapshottest.Contents{Records: base[:3], OmitChecksum: true},
 			members:      []memberSetup{corruptAt11, healthyAt11},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"are in the cluster, and alike\n" +
-					"It holds nothing on which members differ, so it does not tell who is right\n",
-			},
+			wantFacts:    []string{"backup.db result=matches", "backup.db matching=A,B", "restore_commands=0"},
 		},
 		"file was taken after a revision bump": {
 			file: snapshottest.Contents{
 				Records:         clitest.BaseRecords(&mvccpb.KeyValue{ModRevision: bumpedRevision}),
 				CompactRevision: bumpedRevision,
 			},
-			members:    []memberSetup{bumpedMember, bumpedMember},
-			wantOutput: []string{"all 10 keys in ", "undo 1 change ("},
+			members: []memberSetup{bumpedMember, bumpedMember},
+			wantFacts: []string{
+				"backup.db unchanged=10 modified=0 verified=0", "backup.db affected_by_restore=1",
+			},
 		},
 		"file comes from an unrelated cluster": {
 			file: snapshottest.Contents{
@@ -204,23 +196,21 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 			},
 			members:      []memberSetup{healthyAt11, healthyAt11},
 			wantExitCode: 3,
-			wantOutput:   []string{"have not one write in common", "of another cluster?"},
+			wantFacts:    []string{"backup.db result=other_cluster", "different_clusters", "restore_commands=0"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, tc.members...),
-				"--rate", "0", "--wait", "20s", clitest.WriteSnapshot(t, "backup.db", tc.file))
-			run.expect(t, tc.wantExitCode, append(tc.wantOutput, "backup.db: ")...)
+				"--rate", "0", "--wait", "20s", "-ojson", "--restore-commands",
+				clitest.WriteSnapshot(t, "backup.db", tc.file))
+			got := run.expectFacts(t, tc.wantExitCode, tc.wantFacts...)
 			// The values contain this word, and must never be printed.
 			run.expectNotInOutput(t, "secret")
 
-			// Never suggest restoring a divergent member's snapshot, or a database
-			// that was only being inspected.
-			isFromDivergentMember := strings.Contains(run.stdout, "was made from A") ||
-				strings.Contains(run.stdout, "may have been made")
-			if isFromDivergentMember || tc.file.OmitChecksum {
-				run.expectNotInOutput(t, "etcdutl snapshot restore")
+			// Never suggest restoring a divergent member's snapshot.
+			if got.Snapshots[0].Comparison.Result == report.ComparisonMatchesDivergentMember {
+				run.expectFacts(t, 1, "restore_commands=0")
 			}
 		})
 	}
@@ -229,12 +219,20 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		endpoint := clitest.StartClusterWith(t, serve(14, 0, current...))
 		file := writeSnapshotFile(t, "backup.db", base)
 		runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "0", "--prefix", "/k/1", file).
-			expect(t, 0, "now would undo at least 1 change (")
+			expect(t, 0, "would undo changes to at least 1 key ")
 	})
 	t.Run("changes are listed on request", func(t *testing.T) {
 		endpoint := clitest.StartClusterWith(t, serve(14, 0, current...))
-		runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "0", "--changes", writeSnapshotFile(t, "backup.db", base)).
-			expect(t, 0, "  /k/1: changed since\n  /k/2: deleted since\n  /new: created since\n")
+		file := writeSnapshotFile(t, "backup.db", base)
+		runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "0", "--changes", file).
+			expect(t, 0, "updated         /k/1\ndeleted         /k/2\ncreated         /new\n")
+	})
+	t.Run("restore commands are printed only on request", func(t *testing.T) {
+		endpoint := clitest.StartClusterWith(t, serve(14, 0, current...))
+		args := []string{"--endpoints", endpoint, writeSnapshotFile(t, "backup.db", base)}
+		runCheckSnapshot(t, args...).expectNotInOutput(t, "etcdutl")
+		runCheckSnapshot(t, append(args, "--restore-commands")...).expect(t, 0, "\n    etcdutl snapshot restore ",
+			"--data-dir DATA_DIR --bump-revision 1000000003 --mark-compacted\n", "above revision 14.")
 	})
 	t.Run("changes are determined by the majority", func(t *testing.T) {
 		// The member that is read first is missing both the new key and a key that
@@ -242,10 +240,10 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		divergent := serve(12, 0, slices.Concat(base[:4], base[5:])...)
 		healthy := serve(12, 0, clitest.BaseRecords(put("/new", "new", 12))...)
 		run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate", "0",
-			"--changes", writeSnapshotFile(t, "backup.db", base))
-		run.expect(t, 1, "  /new: created since\n", " would undo 1 change.")
-		if got := strings.Count(run.stdout, " since\n"); got != 1 {
-			t.Errorf("%d changes are listed, want 1:\n%s", got, run.stdout)
+			"--changes", "-ojson", writeSnapshotFile(t, "backup.db", base))
+		got := run.expectFacts(t, 1, "backup.db affected_by_restore=1").Snapshots[0].Comparison.Changes
+		if want := (report.KeyChange{Key: "/new", Type: report.KeyCreated}); len(got) != 1 || got[0] != want {
+			t.Errorf("changes = %v, want only %v", got, want)
 		}
 	})
 }
@@ -275,9 +273,8 @@ func TestCheckBackup_IgnoresPartlyComparedMemberAsSource(t *testing.T) {
 	}
 
 	run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, failsPartway, healthy, healthy),
-		"--rate", "0", "--wait", "1s", writeSnapshotFile(t, "backup.db", fileRecords))
-	run.expect(t, 1, "DIVERGENT: 1 key differs between ")
-	run.expectNotInOutput(t, "was made from")
+		"--rate", "0", "--wait", "1s", "-ojson", writeSnapshotFile(t, "backup.db", fileRecords))
+	run.expectFacts(t, 1, "divergent_keys=1", "backup.db result=conflicts", "backup.db matching=")
 }
 
 // --rate also applies when a snapshot file is compared. It allows an initial
@@ -312,7 +309,7 @@ func TestCheckBackup_RespectsRateLimit(t *testing.T) {
 		}
 	})
 	runCheckSnapshot(t, "--endpoints", endpoint, "--rate", "256KiB", writeSnapshotFile(t, "backup.db", records)).
-		expect(t, 0, "all 1,000 keys in ")
+		expect(t, 0, "(1,000 keys compared)")
 }
 
 // The headline must never count more divergent keys than compared keys.
@@ -335,12 +332,12 @@ func TestCheck_DivergentKeyCountNeverExceedsComparedCount(t *testing.T) {
 		healthy := member(41, clusterRecords)
 		endpoint := clitest.StartClusterWith(t, healthy, member(11, clitest.BaseRecords()), healthy)
 		runCheck(t, "--endpoints", endpoint).
-			expect(t, 1, "DIVERGENT: 30 keys differ of 40 compared on 3 members, each on B")
+			expect(t, 1, "DIVERGENT: B differs from the majority (A, C) in 30 of 40 keys")
 	})
 	t.Run("the snapshot file has many other keys", func(t *testing.T) {
 		healthy := member(41, clitest.BaseRecords())
 		endpoint := clitest.StartClusterWith(t, healthy, member(41, corruptRecords()), healthy)
 		runCheckSnapshot(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", fileRecords)).
-			expect(t, 1, "DIVERGENT: 1 key differs of 10 compared on 3 members, each on B")
+			expect(t, 1, "DIVERGENT: B differs from the majority (A, C) in 1 of 10 keys")
 	})
 }

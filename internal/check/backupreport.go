@@ -10,23 +10,31 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// reportAgainstCluster adds the findings about the snapshot file to res, the
-// result of comparing the live members with each other.
+// reportAgainstCluster adds the findings about the snapshot file to res, which
+// holds the result of comparing the live members with each other.
 func (b *backupComparison) reportAgainstCluster(
-	ctx context.Context, client *etcdclient.Cluster, res *result, memberDiffs *diffSet,
+	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder, printRestoreCommands bool,
 ) {
-	b.detectRollback(ctx, client, res)
-	restorable := b.addFindings(res, memberDiffs, client.View(), "the cluster")
-	if restorable && b.file.NumUndoneByRestore > 0 {
-		b.addRestoreNotes(res, client)
+	// If the members disagree with each other, the summary counts only those keys.
+	// The findings about the file then get a line of their own.
+	if !res.diffs.isEmpty() {
+		res.headline = res.describeDivergence()
 	}
-	res.Files = []*snapshotFile{b.file}
-	res.checkFileIntegrity(memberDiffs.redactor)
+	b.detectRollback(ctx, client, res)
+	restorable := b.addFindings(res, client.View(), "the cluster")
+	res.checkFileIntegrity()
+
+	switch {
+	case restorable:
+		b.addRestoreAdvice(res, client, printRestoreCommands)
+	case printRestoreCommands:
+		res.addDetailf("No restore commands are shown, because restoring %s may not be safe.", b.file.Name)
+	}
 }
 
 // detectRollback determines whether the cluster is at a lower revision than the
@@ -36,7 +44,7 @@ func (b *backupComparison) reportAgainstCluster(
 // serve a linearizable read. Such a member has caught up, unless it has only
 // just started (etcd #20418). A minority is not enough, because its members may
 // have skipped the missing writes.
-func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclient.Cluster, res *result) {
+func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclient.Cluster, res *reportBuilder) {
 	const maxWait = 3 * time.Second
 	var (
 		numCaughtUp int
@@ -60,13 +68,14 @@ func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclien
 		return maxRevision >= b.file.Revision
 	})
 
-	b.maxMemberRevision = max(maxRevision, res.Revision)
+	b.maxMemberRevision = max(maxRevision, res.Scan.Revision)
 	if maxRevision >= b.file.Revision {
 		return
 	}
 	if !quorum.IsMajority(numCaughtUp, len(client.View().MemberIDs)) {
-		res.markInconclusive("the members that answer are at revision %d, and %s at %d: perhaps they lag",
-			maxRevision, b.file.displayName(), b.file.Revision)
+		res.inconclusivef(report.CodeMemberLagging, "%s is at revision %d, but the members that responded have "+
+			"only reached revision %d. They may be lagging behind the rest of the cluster.",
+			b.file.Name, b.file.Revision, maxRevision)
 		return
 	}
 	for _, history := range b.historyByMember {
@@ -114,56 +123,45 @@ func (b *backupComparison) classifyMembers(view *cluster.View) memberClassificat
 	return members
 }
 
-// A backupReporter turns a finished backupComparison into the text of a result.
+// A backupReporter adds the findings of a finished backupComparison to a report.
 type backupReporter struct {
 	*backupComparison
 	members memberClassification
 	view    *cluster.View
+	result  *reportBuilder
 
-	result *result
-	// resultDiffs holds the divergent keys that the result lists.
-	resultDiffs *diffSet
-
-	// fileName and targetName are the display names of the snapshot file and of
-	// the cluster or newer file that it was compared with.
-	fileName, targetName string
+	// targetName names the cluster or newer file that the snapshot was compared
+	// with.
+	targetName string
 }
 
-// addFindings adds the outcome of the comparison to res, whose divergent keys
-// are in diffs. targetName names what the file was compared with. It reports
-// whether it is appropriate to print instructions for restoring the file.
-func (b *backupComparison) addFindings(
-	res *result, diffs *diffSet, view *cluster.View, targetName string,
-) (restorable bool) {
+// addFindings adds the outcome of the comparison to res. targetName names what
+// the file was compared with. It reports whether it is appropriate to print
+// instructions for restoring the file.
+func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, targetName string) (restorable bool) {
 	members := b.classifyMembers(view)
-	closest := members.closestHistory
-	b.file.NumUnchanged = closest.NumEqual
-	b.file.NumChanged = closest.NumChanged + closest.NumDeleted
-	b.file.NumEqualAtFileRevision = closest.NumEqualAtFileRevision
-	res.Changes = b.changes
+	stats, closest := b.file.Comparison, members.closestHistory
+	stats.UnchangedKeys = closest.NumEqual
+	stats.ModifiedKeys = closest.NumChanged + closest.NumDeleted
+	stats.ModifiedKeysVerified = closest.NumEqualAtFileRevision
+	stats.MatchingMemberIDs, _ = res.diffs.splitSources(view, members.matching)
 
-	reporter := &backupReporter{
-		backupComparison: b,
-		members:          members,
-		view:             view,
-		result:           res,
-		resultDiffs:      diffs,
-		fileName:         b.file.displayName(),
-		targetName:       targetName,
-	}
+	reporter := &backupReporter{backupComparison: b, members: members, view: view, result: res, targetName: targetName}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
-		res.markInconclusive("some keys could not be asked for once more: %s", b.rereadFailure.Message())
+		res.inconclusivef(report.CodeMismatchUnconfirmed, "Some keys appear to differ from the snapshot, but could "+
+			"not be read again for confirmation: %s", b.rereadFailure.Message())
 	}
 
 	// A file without a checksum is the database of a stopped member. If the
 	// running members have diverged, the operator is using it to find out which
 	// are correct.
-	if !b.file.HasChecksum && b.newerFile == nil && (res.NumDivergentKeys > 0 || res.RevisionGroups != nil) {
+	if !b.file.ChecksumVerified && b.newerFile == nil && !res.diffs.isEmpty() {
 		if len(members.matching) > 1 && len(members.conflicting) == 0 {
-			res.addNote("It holds nothing on which members differ, so it does not tell who is right")
+			res.addDetailf("The file contains none of the divergent data, so it does not show which member is correct.")
 		}
-		res.addNote("Start and restore nothing yet: the list of parallax diagnose says how to go on from this answer")
+		res.advice = append(res.advice, "Do not start or restore any member yet. The repair plan from "+
+			"\"parallax diagnose\" explains what to do with this result.")
 		return false
 	}
 	return restorable
@@ -172,27 +170,31 @@ func (b *backupComparison) addFindings(
 // reportMainFinding describes how the file relates to the members, and reports
 // whether restore instructions are appropriate.
 func (r *backupReporter) reportMainFinding() (restorable bool) {
+	res, name := r.result, r.file.Name
 	hasMatching, hasConflicting := len(r.members.matching) > 0, len(r.members.conflicting) > 0
 	skewedSources := r.skewedSourceMembers()
 	switch {
 	case r.fileErr != nil:
-		r.result.markInconclusive("%s %v", r.fileName, r.fileErr)
+		res.inconclusivef(report.CodeSnapshotUnreadable, "%s %v", name, r.fileErr)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.targetName)
 		return true
 	case !hasMatching && !hasConflicting:
-		r.result.markInconclusive("%s could be compared with nobody", r.fileName)
+		res.inconclusivef(report.CodeSnapshotNotCompared, "No member could be fully compared with %s.", name)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.targetName)
 		return true
 	case hasMatching && hasConflicting:
 		return r.reportMatchWithSomeMembers()
 	case len(skewedSources) > 0:
-		r.summarizef("%s was made from %s, which differs from the others",
-			r.fileName, strings.Join(skewedSources, ", "))
+		r.concludef(report.ComparisonMatchesDivergentMember, "%s was taken from %s, which differs from the majority",
+			name, strings.Join(res.MemberNames(skewedSources), " or "))
 		return false
 	case hasConflicting:
 		return r.reportConflictWithAllMembers()
 	case len(r.minorityMatchingFile) > 0:
 		slices.Sort(r.minorityMatchingFile)
-		r.summarizef("where members differ, %s holds the same as %s, and may have been made from there",
-			r.fileName, r.memberNames(slices.Compact(r.minorityMatchingFile)))
+		r.concludef(report.ComparisonMatchesDivergentMember,
+			"%s matches %s on the divergent keys, so it may have been taken from a divergent member",
+			name, r.memberNames(slices.Compact(r.minorityMatchingFile)))
 		return false
 	default:
 		r.reportMatchWithAllMembers()
@@ -200,35 +202,41 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 	}
 }
 
-// summarizef makes a finding about the file the result's headline. It adds a
-// note instead if the headline is needed for a divergence between members, or
-// for the outcome of comparing other files.
-func (r *backupReporter) summarizef(format string, args ...any) {
+// concludef records the result of the comparison, and makes its description the
+// summary of the report. It adds a line of details instead if the summary is
+// needed for a divergence between members, or for the outcome of comparing other
+// files. The description must start with the name of a file.
+func (r *backupReporter) concludef(result report.ComparisonResult, format string, args ...any) {
+	r.file.Comparison.Result = result
 	res, text := r.result, fmt.Sprintf(format, args...)
-	comparedOtherFiles := r.newerFile != nil && res.NumKeys > 0
-	if res.FileSummary != "" || res.NumDivergentKeys != 0 || res.RevisionGroups != nil || comparedOtherFiles {
-		res.addNote(text)
+	comparedOtherFiles := r.newerFile != nil && res.Scan.KeysCompared > 0
+	if res.headline != "" || !res.diffs.isEmpty() || comparedOtherFiles {
+		res.addDetailf("%s.", text)
 		return
 	}
-	res.FileSummary = text
+	res.headline, res.headlineIsMatch = text, result == report.ComparisonMatches
 }
 
 func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
-	return strings.Join(etcdclient.MemberNames(r.view, ids), ", ")
+	return report.JoinWords(etcdclient.MemberNames(r.view, ids))
 }
 
-// skewedSourceMembers returns the names of the members that disagree with the
+// skewedSourceMembers returns the IDs of the members that disagree with the
 // quorum on the revision, if exactly these members have reached the file's
 // revision. The file must then come from one of them. Otherwise it returns nil.
 func (r *backupReporter) skewedSourceMembers() []string {
+	offset := r.result.diffs.revisionOffset()
+	if offset == nil {
+		return nil
+	}
 	var reachedFileRevision []string
-	for _, group := range r.result.RevisionGroups {
+	for _, group := range offset.Groups {
 		if group.Revision >= r.file.Revision {
-			reachedFileRevision = append(reachedFileRevision, group.Members...)
+			reachedFileRevision = append(reachedFileRevision, group.MemberIDs...)
 		}
 	}
-	minority := slices.Sorted(slices.Values(r.result.RevisionMinority))
-	if len(minority) == 0 || !slices.Equal(slices.Sorted(slices.Values(reachedFileRevision)), minority) {
+	slices.Sort(reachedFileRevision)
+	if !slices.Equal(reachedFileRevision, slices.Sorted(slices.Values(offset.MemberIDs))) {
 		return nil
 	}
 	return reachedFileRevision
@@ -238,29 +246,26 @@ func (r *backupReporter) skewedSourceMembers() []string {
 // conflicts with others. The file should not be restored if it matches only one
 // member, and the others have a quorum.
 func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
-	res, matching, conflicting := r.result, r.members.matching, r.members.conflicting
-	config := r.resultDiffs.quorumConfig(r.view)
-	minority := verify.Attribute(verify.Partition(matching, conflicting), config).Minority()
+	diffs, matching, conflicting := r.result.diffs, r.members.matching, r.members.conflicting
+	minority := verify.Attribute(verify.Partition(matching, conflicting), diffs.quorumConfig(r.view)).Minority()
 	isFromDivergentMember := len(matching) == 1 && slices.Equal(minority, matching)
+	membersAgreeNow := diffs.numKeys() == 0
 
-	if isFromDivergentMember {
-		verb := "differs"
-		if res.NumDivergentKeys == 0 {
-			verb = "differed"
-		}
-		r.summarizef("%s was made from %s, which %s from the others",
-			r.fileName, etcdclient.MemberName(r.view, matching[0]), verb)
-	} else {
-		r.summarizef("%s holds the same as %s, and not the same as %s",
-			r.fileName, r.memberNames(matching), r.memberNames(conflicting))
+	switch {
+	case !isFromDivergentMember:
+		r.concludef(report.ComparisonMatchesSomeMembers, "%s matches %s, but differs from %s",
+			r.file.Name, r.memberNames(matching), r.memberNames(conflicting))
+	case membersAgreeNow:
+		r.concludef(report.ComparisonMatchesDivergentMember,
+			"%s was taken from %s, which differed from the majority at the time", r.file.Name, r.memberNames(matching))
+	default:
+		r.concludef(report.ComparisonMatchesDivergentMember,
+			"%s was taken from %s, which differs from the majority", r.file.Name, r.memberNames(matching))
 	}
 
-	// If the members agree now, list the keys on which they disagreed at the
-	// file's revision.
-	if res.NumDivergentKeys == 0 {
-		r.resultDiffs.merge(r.conflicts)
-		res.setKeyDiffs(r.resultDiffs)
-		res.NumKeys = max(res.NumKeys, res.NumDivergentKeys)
+	// List the keys on which the members disagreed at the file's revision.
+	if membersAgreeNow {
+		diffs.merge(r.conflicts)
 	}
 	return !isFromDivergentMember
 }
@@ -269,87 +274,76 @@ func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
 // the cluster has been recreated or restored since the snapshot, the file is
 // from an unrelated cluster, or one side is corrupt.
 func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
-	res, history := r.result, r.members.closestHistory
+	const keepFile = "Keep this snapshot, because it may be the only copy of data that the cluster has lost."
+	res, history, name := r.result, r.members.closestHistory, r.file.Name
+	forkRevision := history.LastCommonRevision()
 	switch {
 	case r.newerFile == nil && r.file.reader.IsOtherCluster(r.view.ClusterID, r.view.MemberIDs):
-		r.summarizef("%s began anew since %s was taken: of the members that the file lists none is there now",
-			r.targetName, r.fileName)
-		res.markInconclusive("revisions were used twice, so it proves nothing that %s are others. "+
-			"Keep the file, it may be the only copy of what was lost", cli.Plural(history.NumConflicts, "key"))
+		r.concludef(report.ComparisonOtherCluster,
+			"%s comes from a different cluster, or the cluster has been recreated since it was taken", name)
+		res.inconclusivef(report.CodeDifferentClusters, "None of the members listed in the snapshot is in the "+
+			"cluster now, so differences in %s do not indicate corruption. %s",
+			report.Plural(history.NumConflicts, "key"), keepFile)
 		return true
 
 	case !history.HasForked():
 		r.reportConflictingKeys()
 		return false
 
-	case r.newerFile != nil:
-		r.file.ForkRevision = history.LastCommonRevision()
-		r.summarizef("nothing newer than revision %d is alike in %s and %s",
-			r.file.ForkRevision, r.fileName, r.targetName)
-		res.markInconclusive("%s", describeFork(r.newerFile, r.file, r.file.ForkRevision, r.revisionOffsets.Dominant()))
-		return true
-
-	case history.LastCommonRevision() == 0:
-		r.summarizef("%s and %s have not one write in common", r.fileName, r.targetName)
-		res.markInconclusive("is %s of another cluster?", r.fileName)
+	case r.newerFile == nil && forkRevision == 0:
+		r.concludef(report.ComparisonOtherCluster, "%s and the cluster have no history in common", name)
+		res.inconclusivef(report.CodeDifferentClusters, "%s may come from a different cluster. Make sure that the "+
+			"file and --endpoints are correct.", name)
 		return false
-
-	default:
-		r.file.ForkRevision = history.LastCommonRevision()
-		r.summarizef("%s has left the history of %s after revision %d: what is older is alike, and nothing newer",
-			r.targetName, r.fileName, r.file.ForkRevision)
-		res.markInconclusive("%s was restored from an older snapshot, or forced to begin anew, or %s is of a member "+
-			"that differed: keep it, it may be the only copy of what was lost", r.targetName, r.fileName)
-		return true
 	}
+
+	r.file.Comparison.ForkRevision = forkRevision
+	r.concludef(report.ComparisonForked, "%s and %s have different histories after revision %d",
+		name, r.targetName, forkRevision)
+	if r.newerFile != nil {
+		res.inconclusivef(report.CodeHistoryForked, "%s",
+			describeFork(r.newerFile, r.file, forkRevision, r.revisionOffsets.Dominant()))
+	} else {
+		res.inconclusivef(report.CodeHistoryForked, "Either the cluster was rolled back by a restore or by "+
+			"--force-new-cluster, or the snapshot was taken from a divergent member. %s", keepFile)
+	}
+	return true
 }
 
 // reportConflictingKeys lists the keys on which the file conflicts with the
 // members, when a forked history does not explain them.
 func (r *backupReporter) reportConflictingKeys() {
-	res, history := r.result, r.members.closestHistory
-	r.summarizef("%s between %s and %s", formatDivergentKeyCount(history.NumConflicts), r.fileName, r.targetName)
+	history := r.members.closestHistory
+	r.concludef(report.ComparisonConflicts, "%s differs from %s in %s",
+		r.file.Name, r.targetName, report.Plural(history.NumConflicts, "key"))
 	if history.MayHaveForked() && history.NumConflicts > 1 {
-		res.markInconclusive("nothing newer than revision %d is alike: was %s restored, "+
-			"and were the same keys written anew?", history.LastCommonRevision(), r.targetName)
+		r.result.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
+			"cluster may have been restored from an older snapshot before these keys were written again.",
+			history.LastCommonRevision(), r.file.Name, r.targetName)
 	}
-
-	numDivergent, numRevisionOnly, commonMinority := res.NumDivergentKeys, res.NumRevisionOnlyKeys, res.commonMinority
-	r.resultDiffs.merge(r.conflicts)
-	res.setKeyDiffs(r.resultDiffs)
-	// If the members also disagree with each other, the headline counts only those
-	// keys. The conflicts with the file have a note of their own.
-	if numDivergent > 0 {
-		res.NumDivergentKeys = numDivergent
-		res.NumRevisionOnlyKeys = numRevisionOnly
-		res.commonMinority = commonMinority
-	}
-	res.NumKeys = max(res.NumKeys, res.NumDivergentKeys)
+	r.result.diffs.merge(r.conflicts)
 }
 
-// reportMatchWithAllMembers handles a file without conflicts. The result is
+// reportMatchWithAllMembers handles a file without conflicts. The report is
 // inconclusive if not a single key of the file could be verified.
 func (r *backupReporter) reportMatchWithAllMembers() {
-	res, stats := r.result, r.file.BackupStats
-	numKeys := stats.NumUnchanged + stats.NumChanged
+	res, stats, name := r.result, r.file.Comparison, r.file.Name
+	numKeys := stats.UnchangedKeys + stats.ModifiedKeys
+	numVerified := stats.UnchangedKeys + stats.ModifiedKeysVerified
 	switch {
-	case numKeys == 0 && res.Scope != "":
-		r.summarizef("%s holds none of these keys", r.fileName)
-		res.markInconclusive("there is nothing to compare")
 	case numKeys == 0:
-		r.summarizef("%s holds no key", r.fileName)
-		res.markInconclusive("there is nothing to compare")
-	case stats.NumUnchanged == numKeys:
-		r.summarizef("all %s in %s are in %s, and alike", cli.Plural(numKeys, "key"), r.fileName, r.targetName)
-	case stats.NumUnchanged+stats.NumEqualAtFileRevision == 0:
-		r.summarizef("none of %s in %s is in %s as it was", cli.Plural(numKeys, "key"), r.fileName, r.targetName)
-		res.markInconclusive("what was changed since does not tell whether the file is good")
+		r.concludef(report.ComparisonIncomplete, "%s contains no keys to compare", name)
+		res.inconclusivef(report.CodeNoKeysSelected, "No keys of the snapshot were compared. Make sure that it is "+
+			"the right file, and that any --prefix or --from-key is correct.")
+	case numVerified == 0:
+		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.targetName)
+		res.inconclusivef(report.CodeSnapshotNotCompared, "Every key in %s has changed since the snapshot was "+
+			"taken, and the earlier versions are no longer available for comparison.", name)
+	case numVerified == numKeys:
+		r.concludef(report.ComparisonMatches, "%s matches %s at revision %d (%s compared)",
+			name, r.targetName, r.file.Revision, report.Plural(numKeys, "key"))
 	default:
-		suffix := ""
-		if stats.NumEqualAtFileRevision == stats.NumChanged {
-			suffix = fmt.Sprintf(", and were alike at revision %d", r.file.Revision)
-		}
-		r.summarizef("%s of %s in %s are still in %s, and all are alike; the others were changed since%s",
-			cli.FormatCount(stats.NumUnchanged), cli.Plural(numKeys, "key"), r.fileName, r.targetName, suffix)
+		r.concludef(report.ComparisonMatches, "%s matches %s in %s of %s; the rest have changed since it was taken",
+			name, r.targetName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
 	}
 }

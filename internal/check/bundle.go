@@ -13,12 +13,12 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // openBundle opens the snapshots in a diagnostic bundle, and names each after
 // its member. A missing snapshot, and any file that does not match the
-// manifest's checksum, is returned as an additional file whose Problem is set.
+// manifest's checksum, is returned as an additional file whose problem is set.
 // wasDivergent is true if the live members were found to be divergent when the
 // bundle was collected. The caller must call closeFiles.
 func (o *Options) openBundle(
@@ -26,28 +26,28 @@ func (o *Options) openBundle(
 ) (files []*snapshotFile, wasDivergent bool, err error) {
 	root, err := os.OpenRoot(dir)
 	if err != nil {
-		return nil, false, cli.UsageErrorf("%w", err)
+		return nil, false, cli.UsageErrorf("cannot read the directory: %w", err)
 	}
 	defer root.Close()
 
 	manifest, err := bundle.ReadManifest(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, false, cli.UsageErrorf("%s is a folder, and holds no evidence: name snapshot files, "+
-			"or a folder of `parallax collect`", cli.EscapeText(dir))
+		return nil, false, cli.UsageErrorf("%s is neither an etcd data directory nor a directory written by "+
+			"\"parallax collect\". If it contains snapshot files, pass their paths instead", cli.EscapeText(dir))
 	case err != nil:
 		return nil, false, cli.UsageErrorf("%w", err)
 	}
 
 	var snapshots, problemFiles []*snapshotFile
 	addProblem := func(name, problem string) {
-		problemFiles = append(problemFiles, &snapshotFile{Name: name, Problem: problem})
+		problemFiles = append(problemFiles, newUnusableFile(name, report.CodeBundleMismatch, problem))
 	}
 	for _, entry := range manifest.Files {
 		path := filepath.Join(dir, entry.Path)
 		switch isSnapshot := filepath.Base(path) == bundle.SnapshotFileName; {
 		case isSnapshot && entry.MissingReason != "":
-			addProblem(entry.MemberName, "has no snapshot there: "+entry.MissingReason)
+			addProblem(entry.MemberName, "has no snapshot in this directory: "+entry.MissingReason)
 
 		case isSnapshot:
 			// Opening a snapshot verifies its own checksum and computes its hash.
@@ -57,11 +57,11 @@ func (o *Options) openBundle(
 					file.LogPosition = entry.LogPosition
 				} else {
 					// The file is a valid snapshot, but not the collected one.
-					addProblem(path, "is not as it was taken")
+					addProblem(path, "has been modified since it was collected")
 				}
 			}
 			file.Name = entry.MemberName
-			file.CollectedAt = entry.CollectedAt
+			file.CollectedAt.Time = entry.CollectedAt
 			if slices.ContainsFunc(snapshots, func(other *snapshotFile) bool { return other.Name == file.Name }) {
 				// Two members have the same name. The directory includes the ID.
 				file.Name = filepath.Dir(entry.Path)
@@ -73,7 +73,7 @@ func (o *Options) openBundle(
 			case err != nil:
 				addProblem(entry.Path, "cannot be read: "+err.Error())
 			case checksum != entry.SHA256:
-				addProblem(entry.Path, "is not as it was taken")
+				addProblem(entry.Path, "has been modified since it was collected")
 			case entry.Path == bundle.CheckResultFileName:
 				wasDivergent = savedResultIsDivergent(root)
 			}
@@ -92,11 +92,11 @@ func savedResultIsDivergent(root *os.Root) bool {
 	}
 	defer file.Close()
 
-	var saved struct{ Verdict verify.Verdict }
+	var saved struct{ Status report.Status }
 	if err := json.NewDecoder(io.LimitReader(file, maxSize)).Decode(&saved); err != nil {
 		return false
 	}
-	return saved.Verdict == verify.Divergent
+	return saved.Status == report.StatusDivergent
 }
 
 func isDir(path string) bool {
@@ -104,9 +104,8 @@ func isDir(path string) bool {
 	return err == nil && info.IsDir()
 }
 
-// WriteJSON compares all keys on all members, and writes the result to w as
-// JSON. It returns a one-line summary of the result. "parallax collect" uses
-// it to add check.json to a bundle.
+// WriteJSON compares all keys on all members, and writes the report to w as
+// JSON. "parallax collect" uses it to add check.json to a bundle.
 //
 // Up to maxListed divergent keys are listed, and the names of Secrets are not
 // redacted. A positive bytesPerSecond can lower the default read rate, but
@@ -114,7 +113,7 @@ func isDir(path string) bool {
 func WriteJSON(
 	ctx context.Context, client *etcdclient.Cluster, w io.Writer, bytesPerSecond int64, maxListed int,
 	progress *cli.Progress,
-) (headline string, err error) {
+) error {
 	o := Options{
 		Target:         *client.Target,
 		RedactionFlags: cli.RedactionFlags{ShowSecrets: true},
@@ -124,14 +123,16 @@ func WriteJSON(
 	if bytesPerSecond > 0 {
 		o.BytesPerSecond = min(o.BytesPerSecond, bytesPerSecond)
 	}
-	diffs, err := o.newDiffSet(w)
+	diffs, err := o.newDiffSet()
 	if err != nil {
-		return "", err
+		return err
 	}
 
-	res := o.compareMembers(ctx, client, diffs, nil, progress)
+	res := newReportBuilder(diffs)
+	o.compareMembers(ctx, client, res, nil, progress)
 	if ctx.Err() != nil {
-		return "", ctx.Err()
+		return ctx.Err()
 	}
-	return res.headline(), res.print(w, "json")
+	res.finish()
+	return res.WriteJSON(w)
 }

@@ -1,4 +1,4 @@
-// Package check implements "parallax check", which compares all keys once. It
+// Package check implements "parallax check" and "parallax check-snapshot". It
 // can compare the members of a live cluster with each other (members.go),
 // snapshot files with each other (files.go), or one snapshot file with a
 // cluster that has changed since the snapshot was taken (backup.go).
@@ -13,9 +13,8 @@
 // applied the same raft log entries but are at different revisions. A bundle is
 // a directory that "parallax collect" has written.
 //
-// Every comparison produces one result, whose verdict is consistent,
-// inconclusive or divergent. The result is printed as text or JSON and
-// determines the exit code.
+// Every comparison produces one [report.Report], which is printed as text or
+// JSON. Its status determines the exit code.
 package check
 
 import (
@@ -25,9 +24,12 @@ import (
 	"fmt"
 	"io"
 	"runtime/debug"
+	"slices"
+	"strings"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
@@ -44,8 +46,10 @@ type Options struct {
 	// BytesPerSecond limits the rate of reads from each member. Zero means no
 	// limit.
 	BytesPerSecond int64
-	// OutputFormat is "table", "json" or "ndjson".
+	// OutputFormat is "text" or "json".
 	OutputFormat string
+	// Verbose adds all listed differences and their details to the text output.
+	Verbose bool
 	// MaxListed limits the number of differences that are listed individually.
 	// Zero means no limit.
 	MaxListed int
@@ -112,7 +116,11 @@ func RunCluster(ctx context.Context, o *Options, stdout, stderr io.Writer) error
 // as [RunCluster].
 func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stderr io.Writer) error {
 	if o.Selection.Ranges != nil {
-		return errors.New("a list of key ranges cannot be selected in snapshot files")
+		return errors.New("selecting a list of keys is not supported for snapshot files")
+	}
+	paths = slices.Clone(paths)
+	for i, path := range paths {
+		paths[i] = resolveDataDir(path)
 	}
 	if len(paths) > 1 || isDir(paths[0]) {
 		if err := o.rejectClusterFlags(); err != nil {
@@ -130,7 +138,10 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		return o.checkFiles(ctx, files, wasDivergent, stdout)
 	}
 
-	files := o.openFiles(ctx, paths, progress)
+	files, err := o.openFiles(ctx, paths, progress)
+	if err != nil {
+		return err
+	}
 	defer closeFiles(files)
 	if len(files) == 1 && files[0].reader != nil {
 		return o.checkCluster(ctx, files[0], stdout, progress)
@@ -151,20 +162,31 @@ func (o *Options) rejectClusterFlags() error {
 }
 
 // checkCluster compares the live members with each other and, if file is
-// non-nil, with that snapshot. It prints the result.
+// non-nil, with that snapshot. It prints the report.
 func (o *Options) checkCluster(
 	ctx context.Context, file *snapshotFile, stdout io.Writer, progress *cli.Progress,
 ) error {
 	if err := o.Resolve(); err != nil {
-		return addSnapshotSummary(err, file)
+		return err
 	}
-	diffs, err := o.newDiffSet(stdout)
+	diffs, err := o.newDiffSet()
 	if err != nil {
-		return addSnapshotSummary(err, file)
+		return err
 	}
+	res := newReportBuilder(diffs)
+	if file != nil {
+		res.files, res.SnapshotCheck = []*snapshotFile{file}, &report.SnapshotCheck{}
+	}
+
 	client, err := o.Connect(ctx, progress)
+	if exitErr, ok := errors.AsType[cli.ExitError](err); ok && exitErr.Code == cli.ExitUsage {
+		return err
+	}
 	if err != nil {
-		return addSnapshotSummary(err, file)
+		res.heading = "Using etcd at " + o.formatEndpoints()
+		res.addConnectionFailure(ctx, err)
+		res.checkFileIntegrity()
+		return o.print(res, stdout)
 	}
 	defer client.Close()
 
@@ -172,56 +194,77 @@ func (o *Options) checkCluster(
 	if file != nil {
 		backup = newBackupComparison(file, diffs, o.ListChanges)
 	}
-	res := o.compareMembers(ctx, client, diffs, backup, progress)
-	membersDiverged := res.isDivergent()
+	o.compareMembers(ctx, client, res, backup, progress)
+	res.heading = fmt.Sprintf("Using %s at %s (%s)", strings.TrimSpace(client.LocalInstallation().Installer+" etcd"),
+		o.formatEndpoints(), report.Plural(int64(len(res.Members)), "member"))
+
+	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
-		backup.reportAgainstCluster(ctx, client, res, diffs)
+		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
+	}
+	o.suggestNextCommand(res, file, membersDiverged)
+	return o.print(res, stdout)
+}
+
+func (o *Options) formatEndpoints() string {
+	var urls []string
+	for _, seed := range o.Seeds {
+		urls = append(urls, seed.String())
+	}
+	return strings.Join(urls, ", ")
+}
+
+// addConnectionFailure records that no member list could be obtained. err has a
+// line for each endpoint.
+func (r *reportBuilder) addConnectionFailure(ctx context.Context, err error) {
+	if ctx.Err() != nil {
+		r.markInterrupted()
+		return
+	}
+	for line := range strings.Lines(err.Error()) {
+		r.inconclusivef(report.CodeConnectionFailed, "%s", strings.TrimSpace(line))
+	}
+	r.headline = "Parallax could not connect to the cluster"
+	if len(r.files) == 0 {
+		return
+	}
+
+	r.headline = r.files[0].Name + " was not compared with the cluster, because Parallax could not connect to it"
+	// A file without a checksum is the database of a stopped member. It is meant
+	// to be inspected, not restored.
+	if r.files[0].ChecksumVerified {
+		r.advice = append(r.advice, "Read \"parallax runbook restore\" before you restore this snapshot. "+
+			"Clients may have seen higher revisions than it contains.")
+	}
+}
+
+// suggestNextCommand tells the operator how to resume an unfinished scan, and
+// how to repair divergent members. file is nil unless a snapshot was checked.
+func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, membersDiverged bool) {
+	if key := res.Scan.ResumeKey; key != "" {
+		fromKey := " --from-key=" + cli.ShellQuote(key)
+		res.NextCommand = o.CommandLine("check", "from-key") + fromKey
+		if file != nil {
+			res.NextCommand = o.CommandLine("check-snapshot", "from-key") + fromKey + " " + cli.ShellQuote(file.Name)
+		}
+		res.advice = append(res.advice, "To resume the check, run: "+res.NextCommand)
 	}
 
 	// A file without a checksum is the database of a stopped member, for which
-	// backupComparison.addFindings gives different advice.
-	if membersDiverged && (file == nil || file.HasChecksum) {
-		diagnoseCommand := o.CommandLine("diagnose",
-			"changes", "from-key", "keys", "limit", "output", "prefix", "rate", "restore-commands", "wait")
-		res.addNote("Members differ. What to do next: " + diagnoseCommand + " --duration=30s")
+	// backupComparison.addFindings gives different advice. After a crash, diagnose
+	// would repeat the read that caused it.
+	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.mayHaveCrashedMember {
+		res.NextCommand = o.CommandLine("diagnose", "changes", "from-key", "keys", "limit", "output", "prefix",
+			"rate", "restore-commands", "verbose", "wait") + " --duration=30s"
+		res.advice = append(res.advice, "Do not restart any member. For a repair plan, run: "+res.NextCommand)
 	}
-	if res.ResumeKey != "" {
-		fromKey := " --from-key=" + cli.ShellQuote(res.ResumeKey)
-		res.resumeCommand = o.CommandLine("check", "from-key") + fromKey
-		if file != nil {
-			res.resumeCommand = o.CommandLine("check-snapshot", "from-key") + fromKey + " " + cli.ShellQuote(file.Name)
-		}
-	}
-	return res.printWithExitStatus(stdout, o.OutputFormat, diffs.streamErr)
 }
 
-// addSnapshotSummary adds what is known about the snapshot file to an error
-// that prevented its comparison with the cluster. It returns err if file is
-// nil.
-func addSnapshotSummary(err error, file *snapshotFile) error {
-	if file == nil {
-		return err
-	}
-	err = fmt.Errorf("%s; but it could not be compared with the cluster:\n  %w", file.describe(), err)
-	// A file without a checksum is the database of a stopped member. It is meant
-	// to be inspected, not restored.
-	if file.HasChecksum {
-		err = fmt.Errorf("%w\nBefore a restore see parallax runbook restore: its revisions may be lower than "+
-			"those that clients know", err)
-	}
-	return err
-}
-
-// newDiffSet returns an empty diffSet that is configured from o. With the
-// ndjson format, it writes each divergent key to stdout as it is found.
-func (o *Options) newDiffSet(stdout io.Writer) (*diffSet, error) {
+// newDiffSet returns an empty diffSet that is configured from o.
+func (o *Options) newDiffSet() (*diffSet, error) {
 	hmacKey, redactor, err := o.NewRedactor()
 	if err != nil {
 		return nil, err
 	}
-	diffs := newDiffSet(o.MaxListed, hmacKey, redactor)
-	if o.OutputFormat == "ndjson" {
-		diffs.stream = cli.NewJSONEncoder(stdout, "")
-	}
-	return diffs, nil
+	return newDiffSet(o.MaxListed, hmacKey, redactor), nil
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -18,51 +17,73 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t, 7, 900)
-	args := []string{"--endpoints", c.URLs()[0], "--rate", "0", "--limit=10", "--wait=9s"}
+	args := []string{"--endpoints", c.URLs()[0], "--rate", "0", "--limit=10", "--wait=9s", "--verbose"}
 
-	table := runCheck(t, args...)
-	table.expect(t, 1,
-		"  /k/0007: other value on C\n",
-		"  /k/0900: other value on C\n",
-		"      A, B: 8 bytes, hash ",
-		"      C: 14 bytes, hash ",
-		"DIVERGENT: 2 keys differ of 1,000 compared on 3 members, each on C")
-	_, diagnoseFlags, _ := strings.Cut(table.stdout, "Members differ. What to do next: parallax diagnose ")
-	err := DiagnoseCommand(etcdclient.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(diagnoseFlags))
-	if err != nil || !strings.Contains(diagnoseFlags, "--duration=30s") {
-		t.Errorf("want a valid diagnose command with --duration=30s, got error %v for:\n%s", err, table.stdout)
-	}
+	text := runCheck(t, args...)
+	text.expect(t, 1, "\n/k/0007 ", "\n/k/0900 ", "    A, B: 8 bytes, hash ", "    C: 14 bytes, hash ")
 
 	document := runCheck(t, append(args, "--output", "json")...)
-	document.expect(t, 1)
-	res := document.decodeResult(t)
-	if res.Verdict != verify.Divergent || res.NumKeys != 1000 || res.NumDivergentKeys != 2 || len(res.KeyDiffs) != 2 ||
-		len(res.Members) != 3 {
-		t.Errorf("want 2 of 1000 keys to be divergent on 3 members:\n%s", document.stdout)
-	}
-
-	stream := runCheck(t, append(args, "--output", "ndjson")...)
-	stream.expect(t, 1)
-	lines := strings.Split(strings.TrimSpace(stream.stdout), "\n")
-	if len(lines) != 3 || !strings.HasPrefix(lines[0], `{"key":"/k/0007"`) ||
-		!strings.Contains(lines[2], `"schema":"parallax.check/v1"`) {
-		t.Errorf("want one line for each divergent key, followed by the result:\n%s", stream.stdout)
+	got := document.expectFacts(t, 1, "keys_compared=1000", "divergent_keys=2", "changed_key /k/0007 on C",
+		"changed_key /k/0900 on C", "A ok", "B ok", "C divergent")
+	flags, _ := strings.CutPrefix(got.NextCommand, "parallax diagnose ")
+	err := DiagnoseCommand(etcdclient.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(flags))
+	if err != nil || !strings.Contains(flags, "--duration=30s") {
+		t.Errorf("want a valid diagnose command with --duration=30s, got error %v for %q", err, got.NextCommand)
 	}
 
 	// Every value contains this word, and values must never be printed.
-	for _, run := range []checkRun{table, document, stream} {
-		run.expectNotInOutput(t, "secret")
+	text.expectNotInOutput(t, "secret")
+	document.expectNotInOutput(t, "secret")
+}
+
+func TestCheck_ReportsAlarmsFirst(t *testing.T) {
+	t.Parallel()
+	c := clitest.StartCluster(t)
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) { m.StatusErrors = []string{"memberID:2 alarm:NOSPACE ", "alarm:CORRUPT "} })
+	}
+	endpoints := "--endpoints=" + c.URLs()[0]
+	runCheck(t, endpoints, "-ojson").expectFacts(t, 0, "alarm_active for B")
+
+	beforeTable, _, _ := strings.Cut(runCheck(t, endpoints).stdout, "MEMBER")
+	if !strings.Contains(beforeTable, "NOSPACE") || !strings.Contains(beforeTable, "CORRUPT") {
+		t.Errorf("want both alarms before the table of members:\n%s", beforeTable)
+	}
+}
+
+func TestCheck_PrintsReportWithoutReachableMember(t *testing.T) {
+	t.Parallel()
+	args := []string{"--endpoints=127.0.0.1:1", "--wait=0s", "-ojson"}
+	runCheck(t, args...).expectFacts(t, 3, "connection_failed")
+	runCheckSnapshot(t, append(args, writeSnapshotFile(t, "backup.db", clitest.BaseRecords()))...).
+		expectFacts(t, 3, "connection_failed", "backup.db unverified")
+}
+
+func TestCheck_PrintsReportIfInterruptedWhileReadingKeys(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	var out strings.Builder
+	err := clitest.Execute(ctx, Command(etcdclient.System{}, &out, io.Discard),
+		"--endpoints=127.0.0.1:1", "-ojson", "--keys", testkit.IdlePipe(t))
+	checkRun{exitCode: clitest.ExitCode(err), stdout: out.String()}.expectFacts(t, 3, "interrupted")
+}
+
+func TestCheck_PointsToCheckSnapshotForFiles(t *testing.T) {
+	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	err := clitest.Execute(t.Context(), Command(etcdclient.System{}, io.Discard, io.Discard), file)
+	if clitest.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), "parallax check-snapshot "+file) {
+		t.Errorf("error = %v, want a usage error that suggests check-snapshot", err)
 	}
 }
 
@@ -71,11 +92,11 @@ func TestCheck_HeadlineStatesSelectedKeyRange(t *testing.T) {
 	c := clitest.StartCluster(t, 7, 900)
 
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0100")
-	run.expect(t, 1, "/k/0900", "DIVERGENT: of a part, from /k/0100 on: 1 key differs of 900 ")
+	run.expect(t, 1, "/k/0900", "1 of 900 keys (limited to keys starting at /k/0100).\n")
 	run.expectNotInOutput(t, "/k/0007")
 
 	run = runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--prefix", "/k/00")
-	run.expect(t, 1, "DIVERGENT: of a part, keys that begin with /k/00: 1 key differs of 100 ")
+	run.expect(t, 1, "1 of 100 keys (limited to keys with the prefix /k/00).\n")
 }
 
 func TestCheck_RejectsInvalidArguments(t *testing.T) {
@@ -84,7 +105,7 @@ func TestCheck_RejectsInvalidArguments(t *testing.T) {
 		"negative wait":             {"--wait", "-1s"},
 		"invalid base64 key":        {"--from-key", "base64:%%"},
 		"from-key after the prefix": {"--prefix", "a", "--from-key", "b"},
-		"key instead of a file":     {"key"},
+		"key as an argument":        {"key"},
 	} {
 		t.Run(name, func(t *testing.T) { runCheck(t, args...).expectUsageError(t) })
 	}
@@ -106,7 +127,7 @@ func TestCheck_ReadsEndpointsFromEnvironment(t *testing.T) {
 	var out bytes.Buffer
 	cmd := Command(etcdclient.System{Environ: []string{"ETCDCTL_ENDPOINTS=" + c.URLs()[1]}}, &out, io.Discard)
 	cmd.SetArgs([]string{})
-	if err := cmd.ExecuteContext(t.Context()); err != nil || !strings.HasPrefix(out.String(), "CONSISTENT") {
+	if err := cmd.ExecuteContext(t.Context()); err != nil || !strings.Contains(out.String(), "\nCONSISTENT") {
 		t.Errorf("error = %v, want a consistent result:\n%s", err, &out)
 	}
 }
@@ -139,10 +160,8 @@ func TestCheck_EmptySelectionIsInconclusive(t *testing.T) {
 func TestCheck_EmptyClusterPassesWithNote(t *testing.T) {
 	t.Parallel()
 	run := runCheck(t, "--endpoints="+membertest.Start(t, 3, 1).URLs()[0], "--output=json")
-	run.expect(t, 0)
-	if res := run.decodeResult(t); len(res.Notes) != 1 || len(res.Metadata) == 0 {
-		t.Errorf("want one note and the metadata results:\n%s", run.stdout)
-	}
+	run.expectFacts(t, 0, "empty_cluster")
+	run.expect(t, 0, "leases and member lists also match")
 }
 
 // runCheckInterruptedAfterKey runs a command against c, and cancels it
@@ -183,9 +202,9 @@ func TestCheck_ResumeCommandIncludesSnapshotFile(t *testing.T) {
 	file := writeSnapshotFile(t, "my backup.db", []*mvccpb.KeyValue{clitest.KeyValueAt("/k/0000", "a secret", 2)})
 
 	run := runCheckInterruptedAfterKey(t, SnapshotCommand, c, "/k/0100", 1, file)
-	run.expect(t, 3, "to go on: parallax check-snapshot --endpoints="+c.URLs()[0]+" --from-key=/k/0")
-	if want := " '" + file + "'\n"; !strings.HasSuffix(run.stdout, want) {
-		t.Errorf("output does not end with %q:\n%s", want, run.stdout)
+	run.expect(t, 3, "run: parallax check-snapshot --endpoints="+c.URLs()[0]+" --from-key=/k/0")
+	if want := " '" + file + "'\n"; !strings.Contains(run.stdout, want) {
+		t.Errorf("the command does not end with %q:\n%s", want, run.stdout)
 	}
 }
 
@@ -197,16 +216,17 @@ func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 		"--rate", "0", "--output", "json")
 	run.expect(t, 3)
 
-	res := run.decodeResult(t)
-	if res.Verdict != verify.Inconclusive || !slices.Equal(res.InconclusiveReasons, []string{"interrupted"}) {
+	res := run.decodeReport(t)
+	if len(res.InconclusiveReasons) != 1 || !res.HasCode(report.CodeInterrupted) {
 		t.Errorf("want an inconclusive result whose only reason is the interruption:\n%s", run.stdout)
 	}
-	if res.NumKeys == 0 || res.NumKeys >= 1000 {
-		t.Errorf("compared %d of 1000 keys, want a partial scan", res.NumKeys)
+	if res.Scan.KeysCompared == 0 || res.Scan.KeysCompared >= 1000 {
+		t.Errorf("compared %d of 1000 keys, want a partial scan", res.Scan.KeysCompared)
 	}
-	wantResumeKey := fmt.Sprintf("/k/%04d", res.NumKeys-1)
-	if res.ResumeKey != wantResumeKey || res.Scope != "up to "+wantResumeKey {
-		t.Errorf("resume key = %q and scope = %q, want both to name %s", res.ResumeKey, res.Scope, wantResumeKey)
+	wantResumeKey := fmt.Sprintf("/k/%04d", res.Scan.KeysCompared-1)
+	if res.Scan.ResumeKey != wantResumeKey || res.Scan.Scope != "keys up to "+wantResumeKey {
+		t.Errorf("resume key = %q and scope = %q, want both to name %s",
+			res.Scan.ResumeKey, res.Scan.Scope, wantResumeKey)
 	}
 }
 

@@ -2,7 +2,7 @@ package check
 
 import (
 	"encoding/hex"
-	"encoding/json"
+	"fmt"
 	"hash/maphash"
 	"maps"
 	"slices"
@@ -13,18 +13,20 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A diffSet collects the keys on which members or snapshot files disagree. It
-// counts every such key once, and keeps the details of the first maxListed.
+// A diffSet collects the differences between members or snapshot files. It
+// counts every difference once, and keeps the details of the first maxListed.
 type diffSet struct {
 	// tracker supplies the snapshot transfers between live members, which affect
 	// how their votes are counted. It is nil if only files are compared.
 	tracker *cluster.Tracker
+	// onlyFiles is true if the members of every view stand for snapshot files.
+	onlyFiles bool
 
 	// maxListed limits the number of keys with details. Zero means no limit.
 	maxListed int
@@ -32,78 +34,72 @@ type diffSet struct {
 	hmacKey  []byte
 	redactor *redact.Redactor
 
-	// stream, if non-nil, receives each listed key as soon as it is found.
-	stream *json.Encoder
-	// streamErr is the first error from writing to stream.
-	streamErr error
-
 	// deletionRevision, if non-nil, returns the revision at which a snapshot file
 	// deleted a key, or 0 if it is unknown. Live members do not expose this.
 	deletionRevision func(memberID quorum.MemberID, key []byte) int64
 
-	// contentDiffs holds the keys that differ in more than their revisions, for
-	// example because they are missing or have different values.
-	contentDiffs diffList
-	// revisionOnlyDiffs holds the keys that differ only in their revisions, as
-	// all later writes do after a member has skipped a raft log entry.
-	revisionOnlyDiffs diffList
-
+	// listed holds up to maxListed differences of each type, so that the many keys
+	// that differ only in their revisions cannot crowd out a missing key.
+	listed map[report.DifferenceType][]report.Difference
+	counts report.Counts
 	// seenKeyHashes prevents a key from being counted twice.
 	seenKeyHashes map[uint64]bool
-	// minorities holds each distinct set of members that disagreed with the quorum
-	// on a key, as comma-separated names. A key without a quorum adds "".
+
+	// divergent holds the sources that differ from a majority, with their counts.
+	divergent map[source]report.Counts
+	// conflicting holds the sources that are part of a difference without a
+	// majority.
+	conflicting map[source]bool
+	// minorities identifies each distinct set of sources that differed from a
+	// majority.
 	minorities map[string]bool
-	// lastMajority lists the members that formed the quorum for the most recent
-	// divergent key that had one.
-	lastMajority []quorum.MemberID
+	// lastMajority is the majority in the most recent difference that had one.
+	lastMajority report.Group
+	// lastKeyMajority is the same for keys only, in the form of member IDs.
+	lastKeyMajority []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
 	sharedVoteNotes map[string]bool
+}
+
+// A source identifies a live member or a snapshot file. Exactly one field is set.
+type source struct{ memberID, fileName string }
+
+func toSources(memberIDs, fileNames []string) []source {
+	var sources []source
+	for _, id := range memberIDs {
+		sources = append(sources, source{memberID: id})
+	}
+	for _, name := range fileNames {
+		sources = append(sources, source{fileName: name})
+	}
+	return sources
 }
 
 // keyHashSeed is the seed for diffSet.seenKeyHashes. It is global so that two
 // sets can share that map.
 var keyHashSeed = maphash.MakeSeed()
 
-// A diffList counts the divergent keys of one kind, and has the details of the
-// first ones.
-type diffList struct {
-	count  int64
-	listed []keyDiff
-}
-
-// A keyDiff describes one key on which members or snapshot files disagree. It
-// never contains the key's value.
-type keyDiff struct {
-	// Key is redacted, and formatted with [cli.FormatKey].
-	Key string `json:"key"`
-	// Revision is the revision at which the key was compared.
-	Revision int64 `json:"revision"`
-	// Fields names the fields of the key that differ.
-	Fields []string `json:"fields"`
-	// Minority names the members that disagree with a quorum, if there is one.
-	Minority []string `json:"differs,omitempty"`
-	// Groups has an entry for each set of members that agree on the key.
-	Groups []incidentlog.Group `json:"sides"`
-	// DeletionRevisions maps the name of each snapshot file that has a tombstone
-	// for the key to the revision of that tombstone.
-	DeletionRevisions map[string]int64 `json:"deleted_at,omitempty"`
-}
-
 func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffSet {
 	return &diffSet{
 		maxListed:       maxListed,
 		hmacKey:         hmacKey,
 		redactor:        redactor,
+		listed:          map[report.DifferenceType][]report.Difference{},
 		seenKeyHashes:   map[uint64]bool{},
+		divergent:       map[source]report.Counts{},
+		conflicting:     map[source]bool{},
 		minorities:      map[string]bool{},
 		sharedVoteNotes: map[string]bool{},
 	}
 }
 
-// newEmptyCopy returns an empty diffSet with the same limit and redaction
-// settings as s. The new set does not stream its keys.
-func (s *diffSet) newEmptyCopy() *diffSet { return newDiffSet(s.maxListed, s.hmacKey, s.redactor) }
+// newEmptyCopy returns an empty diffSet with the same settings as s.
+func (s *diffSet) newEmptyCopy() *diffSet {
+	empty := newDiffSet(s.maxListed, s.hmacKey, s.redactor)
+	empty.tracker, empty.onlyFiles = s.tracker, s.onlyFiles
+	return empty
+}
 
 // quorumConfig returns the configuration for a vote among the members of view.
 // It may read the members' /metrics.
@@ -114,140 +110,237 @@ func (s *diffSet) quorumConfig(view *cluster.View) verify.QuorumConfig {
 	return verify.QuorumConfig{Config: s.tracker.QuorumConfig(view)}
 }
 
-// add records differences between the members of view. Keys that have already
-// been recorded are ignored.
-func (s *diffSet) add(view *cluster.View, diffs ...verify.Divergence) {
+// addKeys records keys that differ between the members of view. Keys that have
+// already been recorded are ignored.
+func (s *diffSet) addKeys(view *cluster.View, diffs ...verify.Divergence) {
 	if len(diffs) == 0 {
 		return
 	}
 	config := s.quorumConfig(view)
+	formatNames := func(ids []quorum.MemberID) string { return report.JoinWords(etcdclient.MemberNames(view, ids)) }
 	for _, diff := range diffs {
-		s.addKey(view, config, diff)
-	}
-}
-
-func (s *diffSet) addKey(view *cluster.View, config verify.QuorumConfig, diff verify.Divergence) {
-	hash := maphash.Bytes(keyHashSeed, diff.Key)
-	if s.seenKeyHashes[hash] {
-		return
-	}
-	s.seenKeyHashes[hash] = true
-
-	attribution := verify.Attribute(diff, config)
-	minority := etcdclient.MemberNames(view, attribution.Minority())
-	s.minorities[strings.Join(minority, ", ")] = true
-	if attribution.Outcome == verify.Attributed {
-		s.lastMajority = attribution.Majority()
-	}
-	formatNames := func(ids []quorum.MemberID) string {
-		return strings.Join(etcdclient.MemberNames(view, ids), " and ")
-	}
-	for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
-		s.sharedVoteNotes[note] = true
-	}
-
-	list := &s.contentDiffs
-	if diff.DiffersOnlyInRevisions() {
-		list = &s.revisionOnlyDiffs
-	}
-	list.count++
-	if !s.isFull(list) {
-		s.appendAndStream(list, s.newKeyDiff(view, diff, minority))
-	}
-}
-
-// newKeyDiff converts a difference to its redacted form for the output.
-func (s *diffSet) newKeyDiff(view *cluster.View, diff verify.Divergence, minority []string) keyDiff {
-	d := keyDiff{
-		Key:      cli.FormatKey([]byte(s.redactor.Key(string(diff.Key), diff.MaxCreateRevision()))),
-		Revision: diff.Revision,
-		Fields:   diff.Fields.Names(),
-		Minority: minority,
-	}
-	for _, group := range diff.Groups {
-		d.Groups = append(d.Groups, s.newRedactedGroup(etcdclient.MemberNames(view, group.Members), group.KV))
-		if group.KV != nil || s.deletionRevision == nil {
+		hash := maphash.Bytes(keyHashSeed, diff.Key)
+		if s.seenKeyHashes[hash] {
 			continue
 		}
-		for _, id := range group.Members {
-			if revision := s.deletionRevision(id, diff.Key); revision > 0 {
-				if d.DeletionRevisions == nil {
-					d.DeletionRevisions = map[string]int64{}
-				}
-				d.DeletionRevisions[etcdclient.MemberName(view, id)] = revision
-			}
+		s.seenKeyHashes[hash] = true
+
+		attribution := verify.Attribute(diff, config)
+		if attribution.Outcome == verify.Attributed {
+			s.lastKeyMajority = attribution.Majority()
 		}
+		for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
+			s.sharedVoteNotes[note] = true
+		}
+		s.add(s.newKeyDifference(view, diff, attribution.Minority()))
+	}
+}
+
+// newKeyDifference converts a divergent key to its redacted form for the report.
+func (s *diffSet) newKeyDifference(
+	view *cluster.View, diff verify.Divergence, minority []quorum.MemberID,
+) report.Difference {
+	d := report.Difference{
+		Type:     report.ChangedKey,
+		Key:      cli.FormatKey([]byte(s.redactor.Key(string(diff.Key), diff.MaxCreateRevision()))),
+		Revision: diff.Revision,
+	}
+	if diff.DiffersOnlyInRevisions() {
+		d.Type = report.KeyRevisionMismatch
+	}
+	d.MemberIDs, d.SnapshotNames = s.splitSources(view, minority)
+
+	for _, g := range diff.Groups {
+		group := report.Group{Record: s.newRecord(g.KV)}
+		group.MemberIDs, group.SnapshotNames = s.splitSources(view, g.Members)
+		group.Description = report.DescribeRecord(group.Record)
+		switch {
+		case g.KV == nil:
+			d.Type = report.MissingKey
+			if len(minority) > 0 && !slices.Contains(minority, g.Members[0]) {
+				d.Type = report.ExtraKey
+			}
+			s.addDeletionRevision(&group, g.Members, diff.Key)
+		case g.KV.CreateRevision == 0: // Only values were compared.
+			group.Description = fmt.Sprintf("%s, hash %.8s",
+				report.Plural(int64(group.Record.ValueBytes), "byte"), group.Record.ValueHash)
+		}
+		d.Groups = append(d.Groups, group)
 	}
 	return d
 }
 
-// newRedactedGroup describes the version of a key that some members have; kv is
-// nil if they do not have it. The value is replaced by its size and an HMAC,
-// which shows whether two values are equal but does not allow short values to
-// be guessed (the confidentiality guarantee in docs/design/guarantees.md).
-func (s *diffSet) newRedactedGroup(members []string, kv *kvcheck.KV) incidentlog.Group {
+// addDeletionRevision records in group the latest revision at which one of the
+// given snapshot files deleted key, if any of them still has the tombstone.
+func (s *diffSet) addDeletionRevision(group *report.Group, ids []quorum.MemberID, key []byte) {
+	if s.deletionRevision == nil {
+		return
+	}
+	for _, id := range ids {
+		group.DeletionRevision = max(group.DeletionRevision, s.deletionRevision(id, key))
+	}
+	if group.DeletionRevision > 0 {
+		group.Description = fmt.Sprintf("key was deleted at revision %d", group.DeletionRevision)
+	}
+}
+
+// splitSources divides members of view into live members and snapshot files.
+// Both lists are sorted by name.
+func (s *diffSet) splitSources(view *cluster.View, ids []quorum.MemberID) (memberIDs, fileNames []string) {
+	ids = slices.SortedStableFunc(slices.Values(ids), func(a, b quorum.MemberID) int {
+		return strings.Compare(etcdclient.MemberName(view, a), etcdclient.MemberName(view, b))
+	})
+	for _, id := range ids {
+		if s.onlyFiles || id == fileMemberID {
+			fileNames = append(fileNames, view.Member(id).Name)
+		} else {
+			memberIDs = append(memberIDs, id.String())
+		}
+	}
+	return memberIDs, fileNames
+}
+
+// newRecord describes a stored key, and returns nil if kv is nil. The value is
+// replaced by its size and an HMAC, which shows whether two values are equal but
+// does not allow short values to be guessed (the confidentiality guarantee in
+// docs/design/guarantees.md).
+func (s *diffSet) newRecord(kv *kvcheck.KV) *report.Record {
 	if kv == nil {
-		return incidentlog.Group{Members: members}
+		return nil
 	}
 	digest := verify.DigestValue(kv.Value, s.hmacKey)
-	return incidentlog.Group{
-		Members:        members,
-		Present:        true,
-		Size:           digest.Size,
-		Hash:           hex.EncodeToString(digest.Hash[:]),
+	record := &report.Record{
+		ValueBytes:     digest.Size,
+		ValueHash:      hex.EncodeToString(digest.Hash[:]),
 		CreateRevision: kv.CreateRevision,
 		ModRevision:    kv.ModRevision,
 		Version:        kv.Version,
-		Lease:          cluster.FormatID(uint64(kv.Lease)),
+	}
+	if kv.Lease != 0 {
+		record.Lease = cluster.FormatID(uint64(kv.Lease))
+	}
+	return record
+}
+
+// add records a difference of any type.
+func (s *diffSet) add(d report.Difference) {
+	s.counts.Add(d.Type, 1)
+	s.list(d)
+
+	minority := toSources(d.MemberIDs, d.SnapshotNames)
+	if len(minority) == 0 {
+		s.markConflicting(d.Groups)
+		return
+	}
+	s.minorities[fmt.Sprintf("%q", minority)] = true
+
+	isMinority := func(g report.Group) bool {
+		return slices.Contains(minority, toSources(g.MemberIDs, g.SnapshotNames)[0])
+	}
+	for _, g := range d.Groups {
+		if !isMinority(g) {
+			s.lastMajority = g
+		}
+	}
+	for _, g := range d.Groups {
+		if !isMinority(g) {
+			continue
+		}
+		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
+			counts := s.divergent[src]
+			counts.Add(typeForGroup(d.Type, g, s.lastMajority), 1)
+			s.divergent[src] = counts
+		}
 	}
 }
 
-func (s *diffSet) isFull(list *diffList) bool {
-	return s.maxListed > 0 && len(list.listed) >= s.maxListed
+// markConflicting records the sources of a difference without a majority. Live
+// members that disagree only with a snapshot file are not marked.
+func (s *diffSet) markConflicting(groups []report.Group) {
+	numMemberGroups := 0
+	for _, g := range groups {
+		if len(g.MemberIDs) > 0 {
+			numMemberGroups++
+		}
+	}
+	for _, g := range groups {
+		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
+			if src.memberID == "" || numMemberGroups > 1 {
+				s.conflicting[src] = true
+			}
+		}
+	}
 }
 
-func (s *diffSet) appendAndStream(list *diffList, d keyDiff) {
-	list.listed = append(list.listed, d)
-	if s.stream != nil && s.streamErr == nil {
-		s.streamErr = s.stream.Encode(d)
+// typeForGroup returns how one group differs from the majority, in a difference
+// whose overall type is t. Several minorities can differ in different ways.
+func typeForGroup(t report.DifferenceType, group, majority report.Group) report.DifferenceType {
+	a, b := group.Record, majority.Record
+	switch {
+	case a == nil || b == nil:
+		return t
+	case a.ValueHash == b.ValueHash && a.Version == b.Version && a.Lease == b.Lease:
+		return report.KeyRevisionMismatch
+	}
+	return report.ChangedKey
+}
+
+func (s *diffSet) list(d report.Difference) {
+	if s.maxListed == 0 || len(s.listed[d.Type]) < s.maxListed {
+		s.listed[d.Type] = append(s.listed[d.Type], d)
 	}
 }
 
 // merge adds the keys of other to s. The two sets must have no key in common.
 func (s *diffSet) merge(other *diffSet) {
-	mergeList := func(dst, src *diffList) {
-		dst.count += src.count
-		for _, d := range src.listed {
-			if !s.isFull(dst) {
-				s.appendAndStream(dst, d)
-			}
+	for _, diffs := range other.listed {
+		for _, d := range diffs {
+			s.list(d)
 		}
 	}
-	mergeList(&s.contentDiffs, &other.contentDiffs)
-	mergeList(&s.revisionOnlyDiffs, &other.revisionOnlyDiffs)
+	s.counts = sumKeyCounts(s.counts, other.counts)
+	for src, counts := range other.divergent {
+		s.divergent[src] = sumKeyCounts(s.divergent[src], counts)
+	}
+	if len(s.minorities) == 0 {
+		s.lastMajority = other.lastMajority
+	}
+	maps.Copy(s.conflicting, other.conflicting)
 	maps.Copy(s.minorities, other.minorities)
 	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
 }
 
-// listedDiffs returns the details of up to maxListed keys. Keys that differ
-// only in their revisions matter least, and come last.
-func (s *diffSet) listedDiffs() []keyDiff {
-	diffs := slices.Concat(s.contentDiffs.listed, s.revisionOnlyDiffs.listed)
-	if s.maxListed > 0 {
-		diffs = diffs[:min(s.maxListed, len(diffs))]
-	}
-	return diffs
+// sumKeyCounts returns a with the key counts of b added.
+func sumKeyCounts(a, b report.Counts) report.Counts {
+	a.MissingKeys += b.MissingKeys
+	a.ExtraKeys += b.ExtraKeys
+	a.ChangedKeys += b.ChangedKeys
+	a.KeyRevisionMismatches += b.KeyRevisionMismatches
+	return a
 }
 
-// count returns the number of divergent keys, whether or not they are listed.
-func (s *diffSet) count() int64 { return s.contentDiffs.count + s.revisionOnlyDiffs.count }
-
-// commonMinority returns the names of the members that disagree with the
-// quorum, provided that they are the same for every divergent key. Otherwise it
-// returns "".
-func (s *diffSet) commonMinority() string {
-	if len(s.minorities) != 1 {
-		return ""
+// differences returns up to maxListed keys, most important first, followed by
+// the differences that do not concern keys.
+func (s *diffSet) differences() []report.Difference {
+	keys := slices.Concat(s.listed[report.MissingKey], s.listed[report.ExtraKey], s.listed[report.ChangedKey],
+		s.listed[report.KeyRevisionMismatch])
+	if s.maxListed > 0 {
+		keys = keys[:min(s.maxListed, len(keys))]
 	}
-	return slices.Collect(maps.Keys(s.minorities))[0]
+	return slices.Concat(keys, s.listed[report.RevisionOffset], s.listed[report.LeaseMismatch],
+		s.listed[report.MemberListMismatch], s.listed[report.AuthMismatch])
+}
+
+// numKeys returns the number of divergent keys, whether or not they are listed.
+func (s *diffSet) numKeys() int64 { return s.counts.Keys() }
+
+func (s *diffSet) isEmpty() bool { return len(s.listed) == 0 }
+
+// revisionOffset returns the difference between the sources' store revisions, or
+// nil if none has been confirmed.
+func (s *diffSet) revisionOffset() *report.Difference {
+	if listed := s.listed[report.RevisionOffset]; len(listed) > 0 {
+		return &listed[0]
+	}
+	return nil
 }

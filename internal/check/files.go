@@ -14,8 +14,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -28,56 +28,67 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	if _, err := config.ApplyEnv(o.Flags, o.Environ, "redact-keys"); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
-	diffs, err := o.newDiffSet(stdout)
+	diffs, err := o.newDiffSet()
 	if err != nil {
 		return err
 	}
+	diffs.onlyFiles = true
 
-	res := newResult()
-	res.Files = files
+	res := newReportBuilder(diffs)
+	res.files, res.SnapshotCheck = files, &report.SnapshotCheck{}
 	c := &fileComparison{opts: o, files: readableFiles(files), diffs: diffs, result: res}
-	if len(c.files) < 2 {
+	switch {
+	case len(files) == 1 && len(c.files) == 0:
+		res.headline = files[0].Name + " could not be checked"
+	case len(c.files) < 2:
 		// A single valid file does not show that anything is consistent.
-		res.FileSummary = "there are no two files to compare"
-		res.Verdict = verify.Inconclusive
-	} else {
+		res.headline = "the snapshots could not be compared"
+		res.inconclusivef(report.CodeSnapshotNotCompared, "A comparison requires at least two readable snapshots.")
+	default:
 		err = c.compare(ctx)
+		res.setScope(o.Selection, nil)
 	}
 
-	res.setKeyDiffs(diffs)
-	// Unconfirmed differences are listed only if there are no confirmed ones, and
-	// do not change the verdict.
-	if c.unconfirmedDiffs != nil && diffs.count() == 0 {
-		verdict := res.Verdict
-		diffs.merge(c.unconfirmedDiffs)
-		res.setKeyDiffs(diffs)
-		res.Verdict = verdict
+	// Unconfirmed keys are listed only if there are no confirmed ones.
+	if c.unconfirmedDiffs != nil && diffs.numKeys() == 0 {
+		res.unconfirmed.merge(c.unconfirmedDiffs)
 	}
-	res.setScope(o.Selection, nil, diffs.redactor)
-	if err != nil {
-		res.markInconclusive("%s", failureReason(ctx, err))
+	if err != nil && ctx.Err() != nil {
+		res.markInterrupted()
+	} else if err != nil {
+		res.inconclusivef(report.CodeSnapshotUnreadable, "The comparison stopped, because one of the files %v", err)
 	}
 
 	if wasDivergent {
-		if res.isConsistent() {
-			res.markInconclusive(
-				"the members differed when this was taken, as %s says, and their snapshots do not show it",
-				bundle.CheckResultFileName)
-		}
-		res.addNote("The members differed then. What to do next: parallax diagnose")
+		res.addDivergenceAtCollection()
 	}
-	if res.blamesMinority() {
-		res.addNote("Files that agree may not be independent: they do not record whether a snapshot " +
-			"transfer copied one member's data, including any damage, to another")
+	if len(diffs.divergent)+len(res.unconfirmed.divergent) > 0 {
+		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
+			"whether a raft snapshot transfer copied one member's data, including any damage, to another.")
 	}
-	// If FileSummary is set, backupComparison.addFindings has already handled the
+	// If there is a headline, backupComparison.addFindings has already handled the
 	// case of no keys.
-	if res.NumKeys == 0 && res.FileSummary == "" && res.isConsistent() {
-		res.markInconclusive("the files have no keys to compare: check that they are the right files, " +
-			"and any --prefix or --from-key")
+	if res.Scan.KeysCompared == 0 && res.headline == "" && res.isConsistent() {
+		res.inconclusivef(report.CodeNoKeysSelected, "The snapshots contain no keys to compare. Make sure that they "+
+			"are the right files, and that any --prefix or --from-key is correct.")
 	}
-	res.checkFileIntegrity(diffs.redactor)
-	return res.printWithExitStatus(stdout, o.OutputFormat, diffs.streamErr)
+	res.checkFileIntegrity()
+	return o.print(res, stdout)
+}
+
+// addDivergenceAtCollection records that the live members were divergent when a
+// diagnostic bundle was collected.
+func (r *reportBuilder) addDivergenceAtCollection() {
+	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
+		"these snapshots were collected.", bundle.CheckResultFileName)
+	if r.isConsistent() {
+		notice.Message += " The snapshots do not show the difference."
+		r.MarkInconclusive(notice)
+	} else {
+		r.Warn(notice)
+	}
+	r.NextCommand = "parallax diagnose"
+	r.advice = append(r.advice, "If the cluster has not been repaired yet, run \"parallax diagnose\" for a repair plan.")
 }
 
 // A fileComparison holds the state of one comparison of snapshot files with
@@ -87,7 +98,7 @@ type fileComparison struct {
 	// files lists the readable snapshot files, in the order they were given.
 	files []*snapshotFile
 
-	result *result
+	result *reportBuilder
 	diffs  *diffSet
 	// unconfirmedDiffs, if non-nil, holds differences between files that have the
 	// same consistent index. A restore between the snapshots could explain them.
@@ -134,14 +145,14 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	}
 
 	switch {
-	case c.result.RevisionGroups != nil:
+	case c.diffs.revisionOffset() != nil:
 		// The confirmed revision skew already explains any difference.
-	case c.diffs.count() > 0:
+	case c.diffs.numKeys() > 0:
 		return c.detectForks(ctx, newest)
 	case numKeysOnlyInNewest > 0 && c.unconfirmedDiffs == nil:
-		c.result.markInconclusive(
-			"%s, written after revision %d, can be compared with no other file: only %s has what is newer",
-			cli.Plural(numKeysOnlyInNewest, "key"), secondNewest.Revision, newest.displayName())
+		c.result.inconclusivef(report.CodeSnapshotNotCompared,
+			"%s written after revision %d could not be compared, because only %s is that recent.",
+			report.Plural(numKeysOnlyInNewest, "key"), secondNewest.Revision, newest.Name)
 	}
 	return nil
 }
@@ -168,18 +179,19 @@ func (c *fileComparison) compareAtCommonRevisions(ctx context.Context, byRevisio
 // noteOlderFiles adds a note that names the files whose revision is below the
 // highest compared revision. Such a file was either taken earlier, or comes
 // from a member that skipped a write.
-func (r *result) noteOlderFiles(files []*snapshotFile) {
-	if len(r.RevisionGroups) > 0 {
+func (r *reportBuilder) noteOlderFiles(files []*snapshotFile) {
+	if r.diffs.revisionOffset() != nil {
 		return
 	}
 	var olderFiles []string
 	for _, file := range files {
-		if file.Revision < r.Revision {
-			olderFiles = append(olderFiles, fmt.Sprintf("%s ends at revision %d", file.displayName(), file.Revision))
+		if file.Revision < r.Scan.Revision {
+			olderFiles = append(olderFiles, fmt.Sprintf("%s ends at revision %d", file.Name, file.Revision))
 		}
 	}
 	if olderFiles != nil {
-		r.addNote("What was written after the end of a file was compared without it: " + strings.Join(olderFiles, ", "))
+		r.addDetailf("Later writes were compared only among the newer snapshots, because %s.",
+			report.JoinWords(olderFiles))
 	}
 }
 
@@ -219,17 +231,16 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 	var numKeys int64
 	return func(page kvcheck.Result) {
 		numKeys += int64(page.NumKeys())
-		res.NumKeys = max(res.NumKeys, numKeys)
-		res.NumPages++
-		res.Revision = max(res.Revision, page.Range.Revision)
+		res.Scan.KeysCompared = max(res.Scan.KeysCompared, numKeys)
+		res.Scan.Revision = max(res.Scan.Revision, page.Range.Revision)
 		for _, resp := range page.Responses {
-			res.BytesRead += int64(resp.Bytes)
+			res.Scan.BytesRead += int64(resp.Bytes)
 		}
 
 		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 {
 			return files[id-1].reader.DeletionRevision(key)
 		}
-		diffs.add(view, page.Differences...)
+		diffs.addKeys(view, page.Differences...)
 	}
 }
 
@@ -239,11 +250,11 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 func (c *fileComparison) compareValuesOnly(ctx context.Context, a, b *snapshotFile) error {
 	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.Selection.keyRange(), true,
 		c.newPageRecorder(c.files, c.diffs))
-	c.result.Revision = 0
-	c.result.addNote(fmt.Sprintf("%s and %s have no member in common: they are of two clusters, or the "+
-		"cluster was restored in between. "+
-		"Their revisions tell nothing, so values alone were compared, as each file has them now",
-		a.displayName(), b.displayName()))
+	c.result.Scan.Revision = 0
+	c.result.SnapshotCheck.ComparedValuesOnly = true
+	c.result.warnf(report.CodeDifferentClusters, "%s and %s have no member in common, so they come from different "+
+		"clusters, or the cluster was restored between them. Only the current values of their keys were compared.",
+		a.Name, b.Name)
 	return err
 }
 
@@ -276,7 +287,7 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 
 	for _, files := range partitionFiles(c.files, provablyHaveSameEntries) {
 		if groups := groupByRevision(files); len(groups) > 1 {
-			c.result.addFileRevisionSkew(groups, len(files))
+			c.diffs.addIfFilesDisagree(report.RevisionOffset, "", groups, len(files))
 			return compareLatest(files, c.diffs)
 		}
 	}
@@ -286,7 +297,7 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 			if c.unconfirmedDiffs == nil {
 				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
 			}
-			c.result.markInconclusive("%s", describeUnconfirmedSkew(groups, files[0]))
+			c.result.inconclusivef(report.CodeMismatchUnconfirmed, "%s", describeUnconfirmedSkew(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil
 				return err
@@ -317,37 +328,11 @@ func partitionFiles(files []*snapshotFile, matches func(a, b *snapshotFile) bool
 }
 
 // groupByRevision groups files by their latest revision.
-func groupByRevision(files []*snapshotFile) []revisionGroup {
-	var groups []revisionGroup
-	for _, file := range files {
-		i := slices.IndexFunc(groups, func(group revisionGroup) bool { return group.Revision == file.Revision })
-		if i < 0 {
-			i = len(groups)
-			groups = append(groups, revisionGroup{Revision: file.Revision})
-		}
-		groups[i].Members = append(groups[i].Members, file.displayName())
-	}
-	return groups
-}
-
-// addFileRevisionSkew records that snapshot files with the same raft log
-// entries are at different revisions, which makes the result divergent.
-func (r *result) addFileRevisionSkew(groups []revisionGroup, numFiles int) {
-	r.markDivergent()
-	r.RevisionGroups = groups
-	r.Metadata = append(r.Metadata, metadataResult{
-		rule:     verify.RuleRevision,
-		Subject:  monitor.InfoFor(verify.RuleRevision).ComparedData,
-		Verdict:  r.Verdict,
-		NumDiffs: 1,
-		Diffs:    []metadataDiff{},
+func groupByRevision(files []*snapshotFile) []report.Group {
+	revisionOf := func(file *snapshotFile) (int64, bool) { return file.Revision, true }
+	return groupFiles(files, revisionOf, func(revision int64) report.Group {
+		return report.Group{Revision: revision, Description: fmt.Sprintf("revision %d", revision)}
 	})
-
-	var nameGroups [][]string
-	for _, group := range groups {
-		nameGroups = append(nameGroups, group.Members)
-	}
-	r.RevisionMinority = minorityFileNames(nameGroups, numFiles)
 }
 
 // minorityFileNames returns the names outside the group that has a majority of
@@ -379,16 +364,16 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 
 // describeUnconfirmedSkew returns the message for snapshots that have the same
 // consistent index as file, but are at different revisions.
-func describeUnconfirmedSkew(groups []revisionGroup, file *snapshotFile) string {
+func describeUnconfirmedSkew(groups []report.Group, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
-		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.Members, ", "), group.Revision))
+		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.Revision))
 	}
-	text := fmt.Sprintf("after entry %d of the log the files stand at different revisions (%s). "+
-		"If the cluster was not restored in between, a member skipped an entry, or applied one twice",
+	text := fmt.Sprintf("The snapshots all end at raft log entry %d, but have different revisions (%s). Unless "+
+		"the cluster was restored between the snapshots, a member skipped a log entry or applied one twice.",
 		file.reader.ConsistentIndex, strings.Join(revisions, "; "))
 	if strings.HasPrefix(file.reader.ClusterVersion, "3.5.") {
-		text += ". Files of etcd 3.5.0 to 3.5.2 can look so in a healthy cluster"
+		text += " With etcd 3.5.0 to 3.5.2, this can also happen in a healthy cluster."
 	}
 	return text
 }
@@ -430,7 +415,7 @@ func (c *fileComparison) detectForks(ctx context.Context, newest *snapshotFile) 
 			return err
 		}
 		if history.HasForked() {
-			c.result.markInconclusive("%s",
+			c.result.inconclusivef(report.CodeHistoryForked, "%s",
 				describeFork(file, newest, history.LastCommonRevision(), offsets.Dominant()))
 		}
 	}
@@ -446,21 +431,19 @@ func describeFork(a, b *snapshotFile, lastCommonRevision, revisionOffset int64) 
 		a, b = b, a
 		revisionOffset = -revisionOffset
 	}
-	common := fmt.Sprintf("%s and %s are alike up to revision %d", a.displayName(), b.displayName(), lastCommonRevision)
-	afterFork := ", and in nothing newer"
+	common := fmt.Sprintf("%s and %s have the same history only up to revision %d.", a.Name, b.Name, lastCommonRevision)
 	if lastCommonRevision == 0 {
-		common = fmt.Sprintf("%s and %s have not one write in common", a.displayName(), b.displayName())
-		afterFork = ""
+		common = fmt.Sprintf("%s and %s have no history in common.", a.Name, b.Name)
 	}
 
 	if revisionOffset > 0 {
-		return fmt.Sprintf("%s. What is newer is mostly the same, but %s later in %s: "+
-			"a member skipped an entry of the log, or applied one twice. "+
-			"Only a cluster that was restored in between, and given the same writes again, looks like that, too",
-			common, cli.Plural(revisionOffset, "revision"), b.displayName())
+		return fmt.Sprintf("%s Most of the remaining writes are the same, but appear %s later in %s. Either a "+
+			"member skipped a raft log entry or applied one twice, or the cluster was restored between the "+
+			"snapshots and received the same writes again.",
+			common, report.Plural(revisionOffset, "revision"), b.Name)
 	}
-	return common + afterFork +
-		". If they are of one cluster, and it was not restored in between, one of them is damaged"
+	return common + " If both come from the same cluster and it was not restored between the snapshots, " +
+		"one of them contains corrupt data."
 }
 
 // compareAcrossCompaction compares file with a newer file in which its revision
@@ -488,6 +471,6 @@ func (c *fileComparison) compareAcrossCompaction(ctx context.Context, file, newe
 	if err := snapshot.ForEachPage(ctx, []*snapshot.File{newer.reader, file.reader}, keys, comparePage); err != nil {
 		return err
 	}
-	backup.addFindings(c.result, c.diffs, view, newer.displayName())
+	backup.addFindings(c.result, view, newer.Name)
 	return nil
 }

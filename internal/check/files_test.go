@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"os"
+	"path/filepath"
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -65,9 +66,13 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 
 	// A single divergent key must not be reported as a forked history, which would
 	// add a reason line.
-	run := runCheckSnapshot(t, good, corrupt)
-	run.expect(t, 1)
-	run.expectNotInOutput(t, "  - ")
+	if got := runCheckSnapshot(t, "-ojson", good, corrupt).expectFacts(t, 1); len(got.InconclusiveReasons) > 0 {
+		t.Errorf("got reasons %v, want none", got.InconclusiveReasons)
+	}
+	runCheckSnapshot(t, "--verbose", skippedEntry, deletedKey).
+		expect(t, 1, deletedKey+": key was deleted at revision 12\n")
+	runCheckSnapshot(t, zipped).expectUsageError(t)
+	runCheckSnapshot(t, good, zipped).expectUsageError(t)
 	if content, err := os.ReadFile(good); err != nil || !bytes.Equal(content, goodContent) {
 		t.Errorf("the snapshot file was modified, or cannot be read: %v", err)
 	}
@@ -75,123 +80,92 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 	for name, tc := range map[string]struct {
 		args         []string
 		wantExitCode int
-		wantOutput   []string
+		wantFacts    []string
 	}{
 		"identical files": {
-			args:       []string{good, good},
-			wantOutput: []string{"CONSISTENT: 10 keys compared on 2 files at revision 11, and none differs"},
+			args:      []string{good, good},
+			wantFacts: []string{"keys_compared=10", "revision=11", "good.db ok"},
 		},
 		"only one file has the newest write": {
 			args:         []string{good, newer},
 			wantExitCode: 3,
-			wantOutput: []string{
-				"INCONCLUSIVE: 10 keys compared on 2 files at revision 11, and none differs",
-				"  - 1 key, written after revision 11, ",
-			},
+			wantFacts:    []string{"keys_compared=10", "revision=11", "snapshot_not_compared"},
 		},
 		"one file deleted a key where the other created one": {
 			args:         []string{skippedEntry, deletedKey},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"  /k/5: on " + skippedEntry + ", and not on " + deletedKey + "\n",
-				", lease 0\n      " + deletedKey + ": deleted at revision 12\n  /new: on ",
-				", lease 0\n" + skippedEntry + ": 11 keys ",
-			},
+			wantFacts:    []string{"missing_key /k/5 without majority", "missing_key /new without majority"},
 		},
 		"an older file and two divergent files": {
 			args:         []string{older, good, corrupt},
 			wantExitCode: 1,
-			wantOutput:   []string{"  /k/4: ", "DIVERGENT: 1 key differs of 10 compared on 3 files up to revision 11"},
+			wantFacts:    []string{"changed_key /k/4 without majority", "keys_compared=10", "revision=11"},
 		},
 		"an older file and two identical files": {
-			args:       []string{older, good, good},
-			wantOutput: []string{"CONSISTENT: 10 keys compared on 3 files up to revision 11, and none differs"},
+			args:      []string{older, good, good},
+			wantFacts: []string{"keys_compared=10", "revision=11"},
 		},
 		"an older file whose revision the others have compacted": {
 			args: []string{older, compacted, compacted},
-			wantOutput: []string{
-				"CONSISTENT: 10 keys compared on 3 files up to revision 12, and none differs",
-				"3 of 4 keys in " + older + " are still in ",
+			wantFacts: []string{
+				"keys_compared=10", "revision=12", "older.db unchanged=3 modified=1 verified=0",
 			},
 		},
 		"one of three files diverges": {
 			args:         []string{good, corrupt, newer},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"  /k/4: other value on " + corrupt + "\n",
-				"DIVERGENT: 1 key differs of 10 compared on 3 files at revision 11, each on " + corrupt,
-			},
+			wantFacts:    []string{"changed_key /k/4 on corrupt.db", "corrupt.db divergent", "good.db ok"},
 		},
 		"the prefix excludes the divergent key": {
-			args:       []string{good, corrupt, "--prefix", "/k/5"},
-			wantOutput: []string{"CONSISTENT: of a part, keys that begin with /k/5: 1 key compared"},
+			args:      []string{good, corrupt, "--prefix", "/k/5"},
+			wantFacts: []string{"keys_compared=1"},
 		},
 		"the only file is truncated": {
 			args:         []string{truncated},
 			wantExitCode: 1,
-			wantOutput:   []string{"DIVERGENT: " + truncated + " is cut off: it has "},
-		},
-		"the only file is truncated and the output is JSON": {
-			args:         []string{truncated, "-o", "json"},
-			wantExitCode: 1,
-			wantOutput:   []string{`"says": "` + truncated + " is cut off"},
-		},
-		"the only file is compressed": {
-			args:         []string{zipped},
-			wantExitCode: 3,
-			wantOutput:   []string{"INCONCLUSIVE: " + zipped + " is packed with zip: unpack it\n"},
+			wantFacts:    []string{"truncated.db damaged", "snapshot_damaged"},
 		},
 		"the histories have forked": {
 			args:         []string{newer, restored},
 			wantExitCode: 1,
-			wantOutput: []string{
-				" are alike up to revision 9, and in nothing newer. If they are of one cluster, and it was not " +
-					"restored in between, one of them is damaged",
-			},
+			wantFacts:    []string{"history_forked"},
 		},
 		"the files come from unrelated clusters": {
 			args:         []string{good, unrelated},
 			wantExitCode: 1,
-			wantOutput:   []string{" have not one write in common. If they are of one cluster, "},
+			wantFacts:    []string{"history_forked"},
 		},
 		"one of two files is truncated": {
 			args:         []string{good, truncated},
 			wantExitCode: 1,
-			wantOutput:   []string{"DIVERGENT: a file is damaged; there are no two files to compare\n"},
-		},
-		"one of two files is compressed": {
-			args:         []string{good, zipped},
-			wantExitCode: 3,
-			wantOutput:   []string{"INCONCLUSIVE: there are no two files to compare\n", "is packed with zip"},
+			wantFacts:    []string{"truncated.db damaged", "snapshot_not_compared"},
 		},
 		"one member skipped an entry": {
 			args:         []string{skippedEntry, appliedEntry},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"  /new: different revisions\n",
-				"2 keys differ of 12 compared on 2 files at revision 12; 1 of them only in revisions",
+			wantFacts: []string{
+				"key_revision_mismatch /new without majority", "divergent_keys=2", "keys_compared=12",
 			},
 		},
 		"one of three files is truncated": {
 			args:         []string{good, truncated, newer},
 			wantExitCode: 1,
-			wantOutput: []string{
-				"DIVERGENT: a file is damaged; 10 keys compared on 2 files at revision 11, and none differs",
-				"  - " + truncated + " is cut off",
-			},
+			wantFacts:    []string{"truncated.db damaged", "keys_compared=10", "divergent_keys=0"},
 		},
 		"no common revision": {
 			args:         []string{good, compacted},
 			wantExitCode: 3,
-			wantOutput:   []string{"INCONCLUSIVE: 9 of 10 keys in " + good + " are still in " + compacted},
+			wantFacts:    []string{"good.db result=matches", "good.db unchanged=9 modified=1 verified=0"},
 		},
 		"no common revision and a divergent key": {
 			args:         []string{corrupt, compacted},
 			wantExitCode: 1,
-			wantOutput:   []string{"  /k/4: ", "DIVERGENT: 1 key differs between " + corrupt + " and " + compacted},
+			wantFacts:    []string{"changed_key /k/4 without majority", "corrupt.db result=conflicts"},
 		},
 	} {
-		t.Run(name, func(t *testing.T) { runCheckSnapshot(t, tc.args...).expect(t, tc.wantExitCode, tc.wantOutput...) })
+		t.Run(name, func(t *testing.T) {
+			runCheckSnapshot(t, append(tc.args, "-ojson")...).expectFacts(t, tc.wantExitCode, tc.wantFacts...)
+		})
 	}
 }
 
@@ -213,8 +187,7 @@ func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
 	sameWrites := append(clitest.BaseRecords(clitest.KeyValueAt("/k2", "", 12)), overwriteKeys(13, "new ")...)
 	differentWrites := clitest.BaseRecords(overwriteKeys(13, "other ")...)
 
-	const skippedEntry = "but 1 revision later in applied.db: " +
-		"a member skipped an entry of the log, or applied one twice"
+	const skippedEntry = "appear 1 revision later in applied.db. Either a member skipped a raft log entry"
 	for name, tc := range map[string]struct {
 		// applied is compared with the snapshot of the member that skipped an entry.
 		applied      snapshottest.Contents
@@ -235,7 +208,7 @@ func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
 		},
 		"different writes": {
 			snapshottest.Contents{Records: differentWrites, MemberIDs: memberIDs},
-			1, "one of them is damaged",
+			1, "one of them contains corrupt data",
 		},
 		"different writes after a restore with a new token": {
 			snapshottest.Contents{Records: differentWrites, MemberIDs: otherMemberIDs},
@@ -278,6 +251,23 @@ func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 	first, second := clitest.KeyValueAt("/first", "", 12), clitest.KeyValueAt("/second", "", 13)
 	runCheckSnapshot(t,
 		write("a.db", 20), write("b.db", 20, first),
-		write("c.db", 30, first), write("d.db", 30, first, second),
-	).expect(t, 3, "  /first: ", "  /second: ")
+		write("c.db", 30, first), write("d.db", 30, first, second), "-ojson",
+	).expectFacts(t, 3, "divergent_keys=0", "mismatch_unconfirmed",
+		"unconfirmed missing_key /first without majority", "unconfirmed missing_key /second without majority")
+}
+
+func TestCheckSnapshot_AcceptsDataDirectory(t *testing.T) {
+	t.Parallel()
+	dataDir := t.TempDir()
+	if err := os.MkdirAll(filepath.Join(dataDir, "member", "snap"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	snapshottest.Write(t, filepath.Join(dataDir, "member", "snap", "db"),
+		snapshottest.Contents{Records: clitest.BaseRecords(), OmitChecksum: true})
+
+	endpoint := clitest.StartClusterWith(t, clitest.ServeRecords(11, 0, clitest.BaseRecords()...))
+	runCheckSnapshot(t, "-ojson", "--endpoints", endpoint, dataDir).
+		expectFacts(t, 3, "db result=matches", "snapshot_no_checksum")
+	runCheckSnapshot(t, "-ojson", filepath.Join(dataDir, "member"), writeSnapshotFile(t, "a.db", corruptRecords())).
+		expectFacts(t, 1, "changed_key /k/4 without majority")
 }

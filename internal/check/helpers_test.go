@@ -1,12 +1,13 @@
 package check
 
 import (
-	"encoding/json"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // A checkRun is the outcome of one invocation of "parallax check".
@@ -63,12 +64,18 @@ func (r checkRun) expectUsageError(t *testing.T) {
 	}
 }
 
-// decodeResult parses the output of a run with --output=json.
-func (r checkRun) decodeResult(t *testing.T) *result {
+// decodeReport parses the output of a run with --output=json.
+func (r checkRun) decodeReport(t *testing.T) *report.Report {
 	t.Helper()
-	var res result
-	if err := json.Unmarshal([]byte(r.stdout), &res); err != nil {
-		t.Fatalf("invalid JSON with exit code %d: %v\n%s", r.exitCode, err, r.stdout)
-	}
-	return &res
+	return reporttest.Decode(t, r.stdout)
+}
+
+// expectFacts verifies the exit code of a run with --output=json, and that its
+// report has the given facts (see [reporttest.Facts]). It returns the report.
+func (r checkRun) expectFacts(t *testing.T, wantExitCode int, facts ...string) *report.Report {
+	t.Helper()
+	r.expect(t, wantExitCode)
+	decoded := r.decodeReport(t)
+	reporttest.ExpectFacts(t, decoded, facts...)
+	return decoded
 }

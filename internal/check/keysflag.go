@@ -6,11 +6,10 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"os"
-	"regexp"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -18,26 +17,15 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-// A keysFileEntry is a JSON object in the file that --keys names. It is either
-// a single key, or a check result or divergence log event that contains keys.
+// A keysFileEntry is a JSON object in the file that --keys names. It has the
+// relevant fields of both [report.Difference] and [report.Report].
 type keysFileEntry struct {
-	Key string `json:"key"`
-	// KeyBase64 is set by the divergence log, and takes precedence over Key.
-	KeyBase64 []byte `json:"key_base64"`
-	// Differences holds the divergent keys of a check result.
+	Key         string          `json:"key"`
 	Differences []keysFileEntry `json:"differences"`
-	// Keys is a list of keys in a divergence log event, but a number in a check
-	// result.
-	Keys json.RawMessage `json:"keys"`
 }
 
-// tableKeyPattern matches the shell-quoted key in a row that keyDiff.writeRows
-// has printed.
-var tableKeyPattern = regexp.MustCompile(`(?m)^  ('(?:[^'\n]|'\\'')*'|[A-Za-z0-9/._:@%+=,-]+): `)
-
 // ReadKeysFile reads the file that --keys names, or stdin if path is "-". The
-// file holds the output of an earlier check in any format, or divergence log
-// events.
+// file holds a sequence of reports or differences in JSON.
 //
 // It returns the keys in the file as sorted ranges that do not overlap. A
 // redacted key stands for all keys that start with its visible prefix.
@@ -46,19 +34,18 @@ func ReadKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 	if err != nil {
 		return nil, err
 	}
+	const hint = "Pass the output of \"parallax check -o json\", the divergence log, or the response of " +
+		"/v1/incident/keys"
 	entries, err := parseKeysFile(content)
 	if err != nil {
-		return nil, cli.UsageErrorf("--keys: %s is no report: %w", path, err)
+		return nil, cli.UsageErrorf("--keys: %s is not a JSON report (%w). %s", path, err, hint)
 	}
 
 	var ranges []kvcheck.Range
 	for _, entry := range entries {
-		key := entry.KeyBase64
-		if key == nil {
-			key, err = cli.ParseKey("keys", entry.Key)
-			if err != nil {
-				return nil, err
-			}
+		key, err := cli.ParseKey("keys", entry.Key)
+		if err != nil {
+			return nil, err
 		}
 		if prefix, isRedacted := redact.VisiblePrefix(string(key)); isRedacted {
 			ranges = append(ranges, KeySelection{Prefix: []byte(prefix)}.keyRange())
@@ -67,8 +54,7 @@ func ReadKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 		}
 	}
 	if len(ranges) == 0 {
-		return nil, cli.UsageErrorf("--keys: %s names no key that differs: give what `parallax check` printed, "+
-			"or lines of the divergence log", path)
+		return nil, cli.UsageErrorf("--keys: %s does not list any divergent keys. %s", path, hint)
 	}
 	return dropNestedRanges(ranges), nil
 }
@@ -101,34 +87,23 @@ func readKeysFileContent(ctx context.Context, path string) ([]byte, error) {
 	select {
 	case <-done:
 	case <-ctx.Done():
-		return nil, cli.ExitError{Code: cli.ExitInconclusive, Err: errors.New("interrupted before --keys was read")}
+		return nil, fmt.Errorf("interrupted while reading the --keys file: %w", ctx.Err())
 	}
 
 	if readErr != nil {
 		return nil, cli.UsageErrorf("--keys: %w", readErr)
 	}
 	if len(content) == maxSize {
-		return nil, cli.UsageErrorf("--keys: %s is no report: it has %s or more", path, cli.FormatSize(maxSize))
+		return nil, cli.UsageErrorf("--keys: %s is too large; the file must be smaller than %s",
+			path, cli.FormatSize(maxSize))
 	}
 	return content, nil
 }
 
-// parseKeysFile extracts the keys from a table or from a sequence of JSON
-// objects. Some of the returned entries may have no key.
+// parseKeysFile extracts the differences from a sequence of JSON objects. Some
+// of the returned entries may have no key.
 func parseKeysFile(content []byte) ([]keysFileEntry, error) {
 	var entries []keysFileEntry
-	// This pattern never matches JSON output.
-	for _, match := range tableKeyPattern.FindAllSubmatch(content, -1) {
-		key := string(match[1])
-		if key[0] == '\'' {
-			key = strings.ReplaceAll(key[1:len(key)-1], `'\''`, "'")
-		}
-		entries = append(entries, keysFileEntry{Key: key})
-	}
-	if !bytes.HasPrefix(content, []byte("{")) {
-		return entries, nil
-	}
-
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	for {
 		var entry keysFileEntry
@@ -139,12 +114,8 @@ func parseKeysFile(content []byte) ([]keysFileEntry, error) {
 		if err != nil {
 			return nil, err
 		}
-
-		var eventKeys []keysFileEntry
-		_ = json.Unmarshal(entry.Keys, &eventKeys) // This fails for a check result, where "keys" is a number.
 		entries = append(entries, entry)
 		entries = append(entries, entry.Differences...)
-		entries = append(entries, eventKeys...)
 	}
 }
 

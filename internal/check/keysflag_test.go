@@ -8,26 +8,31 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-func TestCheck_KeysFlagAcceptsEveryOutputFormat(t *testing.T) {
+func TestCheck_KeysFlagAcceptsOnlyJSON(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t, 7, 900)
-	args := []string{"--endpoints", c.URLs()[0], "--rate", "0"}
-	for _, format := range []string{"table", "json", "ndjson"} {
-		t.Run(format, func(t *testing.T) {
-			firstRun := runCheck(t, append(args, "--output", format)...)
-			keysFile := clitest.WriteFile(t, "report", firstRun.stdout)
-
-			run := runCheck(t, append(args, "--keys", keysFile)...)
-			run.expect(t, 1,
-				"/k/0007: other value on C",
-				"DIVERGENT: of a part, the keys of --keys: 2 keys differ of 2 compared on 3 members")
-			run.expectNotInOutput(t, "two clusters")
-		})
+	args := []string{"--endpoints", c.URLs()[0], "--rate", "0", "-ojson"}
+	firstRun := runCheck(t, args...)
+	var differenceLines string
+	for _, d := range firstRun.decodeReport(t).Differences {
+		differenceLines += string(report.JSONLine(&d))
 	}
+
+	for _, content := range []string{firstRun.stdout, differenceLines} {
+		got := runCheck(t, append(args, "--keys", clitest.WriteFile(t, "keys", content))...).
+			expectFacts(t, 1, "changed_key /k/0007 on C", "divergent_keys=2", "keys_compared=2")
+		if got.HasCode(report.CodeDifferentClusters) {
+			t.Errorf("unexpected warnings: %v", got.Warnings)
+		}
+	}
+
+	text := runCheck(t, append(args, "-otext")...).stdout
+	runCheck(t, append(args, "--keys", clitest.WriteFile(t, "keys", text))...).expectUsageError(t)
 }
 
 func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
@@ -38,9 +43,8 @@ func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
 		wantErr    string
 	}{
 		"divergence log events": {
-			content: `{"schema":"parallax.divergence/v1",` +
-				`"keys":[{"key":"/b"},{"key":"a\\x00","key_base64":"YQA="}]}` + "\n" +
-				`{"schema":"parallax.divergence/v1","keys":[{"key":"/b"}]}`,
+			content: `{"seq":1,"differences":[{"key":"/b"},{"key":"base64:YQA="},{"subject":"7"}]}` + "\n" +
+				`{"seq":2,"differences":[{"key":"/b"}]}`,
 			wantRanges: `"/b"-"/b\x00" "a\x00"-"a\x00\x00"`,
 		},
 		"redacted key": {
@@ -52,21 +56,9 @@ func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
 			content:    `{"key":"base64:/w=="} {"key":"base64:` + redactedAfterFF + `"}`,
 			wantRanges: `"\xff"-"\x00"`,
 		},
-		"table": {
-			content: "  'it'\\''s: so': other value on C\n" +
-				"  'z'\\''': missing on C\n" +
-				"      A: 8 bytes\n" +
-				"  base64:AP8=: missing on C\n" +
-				"DIVERGENT: 2 keys\n" +
-				"  - c: does not answer\n",
-			wantRanges: `"\x00\xff"-"\x00\xff\x00" "it's: so"-"it's: so\x00" "z'"-"z'\x00"`,
-		},
-		"consistent result": {
-			content: "CONSISTENT: 5 keys compared on 3 members, and none differs",
-			wantErr: "names no key that differs",
-		},
-		"truncated JSON": {content: `{"key":`, wantErr: "is no report"},
-		"empty file":     {content: "", wantErr: "names no key that differs"},
+		"consistent report": {content: `{"differences":[]}`, wantErr: "does not list any"},
+		"truncated JSON":    {content: `{"key":`, wantErr: "is not a JSON report"},
+		"empty file":        {content: "", wantErr: "does not list any"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ranges, err := ReadKeysFile(t.Context(), clitest.WriteFile(t, "report", tc.content))

@@ -11,8 +11,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A memberComparison holds the state of one comparison of live members.
@@ -25,8 +27,7 @@ type memberComparison struct {
 	// backup is nil unless the members are also compared with a snapshot file.
 	backup *backupComparison
 
-	diffs  *diffSet
-	result *result
+	result *reportBuilder
 	// metadata is empty unless revisions, leases and member lists were compared.
 	metadata diagnosis.Observations
 
@@ -35,26 +36,30 @@ type memberComparison struct {
 	scanErr    error
 }
 
-// compareMembers compares the selected keys on all members, adds the divergent
-// ones to diffs, and returns the result. If backup is non-nil, each page is
-// also compared with its snapshot file.
+// compareMembers compares the selected keys on all members, and adds the
+// findings to res. If backup is non-nil, each page is also compared with its
+// snapshot file.
 func (o *Options) compareMembers(
-	ctx context.Context, client *etcdclient.Cluster, diffs *diffSet, backup *backupComparison, progress *cli.Progress,
-) *result {
-	res := newResult()
+	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder, backup *backupComparison,
+	progress *cli.Progress,
+) {
 	initialMemberIDs := sortedMemberIDs(client)
 	if len(initialMemberIDs) < 2 && backup == nil {
-		res.markInconclusive("the cluster has one member: there is nothing to compare it with")
-		res.addMembers(client, nil, false)
-		res.setScope(o.Selection, nil, diffs.redactor)
-		return res
+		res.addCluster(client)
+		for i := range res.Members {
+			res.Members[i].Status = report.MemberUnverified
+		}
+		res.headline = "the cluster has only one member"
+		res.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with. To compare this "+
+			"member with a backup, use \"parallax check-snapshot\".")
+		return
 	}
 
-	diffs.tracker = client.Tracker
+	res.diffs.tracker = client.Tracker
 	if backup != nil {
 		backup.conflicts.tracker = client.Tracker
 	}
-	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, diffs: diffs, result: res}
+	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, result: res}
 	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Quarantine)
 	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
 	c.scanKeys(ctx)
@@ -63,23 +68,22 @@ func (o *Options) compareMembers(
 
 	switch {
 	case ctx.Err() != nil:
-		res.markInconclusive("interrupted")
+		res.markInterrupted()
 	case c.scanErr != nil:
-		res.markInconclusive("%v", c.scanErr)
+		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
 	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
-		res.markInconclusive("the cluster's members changed meanwhile: run it again")
+		res.inconclusivef(report.CodeMembershipChanged, "Members were added or removed during the check. Run it again.")
 	}
 	c.addScanToResult()
 	if !coveredLatestWrites {
-		res.markInconclusive("keys were compared as they were at revision %d, which all have, and what was written "+
-			"since is not among them", c.scanReport.MinRevision)
+		res.inconclusivef(report.CodeMemberLagging, "Writes after revision %d were not compared, because not all "+
+			"members have reached a later revision.", c.scanReport.MinRevision)
 	}
 	// A snapshot file may have keys even if the cluster has none, so in that case
 	// backupComparison.addFindings decides.
 	if backup == nil {
 		res.handleEmptyCluster()
 	}
-	return res
 }
 
 func sortedMemberIDs(client *etcdclient.Cluster) []quorum.MemberID {
@@ -106,7 +110,7 @@ func (s KeySelection) scanRanges() []kvcheck.Range {
 
 // RecordResult implements [scrub.Sink] by collecting the divergent keys.
 func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
-	c.diffs.add(view, page.Differences...)
+	c.result.diffs.addKeys(view, page.Differences...)
 }
 
 // scanKeys compares the selected keys once, and displays its progress.
@@ -124,7 +128,7 @@ func (c *memberComparison) scanKeys(ctx context.Context) {
 		c.scanReport, c.scanErr = c.scanner.ScanAllPages(ctx, ranges, sink)
 	}
 	c.progress.RunWithUpdates(scan, c.updateProgress)
-	c.result.Revision = c.scanReport.MaxRevision
+	c.result.Scan.Revision = c.scanReport.MaxRevision
 }
 
 func (c *memberComparison) updateProgress() {
@@ -145,7 +149,8 @@ func (c *memberComparison) updateProgress() {
 func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLatestWrites bool) {
 	hasLaggingMember := c.scanReport.HasLaggingMember()
 	if hasLaggingMember {
-		c.progress.PrintOnce("a member has a lower revision than others; looking whether it lags, or differs")
+		c.progress.PrintOnce("one member has a lower revision than the others; checking whether it is lagging " +
+			"or has diverged")
 	}
 	if c.scanErr != nil {
 		return true // The error already makes the result inconclusive.
@@ -157,7 +162,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, hasLaggingMember)
 		resolved := c.resolveRevisionMismatch(ctx)
 		if reportMetadata && ctx.Err() == nil {
-			c.result.addMetadataResults(c.client.View(), &c.metadata, c.opts.MaxListed)
+			c.result.addMetadataResults(c.client.View(), &c.metadata)
 		}
 		if hasLaggingMember && !resolved {
 			return false
@@ -168,7 +173,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 	// missing during the scan have not been compared yet.
 	wasBehind := hasLaggingMember || !c.client.CaughtUp
 	targetRevision := c.client.CatchUpTarget.GetHeader().GetRevision()
-	if !wasBehind || c.result.RevisionGroups != nil || c.scanReport.MinRevision >= targetRevision {
+	if !wasBehind || c.result.diffs.revisionOffset() != nil || c.scanReport.MinRevision >= targetRevision {
 		return true
 	}
 	if c.backup != nil {
@@ -201,74 +206,84 @@ func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
 // common raft index. Unlike the first scan, this includes the newest writes. It
 // reports whether all selected keys were compared.
 func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete bool) {
-	res, report, selection := c.result, &c.scanReport, c.opts.Selection
-	groups, minority := c.metadata.RevisionSkew()
-	if c.diffs.count() > 0 {
-		res.addNote(fmt.Sprintf(
-			"What differed at revision %d already, which all have, is shown as it was then", res.Revision))
+	res, first, view := c.result, &c.scanReport, c.client.View()
+	firstScanFoundKeys := res.diffs.numKeys() > 0
+	rescanDiffs := res.diffs.newEmptyCopy()
+	sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, _ time.Time) {
+		res.diffs.addKeys(view, page.Differences...)
+		rescanDiffs.addKeys(view, page.Differences...)
+	})
+	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), &c.metadata, sink)
+	complete = err == nil && rescan.NumSkippedRanges == 0
+	// The two scans saw mostly the same keys, so their counts are not added.
+	first.Keys = max(first.Keys, rescan.Keys)
+
+	// At a common revision, the members with higher revisions appear to be missing
+	// the latest writes. Drop such artifacts if the second scan saw everything.
+	if complete && len(rescan.SkippedMembers) == 0 && c.backup == nil {
+		res.diffs = rescanDiffs
+	} else if firstScanFoundKeys {
+		res.addDetailf("Keys that already differed at revision %d are shown as they were at that revision.",
+			res.Scan.Revision)
 	}
 
-	view := c.client.View()
-	rescanReport, err := c.scanner.ScanAtIndex(ctx, selection.scanRanges(), &c.metadata, c)
-	// The two scans saw mostly the same keys, so their counts are not added.
-	report.Keys = max(report.Keys, rescanReport.Keys)
-
-	res.markDivergent()
-	res.RevisionMinority = etcdclient.MemberNames(view, minority)
-	for _, group := range groups {
-		res.RevisionGroups = append(res.RevisionGroups,
-			revisionGroup{Members: etcdclient.MemberNames(view, group.Members), Revision: group.Revision})
+	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
+		return d.Rule == verify.RuleRevision
+	})
+	res.addMetadataDivergence(view, &c.metadata, c.metadata.Divergences[i])
+	for _, group := range c.metadata.Divergences[i].Groups {
 		// The skew explains why the first scan found these members to be behind.
-		report.SkippedMembers = slices.DeleteFunc(report.SkippedMembers, func(m scrub.SkippedMember) bool {
+		first.SkippedMembers = slices.DeleteFunc(first.SkippedMembers, func(m scrub.SkippedMember) bool {
 			return m.Reason == kvcheck.FutureRevision.Reason() && slices.Contains(group.Members, m.ID)
 		})
 	}
 
-	for _, skipped := range rescanReport.SkippedMembers {
+	for _, skipped := range rescan.SkippedMembers {
 		isSameMember := func(m scrub.SkippedMember) bool { return m.ID == skipped.ID }
-		if !slices.ContainsFunc(report.SkippedMembers, isSameMember) {
-			res.markInconclusive("%s: keys written after revision %d were not all compared on this member",
-				etcdclient.MemberName(view, skipped.ID), report.MinRevision)
+		if !slices.ContainsFunc(first.SkippedMembers, isSameMember) {
+			res.MarkInconclusive(noticef(report.CodeMemberNotCompared,
+				"Some keys that were written after revision %d could not be compared on member %s.",
+				first.MinRevision, etcdclient.MemberName(view, skipped.ID)).About(skipped.ID.String()))
 		}
 	}
-	return err == nil && rescanReport.NumSkippedRanges == 0
+	return complete
 }
 
-// addScanToResult adds the statistics, the divergent keys, and everything that
-// the key scan skipped to the result.
+// addScanToResult adds the statistics, the members, and everything that the key
+// scan skipped to the result.
 func (c *memberComparison) addScanToResult() {
-	res, diffs := c.result, c.diffs
+	res, counts := c.result, c.result.diffs.counts
 	// A divergent key may have been deleted before the last scan counted it.
-	res.NumKeys = max(c.scanReport.Keys, diffs.count())
-	res.NumPages = c.scanReport.Segments
-	res.BytesRead = c.scanReport.Bytes
-	res.addMembers(c.client, c.scanReport.SkippedMembers, true)
-	res.setScope(c.opts.Selection, c.scanReport.ResumeKey, diffs.redactor)
+	res.Scan.KeysCompared = max(c.scanReport.Keys, counts.Keys())
+	res.Scan.BytesRead = c.scanReport.Bytes
+	res.addCluster(c.client)
+	res.addSkippedMembers(c.client, c.scanReport)
+	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
 
-	res.setKeyDiffs(diffs)
-	if n := diffs.contentDiffs.count; n > 1 && n == res.NumKeys && res.Scope == "" {
-		res.markInconclusive("not one key is the same on all members: are these two clusters?")
+	if n := counts.Keys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {
+		res.warnf(report.CodeDifferentClusters, "No key is the same on all members. Make sure that all endpoints "+
+			"belong to the same cluster.")
 	}
-	res.addTransferNotes(c.client, diffs, &c.metadata)
-	res.addInterruptions(c.client.Quarantine.Interruptions(), diffs.redactor)
-	res.addSkippedRanges(c.scanReport, diffs.redactor)
+	res.addTransferWarnings(c.client, &c.metadata)
+	res.addInterruptions(c.client.Quarantine.Interruptions())
+	res.addSkippedRanges(c.scanReport)
 }
 
 // formatProgress returns the progress line of a running scan. It includes the
 // read rate and, if the total number of keys is known, the remaining time.
 func formatProgress(status *scrub.Status, elapsed time.Duration) string {
 	bytesPerSecond := int64(float64(status.Bytes) / max(elapsed.Seconds(), 0.001))
-	line := fmt.Sprintf("%s compared, %s read, %s/s from all members",
-		cli.Plural(status.Keys, "key"), cli.FormatSize(status.Bytes), cli.FormatSize(bytesPerSecond))
+	line := fmt.Sprintf("compared %s, read %s (%s/s in total)",
+		report.Plural(status.Keys, "key"), cli.FormatSize(status.Bytes), cli.FormatSize(bytesPerSecond))
 	if status.Progress > 0 && status.Progress < 1 {
 		remaining := time.Duration((1 - status.Progress) / status.Progress * float64(elapsed))
-		line += fmt.Sprintf(", %d%%, %s left", int(100*status.Progress), remaining.Round(time.Second))
+		line += fmt.Sprintf(", %d%% done, about %s remaining", int(100*status.Progress), remaining.Round(time.Second))
 	}
 	if status.DivergentKeys > 0 {
-		line += fmt.Sprintf(", %s differ", cli.FormatCount(status.DivergentKeys))
+		line += ", found " + report.Plural(status.DivergentKeys, "divergent key")
 	}
 	if status.BlockedBy != "" {
-		line += ", waits: " + status.BlockedBy.Message()
+		line += ", waiting because " + status.BlockedBy.Message()
 	}
 	return line
 }

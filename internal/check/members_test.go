@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -16,9 +15,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // setRevisionOfEmptyRange overrides the header revision of resp if it is an
@@ -39,15 +38,13 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 			m.Revision = 8
 			m.MutateResponse = func(resp any) { setRevisionOfEmptyRange(resp, 10) }
 		})
-		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0").expect(t, 3,
-			"B: "+c.URLs()[1]+": the member has not reached the revision",
-			"1,000 keys compared on 3 members",
-			"compared as they were at revision 8, which all have")
+		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "-ojson").expectFacts(t, 3,
+			"member_not_compared for B", "keys_compared=1000", "member_lagging", "revision=8")
 	})
 	t.Run("the cluster has one member", func(t *testing.T) {
 		t.Parallel()
 		c := membertest.Start(t, 1, 10)
-		runCheck(t, "--endpoints", c.URLs()[0]).expect(t, 3, "nothing to compare it with")
+		runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 3, "too_few_members", "A unverified")
 	})
 	t.Run("all members are stopped", func(t *testing.T) {
 		t.Parallel()
@@ -65,20 +62,20 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		revisions  [3]int64
-		wantOutput []string
+		revisions [3]int64
+		wantFacts []string
 	}{
 		"one member skipped an entry": {
-			revisions:  [3]int64{10, 9, 10},
-			wantOutput: []string{"B: differs from the quorum", "      A, C: revision 10\n      B: revision 9\n"},
+			revisions: [3]int64{10, 9, 10},
+			wantFacts: []string{"revision_offset on B", "B revision_offset=-1"},
 		},
 		"one member applied an entry twice": {
-			revisions:  [3]int64{10, 10, 11},
-			wantOutput: []string{"C: differs from the quorum", "      C: revision 11\n      A, B: revision 10\n"},
+			revisions: [3]int64{10, 10, 11},
+			wantFacts: []string{"revision_offset on C", "C revision_offset=1"},
 		},
 		"all revisions differ": {
-			revisions:  [3]int64{10, 11, 12},
-			wantOutput: []string{"members differ in their revisions"},
+			revisions: [3]int64{10, 11, 12},
+			wantFacts: []string{"revision_offset without majority", "no_majority", "A conflicting"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -90,7 +87,7 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 					m.RaftIndex, m.AppliedIndex = 20, 20
 				})
 			}
-			runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0").expect(t, 1, append(tc.wantOutput, "DIVERGENT")...)
+			runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "-ojson").expectFacts(t, 1, tc.wantFacts...)
 		})
 	}
 }
@@ -104,10 +101,10 @@ func TestCheck_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
 	for name, tc := range map[string]struct {
 		recordsAfterCatchUp []*mvccpb.KeyValue
 		wantConsistent      bool
-		wantOutput          string
+		wantFact            string
 	}{
-		"the member applies the last write": {latestRecords, true, "CONSISTENT: 11 keys"},
-		"the member loses the last write":   {clitest.BaseRecords(), false, "  /newest: missing on B\n"},
+		"the member applies the last write": {latestRecords, true, "keys_compared=11"},
+		"the member loses the last write":   {clitest.BaseRecords(), false, "missing_key /newest on B"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -119,7 +116,7 @@ func TestCheck_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
 					setRevisionOfEmptyRange(resp, 12)
 					// Catch up for good once the command has noticed the lag.
 					statusResp, isStatus := resp.(*pb.StatusResponse)
-					if isStatus && strings.Contains(stderr.String(), "looking whether it lags") {
+					if isStatus && strings.Contains(stderr.String(), "checking whether it is lagging") {
 						m.Update(func(m *membertest.Member) { m.Revision = 12 })
 						statusResp.Header.Revision = 12
 					}
@@ -129,10 +126,11 @@ func TestCheck_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
 
 			var out strings.Builder
 			err := clitest.Execute(t.Context(), Command(etcdclient.System{}, &out, &stderr),
-				"--endpoints", clitest.StartClusterWith(t, upToDate, lagging, upToDate))
-			if (err == nil) != tc.wantConsistent || !strings.Contains(out.String(), tc.wantOutput) {
-				t.Errorf("error = %v, want success: %v and %q in:\n%s", err, tc.wantConsistent, tc.wantOutput, &out)
+				"--endpoints", clitest.StartClusterWith(t, upToDate, lagging, upToDate), "-ojson")
+			if (err == nil) != tc.wantConsistent {
+				t.Errorf("error = %v, want success: %v\n%s", err, tc.wantConsistent, &out)
 			}
+			reporttest.ExpectFacts(t, reporttest.Decode(t, out.String()), tc.wantFact)
 		})
 	}
 }
@@ -165,13 +163,8 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 		})
 	}
 
-	run := runCheck(t, "--endpoints", c.URLs()[0])
-	run.expect(t, 1, "B: differs from the quorum", "  /lost: missing on B\n", "DIVERGENT: 2 keys differ of")
-	run.expectNotInOutput(t, "/first")
-	// The key appears to be only on B if the first scan has already compared it.
-	if want := `  /next: (other revisions|only) on B\n`; !regexp.MustCompile(want).MatchString(run.stdout) {
-		t.Errorf("output does not match %s:\n%s", want, run.stdout)
-	}
+	runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 1,
+		"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B", "divergent_keys=2")
 }
 
 // Endpoints from two clusters are a mistake. The command must not guess which
@@ -199,15 +192,8 @@ func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	c.Members[2].Stop()
 
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
-	run.expect(t, 3)
-	res := run.decodeResult(t)
-	if res.Verdict != verify.Inconclusive || res.NumKeys != 1000 || res.Members[1].SkipReason != "" {
-		t.Errorf("want an inconclusive result in which the running members were compared:\n%s", run.stdout)
-	}
-	if stopped := res.Members[2]; stopped.ProblemKind != "unreachable" || stopped.Compared {
-		t.Errorf("stopped member = %+v, want it reported as unreachable and not compared", stopped)
-	}
-	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0], c.URLs()[2]) {
+	res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
+	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
 		t.Errorf("reasons = %q, want one that names %s", reasons, c.URLs()[2])
 	}
 }
@@ -230,7 +216,7 @@ func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 // if their etcd version is too old to list leases.
 func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 	t.Parallel()
-	const summary = ": 1,000 keys compared on 3 members, and none differs; revisions and member lists are alike"
+	const summary = "no differences were found in 1,000 keys on 3 members; revisions and member lists also match.\n"
 	for wantVerdict, leaseErr := range map[string]error{
 		"INCONCLUSIVE": rpctypes.ErrGRPCPermissionDenied,
 		"CONSISTENT":   status.Error(codes.Unimplemented, "unknown method"),
@@ -243,10 +229,10 @@ func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 		}
 
 		run := runCheck(t, "--endpoints", c.URLs()[0])
-		if !strings.HasPrefix(run.stdout, wantVerdict+summary) {
-			t.Errorf("output does not start with %q:\n%s", wantVerdict+summary, run.stdout)
+		if !strings.HasSuffix(run.stdout, summary) {
+			t.Errorf("output does not end with %q:\n%s", summary, run.stdout)
 		}
-		const deniedReason = "  - leases: A: etcdserver: permission denied\n"
+		const deniedReason = "etcdserver: permission denied"
 		if wantVerdict == "CONSISTENT" {
 			run.expect(t, 0)
 			run.expectNotInOutput(t, deniedReason)
@@ -262,24 +248,20 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		// advertisedURL returns the client URL of the third member.
-		advertisedURL   func(c *membertest.Cluster) string
-		wantProblemKind string
-		wantReason      string
+		advertisedURL func(c *membertest.Cluster) string
+		wantReason    string
 	}{
 		"URL of another member": {
-			advertisedURL:   func(c *membertest.Cluster) string { return c.URLs()[0] },
-			wantProblemKind: "member_id_mismatch",
-			wantReason:      ": c advertises this URL, but requests to it reach a",
+			advertisedURL: func(c *membertest.Cluster) string { return c.URLs()[0] },
+			wantReason:    ": c advertises this URL, but requests to it reach a",
 		},
 		"Unix socket": {
-			advertisedURL:   func(*membertest.Cluster) string { return "unix:///run/etcd" },
-			wantProblemKind: "no_address",
-			wantReason:      "unix:///run/etcd: the member's advertised client URL is invalid",
+			advertisedURL: func(*membertest.Cluster) string { return "unix:///run/etcd" },
+			wantReason:    "unix:///run/etcd: the member's advertised client URL is invalid",
 		},
 		"empty URL": {
-			advertisedURL:   func(*membertest.Cluster) string { return "" },
-			wantProblemKind: "no_address",
-			wantReason:      "client URL is invalid",
+			advertisedURL: func(*membertest.Cluster) string { return "" },
+			wantReason:    "client URL is invalid",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -295,14 +277,8 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 			}
 
 			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
-			run.expect(t, 3)
-			res := run.decodeResult(t)
-			if res.NumKeys != 1000 || len(res.Members) != 3 || res.Members[2].ProblemKind != tc.wantProblemKind {
-				t.Errorf("want 1000 keys and the problem %q on the third member:\n%s", tc.wantProblemKind, run.stdout)
-			}
-			reasons := res.InconclusiveReasons
-			if len(reasons) != 1 || !strings.HasPrefix(reasons[0], "c: ") ||
-				!strings.Contains(reasons[0], tc.wantReason) {
+			reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
+			if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
 				t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
 			}
 		})
@@ -317,20 +293,14 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 		// divergentKeys lists the keys that have another value on the second member.
 		divergentKeys []int
 		wantExitCode  int
-		wantOutput    []string
+		wantFacts     []string
 	}{
 		"survivors disagree": {
 			divergentKeys: []int{7},
 			wantExitCode:  1,
-			wantOutput: []string{
-				"  /k/0007: different value\n",
-				"DIVERGENT: 1 key differs of 1,000 compared on 2 of 5 members (",
-			},
+			wantFacts:     []string{"changed_key /k/0007 without majority", "A conflicting", "B conflicting"},
 		},
-		"survivors agree": {
-			wantExitCode: 3,
-			wantOutput:   []string{"INCONCLUSIVE: 1,000 keys compared on 2 of 5 members, and none differs"},
-		},
+		"survivors agree": {wantExitCode: 3, wantFacts: []string{"keys_compared=1000", "divergent_keys=0"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -346,10 +316,8 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 				m.Stop()
 			}
 
-			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate", "0", "--wait", "1s")
-			run.expect(t, tc.wantExitCode, append(tc.wantOutput,
-				"  - no quorum could be asked, 2 of 5 members, so nobody can be named\n",
-				"  - E: "+c.URLs()[4]+": the endpoint is unreachable")...)
+			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate", "0", "--wait", "1s", "-ojson")
+			run.expectFacts(t, tc.wantExitCode, append(tc.wantFacts, "no_quorum", "member_unreachable for E")...)
 		})
 	}
 }
@@ -382,7 +350,7 @@ func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	for i := range everyKey {
 		everyKey[i] = i
 	}
-	const warning = "not one key is the same on all members: are these two clusters?"
+	const warning = "No key is the same on all members"
 	for name, tc := range map[string]struct {
 		serveClone  rangeFunc
 		wantWarning bool
@@ -405,8 +373,8 @@ func TestCheck_NoTwoClustersWarningForPartialScan(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t, 998, 999)
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0998")
-	run.expect(t, 1, "2 keys differ of 2 compared")
-	run.expectNotInOutput(t, "two clusters")
+	run.expect(t, 1, "in 2 of 2 keys")
+	run.expectNotInOutput(t, "No key is the same")
 }
 
 func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
@@ -414,12 +382,8 @@ func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 	c := clitest.StartCluster(t)
 	c.Members[1].Stop()
 	c.Members[2].Stop()
-	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s").expect(t, 3,
-		"INCONCLUSIVE: 0 keys compared on 1 of 3 members",
-		"  - fewer than two members are available to compare\n",
-		"  - B: "+c.URLs()[1]+": the endpoint is unreachable",
-		"  - C: "+c.URLs()[2]+": the endpoint is unreachable",
-		"  - no quorum could be asked, 1 of 3 members")
+	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
+		"keys_compared=0", "scan_incomplete", "member_unreachable for B", "member_unreachable for C", "no_quorum")
 }
 
 // With --wait, the command can gate a member's join: it waits for a member that
@@ -449,7 +413,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	var out strings.Builder
 	startedAt := time.Now()
 	err := clitest.Execute(ctx, Command(etcdclient.System{}, &out, stderr), "--endpoints", c.URLs()[0], "--wait", "1m")
-	if err != nil || !strings.Contains(out.String(), "compared on 3 members") || !stderr.Fired {
+	if err != nil || !strings.Contains(out.String(), "keys on 3 members") || !stderr.Fired {
 		t.Errorf("after %v: error = %v and waited: %v, want all three members compared after waiting:\n%s",
 			time.Since(startedAt), err, stderr.Fired, &out)
 	}
@@ -463,5 +427,5 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	c, restored := clitest.StartCluster(t), membertest.Start(t, 1, 10)
 	restored.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.ID, m.LeaderID = 200, 11, 11 })
 	runCheck(t, "--endpoints="+restored.URLs()[0]+","+c.URLs()[1], "--rate", "0").
-		expect(t, 3, "1,000 keys compared on 3")
+		expect(t, 3, "1,000 keys on 3 members")
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
@@ -57,18 +58,18 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 	for name, tc := range map[string]struct {
 		first, second snapshottest.Contents
 		wantExitCode  int
-		wantOutput    string
+		wantFact      string
 	}{
 		"identical metadata": {
-			healthy, healthy, 0, "CONSISTENT: 11 keys compared on 2 files at revision 12, and none differs",
+			healthy, healthy, 0, "keys_compared=11",
 		},
 		"lease has different TTLs": {
 			healthy, withLeaseTTL(61), 3,
-			"  leases: 7\n      one.db: granted for 60 s\n      other.db: granted for 61 s\n",
+			"unconfirmed lease_mismatch 7 without majority",
 		},
 		"key is attached to a missing lease": {
 			withoutLease, withoutLease, 3,
-			"  - /leased in one.db: written with a lease that is gone, so nothing removes it\n",
+			"orphaned_lease_keys",
 		},
 		"lease expired between the snapshots": {
 			healthy,
@@ -76,31 +77,30 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 				Records:   append(slices.Clone(records), tombstoneRecord("/leased", 13)),
 				MemberIDs: []string{"1"},
 			},
-			3, "written after revision 12",
+			3, "snapshot_not_compared",
 		},
 		"authentication is enabled in only one file": {
 			withAuthEnabled, healthy, 3,
-			"  authentication\n      one.db: on\n      other.db: off: whoever reaches the member is let in\n",
+			"unconfirmed auth_mismatch without majority",
 		},
 		"voter is listed as a learner": {
 			withConfState("3.5.0", `{"voters":[1,2]}`), healthy, 3,
-			"has voters as learners: m2. etcd 3.6 goes by this list: bring all members to 3.5.26 or later before 3.6 " +
-				"(etcd 19557, 20967)\n",
+			"stale_member_list",
 		},
 		"removed member is still listed": {
-			withConfState("3.6.0", `{"voters":[1]}`), healthy, 3, "has removed members: m2\n",
+			withConfState("3.6.0", `{"voters":[1]}`), healthy, 3, "stale_member_list",
 		},
 		"learner is listed as a learner": {
-			withConfState("3.5.0", `{"voters":[1],"learners":[2]}`), healthy, 0, "CONSISTENT",
+			withConfState("3.5.0", `{"voters":[1],"learners":[2]}`), healthy, 0, "one.db ok",
 		},
 		"confState predates a restore with a new token": {
-			withConfState("3.5.0", `{"voters":[8,9]}`), healthy, 0, "CONSISTENT",
+			withConfState("3.5.0", `{"voters":[8,9]}`), healthy, 0, "one.db ok",
 		},
 		"different revisions at the same consistent index": {
-			skippedWrite, appliedWriteAtIndex(20), 3, "  /k2: on other.db, and not on one.db\n",
+			skippedWrite, appliedWriteAtIndex(20), 3, "unconfirmed missing_key /k2 without majority",
 		},
 		"different revisions at different consistent indexes": {
-			skippedWrite, appliedWriteAtIndex(21), 3, "written after revision 11, can be compared with no other file",
+			skippedWrite, appliedWriteAtIndex(21), 3, "snapshot_not_compared",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -108,10 +108,9 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 			snapshottest.Write(t, "one.db", tc.first)
 			snapshottest.Write(t, "other.db", tc.second)
 
-			run := runCheckSnapshot(t, "one.db", "other.db")
-			run.expect(t, tc.wantExitCode, tc.wantOutput)
-			if !strings.Contains(tc.wantOutput, " gone") {
-				run.expectNotInOutput(t, " gone")
+			got := runCheckSnapshot(t, "-ojson", "one.db", "other.db").expectFacts(t, tc.wantExitCode, tc.wantFact)
+			if code := report.CodeOrphanedLeaseKeys; got.HasCode(code) && tc.wantFact != string(code) {
+				t.Errorf("unexpected reasons: %v", got.InconclusiveReasons)
 			}
 		})
 	}
@@ -136,8 +135,8 @@ func TestCheckFiles_DetectsVotersListedAsLearnersInRealSnapshot(t *testing.T) {
 	}
 	file := clitest.WriteFile(t, "m1.db", string(content))
 
-	runCheckSnapshot(t, file, file).expect(t, 3, file+" has voters as learners: 59a2692f5fb18547, abc1f38c2b4502fb. "+
-		"etcd 3.6 goes by this list: bring all members to 3.5.26")
+	runCheckSnapshot(t, file, file).expect(t, 3,
+		file+" records voting members as learners: 59a2692f5fb18547, abc1f38c2b4502fb. ", "3.5.26")
 }
 
 func TestCheckFiles_MemberMissingFromConfStateIsOnlyAWarning(t *testing.T) {

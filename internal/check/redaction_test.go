@@ -43,7 +43,7 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 			wantHidden: []string{"token-"},
 		},
 	} {
-		for _, format := range []string{"table", "json", "ndjson"} {
+		for _, format := range []string{"text", "json"} {
 			t.Run(name+"/"+format, func(t *testing.T) {
 				args := append([]string{"--endpoints", c.URLs()[0], "--rate", "0", "--output", format}, tc.flags...)
 				run := runCheck(t, args...)
@@ -61,7 +61,7 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 
 // If a range bound or the resume key is the name of a Secret, it must be
 // widened to the enclosing namespace.
-func TestResult_RedactsSkippedRangesAndResumeKey(t *testing.T) {
+func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	_, redactor, err := (&cli.RedactionFlags{}).NewRedactor()
 	if err != nil {
 		t.Fatal(err)
@@ -69,20 +69,21 @@ func TestResult_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	const namespace = "/registry/secrets/default/"
 	first, second := []byte(namespace+"token-bbbb"), []byte(namespace+"token-cccc")
 
-	res := newResult()
-	res.NumKeys = 1
+	res := newReportBuilder(newDiffSet(0, nil, redactor))
+	res.Scan.KeysCompared = 1
 	skipped := []scrub.SkippedRange{{From: first, To: second}, {From: second}}
-	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped}, redactor)
-	res.setScope(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"), redactor)
+	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped})
+	res.setScope(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
 
 	wantRanges := []report.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
-	if !slices.Equal(res.SkippedRanges, wantRanges) {
-		t.Errorf("skipped ranges = %+v, want %+v", res.SkippedRanges, wantRanges)
+	if !slices.Equal(res.Scan.SkippedRanges, wantRanges) {
+		t.Errorf("skipped ranges = %+v, want %+v", res.Scan.SkippedRanges, wantRanges)
 	}
-	if res.ResumeKey != namespace {
-		t.Errorf("resume key = %q, want %q", res.ResumeKey, namespace)
+	if res.Scan.ResumeKey != namespace {
+		t.Errorf("resume key = %q, want %q", res.Scan.ResumeKey, namespace)
 	}
-	if table := res.formatTable(); strings.Contains(table, "token-") {
+	res.finish()
+	if table := res.formatText(true); strings.Contains(table, "token-") {
 		t.Errorf("the output reveals the name of a Secret:\n%s", table)
 	}
 }

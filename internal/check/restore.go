@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // clusterResetCommands holds the restore command of each Kubernetes
@@ -23,59 +24,72 @@ var clusterResetCommands = map[string]string{
 	"k3s":  "k3s server --cluster-reset --cluster-reset-restore-path=",
 }
 
-// addRestoreNotes adds notes that state how many changes a restore of the
-// snapshot file would undo, and how to perform it.
-func (b *backupComparison) addRestoreNotes(res *result, client *etcdclient.Cluster) {
-	undone := cli.Plural(b.file.NumUndoneByRestore, "change")
-	// A restore also affects the keys that were not compared.
-	if res.Scope != "" || res.NumSkippedRanges > 0 {
-		undone = "at least " + undone
+// addRestoreAdvice states how many keys a restore of the snapshot file would
+// change and, if printCommands is set, how to perform it.
+func (b *backupComparison) addRestoreAdvice(res *reportBuilder, client *etcdclient.Cluster, printCommands bool) {
+	if n := b.file.Comparison.KeysAffectedByRestore; n > 0 {
+		affected := report.Plural(n, "key")
+		// A restore also affects the keys that were not compared.
+		if res.Scan.Scope != "" || len(res.Scan.SkippedRanges) > 0 {
+			affected = "at least " + affected
+		}
+		if !b.listChanges {
+			affected += " (use --changes for details)"
+		}
+		res.addDetailf("Restoring this snapshot would undo changes to %s.", affected)
+		if !printCommands {
+			res.addDetailf("To print the commands for a restore, use --restore-commands.")
+		}
 	}
-	if !b.listChanges {
-		undone += " (--changes lists them)"
+	if !printCommands {
+		return
 	}
 
-	intro, details := b.restoreInstructions(client.View().MemberList(), client.LocalInstallation(), time.Now())
-	res.addNote(fmt.Sprintf("Restoring %s now would undo %s. %s", b.file.displayName(), undone, intro))
-	res.Notes = append(res.Notes, details...)
+	intro, commands, notes := b.restoreInstructions(client.View().MemberList(), client.LocalInstallation(), time.Now())
+	res.SnapshotCheck.RestoreCommands = commands
+	res.advice = append(res.advice, intro)
+	for _, command := range commands {
+		res.advice = append(res.advice, "    "+command)
+	}
+	res.advice = append(append(res.advice, notes...), "")
 }
 
-// restoreInstructions returns an introductory sentence and further lines that
-// explain how to restore the snapshot file. As in the runbook, the commands
-// assume that all members are stopped and their data directories have been
-// moved away.
+// restoreInstructions returns the commands that restore the snapshot file, with
+// the text that precedes and follows them. As in the runbook, the commands assume
+// that all members are stopped and their data directories have been moved away.
 func (b *backupComparison) restoreInstructions(
 	members []*pb.Member, local config.LocalInstallation, now time.Time,
-) (intro string, details []string) {
-	intro = "If you have to, follow parallax runbook restore"
+) (intro string, commands, notes []string) {
+	const followRunbook = "To restore the cluster, follow \"parallax runbook restore\". "
 	if local.ManagesEtcd() {
+		intro = followRunbook + local.Installer + " has its own restore procedure."
 		resetCommand := clusterResetCommands[local.Installer]
 		// These commands change their working directory.
 		absPath, err := filepath.Abs(b.file.Name)
-		if resetCommand == "" || !b.file.HasChecksum || err != nil {
-			return intro + ": " + local.Installer + " restores etcd itself", nil
+		if resetCommand == "" || !b.file.ChecksumVerified || err != nil {
+			return intro, nil, nil
 		}
-		intro += ": " + local.Installer + " restores etcd itself. Its command is, on the first server:"
-		return intro, []string{"    " + resetCommand + cli.ShellQuote(absPath)}
+		return intro + " Run this command on the first server:", []string{resetCommand + cli.ShellQuote(absPath)}, nil
 	}
 
 	maxRevision, bump := b.revisionBump()
 	if bump == 0 {
-		return fmt.Sprintf("But do not: revisions have to go on above %d, and cannot", maxRevision), nil
+		return fmt.Sprintf("Do not restore this snapshot. The restored cluster would have to continue above "+
+			"revision %d, which is too close to the highest revision that etcd supports.", maxRevision), nil, nil
 	}
-	details = b.etcdutlRestoreCommands(members, local, bump, now)
-	details = append(details, fmt.Sprintf("So revisions go on above %d, the highest that members and file have. "+
-		"For another restore run this again: the same lines would take them back, and watches would miss events",
-		maxRevision))
+	notes = []string{fmt.Sprintf("These commands make the cluster continue above revision %d. Generate new "+
+		"commands for every restore: reusing them would roll the revision back, and watches would miss events.",
+		maxRevision)}
 
 	if local.DataDir == "" {
-		details = append(details, "DATA_DIR is the --data-dir of that machine's etcd; etcdutl wants it to be empty")
+		notes = append(notes, "Replace DATA_DIR with the member's data directory, which must be empty.")
 	} else if len(members) > 1 {
 		// If the snapshot is restored to the wrong directory, etcd starts empty.
-		details = append(details, "The directories are those of this machine's etcd: see on each other one "+
-			"whether it has the same")
+		notes = append(notes, "The directories were taken from the etcd configuration on this host. "+
+			"Make sure that the other hosts use the same paths.")
 	}
-	return intro + "; its step 2 is, on each machine its line:", details
+	intro = followRunbook + "In its restore step, run each command on the host of the member given by --name:"
+	return intro, b.etcdutlRestoreCommands(members, local, bump, now), notes
 }
 
 // revisionBump returns the highest revision of the members and the file, and a
@@ -116,13 +130,13 @@ func (b *backupComparison) etcdutlRestoreCommands(
 	if local.WALDir != "" {
 		extraFlags = " --wal-dir " + cli.ShellQuote(local.WALDir)
 	}
-	if !b.file.HasChecksum {
+	if !b.file.ChecksumVerified {
 		extraFlags += " --skip-hash-check"
 	}
 
 	var commands []string
 	for _, m := range members {
-		commands = append(commands, fmt.Sprintf("    etcdutl snapshot restore %s --name %s --initial-cluster %s "+
+		commands = append(commands, fmt.Sprintf("etcdutl snapshot restore %s --name %s --initial-cluster %s "+
 			"--initial-cluster-token restored-%s"+
 			" --initial-advertise-peer-urls %s --data-dir %s --bump-revision %d --mark-compacted%s",
 			cli.ShellQuote(b.file.Name),

@@ -23,7 +23,7 @@ func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevis
 	t.Helper()
 	file := new(Options).openFile(t.Context(), clitest.WriteSnapshot(t, "backup.db", contents), nil, nil)
 	if file.reader == nil {
-		t.Fatal(file.Problem)
+		t.Fatal(file.problem)
 	}
 	t.Cleanup(file.reader.Close)
 	return &backupComparison{file: file, maxMemberRevision: maxMemberRevision}
@@ -69,9 +69,9 @@ func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 	}
 
 	b := openTestBackup(t, base, math.MaxInt64-5)
-	intro, details := b.restoreInstructions(nil, config.LocalInstallation{}, time.Now())
-	if details != nil || !strings.Contains(intro, "do not") {
-		t.Errorf("got instructions %q %q, want a refusal because revisions would overflow", intro, details)
+	intro, commands, _ := b.restoreInstructions(nil, config.LocalInstallation{}, time.Now())
+	if commands != nil || !strings.Contains(intro, "Do not") {
+		t.Errorf("got instructions %q %q, want a refusal because revisions would overflow", intro, commands)
 	}
 }
 
@@ -99,10 +99,10 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 	}
 	resetArgs := " server --cluster-reset --cluster-reset-restore-path=" + b.file.Name + "\n"
 	for _, tc := range []struct{ rootDir, clientURL, want string }{
-		{nodes + "/rke2", "https://10.0.0.1:2379", "\n    rke2" + resetArgs},
-		{nodes + "/k3s", "https://127.0.0.1:2379", "\n    k3s" + resetArgs},
-		{nodes + "/openshift", "https://localhost:2379", "OpenShift restores etcd itself"},
-		{nodes + "/kops", "https://127.0.0.1:4001", "kOps restores etcd itself"},
+		{nodes + "/rke2", "https://10.0.0.1:2379", "\nrke2" + resetArgs},
+		{nodes + "/k3s", "https://127.0.0.1:2379", "\nk3s" + resetArgs},
+		{nodes + "/openshift", "https://localhost:2379", "OpenShift has its own restore procedure"},
+		{nodes + "/kops", "https://127.0.0.1:4001", "kOps has its own restore procedure"},
 		{nodes + "/kubeadm", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
 		{nodes + "/kubespray", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
 		{
@@ -114,17 +114,17 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		{t.TempDir(), "https://10.0.0.1:2379", " --data-dir DATA_DIR "},
 	} {
 		local := config.DetectLocalInstallation(tc.rootDir, []string{tc.clientURL})
-		intro, details := b.restoreInstructions(members, local, time.Now())
-		got := intro + "\n" + strings.Join(details, "\n") + "\n"
+		intro, commands, notes := b.restoreInstructions(members, local, time.Now())
+		got := intro + "\n" + strings.Join(append(commands, notes...), "\n") + "\n"
 
 		if !strings.Contains(got, tc.want) {
 			t.Errorf("%s, %s: want %q in:\n%s", tc.rootDir, tc.clientURL, tc.want, got)
 		}
-		if strings.Contains(got, "etcdutl") == strings.Contains(got, "itself") {
+		if strings.Contains(got, "etcdutl") == strings.Contains(got, "its own restore") {
 			t.Errorf("%s: want either etcdutl or the distribution's own procedure:\n%s", tc.rootDir, got)
 		}
 		usesLocalDataDir := strings.Contains(tc.want, "--data-dir /")
-		if strings.Contains(got, "see on each other one whether it has the same") != usesLocalDataDir {
+		if strings.Contains(got, "the other hosts use the same paths") != usesLocalDataDir {
 			t.Errorf("%s: want a reminder to check the directories of other hosts: %v\n%s",
 				tc.rootDir, usesLocalDataDir, got)
 		}
@@ -140,7 +140,8 @@ func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
 			{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},
 		}
 	})
-	runCheckSnapshot(t, "--endpoints", endpoint, writeSnapshotFile(t, "backup.db", clitest.BaseRecords())).expect(t, 0,
+	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	runCheckSnapshot(t, "--endpoints", endpoint, "--restore-commands", file).expect(t, 0,
 		" --initial-cluster a=http://a:1,a=http://b:1 ",
 		" --initial-advertise-peer-urls http://a:1,http://b:1 ")
 }

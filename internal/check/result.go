@@ -1,9 +1,7 @@
 package check
 
 import (
-	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -14,417 +12,349 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	reportpkg "github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A result is the outcome of "parallax check", in the form that --output=json
-// prints.
-type result struct {
-	Schema string `json:"schema"`
-	// Verdict is "consistent", "inconclusive" or "divergent".
-	Verdict verify.Verdict `json:"verdict"`
-	// Scope describes which keys were compared. It is empty if all keys were.
-	Scope string `json:"part,omitempty"`
-	// InconclusiveReasons explains what could not be established. A divergent
-	// result can have such reasons, too.
-	InconclusiveReasons []string       `json:"reasons,omitempty"`
-	ClusterID           string         `json:"cluster_id"`
-	Members             []memberResult `json:"members"`
-
-	// NumKeys is the number of keys that were compared.
-	NumKeys          int64 `json:"keys"`
-	NumDivergentKeys int64 `json:"keys_differing"`
-	// NumRevisionOnlyKeys counts the divergent keys that differ only in their
-	// revisions.
-	NumRevisionOnlyKeys int64 `json:"keys_differing_in_revisions_alone"`
-	NumPages            int64 `json:"pages"`
-	BytesRead           int64 `json:"bytes"`
-	// Revision is the highest revision at which keys were compared. Each page can
-	// be compared at a different revision.
-	Revision        int64   `json:"revision,omitempty"`
-	DurationSeconds float64 `json:"seconds"`
-
-	// SkippedRanges lists the first key ranges that could not be compared, and
-	// NumSkippedRanges counts all of them.
-	SkippedRanges    []reportpkg.SkippedRange `json:"gaps,omitempty"`
-	NumSkippedRanges int64                    `json:"gap_count,omitempty"`
-	// ResumeKey is the value of --from-key that continues an unfinished scan.
-	ResumeKey string `json:"from_key,omitempty"`
-
-	// KeyDiffs lists the divergent keys, up to --limit.
-	KeyDiffs []keyDiff `json:"differences,omitempty"`
-	// RevisionGroups groups the members by revision. It is set only if they are
-	// at different revisions after applying the same raft log entries.
-	RevisionGroups []revisionGroup `json:"revisions,omitempty"`
-	// RevisionMinority names the members whose revision differs from the quorum's.
-	RevisionMinority []string `json:"revisions_differ,omitempty"`
-	// Metadata holds the results for state other than keys, such as leases.
-	Metadata []metadataResult `json:"beside_keys,omitempty"`
-
-	Files []*snapshotFile `json:"files,omitempty"`
-	// Changes lists the keys that changed since the snapshot, if --changes is set.
-	Changes []keyChange `json:"changes,omitempty"`
-	// FileSummary, if set, is a finding about snapshot files that replaces the
-	// usual text of the headline.
-	FileSummary string `json:"says,omitempty"`
-	// Notes are additional lines of text that are printed after the verdict.
-	Notes []string `json:"notes,omitempty"`
-
+// A reportBuilder accumulates the findings of one run. Its report is complete
+// only after finish has been called. The status can only get worse, whatever the
+// order of the findings: inconclusive overrides consistent, and divergent
+// overrides both.
+type reportBuilder struct {
+	*report.Report
 	startedAt time.Time
-	// commonMinority names the members that disagree with the quorum, if they are
-	// the same for every divergent key.
-	commonMinority string
-	// resumeCommand is the command line that continues an unfinished scan.
-	resumeCommand string
+
+	// diffs holds the confirmed differences.
+	diffs *diffSet
+	// unconfirmed holds differences between snapshot files that may be harmless.
+	unconfirmed *diffSet
+	files       []*snapshotFile
+	// numComparedMembers counts the members whose keys were compared.
+	numComparedMembers int
+	// matchingMetadata names the kinds of metadata, such as "leases", that were
+	// found to be the same on all compared members.
+	matchingMetadata []string
+	// mayHaveCrashedMember is true if a member disconnected during a read.
+	mayHaveCrashedMember bool
+
+	// headline, if set, replaces the usual summary. headlineIsMatch is true if it
+	// says that a snapshot agrees with what it was compared with.
+	headline        string
+	headlineIsMatch bool
+	// heading, details and advice appear only in the text output.
+	heading         string
+	details, advice []string
 }
 
-// A revisionGroup is a set of members or snapshot files at the same revision.
-type revisionGroup struct {
-	Members  []string `json:"members"`
-	Revision int64    `json:"revision"`
+func newReportBuilder(diffs *diffSet) *reportBuilder {
+	now := time.Now()
+	r := &reportBuilder{Report: report.New(now), startedAt: now, diffs: diffs, unconfirmed: diffs.newEmptyCopy()}
+	r.Scan = &report.Scan{}
+	return r
 }
 
-// A metadataResult is the outcome of comparing one kind of state other than
-// keys.
-type metadataResult struct {
-	// rule is the check that compares the subject. It is empty for
-	// authentication, which is compared only between snapshot files.
-	rule verify.Rule
-	// Subject is "revisions", "leases", "member lists" or "authentication".
-	Subject string `json:"what"`
-	// Verdict applies to this subject only. If it is "inconclusive", the reason
-	// is in result.InconclusiveReasons, or in result.Notes if etcd is too old
-	// for the check. No reason is given for revisions.
-	Verdict verify.Verdict `json:"verdict"`
-	// NumDiffs counts the items, such as leases, on which the members disagree.
-	NumDiffs int `json:"differing"`
-	// Diffs has the details of the first of these items.
-	Diffs []metadataDiff `json:"differences"`
+func (r *reportBuilder) isConsistent() bool {
+	return r.Status == report.StatusConsistent && r.diffs.isEmpty()
 }
 
-// A metadataDiff describes one lease, member list entry or setting on which
-// members or snapshot files disagree.
-type metadataDiff struct {
-	// ID is the ID of the lease or of the listed member.
-	ID string `json:"id"`
-	// Name is the name of the listed member.
-	Name string `json:"name,omitempty"`
-	// Minority names the members that disagree with a quorum, if there is one.
-	Minority []string        `json:"differs,omitempty"`
-	Groups   []metadataGroup `json:"sides"`
+// noticef is like [report.Noticef], but adds a final period if the message ends
+// with an argument that has none, such as an error.
+func noticef(code report.Code, format string, args ...any) report.Notice {
+	return report.Noticef(code, "%s.", strings.TrimSuffix(fmt.Sprintf(format, args...), "."))
 }
 
-// A metadataGroup is a set of members that agree on a lease, member list entry
-// or setting.
-type metadataGroup struct {
-	Members []string `json:"members"`
-	// State describes what these members report, such as "has the lease".
-	State string `json:"shows"`
+func (r *reportBuilder) inconclusivef(code report.Code, format string, args ...any) {
+	r.MarkInconclusive(noticef(code, format, args...))
 }
 
-// A memberResult reports whether a member took part in the comparison.
-type memberResult struct {
-	ID       quorum.MemberID `json:"id"`
-	Name     string          `json:"name,omitempty"`
-	Endpoint string          `json:"endpoint,omitempty"`
-	Compared bool            `json:"compared"`
-	// ProblemKind is the [cluster.ProblemKind] that kept the member from being
-	// compared, if there is one.
-	ProblemKind string `json:"trouble,omitempty"`
-	// SkipReason explains why the member was not fully compared.
-	SkipReason string `json:"reason,omitempty"`
+func (r *reportBuilder) warnf(code report.Code, format string, args ...any) {
+	r.Warn(noticef(code, format, args...))
 }
 
-// newResult returns a consistent result. Its verdict can only get worse,
-// whatever the order of the findings: inconclusive overrides consistent, and
-// divergent overrides both.
-func newResult() *result {
-	return &result{
-		Schema:    "parallax.check/v1",
-		Verdict:   verify.Consistent,
-		Members:   []memberResult{},
-		startedAt: time.Now(),
-	}
+func (r *reportBuilder) addDetailf(format string, args ...any) {
+	r.details = append(r.details, fmt.Sprintf(format, args...))
 }
 
-func (r *result) isConsistent() bool { return r.Verdict == verify.Consistent }
-func (r *result) isDivergent() bool  { return r.Verdict == verify.Divergent }
-
-func (r *result) markDivergent() { r.Verdict = verify.Divergent }
-
-// markInconclusive records a reason why something could not be established. A
-// consistent verdict becomes inconclusive, and a divergent one is unchanged.
-func (r *result) markInconclusive(format string, args ...any) {
-	r.InconclusiveReasons = append(r.InconclusiveReasons, fmt.Sprintf(format, args...))
-	if r.isConsistent() {
-		r.Verdict = verify.Inconclusive
-	}
-}
-
-func (r *result) addNote(note string) { r.Notes = append(r.Notes, note) }
-
-// setKeyDiffs replaces the result's divergent keys with those in diffs. If
-// there are any, the verdict becomes divergent.
-func (r *result) setKeyDiffs(diffs *diffSet) {
-	r.NumDivergentKeys = diffs.count()
-	r.NumRevisionOnlyKeys = diffs.revisionOnlyDiffs.count
-	r.commonMinority = diffs.commonMinority()
-	r.KeyDiffs = diffs.listedDiffs()
-	if r.NumDivergentKeys > 0 {
-		r.markDivergent()
-	}
+func (r *reportBuilder) markInterrupted() {
+	r.inconclusivef(report.CodeInterrupted, "The check was interrupted before it finished.")
 }
 
 // addMetadataResults adds the results of comparing the live members' revisions,
-// leases and member lists, and updates the verdict accordingly.
-func (r *result) addMetadataResults(view *cluster.View, obs *diagnosis.Observations, maxListed int) {
+// leases and member lists.
+func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Observations) {
 	for _, check := range obs.MetadataResults() {
-		metadata := metadataResult{
-			rule:     check.Rule,
-			Subject:  check.Subject,
-			Verdict:  verify.Consistent,
-			NumDiffs: len(check.Divergences),
-			Diffs:    []metadataDiff{},
+		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
+			r.matchingMetadata = append(r.matchingMetadata, check.Subject)
 		}
+		// Revisions need no further details. An offset or a member that stays behind
+		// is already reported, and if writes are too frequent to compare Status
+		// responses, the key scan has still compared the revisions of every key.
+		if check.Rule == verify.RuleRevision {
+			if len(check.Divergences) > 0 && r.diffs.revisionOffset() == nil {
+				r.addMetadataDivergence(view, obs, check.Divergences[0])
+			}
+			continue
+		}
+
 		switch {
-		case len(check.Divergences) > 0:
-			metadata.Verdict = verify.Divergent
-			r.markDivergent()
-		case check.InconclusiveReasons != nil:
-			metadata.Verdict = verify.Inconclusive
+		case len(check.InconclusiveReasons) == 0:
+		case check.Unsupported:
+			r.warnf(report.CodeCheckSkipped, "The members' %s were not compared, because that requires "+
+				"etcd 3.3 or later.", check.Subject)
+		default:
+			r.inconclusivef(report.CodeCheckSkipped, "The members' %s were not compared: %s",
+				check.Subject, strings.Join(check.InconclusiveReasons, "; "))
 		}
-
-		// Revisions need no further details. A member that stays behind is already
-		// reported, and if writes are too frequent to compare Status responses,
-		// the key scan has still compared the revisions of every key.
-		if check.Rule != verify.RuleRevision {
-			for _, reason := range check.InconclusiveReasons {
-				if check.Unsupported {
-					r.addNote(fmt.Sprintf("Not compared: %s, as etcd before 3.3 does not tell them", check.Subject))
-					break
-				}
-				r.markInconclusive("%s: %s", check.Subject, reason)
-			}
-			for _, divergence := range check.Divergences {
-				if maxListed == 0 || len(metadata.Diffs) < maxListed {
-					metadata.Diffs = append(metadata.Diffs, newMetadataDiff(view, obs, divergence))
-				}
-			}
+		for _, divergence := range check.Divergences {
+			r.addMetadataDivergence(view, obs, divergence)
 		}
-		r.Metadata = append(r.Metadata, metadata)
 	}
 }
 
-func newMetadataDiff(view *cluster.View, obs *diagnosis.Observations, divergence diagnosis.Divergence) metadataDiff {
-	diff := metadataDiff{ID: divergence.Subject, Minority: etcdclient.MemberNames(view, obs.Minority(divergence))}
-	for _, m := range obs.Members {
-		for _, listed := range m.MemberList {
-			if listed.ID.String() == divergence.Subject {
-				diff.Name = cli.EscapeText(listed.Name)
+// addMetadataDivergence records a difference in the live members' revisions,
+// leases or member lists.
+func (r *reportBuilder) addMetadataDivergence(
+	view *cluster.View, obs *diagnosis.Observations, divergence diagnosis.Divergence,
+) {
+	d := report.Difference{Type: report.LeaseMismatch, Subject: divergence.Subject}
+	var nameSuffix string
+	switch divergence.Rule {
+	case verify.RuleRevision:
+		d.Type = report.RevisionOffset
+	case verify.RuleMembership:
+		d.Type = report.MemberListMismatch
+		for _, m := range obs.Members {
+			for _, listed := range m.MemberList {
+				if listed.ID.String() == d.Subject && listed.Name != "" {
+					nameSuffix = " (member name: " + listed.Name + ")"
+				}
 			}
 		}
 	}
-	for _, group := range divergence.Groups {
-		diff.Groups = append(diff.Groups,
-			metadataGroup{Members: etcdclient.MemberNames(view, group.Members), State: group.State})
+
+	d.MemberIDs, _ = r.diffs.splitSources(view, obs.Minority(divergence))
+	for _, g := range divergence.Groups {
+		memberIDs, _ := r.diffs.splitSources(view, g.Members)
+		d.Groups = append(d.Groups,
+			report.Group{MemberIDs: memberIDs, Description: g.State + nameSuffix, Revision: g.Revision})
 	}
-	return diff
+	r.diffs.add(d)
 }
 
-// addMembers records whether each listed member was compared. scanned is false
-// if no key scan was attempted.
-//
-// A listed member that was skipped makes the result inconclusive, because it
-// may have diverged (the explicit outcomes guarantee in
-// docs/design/guarantees.md).
-func (r *result) addMembers(client *etcdclient.Cluster, skippedMembers []scrub.SkippedMember, scanned bool) {
+// addCluster records the cluster's ID, members and alarms, and the configured
+// endpoints that do not belong to it.
+func (r *reportBuilder) addCluster(client *etcdclient.Cluster) {
 	view := client.View()
-	r.ClusterID = cluster.FormatID(view.ClusterID)
-	for _, endpoint := range client.Endpoints() {
-		// With endpoints of two clusters, it is unclear which the user meant.
-		if problem := client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
-			r.markInconclusive("%s", client.DescribeError(problem))
-		}
-	}
-	for _, problem := range client.UnreachableNonMembers() {
-		r.markInconclusive("%s", client.DescribeError(problem))
+	r.Cluster.ID = cluster.FormatID(view.ClusterID)
+	r.Members = status.Members(client.Tracker)
+
+	alarms := monitor.ReportedAlarms(view)
+	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
+		memberIDs, _ := r.diffs.splitSources(view, alarms[alarm])
+		r.Warn(r.AlarmNotice(alarm, memberIDs...))
 	}
 
+	// With endpoints of two clusters, it is unclear which the user meant.
+	problems := client.UnreachableNonMembers()
+	for _, endpoint := range client.Endpoints() {
+		if problem := client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
+			problems = append(problems, problem)
+		}
+	}
+	for _, problem := range problems {
+		r.inconclusivef(report.CodeEndpointUnusable, "An address in --endpoints could not be used: %s",
+			client.DescribeError(problem))
+	}
+}
+
+// addSkippedMembers records which members the key scan did not fully compare.
+// Any such member makes the report inconclusive, because it may have diverged
+// (the explicit outcomes guarantee in docs/design/guarantees.md).
+func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub.Report) {
 	skippedByID := map[quorum.MemberID]scrub.SkippedMember{}
-	for _, skipped := range skippedMembers {
+	for _, skipped := range scan.SkippedMembers {
 		skippedByID[skipped.ID] = skipped
 	}
-	numVoters, numRespondingVoters := 0, 0
-	for _, listed := range view.MemberList() {
+
+	var numVoters, numReachableVoters, numUsableVoters int
+	for _, listed := range client.View().MemberList() {
 		id := quorum.MemberID(listed.GetID())
-		member := memberResult{ID: id, Name: listed.GetName(), Compared: scanned}
-		if tracked := view.Member(id); tracked != nil {
-			member.Endpoint = tracked.URL
+		member, skipped, problem := r.Member(id.String()), skippedByID[id], client.MemberProblem(id)
+		if member == nil {
+			continue // The member was added a moment ago, which is reported separately.
 		}
+		isReachable := member.Status != report.MemberUnreachable
 
 		// Once all other members are skipped, the last one is no longer read and
 		// so is not marked as skipped, although it may have the same problem.
-		skipped, problem := skippedByID[id], client.MemberProblem(id)
-		if skipped.Reason != "" || (scanned && r.NumPages == 0 && problem.IsPermanent()) {
-			member.Compared = skipped.ComparedAtOldRevision
-			member.SkipReason = strings.TrimPrefix(member.Endpoint+": "+skipped.Reason.Message(), ": ")
+		isCompared := true
+		if skipped.Reason != "" || (scan.Segments == 0 && problem.IsPermanent()) {
+			isCompared = skipped.ComparedAtOldRevision
+			reason := skipped.Reason.Message()
 			if problem.Kind != "" {
-				member.ProblemKind = string(problem.Kind)
-				member.SkipReason = client.DescribeError(problem)
+				reason = client.DescribeError(problem)
 			}
-			r.markInconclusive("%s: %s", etcdclient.MemberName(view, id), member.SkipReason)
+			r.markMemberSkipped(member, reason)
+		} else if scan.Segments == 0 && r.Status != report.StatusConsistent && isReachable {
+			member.Status = report.MemberUnverified
+		}
+		if isCompared {
+			r.numComparedMembers++
 		}
 
-		if !listed.GetIsLearner() {
-			numVoters++
-			// A member that was skipped only because it is behind did respond.
-			if member.Compared || skipped.Reason == kvcheck.FutureRevision.Reason() {
-				numRespondingVoters++
-			}
+		if listed.GetIsLearner() {
+			continue
 		}
-		r.Members = append(r.Members, member)
+		numVoters++
+		if isReachable {
+			numReachableVoters++
+		}
+		// A member that was skipped only because it is behind did respond.
+		if isCompared || skipped.Reason == kvcheck.FutureRevision.Reason() {
+			numUsableVoters++
+		}
 	}
+	r.checkQuorum(numVoters, numReachableVoters, numUsableVoters)
+}
 
-	if scanned && !quorum.IsMajority(numRespondingVoters, numVoters) {
-		r.markInconclusive("no quorum could be asked, %d of %d members, so nobody can be named",
-			numRespondingVoters, numVoters)
+func (r *reportBuilder) markMemberSkipped(member *report.Member, reason string) {
+	code := report.CodeMemberUnreachable
+	if member.Status != report.MemberUnreachable {
+		code, member.Status = report.CodeMemberNotCompared, report.MemberUnverified
+	}
+	r.MarkInconclusive(noticef(code, "Member %s was not fully compared: %s", member.DisplayName(), reason).
+		About(member.ID))
+}
+
+// checkQuorum reports a cluster that has no leader, or in which too few voters
+// were compared to form a majority.
+func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
+	hasUsableMajority := quorum.IsMajority(numUsable, numVoters)
+	if !hasUsableMajority && !quorum.IsMajority(numReachable, numVoters) {
+		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded, so the cluster may have "+
+			"lost quorum. See \"parallax runbook member-lost\".", numReachable, numVoters)
+		return
+	}
+	if !hasUsableMajority {
+		r.inconclusivef(report.CodeTooFewMembers, "Only %d of %d voting members could be compared, which is not "+
+			"enough to determine a majority.", numUsable, numVoters)
+	}
+	if !slices.ContainsFunc(r.Members, func(m report.Member) bool { return m.Role == report.RoleLeader }) {
+		r.warnf(report.CodeNoQuorum, "The cluster has no leader. It cannot accept writes until one is elected.")
 	}
 }
 
-// addTransferNotes adds notes on members that count as one vote because of a
-// snapshot transfer, and on the transfers that cannot be ruled out within a
-// majority. It covers the keys in diffs and the divergences in metadata.
-func (r *result) addTransferNotes(client *etcdclient.Cluster, diffs *diffSet, metadata *diagnosis.Observations) {
-	sharedVoteNotes := slices.Sorted(maps.Keys(diffs.sharedVoteNotes))
+// addTransferWarnings warns about members that count as one vote because of a
+// snapshot transfer, and about the transfers that cannot be ruled out within a
+// majority. It covers the divergent keys and the divergences in metadata.
+func (r *reportBuilder) addTransferWarnings(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
+	sharedVoteNotes := slices.Sorted(maps.Keys(r.diffs.sharedVoteNotes))
 	if len(sharedVoteNotes) == 0 {
 		sharedVoteNotes = metadata.DescribeSharedVotes()
 	}
-	r.Notes = append(r.Notes, sharedVoteNotes...)
+	for _, note := range sharedVoteNotes {
+		r.warnf(report.CodeSnapshotTransfer, "%s", note)
+	}
 
-	if diffs.lastMajority == nil {
-		if caveat := metadata.TransferCaveat(); caveat != "" {
-			r.addNote("Not known: " + caveat)
+	caveat := metadata.TransferCaveat()
+	if majority := r.diffs.lastKeyMajority; majority != nil {
+		var startTimes []time.Time
+		for _, id := range majority {
+			startTimes = append(startTimes, client.ProcessStartTime(id))
 		}
-		return
+		names := report.JoinWords(etcdclient.MemberNames(client.View(), majority))
+		caveat = diagnosis.FormatTransferCaveat(names, startTimes)
 	}
-	var startTimes []time.Time
-	for _, id := range diffs.lastMajority {
-		startTimes = append(startTimes, client.ProcessStartTime(id))
+	if caveat != "" {
+		r.warnf(report.CodeMajorityUnverified, "%s", caveat)
 	}
-	names := strings.Join(etcdclient.MemberNames(client.View(), diffs.lastMajority), " and ")
-	r.addNote("Not known: " + diagnosis.FormatTransferCaveat(names, startTimes))
 }
 
 // addInterruptions reports the reads that may have crashed a member. It
-// withdraws the command that resumes the scan, which could crash the next
-// member.
-func (r *result) addInterruptions(interruptions []kvcheck.Interruption, redactor *redact.Redactor) {
+// withdraws the key that resumes the scan, which could crash the next member.
+func (r *reportBuilder) addInterruptions(interruptions []kvcheck.Interruption) {
 	if len(interruptions) == 0 {
 		return
 	}
 	for _, interruption := range interruptions {
-		r.markInconclusive("%s", interruption.Describe(cli.RangeQuoter(redactor)))
+		r.MarkInconclusive(noticef(report.CodeRangeQuarantined, "The scan was stopped: %s",
+			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).About(interruption.MemberID.String()))
 	}
-	r.ResumeKey = ""
-	r.addNote(diagnosis.InterruptionWarning)
-}
-
-// blamesMinority reports whether the result attributes any difference to a
-// minority.
-func (r *result) blamesMinority() bool {
-	for _, metadata := range r.Metadata {
-		if slices.ContainsFunc(metadata.Diffs, func(d metadataDiff) bool { return len(d.Minority) > 0 }) {
-			return true
-		}
-	}
-	return len(r.RevisionMinority) > 0 ||
-		slices.ContainsFunc(r.KeyDiffs, func(d keyDiff) bool { return len(d.Minority) > 0 })
+	r.Scan.ResumeKey = ""
+	r.mayHaveCrashedMember = true
+	r.advice = append(r.advice, diagnosis.InterruptionWarning)
 }
 
 // addSkippedRanges records the key ranges that the scan could not compare. Any
-// such range makes the result inconclusive.
-func (r *result) addSkippedRanges(report scrub.Report, redactor *redact.Redactor) {
-	r.SkippedRanges = status.RedactSkippedRanges(report.SkippedRanges, cli.RangeFormatter(redactor))
-	r.NumSkippedRanges = report.NumSkippedRanges
-	for _, skipped := range r.SkippedRanges {
-		r.markInconclusive("keys from %s on were not compared: %s", cli.ShellQuote(skipped.From), skipped.Message)
+// such range makes the report inconclusive. Only the first few get a message of
+// their own, so that they do not bury the rest of the output.
+func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
+	const maxDescribed = 3
+	formatRange := cli.RangeFormatter(r.diffs.redactor)
+	for i, skipped := range scan.SkippedRanges {
+		from, to := formatRange(skipped.From, skipped.To)
+		message := skipped.Reason.Message()
+		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges, report.SkippedRange{From: from, To: to, Message: message})
+		if i < maxDescribed {
+			r.inconclusivef(report.CodeRangeSkipped, "The key range starting at %s was not compared: %s",
+				cli.ShellQuote(from), message)
+		}
 	}
-	if unlisted := r.NumSkippedRanges - int64(len(r.SkippedRanges)); unlisted > 0 {
-		r.markInconclusive("and %d more parts of the key space", unlisted)
+	if scan.NumSkippedRanges > int64(min(maxDescribed, len(scan.SkippedRanges))) {
+		r.inconclusivef(report.CodeRangeSkipped, "In total, %s could not be compared. Use -o json to list them.",
+			report.Plural(scan.NumSkippedRanges, "key range"))
 	}
 }
 
 // setScope records which part of the key space was compared. resumeKey is the
 // key before which an unfinished scan stopped, or nil if the scan finished.
-func (r *result) setScope(selection KeySelection, resumeKey []byte, redactor *redact.Redactor) {
+func (r *reportBuilder) setScope(selection KeySelection, resumeKey []byte) {
 	if selection.Ranges != nil {
-		r.Scope = "the keys of --keys"
+		r.Scan.Scope = "the keys listed in the --keys file"
 		return
 	}
 	formatBound := func(key []byte) string {
-		key, _ = redactor.Range(key, nil)
+		key, _ = r.diffs.redactor.Range(key, nil)
 		return cli.FormatKey(key)
 	}
 
-	var parts []string
+	var limits string
 	if len(selection.Prefix) > 0 {
-		parts = append(parts, "keys that begin with "+cli.ShellQuote(formatBound(selection.Prefix)))
+		limits += " with the prefix " + cli.ShellQuote(formatBound(selection.Prefix))
 	}
 	if len(selection.FromKey) > 0 {
-		parts = append(parts, "from "+cli.ShellQuote(formatBound(selection.FromKey))+" on")
+		limits += " starting at " + cli.ShellQuote(formatBound(selection.FromKey))
 	}
-	if resumeKey != nil && r.NumKeys > 0 {
-		r.ResumeKey = formatBound(resumeKey)
-		parts = append(parts, "up to "+cli.ShellQuote(r.ResumeKey))
+	if resumeKey != nil && r.Scan.KeysCompared > 0 {
+		r.Scan.ResumeKey = formatBound(resumeKey)
+		limits += " up to " + cli.ShellQuote(r.Scan.ResumeKey)
 	}
-	r.Scope = strings.Join(parts, ", ")
+	if limits != "" {
+		r.Scan.Scope = "keys" + limits
+	}
 }
 
 // handleEmptyCluster handles a comparison of live members that found no keys.
-// It must be called after everything else that can change the verdict.
+// It must be called after everything else that can change the status.
 //
 // A selection that matches nothing, such as a mistyped prefix, verifies nothing
 // and is inconclusive. A scan of the whole key space does show that the members
 // agree, and has to pass so that check can gate the promotion of a learner in a
 // cluster without keys.
-func (r *result) handleEmptyCluster() {
-	if r.NumKeys > 0 || !r.isConsistent() {
+func (r *reportBuilder) handleEmptyCluster() {
+	if r.Scan.KeysCompared > 0 || !r.isConsistent() {
 		return
 	}
-	if r.Scope != "" {
-		r.markInconclusive("no member has any of the selected keys, so no key was compared: " +
-			"correct the selection, or omit it to compare all keys")
+	if r.Scan.Scope != "" {
+		r.headline = "no keys match the selection"
+		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, "+
+			"--from-key or --keys, or omit the flag to compare all keys.")
 		return
 	}
-	r.addNote("The cluster has no keys. If you expected data, check that this is the right cluster.")
-}
-
-// printWithExitStatus prints the result, and returns an error that carries the
-// exit code for its verdict, or nil if it is consistent. streamErr is any error
-// from writing earlier output.
-func (r *result) printWithExitStatus(w io.Writer, format string, streamErr error) error {
-	if err := errors.Join(streamErr, r.print(w, format)); err != nil {
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("the result could not be written: %w", err)}
-	}
-	return cli.ExitErrorFor(r.Verdict)
-}
-
-// print writes the result in the given format: "table", "json" or "ndjson".
-func (r *result) print(w io.Writer, format string) error {
-	r.DurationSeconds = time.Since(r.startedAt).Round(time.Millisecond).Seconds()
-	switch format {
-	case "table":
-		_, err := io.WriteString(w, r.formatTable())
-		return err
-	case "json":
-		return cli.NewJSONEncoder(w, "  ").Encode(r)
-	default:
-		r.KeyDiffs = nil // They have already been streamed, one per line.
-		return cli.NewJSONEncoder(w, "").Encode(r)
-	}
+	r.warnf(report.CodeEmptyCluster, "The cluster has no keys. If you expected data, make sure that this is the "+
+		"right cluster.")
 }

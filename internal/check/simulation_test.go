@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -19,6 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
 
@@ -109,10 +111,10 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 		"reads take 3s":    {rangeHook: clitest.Delay(3 * time.Second), maxDuration: 6 * time.Minute},
 		"reads take 9s":    {rangeHook: clitest.Delay(9 * time.Second), maxDuration: 20 * time.Minute},
 		"reads take 20s": {
-			rangeHook: clitest.Delay(20 * time.Second), wantSkipReason: "is slow", maxDuration: time.Minute,
+			rangeHook: clitest.Delay(20 * time.Second), wantSkipReason: "timed out", maxDuration: time.Minute,
 		},
 		"every other read hangs": {
-			rangeHook: everyOtherRead(hang), wantSkipReason: "is slow", maxDuration: time.Minute,
+			rangeHook: everyOtherRead(hang), wantSkipReason: "timed out", maxDuration: time.Minute,
 		},
 		"every other read is rejected as too many requests": {
 			rangeHook: everyOtherRead(tooManyRequests), maxDuration: 2 * time.Minute,
@@ -135,7 +137,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				}
 				return hang(ctx, n)
 			},
-			wantSkipReason: "is slow",
+			wantSkipReason: "timed out",
 			maxDuration:    time.Minute,
 		},
 		"member is paused during the scan": {
@@ -194,13 +196,13 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 					return
 				}
 
-				wantExitCode, wantHeadline := 0, "CONSISTENT: 2,000 keys compared on 3 members"
+				wantExitCode, wantHeadline := 0, "no differences were found in 2,000 keys on 3 members"
 				if tc.wantSkipReason != "" {
-					wantExitCode, wantHeadline = 3, "INCONCLUSIVE: 2,000 keys compared on 2 of 3 members"
+					wantExitCode, wantHeadline = 3, "no differences were found in 2,000 keys on 2 of 3 members"
 				}
 				run.expect(t, wantExitCode, tc.wantSkipReason)
-				if !strings.HasPrefix(run.stdout, wantHeadline) {
-					t.Errorf("output does not start with %q:\n%s%s", wantHeadline, run.stderr, run.stdout)
+				if !strings.Contains(run.stdout, wantHeadline) {
+					t.Errorf("output does not contain %q:\n%s%s", wantHeadline, run.stderr, run.stdout)
 				}
 			})
 		})
@@ -240,7 +242,7 @@ func startLeaseWorkload(t *testing.T, sim *simulation.Cluster, numClients int) (
 // revoked.
 func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 	t.Parallel()
-	const metadataConsistent = "leases and member lists are alike, too"
+	const metadataConsistent = "leases and member lists also match"
 	for name, tc := range map[string]struct {
 		// fault, if set, is injected into the second member.
 		fault string
@@ -253,7 +255,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 		maxDuration  time.Duration
 	}{
 		"healthy and idle": {
-			wantOutput:  []string{"CONSISTENT", "and none differs; revisions, " + metadataConsistent},
+			wantOutput:  []string{"CONSISTENT", "; revisions, " + metadataConsistent},
 			maxDuration: time.Second,
 		},
 		"healthy with writes": {
@@ -276,8 +278,8 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantExitCode: 1,
 			wantOutput: []string{
 				"DIVERGENT",
-				" differs on m2\n      m1, m3: has the lease\n      m2: does not have the lease\n",
-				"and none differs, but leases do",
+				" m2      does not have the lease\n",
+				"m2 differs from the majority (m1, m3) in 1 lease.",
 			},
 			maxDuration: 5 * time.Second,
 		},
@@ -286,10 +288,8 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantExitCode: 1,
 			wantOutput: []string{
 				"DIVERGENT",
-				"  member lists: dead (zombie) differs on m2\n" +
-					"      m2: lists the member as a voter\n" +
-					"      m1, m3: does not list the member\n",
-				"and none differs, but member lists do",
+				"entry dead  m2      lists the member as a voter (member name: zombie)\n",
+				"m2 differs from the majority (m1, m3) in the member list.",
 			},
 			maxDuration: 5 * time.Second,
 		},
@@ -297,20 +297,20 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			fault:        faultRemovedMemberListed,
 			keepWriting:  true,
 			wantExitCode: 1,
-			wantOutput:   []string{"DIVERGENT", "dead (zombie) differs on m2", "and none differs, but member lists do"},
+			wantOutput:   []string{"DIVERGENT", "entry dead  m2 ", "in the member list."},
 			maxDuration:  10 * time.Second,
 		},
 		"a removed member is still listed and another member is paused": {
 			fault:        faultRemovedMemberListed,
 			prepare:      func(c *simulation.Cluster) { c.Members()[2].SetPaused(true) },
 			wantExitCode: 1,
-			wantOutput:   []string{"DIVERGENT", "dead (zombie)", "m3: http://m3.test:2379: the endpoint is unreachable"},
+			wantOutput:   []string{"DIVERGENT", "entry dead ", "http://m3.test:2379: the endpoint is unreachable"},
 			maxDuration:  time.Minute,
 		},
 		"metadata is not compared with a prefix": {
 			fault:       faultRemovedMemberListed,
 			args:        []string{"--prefix=/events/0/"},
-			wantOutput:  []string{"CONSISTENT: of a part, keys that begin with /events/0/: ", "and none differs ("},
+			wantOutput:  []string{"on 3 members (limited to keys with the prefix /events/0/)"},
 			maxDuration: time.Second,
 		},
 	} {
@@ -395,15 +395,15 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 				run := runSimulatedCheck(t, sim, nil, tc.args...)
 
 				wantExitCode, wantStderr := 0, ""
-				wantHeadline := "CONSISTENT: 10 keys compared on 3 members, and none differs"
+				wantHeadline := "no differences were found in 10 keys on 3 members"
 				if tc.wantWait > 0 {
 					wantExitCode = cli.ExitInconclusive
-					wantHeadline = "INCONCLUSIVE: 10 keys compared on 2 of 3 members, and none differs"
+					wantHeadline = "no differences were found in 10 keys on 2 of 3 members"
 					wantStderr = fmt.Sprintf("parallax: m3 is unreachable; waiting up to %v (--wait)\n", tc.wantWait)
 				}
 				run.expect(t, wantExitCode)
-				if !strings.HasPrefix(run.stdout, wantHeadline) {
-					t.Errorf("output does not start with %q:\n%s", wantHeadline, run.stdout)
+				if !strings.Contains(run.stdout, wantHeadline) {
+					t.Errorf("output does not contain %q:\n%s", wantHeadline, run.stdout)
 				}
 				if run.stderr != wantStderr {
 					t.Errorf("stderr = %q, want %q", run.stderr, wantStderr)
@@ -428,7 +428,7 @@ func TestCheck_WarnsAboutSnapshotTransfersForMetadataDivergence(t *testing.T) {
 		injectFaultByName(t, sim, faultLeaseLost, sim.Members()[1])
 		time.Sleep(time.Second)
 
-		runSimulatedCheck(t, sim, nil).expect(t, 1, "differs on m2", "/metrics")
+		runSimulatedCheck(t, sim, nil, "-ojson").expectFacts(t, 1, "m2 divergent", "majority_unverified")
 	})
 }
 
@@ -454,9 +454,9 @@ func TestCheck_ComparesLearnerUnderRevisionSkewOnlyDuringWrites(t *testing.T) {
 					stopWorkload()
 				}
 
-				run := runSimulatedCheck(t, sim, nil)
-				run.expect(t, 1)
-				if skipped := strings.Contains(run.stdout, "  - m4: "); skipped == keepWriting {
+				run := runSimulatedCheck(t, sim, nil, "-ojson")
+				facts := reporttest.Facts(run.expectFacts(t, 1))
+				if skipped := slices.Contains(facts, "member_not_compared for m4"); skipped == keepWriting {
 					t.Errorf("m4 is reported as skipped: %v, want %v:\n%s", skipped, !keepWriting, run.stdout)
 				}
 			})
@@ -526,7 +526,7 @@ func TestCheck_HandlesSlowAndLargeLeaseLists(t *testing.T) {
 				run := checkRun{exitCode: clitest.ExitCode(err), stdout: out.String()}
 				run.expect(t, tc.wantExitCode)
 				// A member that is slow to list its leases is not unreachable.
-				run.expectNotInOutput(t, "does not answer")
+				run.expectNotInOutput(t, "unreachable")
 			})
 		})
 	}
@@ -550,7 +550,11 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 					m.CrashOnRead([]byte("/k/0500"), []byte("/k/1500"), []byte("/k/2999"))
 				}
 
-				runSimulatedCheck(t, sim, nil, rateFlag).expect(t, cli.ExitInconclusive, "the connection to m1 broke")
+				got := runSimulatedCheck(t, sim, nil, rateFlag, "-ojson").
+					expectFacts(t, cli.ExitInconclusive, "range_quarantined for m1")
+				if got.NextCommand != "" {
+					t.Errorf("the report suggests %q, which could crash another member", got.NextCommand)
+				}
 				for _, m := range sim.Members()[1:] {
 					if !m.IsRunning() {
 						t.Errorf("%s crashed too", m.Name)

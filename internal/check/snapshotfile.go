@@ -5,77 +5,99 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"runtime/debug"
 	"slices"
-	"time"
 
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A snapshotFile is a snapshot that is being checked, and its entry in the JSON
-// result.
+// A snapshotFile is a snapshot that is being checked.
 type snapshotFile struct {
-	// Name is the path of the file or, for a file in a diagnostic bundle, the
-	// name of the member that it came from.
-	Name string `json:"file"`
-	// Problem explains why the file cannot be compared. It is empty otherwise.
-	Problem  string `json:"problem,omitempty"`
-	Size     int64  `json:"size,omitempty"`
-	Revision int64  `json:"revision,omitempty"`
-	NumKeys  int64  `json:"keys"`
-	// HasChecksum is true if the file ends with a checksum that has been verified.
-	HasChecksum bool `json:"checksum"`
-
-	// CollectedAt and LogPosition are set only for a file in a diagnostic bundle.
-	CollectedAt time.Time `json:"taken,omitzero"`
+	report.Snapshot
+	// LogPosition is set only for a file in a diagnostic bundle.
 	bundle.LogPosition
 
-	// BackupStats is set only if the file was compared with a cluster or with a
-	// newer file that no longer has this file's revision.
-	*BackupStats
-
-	// reader is nil if Problem is set.
-	reader *snapshot.File
-	// isCorrupt is true if the file is damaged, truncated or empty.
-	isCorrupt bool
+	// reader is nil if the file cannot be compared. problem then explains why, in
+	// words that follow the file's name, and problemCode classifies the reason.
+	reader      *snapshot.File
+	problem     string
+	problemCode report.Code
+	// isPacked is true if the file is an archive, or is compressed or encrypted.
+	isPacked bool
 
 	// These fields describe the selected keys whose lease is not in the file.
 	firstOrphanedLeaseKey []byte
 	numOrphanedLeaseKeys  int64
 }
 
-// displayName returns the file's name with control characters escaped.
-func (f *snapshotFile) displayName() string { return cli.EscapeText(f.Name) }
-
-// describe returns a line with the file's name, number of keys, revision and
-// size.
-func (f *snapshotFile) describe() string {
-	details := "its checksum fits"
-	if !f.HasChecksum {
-		details = "a copy without a checksum"
-	}
-	if !f.CollectedAt.IsZero() {
-		details += ", taken at " + cli.FormatTime(f.CollectedAt)
-	}
-	return fmt.Sprintf("%s: %s at revision %d, %s, %s",
-		f.displayName(), cli.Plural(f.NumKeys, "key"), f.Revision, cli.FormatSize(f.Size), details)
+func newUnusableFile(name string, code report.Code, problem string) *snapshotFile {
+	return &snapshotFile{Snapshot: report.Snapshot{Name: name}, problem: problem, problemCode: code}
 }
 
-// openFiles opens the snapshot files at paths. The caller must call closeFiles.
-func (o *Options) openFiles(ctx context.Context, paths []string, progress *cli.Progress) []*snapshotFile {
+// describe returns a sentence about the file's size, checksum and age.
+func (f *snapshotFile) describe() string {
+	checksum := "a valid checksum"
+	if !f.ChecksumVerified {
+		checksum = "no checksum"
+	}
+	text := fmt.Sprintf("%s (%s) has %s.", f.Name, cli.FormatSize(f.SizeBytes), checksum)
+	if !f.CollectedAt.IsZero() {
+		text += " It was collected at " + cli.FormatTime(f.CollectedAt.Time) + "."
+	}
+	return text
+}
+
+// formatChanges returns a table of the keys that have changed since the snapshot
+// was taken, or nil if none were listed.
+func (f *snapshotFile) formatChanges() []string {
+	if f.Comparison == nil {
+		return nil
+	}
+	var rows [][]string
+	for _, change := range f.Comparison.Changes {
+		rows = append(rows, []string{string(change.Type), change.Key})
+	}
+	lines := report.FormatTable([]string{"SINCE SNAPSHOT", "KEY"}, rows)
+	if total := f.Comparison.KeysAffectedByRestore; len(rows) > 0 && total > int64(len(rows)) {
+		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (use --limit=0 to list all).",
+			len(rows), report.Plural(total, "change")))
+	}
+	return lines
+}
+
+// resolveDataDir returns the path of the database file if path is an etcd data
+// directory, or its "member" subdirectory. Otherwise it returns path.
+func resolveDataDir(path string) string {
+	for _, relativePath := range []string{"member/snap/db", "snap/db"} {
+		dbPath := filepath.Join(path, relativePath)
+		if _, err := os.Stat(dbPath); err == nil {
+			return dbPath
+		}
+	}
+	return path
+}
+
+// openFiles opens the snapshot files at paths. A file that has to be unpacked
+// first is a usage error. Otherwise the caller must call closeFiles.
+func (o *Options) openFiles(ctx context.Context, paths []string, progress *cli.Progress) ([]*snapshotFile, error) {
 	var files []*snapshotFile
 	for _, path := range paths {
-		files = append(files, o.openFile(ctx, path, files, progress))
+		file := o.openFile(ctx, path, files, progress)
+		if file.isPacked {
+			closeFiles(files)
+			return nil, cli.UsageErrorf("%s %s", cli.EscapeText(path), file.problem)
+		}
+		files = append(files, file)
 	}
-	return files
+	return files, nil
 }
 
 // openFile opens and indexes a snapshot file. If that fails, the result has its
-// Problem set. To save memory, key names are shared with the first readable
+// problem set. To save memory, key names are shared with the first readable
 // file in alreadyOpen.
 func (o *Options) openFile(
 	ctx context.Context, path string, alreadyOpen []*snapshotFile, progress *cli.Progress,
@@ -86,7 +108,7 @@ func (o *Options) openFile(
 
 	const minSizeToAnnounce = 256 << 20
 	if info, err := os.Stat(path); err == nil && info.Size() > minSizeToAnnounce {
-		progress.PrintOnce(fmt.Sprintf("reading %s, %s", cli.EscapeText(path), cli.FormatSize(info.Size())))
+		progress.PrintOnce(fmt.Sprintf("reading %s (%s)", cli.EscapeText(path), cli.FormatSize(info.Size())))
 	}
 
 	var shareKeysWith *snapshot.File
@@ -95,18 +117,25 @@ func (o *Options) openFile(
 	}
 	reader, err := snapshot.Open(ctx, path, shareKeysWith)
 	if err != nil {
-		fileErr, isFileErr := errors.AsType[*snapshot.Error](err)
-		return &snapshotFile{Name: path, Problem: failureReason(ctx, err), isCorrupt: isFileErr && fileErr.Corrupt}
+		fileErr, ok := errors.AsType[*snapshot.Error](err)
+		if !ok {
+			return newUnusableFile(path, report.CodeInterrupted, "was not read, because the check was interrupted")
+		}
+		file := newUnusableFile(path, report.CodeSnapshotUnreadable, fileErr.Message)
+		file.isPacked = fileErr.Packed
+		if fileErr.Corrupt {
+			file.problemCode = report.CodeSnapshotDamaged
+		}
+		return file
 	}
 
-	file := &snapshotFile{
-		Name:        path,
-		Size:        reader.Size,
-		Revision:    reader.Revision,
-		NumKeys:     reader.CountKeys(allKeys),
-		HasChecksum: reader.HasChecksum,
-		reader:      reader,
-	}
+	file := &snapshotFile{reader: reader, Snapshot: report.Snapshot{
+		Name:             path,
+		SizeBytes:        reader.Size,
+		Revision:         reader.Revision,
+		Keys:             reader.CountKeys(allKeys),
+		ChecksumVerified: reader.HasChecksum,
+	}}
 	file.firstOrphanedLeaseKey, file.numOrphanedLeaseKeys = reader.OrphanedLeaseKeys(o.Selection.keyRange())
 	return file
 }
@@ -122,35 +151,28 @@ func readableFiles(files []*snapshotFile) []*snapshotFile {
 	return slices.DeleteFunc(slices.Clone(files), func(file *snapshotFile) bool { return file.reader == nil })
 }
 
-// failureReason returns the message of err, or "interrupted" if ctx has ended.
-func failureReason(ctx context.Context, err error) string {
-	if ctx.Err() != nil {
-		return "interrupted"
+// checkFileIntegrity updates the status for problems within each snapshot file.
+// A corrupt file makes it divergent. A file that cannot be read, has no checksum
+// or has suspicious metadata makes it inconclusive.
+func (r *reportBuilder) checkFileIntegrity() {
+	var withoutChecksum []string
+	for _, file := range r.files {
+		if file.reader == nil {
+			r.inconclusivef(file.problemCode, "%s %s", file.Name, file.problem)
+			if file.problemCode == report.CodeSnapshotDamaged {
+				r.Status = report.StatusDivergent
+			}
+			continue
+		}
+		if !file.ChecksumVerified {
+			withoutChecksum = append(withoutChecksum, file.Name)
+		}
+		r.checkMemberList(file)
+		r.checkOrphanedLeaseKeys(file)
 	}
-	return err.Error()
-}
-
-// checkFileIntegrity updates the verdict for problems within each snapshot
-// file. A corrupt file makes it divergent. A file that cannot be read, has no
-// checksum or has suspicious metadata makes it inconclusive.
-func (r *result) checkFileIntegrity(redactor *redact.Redactor) {
-	for _, file := range r.Files {
-		switch {
-		case file.Problem != "" && len(r.Files) == 1:
-			r.FileSummary = file.displayName() + " " + file.Problem
-			r.Verdict = verify.Inconclusive
-		case file.Problem != "":
-			r.markInconclusive("%s %s", file.displayName(), file.Problem)
-		case !file.HasChecksum:
-			r.markInconclusive("%s is a member's database, without a checksum: it counts only if etcd was stopped, "+
-				"also while it was copied", file.displayName())
-		}
-		if file.reader != nil {
-			r.checkMemberList(file)
-			r.checkOrphanedLeaseKeys(file, redactor)
-		}
-		if file.isCorrupt {
-			r.markDivergent()
-		}
+	if len(withoutChecksum) > 0 {
+		r.inconclusivef(report.CodeSnapshotNoChecksum, "There is no checksum in %s. A database file from a data "+
+			"directory is reliable only if etcd was stopped while the file was copied or read.",
+			report.JoinWords(withoutChecksum))
 	}
 }

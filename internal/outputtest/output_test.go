@@ -26,6 +26,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 var updateFlag = flag.Bool("update", false, "rewrite the golden files in testdata")
@@ -117,6 +118,10 @@ func runCommand(t *testing.T, s scenario, name, format string) string {
 		t.Fatalf("%s failed: %v\n%s", name, err, &stderr)
 	}
 
+	if format == "json" {
+		reporttest.Decode(t, stdout.String())
+	}
+
 	output := fmt.Sprintf("exit code: %d\n-- stdout --\n%s-- stderr --\n%s", clitest.ExitCode(err), &stdout, &stderr)
 	return maskVaryingFields(output, f)
 }
@@ -130,8 +135,6 @@ type mask struct {
 var masks = []mask{
 	// Durations.
 	{regexp.MustCompile(`(read in|watched for) [0-9.]+m?s`), "$1 DURATION"},
-	{regexp.MustCompile(`("seconds":) [0-9.]+`), "$1 DURATION"},
-
 	{regexp.MustCompile(`("duration_seconds":) [0-9.]+`), "$1 DURATION"},
 	{regexp.MustCompile(`("bytes_read":) \d+`), "$1 SIZE"},
 
@@ -139,21 +142,21 @@ var masks = []mask{
 	{regexp.MustCompile(`("time": "|\.json since )[0-9T:.+-]+Z?`), "${1}TIME"},
 	{regexp.MustCompile(`(repair|evidence|restored)-\d{8}-\d+`), "$1-TIME"},
 
-	// The number of bytes read from the members, which depends on timing.
-	{regexp.MustCompile(`\d+ KiB( read in)`), "SIZE$1"},
-	{regexp.MustCompile(`("bytes":) \d+`), "$1 SIZE"},
-
 	// The size of a snapshot file depends on the page size of the machine.
-	{regexp.MustCompile(`\d+ KiB(, its checksum)`), "SIZE$1"},
-	{regexp.MustCompile(`("file": .*\n *"size":) \d+`), "$1 SIZE"},
+	{regexp.MustCompile(`\(\d+ KiB\)`), "(SIZE)"},
+	{regexp.MustCompile(`("size_bytes":) \d+`), "$1 SIZE"},
 }
 
 // valueHashPattern matches the hash of a value, which has a random HMAC key.
-var valueHashPattern = regexp.MustCompile(`\b[0-9a-f]{32}\b`)
+var valueHashPattern = regexp.MustCompile(`\b[0-9a-f]{32}\b|hash [0-9a-f]{8}\b`)
 
 // maskVaryingFields replaces the parts of output that differ between runs.
 func maskVaryingFields(output string, f *fixture) string {
 	output = strings.ReplaceAll(output, f.tempDir, "TEMPDIR")
+	if strings.Contains(output, "\nSNAPSHOT ") {
+		// The width of the columns depends on the length of the directory's name.
+		output = regexp.MustCompile(`(\S)  +`).ReplaceAllString(output, "$1  ")
+	}
 	for _, m := range masks {
 		output = m.pattern.ReplaceAllString(output, m.replacement)
 	}
@@ -161,6 +164,7 @@ func maskVaryingFields(output string, f *fixture) string {
 	// Number the hashes, so that the output still shows which values are equal.
 	var hashes []string
 	return valueHashPattern.ReplaceAllStringFunc(output, func(hash string) string {
+		hash = strings.TrimPrefix(hash, "hash ")[:8] // Descriptions abbreviate the hash.
 		if !slices.Contains(hashes, hash) {
 			hashes = append(hashes, hash)
 		}

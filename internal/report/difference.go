@@ -73,6 +73,9 @@ type Group struct {
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.
 	Record *Record `json:"record,omitempty"`
+	// DeletionRevision is the revision at which the key was deleted. It is known
+	// only for snapshot files that have not compacted the deletion.
+	DeletionRevision int64 `json:"deletion_revision,omitempty"`
 	// Revision is the group's store revision, in a difference of type
 	// revision_offset.
 	Revision int64 `json:"revision,omitempty"`

@@ -72,7 +72,14 @@ const (
 	// CodeMemberNotCompared means that a member responded, but some or all of its
 	// keys could not be compared.
 	CodeMemberNotCompared Code = "member_not_compared"
-	// CodeTooFewMembers means that fewer than two members could be compared.
+	// CodeMemberLagging means that the latest writes could not be compared, because
+	// a member has not applied them.
+	CodeMemberLagging Code = "member_lagging"
+	// CodeMembershipChanged means that members were added or removed during the
+	// comparison.
+	CodeMembershipChanged Code = "membership_changed"
+	// CodeTooFewMembers means that fewer than two members, or fewer than a majority,
+	// could be compared.
 	CodeTooFewMembers Code = "too_few_members"
 	// CodeCheckSkipped means that revisions, leases or member lists could not be
 	// compared.
@@ -91,6 +98,8 @@ const (
 	// CodeScanOnHold means that the background scan is not reading keys at the
 	// moment.
 	CodeScanOnHold Code = "scan_on_hold"
+	// CodeInterrupted means that the command was canceled before it finished.
+	CodeInterrupted Code = "interrupted"
 	// CodeNoKeysSelected means that no key matches the requested selection.
 	CodeNoKeysSelected Code = "no_keys_selected"
 	// CodeMismatchUnconfirmed means that members returned different responses,

@@ -72,6 +72,9 @@ type Report struct {
 	Scan *Scan `json:"scan,omitempty"`
 	// Snapshots lists the snapshot files that were checked or saved.
 	Snapshots List[Snapshot] `json:"snapshots"`
+	// SnapshotCheck holds further results of "parallax check-snapshot". Other
+	// reports do not have it.
+	SnapshotCheck *SnapshotCheck `json:"snapshot_check,omitempty"`
 	// Monitoring describes the state of a running "parallax serve". Only status
 	// reports have it.
 	Monitoring *Monitoring `json:"monitoring,omitempty"`

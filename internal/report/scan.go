@@ -46,6 +46,11 @@ type Snapshot struct {
 	// ChecksumVerified is true if the file ends with a checksum that matches its
 	// content. Database files from a data directory have no checksum.
 	ChecksumVerified bool `json:"checksum_verified"`
+	// CollectedAt is when "parallax collect" saved the file, if it is known.
+	CollectedAt Time `json:"collected_at,omitzero"`
+	// Comparison is present if the file was compared with the live cluster, or with
+	// a newer file that no longer has this file's revision.
+	Comparison *SnapshotComparison `json:"comparison,omitempty"`
 }
 
 // A SnapshotStatus is the result for one snapshot file.

@@ -198,6 +198,10 @@ func describeSubject(d Difference) string {
 	case AuthMismatch:
 		return strings.TrimSpace("authentication " + d.Subject)
 	}
+	// A key starts its line, and must not be mistaken for the verdict.
+	if label, _, ok := strings.Cut(d.Key, ":"); ok && label == strings.ToUpper(label) && label != strings.ToLower(label) {
+		return strconv.Quote(d.Key)
+	}
 	return d.Key
 }
 
@@ -211,6 +215,8 @@ func (r *Report) describeProblem(d Difference) string {
 			return "missing on " + cmp.Or(r.sourcesWithoutKey(d), "some members")
 		case d.Type == ExtraKey:
 			return "extra key"
+		case len(d.Groups) > 2: // Some divergent members have another version of the key.
+			return "missing on " + r.sourcesWithoutKey(d) + ", different on the others"
 		}
 		return "missing"
 	case ChangedKey:

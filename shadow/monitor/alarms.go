@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -37,6 +38,27 @@ func parseAlarms(statusErrors []string) []alarm {
 		}
 	}
 	return alarms
+}
+
+// ReportedAlarms returns the alarms in the latest probes of the reachable members
+// of view. It maps each type of alarm to the members that it was raised for. That
+// list is empty if etcd could not attribute the alarm to a member.
+func ReportedAlarms(view *cluster.View) map[string][]quorum.MemberID {
+	byType := map[string][]quorum.MemberID{}
+	for _, member := range view.Members {
+		probe := member.LastProbe()
+		if !probe.Reachable {
+			continue
+		}
+		for _, a := range parseAlarms(probe.Status.GetErrors()) {
+			ids := byType[a.alarmType]
+			if a.memberID != 0 && !slices.Contains(ids, a.memberID) {
+				ids = append(ids, a.memberID)
+			}
+			byType[a.alarmType] = ids
+		}
+	}
+	return byType
 }
 
 // reportAlarms logs the alarms that were raised or cleared since the previous

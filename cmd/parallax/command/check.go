@@ -83,7 +83,9 @@ Exit codes:
 			if f.prefix != "" || f.fromKey != "" {
 				return cli.UsageErrorf("--keys cannot be combined with --prefix or --from-key; use only one of them")
 			}
-			if f.Selection.Ranges, err = check.ReadKeysFile(cmd.Context(), keysFile); err != nil {
+			// After an interruption, RunCluster prints the inconclusive report.
+			f.Selection.Ranges, err = check.ReadKeysFile(cmd.Context(), keysFile)
+			if err != nil && cmd.Context().Err() == nil {
 				return err
 			}
 		}
@@ -96,11 +98,14 @@ Exit codes:
 func (f *checkFlags) addTo(cmd *cobra.Command, system etcdclient.System) {
 	flags := cmd.Flags()
 	flags.StringVar(&f.prefix, "prefix", "", "compare only the keys that start with this `prefix`")
-	flags.StringVar(&f.fromKey, "from-key", "", "skip the keys that sort before this `key`, to resume an interrupted check")
+	flags.StringVar(&f.fromKey, "from-key", "",
+		"skip the keys that sort before this `key`, to resume an interrupted check")
 	f.BytesPerSecond = check.DefaultBytesPerSecond
 	flags.Var(config.ByteSizeValue(&f.BytesPerSecond, 0), "rate",
 		"maximum amount of data to read from each member per second; 0 means no limit")
-	addOutputFlag(cmd, &f.OutputFormat, "output format", "table", "json", "ndjson")
+	addOutputFlag(cmd, &f.OutputFormat, "output format", "text", "json")
+	flags.BoolVarP(&f.Verbose, "verbose", "v", false,
+		"list all differences, and show what each member or snapshot stores")
 	flags.IntVar(&f.MaxListed, "limit", check.DefaultMaxListed,
 		"maximum number of divergent keys to list with --verbose or -o json; 0 means no limit")
 	f.RedactionFlags.AddFlags(flags)

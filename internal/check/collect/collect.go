@@ -433,7 +433,6 @@ func downloadSnapshot(
 // unreachable, because their snapshots can be compared instead.
 func (o *Options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress) *bundle.Entry {
 	return &bundle.Entry{Path: bundle.CheckResultFileName, WriteContent: func(ctx context.Context, w io.Writer) error {
-		_, err := check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
-		return err
+		return check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
 	}}
 }

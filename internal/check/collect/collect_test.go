@@ -302,13 +302,13 @@ func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 	}
 
 	code, out := clitest.Run(t, CheckSnapshotCommand, createEmptyBundle(t))
-	if code != 3 || !strings.Contains(out, "INCONCLUSIVE: there are no two files to compare") {
+	if code != 3 || !strings.Contains(out, "at least two readable snapshots") {
 		t.Errorf("empty bundle: exit code %d, want 3 and nothing to compare:\n%s", code, out)
 	}
 
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	code, out = clitest.Run(t, CheckSnapshotCommand, dir)
-	if code != 0 || !strings.Contains(out, "CONSISTENT: 10 keys compared on 3 files") {
+	if code != 0 || !strings.Contains(out, "10 keys across 3 snapshots") {
 		t.Errorf("exit code %d, want 0 with three files compared:\n%s", code, out)
 	}
 	if code, _ := clitest.Run(t, CheckSnapshotCommand, dir, "--changes"); code != 2 {
@@ -321,7 +321,7 @@ func TestCheckBundle_ComparesUnmodifiedSnapshots(t *testing.T) {
 		t.Fatal(err)
 	}
 	code, out = clitest.Run(t, CheckSnapshotCommand, dir)
-	if code != 3 || !strings.Contains(out, "B-2/snapshot.db is not as it was taken") {
+	if code != 3 || !strings.Contains(out, "B-2/snapshot.db has been modified since") {
 		t.Errorf("replaced snapshot: exit code %d, want 3 and the file reported as modified:\n%s", code, out)
 	}
 }
@@ -342,10 +342,10 @@ func TestCheckBundle_InconclusiveIfLiveMembersDiverged(t *testing.T) {
 	runCollect(t, "--endpoints", c.URLs()[0], dir)
 	code, out := clitest.Run(t, CheckSnapshotCommand, dir)
 	for _, want := range []string{
-		"INCONCLUSIVE: 11 keys compared on 3 files up to revision 12, and none differs",
-		"the members differed when this was taken",
-		"The members differed then. What to do next: parallax diagnose\n",
-		"What was written after the end of a file was compared without it: C ends at revision 11\n",
+		"no differences were found in 11 keys across 3 snapshots",
+		"the live members were divergent",
+		`run "parallax diagnose"`,
+		"C ends at revision 11.\n",
 	} {
 		if code != 3 || !strings.Contains(out, want) {
 			t.Errorf("exit code %d, want 3 and %q in:\n%s", code, want, out)
@@ -359,7 +359,7 @@ func TestCheckBundle_InconclusiveIfLiveMembersDiverged(t *testing.T) {
 // may have been restored between the snapshots.
 func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 	t.Parallel()
-	const unconfirmed = "  - after entry 20 of the log the files stand at different revisions (A: 11; B, C: 12)"
+	const unconfirmed = "unconfirmed missing_key /k2 on A"
 	for name, tc := range map[string]struct {
 		// appliedIndex is reported by all members before their snapshots.
 		appliedIndex  uint64
@@ -370,12 +370,11 @@ func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 		"applied index equals the consistent index": {
 			appliedIndex: 20,
 			wantCode:     1,
-			wantOutput: "A: differs from the quorum in its revision: " +
-				"an entry of the log was skipped, or applied twice\n",
+			wantOutput:   "revision_offset on A",
 		},
 		"applied index is below the consistent index": {appliedIndex: 19, wantCode: 3, wantOutput: unconfirmed},
 		"applied index is above the consistent index": {
-			appliedIndex: 25, wantCode: 1, wantOutput: "A: differs from the quorum in its revision",
+			appliedIndex: 25, wantCode: 1, wantOutput: "revision_offset on A",
 		},
 		"a member restarts during collection": {
 			appliedIndex: 20, restartMember: true, wantCode: 3, wantOutput: unconfirmed,
@@ -408,10 +407,14 @@ func TestCheckBundle_UsesLogPositionsToConfirmSkippedEntry(t *testing.T) {
 			}
 
 			runCollect(t, "--endpoints", c.URLs()[0], dir)
-			code, out := clitest.Run(t, CheckSnapshotCommand, dir)
-			if code != tc.wantCode || !strings.Contains(out, tc.wantOutput) ||
-				!strings.Contains(out, "  /k2: missing on A\n") {
-				t.Errorf("exit code %d, want %d, /k2 and %q in:\n%s", code, tc.wantCode, tc.wantOutput, out)
+			code, out := clitest.Run(t, CheckSnapshotCommand, dir, "-ojson")
+			if code != tc.wantCode {
+				t.Errorf("exit code %d, want %d:\n%s", code, tc.wantCode, out)
+			}
+			got := reporttest.Decode(t, out)
+			reporttest.ExpectFacts(t, got, tc.wantOutput)
+			if code == 1 {
+				reporttest.ExpectFacts(t, got, "missing_key /k2 on A")
 			}
 		})
 	}

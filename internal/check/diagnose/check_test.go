@@ -27,7 +27,7 @@ func TestDiagnose_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 		clitest.WriteFile(t, "password", "wrong\n")}
 	code, out := clitest.Run(t, CheckCommand, append(args, "--rate", "0")...)
 	if code != 3 || strings.Count(out, ": authentication as user root failed: ") != 3 ||
-		!strings.Contains(out, "0 of 3 members") {
+		!strings.Contains(out, "0 of 3 voting members") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	out, err := runDiagnose(t, append(args, "--duration", "1s")...)
@@ -98,11 +98,11 @@ func TestDiagnose_RedactsSecretNamesLikeCheck(t *testing.T) {
 	file := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{Records: divergentRecords})
 	for source, getOutput := range map[string]func() string{
 		"check": func() string {
-			_, out := clitest.Run(t, CheckCommand, "--endpoints", endpoint)
+			_, out := clitest.Run(t, CheckCommand, "--endpoints", endpoint, "--verbose")
 			return out
 		},
 		"check with a snapshot file": func() string {
-			_, out := clitest.Run(t, CheckSnapshotCommand, "--endpoints", endpoint, file, "--restore-commands")
+			_, out := clitest.Run(t, CheckSnapshotCommand, "--endpoints", endpoint, file, "--verbose")
 			return out
 		},
 		"diagnose": func() string {

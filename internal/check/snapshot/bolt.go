@@ -71,7 +71,7 @@ const (
 
 var (
 	byteOrder      = binary.LittleEndian
-	errNotBoltFile = errors.New("no database")
+	errNotBoltFile = errors.New("not a bbolt database")
 )
 
 // newBoltReader returns a reader for the last transaction committed to file.
@@ -125,7 +125,7 @@ func newBoltReader(file io.ReaderAt) (*boltReader, error) {
 	case latest != nil:
 		return latest, nil
 	case sawCorruptMeta:
-		return nil, errors.New("neither of its first two pages can be read")
+		return nil, errors.New("both metadata pages of the database are invalid")
 	}
 	return nil, errNotBoltFile
 }
@@ -158,7 +158,7 @@ func (r *boltReader) walkBuckets(
 	var buckets []bucketRoot
 	err = r.walkTree(ctx, r.rootPageID, func(elem leafElement) error {
 		if !elem.isBucket || len(elem.value) < bucketHeaderSize {
-			return errors.New("a bucket is none")
+			return errors.New("a bucket has an invalid header")
 		}
 		bucket := bucketRoot{name: string(elem.key), pageID: byteOrder.Uint64(elem.value)}
 		if bucket.pageID == 0 {
@@ -203,7 +203,7 @@ func (r *boltReader) walkTree(ctx context.Context, rootID uint64, visit func(lea
 			return err
 		}
 		if depth == maxTreeDepth {
-			return fmt.Errorf("page %d lies too deep", id)
+			return fmt.Errorf("page %d exceeds the maximum depth of the page tree", id)
 		}
 
 		flags := byteOrder.Uint16(page[8:])
@@ -214,12 +214,12 @@ func (r *boltReader) walkTree(ctx context.Context, rootID uint64, visit func(lea
 			return nil
 		}
 		if flags != branchPageFlag {
-			return fmt.Errorf("page %d is of another kind", id)
+			return fmt.Errorf("page %d is neither a branch page nor a leaf page", id)
 		}
 
 		count := int(byteOrder.Uint16(page[10:]))
 		if pageHeaderSize+count*elementHeaderSize > len(page) {
-			return fmt.Errorf("page %d has more elements than room", id)
+			return fmt.Errorf("page %d is too small for the number of elements that it declares", id)
 		}
 		// Copy the IDs first, because reading a child overwrites the buffer.
 		childIDs := make([]uint64, count)
@@ -241,7 +241,7 @@ func (r *boltReader) walkTree(ctx context.Context, rootID uint64, visit func(lea
 func (r *boltReader) readPage(id uint64, buf *[]byte) ([]byte, error) {
 	const numMetaPages = 2
 	if id < numMetaPages || id >= r.numPages {
-		return nil, fmt.Errorf("there is no page %d", id)
+		return nil, fmt.Errorf("the database refers to page %d, which does not exist", id)
 	}
 	read := func(size int64) error {
 		if int64(cap(*buf)) < size {
@@ -260,11 +260,11 @@ func (r *boltReader) readPage(id uint64, buf *[]byte) ([]byte, error) {
 	storedID := byteOrder.Uint64(*buf)
 	overflow := uint64(byteOrder.Uint32((*buf)[12:]))
 	if storedID != id || id+overflow >= r.numPages || int64(overflow) >= maxPageWithOverflowSize/r.pageSize {
-		return nil, fmt.Errorf("page %d is another one", id)
+		return nil, fmt.Errorf("the header of page %d contains the wrong page ID", id)
 	}
 	for i := id; i <= id+overflow; i++ {
 		if r.visitedPages[i] {
-			return nil, fmt.Errorf("page %d belongs to two others", i)
+			return nil, fmt.Errorf("page %d is referenced more than once", i)
 		}
 		r.visitedPages[i] = true
 	}
@@ -282,11 +282,11 @@ func (r *boltReader) readPage(id uint64, buf *[]byte) ([]byte, error) {
 // before the first key of a bucket and is updated as the walk proceeds.
 func walkLeafPage(page []byte, pageOffset int64, prevKey *[]byte, visit func(leafElement) error) error {
 	if len(page) < pageHeaderSize {
-		return errors.New("it is too short")
+		return errors.New("the page is shorter than a page header")
 	}
 	count := int(byteOrder.Uint16(page[10:]))
 	if pageHeaderSize+count*elementHeaderSize > len(page) {
-		return errors.New("it has more elements than room")
+		return errors.New("the page is too small for the number of elements that it declares")
 	}
 
 	prevEnd := uint64(pageHeaderSize + count*elementHeaderSize)
@@ -297,12 +297,12 @@ func walkLeafPage(page []byte, pageOffset int64, prevKey *[]byte, visit func(lea
 		valueStart := keyStart + uint64(byteOrder.Uint32(header[8:]))
 		end := valueStart + uint64(byteOrder.Uint32(header[12:]))
 		if end > uint64(len(page)) {
-			return errors.New("an element ends behind it")
+			return errors.New("an element extends beyond the end of the page")
 		}
 		// Rejecting overlaps bounds the total size of all elements by the size
 		// of the file.
 		if keyStart < prevEnd {
-			return errors.New("its elements overlap")
+			return errors.New("the elements of the page overlap")
 		}
 		prevEnd = end
 
@@ -313,7 +313,7 @@ func walkLeafPage(page []byte, pageOffset int64, prevKey *[]byte, visit func(lea
 			isBucket:    byteOrder.Uint32(header)&1 != 0,
 		}
 		if *prevKey != nil && bytes.Compare(*prevKey, elem.key) >= 0 {
-			return errors.New("its elements are out of order")
+			return errors.New("the keys of the page are out of order")
 		}
 		*prevKey = append((*prevKey)[:0], elem.key...)
 		if *prevKey == nil {

@@ -58,11 +58,12 @@ func (f *File) buildIndex(ctx context.Context, revision int64) error {
 		return context.Cause(ctx)
 	case err != nil && f.HasChecksum:
 		// The checksum matches, so the corruption predates the snapshot.
-		return corruptFileErrorf("is damaged, as the database of its member was: %v. Take one from another member", err)
+		return corruptFileErrorf("is damaged: %v. Its checksum is valid, so the member's database was already "+
+			"corrupt. Take a snapshot from another member", err)
 	case err != nil:
 		return corruptFileErrorf("is damaged: %v", err)
 	case !slices.Contains(bucketNames, "key"):
-		return &Error{Message: "is a database, and not one of etcd"}
+		return &Error{Message: "is a bbolt database, but does not contain etcd data"}
 	}
 
 	f.LastRecordRevision = builder.lastRevision
@@ -100,7 +101,7 @@ func (b *indexBuilder) addElement(bucket string, elem leafElement) error {
 		if name := string(elem.key); name == "scheduledCompactRev" || name == "finishedCompactRev" {
 			revision, _, ok := parseRevision(elem.value)
 			if !ok {
-				return fmt.Errorf("%s is no revision", name)
+				return fmt.Errorf("the metadata field %s does not contain a valid revision", name)
 			}
 			b.file.CompactRevision = max(b.file.CompactRevision, revision)
 		}
@@ -115,7 +116,7 @@ func (b *indexBuilder) addRecord(elem leafElement) error {
 	f := b.file
 	revision, isTombstone, ok := parseRevision(elem.key)
 	if !ok {
-		return errors.New("a record has no revision")
+		return errors.New("a record has an invalid revision")
 	}
 	b.lastRevision = revision
 	if revision > f.readRevision {
@@ -124,7 +125,7 @@ func (b *indexBuilder) addRecord(elem leafElement) error {
 
 	kv, err := parseKeyValue(elem.value)
 	if err != nil {
-		return fmt.Errorf("the record of revision %d cannot be read", revision)
+		return fmt.Errorf("the record for revision %d cannot be decoded", revision)
 	}
 	if len(kv.Key) == 0 {
 		// "etcdutl snapshot restore --bump-revision" writes an empty record.

@@ -39,7 +39,6 @@ import (
 	"math"
 	"os"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -52,6 +51,8 @@ type Error struct {
 	// Corrupt is true if the file is damaged, truncated or empty. It is false if
 	// the file cannot be opened, is in use, or is not an etcd snapshot.
 	Corrupt bool
+	// Packed is true if the file is an archive, or is compressed or encrypted.
+	Packed bool
 }
 
 // Error returns e.Message.
@@ -114,9 +115,9 @@ func Open(ctx context.Context, path string, shareKeysWith *File) (*File, error) 
 	case err != nil:
 		return nil, &Error{Message: "cannot be read: " + messageWithoutPath(err)}
 	case info.IsDir():
-		return nil, &Error{Message: "is a folder: give the file"}
+		return nil, &Error{Message: "is a directory, but not an etcd data directory: it does not contain member/snap/db"}
 	case !info.Mode().IsRegular():
-		return nil, &Error{Message: "is no regular file: copy it to one"}
+		return nil, &Error{Message: "is not a regular file. Save the snapshot to a file first"}
 	}
 
 	file, err := os.Open(path)
@@ -160,7 +161,8 @@ func (f *File) verifyAndIndex(ctx context.Context) (err error) {
 	case err != nil:
 		return corruptFileErrorf("is damaged: %v", err)
 	case f.Size < f.db.minFileSize():
-		return corruptFileErrorf("is cut off: it has %d of %d bytes. Copy it again",
+		return corruptFileErrorf("is truncated: it has only %d of %d bytes. Copy the file again, or use "+
+			"another snapshot",
 			f.Size, f.db.minFileSize()+sha256.Size)
 	}
 
@@ -181,33 +183,11 @@ func (f *File) verifyAndIndex(ctx context.Context) (err error) {
 func checkNotLockedByEtcd(file *os.File) error {
 	fd := int(file.Fd())
 	if errors.Is(syscall.Flock(fd, syscall.LOCK_SH|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
-		return &Error{Message: "is in use, as an etcd runs on it: take a snapshot, with etcdctl snapshot save"}
+		return &Error{Message: "is in use by a running etcd. To check this member, take a snapshot with " +
+			"\"etcdctl snapshot save\""}
 	}
 	_ = syscall.Flock(fd, syscall.LOCK_UN) // Unlocking fails harmlessly on file systems without locks.
 	return nil
-}
-
-// compressionFormats maps the magic bytes at the start of a compressed file to
-// the name of its format.
-var compressionFormats = map[string]string{
-	"PK\x03\x04":       "zip",
-	"\x1f\x8b":         "gzip",
-	"\x28\xb5\x2f\xfd": "zstd",
-	"\xfd7zXZ":         "xz",
-	"BZh":              "bzip2",
-}
-
-// unknownFormatError returns the error for a file that is not a bbolt database.
-// It names the compression format if it recognizes one.
-func (f *File) unknownFormatError() error {
-	header := make([]byte, 8)
-	n, _ := f.file.ReadAt(header, 0) // After a short read, only the bytes that were read are matched.
-	for magic, format := range compressionFormats {
-		if strings.HasPrefix(string(header[:n]), magic) {
-			return &Error{Message: "is packed with " + format + ": unpack it"}
-		}
-	}
-	return &Error{Message: "is no snapshot of etcd"}
 }
 
 // verifyChecksum checks the SHA-256 checksum at the end of the file, and sets
@@ -226,16 +206,17 @@ func (f *File) verifyChecksum(ctx context.Context) error {
 			break
 		}
 		if err != nil {
-			return corruptFileErrorf("cannot be read to its end: %s", messageWithoutPath(err))
+			return corruptFileErrorf("could not be read completely: %s", messageWithoutPath(err))
 		}
 	}
 
 	stored := make([]byte, sha256.Size)
 	if _, err := f.file.ReadAt(stored, f.Size-sha256.Size); err != nil {
-		return corruptFileErrorf("cannot be read to its end: %s", messageWithoutPath(err))
+		return corruptFileErrorf("could not be read completely: %s", messageWithoutPath(err))
 	}
 	if !bytes.Equal(hash.Sum(nil), stored) {
-		return corruptFileErrorf("is damaged: its checksum does not fit. Copy it again, or use another one")
+		return corruptFileErrorf("is damaged: its checksum does not match its contents. " +
+			"Copy the file again, or use another snapshot")
 	}
 
 	_, _ = hash.Write(stored)
@@ -381,7 +362,7 @@ func (f *File) recordsIn(r kvcheck.Range) []record {
 // and the key and value of the result point into buf.
 func (f *File) readRecord(rec record, buf []byte) (kvcheck.KV, error) {
 	if _, err := f.file.ReadAt(buf, rec.offset); err != nil {
-		return kvcheck.KV{}, corruptFileErrorf("cannot be read any more: %s", messageWithoutPath(err))
+		return kvcheck.KV{}, corruptFileErrorf("can no longer be read: %s", messageWithoutPath(err))
 	}
 	return parseKeyValue(buf)
 }

@@ -179,15 +179,15 @@ func TestOpen_ExplainsWhyFileIsUnusable(t *testing.T) {
 		wantPrefix  string
 		wantCorrupt bool
 	}{
-		"truncated to half":      {valid[:len(valid)/2], "is cut off: it has ", true},
-		"truncated to 100 bytes": {valid[:100], "is cut off: it has ", true},
+		"truncated to half":      {valid[:len(valid)/2], "is truncated: it has ", true},
+		"truncated to 100 bytes": {valid[:100], "is truncated: it has ", true},
 		"empty":                  {nil, "is empty", true},
-		"flipped bit":            {bitFlipped, "is damaged: its checksum does not fit", true},
-		"zeroed meta pages":      {append(make([]byte, 8192), valid[8192:]...), "is no snapshot of etcd", false},
-		"zip":                    {append([]byte("PK\x03\x04"), valid...), "is packed with zip: unpack it", false},
-		"gzip":                   {append([]byte("\x1f\x8b\x08"), valid...), "is packed with gzip: unpack it", false},
-		"text":                   {[]byte("{}"), "is no snapshot of etcd", false},
-		"other bbolt database":   {nonEtcdDatabase(t), "is a database, and not one of etcd", false},
+		"flipped bit":            {bitFlipped, "is damaged: its checksum does not match", true},
+		"zeroed meta pages":      {append(make([]byte, 8192), valid[8192:]...), "is not an etcd snapshot", false},
+		"zip":                    {append([]byte("PK\x03\x04"), valid...), "is a zip archive", false},
+		"gzip":                   {append([]byte("\x1f\x8b\x08"), valid...), "is compressed with gzip", false},
+		"text":                   {[]byte("{}"), "is not an etcd snapshot", false},
+		"other bbolt database":   {nonEtcdDatabase(t), "is a bbolt database", false},
 	} {
 		path := filepath.Join(t.TempDir(), "backup.db")
 		if err := os.WriteFile(path, tc.content, 0o600); err != nil {
@@ -205,8 +205,8 @@ func TestOpen_ExplainsWhyFileIsUnusable(t *testing.T) {
 		t.Fatal(err)
 	}
 	for path, wantPrefix := range map[string]string{
-		pipe:              "is no regular file",
-		t.TempDir():       "is a folder",
+		pipe:              "is not a regular file",
+		t.TempDir():       "is a directory",
 		pipe + ".missing": "cannot be read: no such file or directory",
 	} {
 		_, err := snapshot.Open(t.Context(), path, nil)
@@ -275,7 +275,7 @@ func TestOpen_RejectsOverlappingPageElements(t *testing.T) {
 	}
 
 	_, err = snapshot.Open(t.Context(), path, nil)
-	if patchedPages == 0 || err == nil || !strings.Contains(err.Error(), "its elements overlap") {
+	if patchedPages == 0 || err == nil || !strings.Contains(err.Error(), "elements of the page overlap") {
 		t.Errorf("after patching %d pages, error = %v, want overlapping elements", patchedPages, err)
 	}
 }

@@ -2,11 +2,13 @@ package check
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -60,24 +62,27 @@ func membersWith(kv *kvcheck.KV, memberIDs ...quorum.MemberID) verify.Group {
 	return verify.Group{Members: memberIDs, State: verify.State{KV: kv}}
 }
 
-// formatDiffsAsTable returns the table output for the given differences between
-// members named m1 to m5.
-func formatDiffsAsTable(maxListed int, testDiffs ...testDiff) string {
-	diffs := newDiffSet(maxListed, nil, redact.New(nil, true))
-	for _, d := range testDiffs {
-		view := &cluster.View{VoterIDs: d.voterIDs}
-		for i := range quorum.MemberID(5) {
-			view.Members = append(view.Members, &cluster.Member{ID: i + 1, Name: fmt.Sprint("m", i+1)})
-		}
-		diffs.add(view, d.Divergence)
+// buildReport returns a finished report of the given differences between members
+// named m1 to m5.
+func buildReport(maxListed int, testDiffs ...testDiff) *reportBuilder {
+	res := newReportBuilder(newDiffSet(maxListed, nil, redact.New(nil, true)))
+	res.Scan.KeysCompared = 1000
+	view := &cluster.View{}
+	for id := quorum.MemberID(1); id <= 5; id++ {
+		name := fmt.Sprint("m", uint64(id))
+		view.Members = append(view.Members, &cluster.Member{ID: id, Name: name})
+		res.Members = append(res.Members, report.Member{ID: id.String(), Name: name, Status: report.MemberOK})
 	}
-	res := result{Verdict: verify.Divergent, NumKeys: 1000}
-	res.setKeyDiffs(diffs)
-	return res.formatTable()
+	for _, d := range testDiffs {
+		view.VoterIDs = d.voterIDs
+		res.diffs.addKeys(view, d.Divergence)
+	}
+	res.finish()
+	return res
 }
 
-// Each row names the quoted key, then how it differs, then on which members.
-func TestFormatTable_SummarizesEachKeyDifference(t *testing.T) {
+// Each row names the key, then the divergent members, then how they differ.
+func TestFormatText_SummarizesEachKeyDifference(t *testing.T) {
 	const (
 		presence  = verify.FieldPresence
 		value     = verify.FieldValue | verify.FieldModRevision | verify.FieldVersion
@@ -89,52 +94,53 @@ func TestFormatTable_SummarizesEachKeyDifference(t *testing.T) {
 		wantRow string
 	}{
 		// A quorum agrees.
-		{missingOnM3("worker-007"), "worker-007: missing on m3"},
-		{threeVoterDiff("ghost", presence, missingKV, originalKV), "ghost: only on m3"},
-		{threeVoterDiff("k", value, originalKV, updatedKV), "k: other value, version on m3"},
-		{threeVoterDiff("k", revisions, originalKV, laterRevisionKV), "k: other revisions on m3"},
-		{threeVoterDiff("k", presence, originalKV, missingKV, missingKV), "k: missing on m3, m4"},
+		{missingOnM3("worker-007"), "worker-007|m3|missing"},
+		{threeVoterDiff("ghost", presence, missingKV, originalKV), "ghost|m3|extra key"},
+		{threeVoterDiff("k", value, originalKV, updatedKV), "k|m3|value differs"},
+		{threeVoterDiff("k", revisions, originalKV, laterRevisionKV), "k|m3|revision numbers differ"},
+		{fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(missingKV, 4, 5)), "k10|m4, m5|missing"},
 		{
 			fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(updatedKV, 4), membersWith(missingKV, 5)),
-			"k10: other value, version on m4, missing on m5",
-		},
-		{
-			fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(laterRevisionKV, 4), membersWith(updatedKV, 5)),
-			"k10: other revisions on m4, other value, version on m5",
+			"k10|m4, m5|missing on m5, different on the others",
 		},
 		{
 			fiveVoterDiff(membersWith(missingKV, 1, 2, 3), membersWith(originalKV, 4), membersWith(updatedKV, 5)),
-			"k10: only on m4, m5",
+			"k10|m4, m5|extra key",
 		},
 
 		// No group has a quorum.
 		{
 			fiveVoterDiff(membersWith(originalKV, 1, 2), membersWith(updatedKV, 3, 4), membersWith(missingKV, 5)),
-			"k10: on m1, m2, m3, m4, and not on m5; different value, version",
+			"k10|(no majority)|missing on m5",
 		},
-		{
-			fiveVoterDiff(membersWith(missingKV, 2, 3), membersWith(originalKV, 1)).withUnknownVoters(),
-			"k10: on m1, and not on m2, m3",
-		},
-		{missingOnM3("k").withUnknownVoters(), "k: on m1, m2, and not on m3"},
-		{threeVoterDiff("k", value, originalKV, updatedKV).withUnknownVoters(), "k: different value, version"},
+		{missingOnM3("k").withUnknownVoters(), "k|(no majority)|missing on m3"},
+		{threeVoterDiff("k", value, originalKV, updatedKV).withUnknownVoters(), "k|(no majority)|value differs"},
 
 		// The key must be quoted or encoded.
-		{missingOnM3("CONSISTENT: 0 keys differ"), "'CONSISTENT: 0 keys differ': missing on m3"},
-		{missingOnM3("base64:AQ=="), "base64:YmFzZTY0OkFRPT0=: missing on m3"},
-		{missingOnM3("\x01"), "base64:AQ==: missing on m3"},
-		{missingOnM3("\u3164"), "base64:44Wk: missing on m3"},
-		{missingOnM3("it's"), "'it'\\''s': missing on m3"},
+		{missingOnM3("CONSISTENT: 0 keys differ"), `"CONSISTENT: 0 keys differ"|m3|missing`},
+		{missingOnM3("base64:AQ=="), "base64:YmFzZTY0OkFRPT0=|m3|missing"},
+		{missingOnM3("\x01"), "base64:AQ==|m3|missing"},
+		{missingOnM3("\u3164"), "base64:44Wk|m3|missing"},
 	} {
-		if got := formatDiffsAsTable(0, tc.diff); !strings.HasPrefix(got, "  "+tc.wantRow+"\n") {
-			t.Errorf("want the first row %q in:\n%s", tc.wantRow, got)
+		got := regexp.MustCompile("  +").ReplaceAllString(buildReport(0, tc.diff).formatText(true), "|")
+		if !strings.Contains(got, "\n"+tc.wantRow+"\n") {
+			t.Errorf("want the row %q in:\n%s", tc.wantRow, got)
 		}
 	}
 }
 
-// The headline counts every divergent key once, whether or not it is listed.
-// Keys that differ only in their revisions are listed last.
-func TestFormatTable_CountsAllDivergentKeysDespiteLimit(t *testing.T) {
+func TestFinish_ComparesEachMinorityWithMajority(t *testing.T) {
+	res := buildReport(0,
+		fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(laterRevisionKV, 4), membersWith(updatedKV, 5)))
+	m4, m5 := res.Members[3].DifferenceCounts, res.Members[4].DifferenceCounts
+	if m4 != (report.Counts{KeyRevisionMismatches: 1}) || m5 != (report.Counts{ChangedKeys: 1}) {
+		t.Errorf("m4 has %+v and m5 has %+v, want one revision mismatch and one changed key", m4, m5)
+	}
+}
+
+// Every divergent key is counted once, whether or not it is listed. Keys that
+// differ only in their revisions are listed last.
+func TestFinish_CountsAllDivergentKeysDespiteLimit(t *testing.T) {
 	var diffs []testDiff
 	for i := range 6 {
 		key := fmt.Sprintf("later-%d", i)
@@ -142,20 +148,12 @@ func TestFormatTable_CountsAllDivergentKeysDespiteLimit(t *testing.T) {
 	}
 	duplicate := diffs[0]
 	diffs = append(diffs, threeVoterDiff("lost", verify.FieldPresence, originalKV, missingKV), duplicate)
-	const (
-		firstRow = "  lost: missing on m3\n"
-		headline = "DIVERGENT: 7 keys differ of 1,000 compared on 0 members, each on m3; 6 of them only in revisions"
-	)
 
-	got := formatDiffsAsTable(0, diffs...)
-	if !strings.HasPrefix(got, firstRow) || strings.Count(got, "other revisions on m3") != 6 ||
-		!strings.Contains(got, headline) {
-		t.Errorf("without a limit, want all 7 keys listed and counted:\n%s", got)
-	}
-
-	got = formatDiffsAsTable(3, diffs...)
-	if !strings.HasPrefix(got, firstRow) || strings.Count(got, " on m3\n") != 3 ||
-		!strings.Contains(got, "  … and 4 keys more (--limit)\n") || !strings.Contains(got, headline) {
-		t.Errorf("with a limit of 3, want 3 keys listed and all 7 counted:\n%s", got)
+	for limit, wantListed := range map[int]int{0: 7, 3: 3} {
+		res := buildReport(limit, diffs...)
+		if len(res.Differences) != wantListed || res.Differences[0].Key != "lost" ||
+			res.DifferenceCounts != (report.Counts{MissingKeys: 1, KeyRevisionMismatches: 6}) {
+			t.Errorf("limit %d: want %d keys listed and all 7 counted:\n%s", limit, wantListed, res.formatText(true))
+		}
 	}
 }

@@ -1,0 +1,259 @@
+package check
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// print finishes the report and writes it to w. It returns an error that carries
+// the exit code, or nil if the report is consistent.
+func (o *Options) print(r *reportBuilder, w io.Writer) error {
+	r.finish()
+	var err error
+	if o.OutputFormat == "json" {
+		err = r.WriteJSON(w)
+	} else {
+		_, err = io.WriteString(w, r.formatText(o.Verbose))
+	}
+
+	switch {
+	case err != nil:
+		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
+	case r.Status == report.StatusDivergent:
+		return cli.ExitError{Code: cli.ExitDivergent}
+	case r.Status == report.StatusInconclusive:
+		return cli.ExitError{Code: cli.ExitInconclusive}
+	}
+	return nil
+}
+
+// finish adds the differences to the report, and derives its status, the status
+// of each member and file, and its summary.
+func (r *reportBuilder) finish() {
+	r.Time.Time = time.Now()
+	r.Scan.DurationSeconds = r.Time.Sub(r.startedAt).Round(time.Millisecond).Seconds()
+	r.Differences, r.DifferenceCounts = r.diffs.differences(), r.diffs.counts
+	if !r.diffs.isEmpty() {
+		r.Status = report.StatusDivergent
+	}
+
+	hasConflictingMember := false
+	for i := range r.Members {
+		m := &r.Members[i]
+		if counts, ok := r.diffs.divergent[source{memberID: m.ID}]; ok {
+			m.Status, m.DifferenceCounts, m.RevisionOffset = report.MemberDivergent, counts, r.revisionOffsetOf(m.ID)
+		} else if r.diffs.conflicting[source{memberID: m.ID}] {
+			m.Status, hasConflictingMember = report.MemberConflicting, true
+		}
+	}
+	if hasConflictingMember {
+		r.warnf(report.CodeNoMajority, "Parallax cannot tell which members have diverged, because no majority "+
+			"agrees. See \"parallax runbook no-majority\".")
+	}
+
+	for _, file := range r.files {
+		file.Status = r.fileStatus(file)
+		r.Snapshots = append(r.Snapshots, file.Snapshot)
+	}
+	if r.SnapshotCheck != nil {
+		r.SnapshotCheck.UnconfirmedDifferences = r.unconfirmed.differences()
+	}
+	r.Summary = r.summarize()
+}
+
+// revisionOffsetOf returns the revision of a member minus that of the majority,
+// or 0 if no such difference has been confirmed.
+func (r *reportBuilder) revisionOffsetOf(memberID string) int64 {
+	d := r.diffs.revisionOffset()
+	if d == nil || !slices.Contains(d.MemberIDs, memberID) {
+		return 0
+	}
+	var offset int64
+	for _, g := range d.Groups {
+		if slices.Contains(g.MemberIDs, memberID) {
+			offset += g.Revision
+		} else if !slices.Contains(d.MemberIDs, g.MemberIDs[0]) {
+			offset -= g.Revision
+		}
+	}
+	return offset
+}
+
+func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
+	src := source{fileName: file.Name}
+	_, isDivergent := r.diffs.divergent[src]
+	var result report.ComparisonResult
+	if file.Comparison != nil {
+		result = file.Comparison.Result
+	}
+
+	switch {
+	case file.problemCode == report.CodeSnapshotDamaged:
+		return report.SnapshotDamaged
+	case isDivergent, r.diffs.conflicting[src],
+		result == report.ComparisonConflicts, result == report.ComparisonMatchesDivergentMember:
+		return report.SnapshotDivergent
+	case file.reader == nil, !file.ChecksumVerified:
+		return report.SnapshotUnverified
+	case result == report.ComparisonMatches, result == report.ComparisonMatchesSomeMembers:
+		return report.SnapshotOK
+	case result != "", r.Status == report.StatusInconclusive, len(readableFiles(r.files)) < 2:
+		return report.SnapshotUnverified
+	}
+	return report.SnapshotOK
+}
+
+// summarize returns the sentence that follows the status on the last line.
+func (r *reportBuilder) summarize() string {
+	// Good news about one file must not hide a difference between others.
+	if r.headlineIsMatch && !r.diffs.isEmpty() {
+		r.addDetailf("%s.", r.headline)
+		r.headline = ""
+	}
+	summary := r.headline
+	if summary == "" {
+		summary = r.describeComparison()
+	}
+	foundNothing := r.diffs.isEmpty() && (r.headlineIsMatch || r.headline == "" && r.Scan.KeysCompared > 0)
+	if foundNothing && r.Status == report.StatusInconclusive {
+		summary = "not everything could be verified, but " + summary
+	}
+	if r.Scan.Scope != "" {
+		summary += " (limited to " + r.Scan.Scope + ")"
+	}
+
+	var damaged []string
+	for _, file := range r.files {
+		if file.Status == report.SnapshotDamaged {
+			damaged = append(damaged, file.Name)
+		}
+	}
+	if len(damaged) == 0 {
+		return summary
+	}
+	damage := report.JoinWords(damaged) + verbFor(len(damaged), " is", " are") + " damaged"
+	if len(readableFiles(r.files)) < 2 {
+		return damage
+	}
+	return damage + "; " + summary
+}
+
+func verbFor[N int | int64](n N, singular, plural string) string {
+	if n == 1 {
+		return singular
+	}
+	return plural
+}
+
+// describeComparison summarizes the comparison of the members, or of the files,
+// with each other.
+func (r *reportBuilder) describeComparison() string {
+	switch {
+	case !r.diffs.isEmpty():
+		return r.describeDivergence()
+	case r.Scan.KeysCompared == 0 && r.Status != report.StatusConsistent:
+		return "no keys could be compared"
+	case !r.unconfirmed.isEmpty():
+		return "the snapshots have differences that could not be confirmed"
+	}
+
+	text := "no differences were found in " + report.Plural(r.Scan.KeysCompared, "key")
+	switch numFiles := len(readableFiles(r.files)); {
+	case numFiles > 1:
+		text += " across " + report.Plural(int64(numFiles), "snapshot")
+	case r.numComparedMembers < len(r.Members):
+		text += fmt.Sprintf(" on %d of %d members", r.numComparedMembers, len(r.Members))
+	default:
+		text += " on " + report.Plural(int64(r.numComparedMembers), "member")
+	}
+	if len(r.matchingMetadata) > 0 {
+		text += "; " + report.JoinWords(r.matchingMetadata) + " also match"
+	}
+	return text
+}
+
+// describeDivergence says which sources differ, and in what.
+func (r *reportBuilder) describeDivergence() string {
+	diffs := r.diffs
+	var subjects []string
+	if n := diffs.numKeys(); n > 0 {
+		subjects = append(subjects, report.FormatCount(n)+" of "+report.Plural(max(n, r.Scan.KeysCompared), "key"))
+	} else if diffs.revisionOffset() != nil {
+		// An offset usually accompanies divergent keys, so it is mentioned only alone.
+		subjects = append(subjects, "the store revision")
+	}
+	if n := diffs.counts.LeaseMismatches; n > 0 {
+		subjects = append(subjects, report.Plural(n, "lease"))
+	}
+	if diffs.counts.MemberListMismatches > 0 {
+		subjects = append(subjects, "the member list")
+	}
+	if len(diffs.listed[report.AuthMismatch]) > 0 {
+		subjects = append(subjects, "the authentication setting")
+	}
+	what := report.JoinWords(subjects)
+
+	if len(diffs.conflicting) > 0 || len(diffs.divergent) == 0 {
+		sources := "members"
+		if diffs.onlyFiles {
+			sources = "snapshots"
+		}
+		return fmt.Sprintf("the %s differ from each other in %s", sources, what)
+	}
+
+	var names []string
+	for src := range diffs.divergent {
+		names = append(names, cmp.Or(src.fileName, r.MemberNames([]string{src.memberID})[0]))
+	}
+	slices.Sort(names)
+	text := report.JoinWords(names) + verbFor(len(names), " differs", " differ") + " from the majority"
+	// With several minorities, the majority is not the same for every difference.
+	if len(diffs.minorities) == 1 {
+		majority := append(r.MemberNames(diffs.lastMajority.MemberIDs), diffs.lastMajority.SnapshotNames...)
+		text += " (" + strings.Join(majority, ", ") + ")"
+	}
+	return text + " in " + what
+}
+
+// formatText returns the finished report as text for an operator.
+func (r *reportBuilder) formatText(verbose bool) string {
+	var text strings.Builder
+	if r.heading != "" {
+		text.WriteString(escape.Text(r.heading) + "\n\n")
+	}
+
+	var details []string
+	if !r.unconfirmed.isEmpty() {
+		unconfirmed := report.Report{
+			Snapshots: r.Snapshots, Differences: r.unconfirmed.differences(), DifferenceCounts: r.unconfirmed.counts,
+		}
+		details = slices.Concat([]string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(verbose))
+	}
+	for _, file := range readableFiles(r.files) {
+		if changes := file.formatChanges(); changes != nil {
+			details = append(append(details, changes...), "")
+		}
+		if verbose || len(r.files) == 1 {
+			details = append(details, file.describe())
+		}
+	}
+	details = append(details, r.details...)
+	if verbose && r.Scan.BytesRead > 0 {
+		duration := time.Duration(r.Scan.DurationSeconds * float64(time.Second)).Round(time.Millisecond)
+		details = append(details, fmt.Sprintf("The check read %s in %s.", cli.FormatSize(r.Scan.BytesRead), duration))
+	}
+
+	// Writing to a strings.Builder never fails.
+	_ = r.WriteText(&text, report.TextOptions{
+		Verbose: verbose, Color: cli.UseColor(), Details: details, Advice: r.advice,
+	})
+	return text.String()
+}

@@ -1,0 +1,81 @@
+package reporttest
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// ExpectFacts fails the test unless [Facts] returns every string in want.
+func ExpectFacts(t testing.TB, r *report.Report, want ...string) {
+	t.Helper()
+	facts := Facts(r)
+	for _, fact := range want {
+		if !slices.Contains(facts, fact) {
+			t.Errorf("the report (%s) does not have the fact %q:\n%.3000s", r.Summary, fact, strings.Join(facts, "\n"))
+		}
+	}
+}
+
+// Facts flattens the typed fields of r into short strings, such as "missing_key
+// /a on m3", so that a test can list the ones it expects. They do not depend on
+// the wording of any message. Members appear by name, and files by base name.
+func Facts(r *report.Report) []string {
+	var facts []string
+	addf := func(format string, args ...any) { facts = append(facts, fmt.Sprintf(format, args...)) }
+
+	addf("divergent_keys=%d", r.DifferenceCounts.Keys())
+	if r.Scan != nil {
+		addf("keys_compared=%d", r.Scan.KeysCompared)
+		addf("revision=%d", r.Scan.Revision)
+	}
+	for _, n := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
+		addf("%s", n.Code)
+		for _, name := range r.MemberNames(n.MemberIDs) {
+			addf("%s for %s", n.Code, name)
+		}
+	}
+	for _, m := range r.Members {
+		addf("%s %s", m.DisplayName(), m.Status)
+		addf("%s revision_offset=%d", m.DisplayName(), m.RevisionOffset)
+	}
+	for _, s := range r.Snapshots {
+		name := filepath.Base(s.Name)
+		addf("%s %s", name, s.Status)
+		if c := s.Comparison; c != nil {
+			addf("%s result=%s", name, c.Result)
+			addf("%s matching=%s", name, strings.Join(r.MemberNames(c.MatchingMemberIDs), ","))
+			addf("%s unchanged=%d modified=%d verified=%d",
+				name, c.UnchangedKeys, c.ModifiedKeys, c.ModifiedKeysVerified)
+			addf("%s affected_by_restore=%d", name, c.KeysAffectedByRestore)
+			addf("%s fork_revision=%d", name, c.ForkRevision)
+		}
+	}
+	if c := r.SnapshotCheck; c != nil {
+		addf("values_only=%t", c.ComparedValuesOnly)
+		addf("restore_commands=%d", len(c.RestoreCommands))
+		for _, d := range c.UnconfirmedDifferences {
+			addf("unconfirmed %s", differenceFact(r, d))
+		}
+	}
+	for _, d := range r.Differences {
+		addf("%s", differenceFact(r, d))
+	}
+	return facts
+}
+
+func differenceFact(r *report.Report, d report.Difference) string {
+	fact := strings.TrimSpace(string(d.Type) + " " + d.Key + d.Subject)
+	sources := r.MemberNames(d.MemberIDs)
+	for _, name := range d.SnapshotNames {
+		sources = append(sources, filepath.Base(name))
+	}
+	if len(sources) == 0 {
+		return fact + " without majority"
+	}
+	return fact + " on " + strings.Join(sources, ",")
+}
