@@ -74,7 +74,7 @@ func registerIgnoredEtcdctlFlags(flags *pflag.FlagSet) {
 
 // LoadConnection loads the connection options for a command other than serve,
 // from the same sources as [Load]. Only those options are valid in the result,
-// and endpoints may lack a scheme; see [Config.DefaultsToTLS]. The result may
+// and endpoints may have no scheme; see [Config.DefaultsToTLS]. The result may
 // have a user without a password. isSet reports whether any source has set an
 // option.
 //

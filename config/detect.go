@@ -317,7 +317,8 @@ func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error)
 		// The API server connects through a local proxy, such as Parallax. Bypass
 		// it, because the proxy may be what is broken.
 		detected = localEtcds[0]
-		notes = append(notes, "Parallax connects to the local etcd member directly, although kube-apiserver uses "+apiServer.flagValues["endpoints"]+
+		notes = append(notes, "Parallax connects to the local etcd member directly, although kube-apiserver uses "+
+			apiServer.flagValues["endpoints"]+
 			"; if that address leads to a different cluster, set --endpoints")
 	default:
 		detected = apiServer

@@ -307,9 +307,11 @@ func TestApplyDetectedEtcd_ReportsDetectionFailures(t *testing.T) {
 		}
 	}
 	for root, want := range map[string]string{
-		ambiguousNode: "found more than one etcd configuration on this host; choose one by passing its flags:\n  RKE2: " +
+		ambiguousNode: "found more than one etcd configuration on this host; choose one by passing its flags:\n  " +
+			"RKE2: " +
 			"--endpoints=https://127.0.0.1:2379 --cacert=",
-		nodeWithoutURLs: "cannot find an etcd client URL in /etc/etcd.env (the kubespray configuration); specify the cluster " +
+		nodeWithoutURLs: "cannot find an etcd client URL in /etc/etcd.env (the kubespray configuration); specify " +
+			"the cluster " +
 			"with --endpoints, --cacert, --cert and --key",
 		nodeWithDirectory: "cannot read the kubespray configuration to locate etcd: ",
 	} {

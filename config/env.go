@@ -23,7 +23,7 @@ var unsupportedEndpointEnvVars = []string{
 }
 
 var errUnsupportedEnvVar = errors.New(
-	"Parallax does not support this environment variable; pass the address of an etcd member with --endpoints")
+	"this environment variable is not supported; pass the address of an etcd member with --endpoints")
 
 // lookupEtcdctlEnv returns the name and value of the environment variable for
 // an etcdctl flag. As in etcdctl, an empty value is the same as an unset one.

@@ -72,8 +72,8 @@ func TestLoad_UnsupportedEndpointEnvVarPreventsDetection(t *testing.T) {
 	for _, variable := range []string{"ETCDCTL_DISCOVERY_SRV=example.com", "ETCDCTL_ENDPOINT=https://a:1",
 		"ETCDCTL_PEERS=https://a:1", "ETCD_ENDPOINTS=https://a:1"} {
 		name, _, _ := strings.Cut(variable, "=")
-		want := name + ": Parallax does not support this environment variable; pass the address of an etcd " +
-			"member with --endpoints"
+		want := name + ": this environment variable is not supported; pass the address of an etcd member with " +
+			"--endpoints"
 		_, err := loadWithRoot(kubeadm, parseFlags(t, nil), []string{variable})
 		checkValidationErrors(t, err, "no file", want)
 		if _, err := loadConnection(t, []string{variable}); err == nil || err.Error() != want {

@@ -265,7 +265,8 @@ func (l *loader) readFile(path string) {
 			l.addError(location, errors.New(`the "config" option cannot be set in a configuration file; remove it`))
 		case option.Name == passwordOption, option.Name == "user" && strings.Contains(value.Value, ":"):
 			l.markSet(location, option, errors.New(
-				"the configuration file must not contain a password; store it in a separate file and set password-file"))
+				"the configuration file must not contain a password; store it in a separate file and set "+
+					"password-file"))
 		case seen[option.Name]:
 			l.addError(location, fmt.Errorf("option %q is set more than once; remove the duplicate", option.Name))
 		default:
@@ -286,7 +287,8 @@ func (l *loader) applyDetectedEtcd(root string) {
 	target, advice := l.Config, "Set these flags explicitly, so that a restart cannot select a different etcd."
 	if len(l.ListenClientURLs) > 0 {
 		target = Default() // a scratch copy
-		advice = fmt.Sprintf("The proxy never uses a detected etcd, so it sends clients to %s until you set these flags.",
+		advice = fmt.Sprintf("The proxy never uses a detected etcd, so it sends clients to %s until you set "+
+			"these flags.",
 			l.options.Lookup("endpoints").DefValue)
 	}
 

@@ -167,7 +167,8 @@ func (l *loader) validateClientAuth() {
 }
 
 const (
-	unauthenticatedListenerFormat = "listener %s does not authenticate clients, so anyone who can connect to it " +
+	unauthenticatedListenerFormat = "listener %s does not authenticate clients, so any process that can connect " +
+		"to it " +
 		`would get the etcd permissions of %s (--cert).
 Do one of the following:
   - Require client certificates: use an https:// listener with --trusted-ca-file.

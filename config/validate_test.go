@@ -29,9 +29,9 @@ func joinArgs(args ...string) string { return strings.Join(args, " ") }
 // Each conflict must produce exactly one error.
 func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
-		unauthenticatedSuffix = " does not authenticate clients, so anyone who can connect to it would get the " +
-			"etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client certificates: " +
-			"use an https:// listener with --trusted-ca-file.\n  - Listen on a Unix socket: " +
+		unauthenticatedSuffix = " does not authenticate clients, so any process that can connect to it would get " +
+			"the etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client " +
+			"certificates: use an https:// listener with --trusted-ca-file.\n  - Listen on a Unix socket: " +
 			"--listen-client-urls unix:///PATH\n  - Accept the risk: --allow-unauthenticated-clients"
 	)
 	for _, tt := range []struct {

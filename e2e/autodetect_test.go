@@ -125,7 +125,7 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 			"parallax: cannot read the kubeadm configuration to locate etcd: open /" + manifest +
 				": permission denied; run Parallax as root, or specify the cluster with --endpoints"},
 		"unreadable key": {[]string{"kubeadm"}, keyFile, 2,
-			"key file /" + keyFile + " may not be read: permission denied: give read access to the user that " +
+			"cannot read key file /" + keyFile + ": permission denied; give read access to the user that " +
 				"runs Parallax (UID 1000)"},
 		"no etcd": {nil, "", 3, "no etcd endpoint is configured, and no kube-apiserver, "},
 	} {

@@ -98,7 +98,7 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 		code := command.Run(t.Context(), args, nil, io.Discard, &stderr)
 		message := stderr.String()
 		if code != command.ExitFailure || !strings.Contains(message, file) ||
-			!strings.Contains(message, "does not answer") {
+			!strings.Contains(message, "the read timed out") {
 			t.Errorf("%s: exit code = %d, want %d and a timeout for the file: %s",
 				args, code, command.ExitFailure, message)
 		}

@@ -136,8 +136,8 @@ func (p *poller) poll() {
 }
 
 // describeProblems returns a message about expired files and reloadErr, or ""
-// if there is no problem. It includes all of them, because an operator who has
-// renewed an expired certificate needs to know why the new one was rejected.
+// if there is no problem. It includes all of them, because after renewing an
+// expired certificate, the operator needs to know why the new one was rejected.
 func describeProblems(expiry Expiry, reloadErr error) string {
 	hasExpired := func(t time.Time) bool { return !t.IsZero() && time.Now().After(t) }
 

@@ -15,7 +15,7 @@ import (
 
 // FormatKey returns the form in which all commands print a key, and which flags
 // such as --from-key and --prefix accept. A printable key is returned as it is.
-// Any other key, or one that itself starts with "base64:", is returned as
+// Other keys, and keys that start with "base64:", are returned as
 // "base64:" followed by its encoding.
 func FormatKey(key []byte) string {
 	if text := string(key); escape.IsPrintable(text) && !strings.HasPrefix(text, "base64:") {

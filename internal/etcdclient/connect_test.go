@@ -94,7 +94,8 @@ func TestConnect_AuthenticatesWithPasswordFile(t *testing.T) {
 	c.Members[0].Update(func(m *membertest.Member) { m.User, m.Password = "root", "right" })
 	_, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "unknown", "--password-file",
 		clitest.WriteFile(t, "password", "wrong\n"))
-	if err == nil || !strings.Contains(err.Error(), "authentication as user unknown failed: etcdserver: authentication failed") ||
+	if err == nil || !strings.Contains(err.Error(),
+		"authentication as user unknown failed: etcdserver: authentication failed") ||
 		strings.Contains(err.Error(), "wrong") {
 		t.Errorf("got %v, want an authentication error that omits the password", err)
 	}

@@ -56,7 +56,8 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 	case clientCertRejected && t.TLSOptions.Cert == "":
 		message = "the server requires a client certificate; set --cert and --key"
 	case clientCertRejected:
-		message = "the server rejected the client certificate " + t.TLSOptions.Cert + ": " + t.explainRejectedCert(tlsAlert)
+		message = "the server rejected the client certificate " + t.TLSOptions.Cert + ": " +
+			t.explainRejectedCert(tlsAlert)
 	case isUnknownCA && t.TLSOptions.CACert != "":
 		message = "the server certificate is not signed by any CA in " + t.TLSOptions.CACert
 	case isWrongHostname && t.TLSOptions.ServerName != "":

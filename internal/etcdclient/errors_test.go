@@ -79,13 +79,15 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"client certificate has expired": {
 			args: tlsFlags(tlsURL, expiredClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server rejected the client certificate " + expiredClient.CertFile + ": it expired on " +
+			want: tlsURL + ": the server rejected the client certificate " + expiredClient.CertFile +
+				": it expired on " +
 				yesterday.UTC().Format(time.DateOnly),
 		},
 		"client certificate of another CA": {
 			args: tlsFlags(tlsURL, otherCAClient),
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server rejected the client certificate " + otherCAClient.CertFile + ": it is not signed by a CA that " +
+			want: tlsURL + ": the server rejected the client certificate " + otherCAClient.CertFile +
+				": it is not signed by a CA that " +
 				"the member trusts",
 		},
 		"no client certificate": {
@@ -101,7 +103,8 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"no CA": {
 			args: []string{"--endpoints", tlsURL},
 			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server certificate is signed by an unknown authority; pass its CA certificate with --cacert",
+			want: tlsURL + ": the server certificate is signed by an unknown authority; pass its CA certificate " +
+				"with --cacert",
 		},
 		"member certificate has expired": {
 			args: tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
@@ -111,7 +114,8 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"member certificate for another host": {
 			args: tlsFlags(startTLSMember(ca.Issue("elsewhere", testkit.WithHosts("etcd.example"))), client),
 			kind: cluster.ProblemCertificate,
-			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those addresses, " +
+			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those " +
+				"addresses, " +
 				"or set --tls-server-name",
 		},
 		"http URL for a TLS port": {

@@ -113,7 +113,8 @@ func commandReference(commands []*cobra.Command) string {
 		}
 		fmt.Fprintf(&b, "\n## %s\n\n```text\n%s```\n%s", cmd.CommandPath(), help, note)
 	}
-	fmt.Fprintf(&b, "\n## Connection flags\n\nAll commands that connect to etcd accept these flags.\n\n```text\n%s```\n",
+	fmt.Fprintf(&b, "\n## Connection flags\n\nAll commands that connect to etcd accept these "+
+		"flags.\n\n```text\n%s```\n",
 		connectionHelp)
 	return b.String()
 }
@@ -142,7 +143,8 @@ func configurationReference(t *testing.T) string {
 			}
 			description := strings.ToUpper(f.Usage[:1]) + escapeCell(f.Usage[1:]) + "."
 			if slices.Contains(config.EtcdctlOptions(), f.Name) {
-				description += " Also read from `ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")) + "`."
+				description += " Also read from `ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")) +
+					"`."
 			}
 			if slices.Contains(config.ReloadableOptions(), f.Name) {
 				description += " **Reloaded on SIGHUP.**"

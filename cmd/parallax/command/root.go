@@ -166,7 +166,8 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 		flag, value := invalid.GetFlag(), endpoint.QuoteRedacted(invalid.GetValue())
 		switch flag.Value.Type() {
 		case "duration":
-			return cli.UsageErrorf("--%s: %s is not a valid duration; include a unit, as in 30s or 5m", flag.Name, value)
+			return cli.UsageErrorf("--%s: %s is not a valid duration; include a unit, as in 30s or 5m", flag.Name,
+				value)
 		case "int", "int64":
 			return cli.UsageErrorf("--%s: %s is not a valid integer", flag.Name, value)
 		case "bool":
