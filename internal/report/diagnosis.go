@@ -51,7 +51,7 @@ const (
 type KnownBug struct {
 	// Issue is the issue number in github.com/etcd-io/etcd.
 	Issue int `json:"issue"`
-	// Description says what triggers the bug and what it does.
+	// Description explains what triggers the bug and what it does.
 	Description string `json:"description"`
 	// UpgradeTo names the etcd versions that fix the bug.
 	UpgradeTo string `json:"upgrade_to"`
@@ -121,7 +121,7 @@ type RepairPlan struct {
 
 // A RepairStep is one step of a repair.
 type RepairStep struct {
-	// Action says what the step does.
+	// Action identifies what the step does.
 	Action RepairAction `json:"action"`
 	// Description describes the step in one line.
 	Description string `json:"description"`
@@ -163,7 +163,7 @@ type RepairChoice struct {
 	Stopped string `json:"stopped,omitempty"`
 }
 
-// A RepairAction says what a repair step does.
+// A RepairAction identifies what a repair step does.
 type RepairAction string
 
 const (
@@ -172,7 +172,7 @@ const (
 	// ActionInspectDataDir compares the database of a stopped member with the
 	// running members.
 	ActionInspectDataDir RepairAction = "inspect_data_dir"
-	// ActionChooseSurvivors asks the operator to choose the members to keep.
+	// ActionChooseSurvivors has the operator choose the members to keep.
 	ActionChooseSurvivors RepairAction = "choose_members"
 	// ActionSaveSnapshot saves a snapshot of a member that is kept.
 	ActionSaveSnapshot RepairAction = "save_snapshot"

@@ -239,8 +239,8 @@ func (b *Bundle) checkOwner() (writableByOthers bool, err error) {
 		return false, fmt.Errorf("%s is a symbolic link; pass the directory that it points to, or a new one", b.Path)
 	}
 	if stat, ok := dirInfo.Sys().(*syscall.Stat_t); ok && int(stat.Uid) != os.Geteuid() {
-		return false, fmt.Errorf("%s belongs to another user, who could read the secrets in the bundle; choose a "+
-			"new directory", b.Path)
+		return false, fmt.Errorf("%s belongs to another user, so the secrets in the bundle would not be private; "+
+			"choose a new directory", b.Path)
 	}
 	return dirInfo.Mode().Perm()&0o022 != 0, nil
 }

@@ -205,7 +205,7 @@ func TestOpen_ResumesIncompleteBundleAndPreservesCompleteOne(t *testing.T) {
 				MemberName: name,
 				WriteContent: func(_ context.Context, w io.Writer) error {
 					if name == "b" && content == "monday" {
-						return errors.New("does not answer")
+						return errors.New("unreachable")
 					}
 					_, err := io.WriteString(w, content)
 					return err

@@ -26,7 +26,7 @@ import (
 // ignored.
 //
 // If such a process still has data of this cluster, it was restored or reset on
-// purpose and may be the one that should survive. The method then returns an
+// purpose and may be the process that should survive. The method then returns an
 // error, because only the operator can decide that.
 func (o *Options) findRebootstrapped(
 	ctx context.Context, c *etcdclient.Cluster, state repair.ClusterState,

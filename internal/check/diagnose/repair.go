@@ -293,7 +293,8 @@ func checkPlanPreconditions(
 	for _, m := range obs.Members {
 		if m.SkipReason == "" && len(m.MemberList) == 1 && len(state.Members) > 1 {
 			return fmt.Errorf("%s lists itself as the only member, as it would after --force-new-cluster; decide "+
-				`whether to keep it or the other members, as described in "parallax runbook membership"`, displayName(m.Name, m.ID))
+				`whether to keep it or the other members, as described in "parallax runbook membership"`,
+				displayName(m.Name, m.ID))
 		}
 	}
 	return nil
@@ -412,7 +413,7 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	for _, arg := range o.StoppedMembers {
 		var id quorum.MemberID
 		if err := id.UnmarshalText([]byte(arg)); err != nil {
-			return nil, cli.UsageErrorf("--stopped: %s is not a member ID; pass the hexadecimal ID from the repair plan",
+			return nil, cli.UsageErrorf("--stopped: %s is not a member ID; pass the hexadecimal ID from the plan",
 				endpoint.QuoteRedacted(arg))
 		}
 		state.Stopped = append(state.Stopped, id)

@@ -150,7 +150,8 @@ func (o *Options) resumeRepair(ctx context.Context) (*repairFile, error) {
 	}
 	if time.Since(info.ModTime()) > repairFileMaxAge {
 		return nil, fmt.Errorf("%s records a repair that started on %s and has not been updated for over a day; "+
-			`run "touch" on the file to resume that repair, or move it to another directory to start over`, file.path, file.StartedAt.Format(time.DateOnly))
+			`run "touch" on the file to resume that repair, or move it to another directory to start over`,
+			file.path, file.StartedAt.Format(time.DateOnly))
 	}
 	if len(file.Progress.ToReplace) == 0 && len(o.KeepMembers) == 0 {
 		return file, nil

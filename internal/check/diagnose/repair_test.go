@@ -126,7 +126,8 @@ func TestDiagnose_DetectsClusterRebuiltWithSameIDs(t *testing.T) {
 	}
 	setRaftIndex(20)
 	out, err := runDiagnose(t, args...)
-	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was rebuilt with the same IDs") || strings.Contains(out, " NOW ") {
+	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was rebuilt with the same IDs") ||
+		strings.Contains(out, " NOW ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -143,7 +144,7 @@ func TestDiagnose_PrintsNoPlanIfProgressCannotBeSaved(t *testing.T) {
 	}
 }
 
-// A slow key scan makes the run long, but does not give the monitor any more
+// A slow key scan makes the run long, but does not give the monitor additional
 // time to confirm that a member still diverges in revisions or leases.
 func TestNewClusterState_MonitorCompleteIgnoresOtherPhases(t *testing.T) {
 	for duration, want := range map[time.Duration]bool{time.Second: false, revisionSkewConfirmTime: true} {
@@ -273,7 +274,9 @@ func TestDiagnose_PlansRepairOfMemberThatCrashesOnRead(t *testing.T) {
 		if recordChanged := simulation.Faults()[3]; err != nil || !sim.InjectFault(recordChanged, corrupted) {
 			t.Fatal("failed to inject the fault", err)
 		}
-		wantActions := []report.RepairAction{report.ActionFullScan, report.ActionSaveSnapshot, report.ActionSaveSnapshot}
+		wantActions := []report.RepairAction{
+			report.ActionFullScan, report.ActionSaveSnapshot, report.ActionSaveSnapshot,
+		}
 		for _, want := range wantActions {
 			corrupted.Start() // systemd would restart the member.
 			time.Sleep(10 * time.Second)
@@ -505,7 +508,7 @@ func TestSuggestReplacingDownMembers_RequiresQuorumInSync(t *testing.T) {
 	o.Flags = pflag.NewFlagSet("diagnose", pflag.ContinueOnError)
 	for _, leaderOf2 := range []quorum.MemberID{1, 0} {
 		obs := diagnosis.Observations{Voters: []quorum.MemberID{1, 2, 3}, Members: []diagnosis.Member{
-			{ID: 1, Leader: 1}, {ID: 2, Leader: leaderOf2}, {ID: 3, SkipReason: "it does not answer"}}}
+			{ID: 1, Leader: 1}, {ID: 2, Leader: leaderOf2}, {ID: 3, SkipReason: "unreachable"}}}
 		if offered := o.suggestReplacingDownMembers(obs) != nil; offered != (leaderOf2 == 1) {
 			t.Errorf("member 2 follows member %d; replacing member 3 is offered: %v", leaderOf2, offered)
 		}

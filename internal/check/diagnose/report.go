@@ -58,8 +58,9 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 		}
 		opts.Details = append(opts.Details, lines...)
 	}
-	if steps := bulleted("Next steps:", r.Diagnosis.NextSteps); steps != nil {
-		opts.Advice = append(steps, "")
+	opts.Advice = bulleted("Next steps:", r.Diagnosis.NextSteps)
+	if opts.Advice != nil {
+		opts.Advice = append(opts.Advice, "")
 	}
 
 	var b strings.Builder

@@ -130,7 +130,7 @@ func (o *Observations) majorityWarnings(divergent []quorum.MemberID) []report.No
 	var warnings []report.Notice
 	if len(divergent) == 0 || !o.HasAgreeingQuorum(divergent) {
 		warnings = append(warnings, report.Noticef(report.CodeNoMajority,
-			"No majority of the members is known to agree, so Parallax cannot tell which members have diverged."))
+			"No majority of the members is known to agree, so Parallax cannot determine which members have diverged."))
 	}
 	for _, sharedVote := range o.DescribeSharedVotes() {
 		warnings = append(warnings, report.Noticef(report.CodeSnapshotTransfer, "%s.", sharedVote))
@@ -284,7 +284,8 @@ func (o *Observations) analyzeWithoutDivergence() Conclusion {
 		o.detectMemberListMismatch,
 	} {
 		if p := detect(); p.evidence != nil {
-			reason := report.Noticef(p.code, "Parallax cannot confirm that the data is consistent, because %s.", p.summary)
+			reason := report.Noticef(p.code,
+				"Parallax cannot confirm that the data is consistent, because %s.", p.summary)
 			return Conclusion{
 				Verdict: verify.Inconclusive, Cause: p.cause, Explanation: p.summary, Evidence: p.evidence,
 				InconclusiveReasons: []report.Notice{reason},
@@ -387,7 +388,8 @@ func (o *Observations) detectMemberListMismatch() healthProblem {
 	var evidence []string
 	for _, group := range groups {
 		evidence = append(evidence,
-			fmt.Sprintf("The member list on %s is: %s.", o.memberNames(group.reportedBy...), formatMemberList(group.list)))
+			fmt.Sprintf("The member list on %s is: %s.",
+				o.memberNames(group.reportedBy...), formatMemberList(group.list)))
 	}
 	slices.Sort(evidence)
 	return healthProblem{

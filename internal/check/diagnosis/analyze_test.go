@@ -255,7 +255,7 @@ var analyzeTests = []struct {
 				Rule: verify.RuleLease, Subject: "ffffffffffffffff",
 				Groups: []Group{
 					{Members: memberIDs{1, 3}, State: "has the lease"},
-					{Members: memberIDs{2}, State: "lacks it"},
+					{Members: memberIDs{2}, State: "does not have it"},
 				},
 			}}
 		},
@@ -425,10 +425,11 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Members[1].AppliedIndex, obs.Members[1].InitialAppliedIndex = 90, 90
 		},
-		wantVerdict:  verify.Inconclusive,
-		wantCause:    CauseReplication,
-		wantEvidence: "m2 is at applied index 90 and is making no progress. Another member had already reached index 120",
-		wantCode:     report.CodeReplicationLag,
+		wantVerdict: verify.Inconclusive,
+		wantCause:   CauseReplication,
+		wantEvidence: "m2 is at applied index 90 and is making no progress. " +
+			"Another member had already reached index 120",
+		wantCode: report.CodeReplicationLag,
 	},
 	{
 		name:    "a lagging member is catching up",
@@ -484,7 +485,7 @@ var analyzeTests = []struct {
 		name:    "the CORRUPT alarm blames one of two members while the third is down",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[2].SkipReason = "it does not answer"
+			obs.Members[2].SkipReason = "unreachable"
 			obs.CorruptAlarmMembers = memberIDs{2}
 			obs.Divergences = []Divergence{
 				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2}, memberIDs{1})},
@@ -628,7 +629,7 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 			}
 			if !strings.Contains(strings.Join(got.NextSteps, "\n"), tc.wantNextStep) ||
 				len(got.NextSteps) == 0 && got.Verdict != verify.Consistent {
-				t.Errorf("next steps = %q, want one that contains %q", got.NextSteps, tc.wantNextStep)
+				t.Errorf("next steps = %q, want a step that contains %q", got.NextSteps, tc.wantNextStep)
 			}
 
 			var matchingIssues []int

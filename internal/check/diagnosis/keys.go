@@ -33,7 +33,7 @@ const (
 
 // InterruptionWarning is the advice that is printed after the connection to a
 // member broke during a read.
-const InterruptionWarning = "If the read crashed that member, reading the same keys again can crash another one. " +
+const InterruptionWarning = "If the read crashed that member, reading the same keys again can crash another member. " +
 	`Do not run "parallax check" or "parallax diagnose" again until all members are healthy. ` +
 	`See "parallax runbook member-lost".`
 

@@ -32,7 +32,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 			"Then compare all keys: " + checkCommand,
 		}
 	case c.Verdict == verify.Inconclusive:
-		return []string{"Resolve the problems that prevented the comparison, and then compare all keys: " + checkCommand}
+		return []string{"Resolve the problems that prevented the comparison, then compare all keys: " + checkCommand}
 	case !o.KeyScan.Complete:
 		return []string{"Compare all keys with a full scan: " + checkCommand}
 	}

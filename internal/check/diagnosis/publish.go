@@ -159,7 +159,7 @@ func (o *Observations) addDifference(r *report.Report, d Divergence) {
 	r.DifferenceCounts.IsLowerBound = !o.KeyScan.Complete
 }
 
-// differenceType says how the given groups of d differ from the majority, which
+// differenceType reports how the given groups of d differ from the majority, which
 // is nil if there is none.
 func differenceType(d Divergence, majority *Group, groups ...Group) report.DifferenceType {
 	switch {

@@ -247,7 +247,8 @@ func (o *Observations) memberWarnings() []report.Notice {
 	}
 	for _, h := range o.Hashes {
 		if h.FailureReason != "" {
-			warnings = append(warnings, report.Noticef(report.CodeHashUnavailable, "The HashKV request to %s failed: %s.",
+			warnings = append(warnings, report.Noticef(report.CodeHashUnavailable,
+				"The HashKV request to %s failed: %s.",
 				o.memberNames(h.Member), h.FailureReason).About(h.Member.String()))
 		}
 	}

@@ -12,7 +12,7 @@ func TestObservations_IsInSync(t *testing.T) {
 		{"lags only on entries written during the run",
 			func(_ *Observations, m *Member) { m.CommitIndex = 100 }, true},
 		{"applied index is stale after a snapshot", func(_ *Observations, m *Member) { m.AppliedIndex = 7 }, true},
-		{"does not respond", func(_ *Observations, m *Member) { m.SkipReason = "it does not answer" }, false},
+		{"does not respond", func(_ *Observations, m *Member) { m.SkipReason = "unreachable" }, false},
 		{"has no leader", func(_ *Observations, m *Member) { m.Leader, m.RaftTerm = 0, 9 }, false},
 		{"is a deposed leader", func(_ *Observations, m *Member) { m.Leader, m.RaftTerm = m.ID, 4 }, false},
 		{"is behind", func(_ *Observations, m *Member) { m.CommitIndex = 99 }, false},

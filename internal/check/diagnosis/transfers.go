@@ -42,7 +42,7 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	return "Parallax cannot tell " + formatTransferQuestion(memberNames, processStartTimes)
+	return "Parallax cannot determine " + formatTransferQuestion(memberNames, processStartTimes)
 }
 
 // formatTransferQuestion returns the part of the caveat that starts with
@@ -79,7 +79,7 @@ func (o *Observations) DescribeSharedVotes() []string {
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
 	if question := o.TransferQuestion(); question != "" {
-		return "Parallax cannot tell " + question
+		return "Parallax cannot determine " + question
 	}
 	return ""
 }
