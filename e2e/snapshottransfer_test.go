@@ -15,7 +15,6 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // TestSnapshotTransfer_ReceiverIsNotAnIndependentVote corrupts the leader,
@@ -186,14 +185,13 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
 				t.Error("serve drains a member")
 			}
-			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s"}} {
-				out, code := harness.RunParallax(t, append(command, "--output=json", "--endpoints="+good.ClientURL)...)
-				r := reporttest.Decode(t, out)
+			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s", "--dir=" + t.TempDir()}} {
+				r, code := harness.RunReport(t, append(command, "--endpoints="+good.ClientURL)...)
 				blamesMember := func(d report.Difference) bool { return len(d.MemberIDs) > 0 }
 				d := r.Diagnosis
 				replacesMember := d != nil && d.Repair != nil && len(d.Repair.ReplaceMemberIDs) > 0
 				if code != 1 || slices.ContainsFunc(r.Differences, blamesMember) || replacesMember {
-					t.Errorf("%s: got exit code %d, want 1 and no member blamed:\n%s", command[0], code, out)
+					t.Errorf("%s: got exit code %d, want 1 and no member blamed:\n%+v", command[0], code, r)
 				}
 			}
 		})
