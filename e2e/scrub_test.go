@@ -97,7 +97,8 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 		event := r.Decode()
 		return event.Event == report.EventResolved && slices.ContainsFunc(event.InconclusiveReasons,
 			func(n report.Notice) bool {
-				return n.Code == report.CodeMemberNotCompared && slices.Equal(n.MemberIDs, []string{c.Members[2].HexID()})
+				return n.Code == report.CodeMemberNotCompared &&
+					slices.Equal(n.MemberIDs, []string{c.Members[2].HexID()})
 			})
 	}); err != nil {
 		t.Error(err)

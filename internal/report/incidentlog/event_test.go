@@ -104,19 +104,20 @@ func (f *fixture) restart() {
 	f.setMembers(1, 1, 2, 3)
 }
 
-// compare records the values of a key on m1, m2 and so on. An empty value means
-// that the key is missing.
-func (f *fixture) compare(key string, values ...string) {
+// compare records the values of the key /a on m1, m2 and so on. An empty value
+// means that the key is missing.
+func (f *fixture) compare(values ...string) {
+	key := []byte("/a")
 	f.now = f.now.Add(time.Second)
 	var responses []kvcheck.Response
 	for i, value := range values {
 		response := kvcheck.Response{MemberID: quorum.MemberID(i + 1), Epoch: 1}
 		if value != "" {
-			response.KVs, response.Count = []kvcheck.KV{{Key: []byte(key), Value: []byte(value)}}, 1
+			response.KVs, response.Count = []kvcheck.KV{{Key: key, Value: []byte(value)}}, 1
 		}
 		responses = append(responses, response)
 	}
-	f.RecordResult(compareResponses(kvcheck.Range{Key: []byte(key), Revision: 9}, responses), &noTransfers, f.now, f.now)
+	f.RecordResult(compareResponses(kvcheck.Range{Key: key, Revision: 9}, responses), &noTransfers, f.now, f.now)
 }
 
 // scan records a full scan of the given members, two minutes from now.
@@ -180,11 +181,11 @@ func TestEvent_HealthyStartIsVerified(t *testing.T) {
 func TestEvent_IncidentIDIsStable(t *testing.T) {
 	f := newFixture(t)
 	open := func() string {
-		f.compare("/a", "x", "x", "")
+		f.compare("x", "x", "")
 		return f.next(report.EventOpened, report.StatusDivergent).Incident.ID
 	}
 	resolve := func() string {
-		f.compare("/a", "x", "x", "x")
+		f.compare("x", "x", "x")
 		f.scan(1, 2, 3)
 		return f.next(report.EventResolved, report.StatusConsistent).Incident.ID
 	}
@@ -217,12 +218,12 @@ func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 		wantMembers string
 	}{
 		{"member not scanned", func(f *fixture) {
-			f.compare("/a", "x", "x", "x")
+			f.compare("x", "x", "x")
 			f.scan(2, 3)
 		}, report.StatusInconclusive, report.CodeMemberNotCompared, "unverified ok ok"},
 		{"member removed", func(f *fixture) {
 			f.setMembers(1, 1, 2)
-			f.compare("/a", "x", "x")
+			f.compare("x", "x")
 			f.scan(1, 2)
 		}, report.StatusConsistent, report.CodeVoterMissing, "ok ok"},
 		{"one member left", func(f *fixture) {
@@ -234,7 +235,7 @@ func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFixture(t)
-			f.compare("/a", "x", "x", "")
+			f.compare("x", "x", "")
 			f.next(report.EventOpened, report.StatusDivergent)
 			tt.end(f)
 			got := f.next(report.EventResolved, tt.wantStatus)
@@ -248,16 +249,17 @@ func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 func TestEvent_CountsEachKeyOnce(t *testing.T) {
 	f := newFixture(t)
 	f.setMembers(1, 1, 2, 3, 4, 5)
-	f.compare("/a", "x", "x", "x", "", "")
+	f.compare("x", "x", "x", "", "")
 	got := f.next(report.EventOpened, report.StatusDivergent)
-	if got.DifferenceCounts != (report.Counts{MissingKeys: 1}) || memberStatuses(got) != "ok ok ok divergent divergent" {
+	if got.DifferenceCounts != (report.Counts{MissingKeys: 1}) ||
+		memberStatuses(got) != "ok ok ok divergent divergent" {
 		t.Errorf("want one key that is missing on two members, got %s", report.JSONLine(got))
 	}
 }
 
 func TestEvent_NoMajority(t *testing.T) {
 	f := newFixture(t)
-	f.compare("/a", "x", "y")
+	f.compare("x", "y")
 	got := f.next(report.EventOpened, report.StatusDivergent)
 	if !got.HasCode(report.CodeNoMajority) || memberStatuses(got) != "conflicting conflicting ok" {
 		t.Errorf("want a conflict between m1 and m2, got %s", report.JSONLine(got))
@@ -266,7 +268,7 @@ func TestEvent_NoMajority(t *testing.T) {
 
 func TestEncoder_WarnsUntilSynced(t *testing.T) {
 	f := newFixture(t)
-	f.compare("/a", "x", "x", "")
+	f.compare("x", "x", "")
 	encode := Encoder(f.next(report.EventOpened, report.StatusDivergent))
 	for _, synced := range []bool{false, true} {
 		if line := encode(1, synced); reporttest.Decode(t, line).HasCode(report.CodeLogNotDurable) == synced {
@@ -285,7 +287,7 @@ func TestStatus_DescribesCurrentState(t *testing.T) {
 		t.Errorf("want a consistent report without an incident, got %s", report.JSONLine(got))
 	}
 
-	f.compare("/a", "x", "x", "")
+	f.compare("x", "x", "")
 	opened := f.next(report.EventOpened, report.StatusDivergent)
 	got := status()
 	if got.Event != "" || got.Incident.ID != opened.Incident.ID || got.Summary != "m3 is missing 1 key (/a)" ||
@@ -293,7 +295,7 @@ func TestStatus_DescribesCurrentState(t *testing.T) {
 		t.Errorf("want the open incident, got %s", report.JSONLine(got))
 	}
 
-	f.compare("/a", "x", "x", "x")
+	f.compare("x", "x", "x")
 	if got := status(); got.Status != report.StatusDivergent || memberStatuses(got) != "ok ok unverified" {
 		t.Errorf("want m3 to be unverified until the next scan, got %s", report.JSONLine(got))
 	}

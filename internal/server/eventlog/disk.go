@@ -128,7 +128,8 @@ func (s *dirStorage) write(content []byte) error {
 		return err
 	}
 	if currentInfo, err := os.Stat(s.lockFile.Name()); err != nil || !os.SameFile(lockedInfo, currentInfo) {
-		return fmt.Errorf("directory %s was deleted while Parallax was using it: %w", s.dir, errors.Join(fs.ErrNotExist, err))
+		return fmt.Errorf("directory %s was deleted while Parallax was using it: %w",
+			s.dir, errors.Join(fs.ErrNotExist, err))
 	}
 	return smallfile.WriteAtomic(s.path(), content)
 }
