@@ -134,7 +134,8 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 				return strings.Contains(body, "INJECTED")
 			})
 			waitFor(t, "the key in the divergence log", func() bool {
-				return strings.Contains(divergenceLog.String(), "configmaps")
+				// A key with unprintable characters is encoded.
+				return strings.Contains(divergenceLog.String(), `"key":"base64:`)
 			})
 			for _, path := range []string{
 				"/readyz?verbose", "/metrics", "/v1/status", "/v1/incident?after=0", "/v1/incident/keys",
