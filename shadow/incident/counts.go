@@ -238,7 +238,7 @@ func (t *Tracker) conflictingMembers() []quorum.MemberID {
 	}
 	for key, count := range t.untracked {
 		// The groups of untracked divergences are not stored, but their members
-		// are among those that have to be scanned.
+		// also have to be scanned.
 		if key.memberID == unattributed && count.amount != 0 {
 			add(t.membersToScan())
 			if t.mustScanAll {
