@@ -68,7 +68,8 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 	t.Run("insufficient disk space", func(t *testing.T) {
 		small := newDisk(t, "size=4m").Path
 		out, code := harness.RunParallax(t, append(args, small)...)
-		if code != 3 || !strings.Contains(out, "not enough disk space") || len(bundleFiles(t, small, "snapshot.db*")) > 0 ||
+		if code != 3 || !strings.Contains(out, "not enough disk space") ||
+			len(bundleFiles(t, small, "snapshot.db*")) > 0 ||
 			len(bundleFiles(t, small, "status.json")) != 2 {
 			t.Errorf("exit %d\n%s", code, out)
 		}
