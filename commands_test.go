@@ -1,6 +1,7 @@
 package parallax
 
 import (
+	"cmp"
 	"go/ast"
 	"go/token"
 	"os"
@@ -73,7 +74,8 @@ func (s commandSet) addMatches(location, text string) {
 }
 
 // addFromFile adds the mutating commands in a file to s. In Markdown, only code
-// is searched, and each section counts as a separate location.
+// is searched, and each section counts as a separate location. A section is
+// named by the HTML anchor before its heading, or else by the heading.
 func (s commandSet) addFromFile(path, content string) {
 	if filepath.Ext(path) != ".md" {
 		for line := range strings.Lines(content) {
@@ -82,7 +84,7 @@ func (s commandSet) addFromFile(path, content string) {
 		return
 	}
 
-	var heading string
+	var heading, anchor string
 	inFence := false
 	for line := range strings.Lines(content) {
 		trimmed := strings.TrimSpace(line)
@@ -91,8 +93,11 @@ func (s commandSet) addFromFile(path, content string) {
 			inFence = !inFence
 		case inFence, strings.HasPrefix(line, "    "):
 			s.addMatches(path+"#"+heading, trimmed)
+		case strings.HasPrefix(line, `<a id="`):
+			anchor = strings.Split(line, `"`)[1]
 		case strings.HasPrefix(line, "#"):
-			heading = strings.TrimLeft(trimmed, "# ")
+			heading = cmp.Or(anchor, strings.TrimLeft(trimmed, "# "))
+			anchor = ""
 		default:
 			for _, code := range inlineCodePattern.FindAllString(line, -1) {
 				s.addMatches(path+"#"+heading, strings.Trim(code, "` "))

@@ -524,11 +524,11 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 	case state.err == nil && state.clusterID == clusterID && c.isForeign.Load():
 		return problem(ProblemForeignCluster,
 			"the member has lost its data and started a new cluster with its old IDs; "+
-				"see 'parallax runbook membership'")
+				"see 'parallax runbook foreign-cluster'")
 	case state.err == nil && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
 		return problem(ProblemForeignCluster, fmt.Sprintf(
 			"the endpoint belongs to cluster %x, but the other endpoints belong to cluster %x; "+
-				"remove it from --endpoints, or see 'parallax runbook membership' if it used "+
+				"remove it from --endpoints, or see 'parallax runbook foreign-cluster' if it used "+
 				"to be a member", state.clusterID, clusterID))
 	}
 	return Problem{URL: c.url}

@@ -97,14 +97,12 @@ func TestMetrics_DoNotUseTargetLabels(t *testing.T) {
 }
 
 // readRunbookSections returns the text of each section of docs/runbook.md,
-// keyed by the anchor of its heading.
+// keyed by the ID of its anchor.
 func readRunbookSections(t *testing.T) map[string]string {
 	t.Helper()
-	runbook := readFile(t, "../docs/runbook.md")
 	sections := map[string]string{}
-	for _, section := range regexp.MustCompile(`(?m)^#{1,2} `).Split("\n"+runbook, -1) {
-		title, body, _ := strings.Cut(section, "\n")
-		anchor := strings.ReplaceAll(strings.ToLower(title), " ", "-")
+	for _, section := range strings.Split(readFile(t, "../docs/runbook.md"), `<a id="`)[1:] {
+		anchor, body, _ := strings.Cut(section, `"`)
 		sections[anchor] = body
 	}
 	return sections

@@ -14,6 +14,7 @@ var (
 	codeFencePattern  = regexp.MustCompile("(?ms)^ *```.*?^ *```")
 	linkTargetPattern = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	headingPattern    = regexp.MustCompile(`(?m)^#+ (.*)$`)
+	htmlAnchorPattern = regexp.MustCompile(`<a id="([^"]+)">`)
 
 	// nonAnchorPattern matches the parts of a heading that GitHub omits from its
 	// anchor: link targets and punctuation.
@@ -40,12 +41,15 @@ func readMarkdownFiles(t *testing.T) map[string]string {
 }
 
 // headingAnchors returns the anchors that GitHub generates for the headings in
-// a Markdown document.
+// a Markdown document, and the explicit anchors that it defines in HTML.
 func headingAnchors(markdown string) []string {
 	var anchors []string
 	for _, heading := range headingPattern.FindAllStringSubmatch(markdown, -1) {
 		title := nonAnchorPattern.ReplaceAllString(strings.ToLower(heading[1]), "")
 		anchors = append(anchors, strings.ReplaceAll(title, " ", "-"))
+	}
+	for _, anchor := range htmlAnchorPattern.FindAllStringSubmatch(markdown, -1) {
+		anchors = append(anchors, anchor[1])
 	}
 	return anchors
 }

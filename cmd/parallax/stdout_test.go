@@ -133,7 +133,7 @@ func TestRunbook_WrapsToTerminalWidth(t *testing.T) {
 
 	stdout := &capturedTerminal{File: terminal}
 	code := command.Run(t.Context(), []string{"runbook", "apply"}, nil, stdout, io.Discard)
-	if code != command.ExitOK || !strings.Contains(stdout.String(), "\nThe members have the same log, but one\n") {
+	if code != command.ExitOK || !strings.Contains(stdout.String(), "\nMeaning: All members received the same\n") {
 		t.Errorf("exit code %d; want 0 and output that is wrapped at 40 columns:\n%s", code, stdout.String())
 	}
 }

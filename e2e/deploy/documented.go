@@ -64,7 +64,7 @@ func (r runner) testCertificateRenewal(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	matches := regexp.MustCompile("(?m)^- `([a-z]+)`: .*`kubeadm certs renew ([a-z-]+)`").FindAllSubmatch(runbook, -1)
+	matches := regexp.MustCompile(`role="([a-z]+)":\s+kubeadm certs renew ([a-z-]+)`).FindAllSubmatch(runbook, -1)
 	if len(matches) != 2 {
 		return fmt.Errorf("docs/runbook.md renews %d certificates, want 2 (listener and member)", len(matches))
 	}

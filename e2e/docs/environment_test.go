@@ -96,13 +96,13 @@ func (r *docRunner) substitute(text string) string {
 			return fmt.Sprint(status.Header.Revision - 1)
 		case "ID":
 			return fmt.Sprintf("%x", r.target.ID)
-		case "ONE", "ITS_URL":
+		case "MEMBER_URL":
 			return r.target.ClientURL
 		case "NAME":
 			return r.target.Name
 		case "DATA_DIR":
 			return r.target.DataDir
-		case "OWN_URL":
+		case "PEER_URL":
 			return r.target.PeerURL
 		case "PASSWORD":
 			return testPassword

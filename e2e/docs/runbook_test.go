@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -51,40 +50,37 @@ func (r *docRunner) corruptMember(m *cluster.Member) {
 	})
 }
 
-// runbookSection returns the commands in the code blocks of a section of the
-// runbook, and the etcdctl commands that appear inline in its text.
-func (r *docRunner) runbookSection(name string) (commands []docCommand, inline []string) {
+// runbookSection returns the commands in the section of the runbook that has
+// the given topic.
+func (r *docRunner) runbookSection(topic string) (commands []docCommand) {
 	r.Helper()
 	source, err := os.ReadFile(filepath.Join(repoRoot, "docs/runbook.md"))
 	r.must(err)
-	preceding, rest, found := strings.Cut(string(source), "\n## "+name+"\n")
-	text, _, _ := strings.Cut(rest, "\n## ")
+	preceding, rest, found := strings.Cut(string(source), `<a id="`+topic+`">`)
+	text, _, _ := strings.Cut(rest, `<a id="`)
 	if !found {
-		r.Fatalf("the runbook has no section %s", name)
+		r.Fatalf("the runbook has no topic %s", topic)
 	}
 
-	firstLine := 2 + strings.Count(preceding, "\n")
+	firstLine := 1 + strings.Count(preceding, "\n")
 	for _, c := range parseCommands(r.T, "docs/runbook.md") {
-		if c.line >= firstLine && c.line < firstLine+2+strings.Count(text, "\n") {
+		if c.line >= firstLine && c.line < firstLine+strings.Count(text, "\n") {
 			commands = append(commands, c)
 		}
 	}
-	for _, span := range regexp.MustCompile("`(etcdctl [^`]+)`").FindAllStringSubmatch(text, -1) {
-		inline = append(inline, span[1])
-	}
-	return commands, inline
+	return commands
 }
 
-// runInlineCommand runs the first inline command in a section of the runbook
-// that contains substring.
-func (r *docRunner) runInlineCommand(section, substring string) {
+// runRunbookCommand runs the first command in a section of the runbook that
+// contains substring.
+func (r *docRunner) runRunbookCommand(topic, substring string) {
 	r.Helper()
-	_, inline := r.runbookSection(section)
-	i := slices.IndexFunc(inline, func(text string) bool { return strings.Contains(text, substring) })
+	commands := r.runbookSection(topic)
+	i := slices.IndexFunc(commands, func(c docCommand) bool { return strings.Contains(c.text, substring) })
 	if i < 0 {
-		r.Fatalf("runbook section %s has no inline command with %s", section, substring)
+		r.Fatalf("runbook section %s has no command with %s", topic, substring)
 	}
-	r.runCommand(inline[i])
+	r.runCommand(commands[i].text)
 }
 
 // assertClusterHealthy checks that the member list has the expected size and no
@@ -143,7 +139,7 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 
 			r.setRunbookVariables()
 			r.runToCompletion("parallax check --endpoints $ALL")
-			r.runInlineCommand("alarm", "alarm disarm &&")
+			r.runRunbookCommand("alarm", "alarm disarm &&")
 			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
 			for before := numChecks(); numChecks() < before+2; {
 				pollDelay(t)
@@ -168,8 +164,7 @@ func TestRunbook_RecoversFromNoSpaceAlarm(t *testing.T) {
 			})
 
 			r.setRunbookVariables()
-			commands, _ := r.runbookSection("replication")
-			for _, c := range commands {
+			for _, c := range r.runbookSection("nospace") {
 				if !strings.Contains(c.text, " defrag") {
 					r.runCommand(c.text)
 					continue
@@ -215,7 +210,7 @@ func TestRunbook_RemovesZombieMember(t *testing.T) {
 
 			r.setRunbookVariables()
 			r.target.ID = fault.ZombieMemberID // substituted for the placeholder ID
-			r.runInlineCommand("membership", "member remove")
+			r.runRunbookCommand("membership", "member remove")
 			r.assertClusterHealthy()
 		})
 	}
@@ -239,7 +234,8 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 			strings.Contains(out, ": stop "+r.target.Name+", and set its data aside\n")
 	})
 	r.setRunbookVariables()
-	r.runInlineCommand("membership", "member list")
+	r.runRunbookCommand("foreign-cluster", "member list")
+	r.runRunbookCommand("foreign-cluster", "snapshot save")
 }
 
 // TestRunbook_KeepsDivergentLeaseAlive tests the command that renews a lease
@@ -262,7 +258,7 @@ func TestRunbook_KeepsDivergentLeaseAlive(t *testing.T) {
 
 	r.setRunbookVariables()
 	r.target.ID = uint64(lease.ID) // substituted for the placeholder ID
-	r.runInlineCommand("lease", "keep-alive")
+	r.runRunbookCommand("lease", "keep-alive")
 	if remainingTTL() < 58 {
 		t.Errorf("the lease expires in %d s, so it was not renewed", remainingTTL())
 	}

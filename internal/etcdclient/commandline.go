@@ -100,7 +100,7 @@ func (t *Target) EtcdctlCommand(url, args string) string {
 }
 
 // RunbookShellSetup returns a shell command that sets the variables described
-// in the runbook's chapter "shell". It sets ALL to memberURLs and KEEP to
+// in the runbook's section "shell". It sets ALL to memberURLs and KEEP to
 // keepURL, which is the URL of a member whose data is to be kept. It also
 // exports the connection settings for parallax and etcdctl.
 func (t *Target) RunbookShellSetup(memberURLs []string, keepURL string) string {

@@ -1,8 +1,9 @@
-// Package runbook implements the "parallax runbook" command, which prints parts
-// of docs/runbook.md from a copy that is embedded in the binary.
+// Package runbook implements the "parallax runbook" command, which prints
+// sections of docs/runbook.md from a copy that is embedded in the binary.
 //
-// A chapter is a section of that document with a level-2 heading. Chapters are
-// grouped into parts, which have level-1 headings.
+// A section has a level-3 heading that is preceded by an HTML anchor. The ID of
+// the anchor is the section's topic, which selects it both on the command line
+// and in a URL. Sections are grouped under level-2 headings.
 package runbook
 
 import (
@@ -11,192 +12,138 @@ import (
 	"iter"
 	"regexp"
 	"strings"
-	"unicode/utf8"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
-// A chapter is a level-2 section of the runbook.
-type chapter struct {
-	part string // the title of the enclosing level-1 section
-	name string // the title of the chapter
-	text string // Markdown, including the heading
+// A section is the part of the runbook that covers one topic.
+type section struct {
+	group string // the enclosing level-2 heading
+	topic string
+	title string
+	alert string // the alert that the section explains, if any
+	body  string // Markdown, with each paragraph or list item on one line
 }
 
-// parseChapters returns the chapters of the runbook in document order.
-func parseChapters() []chapter {
-	var chapters []chapter
-	for _, part := range strings.Split("\n"+docs.Runbook, "\n# ")[1:] {
-		title, rest, _ := strings.Cut(part, "\n")
-		for _, text := range strings.Split("\n"+rest, "\n## ")[1:] {
-			name, _, _ := strings.Cut(text, "\n")
-			chapters = append(chapters, chapter{part: title, name: name, text: "## " + strings.TrimSpace(text) + "\n"})
+var (
+	// headingPattern matches the heading of a group, or the anchor and the heading
+	// of a section.
+	headingPattern = regexp.MustCompile(`(?m)^(?:## (.*)|<a id="([a-z-]+)"></a>\n\n### (.*))$`)
+
+	alertPattern = regexp.MustCompile("(?m)^\\*\\*Alert:\\*\\* `(\\w+)`$")
+
+	// knownBugPattern matches an entry in the list of known bugs, and captures the
+	// topic that it refers to.
+	knownBugPattern = regexp.MustCompile(`(?m)^- \[Issue .*\(#([a-z-]+)\)\.$`)
+
+	shellVariablePattern = regexp.MustCompile(`\$\{?(ALL|KEEP)\b`)
+)
+
+// parseSections returns the sections of the runbook in document order.
+func parseSections() []section {
+	var sections []section
+	var group string
+	bodies := headingPattern.Split(docs.Runbook, -1)[1:]
+	for i, heading := range headingPattern.FindAllStringSubmatch(docs.Runbook, -1) {
+		if heading[1] != "" {
+			group = heading[1]
+			continue
 		}
+		s := section{group: group, topic: heading[2], title: heading[3], body: unwrap(strings.TrimSpace(bodies[i]))}
+		if match := alertPattern.FindStringSubmatch(s.body); match != nil {
+			s.alert = match[1]
+		}
+		sections = append(sections, s)
 	}
-	return chapters
+	return sections
 }
 
-// summary returns the first sentence of the chapter, without the final period.
-func (c chapter) summary() string {
-	_, text, _ := strings.Cut(c.text, "\n\n")
-	text, _, _ = strings.Cut(text, "\n\n")
-	text = strings.ReplaceAll(text, "\n", " ")
-	sentence, _, _ := strings.Cut(text+" ", ". ")
-	return strings.TrimSuffix(strings.TrimSpace(sentence), ".")
+// markdown returns the text of the section, with an underlined title.
+func (s section) markdown() string {
+	return s.title + "\n" + strings.Repeat("=", len(s.title)) + "\n\n" + s.body + "\n"
 }
 
-// Chapters yields the name and a one-sentence summary of each chapter, in
-// document order.
-func Chapters() iter.Seq2[string, string] {
-	return func(yield func(name, summary string) bool) {
-		for _, c := range parseChapters() {
-			if !yield(c.name, c.summary()) {
+// Topics yields the topic and the title of each section, in document order.
+func Topics() iter.Seq2[string, string] {
+	return func(yield func(topic, title string) bool) {
+		for _, s := range parseSections() {
+			if !yield(s.topic, s.title) {
 				return
 			}
 		}
 	}
 }
 
-// Run prints the chapter that args selects, or the list of chapters if args is
-// empty. A chapter is selected by one argument: its name, the name of an alert,
-// or the number of an etcd issue. Anything else is a usage error.
+// Run prints the section that args selects, or the list of topics if args is
+// empty. A section is selected by one argument: its topic, the name of an
+// alert, or the number of an etcd issue. Anything else is a usage error.
 func Run(w io.Writer, args []string) error {
-	chapters := parseChapters()
+	sections := parseSections()
 	if len(args) == 0 {
-		return printChapterList(w, chapters)
+		return printTopics(w, sections)
+	}
+	if len(args) > 1 {
+		return cli.UsageErrorf(`expected one topic, alert name or etcd issue number, but got %d arguments; `+
+			`run "parallax runbook" to list the topics`, len(args))
 	}
 
-	var text string
-	if len(args) == 1 {
-		text = findChapter(chapters, strings.TrimPrefix(args[0], "#"))
-	}
+	text := lookUp(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
-		var names []string
-		for _, c := range chapters {
-			names = append(names, c.name)
-		}
-		return cli.UsageErrorf("the runbook has no %s: give an alert, the number of an issue of etcd, or one of %s",
-			endpoint.QuoteRedacted(strings.Join(args, " ")), strings.Join(names, ", "))
+		return cli.UsageErrorf(`the runbook has no topic, alert or etcd issue %s; `+
+			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
 	}
 
-	// The chapter "shell" defines the variables that other chapters use.
-	if shellChapter := findChapter(chapters, "shell"); text != shellChapter && usesShellVariables(text) {
-		text += "\n" + shellChapter
+	// The reader may see only this output, so it has to define the variables.
+	if shell := lookUp(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
+		text += "\n" + shell
 	}
-	_, err := io.WriteString(w, wrapMarkdown(text, outputWidth(w)))
+	_, err := io.WriteString(w, render(text, outputWidth(w)))
 	return err
 }
 
-func usesShellVariables(text string) bool {
-	return strings.Contains(text, "$ALL") || strings.Contains(text, "${ALL") || strings.Contains(text, "$KEEP")
-}
-
-// findChapter returns the text of the chapter that matches query, or "" if
-// there is none. The query is a chapter name, the name of an alert that a
-// chapter mentions, or an etcd issue number. For an issue, the result is its
-// entry in the list of known bugs, followed by the chapter that the entry
-// refers to.
-func findChapter(chapters []chapter, query string) string {
-	// Invalid UTF-8 would make the regular expressions below fail to compile.
-	if !utf8.ValidString(query) {
-		return ""
-	}
-	for _, c := range chapters {
-		if strings.EqualFold(c.name, query) {
-			return c.text
+// lookUp returns the Markdown for a topic, an alert name or an etcd issue
+// number, or "" if there is none. For an issue, the result is its entry in the
+// list of known bugs, followed by the section that the entry refers to.
+func lookUp(sections []section, query string) string {
+	for _, s := range sections {
+		if strings.EqualFold(s.topic, query) || (s.alert != "" && strings.EqualFold(s.alert, query)) {
+			return s.markdown()
 		}
-	}
-
-	isAlertName := strings.HasPrefix(strings.ToLower(query), "parallax")
-	alertPattern := regexp.MustCompile("(?i)`" + regexp.QuoteMeta(query) + "`")
-	issuePattern := regexp.MustCompile(`(?m)^- .*\[` + regexp.QuoteMeta(query) + `\].*` + "`parallax runbook (.*)`$")
-	for _, c := range chapters {
-		if isAlertName && alertPattern.MatchString(c.text) {
-			return c.text
-		}
-		if match := issuePattern.FindStringSubmatch(c.text); match != nil {
-			entry, referencedChapter := match[0], match[1]
-			return entry + "\n\n" + findChapter(chapters, referencedChapter)
+		for _, match := range knownBugPattern.FindAllStringSubmatch(s.body, -1) {
+			if entry, topic := match[0], match[1]; strings.Contains(entry, "/issues/"+query+")") {
+				return strings.TrimPrefix(entry, "- ") + "\n\n" + lookUp(sections, topic)
+			}
 		}
 	}
 	return ""
 }
 
-// printChapterList prints the name and summary of each chapter, grouped by
-// part.
-func printChapterList(w io.Writer, chapters []chapter) error {
-	var b strings.Builder
-	part := ""
-	for _, c := range chapters {
-		if c.part != part {
-			part = c.part
-			fmt.Fprintf(&b, "%s\n", part)
-		}
-		fmt.Fprintf(&b, "  %-12s %s\n", c.name, c.summary())
+// printTopics prints the topic, the title and any alert of each section.
+func printTopics(w io.Writer, sections []section) error {
+	topicWidth := 0
+	for _, s := range sections {
+		topicWidth = max(topicWidth, len(s.topic))
 	}
-	b.WriteString("\nparallax runbook NAME prints one of them. NAME may also be an alert, or the number of an etcd " +
-		"issue. Members differ? Restart nothing, which mends no data: parallax diagnose leads to a whole cluster.\n")
+
+	var b strings.Builder
+	group := ""
+	for _, s := range sections {
+		if s.group != group {
+			group = s.group
+			fmt.Fprintf(&b, "%s:\n", group)
+		}
+		fmt.Fprintf(&b, "  %-*s  %s\n", topicWidth, s.topic, s.title)
+		if s.alert != "" {
+			fmt.Fprintf(&b, "  %-*s  (%s)\n", topicWidth, "", s.alert)
+		}
+	}
+	b.WriteString(`
+To read a section, run "parallax runbook TOPIC". You can also pass an alert name
+or an etcd issue number. If etcd members have different data, start with
+"parallax runbook divergent".
+`)
 	_, err := io.WriteString(w, b.String())
 	return err
-}
-
-const (
-	defaultColumns = 80
-	maxColumns     = 100 // longer lines are hard to read
-)
-
-// outputWidth returns the number of columns at which to wrap text for w. If w
-// is a terminal, that is its width, up to maxColumns.
-func outputWidth(w io.Writer) int {
-	if f, ok := w.(interface{ Fd() uintptr }); ok {
-		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
-			return min(int(size.Col), maxColumns)
-		}
-	}
-	return defaultColumns
-}
-
-var (
-	markdownLinkPattern = regexp.MustCompile(`\[([^\]]*)\]\([^)]*\)`)
-
-	// listMarkerPattern matches the indentation of a line and any list marker.
-	listMarkerPattern = regexp.MustCompile(`^ *(?:- |\d+\. |)`)
-
-	// wordPattern treats a code span as one word, so that an inline command is
-	// not split across lines and can be pasted.
-	wordPattern = regexp.MustCompile("(?:`[^`]*`|[^\\s`])+")
-)
-
-// wrapMarkdown wraps the lines of text at width columns, and replaces links
-// with their labels. Indented code blocks are not wrapped.
-func wrapMarkdown(text string, width int) string {
-	var out strings.Builder
-	for line := range strings.Lines(markdownLinkPattern.ReplaceAllString(text, "$1")) {
-		prefix := listMarkerPattern.FindString(line)
-		if isCodeBlock := strings.HasPrefix(line, "    "); isCodeBlock || prefix == line {
-			out.WriteString(line)
-			continue
-		}
-
-		out.WriteString(prefix)
-		column := len(prefix)
-		for i, word := range wordPattern.FindAllString(line[len(prefix):], -1) {
-			wordWidth := utf8.RuneCountInString(word)
-			if i > 0 && column+1+wordWidth > width {
-				out.WriteString("\n" + strings.Repeat(" ", len(prefix)))
-				column = len(prefix)
-			} else if i > 0 {
-				out.WriteByte(' ')
-				column++
-			}
-			out.WriteString(word)
-			column += wordWidth
-		}
-		out.WriteByte('\n')
-	}
-	return out.String()
 }

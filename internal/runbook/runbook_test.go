@@ -1,17 +1,20 @@
 package runbook
 
 import (
+	"io/fs"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
-	"unicode/utf8"
 
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
+
+const repoRoot = "../.."
 
 func runRunbook(args ...string) (string, error) {
 	var out strings.Builder
@@ -19,124 +22,166 @@ func runRunbook(args ...string) (string, error) {
 	return out.String(), err
 }
 
-// Every cause that the diagnose command can report must have a chapter.
-func TestRunbook_HasChapterForEveryCause(t *testing.T) {
-	for _, cause := range []diagnosis.Cause{
-		diagnosis.CauseApply,
-		diagnosis.CauseStorage,
-		diagnosis.CauseReplication,
-		diagnosis.CauseMembership,
-		diagnosis.CauseLease,
-		diagnosis.CauseAuth,
-		diagnosis.CauseMemberLost,
-		diagnosis.CauseAlarm,
-	} {
-		text, err := runRunbook(string(cause))
-		if err != nil || !strings.HasPrefix(text, "## "+string(cause)+"\n") || !strings.Contains(text, "**First.**") &&
-			!strings.Contains(text, "**Look at**") {
-			t.Errorf("%s: %v\n%s", cause, err, text)
+// findSection returns the section that has the given topic.
+func findSection(topic string) (s section, found bool) {
+	for _, s := range parseSections() {
+		if s.topic == topic {
+			return s, true
+		}
+	}
+	return section{}, false
+}
+
+// A heading without an anchor would be printed as part of the previous section,
+// and a repeated topic would hide a section.
+func TestRunbook_EverySectionHasUniqueTopic(t *testing.T) {
+	topics := map[string]bool{}
+	for topic := range Topics() {
+		topics[topic] = true
+	}
+	if want := strings.Count(docs.Runbook, "\n### "); len(topics) != want {
+		t.Errorf("found %d distinct topics for %d sections", len(topics), want)
+	}
+}
+
+// Every alert and every cause that the diagnose command can report must have a
+// section that states the impact and lists steps.
+func TestRunbook_ExplainsEveryCauseAndAlert(t *testing.T) {
+	topics := []string{
+		string(diagnosis.CauseApply),
+		string(diagnosis.CauseStorage),
+		string(diagnosis.CauseReplication),
+		string(diagnosis.CauseMembership),
+		string(diagnosis.CauseLease),
+		string(diagnosis.CauseAuth),
+		string(diagnosis.CauseMemberLost),
+		string(diagnosis.CauseAlarm),
+		string(diagnosis.CauseRestore),
+	}
+	for _, s := range parseSections() {
+		if s.alert != "" {
+			topics = append(topics, s.topic)
+		}
+	}
+
+	_, symptoms, _ := strings.Cut(docs.Runbook, "\n## Find your symptom\n")
+	symptoms, _, _ = strings.Cut(symptoms, "\n## ")
+	for _, topic := range topics {
+		if s, _ := findSection(topic); !strings.Contains(s.body, "**Impact:**") || !strings.Contains(s.body, "\n1. ") {
+			t.Errorf("section %s is missing, or has no impact or no steps:\n%s", topic, s.body)
+		}
+		if !strings.Contains(symptoms, "(#"+topic+")") {
+			t.Errorf("the table of symptoms does not link to %s", topic)
 		}
 	}
 }
 
-func TestRunbook_ListsChapters(t *testing.T) {
+func TestRun_ListsTopics(t *testing.T) {
 	text, err := runRunbook()
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, c := range parseChapters() {
-		if !strings.Contains(text, "  "+c.name+" ") || c.summary() == "" || len(c.summary()) > 140 {
-			t.Errorf("%s: %q", c.name, c.summary())
+	for _, s := range parseSections() {
+		for _, want := range []string{s.group + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alert} {
+			if !strings.Contains(text, want) {
+				t.Errorf("the list does not contain %q:\n%s", want, text)
+			}
 		}
-	}
-	if !strings.Contains(text, "\nLayers\n  apply ") || !strings.Contains(text, "\nProcedures\n  evidence ") {
-		t.Errorf("got\n%s", text)
 	}
 }
 
-func TestRunbook_RejectsUnknownChapter(t *testing.T) {
-	for _, args := range [][]string{{"nonsense"}, {"apply", "storage"}, {"Layers"}, {""}, {"\xff"}} {
+func TestRun_RejectsUnknownTopic(t *testing.T) {
+	for _, args := range [][]string{{"nonsense"}, {"apply", "storage"}, {"Alerts"}, {"1866"}, {""}, {"\xff"}} {
 		text, err := runRunbook(args...)
-		if clitest.ExitCode(err) != 2 || text != "" || !strings.Contains(err.Error(), "apply, storage, replication") {
+		if clitest.ExitCode(err) != 2 || text != "" || !strings.Contains(err.Error(), "to list the topics") {
 			t.Errorf("%q: %v\n%s", args, err, text)
 		}
 	}
 }
 
-// Every "parallax runbook" command in the runbook must select a chapter.
-func TestRunbook_CrossReferencesExist(t *testing.T) {
-	for _, match := range regexp.MustCompile(`parallax runbook ([\w-]*)`).FindAllStringSubmatch(docs.Runbook, -1) {
-		if match[1] == "" || findChapter(parseChapters(), match[1]) == "" {
-			t.Errorf("there is no chapter %q", match[1])
+// Messages, alerts, documents and the status page send operators to the runbook
+// with a command or a URL. Each of them must select a section.
+func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
+	// A command's argument is a topic, an alert or an issue. Placeholders such as
+	// TOPIC do not match.
+	commandPattern := regexp.MustCompile(`parallax runbook ([a-z0-9][\w-]*|Parallax\w+)`)
+	urlPattern := regexp.MustCompile(`runbook\.md#([\w-]+)`)
+	sections := parseSections()
+
+	numReferences := 0
+	err := filepath.WalkDir(repoRoot, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
 		}
+		if entry.IsDir() && slices.Contains([]string{".git", "bin", "dist"}, entry.Name()) {
+			return filepath.SkipDir
+		}
+		if !entry.Type().IsRegular() {
+			return nil
+		}
+		content, err := os.ReadFile(path)
+		for _, match := range commandPattern.FindAllSubmatch(content, -1) {
+			numReferences++
+			if lookUp(sections, string(match[1])) == "" {
+				t.Errorf("%s: %q selects no section", path, match[0])
+			}
+		}
+		for _, match := range urlPattern.FindAllSubmatch(content, -1) {
+			numReferences++
+			if !slices.ContainsFunc(sections, func(s section) bool { return s.topic == string(match[1]) }) {
+				t.Errorf("%s: %q is not a topic", path, match[0])
+			}
+		}
+		return err
+	})
+	if err != nil || numReferences < 50 {
+		t.Errorf("found %d references, want at least 50: %v", numReferences, err)
 	}
 }
 
-// The operator may see only one chapter, so its output must define every shell
+// The operator may see only one section, so its output must define every shell
 // variable that its commands use.
-func TestRunbook_DefinesShellVariablesItUses(t *testing.T) {
-	for _, c := range parseChapters() {
-		text, err := runRunbook(c.name)
+func TestRun_DefinesShellVariablesItUses(t *testing.T) {
+	for topic := range Topics() {
+		text, err := runRunbook(topic)
 		for _, match := range regexp.MustCompile(`\$\{?([A-Z]+)`).FindAllStringSubmatch(text, -1) {
 			if err != nil || strings.Count(text, "\n    "+match[1]+"=") != 1 {
-				t.Errorf("%s does not define %s exactly once (error: %v)", c.name, match[1], err)
+				t.Errorf("%s does not define %s exactly once (error: %v)", topic, match[1], err)
 			}
 		}
 	}
 }
 
 // An on-call operator may know only the name of the alert, or an etcd issue
-// number from a log or a forum. Both must select a chapter.
-func TestRunbook_FindsChapterByAlertOrIssue(t *testing.T) {
-	rules, err := os.ReadFile("../../deploy/prometheus/parallax.rules.yaml")
+// number from a log or a forum. Both must select a section.
+func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
+	rules, err := os.ReadFile(repoRoot + "/deploy/prometheus/parallax.rules.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	alerts := regexp.MustCompile(`(?s)- alert: (\w+)\n.*?runbook\.md#([\w-]+)\n`).FindAllSubmatch(rules, -1)
+	alerts := regexp.MustCompile(`(?s)- alert: (\w+)\n.*?runbook\.md#([\w-]+)\n`).FindAllStringSubmatch(string(rules), -1)
 	for _, alert := range alerts {
-		if text, err := runRunbook(string(alert[1])); err != nil ||
-			!strings.HasPrefix(text, "## "+string(alert[2])+"\n") {
-			t.Errorf("%s does not select the chapter %s: %v\n%.200s", alert[1], alert[2], err, text)
+		s, found := findSection(alert[2])
+		if text, err := runRunbook(alert[1]); err != nil || !found || !strings.HasPrefix(text, s.title+"\n") {
+			t.Errorf("%s does not select the section %s: %v\n%.200s", alert[1], alert[2], err, text)
 		}
 	}
-	issues := regexp.MustCompile(`(?m)\[(\d+)\]\(https`).FindAllStringSubmatch(docs.Runbook, -1)
+
+	issues := regexp.MustCompile(`etcd/issues/(\d+)`).FindAllStringSubmatch(docs.Runbook, -1)
 	for _, issue := range issues {
-		if text, err := runRunbook(issue[1]); err != nil || !strings.HasPrefix(text, "- ") ||
-			!strings.Contains(text, issue[1]) || !strings.Contains(text, "\n\n## ") {
+		text, err := runRunbook(issue[1])
+		entry, rest, _ := strings.Cut(text, "\n\n")
+		if err != nil || !strings.Contains(entry, issue[1]) || !strings.Contains(rest, "\n===") {
 			t.Errorf("%s: %v\n%.200s", issue[1], err, text)
 		}
 	}
 	if len(alerts) < 9 || len(issues) < 14 {
 		t.Errorf("found only %d alerts and %d issues; the patterns may be out of date", len(alerts), len(issues))
 	}
-	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "- 18667, all before 3.7.0: ") ||
-		!strings.Contains(text, "\n## apply\n") {
-		t.Errorf("18667: %v\n%.300s", err, text)
-	}
-}
 
-// Wrapping must fit prose into the terminal width without losing words, and
-// must leave the commands in code blocks unchanged.
-func TestWrapMarkdown_PreservesWordsAndCommands(t *testing.T) {
-	for _, c := range parseChapters() {
-		for _, width := range []int{40, 80, 100} {
-			text := wrapMarkdown(c.text, width)
-			for line := range strings.Lines(text) {
-				line = strings.TrimSuffix(line, "\n")
-				words := wordPattern.FindAllString(strings.TrimPrefix(line, listMarkerPattern.FindString(line)), -1)
-				if utf8.RuneCountInString(line) > width && len(words) > 1 && !strings.HasPrefix(line, "    ") {
-					t.Errorf("%s: more than %d columns: %s", c.name, width, line)
-				}
-			}
-			wantWords := strings.Fields(markdownLinkPattern.ReplaceAllString(c.text, "$1"))
-			if !slices.Equal(strings.Fields(text), wantWords) {
-				t.Errorf("%s: words were lost or broken", c.name)
-			}
-			for line := range strings.Lines(c.text) {
-				if strings.HasPrefix(line, "    ") && !strings.Contains(text, line) {
-					t.Errorf("%s: this command was changed: %s", c.name, line)
-				}
-			}
-		}
+	apply, _ := findSection("apply")
+	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "Issue 18667 ") ||
+		!strings.Contains(text, "\n\n"+apply.title+"\n") {
+		t.Errorf("18667: %v\n%.300s", err, text)
 	}
 }

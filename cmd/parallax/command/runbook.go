@@ -11,22 +11,33 @@ import (
 // newRunbook returns the "parallax runbook" command, which writes to stdout.
 func newRunbook(stdout io.Writer) *cobra.Command {
 	return &cobra.Command{
-		Use:   "runbook [CHAPTER | ALERT | ISSUE]",
-		Short: "Print what to do when members differ, or about an alert, offline",
-		Long: `Print what to do when members differ, or about an alert.
-A chapter is found by its name, by an alert of deploy/prometheus, or by the number of an issue of etcd.
-Without an argument, all chapters, one line each. The text is docs/runbook.md.`,
-		Example: `  parallax runbook apply
-  parallax runbook ParallaxMemberDivergent
+		Use:   "runbook [TOPIC | ALERT | ISSUE]",
+		Short: "Print instructions for responding to an alert or a data inconsistency",
+		Long: `Print one section of the incident response runbook. Select the section by its topic, by the name
+of a Parallax alert, or by the number of a known etcd issue. Without an argument, this command lists
+all topics.
+
+The runbook is built into Parallax, so this command works without network access. The same text is
+in docs/runbook.md in the Parallax repository.`,
+		Example: `  # List all topics.
+  parallax runbook
+
+  # Show how to repair a member that has diverged from the majority.
+  parallax runbook divergent
+
+  # Show how to respond to an alert.
+  parallax runbook ParallaxVerificationStale
+
+  # Show what etcd issue 18667 does and how to recover from it.
   parallax runbook 18667`,
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-			var names []string
-			for name, summary := range runbook.Chapters() {
+			var topics []string
+			for topic, title := range runbook.Topics() {
 				if len(args) == 0 {
-					names = append(names, cobra.CompletionWithDesc(name, summary))
+					topics = append(topics, cobra.CompletionWithDesc(topic, title))
 				}
 			}
-			return names, cobra.ShellCompDirectiveNoFileComp
+			return topics, cobra.ShellCompDirectiveNoFileComp
 		},
 		RunE: func(_ *cobra.Command, args []string) error {
 			return runbook.Run(stdout, args)

@@ -62,7 +62,7 @@ func (o *Options) findRebootstrapped(
 			if sharesData {
 				return fmt.Errorf("%s has this cluster's data but runs as a separate single-member cluster, as it "+
 					"would after being restored or reset on its own; decide which of the two clusters to keep, "+
-					`as described in "parallax runbook membership"`, m.ClientURL)
+					`as described in "parallax runbook foreign-cluster"`, m.ClientURL)
 			}
 			m.ID = quorum.MemberID(soleMember.GetID())
 			m.Name = soleMember.GetName()

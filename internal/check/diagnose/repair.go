@@ -293,7 +293,7 @@ func checkPlanPreconditions(
 	for _, m := range obs.Members {
 		if m.SkipReason == "" && len(m.MemberList) == 1 && len(state.Members) > 1 {
 			return fmt.Errorf("%s lists itself as the only member, as it would after --force-new-cluster; decide "+
-				`whether to keep it or the other members, as described in "parallax runbook membership"`,
+				`whether to keep it or the other members, as described in "parallax runbook foreign-cluster"`,
 				displayName(m.Name, m.ID))
 		}
 	}

@@ -687,7 +687,7 @@ func TestAnalyze_HandlesEveryRule(t *testing.T) {
 		if c := Analyze(obs); string(c.Cause) != info.RunbookSection || c.Explanation != info.Summary {
 			t.Errorf("%s is diagnosed as %s: %s", info.Rule, c.Cause, c.Explanation)
 		}
-		if !strings.Contains(docs.Runbook, "\n## "+info.RunbookSection+"\n") {
+		if !strings.Contains(docs.Runbook, `<a id="`+info.RunbookSection+`">`) {
 			t.Errorf("docs/runbook.md has no section %q for %s", info.RunbookSection, info.Rule)
 		}
 	}
