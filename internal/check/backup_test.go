@@ -239,7 +239,8 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		// was never deleted.
 		divergent := serve(12, 0, slices.Concat(base[:4], base[5:])...)
 		healthy := serve(12, 0, clitest.BaseRecords(put("/new", "new", 12))...)
-		run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate", "0",
+		run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate",
+			"0",
 			"--changes", "-ojson", writeSnapshotFile(t, "backup.db", base))
 		got := run.expectFacts(t, 1, "backup.db affected_by_restore=1").Snapshots[0].Comparison.Changes
 		if want := (report.KeyChange{Key: "/new", Type: report.KeyCreated}); len(got) != 1 || got[0] != want {

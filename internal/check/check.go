@@ -238,8 +238,8 @@ func (r *reportBuilder) addConnectionFailure(ctx context.Context, err error) {
 	}
 }
 
-// suggestNextCommand tells the operator how to resume an unfinished scan, and
-// how to repair divergent members. file is nil unless a snapshot was checked.
+// suggestNextCommand adds the commands that resume an unfinished scan and that
+// diagnose divergent members. file is nil unless a snapshot was checked.
 func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, membersDiverged bool) {
 	if key := res.Scan.ResumeKey; key != "" {
 		fromKey := " --from-key=" + cli.ShellQuote(key)

@@ -51,7 +51,9 @@ func TestCheck_ReportsAlarmsFirst(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.StatusErrors = []string{"memberID:2 alarm:NOSPACE ", "alarm:CORRUPT "} })
+		m.Update(func(m *membertest.Member) {
+			m.StatusErrors = []string{"memberID:2 alarm:NOSPACE ", "alarm:CORRUPT "}
+		})
 	}
 	endpoints := "--endpoints=" + c.URLs()[0]
 	runCheck(t, endpoints, "-ojson").expectFacts(t, 0, "alarm_active for B")

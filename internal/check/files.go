@@ -88,7 +88,8 @@ func (r *reportBuilder) addDivergenceAtCollection() {
 		r.Warn(notice)
 	}
 	r.NextCommand = "parallax diagnose"
-	r.advice = append(r.advice, "If the cluster has not been repaired yet, run \"parallax diagnose\" for a repair plan.")
+	r.advice = append(r.advice,
+		"If the cluster has not been repaired yet, run \"parallax diagnose\" for a repair plan.")
 }
 
 // A fileComparison holds the state of one comparison of snapshot files with

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -213,7 +214,15 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		res.diffs.addKeys(view, page.Differences...)
 		rescanDiffs.addKeys(view, page.Differences...)
 	})
-	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), &c.metadata, sink)
+	revisions := &observedRevisionSource{RevisionSource: &c.metadata}
+	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
+	if !revisions.hasFailed.Load() {
+		// The scan takes a lower revision for lag, but every member was read at the
+		// same raft index, so none of them was missing any writes.
+		rescan.SkippedMembers = slices.DeleteFunc(rescan.SkippedMembers, func(m scrub.SkippedMember) bool {
+			return m.ComparedAtOldRevision
+		})
+	}
 	complete = err == nil && rescan.NumSkippedRanges == 0
 	// The two scans saw mostly the same keys, so their counts are not added.
 	first.Keys = max(first.Keys, rescan.Keys)
@@ -247,6 +256,24 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		}
 	}
 	return complete
+}
+
+// An observedRevisionSource records whether its source ever failed to find a
+// common raft index. A scan then reads the members at the lowest revision.
+type observedRevisionSource struct {
+	scrub.RevisionSource
+	hasFailed atomic.Bool
+}
+
+// RevisionsAtIndex implements [scrub.RevisionSource].
+func (s *observedRevisionSource) RevisionsAtIndex(
+	ctx context.Context, members []*cluster.Member,
+) cluster.RevisionsAtIndex {
+	revisions := s.RevisionSource.RevisionsAtIndex(ctx, members)
+	if revisions == nil {
+		s.hasFailed.Store(true)
+	}
+	return revisions
 }
 
 // addScanToResult adds the statistics, the members, and everything that the key

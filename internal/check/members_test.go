@@ -163,8 +163,11 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 		})
 	}
 
-	runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 1,
+	got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 1,
 		"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B", "divergent_keys=2")
+	if len(got.InconclusiveReasons) > 0 {
+		t.Errorf("all keys were compared, but the report has the reasons %v", got.InconclusiveReasons)
+	}
 }
 
 // Endpoints from two clusters are a mistake. The command must not guess which
@@ -194,7 +197,7 @@ func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
 	res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
 	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
-		t.Errorf("reasons = %q, want one that names %s", reasons, c.URLs()[2])
+		t.Errorf("reasons = %q, want a single reason naming %s", reasons, c.URLs()[2])
 	}
 }
 

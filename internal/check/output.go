@@ -55,8 +55,8 @@ func (r *reportBuilder) finish() {
 		}
 	}
 	if hasConflictingMember {
-		r.warnf(report.CodeNoMajority, "Parallax cannot tell which members have diverged, because no majority "+
-			"agrees. See \"parallax runbook no-majority\".")
+		r.warnf(report.CodeNoMajority, "Parallax cannot determine which members have diverged, because no "+
+			"majority agrees. See \"parallax runbook no-majority\".")
 	}
 
 	for _, file := range r.files {
@@ -180,7 +180,7 @@ func (r *reportBuilder) describeComparison() string {
 	return text
 }
 
-// describeDivergence says which sources differ, and in what.
+// describeDivergence describes which sources differ, and in what.
 func (r *reportBuilder) describeDivergence() string {
 	diffs := r.diffs
 	var subjects []string

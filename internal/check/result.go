@@ -42,7 +42,7 @@ type reportBuilder struct {
 	mayHaveCrashedMember bool
 
 	// headline, if set, replaces the usual summary. headlineIsMatch is true if it
-	// says that a snapshot agrees with what it was compared with.
+	// states that a snapshot agrees with what it was compared with.
 	headline        string
 	headlineIsMatch bool
 	// heading, details and advice appear only in the text output.

@@ -70,11 +70,11 @@ const (
 type KeyChange struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
-	// Type says how the key has changed.
+	// Type describes how the key has changed.
 	Type ChangeType `json:"type"`
 }
 
-// A ChangeType says how a key has changed since a snapshot was taken.
+// A ChangeType describes how a key has changed since a snapshot was taken.
 type ChangeType string
 
 const (

@@ -13,7 +13,7 @@ type containerFormat struct {
 	magic  string
 	// description follows the word "is".
 	description string
-	// action and command say how to obtain the snapshot.
+	// action and command explain how to obtain the snapshot.
 	action, command string
 }
 
@@ -40,7 +40,7 @@ var openPGP = containerFormat{
 }
 
 // unknownFormatError returns the error for a file that is not a bbolt database.
-// If it recognizes the format, it says how to unpack the file.
+// If it recognizes the format, it explains how to unpack the file.
 func (f *File) unknownFormatError() error {
 	buf := make([]byte, 512)
 	n, _ := f.file.ReadAt(buf, 0) // After a short read, only the bytes that were read are matched.

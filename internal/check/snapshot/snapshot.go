@@ -115,7 +115,7 @@ func Open(ctx context.Context, path string, shareKeysWith *File) (*File, error) 
 	case err != nil:
 		return nil, &Error{Message: "cannot be read: " + messageWithoutPath(err)}
 	case info.IsDir():
-		return nil, &Error{Message: "is a directory, but not an etcd data directory: it does not contain member/snap/db"}
+		return nil, &Error{Message: "is not an etcd data directory, because it does not contain member/snap/db"}
 	case !info.Mode().IsRegular():
 		return nil, &Error{Message: "is not a regular file. Save the snapshot to a file first"}
 	}

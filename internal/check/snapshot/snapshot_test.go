@@ -136,7 +136,7 @@ func TestOpen_RevisionOfBumpedCompactedAndEmptyFiles(t *testing.T) {
 
 	empty := openSnapshot(t, writeSnapshot(t, snapshottest.Contents{}))
 	if empty.Revision != 1 || empty.CountKeys(allKeys) != 0 {
-		t.Errorf("empty: got %+v with %d keys, want no keys at revision 1", empty, empty.CountKeys(allKeys))
+		t.Errorf("empty snapshot: got %+v with %d keys, want no keys at revision 1", empty, empty.CountKeys(allKeys))
 	}
 }
 
@@ -206,7 +206,7 @@ func TestOpen_ExplainsWhyFileIsUnusable(t *testing.T) {
 	}
 	for path, wantPrefix := range map[string]string{
 		pipe:              "is not a regular file",
-		t.TempDir():       "is a directory",
+		t.TempDir():       "is not an etcd data directory",
 		pipe + ".missing": "cannot be read: no such file or directory",
 	} {
 		_, err := snapshot.Open(t.Context(), path, nil)
