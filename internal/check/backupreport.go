@@ -304,8 +304,8 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 		res.inconclusivef(report.CodeHistoryForked, "%s",
 			describeFork(r.newerFile, r.file, forkRevision, r.revisionOffsets.Dominant()))
 	} else {
-		res.inconclusivef(report.CodeHistoryForked, "Either the cluster was rolled back by a restore or by "+
-			"--force-new-cluster, or the snapshot was taken from a divergent member. %s", keepFile)
+		res.inconclusivef(report.CodeHistoryForked, "Either the cluster was rolled back (for example, by a "+
+			"restore), or the snapshot was taken from a divergent member. %s", keepFile)
 	}
 	return true
 }

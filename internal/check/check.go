@@ -155,7 +155,7 @@ func (o *Options) rejectClusterFlags() error {
 	for _, name := range []string{"endpoints", "changes", "restore-commands"} {
 		if o.Flags.Changed(name) {
 			return cli.UsageErrorf("--%s applies only when a single snapshot is compared with a live cluster; "+
-				"pass one snapshot file, or remove the flag to compare the snapshots with each other", name)
+				"pass one snapshot file, or omit the flag to compare the snapshots with each other", name)
 		}
 	}
 	return nil

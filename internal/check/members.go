@@ -2,6 +2,7 @@ package check
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -70,6 +71,8 @@ func (o *Options) compareMembers(
 	switch {
 	case ctx.Err() != nil:
 		res.markInterrupted()
+	case errors.Is(c.scanErr, scrub.ErrSuspended) && len(client.Quarantine.Interruptions()) > 0:
+		// addScanToResult reports the member and the key range.
 	case c.scanErr != nil:
 		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
 	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
