@@ -91,7 +91,7 @@ func (s commandSet) addFromFile(path, content string) {
 		switch {
 		case strings.HasPrefix(trimmed, "```"):
 			inFence = !inFence
-		case inFence, strings.HasPrefix(line, "    "):
+		case inFence:
 			s.addMatches(path+"#"+heading, trimmed)
 		case strings.HasPrefix(line, `<a id="`):
 			anchor = strings.Split(line, `"`)[1]

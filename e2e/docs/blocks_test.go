@@ -29,11 +29,7 @@ func operatorDocuments(t *testing.T) []string {
 	}
 
 	// The other reference pages are generated, and contain only synopses.
-	const apiReference = "docs/reference/api.md"
-	if _, err := os.Stat(filepath.Join(repoRoot, apiReference)); err == nil {
-		paths = append(paths, apiReference)
-	}
-	return paths
+	return append(paths, "docs/reference/api.md")
 }
 
 // docCommand is one shell command in a document.
@@ -68,7 +64,7 @@ func parseCommands(t *testing.T, document string) (commands []docCommand) {
 						document, language)
 				}
 			case *ast.CodeBlock:
-				commands = append(commands, splitCommands(source, n.Lines())...)
+				t.Errorf("%s has an indented code block, want a fenced one: %s", document, n.Lines().Value(source))
 			}
 			return ast.WalkContinue, nil
 		})

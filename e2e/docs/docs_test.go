@@ -18,10 +18,10 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // reason. Commands that start with make need no entry: they run with -n, which
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
-	"bin/parallax check    #": "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
-	"crictl ps":               "there is no kubelet",
-	"mv -b /etc/kubernetes/":  "there is no kubelet; TestControllersStayStopped moves such files",
-	"mv -n /etc/kubernetes/":  "there is no kubelet",
+	"sudo parallax check":    "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"crictl ps":              "there is no kubelet",
+	"mv -b /etc/kubernetes/": "there is no kubelet; TestControllersStayStopped moves such files",
+	"mv -n /etc/kubernetes/": "there is no kubelet",
 }
 
 // testedElsewhere maps documents that this package skips to the test that
@@ -31,29 +31,31 @@ var testedElsewhere = map[string]string{
 }
 
 // TestDocumentedCommands_Succeed runs the commands of each document in order.
+// Each document has its own clusters, so that it cannot depend on another one.
 func TestDocumentedCommands_Succeed(t *testing.T) {
 	t.Parallel()
-	env := newEnvWithClusters(t)
 	unused := maps.Clone(skippedCommands)
 	for _, document := range operatorDocuments(t) {
 		if testedElsewhere[document] != "" {
 			continue
 		}
+		commands := slices.DeleteFunc(parseCommands(t, document), func(c docCommand) bool {
+			for prefix, reason := range skippedCommands {
+				if strings.HasPrefix(strings.TrimSpace(c.text), prefix) {
+					t.Logf("%s:%d is skipped: %s", document, c.line, reason)
+					delete(unused, prefix)
+					return true
+				}
+			}
+			return false
+		})
+		if len(commands) == 0 {
+			continue
+		}
 		t.Run(document, func(t *testing.T) {
-			r := &docRunner{T: t, testEnv: env}
+			r := &docRunner{T: t, testEnv: newEnvWithClusters(t)}
 			defer r.stopServer()
-			for _, c := range parseCommands(t, document) {
-				skipReason := ""
-				for prefix, reason := range skippedCommands {
-					if strings.HasPrefix(strings.TrimSpace(c.text), prefix) {
-						skipReason = reason
-						delete(unused, prefix)
-					}
-				}
-				if skipReason != "" {
-					t.Logf("%s:%d is skipped: %s", document, c.line, skipReason)
-					continue
-				}
+			for _, c := range commands {
 				t.Logf("%s:%d", document, c.line)
 				r.runCommand(c.text)
 			}

@@ -24,7 +24,8 @@ type testEnv struct {
 	environ []string // the environment variables of commands
 	ip      string   // the address that Parallax listens on
 
-	// tlsCluster replaces the kubeadm cluster at https://127.0.0.1:2379.
+	// tlsCluster replaces the kubeadm cluster at https://127.0.0.1:2379, and
+	// the cluster at https://etcd-N.example.com:2379.
 	tlsCluster *cluster.Cluster
 	// serverCert replaces etcd's server certificate.
 	serverCert testkit.KeyPair
@@ -65,7 +66,8 @@ func (e *testEnv) substitutions() []string {
 		"/etc/kubernetes/pki/apiserver-etcd-client.crt", e.clientCert.CertFile,
 		"/etc/kubernetes/pki/apiserver-etcd-client.key", e.clientCert.KeyFile,
 		"/etc/parallax/", inDir(""),
-		"/var/log/", inDir(""),
+		"/usr/local/bin/", inDir(""),
+		"/var/lib/parallax", inDir("data"),
 		"/var/lib/etcd", e.target.DataDir,
 		"N1=URL1,N2=URL2,N3=URL3", e.initialCluster(),
 	}
@@ -73,6 +75,9 @@ func (e *testEnv) substitutions() []string {
 		pairs = append([]string{
 			"https://127.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379", endpoints(e.tlsCluster),
 		}, pairs...)
+		for i, m := range e.tlsCluster.Members {
+			pairs = append(pairs, fmt.Sprintf("https://etcd-%d.example.com:2379", i+1), m.ClientURL)
+		}
 		pairs = append(pairs, "https://127.0.0.1:2379", e.tlsCluster.Members[0].ClientURL,
 			"/etc/kubernetes/pki/etcd/ca.crt", e.tlsCluster.CA.CertFile)
 	}
@@ -128,17 +133,17 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 	before, after = func() {}, func() {}
 	text = strings.TrimSpace(text)
 	switch {
-	case strings.Contains(text, "/var/lib/etcd/member/snap/db"):
-		// This command reads the database of a stopped member while the other two
-		// differ from each other.
+	case strings.Contains(text, "check-snapshot /var/lib/etcd"):
+		// This command reads the data directory of a stopped member, which has
+		// no checksum.
 		original := r.target
 		before = func() {
-			r.target = r.plainCluster.Members[1]
+			r.target, r.allowInconclusive = r.tlsCluster.Members[1], true
 			r.must(r.target.Stop())
 		}
 		after = func() {
 			r.must(r.target.Start(r.Context()))
-			r.target = original
+			r.target, r.allowInconclusive = original, false
 		}
 	case strings.HasPrefix(text, "etcdctl user grant-role "):
 		// The user must not be able to write. The document's next command
@@ -149,6 +154,15 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 		}
 	case strings.HasPrefix(text, "export ETCDCTL_USER="):
 		before = func() { r.must(r.enableAuth(r.Context())) }
+	case strings.HasPrefix(text, "parallax status") && !strings.Contains(text, "--probe"):
+		// The status is inconclusive until the first full scan has finished.
+		before = func() {
+			if r.server == nil {
+				r.startServer(r.substitute("parallax serve --endpoints https://etcd-1.example.com:2379 " +
+					"--cacert ca.crt --cert client.crt --key client.key"))
+			}
+			r.runToCompletion("until parallax status >/dev/null; [ $? -ne 3 ]; do sleep 0.2; done")
+		}
 	case strings.Contains(text, "/v1/incident") && r.server == nil:
 		before = func() {
 			if !r.isDivergent {
@@ -225,6 +239,13 @@ func newEnvWithClusters(t *testing.T) *testEnv {
 	e.serverCert = e.tlsCluster.CA.Issue("server", testkit.WithHosts(e.ip))
 	e.clientCert = e.tlsCluster.CA.Issue("apiserver-etcd-client",
 		testkit.WithCommonName("kube-apiserver-etcd-client"))
+	for name, path := range map[string]string{
+		"ca.crt": e.tlsCluster.CA.CertFile, "client.crt": e.clientCert.CertFile, "client.key": e.clientCert.KeyFile,
+	} {
+		if err := os.Symlink(path, filepath.Join(e.dir, name)); err != nil {
+			t.Fatal(err)
+		}
+	}
 	e.plainCluster = cluster.StartT(t, cluster.Options{})
 	e.target = e.plainCluster.Members[2]
 	for i := range 10 {

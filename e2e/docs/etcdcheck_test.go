@@ -13,9 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 )
 
-// TestFAQ_EtcdCorruptionChecks verifies what docs/faq.md says about etcd's own
+// TestEtcdCorruptionChecks verifies what docs/concepts.md says about etcd's own
 // corruption checks. It enables all of them and has a follower skip a write.
-func TestFAQ_EtcdCorruptionChecks(t *testing.T) {
+func TestEtcdCorruptionChecks(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{
 		// The leader performs the checks, so it must not change even on a busy

@@ -34,6 +34,9 @@ type docRunner struct {
 	variables string           // assignments so far, prepended to each command
 	server    *process.Process // the running "parallax serve", if any
 	serverLog bytes.Buffer     // its standard error
+
+	// allowInconclusive is set while a command may exit with code 3.
+	allowInconclusive bool
 }
 
 // variableAssignment matches a command that only assigns shell variables.
@@ -72,10 +75,12 @@ func (r *docRunner) runCommand(text string) {
 
 // shellPrelude adapts programs to a test. make only checks that it knows the
 // target, curl fails on an HTTP error and ignores the user's configuration, and
-// jq writes each line immediately, as it does on a terminal.
+// jq writes each line immediately, as it does on a terminal. sudo runs its
+// command as the current user.
 const shellPrelude = `make() { command make -n -C "$ROOT" "$@"; }
 curl() { command curl --disable --noproxy '*' --fail --show-error "$@"; }
 jq() { command jq --unbuffered "$@"; }
+sudo() { "$@"; }
 `
 
 // shellCommand returns a command that runs text in bash. It has its own process
@@ -106,7 +111,7 @@ func (r *docRunner) runToCompletion(text string) {
 		r.must(testkit.CheckNoCrash(out))
 		var exitErr *exec.ExitError
 		switch {
-		case err == nil:
+		case err == nil, r.allowInconclusive && errors.As(err, &exitErr) && exitErr.ExitCode() == 3:
 			r.Logf("%.2000s", out)
 			return
 		case errors.As(err, &exitErr) && exitErr.ExitCode() == 1 && r.isDivergent &&

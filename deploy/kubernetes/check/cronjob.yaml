@@ -9,20 +9,25 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 0 # a Job that fails has something to say: exit code 1 is "members differ", 3 "not all could be compared"
+      # Do not retry a failed check. Exit code 1 means that the members have
+      # diverged, and 3 means that the check was inconclusive.
+      backoffLimit: 0
       template:
         spec:
           restartPolicy: Never
-          hostNetwork: true # etcd's own address on this node
+          # The host network lets Parallax reach etcd at its loopback address.
+          hostNetwork: true
           automountServiceAccountToken: false
           enableServiceLinks: false
           affinity:
             nodeAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
-                nodeSelectorTerms: # either
+                # A node must match at least one of these terms.
+                nodeSelectorTerms:
                   - matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
                   - matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
-              preferredDuringSchedulingIgnoredDuringExecution: # RKE2 and k3s can have control-plane nodes without etcd
+              # RKE2 and k3s can have control plane nodes that do not run etcd.
+              preferredDuringSchedulingIgnoredDuringExecution:
                 - weight: 100
                   preference:
                     matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
@@ -30,12 +35,16 @@ spec:
           containers:
             - name: parallax
               image: ghcr.io/etcd-parallax/parallax:v0.1.0
-              args: [check, --wait=10m] # for a member that is just being restarted
+              # --wait gives a restarting member time to come back.
+              args: [check, --wait=10m]
               envFrom:
-                - configMapRef: {name: parallax, optional: true} # any flag, as PARALLAX_ENDPOINTS
+                # Set options here as variables, such as PARALLAX_ENDPOINTS.
+                - configMapRef: {name: parallax, optional: true}
               resources:
                 requests: {cpu: 100m, memory: 64Mi}
-              # The keys are root's alone (0600): root reads them without any capability, and with SELinux as spc_t.
+              # etcd's private keys are readable only by root (mode 0600). Root
+              # needs no capabilities to read them, but needs the spc_t type
+              # under SELinux.
               securityContext:
                 runAsUser: 0
                 allowPrivilegeEscalation: false
@@ -46,7 +55,8 @@ spec:
               volumeMounts:
                 - {name: kubernetes, mountPath: /etc/kubernetes, readOnly: true}
                 - {name: rancher, mountPath: /var/lib/rancher, readOnly: true}
-          # Where installers keep etcd's certificates. kubelet makes an empty folder of the one that is not there.
+          # Each distribution stores etcd's certificates in one of these
+          # directories. The kubelet creates any directory that does not exist.
           volumes:
             - name: kubernetes
               hostPath: {path: /etc/kubernetes, type: DirectoryOrCreate}

@@ -1,4 +1,5 @@
-# Parallax beside kube-apiserver, for its traffic. On a node of kubeadm parallax.yaml is copied as it is; ../rke2 has it for RKE2.
+# A static Pod that proxies kube-apiserver's etcd traffic. On kubeadm, copy
+# parallax.yaml to the node directly. For RKE2, use ../rke2.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

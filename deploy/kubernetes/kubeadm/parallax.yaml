@@ -1,5 +1,7 @@
-# Parallax on a control-plane node of kubeadm: copy it to /etc/kubernetes/manifests/. kubeadm leaves it alone, whatever it upgrades.
-# (../rke2 changes some of its lines by their number.)
+# Runs Parallax as a proxy on a kubeadm control plane node. Copy this file to
+# /etc/kubernetes/manifests/. kubeadm never modifies it.
+#
+# ../rke2 patches the arguments and volumes by index, so keep their order.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -9,18 +11,24 @@ metadata:
 spec:
   hostNetwork: true
   priorityClassName: system-node-critical
-  priority: 2000001000 # of that class, as kubeadm writes it: kubelet does not look it up for static Pods when a node shuts down
+  # This is the value of system-node-critical. As in kubeadm's own manifests, it
+  # is explicit because the kubelet does not resolve the priority class of a
+  # static Pod during node shutdown.
+  priority: 2000001000
   containers:
     - name: parallax
       image: ghcr.io/etcd-parallax/parallax:v0.1.0
       args:
         - serve
-        # kube-apiserver shows the certificate here that it shows to etcd, and everybody else is refused.
+        # Clients must present a certificate signed by etcd's CA, as
+        # kube-apiserver already does.
         - --listen-client-urls=https://127.0.0.1:23790
         - --cert-file=/etc/kubernetes/pki/etcd/server.crt
         - --key-file=/etc/kubernetes/pki/etcd/server.key
         - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
-        # Name the members of all nodes behind this one, as https://10.0.0.1:2379,https://10.0.0.2:2379: clients get that of their own node first.
+        # Append the addresses of all etcd members, for example
+        # https://10.0.0.1:2379,https://10.0.0.2:2379. Parallax prefers the
+        # member on this node.
         - --endpoints=https://127.0.0.1:2379
         - --cacert=/etc/kubernetes/pki/etcd/ca.crt
         - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
@@ -30,13 +38,16 @@ spec:
         - --log-format=json
       ports:
         - {name: parallax, containerPort: 23794}
-      # No liveness probe: it would cut the path to etcd to mend it.
+      # There is no liveness probe, because a restart would disconnect the
+      # clients from etcd.
       readinessProbe:
         httpGet: {host: 127.0.0.1, path: /readyz, port: 23794}
-      # No limits: throttled or killed, it would hold up every call.
+      # There are no resource limits, because throttling or killing the proxy
+      # would delay every etcd request.
       resources:
         requests: {cpu: 100m, memory: 64Mi}
-      # The keys are root's alone (0600): root reads them without any capability, and with SELinux as spc_t.
+      # etcd's private keys are readable only by root (mode 0600). Root needs no
+      # capabilities to read them, but needs the spc_t type under SELinux.
       securityContext:
         runAsUser: 0
         allowPrivilegeEscalation: false

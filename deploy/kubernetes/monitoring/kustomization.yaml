@@ -1,8 +1,10 @@
-# For the Prometheus operator: what is scraped, in all namespaces, and ../../prometheus/parallax.rules.yaml as a PrometheusRule.
+# Configures the Prometheus Operator to scrape Parallax in all namespaces, and
+# installs ../../prometheus/parallax.rules.yaml as a PrometheusRule.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kube-system
-# kube-prometheus-stack takes in only what has the name of its own Helm release, which is often this.
+# kube-prometheus-stack selects only objects whose release label matches the
+# name of its Helm release. Change this value if your release has another name.
 labels: [{pairs: {release: kube-prometheus-stack}}]
 resources:
   - podmonitor.yaml

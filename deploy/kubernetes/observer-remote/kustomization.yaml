@@ -1,5 +1,7 @@
-# The observer of an etcd that is not on a node of this cluster. It wants a namespace `parallax` with a ConfigMap `parallax` (PARALLAX_ENDPOINTS)
-# and a Secret `parallax-etcd` (ca.crt, tls.crt, tls.key).
+# Runs an observer for an etcd cluster that is outside this Kubernetes cluster.
+# The namespace "parallax" must contain a ConfigMap "parallax" that sets
+# PARALLAX_ENDPOINTS, and a Secret "parallax-etcd" with ca.crt, tls.crt and
+# tls.key.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: parallax

@@ -6,23 +6,27 @@ metadata:
   labels: {app.kubernetes.io/name: parallax}
 spec:
   replicas: 1
-  strategy: {type: Recreate} # two would read everything twice
+  # Two concurrent Pods would double the load on etcd.
+  strategy: {type: Recreate}
   selector:
     matchLabels: {app.kubernetes.io/name: parallax}
   template:
     metadata:
       labels: {app.kubernetes.io/name: parallax, parallax: observer}
     spec:
-      hostNetwork: true # etcd's own address on this node
+      # The host network lets Parallax reach etcd at its loopback address.
+      hostNetwork: true
       automountServiceAccountToken: false
       enableServiceLinks: false
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms: # either
+            # A node must match at least one of these terms.
+            nodeSelectorTerms:
               - matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
               - matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
-          preferredDuringSchedulingIgnoredDuringExecution: # RKE2 and k3s can have control-plane nodes without etcd
+          # RKE2 and k3s can have control plane nodes that do not run etcd.
+          preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               preference:
                 matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
@@ -36,14 +40,17 @@ spec:
             - --data-dir=/var/lib/parallax
             - --log-format=json
           envFrom:
-            - configMapRef: {name: parallax, optional: true} # any other flag, as PARALLAX_CLUSTER_NAME
+            # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
+            - configMapRef: {name: parallax, optional: true}
           ports:
             - {name: parallax, containerPort: 23794}
           readinessProbe:
             httpGet: {path: /readyz, port: parallax}
           resources:
             requests: {cpu: 100m, memory: 64Mi}
-          # The keys are root's alone (0600): root reads them without any capability, and with SELinux as spc_t.
+          # etcd's private keys are readable only by root (mode 0600). Root
+          # needs no capabilities to read them, but needs the spc_t type under
+          # SELinux.
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false
@@ -55,7 +62,8 @@ spec:
             - {name: kubernetes, mountPath: /etc/kubernetes, readOnly: true}
             - {name: rancher, mountPath: /var/lib/rancher, readOnly: true}
             - {name: data, mountPath: /var/lib/parallax}
-      # Where installers keep etcd's certificates. kubelet makes an empty folder of the one that is not there.
+      # Each distribution stores etcd's certificates in one of these
+      # directories. The kubelet creates any directory that does not exist.
       volumes:
         - name: kubernetes
           hostPath: {path: /etc/kubernetes, type: DirectoryOrCreate}

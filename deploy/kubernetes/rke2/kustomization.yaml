@@ -1,5 +1,8 @@
-# The static Pod as RKE2 needs it: kubectl kustomize deploy/kubernetes/rke2 > /var/lib/rancher/rke2/agent/pod-manifests/parallax.yaml
-# It was read in RKE2's sources, and not tried on RKE2.
+# Adapts the kubeadm static Pod to RKE2. To install it, run:
+#
+#   kubectl kustomize deploy/kubernetes/rke2 > /var/lib/rancher/rke2/agent/pod-manifests/parallax.yaml
+#
+# The paths come from RKE2's source code, and have not been tested on RKE2.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,5 +1,7 @@
-# Puts Parallax into the Pods of every workload that has the label `parallax: sidecar`. Kubernetes 1.29 or newer. Parallax starts before
-# the containers of the Pod, and ends after them. They reach etcd at http://127.0.0.1:23790.
+# Adds Parallax as a sidecar to every workload that has the label "parallax:
+# sidecar". The other containers in the Pod can then reach etcd at
+# http://127.0.0.1:23790. Parallax starts before them and stops after them,
+# which requires Kubernetes 1.29 or later.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,4 +1,5 @@
-# The kind and name are those of the workload that is patched.
+# Kustomize ignores the kind and name in this patch, and applies it to each
+# workload that kustomization.yaml selects.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -15,7 +16,9 @@ spec:
           restartPolicy: Always
           args:
             - serve
-            # Whoever reaches it acts with the certificate below: with hostNetwork that is the whole node. There take https or a socket.
+            # Any process that can connect to this listener gets the etcd
+            # permissions of --cert. With hostNetwork, that includes the entire
+            # node, so use an https:// listener or a Unix socket instead.
             - --listen-client-urls=http://127.0.0.1:23790
             - --allow-unauthenticated-clients
             - --cacert=/etc/parallax/etcd/ca.crt
@@ -25,13 +28,17 @@ spec:
             - --data-dir=/var/lib/parallax
             - --log-format=json
           envFrom:
-            - configMapRef: {name: parallax} # PARALLAX_ENDPOINTS, and any further flag
+            # This ConfigMap must set PARALLAX_ENDPOINTS, and can set other
+            # options.
+            - configMapRef: {name: parallax}
           ports:
             - {name: parallax, containerPort: 23794}
-          # No liveness probe: it would cut the path to etcd to mend it.
+          # There is no liveness probe, because a restart would disconnect the
+          # clients from etcd.
           readinessProbe:
             httpGet: {path: /readyz, port: 23794}
-          # No limits: throttled or killed, it would hold up every call.
+          # There are no resource limits, because throttling or killing the
+          # proxy would delay every etcd request.
           resources:
             requests: {cpu: 100m, memory: 64Mi}
           securityContext:
@@ -48,4 +55,5 @@ spec:
         - name: parallax-etcd
           secret: {secretName: parallax-etcd}
         - name: parallax-data
-          emptyDir: {} # without a limit: who exceeds one loses the whole Pod
+          # There is no sizeLimit, because exceeding it would evict the Pod.
+          emptyDir: {}

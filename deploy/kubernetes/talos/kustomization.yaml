@@ -1,5 +1,9 @@
-# The CronJob on Talos, whose keys are for etcd's own user alone. It was read in the sources of Talos, and not tried on it: siderolabs/talos:
-# internal/app/machined/pkg/controllers/etcd/pki.go, pkg/machinery/constants/constants.go
+# Adapts the CronJob to Talos, where only the etcd user can read etcd's private
+# keys. It has not been tested on Talos. The paths and user ID come from these
+# files in siderolabs/talos:
+#
+#   internal/app/machined/pkg/controllers/etcd/pki.go
+#   pkg/machinery/constants/constants.go
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
