@@ -14,7 +14,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -242,10 +244,14 @@ func TestServe_ReportsUnverifiedMajority(t *testing.T) {
 			}
 
 			divergenceLog, _, _ := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","))
+			var event *report.Report
 			waitFor(t, "the minority to be reported", func() bool {
-				return strings.Contains(divergenceLog.String(), `"id":"3"`)
+				for line := range strings.Lines(divergenceLog.String()) {
+					event = reporttest.Decode(t, line)
+				}
+				return event != nil && event.Member("3").Status == report.MemberDivergent
 			})
-			if !strings.Contains(divergenceLog.String(), `"majority_unverified":true`) {
+			if !event.HasCode(report.CodeMajorityUnverified) {
 				t.Errorf("the report has no caveat:\n%s", divergenceLog.String())
 			}
 		})
