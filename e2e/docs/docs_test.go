@@ -18,10 +18,20 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // reason. Commands that start with make need no entry: they run with -n, which
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
-	"sudo parallax check":    "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
-	"crictl ps":              "there is no kubelet",
-	"mv -b /etc/kubernetes/": "there is no kubelet; TestControllersStayStopped moves such files",
-	"mv -n /etc/kubernetes/": "there is no kubelet",
+	"sudo parallax check":          "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"crictl ":                      "there is no kubelet",
+	"mv -b /etc/kubernetes/":       "there is no kubelet; TestControllersStayStopped moves such files",
+	"mv -n /etc/kubernetes/":       "there is no kubelet",
+	"kubeadm certs renew ":         "there is no control-plane node; make e2e-kube runs these commands",
+	"systemctl disable --now etcd": "systemd does not run the members; TestRepair stops a member permanently",
+	"systemctl stop rke2-server":   "there is no RKE2 node",
+	"systemctl start rke2-server":  "there is no RKE2 node",
+	"rke2 server ":                 "there is no RKE2 node",
+
+	// These commands need a cluster in a particular state.
+	"etcdctl --endpoints=$KEEP alarm disarm &&":  "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
+	"etcdctl --endpoints=$KEEP member remove ":   "see TestRunbook_RemovesZombieMember",
+	"etcdctl --endpoints=$ALL lease keep-alive ": "see TestRunbook_KeepsDivergentLeaseAlive",
 }
 
 // testedElsewhere maps documents that this package skips to the test that
@@ -55,7 +65,15 @@ func TestDocumentedCommands_Succeed(t *testing.T) {
 		t.Run(document, func(t *testing.T) {
 			r := &docRunner{T: t, testEnv: newEnvWithClusters(t)}
 			defer r.stopServer()
+			hasDiagnosed := false
 			for _, c := range commands {
+				// Many sections of the runbook repeat this command, which is slow.
+				if strings.TrimSpace(c.text) == "parallax diagnose" {
+					if hasDiagnosed {
+						continue
+					}
+					hasDiagnosed = true
+				}
 				t.Logf("%s:%d", document, c.line)
 				r.runCommand(c.text)
 			}

@@ -159,7 +159,8 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	alerts := regexp.MustCompile(`(?s)- alert: (\w+)\n.*?runbook\.md#([\w-]+)\n`).FindAllStringSubmatch(string(rules), -1)
+	rulePattern := regexp.MustCompile(`(?s)- alert: (\w+)\n.*?runbook\.md#([\w-]+)\n`)
+	alerts := rulePattern.FindAllStringSubmatch(string(rules), -1)
 	for _, alert := range alerts {
 		s, found := findSection(alert[2])
 		if text, err := runRunbook(alert[1]); err != nil || !found || !strings.HasPrefix(text, s.title+"\n") {
