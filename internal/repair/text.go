@@ -123,7 +123,8 @@ func (p *Plan) Text(rerunCommand string) string {
 	}
 	escape.Fprintf(&b, "         Why: %s.\n", p.NextStep.Reason)
 	if p.NextStep.BackupCheckCommand != "" {
-		escape.Fprintf(&b, "         Without a backup, go on: nothing is deleted. With one, first: %s\n",
+		escape.Fprintf(&b, "         If you have a backup from before the incident, compare it with the members "+
+			"before you perform this step: %s\n",
 			p.NextStep.BackupCheckCommand)
 	}
 	if p.NextStep.Note != "" {
