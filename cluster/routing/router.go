@@ -111,7 +111,7 @@ var reasonStrings = [...]struct{ label, description string }{
 	ReasonNone:           {"none", "is on the list"},
 	ReasonUnidentified:   {"unidentified", "has not said yet who it is"},
 	ReasonLagging:        {"lagging", "has not applied what was committed ten seconds ago"},
-	ReasonDivergent:      {"divergent", "differs from a quorum"},
+	ReasonDivergent:      {"divergent", "has diverged from the majority"},
 	ReasonRestarted:      {"restarted", "has restarted, and was not asked since"},
 	ReasonSlow:           {"slow", "is slow to answer"},
 	ReasonUnreachable:    {"unreachable", "does not answer"},
@@ -203,7 +203,8 @@ type Router struct {
 type exclusionState struct {
 	Exclusion
 	commitIndexAtDrain uint64 // the cluster's commit index when draining started
-	drainLogged        bool
+	drainLogged        bool   // draining has been logged for the current reason
+	wasDrained         bool   // draining has been logged for any reason
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -260,7 +261,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	for _, s := range configured {
 		state, excluded := r.exclusions[s.Endpoint]
 		if !excluded {
-			if prevExclusions[s.Endpoint].drainLogged {
+			if prevExclusions[s.Endpoint].wasDrained {
 				decision.Recoveries = append(decision.Recoveries, fmt.Sprintf("clients get %s again", s.Endpoint))
 			}
 			continue
@@ -277,7 +278,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		if state.DrainClients && !state.drainLogged {
 			decision.Warnings = append(decision.Warnings,
 				fmt.Sprintf("clients leave %s: it %s", s.Endpoint, state.Reason.Description()))
-			state.drainLogged = true
+			state.drainLogged, state.wasDrained = true, true
 			r.exclusions[s.Endpoint] = state
 		}
 		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
@@ -322,7 +323,7 @@ func (r *Router) groupByPriority(
 // is now current. The start time is kept as long as the reason stays the same.
 func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclusionState {
 	if s.Reason != current.Reason {
-		return exclusionState{Exclusion: current, commitIndexAtDrain: commitIndex}
+		return exclusionState{Exclusion: current, commitIndexAtDrain: commitIndex, wasDrained: s.wasDrained}
 	}
 	current.Since = s.Since
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
