@@ -118,6 +118,7 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 		"parallax_shadow_paused":                             "0x20",
 		"parallax_shadow_quarantined_ranges":                 "0x20",
 		"parallax_unmonitored_members":                       "0x20",
+		"parallax_member_unverified_since_timestamp_seconds": "0x20",
 		"parallax_member_up":                                 "1x20",
 	}
 	stoppedReporting := maps.Clone(healthy)
@@ -140,6 +141,10 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 		{map[string]string{"parallax_shadow_quarantined_ranges": "1x20"}, inconclusive},
 		{map[string]string{"parallax_unmonitored_members": "1x20"}, inconclusive},
 		{map[string]string{"parallax_member_up": "0x20"}, inconclusive},
+		{map[string]string{"parallax_monitor_member_covered": "0x20"}, inconclusive},
+		{map[string]string{ // a learner, which some checks always skip
+			"parallax_monitor_member_covered": "0x20", "parallax_member_unverified_since_timestamp_seconds": "_",
+		}, consistent},
 		{map[string]string{"parallax_etcd_alarm_active": "1x20"}, inconclusive},
 		{stoppedReporting, inconclusive},
 	} {
