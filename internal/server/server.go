@@ -282,6 +282,7 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	s.loadClusterFile()
 
 	wg.Go(func() { _ = s.members.Run(ctx) }) // returns only when ctx is canceled
+	wg.Go(func() { s.watchQuorum(ctx) })
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
 	if s.clusterFile.path != "" {
 		wg.Go(func() { s.clusterFile.runWriter(ctx, s.logClusterFileState) })
