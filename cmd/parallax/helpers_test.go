@@ -64,6 +64,7 @@ func startServerWithAdminURL(
 		if code := <-exitCode; code != command.ExitOK {
 			t.Errorf("exit code = %d, want %d", code, command.ExitOK)
 		}
+		servetest.CheckEvents(t, divergenceLog.String())
 		if t.Failed() {
 			t.Logf("operational log: %.20000s", log.String())
 		}
@@ -124,6 +125,7 @@ func startServeProcessAfter(t *testing.T, setup string, args ...string) servePro
 		if err := testkit.CheckNoCrash([]byte(p.stderr.String())); err != nil {
 			t.Error(err)
 		}
+		servetest.CheckEvents(t, p.stdout.String())
 	})
 	t.Cleanup(func() {
 		if cmd.ProcessState != nil {

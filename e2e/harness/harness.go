@@ -173,6 +173,7 @@ func HTTPGet(t testing.TB, url string, tlsConfig *tls.Config) []byte {
 	if err != nil || resp.StatusCode != http.StatusOK {
 		t.Fatalf("GET %s: status %s, error %v, body: %s", url, resp.Status, err, body)
 	}
+	validateReports(t, resp.Request.URL.Path, body)
 	return body
 }
 

@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"bytes"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
@@ -13,4 +14,18 @@ import (
 func StatusReport(t *testing.T, p *parallax.Process) *report.Report {
 	t.Helper()
 	return reporttest.Decode(t, HTTPGet(t, p.AdminURL+"/v1/status", nil))
+}
+
+// validateReports fails the test if body, which the admin API served at path,
+// contains an invalid report.
+func validateReports(t testing.TB, path string, body []byte) {
+	t.Helper()
+	switch path {
+	case "/v1/status":
+		reporttest.Decode(t, body)
+	case "/v1/incident":
+		for line := range bytes.Lines(body) {
+			reporttest.Decode(t, line)
+		}
+	}
 }

@@ -60,6 +60,7 @@ func startServer(t *testing.T, args ...string) (divergenceLog *testkit.LogBuffer
 			t.Error(err)
 		}
 		stderr.Close(testTimeout)
+		servetest.CheckEvents(t, divergenceLog.String())
 		if t.Failed() {
 			t.Logf("operational log: %.20000s", log.String())
 		}

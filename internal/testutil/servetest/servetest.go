@@ -17,7 +17,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -75,7 +77,8 @@ func NewKVClient(t *testing.T, address string) pb.KVClient {
 }
 
 // HTTPGet fetches url and returns the status code and body of the response. It
-// fails the test if no response is received.
+// fails the test if no response is received, or if the response contains an
+// invalid report.
 func HTTPGet(t *testing.T, url string) (status int, body string) {
 	t.Helper()
 	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
@@ -91,7 +94,25 @@ func HTTPGet(t *testing.T, url string) (status int, body string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	if response.StatusCode == http.StatusOK {
+		switch request.URL.Path {
+		case "/v1/status":
+			reporttest.Decode(t, content)
+		case "/v1/incident":
+			CheckEvents(t, string(content))
+		}
+	}
 	return response.StatusCode, string(content)
+}
+
+// CheckEvents fails the test if a line of a divergence log is not a valid event.
+func CheckEvents(t *testing.T, divergenceLog string) {
+	t.Helper()
+	for line := range strings.Lines(divergenceLog) {
+		if _, err := incidentlogtest.ParseLine([]byte(line)); err != nil {
+			t.Errorf("invalid event: %v\n%s", err, line)
+		}
+	}
 }
 
 // These strings precede the address of a listener in the operational log, when
