@@ -73,7 +73,8 @@ func (s *server) checkMemberReachable() error {
 
 // statusReport returns the current state of the cluster and of this instance.
 func (s *server) statusReport() *report.Report {
-	obs := status.Observation{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members)}
+	members := status.Members(s.members)
+	obs := status.Observation{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, members)}
 	if s.proxy != nil {
 		obs.Mode = report.ModeProxy
 	}
@@ -81,12 +82,12 @@ func (s *server) statusReport() *report.Report {
 	var r *report.Report
 	if s.detector == nil {
 		r = report.New(time.Now())
-		r.Members = status.Members(s.members)
+		r.Members = members
 		status.Complete(r, obs)
 	} else {
 		obs.Checks = status.ObserveChecks(s.detector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
-		r = s.recorder.incidentStatus()
+		r = s.recorder.incidentStatus(members)
 		status.Complete(r, obs)
 
 		traffic := &r.Monitoring.Traffic

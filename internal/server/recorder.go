@@ -346,8 +346,8 @@ func (r *recorder) logDamagedState(err error) {
 }
 
 // incidentStatus renders the current state of the incident.
-func (r *recorder) incidentStatus() *report.Report {
-	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()), status.Members(r.server.members))
+func (r *recorder) incidentStatus(members []report.Member) *report.Report {
+	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()), members)
 }
 
 // divergentKeysJSON yields one line of JSON for each divergent key.

@@ -69,18 +69,19 @@ func Members(tracker *cluster.Tracker) []report.Member {
 	return members
 }
 
-// MemberProblems explains, by member ID, why each of the unreachable members in
-// the tracker's member list cannot be used.
-func MemberProblems(tracker *cluster.Tracker) map[string]string {
-	view := tracker.View()
+// MemberProblems explains, by member ID, why each of the unreachable members
+// cannot be used. members must be a result of [Members]. It alone decides which
+// members are unreachable, because the tracker's state may have changed since.
+func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[string]string {
 	problems := map[string]string{}
-	for _, entry := range view.MemberList() {
-		id := quorum.MemberID(entry.GetID())
-		if member := view.Member(id); member != nil && member.LastProbe().Reachable {
-			continue
+	for _, m := range members {
+		if m.Status == report.MemberUnreachable {
+			problems[m.ID] = "it did not respond to the last probe"
 		}
-		problems[id.String()] = "it did not respond to the last probe"
-		if problem := tracker.MemberProblem(id); problem.Kind != "" {
+	}
+	for _, entry := range tracker.View().MemberList() {
+		id := quorum.MemberID(entry.GetID())
+		if problem := tracker.MemberProblem(id); problem.Kind != "" && problems[id.String()] != "" {
 			problems[id.String()] = strings.TrimPrefix(problem.URL+": "+problem.Message, ": ")
 		}
 	}

@@ -23,7 +23,7 @@ import (
 
 // An Observation is the state of a running instance, apart from its incident.
 type Observation struct {
-	// Mode says whether the instance relays client traffic.
+	// Mode indicates whether the instance relays client traffic.
 	Mode report.Mode
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]string
@@ -40,7 +40,7 @@ type Checks struct {
 	HasMismatch bool
 	// Alarms holds the names of the active etcd alarms of each member.
 	Alarms map[quorum.MemberID][]string
-	// Coverage says which members the revision, lease and membership checks can
+	// Coverage records which members the revision, lease and membership checks can
 	// query.
 	Coverage []monitor.RuleCoverage
 	// QuarantinedRanges describes each key range that is not read because reading
@@ -106,7 +106,7 @@ func Complete(r *report.Report, obs Observation) {
 
 	switch r.Status {
 	case report.StatusConsistent:
-		r.Summary = fmt.Sprintf("all %d members are being compared, and no difference has been found", len(r.Members))
+		r.Summary = summarizeConsistent(r)
 	case report.StatusInconclusive:
 		r.Summary = summarizeInconclusive(r)
 	}
@@ -142,7 +142,8 @@ func addClusterHealth(r *report.Report, obs Observation) {
 			"Parallax can reach only %d of %d voting members. The cluster may have lost quorum.",
 			numReachableVoters, numVoters))
 	case !hasLeader:
-		r.Warn(report.Noticef(report.CodeNoQuorum, "The cluster has no leader, so it cannot accept writes."))
+		r.Warn(report.Noticef(report.CodeNoQuorum,
+			"No reachable member has a leader. Without a leader, the cluster cannot accept writes."))
 	}
 }
 
@@ -192,7 +193,10 @@ func addCheckProblems(r *report.Report, checks *Checks) {
 
 	maxAge := max(minVerificationValidity, 2*checks.ScanInterval)
 	for _, m := range r.Members {
-		if m.Status != report.MemberOK {
+		// A member is unverified without a reason if it is known only from a
+		// restored incident.
+		isUnexplained := m.Status == report.MemberUnverified && r.Status == report.StatusConsistent
+		if m.Status != report.MemberOK && !isUnexplained {
 			continue // there is already a reason, or a confirmed difference
 		}
 		switch age := r.Time.Sub(m.LastVerifiedAt.Time); {
@@ -215,6 +219,10 @@ func addCheckProblems(r *report.Report, checks *Checks) {
 			monitor.InfoFor(c.Rule).ComparedData, m.DisplayName(), c.SkipReason).About(m.ID))
 	}
 }
+
+// minScanValidity is the minimum time for which a finished scan supports a
+// consistent status. It matches the dashboard and ParallaxVerificationStale.
+const minScanValidity = 3 * 24 * time.Hour
 
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
@@ -249,10 +257,16 @@ func addFullScan(r *report.Report, checks *Checks) {
 		}
 	}
 
-	// Any other reason also explains why the scan has not finished.
-	if scan.Verdict != verify.Consistent && r.Status == report.StatusConsistent {
+	switch age := r.Time.Sub(scan.OldestComparisonAt); {
+	case r.Status != report.StatusConsistent:
+		// Any other reason also explains why the scan has not finished.
+	case scan.Verdict != verify.Consistent:
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
 			"The full scan is not finished: %s.", checks.Scan.Summary(r.Time.Time)))
+	case age > max(minScanValidity, 3*checks.ScanInterval):
+		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
+			"The full scan is overdue: some keys have not been compared for %s.",
+			report.Plural(int64(age.Hours()/24), "day")))
 	}
 }
 
@@ -273,6 +287,19 @@ func markReachableMembersUnverified(r *report.Report) {
 			r.Members[i].Status = report.MemberUnverified
 		}
 	}
+}
+
+// summarizeConsistent returns the summary of a consistent report. It mentions the
+// keys that will never be compared, however long Parallax runs.
+func summarizeConsistent(r *report.Report) string {
+	summary := fmt.Sprintf("all %d members are being compared, and no difference has been found", len(r.Members))
+	switch scan := r.Monitoring.FullScan; {
+	case scan == nil:
+		summary += ", but periodic full scans are disabled"
+	case len(scan.SkippedRanges) > 0:
+		summary += ", but the full scan skipped " + report.Plural(int64(len(scan.SkippedRanges)), "key range")
+	}
+	return summary
 }
 
 // summarizeInconclusive condenses the first inconclusive reason into a summary.
@@ -311,7 +338,7 @@ func summarizeInconclusive(r *report.Report) string {
 	return "no difference has been found, but Parallax has not fully verified " + names
 }
 
-// describeCoverage says which kinds of data the configuration compares. Members
+// describeCoverage lists which kinds of data the configuration compares. Members
 // on which that is currently impossible are reported as inconclusive reasons.
 func describeCoverage(obs Observation) []string {
 	if obs.Checks == nil {

@@ -136,6 +136,12 @@ func TestComplete_DecidesStatus(t *testing.T) {
 		{"scan on hold", func(f *fixture) {
 			f.Checks.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
 		}, consistent, codes{report.CodeScanOnHold}, ""},
+		{"scan overdue", func(f *fixture) {
+			f.Checks.Scan.OldestComparisonAt = f.Time.Add(-73 * time.Hour)
+		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		{"member known only from a restored incident", func(f *fixture) {
+			f.Members[1] = report.Member{ID: "2", Status: report.MemberUnverified}
+		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
 			f.Checks.ScanInterval, f.Checks.Scan = 0, nil
 		}, consistent, nil, ""},
@@ -179,6 +185,26 @@ func TestComplete_CoverageNamesUnsampledClients(t *testing.T) {
 		f.Mode = mode
 		if got := strings.Join(SummaryLines(f.complete(t)), "\n"); !strings.Contains(got, want) {
 			t.Errorf("%s: the summary does not contain %q:\n%s", mode, want, got)
+		}
+	}
+}
+
+func TestWriteText_StatesLimitsOfResult(t *testing.T) {
+	for want, modify := range map[string]func(*fixture){
+		"but periodic full scans are disabled": func(f *fixture) { f.Checks.ScanInterval = 0 },
+		"but the full scan skipped 1 key range": func(f *fixture) {
+			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Message: "too large"}}
+		},
+		"were read at different times": func(f *fixture) {
+			f.Differences = append(f.Differences, report.Difference{Type: report.RevisionOffset})
+		},
+		"Many more keys may differ": func(f *fixture) { f.DifferenceCounts.IsLowerBound = true },
+	} {
+		f := newFixture()
+		modify(f)
+		var text strings.Builder
+		if err := WriteText(&text, f.complete(t), false, false); err != nil || !strings.Contains(text.String(), want) {
+			t.Errorf("the text does not contain %q (error: %v):\n%s", want, err, &text)
 		}
 	}
 }

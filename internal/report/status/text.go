@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -11,6 +12,14 @@ import (
 // WriteText writes a status report as "parallax status" prints it.
 func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 	opts := report.TextOptions{Verbose: verbose, Color: color}
+	if r.DifferenceCounts.IsLowerBound {
+		opts.Details = append(opts.Details,
+			`Many more keys may differ than have been counted so far. To count them all, run "parallax check".`)
+	}
+	if slices.ContainsFunc(r.Differences, func(d report.Difference) bool { return d.Type == report.RevisionOffset }) {
+		opts.Details = append(opts.Details,
+			"The values in the REVISION column were read at different times, so they do not show the exact offset.")
+	}
 	if r.Incident != nil {
 		opts.Details = append(opts.Details,
 			fmt.Sprintf("Incident %s has been open since %s.", r.Incident.ID, formatTime(r.Incident.OpenedAt)))

@@ -391,7 +391,7 @@ func (h *harness) statusReport() *report.Report {
 	r := h.incidentReport()
 	status.Complete(r, status.Observation{
 		Mode:           report.ModeProxy,
-		MemberProblems: status.MemberProblems(h.tracker),
+		MemberProblems: status.MemberProblems(h.tracker, r.Members),
 		Checks:         status.ObserveChecks(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
 	})
 	return r
