@@ -200,7 +200,7 @@ func (l *problemLog) retain(keep func(key string) bool) {
 // Connection failures for which the standard library has no error type.
 var (
 	errNoTLSConfig   = errors.New("the endpoint uses https, but no TLS configuration is loaded")
-	errHTTP1Response = errors.New("the server responded with HTTP/1")
+	errHTTP1Response = errors.New("the server responded with HTTP/1, but gRPC requires HTTP/2")
 	errTLSRequired   = errors.New("the server responded with a TLS alert")
 )
 

@@ -125,7 +125,7 @@ func TestLoad_DoesNotProxyToDetectedEtcd(t *testing.T) {
 		if len(cfg.Warnings) != 2 || !strings.Contains(cfg.Warnings[0],
 			"detected etcd settings from kOps: --endpoints=https://127.0.0.1:4001 ") ||
 			!strings.HasSuffix(cfg.Warnings[0],
-				". The proxy never uses a detected etcd, so it sends clients to 127.0.0.1:2379 until you set "+
+				". The proxy ignores detected etcd settings, so it sends clients to 127.0.0.1:2379 until you set "+
 					"these flags.") {
 			t.Errorf("%v: warnings = %q, want the detected etcd as a suggestion", args, cfg.Warnings)
 		}

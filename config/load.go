@@ -287,7 +287,7 @@ func (l *loader) applyDetectedEtcd(root string) {
 	target, advice := l.Config, "Set these flags explicitly, so that a restart cannot select a different etcd."
 	if len(l.ListenClientURLs) > 0 {
 		target = Default() // a scratch copy
-		advice = fmt.Sprintf("The proxy never uses a detected etcd, so it sends clients to %s until you set "+
+		advice = fmt.Sprintf("The proxy ignores detected etcd settings, so it sends clients to %s until you set "+
 			"these flags.",
 			l.options.Lookup("endpoints").DefValue)
 	}

@@ -152,7 +152,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 		return c.detectForks(ctx, newest)
 	case numKeysOnlyInNewest > 0 && c.unconfirmedDiffs == nil:
 		c.result.inconclusivef(report.CodeSnapshotNotCompared,
-			"%s written after revision %d could not be compared, because only %s is that recent.",
+			"%s written after revision %d could not be compared, because only %s contains later revisions.",
 			report.Plural(numKeysOnlyInNewest, "key"), secondNewest.Revision, newest.Name)
 	}
 	return nil

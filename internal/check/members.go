@@ -291,7 +291,7 @@ func (c *memberComparison) addScanToResult() {
 	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.Keys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {
-		res.warnf(report.CodeDifferentClusters, "No key is the same on all members. Make sure that all endpoints "+
+		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}
 	res.addTransferWarnings(c.client, &c.metadata)

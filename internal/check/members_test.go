@@ -353,7 +353,7 @@ func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	for i := range everyKey {
 		everyKey[i] = i
 	}
-	const warning = "No key is the same on all members"
+	const warning = "The members do not agree on any key"
 	for name, tc := range map[string]struct {
 		serveClone  rangeFunc
 		wantWarning bool
@@ -377,7 +377,7 @@ func TestCheck_NoTwoClustersWarningForPartialScan(t *testing.T) {
 	c := clitest.StartCluster(t, 998, 999)
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0998")
 	run.expect(t, 1, "in 2 of 2 keys")
-	run.expectNotInOutput(t, "No key is the same")
+	run.expectNotInOutput(t, "do not agree on any key")
 }
 
 func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {

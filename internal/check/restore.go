@@ -74,10 +74,10 @@ func (b *backupComparison) restoreInstructions(
 
 	maxRevision, bump := b.revisionBump()
 	if bump == 0 {
-		return fmt.Sprintf("Do not restore this snapshot. The restored cluster would have to continue above "+
+		return fmt.Sprintf("Do not restore this snapshot. The restored cluster would have to start above "+
 			"revision %d, which is too close to the highest revision that etcd supports.", maxRevision), nil, nil
 	}
-	notes = []string{fmt.Sprintf("These commands make the cluster continue above revision %d. Generate new "+
+	notes = []string{fmt.Sprintf("These commands restart the cluster above revision %d. Generate new "+
 		"commands for every restore: reusing them would roll the revision back, and watches would miss events.",
 		maxRevision)}
 
@@ -88,7 +88,7 @@ func (b *backupComparison) restoreInstructions(
 		notes = append(notes, "The directories were taken from the etcd configuration on this host. "+
 			"Make sure that the other hosts use the same paths.")
 	}
-	intro = followRunbook + "In its restore step, run each command on the host of the member given by --name:"
+	intro = followRunbook + "At the restore step, run each command on the host of the member given by --name:"
 	return intro, b.etcdutlRestoreCommands(members, local, bump, now), notes
 }
 

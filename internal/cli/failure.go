@@ -19,7 +19,7 @@ func WriteFailureReport(stdout io.Writer, format string, code report.Code, err e
 	}
 	if format == "json" {
 		r := report.New(time.Now())
-		r.Summary = "the command failed before it had a result"
+		r.Summary = "the command failed before producing a result"
 		if code == report.CodeConnectionFailed {
 			r.Summary = "Parallax could not connect to the cluster"
 		}

@@ -137,7 +137,7 @@ func (s *server) describeExcludedEndpoints() []string {
 		line := fmt.Sprintf("Parallax "+action+" since %s, because it %s",
 			exclusion.Endpoint, since, exclusion.Reason.Description())
 		if exclusion.Reason == routing.ReasonDivergent || exclusion.Reason == routing.ReasonForeignCluster {
-			line += ". Its former clients must list again if they keep a watch cache"
+			line += ". Restart any client that used this endpoint and caches watch results, such as kube-apiserver"
 		}
 		lines = append(lines, line)
 	}

@@ -52,7 +52,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 			PreferHTTP1: slices.ContainsFunc(cfg.Endpoints, isPlaintext),
 		})
 		if err != nil {
-			return certs, fmt.Errorf("load TLS configuration for the client listeners: %w", err)
+			return certs, fmt.Errorf("failed to load the TLS configuration for the client listeners: %w", err)
 		}
 		certs.watcher.Watch("listener", certs.listener)
 	}
@@ -65,7 +65,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		ServerName:         cfg.TLSServerName,
 	}
 	if certs.member, err = tlsreload.NewClient(options); err != nil {
-		return certs, fmt.Errorf("load TLS configuration for connecting to etcd: %w", err)
+		return certs, fmt.Errorf("failed to load the TLS configuration for connecting to etcd: %w", err)
 	}
 	certs.watcher.Watch("member", certs.member)
 
@@ -74,7 +74,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		options.Cert, options.Key = cfg.ShadowCert, cfg.ShadowKey
 		options.Lazy = true
 		if certs.shadow, err = tlsreload.NewClient(options); err != nil {
-			return certs, fmt.Errorf("load TLS configuration for --shadow-cert: %w", err)
+			return certs, fmt.Errorf("failed to load the TLS configuration for --shadow-cert: %w", err)
 		}
 		certs.watcher.Watch("shadow", certs.shadow)
 	}

@@ -171,7 +171,7 @@ func (r *recorder) start(ctx context.Context) {
 func (r *recorder) logSaveResult(err error) {
 	log, dataDir := r.server.log, r.server.cfg.DataDir
 	if err == nil {
-		log.Info("saving the divergence log to the data directory works again", "path", dataDir)
+		log.Info("resumed saving the divergence log to the data directory", "path", dataDir)
 		return
 	}
 	log.Error("failed to save the divergence log to the data directory; keeping events in memory and retrying",
@@ -184,7 +184,7 @@ func (r *recorder) logOutputResult(err error) {
 	r.outputFailing.Store(err != nil)
 	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
 	if err == nil {
-		log.Info("writing the divergence log works again", "path", path)
+		log.Info("resumed writing the divergence log", "path", path)
 		return
 	}
 	log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
@@ -382,7 +382,7 @@ func (r *recorder) collectors() []prometheus.Collector {
 			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
 			func() bool { return !r.outputFailing.Load() }),
 		boolGauge("parallax_divergence_log_durable",
-			"Whether Parallax can save incidents in --data-dir (1, also if that flag is not set) or not (0).",
+			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
 			func() bool { return r.eventLog.Err() == nil }),
 	}
 }

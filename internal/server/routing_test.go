@@ -143,7 +143,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			_, readyz := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
 			if strings.Contains(readyz, divergent.URL+" ") != wantExcluded {
 				t.Errorf("want /readyz to name the endpoint exactly if it is excluded, got:\n%s", readyz)
-			} else if strings.Contains(readyz, "must list again") != wantExcluded {
+			} else if strings.Contains(readyz, "Restart any client that used this endpoint") != wantExcluded {
 				t.Errorf("want advice about watch caches exactly if the member has diverged, got:\n%s", readyz)
 			}
 			if !wantExcluded {

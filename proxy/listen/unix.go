@@ -30,7 +30,7 @@ func listenUnix(ctx context.Context, path string, mode fs.FileMode) (net.Listene
 	// Restore the permission bits that the umask has cleared.
 	if err := os.Chmod(path, mode); err != nil {
 		_ = l.Close()
-		return nil, fmt.Errorf("set socket permissions: %w", err)
+		return nil, fmt.Errorf("failed to set the socket's permissions: %w", err)
 	}
 	return l, nil
 }
@@ -87,7 +87,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 	}
 
 	if err := os.Remove(path); err != nil {
-		return fmt.Errorf("remove stale socket: %w", err)
+		return fmt.Errorf("failed to remove the stale socket: %w", err)
 	}
 	return nil
 }

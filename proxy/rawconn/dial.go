@@ -93,7 +93,7 @@ func ephemeralPortRange() (low, high int, err error) {
 		return 0, 0, err
 	}
 	if n, err := fmt.Sscan(string(content), &low, &high); n != 2 {
-		return 0, 0, fmt.Errorf("parse port range %[2]q in %[1]s: %[3]w", file, content, err)
+		return 0, 0, fmt.Errorf("failed to parse the port range %[2]q in %[1]s: %[3]w", file, content, err)
 	}
 	return low, high, nil
 }

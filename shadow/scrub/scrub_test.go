@@ -524,7 +524,7 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		waitForSummary(`all keys are consistent and were compared within the last \d+s`)
 
 		h.withLock(func() { h.hasMismatch = true })
-		waitForSummary("a mismatch is still open, so the members are being compared again")
+		waitForSummary("a mismatch is still unresolved, so the members are being compared again")
 		h.withLock(func() { h.hasMismatch = false })
 
 		h.killMember(h.thirdMember)

@@ -31,7 +31,7 @@ The most short-lived data is saved first:
 
   1. Each member's status, alarms, member list, leases, version and metrics.
   2. The divergence log and the divergent keys of a running Parallax instance, if --admin is set.
-  3. A snapshot of each member. A member cannot reuse free database pages while it sends one.
+  3. A snapshot of each member. A member's database may grow while it sends the snapshot.
   4. The result of comparing all keys, as "parallax check" does (check.json).
 
 The bundle contains every secret in the cluster, so only its owner can read it. A snapshot is

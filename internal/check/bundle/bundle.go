@@ -313,7 +313,7 @@ func (b *Bundle) addToManifest(wanted *Entry) *Entry {
 
 		switch info, err := b.root.Stat(entry.Path); {
 		case errors.Is(err, fs.ErrNotExist) && entry.isCollected():
-			entry.MissingReason = "the file was deleted after it had been collected"
+			entry.MissingReason = "an earlier run saved this file, but it is no longer in the bundle directory"
 			// The position does not apply to the file that will replace this one.
 			entry.LogPosition = LogPosition{}
 		case err == nil && !entry.isCollected():
@@ -326,7 +326,7 @@ func (b *Bundle) addToManifest(wanted *Entry) *Entry {
 		return entry
 	}
 
-	wanted.MissingReason = "the collection stopped before it reached this file"
+	wanted.MissingReason = "the collect command stopped before it saved this file"
 	b.Files = append(b.Files, wanted)
 	return wanted
 }

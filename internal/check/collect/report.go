@@ -36,7 +36,7 @@ func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *rep
 		finding = addCheckResult(r, saved, startedAt)
 	}
 
-	r.Summary = "the bundle is complete, and " + finding
+	r.Summary = "the diagnostic bundle was saved with all of its files, and " + finding
 	if missing := addFiles(r, b, startedAt); len(missing) > 0 {
 		r.Summary = finding + ", and the bundle is missing " + report.JoinWords(missing)
 	}

@@ -55,7 +55,7 @@ func allKnownIssues() []KnownIssue {
 		affectedVersions: []versionRange{{"3.0.0", "3.4.19"}, {"3.5.0", "3.5.2"}},
 	}, {
 		Number:           13196,
-		Description:      "Removed members can reappear in the member list, and then cannot be removed again.",
+		Description:      "Removed members may reappear in the member list, and then cannot be removed again.",
 		UpgradeTo:        "3.5.1",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.0"}},
@@ -68,7 +68,7 @@ func allKnownIssues() []KnownIssue {
 		affectedVersions: []versionRange{{"3.5.0", "3.5.2"}},
 	}, {
 		Number: 14571,
-		Description: "A member can fail to load its users' permissions, and then rejects writes from every " +
+		Description: "A member may fail to load its users' permissions, and then rejects writes from every " +
 			"user except root.",
 		UpgradeTo:        "3.4.22 or 3.5.6",
 		Causes:           []Cause{CauseAuth, CauseApply},
@@ -95,19 +95,19 @@ func allKnownIssues() []KnownIssue {
 		affectedVersions: []versionRange{{"3.0.0", "3.6.9999"}},
 	}, {
 		Number:           18799,
-		Description:      "A member can apply only part of a transaction.",
+		Description:      "A member may apply some operations of a transaction and skip the rest.",
 		UpgradeTo:        "the latest 3.5 release",
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.5.0", "3.5.16"}},
 	}, {
 		Number:           19557,
-		Description:      "Voting members can turn back into learners during the upgrade to 3.6.",
+		Description:      "Voting members may turn back into learners during the upgrade to 3.6.",
 		UpgradeTo:        "3.5.26 before you upgrade to 3.6",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.5.1", "3.5.19"}},
 	}, {
 		Number:           20967,
-		Description:      "Removed members can reappear during the upgrade to 3.6.",
+		Description:      "Removed members may reappear during the upgrade to 3.6.",
 		UpgradeTo:        "3.5.26 before you upgrade to 3.6",
 		Causes:           []Cause{CauseMembership},
 		affectedVersions: []versionRange{{"3.4.0", "3.5.25"}},

@@ -228,7 +228,7 @@ func describeEntry(entry incident.TimelineEntry) string {
 		}
 		return "Parallax first found a difference on " + displayName(entry.Member) + "."
 	case incident.EntryLastFound:
-		return "Parallax confirmed a difference for the last time."
+		return "Parallax last confirmed a difference at this time."
 	}
 	return ""
 }

@@ -245,7 +245,8 @@ func addFullScan(r *report.Report, checks *Checks) {
 		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
 	if len(checks.SkippedRanges) > 0 {
-		r.Warn(report.Noticef(report.CodeRangeSkipped, "The full scan skipped %s. The first starts at %q: %s.",
+		r.Warn(report.Noticef(report.CodeRangeSkipped,
+			"The full scan skipped %s. The range that starts at key %q was skipped for this reason: %s.",
 			report.Plural(int64(len(checks.SkippedRanges)), "key range"),
 			checks.SkippedRanges[0].From, checks.SkippedRanges[0].Message))
 	}
@@ -354,7 +355,8 @@ func describeCoverage(obs Observation) []string {
 	if interval := obs.Checks.ScanInterval; interval != 0 {
 		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
 	}
-	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), so other keys are not compared.")
+	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), "+
+		"so keys that are not sampled are not compared.")
 }
 
 // formatInterval formats whole hours and minutes without trailing zero units.
