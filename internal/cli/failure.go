@@ -10,22 +10,31 @@ import (
 )
 
 // WriteFailureReport handles an error that ended a command before it had a
-// result. If format is "json", it writes an inconclusive report with the given
-// code to stdout. It returns err with the exit code [ExitInconclusive]. A usage
-// error is returned unchanged, and has no report.
+// result. It writes an inconclusive report to stdout in the given format, with a
+// reason for each line of err, and returns an error that carries the exit code
+// [ExitInconclusive]. A usage error is returned unchanged, and has no report.
 func WriteFailureReport(stdout io.Writer, format string, code report.Code, err error) error {
 	if exitErr, ok := errors.AsType[ExitError](err); ok && exitErr.Code == ExitUsage {
 		return err
 	}
-	if format == "json" {
-		r := report.New(time.Now())
-		r.Summary = "the command failed before producing a result"
-		if code == report.CodeConnectionFailed {
-			r.Summary = "Parallax could not connect to the cluster"
-		}
-		r.MarkInconclusive(report.Noticef(code, "%s", strings.Join(strings.Fields(err.Error()), " ")))
-		// The command fails either way, and err is the more useful explanation.
-		_ = r.WriteJSON(stdout)
+	r := report.New(time.Now())
+	r.Summary = "the command failed before producing a result"
+	if code == report.CodeConnectionFailed {
+		r.Summary = "Parallax could not connect to the cluster"
 	}
-	return ExitError{Code: ExitInconclusive, Err: err}
+	for line := range strings.Lines(err.Error()) {
+		r.MarkInconclusive(report.Noticef(code, "%s.", strings.TrimSuffix(strings.TrimSpace(line), ".")))
+	}
+
+	var writeErr error
+	if format == "json" {
+		writeErr = r.WriteJSON(stdout)
+	} else {
+		writeErr = r.WriteText(stdout, report.TextOptions{Color: UseColor()})
+	}
+	if writeErr != nil {
+		// Without the report, stderr is the only place for the explanation.
+		return ExitError{Code: ExitInconclusive, Err: err}
+	}
+	return ExitError{Code: ExitInconclusive}
 }

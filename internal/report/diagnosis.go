@@ -8,7 +8,8 @@ type Diagnosis struct {
 	// Explanation describes the cause in words, without a final period. Its
 	// wording may change between releases.
 	Explanation string `json:"explanation,omitempty"`
-	// Evidence lists the observations that point to the cause, as sentences.
+	// Evidence lists the observations that point to the cause, as sentences. It
+	// does not repeat the differences.
 	Evidence List[string] `json:"evidence"`
 	// KnownBugs lists the known etcd bugs that affect the members' versions and
 	// can make members diverge.

@@ -41,15 +41,15 @@ Run it again after each step, on the same host and in the same directory, to get
 Progress is saved in a file named repair-TIME.json in --dir, which contains no keys or values.
 
 Parallax compares keys for up to 5 seconds, reading at most 8 MiB/s from each member, and then
-monitors revisions, leases and member lists. To compare all keys of a large cluster, pass
---duration=30s or use "parallax check". Users and roles are not compared. If you press Ctrl-C,
-Parallax reports what it has found so far.
+monitors revisions, leases and member lists. If that is not enough time to compare all keys, the
+result is never consistent: pass --duration=30s or use "parallax check". Users and roles are not
+compared. If you press Ctrl-C, Parallax reports what it has found so far.
 
 etcd crashes when a client reads a key whose record is missing from its database. If that happens,
 Parallax stops reading keys to protect the other members. See "parallax runbook member-lost".
 
 Exit codes:
-  0  No divergence was found, or the repair is complete.
+  0  All members were compared and are consistent, or the repair is complete.
   1  The members have diverged, or a repair is still in progress.
   2  The command line is invalid.
   3  The result is inconclusive. The output says why.`,

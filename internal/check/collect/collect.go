@@ -64,7 +64,7 @@ const (
 // complete.
 func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
-		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
+		return err
 	}
 	incidentEntries, err := o.incidentEntries()
 	if err != nil {

@@ -106,7 +106,7 @@ func TestDiagnose_RedactsSecretNamesLikeCheck(t *testing.T) {
 			return out
 		},
 		"diagnose": func() string {
-			out, _ := runDiagnoseUntilConclusive(t, "--endpoints", endpoint)
+			out, _ := runDiagnoseUntilConclusive(t, "--endpoints", endpoint, "--verbose")
 			return out
 		},
 	} {

@@ -58,7 +58,7 @@ const DefaultMonitorDuration = 20 * time.Second
 // error, which carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
-		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
+		return err
 	}
 	_, redactor, err := o.NewRedactor()
 	if err != nil {

@@ -33,7 +33,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		ClusterID:   0x5c6e5a5cfbe981f6,
 		Voters:      []quorum.MemberID{0x1a, 0x2b, 0x3c},
 		LeasesEqual: true,
-		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, StoppedAtKey: "/registry/pods/default/web-0"},
+		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, Complete: true},
 		Commands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
 			Collect: "parallax collect " +
@@ -72,10 +72,14 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent.Hashes = []diagnosis.MemberHash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, CompactRevision: 12},
 		{Member: 0x2b, FailureReason: "permission denied"}}
 
+	unfinished := exampleObservations(false)
+	unfinished.KeyScan.Complete, unfinished.KeyScan.StoppedAtKey = false, "/registry/pods/default/web-0"
+
 	for name, obs := range map[string]diagnosis.Observations{
 		"divergent":         divergent,
 		"divergent-verbose": divergent,
 		"consistent":        exampleObservations(false),
+		"unfinished-scan":   unfinished,
 		"inconclusive":      exampleObservations(true),
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -163,6 +167,16 @@ func TestDiagnose_PrintsJSONReportIfClusterIsUnreachable(t *testing.T) {
 	}
 }
 
+func TestDiagnose_PrintsSameTextAsCheckIfClusterIsUnreachable(t *testing.T) {
+	t.Parallel()
+	args := []string{"--endpoints=127.0.0.1:1", "--wait=10ms"}
+	out, err := runDiagnose(t, args...)
+	_, checkOut := clitest.Run(t, CheckCommand, args...)
+	if clitest.ExitCode(err) != 3 || !strings.Contains(out, "\nINCONCLUSIVE: ") || !strings.Contains(checkOut, out) {
+		t.Errorf("%v\ndiagnose:\n%s\ncheck:\n%s", err, out, checkOut)
+	}
+}
+
 // etcd reports an alarm with a decimal member ID, which appears nowhere else.
 func TestDiagnose_PrintsAlarmFirstWithMemberName(t *testing.T) {
 	t.Parallel()
@@ -219,7 +233,6 @@ func TestDiagnose_RedactsKeyNames(t *testing.T) {
 // diagnose command with a long --duration. That run must reach every key.
 func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 	t.Parallel()
-	const partialScanNote = "The key scan "
 	for duration, wantFullScan := range map[string]bool{"20s": false, "30s": true} {
 		synctest.Test(t, func(t *testing.T) {
 			sim := simulation.New(1, 3)
@@ -233,11 +246,15 @@ func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 					BeforeRange: clitest.Delay(4 * time.Second)}
 			}
 			var out strings.Builder
-			// The exit code does not show whether the scan was complete.
-			_ = clitest.Execute(t.Context(), Command(etcdclient.System{DialMember: dialSlowMember}, &out, io.Discard),
-				"--dir="+t.TempDir(), "--duration="+duration, "--endpoints="+sim.URLs()[0])
-			if strings.Contains(out.String(), partialScanNote) == wantFullScan {
-				t.Errorf("--duration=%s: want a full scan: %v; got:\n%s", duration, wantFullScan, out.String())
+			err := clitest.Execute(t.Context(), Command(etcdclient.System{DialMember: dialSlowMember}, &out, io.Discard),
+				"--dir="+t.TempDir(), "--duration="+duration, "--endpoints="+sim.URLs()[0], "--output=json")
+			wantExitCode := cli.ExitInconclusive
+			if wantFullScan {
+				wantExitCode = 0
+			}
+			r := reporttest.Decode(t, out.String())
+			if clitest.ExitCode(err) != wantExitCode || r.HasCode(report.CodeScanIncomplete) == wantFullScan {
+				t.Errorf("--duration=%s: want a full scan: %v; got %v:\n%s", duration, wantFullScan, err, out.String())
 			}
 		})
 	}

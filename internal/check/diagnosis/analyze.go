@@ -53,7 +53,8 @@ type Conclusion struct {
 	// one divergence. This does not prove that their data is the wrong version, or
 	// that the others form a quorum; see [Observations.HasAgreeingQuorum].
 	DivergentMembers []quorum.MemberID
-	// Evidence describes the observations that point to the cause.
+	// Evidence describes the observations that point to the cause, other than the
+	// divergences themselves.
 	Evidence []string
 	// InconclusiveReasons lists what prevents the verdict that the cluster is
 	// consistent, other than divergences.
@@ -84,17 +85,10 @@ func Analyze(obs Observations) Conclusion {
 	return c
 }
 
-// maxDescribedDivergences limits the number of divergences that are listed as
-// evidence, to keep the report readable.
-const maxDescribedDivergences = 5
-
 func (o *Observations) analyzeDivergences() Conclusion {
 	c := Conclusion{Verdict: verify.Divergent, DivergentMembers: o.divergentMembers()}
 	if o.CorruptAlarmMembers != nil {
 		c.Evidence = append(c.Evidence, o.describeCorruptAlarm(c.DivergentMembers))
-	}
-	for _, d := range o.Divergences[:min(len(o.Divergences), maxDescribedDivergences)] {
-		c.Evidence = append(c.Evidence, o.describeDivergence(d))
 	}
 
 	// The rules are in order of urgency, so the first match is the main cause.
@@ -197,27 +191,6 @@ func (o *Observations) attribute(d Divergence) verify.Attribution {
 		groups = append(groups, group.Members)
 	}
 	return verify.Attribute(verify.Partition(groups...), verify.QuorumConfig{Config: config})
-}
-
-// describeDivergence returns one line with the state of each group in d.
-func (o *Observations) describeDivergence(d Divergence) string {
-	var groups []string
-	for _, group := range d.Groups {
-		groups = append(groups, o.memberNames(group.Members...)+": "+group.State)
-	}
-
-	var finding string
-	switch d.Rule {
-	case verify.RuleKey:
-		finding = "The key " + cmp.Or(d.Key, d.Subject) + " differs"
-	case verify.RuleRevision:
-		finding = fmt.Sprintf("The store revision differs by at least %d", d.RevisionGap)
-	case verify.RuleLease:
-		finding = "The lease " + d.Subject + " exists on only some members"
-	case verify.RuleMembership:
-		finding = "The member lists disagree about member " + d.Subject
-	}
-	return finding + " (" + strings.Join(groups, "; ") + ")."
 }
 
 // corruptAlarmCaveat explains why etcd's CORRUPT alarm is not proof.

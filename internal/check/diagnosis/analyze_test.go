@@ -85,6 +85,8 @@ var analyzeTests = []struct {
 	wantDivergent []quorum.MemberID
 	// wantCode, if set, is the code of a warning or an inconclusive reason.
 	wantCode report.Code
+	// wantType, if set, is the type of one of the reported differences.
+	wantType report.DifferenceType
 	// wantEvidence is a substring of the conclusion's evidence or notices.
 	wantEvidence string
 	// wantNextStep is a substring of the conclusion's next steps.
@@ -102,9 +104,26 @@ var analyzeTests = []struct {
 		name:         "healthy cluster with more keys than can be compared in time",
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.KeyScan.Complete = false },
-		wantVerdict:  verify.Consistent,
+		wantVerdict:  verify.Inconclusive,
 		wantCode:     report.CodeScanIncomplete,
-		wantNextStep: "parallax check",
+		wantNextStep: "no time limit: parallax check",
+	},
+	{
+		name:    "the keys of one responding member could not be read",
+		version: "3.7.3",
+		modify: func(obs *Observations) {
+			obs.KeyScan.SkippedMembers = memberIDs{3}
+			obs.KeyScan.SkipReasons = []report.Notice{{Code: report.CodeMemberNotCompared, MemberIDs: []string{"3"}}}
+		},
+		wantVerdict: verify.Inconclusive,
+		wantCode:    report.CodeMemberNotCompared,
+	},
+	{
+		name:        "a member was too far behind to be compared, and caught up later",
+		version:     "3.7.3",
+		modify:      func(obs *Observations) { obs.KeyScan.SkippedMembers = memberIDs{3} },
+		wantVerdict: verify.Inconclusive,
+		wantCode:    report.CodeMemberLagging,
 	},
 	{
 		name:    "healthy cluster without keys",
@@ -124,7 +143,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
-		wantEvidence:  "at least 7 (m1 and m2: ahead",
+		wantType:      report.RevisionOffset,
 		wantIssues:    []int{12535, 13766, 14685, 17780, 18667, 18799},
 	},
 	{
@@ -202,7 +221,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{2},
-		wantEvidence:  "The store revision differs",
+		wantType:      report.RevisionOffset,
 		wantIssues:    []int{18667},
 	},
 	{
@@ -236,7 +255,7 @@ var analyzeTests = []struct {
 			obs.Divergences = []Divergence{{
 				Rule: verify.RuleKey, Subject: `"a" (value)`,
 				Groups: []Group{
-					{Members: memberIDs{1, 2}, State: "mod_revision 5"},
+					{Members: memberIDs{1, 2}, State: "mod_revision 5", Record: &report.Record{ModRevision: 5}},
 					{Members: memberIDs{3}, State: "absent"},
 				},
 			}}
@@ -244,7 +263,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{3},
-		wantEvidence:  `key "a" (value)`,
+		wantType:      report.MissingKey,
 		wantIssues:    []int{11651, 12535, 17780, 18667},
 	},
 	{
@@ -262,7 +281,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseLease,
 		wantDivergent: memberIDs{2},
-		wantEvidence:  "lease ffffffffffffffff",
+		wantType:      report.LeaseMismatch,
 		wantIssues:    []int{12535},
 	},
 	{
@@ -295,9 +314,9 @@ var analyzeTests = []struct {
 				},
 			}}
 		},
-		wantVerdict:  verify.Divergent,
-		wantCause:    CauseApply,
-		wantEvidence: `key "a" (mod_revision)`,
+		wantVerdict: verify.Divergent,
+		wantCause:   CauseApply,
+		wantType:    report.KeyRevisionMismatch,
 	},
 	{
 		name:    "no member is blamed when a snapshot transfer copied the corruption to a majority",
@@ -626,6 +645,10 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 			r := validReport(t, obs)
 			if tc.wantCode != "" && !r.HasCode(tc.wantCode) || string(r.Status) != fmt.Sprint(tc.wantVerdict) {
 				t.Errorf("got %+v, want the status %s and the code %q", r, tc.wantVerdict, tc.wantCode)
+			}
+			hasWantedType := func(d report.Difference) bool { return d.Type == tc.wantType }
+			if tc.wantType != "" && !slices.ContainsFunc(r.Differences, hasWantedType) {
+				t.Errorf("got the differences %+v, want one of type %s", r.Differences, tc.wantType)
 			}
 			if !strings.Contains(strings.Join(got.NextSteps, "\n"), tc.wantNextStep) ||
 				len(got.NextSteps) == 0 && got.Verdict != verify.Consistent {

@@ -177,9 +177,9 @@ func TestCollect_DetectsKeyPresentOnOneMember(t *testing.T) {
 	}
 	setServedKVs(c.Members[1], append([]*mvccpb.KeyValue{extraKey}, sampleKVs()...))
 
-	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
+	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
 		return got.Verdict == verify.Divergent && got.Cause == CauseStorage &&
-			slices.Equal(got.DivergentMembers, memberIDs{2}) && evidenceContains(got, `aaa" differs`)
+			slices.Equal(got.DivergentMembers, memberIDs{2}) && strings.Contains(obs.Divergences[0].Key, "/aaa")
 	})
 }
 

@@ -144,7 +144,7 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 			scan.SkippedMembers = append(scan.SkippedMembers, id)
 		}
 		if skipped.Reason == kvcheck.FutureRevision.Reason() {
-			continue // The revision check reports a member that is behind in more detail.
+			continue // See keyScanGaps and the revision check.
 		}
 		reason := skipped.Reason.Message()
 		// A permanent problem, such as a rejected login, is the better explanation.

@@ -31,10 +31,10 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 			"Resolve the problem as described in: " + runbookCommand,
 			"Then compare all keys: " + checkCommand,
 		}
+	case o.ranOutOfTime(&c):
+		return []string{"Finish the comparison with a full scan, which has no time limit: " + checkCommand}
 	case c.Verdict == verify.Inconclusive:
 		return []string{"Resolve the problems that prevented the comparison, then compare all keys: " + checkCommand}
-	case !o.KeyScan.Complete:
-		return []string{"Compare all keys with a full scan: " + checkCommand}
 	}
 	return nil
 }

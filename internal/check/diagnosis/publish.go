@@ -57,6 +57,9 @@ func (res *Result) Report() *report.Report {
 		r.MarkInconclusive(reason)
 	}
 	r.Summary = obs.summarize(c, r.DifferenceCounts)
+	if c.Verdict == verify.Inconclusive && obs.ranOutOfTime(c) {
+		r.NextCommand = obs.Commands.Check
+	}
 	return r
 }
 
@@ -224,20 +227,35 @@ func (o *Observations) summarize(c *Conclusion, counts report.Counts) string {
 	case c.Cause != "":
 		return "no divergence was confirmed, but " + c.Explanation
 	case c.Verdict == verify.Inconclusive:
-		return "no divergence was found, but not everything could be compared"
+		return o.summarizeInconclusive(c)
 	}
 
-	keys := report.Plural(o.KeyScan.NumCompared, "key")
-	if !o.KeyScan.Complete {
-		keys += " (not a full scan)"
-	}
-	compared := []string{keys}
+	compared := []string{report.Plural(o.KeyScan.NumCompared, "key")}
 	for _, result := range o.MetadataResults() {
 		if result.InconclusiveReasons == nil {
 			compared = append(compared, result.Subject)
 		}
 	}
 	return fmt.Sprintf("%d members agree on %s", len(o.Members), report.JoinWords(compared))
+}
+
+func (o *Observations) summarizeInconclusive(c *Conclusion) string {
+	var skipped []quorum.MemberID
+	for _, m := range o.Members {
+		if m.SkipReason != "" || slices.Contains(o.KeyScan.SkippedMembers, m.ID) {
+			skipped = append(skipped, m.ID)
+		}
+	}
+	switch {
+	case !o.hasMembersToCompare():
+		return "the members could not be compared, because fewer than two responded"
+	case len(skipped) > 0:
+		return "no divergence was found, but " + o.memberNames(skipped...) + " could not be fully compared"
+	case o.ranOutOfTime(c):
+		return "no divergence was found, but the key scan reached its time limit after " +
+			report.Plural(o.KeyScan.NumCompared, "key")
+	}
+	return "no divergence was found, but not everything could be compared"
 }
 
 func (o *Observations) summarizeDivergence(divergent []quorum.MemberID, counts report.Counts) string {

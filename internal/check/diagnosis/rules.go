@@ -182,7 +182,7 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 		warnings = append(warnings, report.Noticef(report.CodeEndpointUnusable, "%s", endpoint.Reason))
 	}
 	if o.Interrupted {
-		reasons = append(reasons, report.Noticef(report.CodeScanIncomplete,
+		reasons = append(reasons, report.Noticef(report.CodeInterrupted,
 			"The diagnosis was interrupted before all checks had finished."))
 	}
 	if !o.hasMembersToCompare() {
@@ -190,13 +190,7 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 			"There is nothing to compare, because fewer than two members responded.")), warnings
 	}
 
-	// A diagnosis has a time limit, so it is enough to compare some keys.
-	if o.KeyScan.NumCompared == 0 {
-		reasons = append(reasons, o.keyScanGaps()...)
-	} else {
-		warnings = append(warnings, o.keyScanGaps()...)
-	}
-
+	reasons = append(reasons, o.keyScanGaps()...)
 	for _, result := range o.MetadataResults() {
 		if result.InconclusiveReasons == nil {
 			continue
@@ -212,9 +206,27 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 	return reasons, append(warnings, o.memberWarnings()...)
 }
 
+// ranOutOfTime reports whether the time limit of the key scan is the only reason
+// why c is inconclusive.
+func (o *Observations) ranOutOfTime(c *Conclusion) bool {
+	return len(o.KeyScan.SkipReasons) == 0 && len(c.InconclusiveReasons) == 1 &&
+		c.InconclusiveReasons[0].Code == report.CodeScanIncomplete
+}
+
 // keyScanGaps lists the members and keys that the key scan did not compare.
 func (o *Observations) keyScanGaps() []report.Notice {
 	gaps := slices.Clone(o.KeyScan.SkipReasons)
+	for _, m := range o.Members {
+		isAboutMember := func(n report.Notice) bool { return slices.Contains(n.MemberIDs, m.ID.String()) }
+		if m.SkipReason != "" {
+			// The member is already reported as unreachable.
+			gaps = slices.DeleteFunc(gaps, isAboutMember)
+		} else if slices.Contains(o.KeyScan.SkippedMembers, m.ID) && !slices.ContainsFunc(gaps, isAboutMember) {
+			gaps = append(gaps, report.Noticef(report.CodeMemberLagging,
+				"The keys of %s were not fully compared, because its revision was behind the others.",
+				o.memberNames(m.ID)).About(m.ID.String()))
+		}
+	}
 	switch {
 	case o.KeyScan.Complete:
 	case o.KeyScan.StoppedAtKey != "":
