@@ -24,6 +24,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 	t.Parallel()
 	endpoints := "--endpoints=" + clitest.StartClusterWithSecrets(t).URLs()[0]
 	backup := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{})
+	otherBackup := clitest.WriteSnapshot(t, "b.db", snapshottest.Contents{})
 	file := func(content string) string { return "PARALLAX_CONFIG=" + clitest.WriteFile(t, "config.yaml", content) }
 	for name, variable := range map[string]string{
 		"missing file":        "PARALLAX_CONFIG=" + filepath.Join(t.TempDir(), "missing.yaml"),
@@ -35,7 +36,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 	} {
 		for _, args := range [][]string{
 			{"check", endpoints},
-			{"check-snapshot", backup, backup},
+			{"check-snapshot", backup, otherBackup},
 			{"diagnose", endpoints, "--duration=1s", "--dir=" + t.TempDir()},
 		} {
 			var stdout strings.Builder

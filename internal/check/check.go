@@ -23,6 +23,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -122,6 +123,9 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 	for i, path := range paths {
 		paths[i] = resolveDataDir(path)
 	}
+	if err := rejectRepeatedFiles(paths); err != nil {
+		return err
+	}
 	if len(paths) > 1 || isDir(paths[0]) {
 		if err := o.rejectClusterFlags(); err != nil {
 			return err
@@ -147,6 +151,22 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		return o.checkCluster(ctx, files[0], stdout, progress)
 	}
 	return o.checkFiles(ctx, files, false, stdout)
+}
+
+// rejectRepeatedFiles returns a usage error if two paths lead to the same file.
+// It would agree with itself, and could outvote an intact file.
+func rejectRepeatedFiles(paths []string) error {
+	infos := make([]os.FileInfo, len(paths))
+	for i, path := range paths {
+		// A file that cannot be read is reported when it is opened.
+		infos[i], _ = os.Stat(path)
+		isSameFile := func(other os.FileInfo) bool { return os.SameFile(other, infos[i]) }
+		if j := slices.IndexFunc(infos[:i], isSameFile); j >= 0 {
+			return cli.UsageErrorf("%s and %s are the same file; pass each snapshot only once",
+				cli.EscapeText(paths[j]), cli.EscapeText(path))
+		}
+	}
+	return nil
 }
 
 // rejectClusterFlags returns a usage error if a flag is set that applies only

@@ -118,7 +118,8 @@ func TestRunSnapshots_RejectsKeyRanges(t *testing.T) {
 	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
 	o := &Options{Selection: KeySelection{Ranges: []kvcheck.Range{allKeys}}}
 	var out strings.Builder
-	if err := RunSnapshots(t.Context(), o, []string{file, file}, &out, io.Discard); err == nil || out.Len() > 0 {
+	paths := []string{file, copyFile(t, file)}
+	if err := RunSnapshots(t.Context(), o, paths, &out, io.Discard); err == nil || out.Len() > 0 {
 		t.Errorf("got error %v and output %q, want an error and no output", err, &out)
 	}
 }
@@ -149,9 +150,9 @@ func TestCheck_EmptySelectionIsInconclusive(t *testing.T) {
 	}
 	for name, args := range map[string][]string{
 		"prefix in one file":  {endpoints, "--prefix=/registry/nodes/", backup},
-		"prefix in two files": {"--prefix=/registry/nodes/", backup, backup},
+		"prefix in two files": {"--prefix=/registry/nodes/", backup, copyFile(t, backup)},
 		"one empty file":      {endpoints, empty},
-		"two empty files":     {empty, empty},
+		"two empty files":     {empty, copyFile(t, empty)},
 	} {
 		t.Run(name, func(t *testing.T) { runCheckSnapshot(t, args...).expect(t, cli.ExitInconclusive) })
 	}

@@ -20,6 +20,16 @@ func writeSnapshotFile(t *testing.T, name string, records []*mvccpb.KeyValue) st
 	return clitest.WriteSnapshot(t, name, snapshottest.Contents{Records: records})
 }
 
+// copyFile copies the file at path, and returns the path of the copy.
+func copyFile(t *testing.T, path string) string {
+	t.Helper()
+	content, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return clitest.WriteFile(t, "copy.db", string(content))
+}
+
 func tombstoneRecord(key string, revision int64) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Key: []byte(key), ModRevision: revision}
 }
@@ -83,7 +93,7 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 		wantFacts    []string
 	}{
 		"identical files": {
-			args:      []string{good, good},
+			args:      []string{good, copyFile(t, good)},
 			wantFacts: []string{"keys_compared=10", "revision=11", "good.db ok"},
 		},
 		"only one file has the newest write": {
@@ -102,11 +112,11 @@ func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
 			wantFacts:    []string{"changed_key /k/4 without majority", "keys_compared=10", "revision=11"},
 		},
 		"an older file and two identical files": {
-			args:      []string{older, good, good},
+			args:      []string{older, good, copyFile(t, good)},
 			wantFacts: []string{"keys_compared=10", "revision=11"},
 		},
 		"an older file whose revision the others have compacted": {
-			args: []string{older, compacted, compacted},
+			args: []string{older, compacted, copyFile(t, compacted)},
 			wantFacts: []string{
 				"keys_compared=10", "revision=12", "older.db unchanged=3 modified=1 verified=0",
 			},

@@ -288,6 +288,7 @@ func (c *memberComparison) addScanToResult() {
 	res.Scan.BytesRead = c.scanReport.Bytes
 	res.addCluster(c.client)
 	res.addSkippedMembers(c.client, c.scanReport)
+	res.addMembersWithoutMetadata()
 	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.Keys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {

@@ -135,7 +135,7 @@ func TestCheckFiles_DetectsVotersListedAsLearnersInRealSnapshot(t *testing.T) {
 	}
 	file := clitest.WriteFile(t, "m1.db", string(content))
 
-	runCheckSnapshot(t, file, file).expect(t, 3,
+	runCheckSnapshot(t, file, copyFile(t, file)).expect(t, 3,
 		file+" records voting members as learners: 59a2692f5fb18547, abc1f38c2b4502fb. ", "3.5.26")
 }
 

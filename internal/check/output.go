@@ -124,7 +124,7 @@ func (r *reportBuilder) summarize() string {
 	}
 	foundNothing := r.diffs.isEmpty() && (r.headlineIsMatch || r.headline == "" && r.Scan.KeysCompared > 0)
 	if foundNothing && r.Status == report.StatusInconclusive {
-		summary = "not everything could be verified, but " + summary
+		summary = r.describeGap() + ", but " + summary
 	}
 	if r.Scan.Scope != "" {
 		summary += " (limited to " + r.Scan.Scope + ")"
@@ -144,6 +144,21 @@ func (r *reportBuilder) summarize() string {
 		return damage
 	}
 	return damage + "; " + summary
+}
+
+// describeGap returns a clause describing what kept the result from being
+// consistent. It names the members that are concerned, if any.
+func (r *reportBuilder) describeGap() string {
+	var names []string
+	for _, m := range r.Members {
+		if m.Status == report.MemberUnreachable || m.Status == report.MemberUnverified {
+			names = append(names, m.DisplayName())
+		}
+	}
+	if len(names) == 0 {
+		return "not everything could be verified"
+	}
+	return report.JoinWords(names) + " could not be fully compared"
 }
 
 func verbFor[N int | int64](n N, singular, plural string) string {
@@ -166,16 +181,20 @@ func (r *reportBuilder) describeComparison() string {
 	}
 
 	text := "no differences were found in " + report.Plural(r.Scan.KeysCompared, "key")
+	metadataLead := "; "
 	switch numFiles := len(readableFiles(r.files)); {
 	case numFiles > 1:
 		text += " across " + report.Plural(int64(numFiles), "snapshot")
-	case r.numComparedMembers < len(r.Members):
-		text += fmt.Sprintf(" on %d of %d members", r.numComparedMembers, len(r.Members))
+	case len(r.comparedMemberIDs) == len(r.Members):
+		text += " on " + report.Plural(int64(len(r.Members)), "member")
+	case len(r.comparedMemberIDs) < 2:
+		return text // No two members were compared to the end.
 	default:
-		text += " on " + report.Plural(int64(r.numComparedMembers), "member")
+		text += " on " + report.JoinWords(slices.Sorted(slices.Values(r.MemberNames(r.comparedMemberIDs))))
+		metadataLead = ", whose "
 	}
 	if len(r.matchingMetadata) > 0 {
-		text += "; " + report.JoinWords(r.matchingMetadata) + " also match"
+		text += metadataLead + report.JoinWords(r.matchingMetadata) + " also match"
 	}
 	return text
 }

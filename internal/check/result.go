@@ -33,11 +33,14 @@ type reportBuilder struct {
 	// unconfirmed holds differences between snapshot files that may be harmless.
 	unconfirmed *diffSet
 	files       []*snapshotFile
-	// numComparedMembers counts the members whose keys were compared.
-	numComparedMembers int
+	// comparedMemberIDs lists the members whose keys were compared.
+	comparedMemberIDs []string
 	// matchingMetadata names the kinds of metadata, such as "leases", that were
 	// found to be the same on all compared members.
 	matchingMetadata []string
+	// metadataSkippedIDs lists the members that did not respond while the metadata
+	// was compared.
+	metadataSkippedIDs []string
 	// mayHaveCrashedMember is true if a member disconnected during a read.
 	mayHaveCrashedMember bool
 
@@ -86,6 +89,11 @@ func (r *reportBuilder) markInterrupted() {
 // addMetadataResults adds the results of comparing the live members' revisions,
 // leases and member lists.
 func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Observations) {
+	for _, m := range obs.Members {
+		if m.SkipReason != "" {
+			r.metadataSkippedIDs = append(r.metadataSkippedIDs, m.ID.String())
+		}
+	}
 	for _, check := range obs.MetadataResults() {
 		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
 			r.matchingMetadata = append(r.matchingMetadata, check.Subject)
@@ -203,7 +211,7 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 			member.Status = report.MemberUnverified
 		}
 		if isCompared {
-			r.numComparedMembers++
+			r.comparedMemberIDs = append(r.comparedMemberIDs, member.ID)
 		}
 
 		if listed.GetIsLearner() {
@@ -219,6 +227,18 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 		}
 	}
 	r.checkQuorum(numVoters, numReachableVoters, numUsableVoters)
+}
+
+// addMembersWithoutMetadata records the members whose keys were compared, but
+// that did not respond while the metadata was compared.
+func (r *reportBuilder) addMembersWithoutMetadata() {
+	for _, id := range r.metadataSkippedIDs {
+		if slices.Contains(r.comparedMemberIDs, id) {
+			r.matchingMetadata = nil
+			r.markMemberSkipped(r.Member(id), "it did not respond while revisions, leases and member lists "+
+				"were being compared")
+		}
+	}
 }
 
 func (r *reportBuilder) markMemberSkipped(member *report.Member, reason string) {

@@ -198,7 +198,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 
 				wantExitCode, wantHeadline := 0, "no differences were found in 2,000 keys on 3 members"
 				if tc.wantSkipReason != "" {
-					wantExitCode, wantHeadline = 3, "no differences were found in 2,000 keys on 2 of 3 members"
+					wantExitCode, wantHeadline = 3, "no differences were found in 2,000 keys on m1 and m2"
 				}
 				run.expect(t, wantExitCode, tc.wantSkipReason)
 				if !strings.Contains(run.stdout, wantHeadline) {
@@ -398,7 +398,8 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 				wantHeadline := "no differences were found in 10 keys on 3 members"
 				if tc.wantWait > 0 {
 					wantExitCode = cli.ExitInconclusive
-					wantHeadline = "no differences were found in 10 keys on 2 of 3 members"
+					wantHeadline = "m3 could not be fully compared, " +
+						"but no differences were found in 10 keys on m1 and m2"
 					wantStderr = fmt.Sprintf("parallax: m3 is unreachable; waiting up to %v (--wait)\n", tc.wantWait)
 				}
 				run.expect(t, wantExitCode)

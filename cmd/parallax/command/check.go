@@ -79,6 +79,9 @@ Exit codes:
 		if err != nil {
 			return err
 		}
+		if keysFile == "" && cmd.Flags().Changed("keys") {
+			return cli.UsageErrorf("--keys is empty; pass the path of a JSON report, or - for standard input")
+		}
 		if keysFile != "" {
 			if f.prefix != "" || f.fromKey != "" {
 				return cli.UsageErrorf("--keys cannot be combined with --prefix or --from-key; use only one of them")
