@@ -136,11 +136,13 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForState("divergent")
 	tab.waitForTexts("#next-command", diagnoseCommand)
+	tab.waitForSubstring("#next-clients", "Move clients off etcd-1")
 	tab.assertRunbookTopic("#next-runbook", "divergent")
 	tab.waitForTexts("#differences summary",
 		"node worker-007 is missing on etcd-1", "pod shop/cart-7f9c has different content on etcd-1")
 	tab.waitForTexts(highlightedMemberCells,
-		"120415 off by -2", "Divergent 1 missing key 1 key with different content")
+		"120415 2 lower than the majority (not replication lag)",
+		"Divergent 1 missing key 1 key with different content")
 	tab.waitForSubstring("#last-scan", "42%")
 	tab.waitForSubstring("#timeline li:nth-child(2)", "etcd-1 restarted or reconnected.")
 	tab.waitForTexts("#history .badge", "Open")

@@ -115,12 +115,14 @@ func assertMatchesReadmeExample(t *testing.T, checkOutput string) {
 		t.Fatal("README.md has no example output of parallax check")
 	}
 
-	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|[-+]?\d+|leader|follower`)
+	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|[-+]?\d+|leader|follower|lower|higher`)
 	padding := regexp.MustCompile(` +`)
 	normalize := func(text string) string {
 		return padding.ReplaceAllString(variableParts.ReplaceAllString(text, "#"), " ")
 	}
-	checkOutput = "\n" + normalize(checkOutput)
+	// Whether a key differs only in revision numbers depends on the clients' timing.
+	revisionOnlyNote := regexp.MustCompile(` \(\d+ of them only in revision numbers\)`)
+	checkOutput = "\n" + normalize(revisionOnlyNote.ReplaceAllString(checkOutput, ""))
 	for line := range strings.Lines(normalize(example)) {
 		if !strings.Contains(checkOutput, "\n"+strings.TrimSuffix(line, "\n")) {
 			t.Errorf("README.md shows the line %q, but parallax check printed:%s", line, checkOutput)

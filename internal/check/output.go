@@ -204,7 +204,13 @@ func (r *reportBuilder) describeDivergence() string {
 	diffs := r.diffs
 	var subjects []string
 	if n := diffs.numKeys(); n > 0 {
-		subjects = append(subjects, report.FormatCount(n)+" of "+report.Plural(max(n, r.Scan.KeysCompared), "key"))
+		keys := report.FormatCount(n) + " of " + report.Plural(max(n, r.Scan.KeysCompared), "key")
+		if numRevisionOnly := diffs.counts.KeyRevisionMismatches; numRevisionOnly == n {
+			keys += " (only in revision numbers)"
+		} else if numRevisionOnly > 0 {
+			keys += " (" + report.FormatCount(numRevisionOnly) + " of them only in revision numbers)"
+		}
+		subjects = append(subjects, keys)
 	} else if diffs.revisionOffset() != nil {
 		// An offset usually accompanies divergent keys, so it is mentioned only alone.
 		subjects = append(subjects, "the store revision")
@@ -272,7 +278,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 
 	// Writing to a strings.Builder never fails.
 	_ = r.WriteText(&text, report.TextOptions{
-		Verbose: verbose, Color: cli.UseColor(), Details: details, Advice: r.advice,
+		Verbose: verbose, Color: cli.UseColor(), Details: details, Advice: append(r.MoveClientsAdvice(), r.advice...),
 	})
 	return text.String()
 }

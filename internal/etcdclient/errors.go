@@ -4,10 +4,13 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
@@ -64,10 +67,20 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 		message += "; change --tls-server-name to one of those names"
 	case isWrongHostname:
 		message += "; use one of those addresses, or set --tls-server-name"
+	case t.ignoresTLSOptions(problem):
+		message += " (TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)"
 	}
 
 	// Escaped here because the result becomes one line of a multi-line error.
 	return cli.EscapeText(strings.TrimPrefix(problem.URL+": "+message, ": "))
+}
+
+// ignoresTLSOptions reports whether problem is a failure to connect to an http://
+// endpoint that the user has combined with TLS options.
+func (t *Target) ignoresTLSOptions(problem cluster.Problem) bool {
+	isPlainHTTP := func(e endpoint.Endpoint) bool { return e.Scheme == "http" && e.String() == problem.URL }
+	return (problem.Kind == cluster.ProblemProtocol || problem.Kind == cluster.ProblemUnreachable) &&
+		t.TLSOptions != tlsreload.ClientOptions{} && slices.ContainsFunc(t.Seeds, isPlainHTTP)
 }
 
 // explainRejectedCert returns the likely reason why a member rejected the

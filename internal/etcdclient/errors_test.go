@@ -118,6 +118,11 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 				"addresses, " +
 				"or set --tls-server-name",
 		},
+		"http URL with TLS flags": {
+			args: tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),
+			kind: cluster.ProblemUnreachable,
+			want: "(TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)",
+		},
 		"http URL for a TLS port": {
 			args: []string{"--endpoints", strings.Replace(tlsURL, "https", "http", 1)},
 			kind: cluster.ProblemUnreachable,

@@ -226,10 +226,10 @@ func (r *Report) describeProblem(d Difference) string {
 	case RevisionOffset:
 		if len(d.MemberIDs) == 1 {
 			if m := r.Member(d.MemberIDs[0]); m != nil && m.RevisionOffset != 0 {
-				return fmt.Sprintf("off by %+d after the same raft entries", m.RevisionOffset)
+				return describeOffset(m.RevisionOffset)
 			}
 		}
-		return "differs after the same raft entries"
+		return "differs (not replication lag)"
 	}
 	for _, g := range d.Groups {
 		if hasMajority && slices.Equal(g.MemberIDs, d.MemberIDs) && slices.Equal(g.SnapshotNames, d.SnapshotNames) {
@@ -237,6 +237,16 @@ func (r *Report) describeProblem(d Difference) string {
 		}
 	}
 	return "differs"
+}
+
+// describeOffset describes a confirmed revision offset. It was measured after the
+// same raft entries, so the member will not catch up.
+func describeOffset(offset int64) string {
+	direction := "higher"
+	if offset < 0 {
+		offset, direction = -offset, "lower"
+	}
+	return FormatCount(offset) + " " + direction + " than the majority (not replication lag)"
 }
 
 // sourcesWithoutKey lists the members and files that do not have the key of d.

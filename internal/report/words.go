@@ -59,6 +59,39 @@ func DescribeCounts(c Counts) []string {
 	return phrases
 }
 
+// MoveClientsAdvice returns the lines that advise the operator to move clients off
+// the divergent members. It returns nil unless the other members form a majority
+// that the clients can use instead.
+func (r *Report) MoveClientsAdvice() []string {
+	var divergent []string
+	var numVoters, numRemainingVoters int
+	for _, m := range r.Members {
+		switch {
+		case m.Status == MemberConflicting:
+			return nil
+		case m.Status == MemberDivergent && m.Endpoint != "":
+			divergent = append(divergent, m.DisplayName()+" ("+m.Endpoint+")")
+		case m.Status == MemberDivergent:
+			divergent = append(divergent, m.DisplayName())
+		case m.Role != RoleLearner:
+			numRemainingVoters++
+		}
+		if m.Role != RoleLearner {
+			numVoters++
+		}
+	}
+	if len(divergent) == 0 || 2*numRemainingVoters <= numVoters {
+		return nil
+	}
+
+	lines := []string{"Move clients off " + JoinWords(divergent) +
+		" now. Writes that only a divergent member accepts are lost when it is replaced."}
+	if r.Monitoring != nil && r.Monitoring.Mode == ModeProxy {
+		lines = append(lines, "The Parallax proxy can move only the clients that connect through it.")
+	}
+	return lines
+}
+
 // DescribeRecord describes a stored key, such as "8 bytes, hash 4e21a070, version
 // 1, created at revision 5, modified at revision 5". record is nil if the key
 // does not exist.

@@ -39,6 +39,7 @@ them, and it never modifies your data.
 
 Run it again after each step, on the same host and in the same directory, to get the next step.
 Progress is saved in a file named repair-TIME.json in --dir, which contains no keys or values.
+Once the plan has chosen which members to keep, most runs take only a few seconds.
 
 Parallax compares keys for up to 5 seconds, reading at most 8 MiB/s from each member, and then
 monitors revisions, leases and member lists. If that is not enough time to compare all keys, the

@@ -4,7 +4,9 @@ import (
 	"fmt"
 	"io"
 	"path"
+	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -13,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -31,14 +34,14 @@ func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *rep
 	finding := "the members were not compared"
 	if saved, err := b.ReadCheckResult(); err != nil {
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
-			"The bundle has no readable result of the consistency check (%s).", bundle.CheckResultFileName))
+			"The result of the consistency check (%s) is missing or unreadable.", bundle.CheckResultFileName))
 	} else {
 		finding = addCheckResult(r, saved, startedAt)
 	}
 
-	r.Summary = "the diagnostic bundle was saved with all of its files, and " + finding
+	r.Summary = "all files were saved in " + b.Path + ", and " + finding
 	if missing := addFiles(r, b, startedAt); len(missing) > 0 {
-		r.Summary = finding + ", and the bundle is missing " + report.JoinWords(missing)
+		r.Summary = report.JoinWords(missing) + " could not be saved in " + b.Path + ", and " + finding
 	}
 	return r
 }
@@ -60,7 +63,7 @@ func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding strin
 		case report.CodeRangeQuarantined:
 			reason.Message = "A member disconnected during a read. " + diagnosis.InterruptionWarning
 		case report.CodeRangeSkipped, report.CodeScanIncomplete:
-			reason.Message = "Some keys could not be compared. See " + bundle.CheckResultFileName + " in the bundle."
+			reason.Message = "Some keys could not be compared. See " + bundle.CheckResultFileName + " for details."
 		}
 		isRepeat := func(n report.Notice) bool { return n.Message == reason.Message }
 		if !slices.ContainsFunc(r.InconclusiveReasons, isRepeat) {
@@ -100,7 +103,7 @@ func addFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing 
 			if !slices.Contains(missing, item) {
 				missing = append(missing, item)
 				r.MarkInconclusive(report.Noticef(report.CodeFileNotCollected,
-					"The bundle is missing %s: %s.", item, entry.MissingReason))
+					"Parallax could not save %s: %s.", item, entry.MissingReason))
 			}
 			continue
 		}
@@ -122,8 +125,8 @@ func addFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing 
 		r.NextCommand = "parallax check-snapshot " + cli.ShellQuote(b.Path)
 	}
 	if oldestSnapshotAt.Before(startedAt) {
-		r.Warn(report.Noticef(report.CodeBundleResumed, "The bundle keeps the snapshots that an earlier run saved "+
-			"at %s. If the members have diverged since then, collect again into a new directory.",
+		r.Warn(report.Noticef(report.CodeBundleResumed, "The directory keeps the snapshots that an earlier run "+
+			"saved at %s. If the members have diverged since then, collect again into a new directory.",
 			cli.FormatTime(oldestSnapshotAt)))
 	}
 	return missing
@@ -136,10 +139,7 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report, interrupted bo
 	if o.OutputFormat == "json" {
 		err = r.WriteJSON(stdout)
 	} else {
-		// The table of snapshots is for files that have been compared.
-		text := *r
-		text.Snapshots = nil
-		err = text.WriteText(stdout, report.TextOptions{Color: cli.UseColor(), Advice: advice(r, interrupted)})
+		_, err = io.WriteString(stdout, formatText(r, interrupted))
 	}
 	switch {
 	case err != nil:
@@ -150,13 +150,38 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report, interrupted bo
 	return nil
 }
 
+// formatText returns r as text that starts with what was saved.
+func formatText(r *report.Report, interrupted bool) string {
+	var b strings.Builder
+	b.WriteString(escape.Text(fmt.Sprintf("Saved %s of diagnostic files, including %s, in %s.",
+		cli.FormatSize(r.Bundle.SizeBytes), report.Plural(int64(len(r.Snapshots)), "snapshot"), r.Bundle.Path)))
+	b.WriteString("\nKeep this directory private: its snapshots contain every secret in the cluster.\n\n")
+
+	opts := report.TextOptions{Color: cli.UseColor(), Advice: advice(r, interrupted)}
+	if r.Status == report.StatusDivergent {
+		if counts := report.DescribeCounts(r.DifferenceCounts); counts != nil {
+			opts.Details = []string{"The check found that " + report.JoinWords(counts) + "."}
+		}
+		opts.Details = append(opts.Details,
+			"The differences are listed in "+filepath.Join(r.Bundle.Path, bundle.CheckResultFileName)+".")
+	}
+
+	// The table of snapshots is for files that have been compared, and the
+	// differences are described above.
+	text := *r
+	text.Snapshots, text.DifferenceCounts = nil, report.Counts{}
+	_ = text.WriteText(&b, opts) // A strings.Builder never fails.
+	return b.String()
+}
+
 func advice(r *report.Report, interrupted bool) []string {
-	lines := []string{fmt.Sprintf("Saved %s in %s. Keep this directory private: its snapshots contain every "+
-		"secret in the cluster.", cli.FormatSize(r.Bundle.SizeBytes), r.Bundle.Path)}
+	var lines []string
 	if r.NextCommand != "" {
 		lines = append(lines, "To compare the snapshots, run: "+r.NextCommand)
 	}
 	switch {
+	case r.Bundle.Complete && r.Status != report.StatusConsistent:
+		lines = append(lines, "The exit code is 0 because all files were saved. It does not reflect the result below.")
 	case r.Bundle.Complete:
 	case interrupted:
 		lines = append(lines, "The collection was interrupted. Run the same command again to resume it.")

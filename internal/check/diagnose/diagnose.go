@@ -64,7 +64,13 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
+	requestedDuration := o.MonitorDuration
 	resumed, resumeErr := o.resumeRepair(ctx)
+	if o.MonitorDuration != requestedDuration {
+		// A failure to print progress must not end the run.
+		_, _ = fmt.Fprintf(stderr, "parallax: resuming a repair that has already chosen which members to keep, so "+
+			"this run monitors them for only %s (set --duration to monitor for longer)\n", o.MonitorDuration)
+	}
 	o.MonitorDuration = cmp.Or(o.MonitorDuration, DefaultMonitorDuration)
 
 	startedAt := time.Now()

@@ -58,7 +58,7 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 		}
 		opts.Details = append(opts.Details, lines...)
 	}
-	opts.Advice = bulleted("Next steps:", r.Diagnosis.NextSteps)
+	opts.Advice = append(moveClientsAdvice(r), bulleted("Next steps:", r.Diagnosis.NextSteps)...)
 	if opts.Advice != nil {
 		opts.Advice = append(opts.Advice, "")
 	}
@@ -71,6 +71,18 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 	}
 	verdictStart := strings.LastIndex(strings.TrimSuffix(text, "\n"), "\n") + 1
 	return text[:verdictStart] + strings.Trim(planText, "\n") + "\n\n" + text[verdictStart:]
+}
+
+// moveClientsAdvice returns the advice to move clients off the divergent members,
+// unless the operator has chosen to keep one of them.
+func moveClientsAdvice(r *report.Report) []string {
+	for _, m := range r.Members {
+		plan := r.Diagnosis.Repair
+		if m.Status == report.MemberDivergent && plan != nil && slices.Contains(plan.KeepMemberIDs, m.ID) {
+			return nil
+		}
+	}
+	return r.MoveClientsAdvice()
 }
 
 // bulleted returns items as a list under title, or nil if there are none.
@@ -115,8 +127,14 @@ func knownBugLines(r *report.Report, matching bool) []string {
 		if len(bug.MemberIDs) < len(r.Members) {
 			affected = report.JoinWords(r.MemberNames(bug.MemberIDs))
 		}
-		items = append(items, fmt.Sprintf("https://github.com/etcd-io/etcd/issues/%d: %s Upgrade %s to %s.",
-			bug.Issue, bug.Description, affected, bug.UpgradeTo))
+		var versions []string
+		for _, m := range r.Members {
+			if slices.Contains(bug.MemberIDs, m.ID) && !slices.Contains(versions, m.Version) {
+				versions = append(versions, m.Version)
+			}
+		}
+		items = append(items, fmt.Sprintf("https://github.com/etcd-io/etcd/issues/%d: %s Upgrade %s from %s to %s.",
+			bug.Issue, bug.Description, affected, report.JoinWords(versions), bug.UpgradeTo))
 	}
 	if matching {
 		return bulleted("Known etcd bugs that could explain this (repair the data before you upgrade):", items)

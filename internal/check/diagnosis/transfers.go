@@ -42,8 +42,12 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	return "Parallax cannot determine " + formatTransferQuestion(memberNames, processStartTimes)
+	return "Parallax cannot determine " + formatTransferQuestion(memberNames, processStartTimes) + transferAdvice
 }
+
+// transferAdvice ends the caveat with what the operator can do about it.
+const transferAdvice = ". The majority is usually correct, but search the etcd logs for such a transfer before you " +
+	`replace a member, as described in "parallax runbook sides"`
 
 // formatTransferQuestion returns the part of the caveat that starts with
 // "whether".
@@ -79,7 +83,7 @@ func (o *Observations) DescribeSharedVotes() []string {
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
 	if question := o.TransferQuestion(); question != "" {
-		return "Parallax cannot determine " + question
+		return "Parallax cannot determine " + question + transferAdvice
 	}
 	return ""
 }

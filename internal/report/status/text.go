@@ -32,8 +32,9 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 			opts.Details = append(opts.Details, describeConfiguration(m)...)
 		}
 	}
+	opts.Advice = r.MoveClientsAdvice()
 	if r.Status == report.StatusDivergent && r.NextCommand != "" {
-		opts.Advice = []string{"Do not restart any member. For a repair plan, run:", "  " + r.NextCommand}
+		opts.Advice = append(opts.Advice, "Do not restart any member. For a repair plan, run:", "  "+r.NextCommand)
 	}
 	return r.WriteText(w, opts)
 }

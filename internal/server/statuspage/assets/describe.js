@@ -100,6 +100,26 @@ export const hasDifferences = (report) => report.differences.length > 0 ||
 export const hasMajority = (report) => idsWithStatus(report, 'divergent').length > 0 ||
   idsWithStatus(report, 'conflicting').length === 0;
 
+// moveClientsAdvice returns the advice to move clients off the divergent members,
+// in the words of "parallax status". It is empty unless the other members form a
+// majority.
+export function moveClientsAdvice({ members, monitoring }) {
+  const divergent = members.filter((m) => m.status === 'divergent');
+  const voters = members.filter((m) => m.role !== 'learner');
+  const remaining = voters.filter((m) => m.status !== 'divergent');
+  const hasConflict = members.some((m) => m.status === 'conflicting');
+  if (divergent.length === 0 || hasConflict || 2 * remaining.length <= voters.length) return '';
+
+  const names = divergent.map((m) => (m.endpoint ? `${memberName(m)} (${m.endpoint})` : memberName(m)));
+  return `Move clients off ${names.join(' and ')} now. ` +
+    'Writes that only a divergent member accepts are lost when it is replaced.' +
+    (monitoring.mode === 'proxy' ? ' The Parallax proxy can move only the clients that connect through it.' : '');
+}
+
+// describeOffset describes a member's confirmed revision offset.
+export const describeOffset = (offset) =>
+  `${formatCount(Math.abs(offset))} ${offset < 0 ? 'lower' : 'higher'} than the majority (not replication lag)`;
+
 // headline states the result of a report in a few words. For a divergent
 // cluster, it names the most important difference.
 export function headline(report) {

@@ -1,6 +1,6 @@
 // Renders the parts of a status report other than the banner and the list of
 // differences.
-import { describeCounts, formatCount, hasMajority, memberName } from './describe.js';
+import { describeCounts, describeOffset, formatCount, hasMajority, memberName, moveClientsAdvice } from './describe.js';
 import { byId, element, formatAge, formatTime, runbookLink, runbookURL, setChildren, setText } from './dom.js';
 
 // urgentTitles holds a title for each notice that affects the availability of
@@ -53,6 +53,9 @@ function renderNotices(report) {
 function renderNextStep(report) {
   const isDivergent = report.status === 'divergent';
   byId('next-section').hidden = !isDivergent && !report.next_command;
+  const advice = moveClientsAdvice(report);
+  setText(byId('next-clients'), advice);
+  byId('next-clients').hidden = !advice;
   byId('next-warning').hidden = !isDivergent;
   byId('next-step').hidden = !report.next_command;
   setText(byId('next-command'), report.next_command ?? '');
@@ -91,7 +94,7 @@ function memberRow(member, now) {
     element('th', { scope: 'row' }, memberName(member), element('small', { class: 'optional' }, member.id)),
     element('td', {}, member.role ?? '–'),
     element('td', { class: offset && 'differs' }, String(member.revision ?? '–'),
-      offset && element('small', {}, `off by ${offset > 0 ? '+' : ''}${offset}`)),
+      offset && element('small', {}, describeOffset(offset))),
     element('td', { class: statusClass }, label, ...counts.map((text) => element('small', {}, text))),
     optionalCell(member.last_verified_at ? formatAge(member.last_verified_at, now) : '–'),
     optionalCell(member.version ?? '–'),
