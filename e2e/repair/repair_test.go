@@ -256,8 +256,8 @@ func (op *operator) makeChoices(plan report.RepairPlan, output string) {
 		// A choice that depends on the contents of a file is taken if the
 		// command's output confirms it. Any other would be up to the owners of
 		// the data, and the test takes the first.
-		contents, dependsOnFile := strings.CutPrefix(choice.Condition, "the file holds ")
-		if dependsOnFile && strings.Contains(output, "holds "+contents) || op.keepFlag == "" && !dependsOnFile {
+		names, dependsOnFile := strings.CutPrefix(choice.Condition, "the file matches ")
+		if dependsOnFile && strings.Contains(output, " matches "+names) || op.keepFlag == "" && !dependsOnFile {
 			op.keepFlag = strings.Join(choice.Keep, ",")
 		}
 	}

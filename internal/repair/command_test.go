@@ -998,7 +998,7 @@ func TestNotesThatDependOnTheShell(t *testing.T) {
 		return name + " " + strings.Join(urls, ",") + " " + rest
 	}
 	for want, s := range map[string]Step{
-		"first: check-snapshot a,c BACKUP.db\n": {Action: ActionSaveSnapshot,
+		"step: check-snapshot a,c BACKUP.db\n": {Action: ActionSaveSnapshot,
 			BackupCheckCommand: "parallax check"},
 		"Warning: this runs systemctl disable --now etcd": {Action: ActionInspectDataDir, Member: 2},
 	} {

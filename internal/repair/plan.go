@@ -330,10 +330,10 @@ func (s *ClusterState) survivorChoices(step Step) []Choice {
 		if step.Action == ActionInspectDataDir {
 			inspected := s.commandLineName(*s.findMember(hasID(step.Member)))
 			withInspected = append(withInspected, Choice{
-				Condition: "the file holds the same as " + joined,
+				Condition: "the file matches " + joined,
 				Keep:      append(slices.Clone(names), inspected),
 			})
-			condition = "it holds neither, or is gone, and the owners of the data say that " + condition
+			condition = "it matches neither, or is gone, and the owners of the data say that " + condition
 		}
 		withoutInspected = append(withoutInspected, Choice{Condition: condition, Keep: names})
 	}

@@ -91,7 +91,8 @@ func (p *Plan) Text(rerunCommand string) string {
 	if len(p.LostKeys) > 0 {
 		b.WriteString("At least these are only on members that are replaced, or newer there. " +
 			"For all that differ: parallax check -o json --limit=0.\n" +
-			"They are lost to the others, or were deleted there. parallax check-snapshot, with the folder of the snapshots,\n" +
+			"They are lost to the others, or were deleted there. parallax check-snapshot, with the folder of the " +
+			"snapshots,\n" +
 			"says which were deleted, as far as history shows it. Of the rest only their owners know.\n" +
 			"Note them: once their member is stopped, they are only on the disk that is set aside.\n")
 		for _, key := range p.LostKeys {
@@ -100,7 +101,8 @@ func (p *Plan) Text(rerunCommand string) string {
 	}
 	if p.NumPreviouslyLostKeys > 0 {
 		escape.Fprintf(&b, "Keys that were listed before as only on members that are replaced, or newer there: %d.\n"+
-			"Ask the file that was set aside for their names: parallax check-snapshot, with its path and --endpoints.\n",
+			"Ask the file that was set aside for their names: parallax check-snapshot, with its path and "+
+			"--endpoints.\n",
 			p.NumPreviouslyLostKeys)
 	}
 	for _, name := range p.Overwritten {
