@@ -126,7 +126,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := divergentReport(missingKey("/registry/minions/worker-007"), changedKey("/registry/pods/shop/cart-7f9c"))
 	r.Summary = "etcd-1 is missing 1 key (/registry/minions/worker-007), has different content for 1 key " +
-		"and has a revision number 2 lower than the majority's after the same raft entries"
+		"and is at a revision 2 lower than the majority (not replication lag)"
 	r.Member(etcd1).Revision -= 2
 	r.Member(etcd1).RevisionOffset = -2
 	r.Member(etcd1).LastVerifiedAt = ago(4 * time.Minute)

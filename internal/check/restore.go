@@ -77,7 +77,7 @@ func (b *backupComparison) restoreInstructions(
 		return fmt.Sprintf("Do not restore this snapshot. The restored cluster would have to start above "+
 			"revision %d, which is too close to the highest revision that etcd supports.", maxRevision), nil, nil
 	}
-	notes = []string{fmt.Sprintf("These commands restart the cluster above revision %d. Generate new "+
+	notes = []string{fmt.Sprintf("These commands create a cluster that starts above revision %d. Generate new "+
 		"commands for every restore: reusing them would roll the revision back, and watches would miss events.",
 		maxRevision)}
 

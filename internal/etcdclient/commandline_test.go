@@ -43,12 +43,14 @@ func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 			etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
 		},
 		"password in --user": {
-			args:  []string{"--user=root:secret"},
-			check: "parallax check --user=root", etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
+			args:    []string{"--user=root:secret"},
+			check:   "parallax check --user=root",
+			etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
 		},
 		"password flag": {
-			args:  []string{"--user=root", "--password=secret"},
-			check: "parallax check --user=root", etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
+			args:    []string{"--user=root", "--password=secret"},
+			check:   "parallax check --user=root",
+			etcdctl: "ETCDCTL_ENDPOINTS=http://m:1 ETCDCTL_USER=root etcdctl get a",
 		},
 		"parallax variables": {
 			environ: []string{"PARALLAX_ENDPOINTS=https://a:1", "PARALLAX_CACERT=ca.crt"},

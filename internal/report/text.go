@@ -199,7 +199,8 @@ func describeSubject(d Difference) string {
 		return strings.TrimSpace("authentication " + d.Subject)
 	}
 	// A key starts its line, and must not be mistaken for the verdict.
-	if label, _, ok := strings.Cut(d.Key, ":"); ok && label == strings.ToUpper(label) && label != strings.ToLower(label) {
+	label, _, hasColon := strings.Cut(d.Key, ":")
+	if hasColon && label == strings.ToUpper(label) && label != strings.ToLower(label) {
 		return strconv.Quote(d.Key)
 	}
 	return d.Key

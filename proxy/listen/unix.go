@@ -87,7 +87,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 	}
 
 	if err := os.Remove(path); err != nil {
-		return fmt.Errorf("failed to remove the stale socket: %w", err)
+		return fmt.Errorf("failed to remove a stale socket: %w", err)
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ Once the plan has chosen which members to keep, most runs take only a few second
 
 Parallax compares keys for up to 5 seconds, reading at most 8 MiB/s from each member, and then
 monitors revisions, leases and member lists. If that is not enough time to compare all keys, the
-result is never consistent: pass --duration=30s or use "parallax check". Users and roles are not
+result is at best inconclusive: pass --duration=30s or use "parallax check". Users and roles are not
 compared. If you press Ctrl-C, Parallax reports what it has found so far.
 
 etcd crashes when a client reads a key whose record is missing from its database. If that happens,

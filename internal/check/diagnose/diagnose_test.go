@@ -246,7 +246,8 @@ func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 					BeforeRange: clitest.Delay(4 * time.Second)}
 			}
 			var out strings.Builder
-			err := clitest.Execute(t.Context(), Command(etcdclient.System{DialMember: dialSlowMember}, &out, io.Discard),
+			system := etcdclient.System{DialMember: dialSlowMember}
+			err := clitest.Execute(t.Context(), Command(system, &out, io.Discard),
 				"--dir="+t.TempDir(), "--duration="+duration, "--endpoints="+sim.URLs()[0], "--output=json")
 			wantExitCode := cli.ExitInconclusive
 			if wantFullScan {

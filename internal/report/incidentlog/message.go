@@ -34,7 +34,7 @@ var categories = []categoryInfo{
 	{report.ChangedKey, "key", "has different content for %s", "the content of %s"},
 	{report.ExtraKey, "extra key", "has %s", "the existence of %s"},
 	{report.KeyRevisionMismatch, "key", "has different revision numbers for %s", "the revision numbers of %s"},
-	{report.RevisionOffset, "revision", "has a revision number %s than the majority's after the same raft entries",
+	{report.RevisionOffset, "revision", "is at a revision %s than the majority (not replication lag)",
 		"the current revision (they are %s apart after the same raft entries)"},
 	{report.LeaseMismatch, "lease", "disagrees with the majority about %s", "the existence of %s"},
 	{report.MemberListMismatch, "member", "lists %s differently from the majority", "how to list %s"},
