@@ -49,11 +49,16 @@ type EndpointStatus struct {
 	// UnreachableFor is how long the endpoint has not responded in any way, or
 	// zero if it is responding.
 	UnreachableFor time.Duration
-	// IsSlow reports whether the endpoint completes an HTTP/2 handshake but does
-	// not respond to Status in time.
+	// IsSlow reports whether the endpoint responds to health checks but does not
+	// respond to Status in time.
 	IsSlow bool
-	// StatusRejected reports whether Status returned an error or the TLS
-	// handshake was rejected.
+	// IsStalled reports whether the endpoint is slow while the other endpoints
+	// respond promptly, as it is during a defragmentation. It implies IsSlow.
+	IsStalled bool
+	// IsNotServing reports whether the health check returns NOT_SERVING.
+	IsNotServing bool
+	// StatusRejected reports whether the endpoint is alive, but Status returned
+	// an error or the TLS handshake was rejected.
 	StatusRejected bool
 	// MayHaveRestarted reports whether the probe connection has ended since the
 	// endpoint last responded.
@@ -91,6 +96,11 @@ const (
 	ReasonRestarted
 	// ReasonSlow means that the member is alive but does not respond to Status.
 	ReasonSlow
+	// ReasonStalled means that the member is alive, and is the only one that
+	// does not respond to Status.
+	ReasonStalled
+	// ReasonNotServing means that the member's health check returns NOT_SERVING.
+	ReasonNotServing
 	// ReasonUnreachable means that the endpoint does not respond at all.
 	ReasonUnreachable
 	// ReasonNoLeader means that the member reports that it has no leader.
@@ -114,6 +124,8 @@ var reasonStrings = [...]struct{ label, description string }{
 	ReasonDivergent:      {"divergent", "has diverged from the majority"},
 	ReasonRestarted:      {"restarted", "has restarted, and was not asked since"},
 	ReasonSlow:           {"slow", "is slow to answer"},
+	ReasonStalled:        {"stalled", "does not respond to Status requests, although the other members do"},
+	ReasonNotServing:     {"not_serving", "reports NOT_SERVING in its gRPC health check"},
 	ReasonUnreachable:    {"unreachable", "does not answer"},
 	ReasonNoLeader:       {"no_leader", "has no leader"},
 	ReasonLearner:        {"learner", "is a learner"},
@@ -300,6 +312,9 @@ func (r *Router) groupByPriority(
 		firstFallbackGroup = 2
 	)
 	groups = make([][]endpoint.Endpoint, len(reasonStrings)+1)
+	// If the members refuse the probes, no endpoint can be identified, and
+	// clients are drained to the endpoints that are alive.
+	anyInRotation := len(r.exclusions) < len(configured)
 	for _, s := range configured {
 		reason := r.exclusions[s.Endpoint].Reason
 		if reason >= ReasonLoop {
@@ -312,6 +327,9 @@ func (r *Router) groupByPriority(
 			if s.IsLocal {
 				group = localGroup
 			}
+		}
+		if reason == ReasonUnidentified && s.StatusRejected && !anyInRotation {
+			hasDrainTarget = true
 		}
 		groups[group] = append(groups[group], s.Endpoint)
 	}
@@ -360,6 +378,10 @@ func (r *Router) exclusionReason(
 		return ReasonRemoved, graceExpired && !s.IsLoadBalancer
 	case s.LeaderlessFor > 0:
 		return ReasonNoLeader, s.LeaderlessFor >= r.seconds(leaderlessGraceSeconds) && !s.IsLoadBalancer
+	case s.IsNotServing:
+		return ReasonNotServing, !s.IsLoadBalancer
+	case s.IsStalled:
+		return ReasonStalled, !s.IsLoadBalancer
 	case s.IsSlow:
 		return ReasonSlow, false
 	case s.MayHaveRestarted:
