@@ -38,7 +38,7 @@ func poll(ctx context.Context, description string, check func(context.Context) e
 // Connect returns an etcd client that reconnects quickly after a member
 // restarts. The default gRPC reconnect backoff is longer than most tests. If
 // tlsConfig is nil, the client does not use TLS.
-func Connect(endpoints []string, tlsConfig *tls.Config) (*clientv3.Client, error) {
+func Connect(endpoints []string, tlsConfig *tls.Config, opts ...grpc.DialOption) (*clientv3.Client, error) {
 	connectParams := grpc.ConnectParams{
 		Backoff: backoff.Config{
 			BaseDelay:  20 * time.Millisecond,
@@ -55,6 +55,11 @@ func Connect(endpoints []string, tlsConfig *tls.Config) (*clientv3.Client, error
 		// Keepalives detect a connection that was dropped without a FIN or RST.
 		DialKeepAliveTime:    time.Second,
 		DialKeepAliveTimeout: 2 * time.Second,
-		DialOptions:          []grpc.DialOption{grpc.WithConnectParams(connectParams)},
+		DialOptions:          append([]grpc.DialOption{grpc.WithConnectParams(connectParams)}, opts...),
 	})
+}
+
+// connect returns a client for the cluster's own use.
+func (c *Cluster) connect(endpoints ...string) (*clientv3.Client, error) {
+	return Connect(endpoints, c.ClientTLS(), grpc.WithChainUnaryInterceptor(c.retryAsRoot))
 }

@@ -20,7 +20,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -66,6 +66,8 @@ type Cluster struct {
 	clientTLS  *tls.Config     // nil if the cluster does not use TLS
 	client     *clientv3.Client
 
+	authEnabled atomic.Bool // EnableAuth has been called
+
 	// membersCreated includes removed members, so that member names and ports
 	// are never reused.
 	membersCreated int
@@ -103,24 +105,22 @@ func Start(ctx context.Context, opts Options) (_ *Cluster, err error) {
 		c.setUpTLS()
 	}
 
-	var peers []string
 	for _, version := range opts.Versions {
 		m, err := c.newMember(version)
 		if err != nil {
 			return nil, err
 		}
 		c.Members = append(c.Members, m)
-		peers = append(peers, m.Name+"="+m.PeerURL)
 	}
 	for _, m := range c.Members {
-		m.initialCluster = strings.Join(peers, ",")
+		m.initialCluster = formatInitialCluster(c.Members)
 		m.initialClusterState = "new"
 	}
 
 	if err := c.StartAll(ctx); err != nil {
 		return nil, err
 	}
-	c.client, err = Connect(c.Endpoints(), c.ClientTLS())
+	c.client, err = c.connect(c.Endpoints()...)
 	return c, err
 }
 
@@ -134,10 +134,7 @@ func (c *Cluster) newMember(version string) (*Member, error) {
 	c.membersCreated++
 
 	name := fmt.Sprintf("m%d", c.membersCreated)
-	scheme := "http"
-	if c.opts.TLS {
-		scheme = "https"
-	}
+	scheme := c.clientScheme()
 	m := &Member{
 		Name:      name,
 		Version:   version,
@@ -158,8 +155,16 @@ func (c *Cluster) newMember(version string) (*Member, error) {
 	}
 
 	var err error
-	m.client, err = Connect([]string{m.ClientURL}, c.ClientTLS())
+	m.client, err = c.connect(m.ClientURL)
 	return m, err
+}
+
+// clientScheme returns the scheme of the members' client URLs.
+func (c *Cluster) clientScheme() string {
+	if c.opts.TLS {
+		return "https"
+	}
+	return "http"
 }
 
 // StartAll starts every stopped member and then calls [Cluster.WaitReady]. Use
@@ -310,6 +315,17 @@ func (c *Cluster) Endpoints() []string {
 	var urls []string
 	for _, m := range c.Members {
 		urls = append(urls, m.ClientURL)
+	}
+	return urls
+}
+
+// FutureEndpoints returns the client URLs that the next n new members will
+// have.
+func (c *Cluster) FutureEndpoints(n int) []string {
+	var urls []string
+	for i := range n {
+		port, _ := memberPorts(c.membersCreated + i)
+		urls = append(urls, loopback.URL(c.clientScheme(), c.ip, port))
 	}
 	return urls
 }

@@ -6,10 +6,8 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
+	"slices"
 	"strings"
-
-	"github.com/etcd-parallax/parallax/e2e/binary"
 )
 
 // A disruption is a temporary fault of one member, during which the other
@@ -92,6 +90,10 @@ func (c *Cluster) Disrupt(ctx context.Context, n int, waitForProgress func(state
 
 // SaveSnapshot writes a snapshot of the member's database to path.
 func (m *Member) SaveSnapshot(ctx context.Context, path string) error {
+	ctx, err := m.cluster.loginAsRoot(ctx, m.client.ActiveConnection())
+	if err != nil {
+		return err
+	}
 	snapshot, err := m.client.Snapshot(ctx)
 	if err != nil {
 		return err
@@ -117,21 +119,34 @@ func (m *Member) BootstrapNewCluster(ctx context.Context, snapshotPath string) e
 	m.initialClusterState = "new"
 
 	if snapshotPath != "" {
-		etcdutl, err := binary.Etcdutl(ctx)
-		if err != nil {
+		if err := m.restoreDataDir(ctx, snapshotPath); err != nil {
 			return err
-		}
-		cmd := exec.CommandContext(ctx, etcdutl, "snapshot", "restore", snapshotPath,
-			"--data-dir="+m.DataDir,
-			"--name="+m.Name,
-			"--initial-cluster="+m.initialCluster,
-			"--initial-advertise-peer-urls="+m.PeerURL,
-			"--initial-cluster-token="+m.cluster.ip)
-		if out, err := cmd.CombinedOutput(); err != nil {
-			return fmt.Errorf("%w: %s", err, out)
 		}
 	}
 	return m.Launch(ctx)
+}
+
+// LaunchSeparateCluster imitates a scale-up in which the operator omits "member
+// add". It launches n new members whose --initial-cluster also lists the
+// existing members. If they are a majority of that list, they form a separate,
+// empty cluster, and [Cluster.WaitReady] fails until they are stopped.
+func (c *Cluster) LaunchSeparateCluster(ctx context.Context, n int) ([]*Member, error) {
+	for range n {
+		m, err := c.newMember(c.Members[0].Version)
+		if err != nil {
+			return nil, err
+		}
+		c.Members = append(c.Members, m)
+	}
+	added := slices.Clone(c.Members[len(c.Members)-n:])
+	for _, m := range added {
+		m.initialCluster = formatInitialCluster(c.Members)
+		m.initialClusterState = "new"
+		if err := m.Launch(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return added, nil
 }
 
 // ChangeAddress restarts m with different client and peer URLs, after updating

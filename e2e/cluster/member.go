@@ -258,3 +258,13 @@ func TailLog(path string, n int) string {
 
 // HexID returns the member's ID as reports show it.
 func (m *Member) HexID() string { return strconv.FormatUint(m.ID, 16) }
+
+// formatInitialCluster returns the value of --initial-cluster for a cluster
+// that consists of the given members.
+func formatInitialCluster(members []*Member) string {
+	var peers []string
+	for _, m := range members {
+		peers = append(peers, m.Name+"="+m.PeerURL)
+	}
+	return strings.Join(peers, ",")
+}
