@@ -20,6 +20,12 @@ track-record: ## Reproduce real etcd bugs, and check that Parallax detects
 ## Example options: ROUNDS=20 ONLY=18667
 	cd e2e && $(GO) build -o bin/track-record ./trackrecord && exec bin/track-record $(if $(ROUNDS),-rounds $(ROUNDS)) $(if $(ONLY),-only $(ONLY))
 
+.PHONY: outages
+outages: ## Compare the outages that etcd operations cause through
+## Parallax and directly (5 minutes; needs strace).
+## Example options: ONLY=restore,wiped/no-user ETCD=3.7.3
+	cd e2e && $(GO) build -o bin/outages ./outages && exec bin/outages $(if $(ONLY),-only $(ONLY)) $(if $(ETCD),-etcd $(ETCD))
+
 .PHONY: repair
 repair: ## Repair damaged clusters using only the commands that
 ## "parallax diagnose" prints (30 minutes).
