@@ -47,8 +47,8 @@ type configMapWriter struct {
 // to another address, or restored as a separate single-member cluster.
 //
 // For comparison, a second API server writes directly to the members. Writes
-// that it loses are reported, but do not fail the test. The function returns a
-// summary for the report.
+// that it loses are reported, but do not fail the test. The function then runs
+// testRestore on the same cluster, and returns a summary for the report.
 func testMemberChurn(ctx context.Context, binaries binaryPaths) (summary string, err error) {
 	dir, err := os.MkdirTemp("", "parallax-kube-")
 	if err != nil {
@@ -109,7 +109,16 @@ func testMemberChurn(ctx context.Context, binaries binaryPaths) (summary string,
 			return "", errors.New(summary)
 		}
 	}
-	return summary + "\n", proxy.checkNoDivergence()
+
+	// A restore requires all clients to be stopped.
+	if err := direct.close(); err != nil {
+		return "", err
+	}
+	restoreSummary, err := testRestore(ctx, proxied.controlPlane, etcd)
+	if err != nil {
+		return "", fmt.Errorf("restore: %w; parallax log:\n%s", err, proxy.process.Log())
+	}
+	return summary + "\n" + restoreSummary, proxy.checkNoDivergence()
 }
 
 // writeDuringDisruptions runs both writers while it applies each kind of

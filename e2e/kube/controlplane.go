@@ -39,6 +39,7 @@ type controlPlane struct {
 	*apiClient
 	binaries  binaryPaths
 	dir       string // holds the logs, certificates and kubeconfig files
+	storage   storageConfig
 	ip        string
 	ca        *testkit.CA
 	processes []*process.Process // kube-apiserver is first
@@ -78,7 +79,7 @@ func (s storageConfig) flags() []string {
 func startControlPlane(
 	ctx context.Context, binaries binaryPaths, dir string, storage storageConfig, withControllers bool,
 ) (_ *controlPlane, err error) {
-	p := &controlPlane{binaries: binaries, dir: dir}
+	p := &controlPlane{binaries: binaries, dir: dir, storage: storage}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, p.close())
@@ -96,7 +97,7 @@ func startControlPlane(
 	})
 	p.apiClient = newAPIClient(p.apiServerURL(), p.ca, adminCert)
 
-	if err := p.startAPIServer(ctx, storage); err != nil {
+	if err := p.startAPIServer(ctx); err != nil {
 		return p, err
 	}
 	if !withControllers {
@@ -109,11 +110,12 @@ func (p *controlPlane) apiServerURL() string {
 	return loopback.URL("https", p.ip, apiServerPort)
 }
 
-// startAPIServer starts kube-apiserver and waits until it is ready.
-func (p *controlPlane) startAPIServer(ctx context.Context, storage storageConfig) error {
+// startAPIServer starts kube-apiserver and waits until it is ready. It may be
+// called again after close.
+func (p *controlPlane) startAPIServer(ctx context.Context) error {
 	serverCert := p.ca.Issue("apiserver", testkit.WithHosts(p.ip))
 	tokenKeys := p.ca.Issue("tokens")
-	flags := append(storage.flags(),
+	flags := append(p.storage.flags(),
 		"--bind-address="+p.ip,
 		"--advertise-address="+p.ip,
 		fmt.Sprint("--secure-port=", apiServerPort),

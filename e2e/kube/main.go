@@ -6,10 +6,12 @@
 // socket, and through Parallax over HTTPS. The outcome must be the same in each
 // mode.
 //
-// Two more tests follow. In the first, a Node object is deleted from the
+// Three more tests follow. In the first, a Node object is deleted from the
 // database of one member, and Parallax must report its key although all health
 // checks pass. In the second, members are paused, wiped, moved and restored,
-// and no object that was created through Parallax may be lost.
+// and no object that was created through Parallax may be lost. In the third,
+// all members are restored from a snapshot, and kube-apiserver must be served
+// again without any action on Parallax.
 //
 // The report is written to standard output and progress to standard error. The
 // exit code is 0 if all tests pass.
