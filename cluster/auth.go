@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -50,6 +51,10 @@ const (
 // An authSession holds the auth token for one endpoint and renews it when
 // necessary. A simple token exists only in one member's memory, and is lost
 // when that member restarts or after five minutes without use. A JWT expires.
+//
+// A token is never carried over to a new connection. A simple token contains a
+// raft index, and etcd waits until it has applied that index before it checks
+// the token. After a restore, requests with an older token therefore hang.
 type authSession struct {
 	credentials *Credentials // nil if no user is configured
 	// wouldDowngradeTLS is set if this endpoint is http while others are https.
@@ -60,6 +65,10 @@ type authSession struct {
 
 	token        atomic.Pointer[string]  // nil if not logged in
 	loginProblem atomic.Pointer[Problem] // why the last login failed; its URL is empty
+
+	// hasReconnected makes the next login ignore the backoff from earlier
+	// rejections, because a restored member may have different passwords.
+	hasReconnected atomic.Bool
 
 	ctx    context.Context // canceled by close
 	cancel context.CancelFunc
@@ -94,7 +103,8 @@ func (s *authSession) interceptUnary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoker grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
-	if _, ok := req.(*pb.AuthenticateRequest); ok {
+	switch req.(type) {
+	case *pb.AuthenticateRequest, *grpc_health_v1.HealthCheckRequest:
 		return invoker(ctx, method, req, reply, conn, opts...)
 	}
 
@@ -171,6 +181,12 @@ func isEtcdError(err, target error) bool {
 	return rpctypes.ErrorDesc(err) == rpctypes.ErrorDesc(target)
 }
 
+// reset discards the token, because the connection is being replaced.
+func (s *authSession) reset() {
+	s.token.Store(nil)
+	s.hasReconnected.Store(true)
+}
+
 // close cancels any login in progress and waits for it to return.
 func (s *authSession) close() {
 	s.cancel()
@@ -186,7 +202,11 @@ func (s *authSession) renewToken(
 	ctx context.Context, conn *grpc.ClientConn, rejected *string,
 ) (token *string, ok bool) {
 	done := s.loginGroup.DoChan("", func() (any, error) {
-		alreadyRenewed := s.token.Load() != rejected
+		if s.hasReconnected.Swap(false) {
+			s.loginInterval = minLoginInterval
+		}
+		current := s.token.Load()
+		alreadyRenewed := current != nil && current != rejected
 		rateLimited := !s.lastLoginAt.IsZero() && time.Since(s.lastLoginAt) < s.loginInterval
 		if !alreadyRenewed && !rateLimited && s.ctx.Err() == nil {
 			s.runWithRecover(func() { s.logIn(conn) })

@@ -65,8 +65,8 @@ func startLoggedInTracker(
 	return fake, tracker, log
 }
 
-// A token becomes invalid when the member restarts (unless it is a JWT), when
-// it expires, and when the users or roles change.
+// A token is replaced on each new connection, when it expires, and when the
+// users or roles change.
 func TestAuth_RenewsInvalidToken(t *testing.T) {
 	restart := func(fake *membertest.Member) { fake.Restart(t) }
 	bumpAuthRevision := func(fake *membertest.Member) {
@@ -79,7 +79,7 @@ func TestAuth_RenewsInvalidToken(t *testing.T) {
 		wantLogins int // including the initial one
 	}{
 		{"restart with simple token", false, restart, 2},
-		{"restart with JWT", true, restart, 1},
+		{"restart with JWT", true, restart, 2},
 		{"token expired", false, (*membertest.Member).ExpireTokens, 2},
 		{"auth revision changed", false, bumpAuthRevision, 2},
 	} {
@@ -96,6 +96,17 @@ func TestAuth_RenewsInvalidToken(t *testing.T) {
 			}
 		})
 	}
+}
+
+// After a restore, etcd blocks on a simple token that was issued before it.
+func TestAuth_DiscardsTokenFromBeforeRestore(t *testing.T) {
+	fake, tracker, _ := startLoggedInTracker(t, func(m *membertest.Member) { m.HangOnUnknownToken = true })
+	fake.Stop()
+	fake.Update(func(m *membertest.Member) { m.Revision = 1000 })
+	fake.Listen(t, fake.Addr())
+	waitFor(t, "a Status response from the restored member", func() bool {
+		return tracker.View().Members[0].LastProbe().Status.GetHeader().GetRevision() == 1000
+	})
 }
 
 // A busy member can need longer for bcrypt than the probe timeout allows.

@@ -30,6 +30,11 @@ type Config struct {
 	// reloaded certificates take effect. If nil, https endpoints cannot be used.
 	TLSConfigFor func(host string, protos ...string) *tls.Config
 
+	// RelayTLSConfigFor is like TLSConfigFor, but returns the configuration that
+	// the proxy uses for client traffic. Health checks fall back to it while the
+	// Tracker's own connection fails. If nil, TLSConfigFor is used.
+	RelayTLSConfigFor func(host string, protos ...string) *tls.Config
+
 	// Credentials are used if the cluster has authentication enabled.
 	// If nil, the Tracker never logs in.
 	Credentials *Credentials
@@ -49,6 +54,10 @@ type Config struct {
 	// connections, after each probe and whenever a connection ends or the
 	// divergent members change. It is nil if Parallax does not serve clients.
 	OnRoutes func(endpoint.Routes)
+
+	// KeepDivergentMembers keeps members in rotation after they have diverged
+	// from the majority. By default, their clients are drained.
+	KeepDivergentMembers bool
 
 	// SavePin, if non-nil, is called after each probe with the identity of the
 	// pinned cluster, once there is one. It must not block.

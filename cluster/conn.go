@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -46,6 +47,9 @@ type endpointConn struct {
 	dialContext func(ctx context.Context, network, address string) (net.Conn, error)
 	auth        *authSession
 	client      Conn
+	// ownsAuth is false for a temporary connection, which borrows the session of
+	// the pooled connection to the same endpoint.
+	ownsAuth bool
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}
 
@@ -184,6 +188,7 @@ func (unavailableConn) Close() error { return nil }
 func (c *endpointConn) recordNewConn(netConn *net.Conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.discardToken()
 	c.netConn.Store(netConn)
 	c.startEpochLocked()
 }
@@ -215,7 +220,17 @@ func (c *endpointConn) endEpoch(netConn *net.Conn) {
 	justEnded := c.netConn.Load() == netConn && c.endedEpoch.Swap(c.epoch.Load()) != c.epoch.Load()
 	c.mu.Unlock()
 	if justEnded {
+		c.discardToken()
 		c.onStateChange()
+	}
+}
+
+// discardToken makes the next request that needs a user log in again. It is
+// called when a connection ends, because a request picks its token before gRPC
+// dials, and again when one starts, because not every end is observed.
+func (c *endpointConn) discardToken() {
+	if c.ownsAuth {
+		c.auth.reset()
 	}
 }
 
@@ -271,6 +286,10 @@ type restartDetectingConn struct {
 func (d restartDetectingConn) Invoke(
 	ctx context.Context, method string, args, reply any, opts ...grpc.CallOption,
 ) error {
+	if method == grpc_health_v1.Health_Check_FullMethodName {
+		return d.Conn.Invoke(ctx, method, args, reply, opts...) // the response has no header
+	}
+
 	c := d.owner
 	c.mu.Lock()
 	epoch, before := c.epoch.Load(), c.maxProgress

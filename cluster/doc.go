@@ -1,11 +1,11 @@
 // Package cluster tracks the members of an etcd cluster and sends read-only
 // requests to them.
 //
-// A [Tracker] probes every known endpoint with a Status request, by default
-// once a second, and then reads the member list. It publishes the result as an
-// immutable [View], whose [Member] values are used to send requests. After each
-// probe it also decides, with package routing, which endpoints receive client
-// connections.
+// A [Tracker] probes every known endpoint with a gRPC health check and a Status
+// request, by default once a second, and then reads the member list. It
+// publishes the result as an immutable [View], whose [Member] values are used
+// to send requests. After each probe it also decides, with package routing,
+// which endpoints receive client connections.
 //
 // The shadow is the part of Parallax that compares the members' data. A shadow
 // read is a request that it sends through a Member.
@@ -32,7 +32,7 @@
 // Apart from HTTP requests for /metrics, this package sends only the following
 // requests (the read-only access guarantee in docs/design/guarantees.md):
 //
-//   - Range, Status, MemberList and LeaseLeases;
+//   - Range, Status, MemberList, LeaseLeases and grpc.health.v1.Health/Check;
 //   - HashKV, if the operator has opted in to it;
 //   - Snapshot, only for "parallax collect";
 //   - Authenticate, only with [Credentials], when a member rejects a request as

@@ -513,7 +513,7 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 		return problem(ProblemUnsupportedEndpoint, state.unusableReason)
 	case state.oversizedListReason != "":
 		return problem(ProblemUnsupportedEndpoint, state.oversizedListReason)
-	case missedRepeatedly && state.liveness == livenessHTTP2Ready:
+	case missedRepeatedly && state.health != healthNoResponse && c.connectErr.Load() == nil:
 		return problem(ProblemSlow, "the endpoint accepts connections, but its Status requests time out")
 	case missedRepeatedly:
 		return c.classifyConnectError(state.err)

@@ -2,16 +2,12 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -27,8 +23,13 @@ const loadBalancerTestConns = 3
 
 // missedProbesBeforeRedial is the number of consecutive probes without a
 // response after which the TCP connection is replaced. After a network
-// partition, the old connection could otherwise hang for minutes.
+// partition, the old connection could otherwise hang for minutes. A new
+// connection also discards an auth token that makes requests hang.
 const missedProbesBeforeRedial = 5
+
+// steadyProbes is the number of successful probes after a Status timeout until
+// an endpoint counts as steady again. See probeState.isStalled.
+const steadyProbes = 10
 
 // probeState holds what the probes and member list requests have shown about an
 // endpoint. A stored probeState is immutable; updates store a modified copy.
@@ -38,11 +39,21 @@ type probeState struct {
 	consecutiveMisses   int       // probes whose Status request got no response
 	consecutiveFailures int       // probes whose Status request failed for any reason
 
-	// liveness is the result of the connection-level check, which is meaningful
-	// once two consecutive Status requests have received no response.
-	liveness livenessResult
+	// statusTimeouts counts the consecutive probes whose Status request timed out.
+	statusTimeouts int
+	// probesUntilSteady counts down from steadyProbes after a Status timeout.
+	probesUntilSteady int
+	// isRefused reports whether the endpoint refuses Status or the login, and is
+	// not expected to stop doing so without an operator's action.
+	isRefused bool
+	// isCertRejected reports whether the endpoint is alive, but a certificate
+	// error prevents the connection on which Status is sent.
+	isCertRejected bool
+
+	health       healthResult // the result of the last health check
+	isNotServing bool         // see recordHealth
 	// lastContactAt is when the endpoint last responded to Status or to the
-	// liveness check. If it never has, it is the start of the first probe.
+	// health check. If it never has, it is the start of the first probe.
 	lastContactAt      time.Time
 	probesSinceContact int
 	// endedEpochAtResponse is the value that endpointConn.endedEpoch had at the
@@ -51,10 +62,12 @@ type probeState struct {
 
 	status            *pb.StatusResponse // from the last successful probe
 	statusRequestedAt time.Time
+	statusEpoch       uint64 // the epoch in which status was received
 	clusterID         uint64
 	memberID          quorum.MemberID
-	// leaderlessProbes counts the consecutive Status responses that reported no
-	// leader. leaderlessSince is the time of the first of them.
+	isLearner         bool
+	// leaderlessProbes counts the consecutive probes that reported no leader.
+	// leaderlessSince is the time of the first of them.
 	leaderlessProbes int
 	leaderlessSince  time.Time
 
@@ -77,32 +90,28 @@ type probeState struct {
 	isClone        bool // the endpoint belongs to another cluster with the same IDs
 }
 
-// probe sends a Status request to the endpoint and stores the result in
-// c.state. If the previous probe got no response, it runs a liveness check
-// concurrently, which distinguishes a slow member from a hung one without
-// making the probe take longer.
+// probe sends a health check and a Status request to the endpoint concurrently,
+// and stores the results in c.state. The health check shows whether the member
+// is alive. Status identifies it, but may require credentials.
 func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Duration) {
 	startedAt := time.Now()
 	probeCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	livenessCtx, cancelLiveness := context.WithCancel(probeCtx)
-	defer cancelLiveness()
 
 	prev, epoch, endedEpoch := c.state.Load(), c.epoch.Load(), c.endedEpoch.Load()
 	next := *prev
-	next.liveness = livenessNoResponse
-	var livenessCheck sync.WaitGroup
-	if prev.consecutiveMisses > 0 && t.cfg.NewConn == nil {
-		livenessCheck.Go(func() {
-			t.cfg.runWithRecover(func() { next.liveness = c.checkLiveness(livenessCtx) })
-		})
-	}
+	var (
+		health      healthResult
+		healthCheck sync.WaitGroup
+	)
+	healthCheck.Go(func() {
+		t.cfg.runWithRecover(func() { health = t.checkHealth(probeCtx, c) })
+	})
 	resp, err := pb.NewMaintenanceClient(c.client).Status(probeCtx, &pb.StatusRequest{})
+	result := Response[*pb.StatusResponse]{Body: resp, Epoch: epoch, EpochChanged: c.epoch.Load() != epoch}
+	statusEpoch := c.epoch.Load()
 	responded := !isNoResponse(err)
-	if responded {
-		cancelLiveness() // any response, even an error, shows that the member is alive
-	}
-	livenessCheck.Wait()
+	healthCheck.Wait()
 	if ctx.Err() != nil {
 		return // the Tracker is shutting down, so a failure is not the member's
 	}
@@ -115,19 +124,22 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	}
 	next.probedAt = time.Now()
 	next.err = err
+	next.recordHealth(health)
 	next.updateMissCounts(startedAt)
+	c.recordRefusal(&next)
 	if err != nil {
 		next.consecutiveFailures++
 		c.state.Store(&next)
-		shouldRedial := next.consecutiveMisses > 0 && next.consecutiveMisses%missedProbesBeforeRedial == 0
+		misses := max(next.consecutiveMisses, next.statusTimeouts)
+		shouldRedial := misses > 0 && misses%missedProbesBeforeRedial == 0
 		if netConn := c.netConn.Load(); netConn != nil && shouldRedial {
 			_ = (*netConn).Close() // makes gRPC dial again
 		}
 		return
 	}
 
-	result := Response[*pb.StatusResponse]{Body: resp, Epoch: epoch, EpochChanged: c.epoch.Load() != epoch}
 	next.consecutiveFailures = 0
+	next.statusEpoch = statusEpoch
 	next.statusRequestedAt = startedAt
 	next.recordStatus(resp)
 	c.refreshVoters(probeCtx, &next)
@@ -155,8 +167,22 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 		s.consecutiveMisses = 0
 	}
 
+	// A login that does not complete is not a timeout by itself, because it says
+	// nothing about clients. It does not end a series of timeouts either: a
+	// defragmentation also blocks the login that follows a redial.
+	switch code := status.Code(s.err); {
+	case code == codes.DeadlineExceeded, code == codes.Aborted && s.statusTimeouts > 0 && !s.isRefused:
+		s.statusTimeouts++
+		s.probesUntilSteady = steadyProbes
+	case code == codes.OK:
+		s.statusTimeouts = 0
+		s.probesUntilSteady = max(s.probesUntilSteady-1, 0)
+	default:
+		s.statusTimeouts = 0
+	}
+
 	switch {
-	case s.consecutiveMisses == 0 || s.liveness != livenessNoResponse:
+	case s.consecutiveMisses == 0 || s.health != healthNoResponse:
 		s.lastContactAt = s.probedAt
 		s.probesSinceContact = 0
 	case s.lastContactAt.IsZero():
@@ -164,6 +190,49 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 		s.probesSinceContact = 1
 	default:
 		s.probesSinceContact++
+	}
+}
+
+// recordHealth updates s from the result of a health check. s.err must already
+// hold the result of the Status request that was sent with it.
+func (s *probeState) recordHealth(health healthResult) {
+	// If Status succeeded after a single NOT_SERVING, the defragmentation was
+	// short and is already over.
+	s.isNotServing = health == healthNotServing && (s.err != nil || s.health == healthNotServing)
+	s.health = health
+	if s.err == nil {
+		return // recordStatus takes the role and the leader from the response
+	}
+
+	switch health {
+	case healthServing, healthNotServing, healthNoLeader:
+		s.isLearner = false
+		s.recordLeader(health != healthNoLeader)
+	case healthLearner:
+		s.isLearner = true
+	case healthNoResponse, healthUnsupported, healthTLSRejected:
+		// These results show neither the role nor the leader.
+	}
+}
+
+// recordRefusal updates state.isCertRejected and state.isRefused after a probe.
+func (c *endpointConn) recordRefusal(state *probeState) {
+	// A rejected certificate sometimes shows up as a reset connection, so any
+	// connection error continues an earlier rejection.
+	stillRejected := state.isCertRejected && c.connectErr.Load() != nil
+	state.isCertRejected = state.err != nil && state.health != healthNoResponse &&
+		(state.health == healthTLSRejected || stillRejected || c.hasCertificateError())
+
+	switch {
+	case state.isCertRejected:
+		state.isRefused = true
+	case isNoResponse(state.err):
+		state.isRefused = state.isRefused && state.consecutiveMisses < 2
+	case status.Code(state.err) == codes.Aborted: // Parallax is not logged in
+		problem := c.auth.loginProblem.Load()
+		state.isRefused = problem != nil && problem.IsPermanent()
+	default:
+		state.isRefused = state.err != nil
 	}
 }
 
@@ -182,9 +251,14 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse) {
 	s.clusterID = clusterID
 	s.memberID = memberID
 	s.status = resp
+	s.isLearner = resp.GetIsLearner()
+	s.recordLeader(resp.GetLeader() != 0)
+}
 
+// recordLeader records whether the member had a leader in the last probe.
+func (s *probeState) recordLeader(hasLeader bool) {
 	switch {
-	case resp.GetLeader() != 0:
+	case hasLeader:
 		s.leaderlessProbes = 0
 	case s.leaderlessProbes == 0:
 		s.leaderlessProbes = 1
@@ -267,74 +341,4 @@ func isNoResponse(err error) bool {
 		return true
 	}
 	return false
-}
-
-// A livenessResult describes how an endpoint reacted to a new connection on
-// which no request was sent.
-type livenessResult uint8
-
-const (
-	// livenessNoResponse means that the dial failed or no valid data arrived.
-	livenessNoResponse livenessResult = iota
-	// livenessHTTP2Ready means that the server sent its HTTP/2 SETTINGS, so the
-	// member is slow rather than hung.
-	livenessHTTP2Ready
-	// livenessTLSRejected means that a server is listening, but one side did not
-	// accept the TLS handshake.
-	livenessTLSRejected
-)
-
-// checkLiveness opens a new connection and waits for the server's HTTP/2
-// SETTINGS frame. A successful dial is not enough, because the kernel also
-// accepts connections for a process that is stopped.
-func (c *endpointConn) checkLiveness(ctx context.Context) livenessResult {
-	netConn, err := c.dialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
-	if err != nil {
-		return livenessNoResponse
-	}
-	defer netConn.Close()
-	stop := context.AfterFunc(ctx, func() { _ = netConn.Close() })
-	defer stop()
-
-	rawConn := &readDetectingConn{Conn: netConn}
-	conn, _, err := c.handshake(ctx, rawConn)
-	switch {
-	case errors.Is(err, errNoTLSConfig), err != nil && rawConn.receivedData.Load():
-		return livenessTLSRejected
-	case err != nil:
-		return livenessNoResponse
-	}
-
-	const initialMaxFrameSize = 1 << 14 // the HTTP/2 limit until SETTINGS raise it
-	framer := http2.NewFramer(conn, conn)
-	framer.SetMaxReadFrameSize(initialMaxFrameSize)
-	if _, err := conn.Write(c.prefaceWithLoopToken()); err != nil {
-		return livenessNoResponse
-	}
-	frame, err := framer.ReadFrame()
-	// With TLS 1.3, a server rejects the client certificate after the client has
-	// completed its handshake.
-	if TLSAlert(err) != "" {
-		return livenessTLSRejected
-	}
-	if _, ok := frame.(*http2.SettingsFrame); !ok || err != nil {
-		return livenessNoResponse
-	}
-	return livenessHTTP2Ready
-}
-
-// A readDetectingConn records whether any data has been read from it.
-type readDetectingConn struct {
-	net.Conn
-	// receivedData is atomic because a canceled handshake can keep reading
-	// briefly in another goroutine.
-	receivedData atomic.Bool
-}
-
-func (c *readDetectingConn) Read(b []byte) (int, error) {
-	n, err := c.Conn.Read(b)
-	if n > 0 {
-		c.receivedData.Store(true)
-	}
-	return n, err
 }

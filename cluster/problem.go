@@ -44,7 +44,7 @@ type ProblemKind string
 const (
 	// ProblemUnreachable means that the endpoint does not respond.
 	ProblemUnreachable ProblemKind = "unreachable"
-	// ProblemSlow means that the endpoint completes an HTTP/2 handshake, but
+	// ProblemSlow means that the endpoint responds to health checks, but
 	// does not respond to Status or to a login in time.
 	ProblemSlow ProblemKind = "slow"
 	// ProblemRejected means that Status or the login returned an error.

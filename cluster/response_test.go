@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -59,6 +60,7 @@ func checkAllReadsSucceed(t *testing.T, tracker *cluster.Tracker) {
 // Authenticate is sent only if credentials are configured and required.
 func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 	readMethods := []string{
+		grpc_health_v1.Health_Check_FullMethodName,
 		pb.KV_Range_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
 		pb.Cluster_MemberList_FullMethodName,

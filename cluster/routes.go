@@ -31,6 +31,7 @@ type routeUpdater struct {
 	// These fields are written with mu held, and can be read without it.
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
+	probesRefused   atomic.Bool   // see Tracker.ProbesRefused
 }
 
 func newRouteUpdater(cfg *Config, conns *connPool) *routeUpdater {
@@ -52,21 +53,22 @@ func (r *routeUpdater) update() {
 	for _, ep := range r.cfg.Endpoints {
 		status := routing.EndpointStatus{Endpoint: ep}
 		if c := r.conns.get(ep); c != nil {
-			status = c.routingStatus(r.cfg.timeUnit)
+			status = c.routingStatus(r.cfg.timeUnit, conns)
 		}
 		status.Configured = true
 		statuses = append(statuses, status)
 	}
 	for _, c := range conns {
 		if !slices.Contains(r.cfg.Endpoints, c.endpoint) {
-			statuses = append(statuses, c.routingStatus(r.cfg.timeUnit))
+			statuses = append(statuses, c.routingStatus(r.cfg.timeUnit, conns))
 		}
 	}
 
 	decision := r.router.Update(time.Now(), statuses, r.divergentIDs)
 	for _, c := range conns {
-		c.isForeign.Store(r.router.Pin.IsForeign(c.routingStatus(r.cfg.timeUnit)))
+		c.isForeign.Store(r.router.Pin.IsForeign(c.routingStatus(r.cfg.timeUnit, conns)))
 	}
+	decision.DrainAtOnce = blockedEndpoints(statuses)
 	r.lastDecision.Store(&decision)
 	r.servedClusterID.Store(r.router.Pin.ClusterID)
 	if r.cfg.SavePin != nil && r.router.Pin.ClusterID != 0 {
@@ -83,6 +85,45 @@ func (r *routeUpdater) update() {
 		r.cfg.Logger.Info("endpoint is back in rotation", "detail", message)
 	}
 	r.cfg.OnRoutes(decision.Routes)
+	r.updateProbesRefused(conns)
+}
+
+// blockedEndpoints returns the endpoints that are alive but serve no requests.
+// Their clients gain nothing from being drained gradually.
+func blockedEndpoints(statuses []routing.EndpointStatus) []endpoint.Endpoint {
+	var blocked []endpoint.Endpoint
+	for _, status := range statuses {
+		if status.IsStalled || status.IsNotServing {
+			blocked = append(blocked, status.Endpoint)
+		}
+	}
+	return blocked
+}
+
+// updateProbesRefused updates r.probesRefused and logs when it changes. The
+// value stays the same while no endpoint responds. r.mu must be held.
+func (r *routeUpdater) updateProbesRefused(conns []*endpointConn) {
+	var anyRefused, anyAccepted bool
+	for _, c := range conns {
+		state := c.state.Load()
+		if !slices.Contains(r.cfg.Endpoints, c.endpoint) {
+			continue
+		}
+		if state.probedAt.IsZero() {
+			return
+		}
+		anyRefused = anyRefused || state.isRefused
+		anyAccepted = anyAccepted || state.err == nil && !c.isForeign.Load()
+	}
+
+	switch {
+	case anyAccepted && r.probesRefused.Swap(false):
+		r.cfg.Logger.Info("members accept Status probes again")
+	case !anyAccepted && anyRefused && !r.probesRefused.Swap(true):
+		r.cfg.Logger.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
+			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
+				"accept its credentials; 'parallax status' shows the error for each endpoint")
+	}
 }
 
 // clusterID returns the ID of the cluster that the router follows, or zero if
@@ -139,7 +180,8 @@ func (r *routeUpdater) knownVoterEndpoints() []endpoint.Endpoint {
 }
 
 // routingStatus converts the endpoint's probe state to the router's input.
-func (c *endpointConn) routingStatus(timeUnit time.Duration) routing.EndpointStatus {
+// conns holds the connections to all endpoints.
+func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointConn) routing.EndpointStatus {
 	state := c.state.Load()
 
 	// A duration is capped by the number of probes that observed it. Otherwise,
@@ -160,7 +202,8 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration) routing.EndpointSta
 		MemberID:         state.memberID,
 		Voters:           state.voters,
 		IsClone:          state.isClone,
-		IsLearner:        state.status.GetIsLearner(),
+		IsLearner:        state.isLearner,
+		IsNotServing:     state.isNotServing,
 		CommitIndex:      state.status.GetRaftIndex(),
 		AppliedIndex:     cmp.Or(state.status.GetRaftAppliedIndex(), state.status.GetRaftIndex()),
 		Revision:         state.status.GetHeader().GetRevision(),
@@ -168,15 +211,24 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration) routing.EndpointSta
 	if state.leaderlessProbes > 0 {
 		status.LeaderlessFor = observedDuration(state.leaderlessSince, state.leaderlessProbes)
 	}
+	if state.isRefused && state.statusEpoch != c.epoch.Load() {
+		// The member may have been restored or replaced since it last identified
+		// itself. Its old identity must not keep clients away indefinitely.
+		status.ClusterID, status.MemberID, status.Voters, status.IsClone = 0, 0, nil, false
+		status.CommitIndex, status.AppliedIndex, status.Revision = 0, 0, 0
+	}
+
+	// A single missed probe is tolerated.
 	switch {
-	case state.err == nil || isNoResponse(state.err) && state.consecutiveMisses < 2:
-		// A single missed probe is tolerated.
-	case !isNoResponse(state.err) || state.liveness == livenessTLSRejected:
-		status.StatusRejected = true
-	case state.liveness == livenessHTTP2Ready:
-		status.IsSlow = true
-	default:
+	case state.probesSinceContact >= 2:
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
+	case state.isRefused:
+		status.StatusRejected = true
+	case state.consecutiveMisses >= 2 || state.statusTimeouts >= 2:
+		status.IsSlow = true
+		status.IsStalled = state.isStalled(conns)
+	case state.err != nil && !isNoResponse(state.err):
+		status.StatusRejected = true // the login has not completed yet
 	}
 	return status
 }
@@ -200,7 +252,7 @@ func (c *endpointConn) isLocal() bool {
 // is not taken as a sign of a restart.
 func (c *endpointConn) mayHaveRestarted(state *probeState) bool {
 	return state.clusterID != 0 &&
-		state.liveness != livenessTLSRejected &&
+		!state.isCertRejected &&
 		state.endedEpochAtResponse != c.endedEpoch.Load()
 }
 
@@ -231,19 +283,29 @@ func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) 
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
-func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) { t.routes.setDivergentMembers(ids) }
+// The call has no effect if [Config.KeepDivergentMembers] is set.
+func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
+	if !t.cfg.KeepDivergentMembers {
+		t.routes.setDivergentMembers(ids)
+	}
+}
+
+// ProbesRefused reports whether the members refuse the Status probes, so that
+// clients are routed by the health checks alone. It is always false if
+// [Config.OnRoutes] is nil.
+func (t *Tracker) ProbesRefused() bool { return t.routes.probesRefused.Load() }
 
 // IsReachable reports whether ep responded to its last probe, even if only with
-// an error or an HTTP/2 handshake.
+// an error.
 func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
 	c := t.conns.get(ep)
 	return c != nil && c.state.Load().isReachable()
 }
 
 // NumReachable returns the number of configured and discovered endpoints that
-// responded to their last probe, even if only with an error or an HTTP/2
-// handshake. If routableOnly is true, it counts only the endpoints that clients
-// can be relayed to, which are configured and not foreign.
+// responded to their last probe, even if only with an error. If routableOnly is
+// true, it counts only the endpoints that clients can be relayed to, which are
+// configured and not foreign.
 func (t *Tracker) NumReachable(routableOnly bool) int {
 	n := 0
 	for _, c := range t.conns.all() {

@@ -127,37 +127,6 @@ func TestRouting_DrainsHungMember(t *testing.T) {
 	}
 }
 
-// During a defragmentation, Status blocks but HTTP/2 handshakes still complete.
-func TestRouting_DoesNotDrainSlowMember(t *testing.T) {
-	plaintextCluster := membertest.Start(t, 2, 7)
-	tlsCluster, _, certs := startTLSCluster(t, 2)
-	for name, c := range map[string]*membertest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			cfg := cluster.Config{TLSConfigFor: certs.configFor}
-			cfg.SetTimeUnit(shortSecond)
-			tracker, log := startAndWaitForRotation(t, c, cfg)
-
-			fake := c.Members[1]
-			fake.Update(func(m *membertest.Member) { m.HangStatus = true })
-			waitForExclusionReason(t, tracker, fake, routing.ReasonSlow)
-			for start := time.Now(); time.Since(start) < 15*shortSecond; time.Sleep(time.Millisecond) {
-				if isDraining(tracker, fake) {
-					t.Fatalf("the slow member was drained after %v", time.Since(start))
-				}
-			}
-			waitFor(t, "the member to be reported as reachable but slow", func() bool {
-				return tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonSlow &&
-					tracker.NumReachable(true) == 2 &&
-					log.Count("Status requests time out") > 0
-			})
-
-			fake.Update(func(m *membertest.Member) { m.HangStatus = false })
-			waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-		})
-	}
-}
-
 func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
 	cfg := cluster.Config{}
@@ -386,6 +355,17 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 	waitForExclusionReason(t, tracker, divergent, routing.ReasonDivergent)
 	tracker.SetDivergentMembers(nil)
 	waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
+}
+
+func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
+	c := membertest.Start(t, 3, 7)
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{KeepDivergentMembers: true})
+
+	divergent := c.Members[1]
+	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID})
+	if reason := tracker.ExclusionReason(divergent.Endpoint()); reason == routing.ReasonDivergent {
+		t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
+	}
 }
 
 func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {

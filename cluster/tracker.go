@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -23,6 +24,9 @@ type Tracker struct {
 	routes    *routeUpdater
 	views     *viewPublisher
 	transfers *transferWatcher
+
+	probed     chan struct{} // closed after the first round of probes
+	probedOnce sync.Once
 }
 
 // NewTracker returns a Tracker for the cluster that cfg describes. It does not
@@ -30,6 +34,7 @@ type Tracker struct {
 func NewTracker(cfg Config) *Tracker {
 	cfg.setDefaults()
 	t := &Tracker{cfg: &cfg, problems: newProblemLog(cfg.Logger), views: newViewPublisher()}
+	t.probed = make(chan struct{})
 	t.conns = newConnPool(t.cfg, func() { t.cfg.runWithRecover(t.routes.update) })
 	t.routes = newRouteUpdater(t.cfg, t.conns)
 	t.transfers = newTransferWatcher(t.cfg, t.conns, t.views)
@@ -69,6 +74,10 @@ func (t *Tracker) OnStatus(fn func(resp Response[*pb.StatusResponse], requestedA
 
 // Ready returns a channel that is closed when the first [View] is published.
 func (t *Tracker) Ready() <-chan struct{} { return t.views.ready }
+
+// Probed returns a channel that is closed once every endpoint has been probed,
+// and the resulting routes have been passed to [Config.OnRoutes].
+func (t *Tracker) Probed() <-chan struct{} { return t.probed }
 
 // View returns the latest view of the cluster. It never returns nil; the view
 // has no members until a member list has been read.
@@ -113,6 +122,7 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 		})
 	}
 	_ = group.Wait()
+	t.probedOnce.Do(func() { close(t.probed) })
 
 	if ctx.Err() == nil {
 		t.refreshMembership(ctx, conns)

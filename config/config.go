@@ -72,6 +72,7 @@ type Config struct {
 
 	Shadow                  bool
 	DiscoverMembers         bool
+	DrainDivergent          bool
 	ShadowPauseFile         string
 	ShadowCert, ShadowKey   string
 	ShadowMaxReadsPerSecond float64 // per member
@@ -99,6 +100,7 @@ func Default() *Config {
 		LogFormat:               "text",
 		Shadow:                  true,
 		DiscoverMembers:         true,
+		DrainDivergent:          true,
 		ShadowMaxReadsPerSecond: 50,
 		ScrubInterval:           24 * time.Hour,
 		ScrubMaxBytesPerSecond:  4 << 20,

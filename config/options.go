@@ -95,6 +95,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"run consistency checks; with --shadow=false, Parallax only relays client traffic")
 	s.add("discover-members", boolValue(&c.DiscoverMembers),
 		"check every member in the cluster's member list, even if it is not in --endpoints")
+	s.add("drain-divergent", boolValue(&c.DrainDivergent),
+		"move clients away from a member that has diverged from the majority; with --drain-divergent=false, "+
+			"Parallax reports the member but keeps sending clients to it")
 	s.add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"),
 		"pause all reads of keys for consistency checks while this file exists; client traffic is not affected")
 	s.add("shadow-cert", stringValue(&c.ShadowCert, "file"),

@@ -32,9 +32,9 @@ const (
 	// lease request.
 	monitorRequestLimit = 2*(24+6) + 1
 
-	// healthRequestLimit allows for one Status request for the health probe,
-	// and one MemberList request that may always go to the same member.
-	healthRequestLimit = 2
+	// healthRequestLimit allows for the health check and the Status request of
+	// a probe, and one MemberList request that may always go to the same member.
+	healthRequestLimit = 3
 )
 
 // largeValueSize is the size in bytes of the values under /large/.
@@ -163,8 +163,8 @@ func (meter *loadMeter) assertWithinLimits(
 	reported := load.reportedBytes()
 
 	// The scrub's requests are what remains after subtracting those of the
-	// other components, including one Status per second for the health probe.
-	load.scrub.requests = load.requests - load.shadow.requests - load.monitor.requests - seconds
+	// other components, including the two requests per second of the probes.
+	load.scrub.requests = load.requests - load.shadow.requests - load.monitor.requests - 2*seconds
 	t.Logf("%s, saturated by %s for %.1f s, per second: %.1f requests (%.1f Range) and %.0f KiB; "+
 		"shadow %s, scrub %s, monitor %s", m.Name, saturates, seconds,
 		load.requests/seconds, load.rangeRequests/seconds, load.bytes/seconds/1024,

@@ -95,6 +95,8 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 		cancelDial()
 	}
 
+	p.waitForRoutes(dialCtx)
+
 	var errs error
 	endpoints := p.nextDialOrder()
 	for i, ep := range endpoints {
@@ -131,6 +133,21 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 			"error", errs, "hint", dialErrorAdvice(errs))
 	}
 	return nil, endpoint.Endpoint{}
+}
+
+// waitForRoutes holds a connection that arrives before the endpoints have been
+// probed. It could otherwise be relayed to a member that has lost its data, and
+// that member would acknowledge the client's writes.
+func (p *Proxy) waitForRoutes(ctx context.Context) {
+	remaining := time.Until(p.holdUntil)
+	if p.RoutesReady == nil || remaining <= 0 {
+		return
+	}
+	select {
+	case <-p.RoutesReady:
+	case <-time.After(remaining):
+	case <-ctx.Done():
+	}
 }
 
 // dialErrorAdvice returns troubleshooting advice for the operator when no

@@ -160,6 +160,9 @@ func (d *drainer) tick() {
 			conns = activeConns[ep]
 		}
 		batch := conns[:min(len(conns), drainBatchSize(len(conns), d.endpointTicks[ep]))]
+		if slices.Contains(routes.DrainAtOnce, ep) {
+			batch = conns
+		}
 		d.endpointTicks[ep]++
 		for _, c := range batch {
 			c.drain(stateDraining)

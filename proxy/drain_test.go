@@ -123,6 +123,20 @@ func TestDrainer_DrainsInBatches(t *testing.T) {
 	wantDrainLogged(t, &log, a, 3) // one line for each batch
 }
 
+func TestDrainer_DrainsBlockedEndpointAtOnce(t *testing.T) {
+	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, Observer: funcObserver{}})
+	startWatchClients(t, p, 24)
+
+	routes := drainingRoutes(a, b)
+	routes.DrainAtOnce = routes.Draining
+	p.SetRoutes(routes)
+	newDrainer(p).tick()
+	if n := p.activeConnCounts()[a]; n != 0 {
+		t.Errorf("%d connections remain after one tick, want 0", n)
+	}
+}
+
 // wantDrainLogged checks that log has n lines about draining loopback clients
 // from ep.
 func wantDrainLogged(t *testing.T, log *testkit.LogBuffer, ep endpoint.Endpoint, n int) {

@@ -68,6 +68,9 @@ const (
 	// may be the slow side when all clients reconnect simultaneously.
 	DefaultDialTimeout = 1500 * time.Millisecond
 
+	// maxStartupHold limits how long connections wait for Proxy.RoutesReady.
+	maxStartupHold = time.Second
+
 	// defaultTimeout is the default for each field of timeouts. It exceeds the 20
 	// seconds that kube-apiserver and gRPC wait for a connection, so a client that
 	// is still waiting is not rejected merely because the proxy is busy, for
@@ -131,6 +134,12 @@ type Proxy struct {
 	// are not detected.
 	IsSelfConnection func(prefix []byte) bool
 
+	// RoutesReady is closed once [Proxy.SetRoutes] has been called with routes
+	// that reflect the state of every endpoint. Until then, new connections are
+	// held, but no longer than one second after the proxy started. If nil,
+	// connections are not held.
+	RoutesReady <-chan struct{}
+
 	// Logger receives state changes. Per-connection events are logged at debug
 	// level. If nil, logs are discarded.
 	Logger *slog.Logger
@@ -143,6 +152,7 @@ type Proxy struct {
 
 	routes         atomic.Pointer[endpoint.Routes] // set by SetRoutes
 	roundRobin     atomic.Uint64                   // incremented for each connection that is routed
+	holdUntil      time.Time                       // when connections stop waiting for RoutesReady
 	buffers        rawconn.BufferPool
 	tapPanicLogged atomic.Bool // only the first tap panic is logged
 
@@ -178,6 +188,7 @@ func (p *Proxy) init() {
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
+		p.holdUntil = time.Now().Add(maxStartupHold)
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
 		if p.Logger == nil {

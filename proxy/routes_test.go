@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
@@ -58,6 +59,31 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 		if got := readMemberName(t, address); got != "a" {
 			t.Fatalf("a new client was routed to member %q, want a", got)
 		}
+	}
+}
+
+func TestProxy_HoldsConnsUntilRoutesAreReady(t *testing.T) {
+	valid, foreign := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
+	ready := make(chan struct{})
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{foreign, valid}, RoutesReady: ready})
+	p.holdUntil = time.Now().Add(time.Hour)
+	// The proxy calls IsSelfConnection just before it would select an endpoint.
+	p.IsSelfConnection = func([]byte) bool {
+		time.AfterFunc(50*time.Millisecond, func() {
+			p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{valid}}})
+			close(ready)
+		})
+		return false
+	}
+	if got := readMemberName(t, startProxy(t, p)); got != "a" {
+		t.Errorf("the client was routed to member %q, want a", got)
+	}
+}
+
+func TestProxy_ReleasesConnsIfRoutesNeverArrive(t *testing.T) {
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, RoutesReady: make(chan struct{})}
+	if !receivesEcho(dialTCP(t, startProxy(t, p))) {
+		t.Error("the client was not served")
 	}
 }
 

@@ -10,6 +10,9 @@ type Routes struct {
 	// Draining lists the endpoints whose existing clients are moved to other
 	// endpoints, a few at a time.
 	Draining []Endpoint
+	// DrainAtOnce lists the endpoints that serve no requests. If one of them is
+	// also in Draining, all of its clients are moved at the same time.
+	DrainAtOnce []Endpoint
 	// Excluded lists the endpoints that must not have any clients. Existing
 	// connections to them are closed immediately.
 	Excluded []Endpoint

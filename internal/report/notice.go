@@ -115,6 +115,9 @@ const (
 	CodeChecksDisabled Code = "checks_disabled"
 	// CodeEndpointExcluded means that an endpoint is out of rotation.
 	CodeEndpointExcluded Code = "endpoint_excluded"
+	// CodeProbesRefused means that the members refuse the Status probes, so
+	// clients are balanced over the endpoints that are alive.
+	CodeProbesRefused Code = "probes_refused"
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady Code = "not_ready"
 	// CodeInstanceUnreachable means that "parallax status" could not obtain a

@@ -105,6 +105,11 @@ func (s *server) statusReport() *report.Report {
 	if s.proxy != nil {
 		r.Monitoring.Traffic.Relayed = s.proxy.Metrics.TotalCalls()
 	}
+	if s.members.ProbesRefused() {
+		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
+			"balances clients over the endpoints that are alive. It cannot recognize a wiped, restored or "+
+			"divergent member until the members accept its credentials."))
+	}
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {
 			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))

@@ -38,6 +38,7 @@ func (s *server) initProxy(ctx context.Context) error {
 		MaxConnectionsPerIP: maxClientConnsPerIP(maxConns),
 		KnownMethods:        etcdGRPCMethods(),
 		IsSelfConnection:    s.members.IsSelfConnection,
+		RoutesReady:         s.members.Probed(),
 		Logger:              s.log,
 		Metrics:             proxy.NewMetrics(s.registerer),
 	}

@@ -172,6 +172,9 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		Logger:          s.log,
 		Metrics:         cluster.NewMetrics(s.registerer),
 
+		RelayTLSConfigFor:    s.certs.member.Config,
+		KeepDivergentMembers: !s.cfg.DrainDivergent,
+
 		// rawconn.Dial finds a local port even when client connections have
 		// used up the ephemeral ports. docs/design/decisions.md has
 		// measurements of the CPU time that WrapNetConn saves.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -113,7 +114,7 @@ func TestMonitor_SendsOnlyStatusRequestsToLearner(t *testing.T) {
 
 	h.updateMember(2, func(m *membertest.Member) {
 		for method := range m.CallCounts {
-			if method != pb.Maintenance_Status_FullMethodName {
+			if method != pb.Maintenance_Status_FullMethodName && method != grpc_health_v1.Health_Check_FullMethodName {
 				t.Errorf("learner received %s", method)
 			}
 		}

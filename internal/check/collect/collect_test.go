@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
@@ -122,6 +123,7 @@ func TestCollect_CallsOnlyReadRPCsAndSnapshot(t *testing.T) {
 
 	runCollect(t, "--endpoints", c.URLs()[0], t.TempDir())
 	allowed := []string{
+		grpc_health_v1.Health_Check_FullMethodName,
 		pb.KV_Range_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
 		pb.Cluster_MemberList_FullMethodName,

@@ -6,6 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 )
 
@@ -13,7 +14,8 @@ import (
 // does not check permissions, so any valid token is accepted for every method.
 // m must be locked.
 func (m *Member) checkAuthTokenLocked(ctx context.Context, method string) error {
-	if m.User == "" || method == pb.Auth_Authenticate_FullMethodName {
+	if m.User == "" || method == pb.Auth_Authenticate_FullMethodName ||
+		method == grpc_health_v1.Health_Check_FullMethodName {
 		return nil
 	}
 	md, _ := metadata.FromIncomingContext(ctx)

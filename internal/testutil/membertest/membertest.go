@@ -10,6 +10,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -19,10 +20,12 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
@@ -65,8 +68,10 @@ type Member struct {
 	// over any other behavior, including authentication.
 	MethodErrors map[string]error
 	// HangStatus makes Status block until the request is canceled. The member
-	// still completes HTTP/2 handshakes.
+	// still responds to health checks.
 	HangStatus bool
+	// NotServing makes the health check return NOT_SERVING.
+	NotServing bool
 
 	// Leases holds the IDs that LeaseLeases returns.
 	Leases []int64
@@ -89,6 +94,9 @@ type Member struct {
 	JWT bool
 	// LoginGate, if non-nil, blocks Authenticate until it is closed.
 	LoginGate chan struct{}
+	// HangOnUnknownToken makes a request with an unknown token block until it is
+	// canceled, as etcd does with a simple token from before a restore.
+	HangOnUnknownToken bool
 	// AuthRevision invalidates all existing tokens when it is changed.
 	AuthRevision int
 
@@ -223,6 +231,7 @@ func (m *Member) Listen(t testing.TB, addr string) {
 	pb.RegisterMaintenanceServer(m.server, m)
 	pb.RegisterClusterServer(m.server, m)
 	pb.RegisterLeaseServer(m.server, m)
+	grpc_health_v1.RegisterHealthServer(m.server, healthServer{Member: m})
 	go func(s *grpc.Server) { _ = s.Serve(listener) }(m.server)
 }
 
@@ -256,7 +265,12 @@ func (m *Member) intercept(
 	if injected := m.MethodErrors[info.FullMethod]; injected != nil {
 		err = injected
 	}
+	hang := m.HangOnUnknownToken && errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken)
 	m.Unlock()
+	if hang {
+		<-ctx.Done()
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
 	if err != nil {
 		return nil, err
 	}

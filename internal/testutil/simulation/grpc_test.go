@@ -20,6 +20,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -130,7 +131,8 @@ func (n *grpcNetwork) handleRPC(backend *Conn, stream grpc.ServerStream) error {
 		(*hook)(m, request)
 	}
 
-	if err := backend.Invoke(stream.Context(), method, request, response); err != nil {
+	md, _ := metadata.FromIncomingContext(stream.Context())
+	if err := backend.Invoke(metadata.NewOutgoingContext(stream.Context(), md), method, request, response); err != nil {
 		return err
 	}
 	return stream.SendMsg(response)

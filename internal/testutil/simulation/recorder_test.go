@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -186,6 +187,8 @@ func (r *rpcRecorder) saveForReplay(seed uint64) string {
 // Parallax calls. Both are nil for any other method.
 func newMessages(method string) (request, response proto.Message) {
 	switch method {
+	case grpc_health_v1.Health_Check_FullMethodName:
+		return &grpc_health_v1.HealthCheckRequest{}, &grpc_health_v1.HealthCheckResponse{}
 	case pb.KV_Range_FullMethodName:
 		return &pb.RangeRequest{}, &pb.RangeResponse{}
 	case pb.Maintenance_Status_FullMethodName:

@@ -9,6 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -53,6 +55,8 @@ func (r *rpc) serve(method string, args, reply any) error {
 	}
 
 	switch req := args.(type) {
+	case *grpc_health_v1.HealthCheckRequest:
+		return r.serveHealthCheck(reply.(*grpc_health_v1.HealthCheckResponse))
 	case *pb.LeaseLeasesRequest:
 		r.serveLeaseLeases(reply.(*pb.LeaseLeasesResponse))
 		return nil
@@ -98,6 +102,19 @@ func (r *rpc) serveStatus(resp *pb.StatusResponse) {
 	m.withCurrentState(func(time.Time) { resp.RaftIndex = m.commitIndex() })
 	time.Sleep(pause)
 	m.withCurrentState(func(time.Time) { resp.RaftAppliedIndex = m.reportedAppliedIndex })
+}
+
+// serveHealthCheck handles a gRPC health check, which fails if the request
+// requires a leader and the member knows none.
+func (r *rpc) serveHealthCheck(resp *grpc_health_v1.HealthCheckResponse) error {
+	var hasLeader bool
+	r.member.withCurrentState(func(time.Time) { hasLeader = r.member.knownLeaderID() != 0 })
+	md, _ := metadata.FromOutgoingContext(r.ctx)
+	if !hasLeader && slices.Contains(md.Get(rpctypes.MetadataRequireLeaderKey), rpctypes.MetadataHasLeader) {
+		return rpctypes.ErrGRPCNoLeader
+	}
+	resp.Status = grpc_health_v1.HealthCheckResponse_SERVING
+	return nil
 }
 
 func (r *rpc) serveLeaseLeases(resp *pb.LeaseLeasesResponse) {

@@ -1,0 +1,199 @@
+package cluster_test
+
+import (
+	"crypto/tls"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+)
+
+// shortProxyConfig returns the configuration of a tracker that routes clients
+// to the members of c, and has short timeouts.
+func shortProxyConfig(c *membertest.Cluster) cluster.Config {
+	cfg := cluster.Config{Endpoints: c.Endpoints(), OnRoutes: func(endpoint.Routes) {}}
+	cfg.SetTimeUnit(shortSecond)
+	return cfg
+}
+
+// waitUntilPreferred waits until new connections go to exactly these members.
+func waitUntilPreferred(t *testing.T, tracker *cluster.Tracker, members ...*membertest.Member) {
+	t.Helper()
+	var want []endpoint.Endpoint
+	for _, m := range members {
+		want = append(want, m.Endpoint())
+	}
+	waitFor(t, "the expected endpoints to be preferred", func() bool {
+		groups := tracker.RoutingDecision().Priority
+		return len(groups) > 0 && slices.Equal(groups[0], want)
+	})
+}
+
+func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
+	setups := map[string]func(*testing.T) (*membertest.Cluster, cluster.Config){
+		"no user": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+			c := membertest.Start(t, 3, 7)
+			enableAuth(c)
+			return c, shortProxyConfig(c)
+		},
+		"wrong password": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+			c := membertest.Start(t, 3, 7)
+			enableAuth(c)
+			cfg := shortProxyConfig(c)
+			cfg.Credentials = credentialsWithPasswordFile(t, "not-this-one")
+			return c, cfg
+		},
+		"missing certificate": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+			c, _, certs := startTLSCluster(t, 3)
+			cfg := shortProxyConfig(c)
+			cfg.TLSConfigFor = func(string, ...string) *tls.Config { return nil }
+			cfg.RelayTLSConfigFor = certs.configFor
+			return c, cfg
+		},
+		"untrusted certificate": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+			c, _, certs := startTLSCluster(t, 3)
+			untrusted := testkit.NewCA(t.TempDir()).Issue("untrusted").Certificate
+			cfg := shortProxyConfig(c)
+			cfg.TLSConfigFor = func(host string, protos ...string) *tls.Config {
+				config := certs.configFor(host, protos...).Clone()
+				config.Certificates = []tls.Certificate{untrusted}
+				return config
+			}
+			cfg.RelayTLSConfigFor = certs.configFor
+			return c, cfg
+		},
+	}
+	faults := []struct {
+		apply func(*membertest.Member)
+		want  routing.ExclusionReason
+	}{
+		{func(m *membertest.Member) { m.IsLearner = true }, routing.ReasonLearner},
+		{func(m *membertest.Member) { m.NotServing = true }, routing.ReasonNotServing},
+		{func(m *membertest.Member) { m.LeaderID = 0 }, routing.ReasonNoLeader},
+	}
+
+	for name, setUp := range setups {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c, cfg := setUp(t)
+			tracker, log := startTracker(t, cfg)
+			waitFor(t, "the refusal to be reported", tracker.ProbesRefused)
+			waitForLogOnce(t, log, "members refuse Status probes")
+			waitUntilPreferred(t, tracker, c.Members...)
+
+			fake := c.Members[2]
+			for _, fault := range faults {
+				fake.Update(fault.apply)
+				waitForExclusionReason(t, tracker, fake, fault.want)
+				waitForDrain(t, tracker, fake)
+				fake.Update(func(m *membertest.Member) { m.IsLearner, m.NotServing, m.LeaderID = false, false, 1 })
+				waitUntilPreferred(t, tracker, c.Members...)
+			}
+
+			fake.Stop()
+			defer listenWithoutResponding(t, fake.Addr())()
+			waitForDrain(t, tracker, fake)
+			waitUntilPreferred(t, tracker, c.Members[:2]...)
+		})
+	}
+}
+
+func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
+	c := membertest.Start(t, 2, 7)
+	fake := c.Members[1]
+	fake.Update(func(m *membertest.Member) {
+		m.MethodErrors = map[string]error{
+			grpc_health_v1.Health_Check_FullMethodName: status.Error(codes.Unimplemented, "unknown service"),
+		}
+	})
+	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
+
+	fake.Update(func(m *membertest.Member) { m.LeaderID = 0 })
+	waitForExclusionReason(t, tracker, fake, routing.ReasonNoLeader)
+	fake.Update(func(m *membertest.Member) { m.LeaderID = 1 })
+	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	fake.Update(func(m *membertest.Member) { m.HangStatus = true })
+	waitForExclusionReason(t, tracker, fake, routing.ReasonStalled)
+}
+
+// During a defragmentation, Status and logins block while the health check
+// succeeds.
+func TestHealth_DrainsStalledMember(t *testing.T) {
+	t.Parallel()
+	c := membertest.Start(t, 3, 7)
+	enableAuth(c)
+	cfg := shortProxyConfig(c)
+	cfg.Credentials = credentialsWithPasswordFile(t, "secret")
+	tracker, log := startAndWaitForRotation(t, c, cfg)
+
+	fake, gate := c.Members[1], make(chan struct{})
+	fake.Update(func(m *membertest.Member) { m.HangStatus, m.LoginGate = true, gate })
+	waitForDrain(t, tracker, fake)
+	if got := tracker.RoutingDecision().DrainAtOnce; !slices.Contains(got, fake.Endpoint()) {
+		t.Errorf("DrainAtOnce = %v, want the stalled member", got)
+	}
+	waitForLogOnce(t, log, "Status requests time out")
+
+	// The member must stay drained after the redial has discarded the token.
+	waitFor(t, "a login on a new connection", func() bool { return numLogins(fake) > 1 })
+	before := numCalls(fake, pb.Maintenance_Status_FullMethodName)
+	waitFor(t, "more probes", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > before+2 })
+	waitForExclusionReason(t, tracker, fake, routing.ReasonStalled)
+
+	fake.Update(func(m *membertest.Member) { m.HangStatus = false })
+	close(gate)
+	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+}
+
+func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
+	// Each case lists the members whose Status blocks in successive phases.
+	for name, phases := range map[string][][]int{
+		"all members":          {{0, 1, 2}},
+		"a majority":           {{0, 1, 2}, {0, 1}},
+		"one after a slowdown": {{0, 1, 2}, {0}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := membertest.Start(t, 3, 7)
+			tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
+			for _, slow := range phases {
+				for i, fake := range c.Members {
+					fake.Update(func(m *membertest.Member) { m.HangStatus = slices.Contains(slow, i) })
+				}
+				before := numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName)
+				waitFor(t, "more probes", func() bool {
+					if draining := tracker.RoutingDecision().Draining; len(draining) > 0 {
+						t.Fatalf("draining %v while members %v are slow", draining, slow)
+					}
+					return numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName) > before+5
+				})
+			}
+			waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonSlow)
+		})
+	}
+}
+
+// An endpoint must not stay excluded because of what it reported before it
+// restarted, if it now refuses to identify itself.
+func TestHealth_RefusingEndpointLosesOldIdentity(t *testing.T) {
+	c := membertest.Start(t, 3, 7)
+	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
+	wiped := c.Members[2]
+	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
+	waitForExclusionReason(t, tracker, wiped, routing.ReasonForeignCluster)
+
+	enableAuth(c)
+	for _, fake := range c.Members {
+		fake.Restart(t)
+	}
+	waitUntilPreferred(t, tracker, c.Members...)
+}
