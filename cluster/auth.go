@@ -187,11 +187,10 @@ func (s *authSession) reset() {
 	s.hasReconnected.Store(true)
 }
 
-// close cancels any login in progress and waits for it to return.
-func (s *authSession) close() {
-	s.cancel()
-	_, _, _ = s.loginGroup.Do("", func() (any, error) { return nil, nil })
-}
+// close cancels any login in progress. It does not wait for the login to
+// return, because that may be reading the password file from a hung disk, and
+// the caller also runs the probes.
+func (s *authSession) close() { s.cancel() }
 
 // renewToken logs in to replace the token rejected, which is nil if the request
 // had none. It returns the current token and whether that is a different one.

@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"slices"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
@@ -15,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
 // shortProxyConfig returns the configuration of a tracker that routes clients
@@ -105,6 +107,20 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 			waitUntilPreferred(t, tracker, c.Members[:2]...)
 		})
 	}
+}
+
+func TestHealth_FailsOverWhileStatusHandlerPanics(t *testing.T) {
+	c := membertest.Start(t, 2, 7)
+	cfg := shortProxyConfig(c)
+	cfg.ProbeInterval = 20 * time.Millisecond
+	tracker := cluster.NewTracker(cfg)
+	tracker.SetRecoverer(guard.New(nil, nil))
+	tracker.OnStatus(func(cluster.Response[*pb.StatusResponse], time.Time) { panic("bug in a check") })
+	runUntilCleanup(t, tracker)
+	waitUntilPreferred(t, tracker, c.Members...)
+
+	c.Members[1].Update(func(m *membertest.Member) { m.NotServing = true })
+	waitForDrain(t, tracker, c.Members[1])
 }
 
 func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
