@@ -47,7 +47,8 @@ func testRestore(ctx context.Context, plane *controlPlane, etcd *cluster.Cluster
 	if err != nil {
 		return "", err
 	}
-	if err := etcd.RestoreSnapshot(ctx, snapshotPath, cluster.RunbookRestoreFlags(status.Header.Revision)...); err != nil {
+	flags := cluster.RunbookRestoreFlags(status.Header.Revision)
+	if err := etcd.RestoreSnapshot(ctx, snapshotPath, flags...); err != nil {
 		return "", err
 	}
 
@@ -74,6 +75,7 @@ func testRestore(ctx context.Context, plane *controlPlane, etcd *cluster.Cluster
 			return "", fmt.Errorf("GET of ConfigMap %s returned status %d after the restore, want %d", name, got, want)
 		}
 	}
-	return fmt.Sprintf("\nAll members were then restored from a snapshot while Parallax kept running. kube-apiserver was "+
-		"started as soon as they had a leader, and served reads and writes %.1f s later.\n", took.Seconds()), nil
+	return fmt.Sprintf("\nAll members were then restored from a snapshot while Parallax kept running. "+
+		"kube-apiserver was started as soon as they had a leader, and accepted a write %.1f s later.\n",
+		took.Seconds()), nil
 }

@@ -137,8 +137,8 @@ func selectRows(only string) ([]row, error) {
 	words := strings.Split(only, ",")
 	for _, word := range words {
 		if !slices.ContainsFunc(rows, func(r row) bool { return strings.Contains(r.name(), word) }) {
-			return nil, fmt.Errorf("no row matches %q; a name is one of %s, followed by /no-auth, /with-user or /no-user",
-				word, strings.Join(names, ", "))
+			return nil, fmt.Errorf("no row matches %q; a name is one of %s, "+
+				"followed by /no-auth, /with-user or /no-user", word, strings.Join(names, ", "))
 		}
 	}
 	return slices.DeleteFunc(rows, func(r row) bool {

@@ -26,7 +26,8 @@ func TestResult_Verdict(t *testing.T) {
 		"lost write, no user": {result{row: noUser, proxied: recovered(0, 1), direct: direct}, verdictUnprotected},
 		"no baseline":         {result{row: noAuth, proxied: recovered(0, 0)}, verdictNotMeasured},
 		"error": {
-			result{row: noAuth, proxied: recovered(0, 0), direct: direct, err: errors.New("failed")}, verdictNotMeasured,
+			result{row: noAuth, proxied: recovered(0, 0), direct: direct, err: errors.New("failed")},
+			verdictNotMeasured,
 		},
 	} {
 		if got := tc.result.verdict(); got != tc.want {
