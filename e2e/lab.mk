@@ -22,7 +22,7 @@ track-record: ## Reproduce real etcd bugs, and check that Parallax detects
 
 .PHONY: outages
 outages: ## Compare the outages that etcd operations cause through
-## Parallax and directly (5 minutes; needs strace).
+## Parallax and directly (4 minutes).
 ## Example options: ONLY=restore,wiped/no-user ETCD=3.7.3
 	cd e2e && $(GO) build -o bin/outages ./outages && exec bin/outages $(if $(ONLY),-only $(ONLY)) $(if $(ETCD),-etcd $(ETCD))
 

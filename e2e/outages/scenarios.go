@@ -4,19 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
-	"github.com/etcd-parallax/parallax/e2e/internal/process"
 	"github.com/etcd-parallax/parallax/e2e/internal/wait"
 )
 
@@ -88,20 +84,22 @@ func (t *trial) restartEachMember(ctx context.Context) error {
 }
 
 // defragment defragments a follower. A database that takes stallDuration to
-// copy would be too expensive to create, so strace delays the rename of the new
-// file instead. etcd holds the same locks at that point as during the copy.
-func (t *trial) defragment(ctx context.Context) (err error) {
+// copy would be too expensive to create, so an unread Snapshot stream keeps a
+// read transaction open instead. etcd waits for that transaction before it
+// replaces the file, and holds the same locks as during the copy.
+func (t *trial) defragment(ctx context.Context) error {
 	m, err := t.servingFollower(ctx)
 	if err != nil {
 		return err
 	}
-	tracer, err := delayRenames(ctx, m.PID(), filepath.Join(t.dir, "strace.log"))
+	release, err := t.holdReadTransaction(ctx, m)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, tracer.Terminate(stallDuration)) }()
+	defer release()
 
 	startedAt := time.Now()
+	defer time.AfterFunc(stallDuration, release).Stop()
 	maintenance := etcdserverpb.NewMaintenanceClient(m.Client().ActiveConnection())
 	if _, err := maintenance.Defragment(ctx, &etcdserverpb.DefragmentRequest{}); err != nil {
 		return err
@@ -112,40 +110,30 @@ func (t *trial) defragment(ctx context.Context) (err error) {
 	return nil
 }
 
-// delayRenames attaches strace to a process, and delays each of its renames by
-// stallDuration until the returned process is terminated.
-func delayRenames(ctx context.Context, pid int, logPath string) (*process.Process, error) {
-	path, err := exec.LookPath("strace")
+// holdReadTransaction opens a Snapshot stream on m, and does not read it until
+// release closes it.
+func (t *trial) holdReadTransaction(ctx context.Context, m *cluster.Member) (release func(), err error) {
+	// The database has to be larger than the stream's buffers.
+	const windowSize = 64 << 10
+	if _, err := m.Client().Put(ctx, "/large", strings.Repeat("x", 16*windowSize)); err != nil {
+		return nil, err
+	}
+	client, err := cluster.Connect([]string{m.ClientURL}, nil, grpc.WithStaticStreamWindowSize(windowSize))
 	if err != nil {
 		return nil, err
 	}
-	log, err := os.Create(logPath)
-	if err != nil {
-		return nil, err
-	}
-	defer log.Close()
-	tracer, err := process.Start(process.Spec{Path: path, Stderr: log, Args: []string{
-		"-f", "-p", strconv.Itoa(pid), "-e", "trace=/^rename", "-e", "signal=none",
-		"-e", fmt.Sprint("inject=/^rename:delay_enter=", stallDuration.Microseconds()),
-	}})
-	if err != nil {
-		return nil, err
-	}
+	release = func() { _ = client.Close() }
 
-	err = wait.Until(ctx, "strace to attach", func() error {
-		output, err := os.ReadFile(logPath)
-		switch {
-		case !tracer.Running():
-			return wait.Permanent(fmt.Errorf("strace exited: %s", output))
-		case !strings.Contains(string(output), "attached"):
-			return errors.Join(errors.New("not attached yet"), err)
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, errors.Join(err, tracer.Kill())
+	maintenance := etcdserverpb.NewMaintenanceClient(client.ActiveConnection())
+	stream, err := maintenance.Snapshot(t.direct.withToken(ctx), &etcdserverpb.SnapshotRequest{})
+	if err == nil {
+		_, err = stream.Recv() // the first response shows that the transaction is open
 	}
-	return tracer, nil
+	if err != nil {
+		release()
+		return nil, err
+	}
+	return release, nil
 }
 
 func (t *trial) hang(ctx context.Context) error {
