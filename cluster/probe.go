@@ -49,6 +49,8 @@ type probeState struct {
 	// isCertRejected reports whether the endpoint is alive, but a certificate
 	// error prevents the connection on which Status is sent.
 	isCertRejected bool
+	// reads holds the results of probeRead.
+	reads readProbeState
 
 	health       healthResult // the result of the last health check
 	isNotServing bool         // see recordHealth
@@ -127,6 +129,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	next.recordHealth(health)
 	next.updateMissCounts(startedAt)
 	c.recordRefusal(&next)
+	c.probeRead(probeCtx, &next)
 	if err != nil {
 		next.consecutiveFailures++
 		c.state.Store(&next)

@@ -224,6 +224,8 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
 	case state.isRefused:
 		status.StatusRejected = true
+		status.IsStalled = c.hasStalledReads(state, conns)
+		status.IsSlow = status.IsStalled
 	case state.consecutiveMisses >= 2 || state.statusTimeouts >= 2:
 		status.IsSlow = true
 		status.IsStalled = state.isStalled(conns)

@@ -45,7 +45,7 @@ parallax_endpoint_excluded_since_timestamp_seconds reason:
   slow: The member accepts connections but does not respond to status requests in time.
   unreachable: The endpoint does not respond.
   no_leader: The member has no leader.
-  stalled: The member is alive, and is the only one that does not respond to Status requests, as during a defragmentation.
+  stalled: The member is alive, and is the only one on which the probes time out, as during a defragmentation.
   not_serving: The member reports NOT_SERVING in its gRPC health check.
   learner: The member is a learner.
   removed: The member has been removed from the cluster.

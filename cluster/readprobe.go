@@ -1,0 +1,65 @@
+package cluster
+
+import (
+	"context"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// A readProbeState holds the results of the anonymous reads that detect a
+// stalled member when Parallax has no user. The zero value means that the last
+// probe sent no such read.
+//
+// A member rejects an anonymous Status request at once, even during a
+// defragmentation. It rejects an anonymous linearizable read too, but only
+// after it has applied all committed entries. That read therefore times out on
+// a defragmenting member as soon as any client writes to the cluster.
+type readProbeState struct {
+	timeouts int // consecutive probes whose read timed out
+	// probesUntilSteady counts down from steadyProbes after a timeout.
+	probesUntilSteady int
+	isSteady          bool // the read was answered, and none has timed out recently
+}
+
+// probeRead sends an anonymous read if the endpoint is serving but has refused
+// Status for lack of a user, and updates state.reads. state must already hold
+// the results of the health check and of the Status request.
+func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
+	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
+		state.reads = readProbeState{}
+		return
+	}
+
+	_, err := pb.NewKVClient(c.client).Range(ctx, &pb.RangeRequest{Key: []byte(nonexistentKey), CountOnly: true})
+	// The member applies the same deadline, and may be the first to report it,
+	// with another code.
+	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
+		state.reads = readProbeState{timeouts: state.reads.timeouts + 1, probesUntilSteady: steadyProbes}
+		return
+	}
+	remaining := max(state.reads.probesUntilSteady-1, 0)
+	state.reads = readProbeState{probesUntilSteady: remaining, isSteady: remaining == 0 && !isNoResponse(err)}
+}
+
+// hasStalledReads is like [probeState.isStalled], for an endpoint that refuses
+// Status. Such endpoints have no known identity, so all others count as peers.
+func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
+	if state.reads.timeouts < 2 {
+		return false
+	}
+	hasSteadyPeer := false
+	for _, other := range conns {
+		if other == c {
+			continue
+		}
+		peer := other.state.Load().reads
+		if peer.timeouts > 0 {
+			return false
+		}
+		hasSteadyPeer = hasSteadyPeer || peer.isSteady
+	}
+	return hasSteadyPeer
+}
