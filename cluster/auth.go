@@ -293,6 +293,10 @@ func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
 		return ProblemAuthRequired, "etcd requires authentication; set --user and --password-file"
 	case status.Code(err) == codes.PermissionDenied:
 		return ProblemRejected, message + "; this etcd version requires a user with the root role"
+	case status.Code(err) == codes.Unimplemented:
+		// With TLS, a URL that serves only HTTP responds with status 404, which
+		// gRPC converts to this code.
+		return ProblemRejected, message + "; " + httpOnlyAdvice
 	case status.Code(err) == codes.Aborted:
 		// interceptUnary returns this code if a busy member does not complete the
 		// login within the probe timeout.

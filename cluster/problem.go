@@ -204,6 +204,11 @@ var (
 	errTLSRequired   = errors.New("the server responded with a TLS alert")
 )
 
+// httpOnlyAdvice is appended to the messages for the failures that an endpoint
+// causes if it serves HTTP but not gRPC.
+const httpOnlyAdvice = "if the URL is from etcd's --listen-client-http-urls, use the one from --listen-client-urls " +
+	"in --endpoints"
+
 // classifyConnectError explains why the endpoint did not respond to a probe
 // that failed with rpcErr. It prefers the error that was observed on the
 // connection itself, because gRPC reduces that to a status code and a string.
@@ -253,7 +258,8 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 		p.Message = "the server closed the connection during the TLS handshake; " +
 			"if it does not use TLS, use an http:// URL"
 	case closedByServer:
-		p.Message = suggestHTTPS
+		// A URL from --listen-client-http-urls closes gRPC connections too.
+		p.Message = suggestHTTPS + "; " + httpOnlyAdvice
 	case errors.As(p.Err, &dnsErr):
 		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + ")"
 	case errors.As(p.Err, &errno):
