@@ -37,6 +37,7 @@ type Config struct {
 	ConfigFile       string
 	ListenClientURLs []endpoint.Endpoint // if empty, Parallax monitors without proxying
 	Endpoints        []endpoint.Endpoint // never empty
+	HTTPEndpoints    []endpoint.Endpoint // empty, or one for each of Endpoints
 	ClusterName      string
 	DataDir          string
 

@@ -58,6 +58,10 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"comma-separated URLs on which to accept etcd clients (http://IP:PORT, https://IP:PORT or unix:///PATH); "+
 			"port 0 selects a free port. Without this flag, Parallax monitors the cluster but does not act "+
 			"as a proxy")
+	s.add("http-endpoints", urlListValue(&c.HTTPEndpoints, endpoint.Server),
+		"comma-separated URLs from the members' --listen-client-http-urls, one for each of --endpoints and in the "+
+			"same order; HTTP/1.1 clients, such as those of the JSON gateway, are relayed to these (default: the "+
+			"URLs in --endpoints)")
 	s.add("cert-file", stringValue(&c.CertFile, "file"),
 		"TLS certificate that the https:// listeners present to clients")
 	s.add("key-file", stringValue(&c.KeyFile, "file"),

@@ -13,6 +13,7 @@ import (
 // options. It must be called after all sources have been read.
 func (l *loader) validate() {
 	l.Endpoints = endpoint.WithDefaultScheme(l.Endpoints, l.DefaultsToTLS())
+	l.HTTPEndpoints = endpoint.WithDefaultScheme(l.HTTPEndpoints, l.DefaultsToTLS())
 	if l.DivergenceLog == "-" {
 		l.DivergenceLog = ""
 	}
@@ -23,6 +24,7 @@ func (l *loader) validate() {
 	l.validatePasswordIsSet()
 	l.validateEndpointsNotEmpty()
 	l.validateAddresses()
+	l.validateHTTPEndpoints()
 	l.validateClientAuth()
 }
 
@@ -41,7 +43,7 @@ func (l *loader) resetIneffectiveOptions() {
 		},
 		{
 			len(l.ListenClientURLs) == 0,
-			"trusted-ca-file client-crl-file client-cert-allowed-cn", "--listen-client-urls is not set",
+			"trusted-ca-file client-crl-file client-cert-allowed-cn http-endpoints", "--listen-client-urls is not set",
 		},
 		{
 			!hasScheme(l.ListenClientURLs, "unix") && !hasScheme(l.ListenAdminURLs, "unix"),
@@ -60,7 +62,7 @@ func (l *loader) resetIneffectiveOptions() {
 	}
 
 	// Discovered members may use https even if no configured endpoint does.
-	mayUseTLS := hasScheme(l.Endpoints, "https") || l.Shadow && l.DiscoverMembers
+	mayUseTLS := l.hasTLSEndpoint() || l.Shadow && l.DiscoverMembers
 	names := l.nonDefaultOptions("cacert cert key insecure-skip-tls-verify tls-server-name shadow-cert shadow-key")
 	if len(names) > 0 && !mayUseTLS {
 		l.warnf("ignoring --%s because --endpoints has no https:// URL", strings.Join(names, ", --"))
@@ -133,11 +135,41 @@ func (l *loader) validateAddresses() {
 	}
 }
 
+// validateHTTPEndpoints checks that --http-endpoints can be paired with
+// --endpoints by position. Probes identify only the latter, so a wrong pairing
+// could send HTTP clients to a member of another cluster.
+func (l *loader) validateHTTPEndpoints() {
+	if len(l.HTTPEndpoints) > 0 && len(l.HTTPEndpoints) != len(l.Endpoints) {
+		l.addConflictf("--http-endpoints and --endpoints have different numbers of URLs (%d and %d); list each "+
+			"member once in both flags, in the same order", len(l.HTTPEndpoints), len(l.Endpoints))
+		return
+	}
+	for i, httpEndpoint := range l.HTTPEndpoints {
+		paired := l.Endpoints[i]
+		hasSameHost := func(ep endpoint.Endpoint) bool { return ep.Host() == httpEndpoint.Host() }
+		switch {
+		case l.isOwnListener(httpEndpoint):
+			l.addConflictf("%s is in both --http-endpoints and --listen-client-urls, so Parallax would connect to "+
+				"itself; point --http-endpoints at etcd, or listen on a different port", httpEndpoint)
+		case httpEndpoint == paired: // this member serves both protocols on one URL
+		case slices.Contains(l.Endpoints, httpEndpoint),
+			!hasSameHost(paired) && slices.ContainsFunc(l.Endpoints, hasSameHost):
+			l.addConflictf("--http-endpoints pairs %s with %s, but it matches another URL in --endpoints; list the "+
+				"members in the same order in both flags", httpEndpoint, paired)
+		}
+	}
+}
+
+// hasTLSEndpoint reports whether any configured URL of a member uses TLS.
+func (l *loader) hasTLSEndpoint() bool {
+	return hasScheme(l.Endpoints, "https") || hasScheme(l.HTTPEndpoints, "https")
+}
+
 // validateClientAuth rejects listeners through which unauthenticated clients
 // would gain the privileges of --cert, unless the operator has explicitly
 // allowed that. Members see only Parallax's certificate, never the client's.
 func (l *loader) validateClientAuth() {
-	if l.AllowUnauthenticatedClients || l.Cert == "" || !hasScheme(l.Endpoints, "https") {
+	if l.AllowUnauthenticatedClients || l.Cert == "" || !l.hasTLSEndpoint() {
 		return
 	}
 

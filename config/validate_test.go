@@ -57,6 +57,19 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 			"--client-crl-file requires --trusted-ca-file; set both flags or neither"},
 		{"allowed common names without a CA", httpsListenerFlag + " " + serverCertFlags + " --client-cert-allowed-cn=a",
 			"--client-cert-allowed-cn requires --trusted-ca-file; set both flags or neither"},
+		{"too few HTTP endpoints", httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=a:2",
+			"--http-endpoints and --endpoints have different numbers of URLs (1 and 2); list each member once in " +
+				"both flags, in the same order"},
+		{"HTTP endpoint on the host of another member",
+			httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=b:2,c:2",
+			"--http-endpoints pairs http://b:2 with http://a:1, but it matches another URL in --endpoints; list " +
+				"the members in the same order in both flags"},
+		{"HTTP endpoint that is a listener",
+			"--listen-client-urls=http://127.0.0.1:2 --endpoints=a:1 --http-endpoints=127.0.0.1:2",
+			"http://127.0.0.1:2 is in both --http-endpoints and --listen-client-urls, so Parallax would connect " +
+				"to itself; point --http-endpoints at etcd, or listen on a different port"},
+		{"member without a separate HTTP endpoint",
+			httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=a:2,b:1", ""},
 		{"cert without key", httpsEndpointFlag + " --cert=a", "--cert requires --key; set both flags or neither"},
 		{"shadow key without cert", httpsEndpointFlag + " " + clientCertFlags + " --shadow-key=a",
 			"--shadow-key requires --shadow-cert; set both flags or neither"},

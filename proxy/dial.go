@@ -68,7 +68,7 @@ func (c *conn) alpnProtocol(prefix []byte) string {
 	if hasHTTP2Preface(prefix) {
 		return http2.NextProtoTLS
 	}
-	return "http/1.1"
+	return protocolHTTP1
 }
 
 // hasHTTP2Preface reports whether prefix starts with the HTTP/2 client preface
@@ -98,11 +98,21 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 	p.waitForRoutes(dialCtx)
 
 	var errs error
-	endpoints := p.nextDialOrder()
+	isHTTP1 := !hasHTTP2Preface(prefix)
+	var endpoints []endpoint.Endpoint
+	if isHTTP1 {
+		endpoints = p.http1DialOrder()
+	} else {
+		endpoints = p.nextDialOrder()
+	}
 	for i, ep := range endpoints {
 		hasFallback := i < len(endpoints)-1
+		target := ep
+		if isHTTP1 {
+			target = p.httpEndpoint(ep)
+		}
 		ctx, cancel := context.WithTimeout(dialCtx, p.timeouts.connect)
-		member, err := p.dialAndHandshake(ctx, ep, c, prefix, hasFallback)
+		member, err := p.dialAndHandshake(ctx, target, c.alpnProtocol(prefix), hasFallback)
 		cancel()
 		if dialCtx.Err() != nil {
 			if err == nil {
@@ -118,10 +128,13 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 
 		p.Metrics.countDial(ep, err)
 		if err == nil {
+			if isHTTP1 {
+				p.lastHTTP1Endpoint.Store(&ep)
+			}
 			return member, ep
 		}
-		p.Logger.Debug("failed to connect to etcd endpoint", "endpoint", ep, "error", err)
-		errs = errors.Join(errs, fmt.Errorf("%s: %w", ep, err))
+		p.Logger.Debug("failed to connect to etcd endpoint", "endpoint", target, "error", err)
+		errs = errors.Join(errs, fmt.Errorf("%s: %w", target, err))
 	}
 
 	if errs == nil { // there was no endpoint to try
@@ -165,11 +178,11 @@ func dialErrorAdvice(err error) string {
 		"'parallax status' shows the state of each endpoint"
 }
 
-// dialAndHandshake connects to ep, and performs a TLS handshake if ep uses TLS.
-// hasFallback indicates that another endpoint will be tried if this attempt
-// fails.
+// dialAndHandshake connects to ep, and performs a TLS handshake that offers the
+// given ALPN protocol if ep uses TLS. hasFallback indicates that another
+// endpoint will be tried if this attempt fails.
 func (p *Proxy) dialAndHandshake(
-	ctx context.Context, ep endpoint.Endpoint, c *conn, prefix []byte, hasFallback bool,
+	ctx context.Context, ep endpoint.Endpoint, protocol string, hasFallback bool,
 ) (*rawconn.Conn, error) {
 	timeout := p.timeouts.connect
 	if len(p.Endpoints) > 1 {
@@ -188,7 +201,7 @@ func (p *Proxy) dialAndHandshake(
 		return rawconn.NewPlaintext(&p.buffers, netConn), nil
 	}
 
-	tlsConfig := p.MemberTLSConfig(ep.Host(), c.alpnProtocol(prefix))
+	tlsConfig := p.MemberTLSConfig(ep.Host(), protocol)
 	if hasFallback {
 		// The kernel accepts TCP connections even if the member process is hung, so
 		// abort the handshake if nothing arrives in time. A member that has sent
@@ -210,8 +223,8 @@ func dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 	return rawconn.Dial(ctx, ep.Network(), ep.Address)
 }
 
-// nextDialOrder returns the endpoints in the order in which the next connection
-// should try them.
+// nextDialOrder returns the endpoints in the order in which the next HTTP/2
+// connection should try them.
 //
 // Each priority group is rotated separately. Rotating one combined list and
 // skipping the lower-priority endpoints would give the endpoint after a skipped
@@ -220,6 +233,26 @@ func (p *Proxy) nextDialOrder() []endpoint.Endpoint {
 	var order []endpoint.Endpoint
 	offset := p.roundRobin.Add(1) - 1
 	for _, group := range p.routes.Load().Priority {
+		order = append(order, rotate(group, offset)...)
+	}
+	return order
+}
+
+// http1DialOrder is like nextDialOrder for an HTTP/1.1 connection, but prefers
+// the endpoint of the previous such connection to others of the same priority.
+//
+// A gateway client opens several connections and expects them to reach the same
+// member. For example, a member that has restarted rejects older tokens.
+// Patroni logs in again if its watcher sees that error, but demotes the primary
+// database if only the connection that renews its lease does.
+func (p *Proxy) http1DialOrder() []endpoint.Endpoint {
+	var order []endpoint.Endpoint
+	last := p.lastHTTP1Endpoint.Load()
+	for _, group := range p.routes.Load().Priority {
+		offset := p.HTTP1Offset
+		if i := slices.Index(group, *last); i >= 0 {
+			offset = uint64(i)
+		}
 		order = append(order, rotate(group, offset)...)
 	}
 	return order

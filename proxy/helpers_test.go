@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -133,15 +134,21 @@ func dialTCP(t testing.TB, address string) *net.TCPConn {
 	return c.(*net.TCPConn)
 }
 
-// readMemberName connects to the proxy and returns the one-byte name that a
-// respondWith member sends. It writes first, because the proxy does not dial a
-// member before that.
+// readMemberName connects to the proxy as an HTTP/2 client, and returns the
+// one-byte name that a respondWith member sends.
 func readMemberName(t testing.TB, address string) string {
+	t.Helper()
+	return readMemberNameAfter(t, address, http2.ClientPreface)
+}
+
+// readMemberNameAfter is like readMemberName, but sends request. The proxy does
+// not dial a member before the client has sent something.
+func readMemberNameAfter(t testing.TB, address, request string) string {
 	t.Helper()
 	c := dialTCP(t, address)
 	defer func() { _ = c.Close() }()
 	b := make([]byte, 1)
-	_, _ = io.WriteString(c, "?")
+	_, _ = io.WriteString(c, request)
 	if _, err := io.ReadFull(c, b); err != nil {
 		t.Fatalf("reading the member's name: %v", err)
 	}

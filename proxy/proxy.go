@@ -42,7 +42,9 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"net"
 	"slices"
 	"sync"
@@ -100,6 +102,17 @@ type Proxy struct {
 	// https://127.0.0.1:2379.
 	Endpoints []endpoint.Endpoint
 
+	// HTTPEndpoints is either empty or as long as Endpoints. HTTPEndpoints[i] is
+	// where the member at Endpoints[i] serves HTTP/1.1, if etcd runs with
+	// --listen-client-http-urls. It affects only which address is dialed: routes
+	// and metrics always refer to Endpoints.
+	HTTPEndpoints []endpoint.Endpoint
+
+	// HTTP1Offset selects, modulo the number of candidates, the member that
+	// HTTP/1.1 connections use at first. They stay with one member, so instances
+	// need different values to spread their clients.
+	HTTP1Offset uint64
+
 	// MemberTLSConfig returns the TLS configuration for a connection to host that
 	// offers the given ALPN protocols. It is called on every dial, and is
 	// required if any endpoint uses TLS.
@@ -155,6 +168,11 @@ type Proxy struct {
 	holdUntil      time.Time                       // when connections stop waiting for RoutesReady
 	buffers        rawconn.BufferPool
 	tapPanicLogged atomic.Bool // only the first tap panic is logged
+	checkUserAgent string      // identifies the requests of RunGatewayCheck; unique to this Proxy
+
+	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
+	// or the zero Endpoint if there has been none.
+	lastHTTP1Endpoint atomic.Pointer[endpoint.Endpoint]
 
 	// These deduplicate the log messages about recurring failures.
 	fdOutage        outage // file descriptors are exhausted
@@ -189,6 +207,8 @@ func (p *Proxy) init() {
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.holdUntil = time.Now().Add(maxStartupHold)
+		p.checkUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
+		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
 		if p.Logger == nil {
@@ -227,7 +247,7 @@ func (p *Proxy) handleConn(c *conn) {
 	if err != nil {
 		return
 	}
-	if p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
+	if p.isGatewayCheck(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop)
 		return
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
+	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -27,7 +28,7 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 	var foreignConns []*net.TCPConn
 	for range clients {
 		c := dialTCP(t, address)
-		_, _ = io.WriteString(c, "?")
+		_, _ = io.WriteString(c, http2.ClientPreface)
 		b := make([]byte, 1)
 		if _, err := io.ReadFull(c, b); err != nil {
 			t.Fatal(err)

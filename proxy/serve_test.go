@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
+	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -185,9 +186,9 @@ func TestDial_FailsOverWhenDialFails(t *testing.T) {
 	address := startProxy(t, p)
 	for range 4 {
 		c := dialTCP(t, address)
-		_, _ = io.WriteString(c, "hello")
+		_, _ = io.WriteString(c, http2.ClientPreface)
 		_ = c.CloseWrite()
-		if got, err := io.ReadAll(c); string(got) != "hello" || err != nil {
+		if got, err := io.ReadAll(c); string(got) != http2.ClientPreface || err != nil {
 			t.Errorf("the client read %q, %v, want its own data", got, err)
 		}
 	}

@@ -146,8 +146,9 @@ func TestTLS_VerifiesMemberCertificate(t *testing.T) {
 			t.Fatal("the client was not served by the trusted member")
 		}
 	}
-	if got := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(impostor.String(), dialResultFailed)); got != 2 {
-		t.Errorf("%v failed dials to the untrusted member, want 2", got)
+	// The clients do not use HTTP/2, so later ones go directly to the same member.
+	if got := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(impostor.String(), dialResultFailed)); got != 1 {
+		t.Errorf("%v failed dials to the untrusted member, want 1", got)
 	}
 }
 

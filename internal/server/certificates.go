@@ -46,10 +46,11 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 			AllowedCNs:    cfg.ClientCertAllowedCNs,
 			MinVersion:    cfg.TLSMinVersion,
 
-			// A member without TLS treats every HTTP/2 connection as gRPC.
-			// Preferring HTTP/1.1 keeps clients such as curl working, which
-			// offer both protocols. gRPC clients offer only HTTP/2.
-			PreferHTTP1: slices.ContainsFunc(cfg.Endpoints, isPlaintext),
+			// A member without TLS treats every HTTP/2 connection as gRPC,
+			// and only HTTP/1.1 is relayed to --http-endpoints. Preferring
+			// HTTP/1.1 keeps clients such as curl working, which offer both
+			// protocols. gRPC clients offer only HTTP/2.
+			PreferHTTP1: len(cfg.HTTPEndpoints) > 0 || slices.ContainsFunc(cfg.Endpoints, isPlaintext),
 		})
 		if err != nil {
 			return certs, fmt.Errorf("failed to load the TLS configuration for the client listeners: %w", err)

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -32,6 +33,8 @@ func (s *server) initProxy(ctx context.Context) error {
 	maxConns := maxClientConns(s.cfg, openFileLimit())
 	s.proxy = &proxy.Proxy{
 		Endpoints:           s.cfg.Endpoints,
+		HTTPEndpoints:       s.cfg.HTTPEndpoints,
+		HTTP1Offset:         rand.Uint64(),
 		AllowedHosts:        s.cfg.HostWhitelist,
 		MemberTLSConfig:     s.certs.member.Config,
 		MaxConnections:      maxConns,

@@ -292,6 +292,7 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	}
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
+		wg.Go(func() { s.proxy.RunGatewayCheck(ctx) })
 	}
 }
 

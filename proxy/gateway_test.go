@@ -1,0 +1,126 @@
+package proxy
+
+import (
+	"bufio"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"golang.org/x/net/http2"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
+	a, b := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
+	down := startMember(t, respondWith("c"))
+	p := &Proxy{
+		Endpoints: []endpoint.Endpoint{a, b, down},
+		HTTPEndpoints: []endpoint.Endpoint{
+			startMember(t, respondWith("A")), startMember(t, respondWith("B")), unusedEndpoint(t),
+		},
+	}
+	address := startProxy(t, p)
+	connect := func(request, wantMember string) net.Conn {
+		t.Helper()
+		c := dialTCP(t, address)
+		if _, err := io.WriteString(c, request); err != nil {
+			t.Fatal(err)
+		}
+		name := make([]byte, 1)
+		if _, err := io.ReadFull(c, name); err != nil || string(name) != wantMember {
+			t.Fatalf("%q reached member %q (error: %v), want %q", request, name, err, wantMember)
+		}
+		return c
+	}
+	const get = "GET /version HTTP/1.1\r\nHost: etcd\r\n\r\n"
+
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{a}, {b}}})
+	connect(http2.ClientPreface, "a")
+	established := connect(get, "A")
+
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{down}, {b}}, Excluded: []endpoint.Endpoint{a}})
+	if _, err := established.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+		t.Errorf("reading from the connection to the excluded member returned %v, want EOF", err)
+	}
+	connect(get, "B")
+}
+
+func TestCheckGateway_ClassifiesResponses(t *testing.T) {
+	const badRequest = "HTTP/1.1 400 Bad Request\r\n\r\n"
+	for name, test := range map[string]struct {
+		response string
+		want     error // nil if no warning is justified
+	}{
+		"working gateway":   {"HTTP/1.1 404 Not Found\r\n\r\n", nil},
+		"common name":       {badRequest + commonNameRejection, errCommonNameRejected},
+		"other bad request": {badRequest + "Client sent an HTTP request to an HTTPS server.", nil},
+		"SETTINGS frame":    {"\x00\x00\x00\x04\x00\x00\x00\x00\x00", errGRPCOnly},
+		"closed connection": {"", nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			member := startMember(t, func(c net.Conn) {
+				_, _ = http.ReadRequest(bufio.NewReader(c))
+				_, _ = io.WriteString(c, test.response)
+			})
+			p := &Proxy{Endpoints: []endpoint.Endpoint{member}}
+			startProxy(t, p)
+			p.init()
+			err := p.checkGateway(t.Context(), member)
+			for _, problem := range []error{errCommonNameRejected, errGRPCOnly} {
+				if errors.Is(err, problem) != errors.Is(test.want, problem) {
+					t.Errorf("checkGateway() = %v, want %v", err, test.want)
+				}
+			}
+		})
+	}
+}
+
+// If an endpoint points back at the proxy, relaying the check would start a
+// forwarding loop.
+func TestCheckGateway_IsNotRelayedByOwnProxy(t *testing.T) {
+	var wasRelayed atomic.Bool
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(net.Conn) { wasRelayed.Store(true) })}}
+	self := endpoint.Endpoint{Scheme: "http", Address: startProxy(t, p)}
+	p.init()
+	if p.reportGatewayProblem(t.Context(), self) || wasRelayed.Load() {
+		t.Errorf("the check logged a warning or was relayed (relayed: %v)", wasRelayed.Load())
+	}
+}
+
+func TestHTTP1Connections_StayOnOneMember(t *testing.T) {
+	members := map[string]endpoint.Endpoint{}
+	var all []endpoint.Endpoint
+	for _, name := range []string{"a", "b", "c"} {
+		members[name] = startMember(t, respondWith(name))
+		all = append(all, members[name])
+	}
+	p := &Proxy{Endpoints: all}
+	address := startProxy(t, p)
+	connect := func() string { return readMemberNameAfter(t, address, "GET /version HTTP/1.1\r\n\r\n") }
+	assertStaysOn := func(want string) {
+		t.Helper()
+		for range len(all) {
+			if got := connect(); got != want {
+				t.Fatalf("a connection reached member %s, want %s", got, want)
+			}
+		}
+	}
+
+	first := connect()
+	assertStaysOn(first)
+
+	others := slices.DeleteFunc(slices.Clone(all), func(ep endpoint.Endpoint) bool { return ep == members[first] })
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {members[first]}}})
+	second := connect()
+	if second == first {
+		t.Fatalf("a connection reached member %s, which is out of rotation", first)
+	}
+
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{all}})
+	assertStaysOn(second)
+}
