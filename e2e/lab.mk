@@ -32,6 +32,12 @@ repair: ## Repair damaged clusters using only the commands that
 ## Example option: ONLY=3.7.3
 	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=5 -v -run 'TestRepair/cases/$(ONLY)' -args -all
 
+.PHONY: e2e-patroni
+e2e-patroni: ## Fail over Patroni and PostgreSQL through Parallax, with
+## mutual TLS and etcd authentication (3 minutes). Needs
+## Debian packages; see e2e/README.md.
+	cd e2e && $(GO) test ./gateway -count=1 -timeout=20m -v -run '^TestPatroni_FailsOverThroughParallax$$' -args -patroni
+
 # The flags that chaos and storms share. RESUME=1 continues the most recent
 # interrupted run with its original flags.
 CHAOS_FLAGS := $(if $(ETCD),-etcd $(ETCD)) $(if $(SEED),-seed $(SEED)) $(if $(RESUME),-resume)

@@ -31,6 +31,9 @@ type Spec struct {
 
 	Stdout, Stderr io.Writer
 
+	// Credential, if non-nil, is the user and group that the child runs as.
+	Credential *syscall.Credential
+
 	// KeepRunning leaves the child running when the parent exits. Stdout and
 	// Stderr must then be files, because a pipe would break when the parent
 	// exits.
@@ -52,7 +55,7 @@ func Start(spec Spec) (*Process, error) {
 	cmd := exec.Command(spec.Path, spec.Args...)
 	cmd.Env = append(environWithout(spec.DropEnvPrefixes), spec.Env...)
 	cmd.Stdout, cmd.Stderr = spec.Stdout, spec.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: spec.Credential}
 	if !spec.KeepRunning {
 		cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
 	}
