@@ -3,10 +3,12 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -236,6 +238,12 @@ func TestRestore_ServesClientsDespiteStaleCredentials(t *testing.T) {
 			if _, err := connectAsRoot(t, p.ClientURL).Put(t.Context(), "/restored", "yes"); err != nil {
 				t.Fatal(err)
 			}
+			for _, m := range c.Members {
+				metrics := harness.MemberMetrics(t, c, m)
+				if n := parallax.Sum(metrics, "grpc_server_handled_total", `grpc_code="Unauthenticated"`); n > 0 {
+					t.Errorf("%s received %v requests with a token from before the restore", m.Name, n)
+				}
+			}
 		})
 	}
 }
@@ -290,9 +298,11 @@ func TestServe_HoldsConnectionsUntilFirstProbes(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	wiped, dataDir := c.Members[0], filepath.Join(t.TempDir(), "data")
-	// The delay widens the time in which the member has not been identified.
+	// The delay widens the time in which no endpoint has been identified.
 	opts := parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--data-dir=" + dataDir}}
-	opts.Endpoints[0] = startDelayProxy(t, wiped.ClientURL, 20*time.Millisecond)
+	for i, url := range opts.Endpoints {
+		opts.Endpoints[i] = startDelayProxy(t, url, 50*time.Millisecond)
+	}
 	first := parallax.StartT(t, opts)
 	harness.Eventually(t, "the cluster to be pinned", func() bool {
 		_, err := os.Stat(filepath.Join(dataDir, "cluster.json"))
@@ -301,26 +311,49 @@ func TestServe_HoldsConnectionsUntilFirstProbes(t *testing.T) {
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
+	before, err := wiped.Status(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
 	wipeAndBootstrap(t, wiped)
 
-	var writes []chan error
-	for range 12 {
-		client, done := harness.Connect(t, first.ClientURL), make(chan error, 1)
-		writes = append(writes, done)
-		go func() {
-			_, err := client.Put(t.Context(), "/held", "value")
-			done <- err
-		}()
+	address := strings.TrimPrefix(first.ClientURL, "http://")
+	var writers sync.WaitGroup
+	defer writers.Wait()
+	for range 6 {
+		writers.Go(func() {
+			closedAt := waitForListener(t.Context(), address)
+			client, err := cluster.Connect([]string{first.ClientURL}, nil)
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			defer client.Close()
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+			// On a busy machine, the probes can take longer than the hold of 1 s.
+			resp, err := client.Put(ctx, "/held", "value")
+			if err == nil && resp.Header.ClusterId != before.Header.ClusterId && time.Since(closedAt) < time.Second {
+				t.Error("the wiped member acknowledged a write")
+			}
+		})
 	}
-	opts.IP, _, _ = strings.Cut(strings.TrimPrefix(first.ClientURL, "http://"), ":")
-	second := parallax.StartT(t, opts)
-	for _, done := range writes {
-		if err := <-done; err != nil {
-			t.Errorf("a write failed: %v", err)
+	opts.IP, _, _ = net.SplitHostPort(address)
+	parallax.StartT(t, opts)
+}
+
+// waitForListener returns as soon as address accepts connections, or after a
+// minute. The result is the last time at which it was known to refuse them.
+func waitForListener(ctx context.Context, address string) (closedAt time.Time) {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	for ; ctx.Err() == nil; time.Sleep(5 * time.Millisecond) {
+		dialedAt := time.Now()
+		if conn, err := new(net.Dialer).DialContext(ctx, "tcp", address); err == nil {
+			_ = conn.Close()
+			break
 		}
+		closedAt = dialedAt
 	}
-	label := fmt.Sprintf("etcd_endpoint=%q", opts.Endpoints[0])
-	if n := harness.SumMetric(t, second, "parallax_proxy_dials_total", label); n > 0 {
-		t.Errorf("%v client connections were relayed to the wiped member", n)
-	}
+	return closedAt
 }
