@@ -234,6 +234,7 @@ var regressionScenarios = []regressionScenario{
 			outdated := h.cluster.Members()[4]
 			outdated.SetPartitioned(true)
 			outdated.SetBlackholed(true)
+			time.Sleep(10 * time.Second) // for an election, if it was the leader
 
 			m6 := h.cluster.AddLearner(nil)
 			time.Sleep(20 * time.Second)
