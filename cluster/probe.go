@@ -110,8 +110,13 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 		t.cfg.runWithRecover(func() { health = t.checkHealth(probeCtx, c) })
 	})
 	resp, err := pb.NewMaintenanceClient(c.client).Status(probeCtx, &pb.StatusRequest{})
-	result := Response[*pb.StatusResponse]{Body: resp, Epoch: epoch, EpochChanged: c.epoch.Load() != epoch}
 	statusEpoch := c.epoch.Load()
+	if err == nil {
+		// The response may reveal a divergence, so it is passed on without waiting
+		// for the rest of the probe.
+		result := Response[*pb.StatusResponse]{Body: resp, Epoch: epoch, EpochChanged: statusEpoch != epoch}
+		t.cfg.runWithRecover(func() { c.notifyStatusHandler(result, startedAt) })
+	}
 	responded := !isNoResponse(err)
 	healthCheck.Wait()
 	if ctx.Err() != nil {
@@ -158,7 +163,6 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 		next.isLoadBalancer = next.unusableReason != ""
 	}
 	c.state.Store(&next)
-	c.notifyStatusHandler(result, startedAt)
 }
 
 // updateMissCounts updates the counts of probes without a response, based on
