@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -154,8 +155,13 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 		return err
 	}
 	r := &rpc{ctx: ctx, conn: c, member: c.member, processExited: c.processExited, numBreaks: c.numBreaks}
-	requestDelay := c.member.randomTransitTime()
-	responseDelay := c.member.randomTransitTime()
+	// A health check is sent at the same instant as a Status request. If both
+	// drew random delays, the run would depend on which goroutine came first.
+	transitTime := c.member.randomTransitTime
+	if method == grpc_health_v1.Health_Check_FullMethodName {
+		transitTime = c.member.minTransitTime
+	}
+	requestDelay, responseDelay := transitTime(), transitTime()
 	bytesPerSecond := c.member.bytesPerSecond
 	c.cluster.mu.Unlock()
 
@@ -174,8 +180,11 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 // randomTransitTime returns the one-way network delay of a message to or from
 // the member.
 func (m *Member) randomTransitTime() time.Duration {
-	return 30*time.Microsecond + m.cluster.randomDelay(4*time.Millisecond) + m.latency/2
+	return m.minTransitTime() + m.cluster.randomDelay(4*time.Millisecond)
 }
+
+// minTransitTime returns the lower bound of randomTransitTime.
+func (m *Member) minTransitTime() time.Duration { return 30*time.Microsecond + m.latency/2 }
 
 // sleepAndAwaitMember sleeps for d, and then waits until the member is
 // reachable and serving. It returns an error if the call's context ends, the
