@@ -59,6 +59,10 @@ type Config struct {
 	// from the majority. By default, their clients are drained.
 	KeepDivergentMembers bool
 
+	// OnDecision, if non-nil, is called with every routing decision, in order, so
+	// that the caller can explain it. It must not block.
+	OnDecision func(routing.Decision)
+
 	// SavePin, if non-nil, is called after each probe with the identity of the
 	// pinned cluster, once there is one. It must not block.
 	SavePin func(routing.ClusterPin)

@@ -523,7 +523,7 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 		return problem(c.auth.classifyStatusError(state.err))
 	case state.err == nil && state.clusterID == clusterID && c.isForeign.Load():
 		return problem(ProblemForeignCluster,
-			"the member has lost its data and started a new cluster with its old IDs; "+
+			"the member has the cluster's ID, but its member list does not match the cluster's voters; "+
 				"see 'parallax runbook foreign-cluster'")
 	case state.err == nil && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
 		return problem(ProblemForeignCluster, fmt.Sprintf(

@@ -75,17 +75,13 @@ func (r *routeUpdater) update() {
 		r.cfg.SavePin(r.router.Pin)
 	}
 
-	if r.cfg.OnRoutes == nil {
-		return // without clients, routing changes are not worth logging
+	if r.cfg.OnRoutes != nil {
+		r.cfg.OnRoutes(decision.Routes)
+		r.updateProbesRefused(conns)
 	}
-	for _, message := range decision.Warnings {
-		r.cfg.Logger.Warn("client routing warning", "detail", message)
+	if r.cfg.OnDecision != nil {
+		r.cfg.OnDecision(decision)
 	}
-	for _, message := range decision.Recoveries {
-		r.cfg.Logger.Info("endpoint is back in rotation", "detail", message)
-	}
-	r.cfg.OnRoutes(decision.Routes)
-	r.updateProbesRefused(conns)
 }
 
 // blockedEndpoints returns the endpoints that are alive but serve no requests.
@@ -193,6 +189,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 
 	status := routing.EndpointStatus{
 		Endpoint:         c.endpoint,
+		Epoch:            c.epoch.Load(),
 		IsLocal:          c.isLocal(),
 		IsLoop:           c.isLoop.Load(),
 		IsLoadBalancer:   state.isLoadBalancer,
@@ -281,6 +278,14 @@ func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Loa
 // RestorePin sets the pinned cluster from the state that an earlier run has
 // saved. It must be called before [Tracker.Run].
 func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
+
+// SetAcceptedCluster sets the value of --accept-cluster, which takes effect
+// after the next probe. See [routing.Router.AcceptCluster].
+func (t *Tracker) SetAcceptedCluster(token string) {
+	t.routes.mu.Lock()
+	defer t.routes.mu.Unlock()
+	t.routes.router.AcceptCluster = token
+}
 
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the

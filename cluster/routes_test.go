@@ -251,7 +251,7 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 
 	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
 	<-excluded
-	waitForLogOnce(t, log, "belongs to another cluster")
+	waitForLogOnce(t, log, "belongs to cluster c8")
 	if n := tracker.NumReachable(true); n != 2 {
 		t.Errorf("NumReachable(true) = %d, want 2", n)
 	}

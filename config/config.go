@@ -40,6 +40,7 @@ type Config struct {
 	HTTPEndpoints    []endpoint.Endpoint // empty, or one for each of Endpoints
 	ClusterName      string
 	DataDir          string
+	AcceptCluster    string // a token, "any" or empty
 
 	CertFile, KeyFile           string
 	TrustedCAFile               string // if set, https listeners require a client certificate

@@ -44,6 +44,7 @@ func optionValueGenerator(option *pflag.Flag) *rapid.Generator[string] {
 			`(http://(127\.0\.0\.1|\[::1\]|localhost):1[0-9]{3}, https?://127\.0\.0\.1:2[0-9]{3})?`,
 		).Filter(func(s string) bool { return option.Value.Set(s) == nil }), // not every listener accepts https
 		"name[:password]": rapid.StringMatching(`[a-z0-9]{1,9}`),
+		"token":           rapid.StringMatching(`any|[0-9a-f]{12}|[0-9]{12}|[0-9]{10}e1`),
 		"password":        rapid.StringMatching(`[ -~]{1,9}`),
 		"hosts":           rapid.StringMatching(`\*|[a-z]{1,5}\.prod(,::1)?`),
 		"names":           rapid.StringMatching(`(a[ !-+\--~]{0,9}z,)?[0-9~#-&']{1,9}`),

@@ -164,6 +164,8 @@ func TestLoad_RejectsInvalidValuesInFlagsAndEnv(t *testing.T) {
 		{"--unix-socket-mode=rw-------",
 			`"rw-------" is not a valid mode; use a value from 0000 to 0777, such as 0600 or 0660 (octal)`},
 		{"--max-connections=0", `"0" is not a valid number; use a value from 1 to 1000000, such as 4096`},
+		{"--accept-cluster=yes", `"yes" is not a cluster token; use the 12 hexadecimal digits that ` +
+			`"parallax status" prints for the refused endpoint, or any`},
 		{"--endpoints=a", `"a" has no port, or has an IPv6 address without brackets; use http://HOST:PORT`},
 		{"--redact-keys=/app/,,/b/",
 			`"" is not a valid key prefix; use a non-empty prefix without wildcards, such as /app/`},

@@ -49,6 +49,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("data-dir", stringValue(&c.DataDir, "directory"),
 		"directory in which Parallax stores the current incident and the identity of the cluster, so that they "+
 			"survive a restart (default: keep them in memory only)")
+	s.add("accept-cluster", acceptClusterValue(&c.AcceptCluster),
+		"switch to a cluster that Parallax refuses, identified by the token in the log and in \"parallax status\"; "+
+			"with any, switch to any cluster, even an empty one, once the current one has stopped responding")
 
 	sections = append(sections, c.connectionSection().FlagSet)
 
@@ -156,5 +159,5 @@ func (c *Config) flagSet() *pflag.FlagSet {
 // ReloadableOptions returns the names of the options that take effect on
 // SIGHUP. Changing any other option requires a restart.
 func ReloadableOptions() []string {
-	return []string{"log-level", "shadow-max-reads-per-second", "scrub-max-bytes-per-second"}
+	return []string{"accept-cluster", "log-level", "shadow-max-reads-per-second", "scrub-max-bytes-per-second"}
 }

@@ -97,6 +97,21 @@ func stringValue(target *string, typeName string) pflag.Value {
 	return scalarValue[string]{target, typeName, parseText, identity}
 }
 
+// acceptClusterValue returns a flag value that accepts "any", an empty string,
+// or a token as package cluster/routing generates it.
+func acceptClusterValue(target *string) pflag.Value {
+	parse := func(s string) (string, error) {
+		const tokenLength = 12
+		isToken := len(s) == tokenLength && strings.Trim(s, "0123456789abcdef") == ""
+		if !isToken && s != "any" && s != "" {
+			return "", fmt.Errorf(`%s is not a cluster token; use the %d hexadecimal digits that "parallax status" `+
+				"prints for the refused endpoint, or any", endpoint.QuoteRedacted(s), tokenLength)
+		}
+		return s, nil
+	}
+	return scalarValue[string]{target, "token", parse, identity}
+}
+
 // userValue returns a flag value for "name" or "name:password". It stores the
 // whole text, but its String method returns only the name.
 func userValue(target *string) pflag.Value {

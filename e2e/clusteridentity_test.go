@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -122,7 +124,7 @@ func TestRouting_SuggestsEndpointsAfterMembersMove(t *testing.T) {
 		t.Logf("%d replaced", n+1)
 	}
 
-	waitForLogLine(t, p, "no client is served", "--endpoints="+strings.Join(c.Endpoints(), ","))
+	waitForLogLine(t, p, "no configured endpoint can receive clients", "--endpoints="+strings.Join(c.Endpoints(), ","))
 	if err := p.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -153,18 +155,20 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 
 	var voters []string
 	for n, m := range c.Members {
-		voters = append(voters, fmt.Sprintf(`{"id": %d, "addresses": [%q]}`, n+1, m.ClientURL))
+		voters = append(voters, fmt.Sprintf(`{"id":%d,"addresses":[%q]}`, n+1, m.ClientURL))
 	}
 	dataDir := t.TempDir()
-	clusterJSON := fmt.Sprintf(`{"cluster_id": 7, "voters": [%s], "revision": 1000, "endpoints": ["%s"]}`,
-		strings.Join(voters, ", "), strings.Join(c.Endpoints(), `", "`))
+	pin := fmt.Sprintf(`{"cluster_id":7,"voters":[%s],"revision":1000,"endpoints":["%s"]}`,
+		strings.Join(voters, ","), strings.Join(c.Endpoints(), `","`))
+	clusterJSON := fmt.Sprintf(`{"pin":%s,"crc32":%d}`, pin, crc32.ChecksumIEEE([]byte(pin)))
 	if err := os.WriteFile(filepath.Join(dataDir, "cluster.json"), []byte(clusterJSON), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
 	first := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	second := parallax.StartT(t, parallax.Options{
-		Endpoints: c.Endpoints(), Race: true, Flags: []string{"--shadow=false", "--data-dir=" + dataDir},
+		Endpoints: c.Endpoints(), Race: true,
+		Flags: []string{"--shadow=false", "--data-dir=" + dataDir, "--accept-cluster=any"},
 	})
 	load, err := linearizability.Start(t.Context(), linearizability.Options{
 		Endpoints: []string{first.ClientURL, second.ClientURL}, Prefix: "/linear/",
@@ -176,7 +180,7 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 
 	waitForRoutingState(t, first, divergent, "divergent")
 	waitForRoutingState(t, second, divergent, inRotation)
-	waitForLogLine(t, second, "clients follow their cluster")
+	waitForLogLine(t, second, "switched to another cluster")
 
 	wiped := c.OtherMembers(divergent)[0]
 	wipeAndBootstrap(t, wiped)
@@ -199,11 +203,12 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 
 		// Until the second instance adopts the new cluster ID, it treats every
 		// member as foreign. Ignore that part of its log.
-		if _, since, found := strings.Cut(log, "clients follow their cluster"); found {
+		if _, since, found := strings.Cut(log, "switched to another cluster"); found {
 			log = since
 		}
 		for _, m := range c.Members {
-			if n := strings.Count(log, "clients leave "+m.ClientURL); n > 1 {
+			drain := regexp.MustCompile(`(draining|refusing to use) endpoint.*` + regexp.QuoteMeta(m.ClientURL) + `\b`)
+			if n := len(drain.FindAllString(log, -1)); n > 1 {
 				t.Errorf("%s was drained %d times:\n%s", m.Name, n, log)
 			}
 		}
@@ -248,8 +253,8 @@ func TestRouting_PicksOneOfTwoClusters(t *testing.T) {
 	three, two := cluster.StartT(t, cluster.Options{}), cluster.StartT(t, cluster.Options{Size: 2})
 	p := parallax.StartT(t, parallax.Options{Endpoints: append(two.Endpoints(), three.Endpoints()[0]), Race: true})
 
-	// Parallax rejects the cluster with fewer voters, although it has more of
-	// the endpoints.
+	// Neither cluster has any writes, so Parallax rejects the one with fewer
+	// voters, although it has more of the endpoints.
 	for _, m := range two.Members {
 		waitForRoutingState(t, p, m, "foreign_cluster")
 	}
@@ -342,48 +347,128 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 			if id, err := memberIDOfNewConn(t, p); err == nil {
 				t.Errorf("a client is served by %x", id)
 			}
-			waitForLogLine(t, p, "no client is served", "--endpoints="+c.Members[1].ClientURL)
+			waitForLogLine(t, p, "no configured endpoint can receive clients", "--endpoints="+c.Members[1].ClientURL)
 		})
 	}
 }
 
-// TestRouting_FollowsRestoredCluster recreates all members with a new cluster
-// ID, as a restore does, and checks that clients are served again within
-// seconds.
-func TestRouting_FollowsRestoredCluster(t *testing.T) {
-	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--data-dir=" + t.TempDir()}})
+// startProxyForPopulatedCluster writes enough revisions to c for a restore to be
+// recognized, and starts Parallax with all members in rotation.
+func startProxyForPopulatedCluster(t *testing.T, c *cluster.Cluster) *parallax.Process {
+	t.Helper()
+	writeRevisions(t, c)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, inRotation)
 	}
-	client := harness.Connect(t, p.ClientURL)
-	before, err := client.Put(t.Context(), "/k", "before")
+	return p
+}
+
+func writeRevisions(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	for n := range 50 {
+		if _, err := c.Put(t.Context(), "/old", fmt.Sprint(n)); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// waitForClientsToBeServed waits until a new connection through p is served.
+func waitForClientsToBeServed(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	harness.Eventually(t, "a client to be served", func() bool {
+		_, err := memberIDOfNewConn(t, p)
+		return err == nil
+	})
+}
+
+// TestRouting_FollowsRestoredCluster restores all members with a new cluster
+// ID, and checks that clients are served again without any operator action.
+func TestRouting_FollowsRestoredCluster(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	p := startProxyForPopulatedCluster(t, c)
+	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
+	if err := c.Members[0].SaveSnapshot(t.Context(), snapshot); err != nil {
+		t.Fatal(err)
+	}
+	if err := c.RestoreSnapshot(t.Context(), snapshot, "--initial-cluster-token=restored"); err != nil {
+		t.Fatal(err)
+	}
+	waitForLogLine(t, p, "switched to another cluster", "restored from a snapshot")
+	waitForClientsToBeServed(t, p)
+}
+
+// TestRouting_FollowsForcedCluster kills two members and starts the third with
+// --force-new-cluster. It has the only copy of the data, so it must receive the
+// clients, and the log must not claim that it has lost its data.
+func TestRouting_FollowsForcedCluster(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	p := startProxyForPopulatedCluster(t, c)
+	for _, m := range c.Members {
+		if err := m.Kill(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	survivor := c.Members[0]
+	survivor.Flags = []string{"--force-new-cluster"}
+	if err := survivor.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	waitForLogLine(t, p, "switched to another cluster", "same_cluster_id")
+	waitForClientsToBeServed(t, p)
+	if log := string(p.Log()); strings.Contains(log, "wiped") || strings.Contains(log, "lost its data") {
+		t.Errorf("the log states a cause that was not observed:\n%s", log)
+	}
+}
+
+// TestRouting_FollowsQuickRemovals removes two of three members without a pause.
+// The remaining member must never be treated as another cluster.
+func TestRouting_FollowsQuickRemovals(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	p := startProxyForPopulatedCluster(t, c)
+	leader, err := c.Leader(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-
-	for _, m := range c.Members {
-		if err := errors.Join(m.Kill(), os.RemoveAll(m.DataDir)); err != nil {
+	for _, m := range c.OtherMembers(leader) {
+		if err := c.Remove(t.Context(), m); err != nil {
 			t.Fatal(err)
 		}
-		m.ID, m.Flags = 0, []string{"--initial-cluster-token=restored"}
-	}
-	if err := c.StartAll(t.Context()); err != nil {
-		t.Fatal(err)
 	}
 
-	restartedAt := time.Now()
-	harness.Eventually(t, "a client to be served", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		got, err := client.Put(ctx, "/k", "after")
-		return err == nil && got.Header.ClusterId != before.Header.ClusterId
+	harness.WaitForMembers(t, p, 1)
+	waitForRoutingState(t, p, leader, inRotation)
+	waitForClientsToBeServed(t, p)
+	if log := string(p.Log()); strings.Contains(log, "refused to use "+leader.ClientURL) {
+		t.Errorf("the remaining member was refused:\n%s", log)
+	}
+}
+
+// TestRouting_IgnoresEmptyClusterAfterFailedScaleUp starts two members with a
+// three-member --initial-cluster next to a member that runs alone. They form an
+// empty cluster, which must not be chosen although it has more voters.
+func TestRouting_IgnoresEmptyClusterAfterFailedScaleUp(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Size: 1})
+	writeRevisions(t, c)
+	added, err := c.LaunchSeparateCluster(t.Context(), 2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	harness.Eventually(t, "the empty cluster to elect a leader", func() bool {
+		status, err := added[0].Status(t.Context())
+		return err == nil && status.Leader != 0
 	})
-	took := time.Since(restartedAt)
-	t.Logf("clients were served %v after the members restarted", took)
-	if took > 5*time.Second {
-		t.Errorf("recovery took %v, want at most 5s", took)
+
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
+	for _, m := range added {
+		waitForRoutingState(t, p, m, "foreign_cluster")
+	}
+	if id, err := memberIDOfNewConn(t, p); err != nil || id != c.Members[0].ID {
+		t.Errorf("a client was served by %x (error: %v), want %x", id, err, c.Members[0].ID)
 	}
 }

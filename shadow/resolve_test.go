@@ -182,6 +182,7 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 				m.Update(func(m *membertest.Member) {
 					m.ID += 10
 					m.ClusterID = 200
+					m.RaftIndex = 3 // a restore starts a new log
 				})
 			}
 			// All members were restored from the same snapshot.

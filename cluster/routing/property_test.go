@@ -1,6 +1,8 @@
 package routing
 
 import (
+	"cmp"
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -12,14 +14,16 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
+var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, instead of its default")
+
 // Under random member faults, clients are drained only for a lasting reason
-// that is logged, never from the last usable member, and not repeatedly within
+// that is reported, never from the last usable member, and not repeatedly within
 // a short time. They never write to a foreign cluster.
 //
 // This also holds for two Parallax instances with different views, such as when
 // only one of them is partitioned from a member or considers it divergent.
 func TestRouter_PropertyDrainsOnlyWithCause(t *testing.T) {
-	for seed := range uint64(300) {
+	for seed := range cmp.Or(*numSeeds, 300) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		base := newScenario()
 		for i := range quorum.MemberID(3) {
@@ -93,6 +97,7 @@ func injectRandomMemberFault(rng *rand.Rand, s *scenario) {
 type proxyInstance struct {
 	scenario
 	lastDrainedAt    map[endpoint.Endpoint]time.Time
+	lastDrainReason  map[endpoint.Endpoint]ExclusionReason
 	lastInRotationAt map[endpoint.Endpoint]time.Time
 	lastDecision     Decision
 }
@@ -101,6 +106,7 @@ func newProxyInstance(base scenario) *proxyInstance {
 	return &proxyInstance{
 		scenario:         base,
 		lastDrainedAt:    map[endpoint.Endpoint]time.Time{},
+		lastDrainReason:  map[endpoint.Endpoint]ExclusionReason{},
 		lastInRotationAt: map[endpoint.Endpoint]time.Time{},
 	}
 }
@@ -153,10 +159,8 @@ func (p *proxyInstance) updateAndCheck() string {
 		}
 		ep := server.Endpoint
 		isNewlyRemoved := isDrainedOrExcluded(decision, ep) && !isDrainedOrExcluded(prev, ep)
-		wasLogged := p.exclusions[ep].drainLogged ||
-			strings.Contains(strings.Join(decision.Warnings, "\n"), ep.String())
-		if isNewlyRemoved && !wasLogged {
-			return ep.String() + " is drained without a log message"
+		if isNewlyRemoved && !p.exclusions[ep].drainReported {
+			return ep.String() + " is drained without being reported"
 		}
 	}
 	return ""
@@ -188,15 +192,20 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	}
 
 	// The endpoint has just started draining.
-	switch reason := decision.Exclusions[i].Reason; {
+	reason := decision.Exclusions[i].Reason
+	// A new divergence is drained at once, even if the member has only just
+	// recovered from an unrelated fault.
+	isNewDivergence := reason == ReasonDivergent && p.lastDrainReason[ep] != ReasonDivergent
+	switch {
 	case len(decision.Exclusions) == len(p.servers):
 		return "is drained although no endpoint is in rotation"
 	case reason == ReasonSlow || reason == ReasonLagging || reason == ReasonRestarted:
 		return "is drained for the transient reason " + reason.String()
-	case p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) && p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
+	case !isNewDivergence && p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) &&
+		p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
 		return "is drained twice within five seconds"
 	}
-	p.lastDrainedAt[ep] = p.now
+	p.lastDrainedAt[ep], p.lastDrainReason[ep] = p.now, reason
 	return ""
 }
 
@@ -208,7 +217,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 // Parallax instances are partitioned from different members, and an unrelated
 // etcd runs at the address that all members advertise.
 func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
-	for seed := range uint64(100) {
+	for seed := range cmp.Or(*numSeeds, 100) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		sim := &membershipSimulation{scenario: newScenario(), isForeign: map[*fakeServer]bool{}, revision: 1000}
 		for i := range 5 {
@@ -296,6 +305,7 @@ func (sim *membershipSimulation) addVoter(server *fakeServer) {
 	sim.lastMemberID++
 	sim.voterIDs = append(sim.voterIDs, sim.lastMemberID)
 	server.ClusterID, server.MemberID = 'A', sim.lastMemberID
+	server.Epoch++
 	server.downSince = time.Time{}
 	delete(sim.isForeign, server)
 	sim.replicateWrite()
@@ -313,12 +323,14 @@ func (sim *membershipSimulation) replicateWrite() {
 		switch {
 		case sim.isForeign[server]:
 			server.Revision += 2
+			server.CommitIndex += 2
 		case !sim.isVoter(server) || !server.isUp():
 		case !hasLeader:
 			server.leaderlessSince = sim.now
 		default:
 			server.leaderlessSince = time.Time{}
 			server.Revision = sim.revision
+			server.CommitIndex, server.AppliedIndex = uint64(sim.revision), uint64(sim.revision)
 			server.Voters = nil
 			for _, id := range sim.voterIDs {
 				addresses := []endpoint.Endpoint{httpEndpoint("localhost")}
@@ -400,6 +412,8 @@ func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeS
 	server.downSince, server.leaderlessSince = time.Time{}, time.Time{}
 	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
+	server.CommitIndex, server.AppliedIndex = 5, 5
+	server.Epoch++
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'
 	}

@@ -6,10 +6,26 @@
 //
 // # The pinned cluster
 //
-// A [Router] pins one cluster. From then on, an endpoint that is known to
-// belong to any other cluster is foreign and receives no clients. The pinned
-// cluster's identity is held in a [ClusterPin], which the caller can persist
-// across restarts.
+// A [Router] pins one cluster, whose identity is held in a [ClusterPin] that the
+// caller can persist across restarts. The function choosePin implements these
+// rules:
+//
+//  1. The pin follows the cluster's membership changes. An endpoint with another
+//     cluster ID, or whose member list lacks a majority of the pinned voters, is
+//     foreign and receives no clients.
+//  2. The cluster stays pinned while any of its voters may have responded in the
+//     last ten seconds, with or without a leader.
+//  3. After that, it is replaced by a foreign cluster that has a leader and was
+//     restored from a snapshot, or that has the same ID and at least half of the
+//     revision. The Router does not switch back.
+//  4. A cluster that started empty, or that had a leader while the pinned cluster
+//     had one, replaces it only if the operator accepts it.
+//  5. Without a pin, the cluster that has a leader and the most writes is pinned.
+//     A single voter is provisional until every endpoint has responded.
+//  6. Endpoints that reject the probes cannot be identified. If no endpoint is in
+//     rotation, clients are balanced over them.
+//
+// Decisions are typed values. Package internal/report/status puts them in words.
 //
 // # Rotation
 //
@@ -22,7 +38,6 @@ package routing
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"time"
 
@@ -63,6 +78,9 @@ type EndpointStatus struct {
 	// MayHaveRestarted reports whether the probe connection has ended since the
 	// endpoint last responded.
 	MayHaveRestarted bool
+	// Epoch identifies the probe connection. Two responses with the same nonzero
+	// epoch come from the same process.
+	Epoch uint64
 
 	// The remaining fields describe the last successful response. ClusterID is
 	// zero if there has been none.
@@ -74,6 +92,8 @@ type EndpointStatus struct {
 	LeaderlessFor             time.Duration // how long it has reported having no leader
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
+
+	wasSeenRestored bool // set by pinState.rememberRestores
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation. The reasons
@@ -116,22 +136,22 @@ const (
 	ReasonForeignCluster
 )
 
-// reasonStrings holds the metric label and the description of each reason.
-var reasonStrings = [...]struct{ label, description string }{
-	ReasonNone:           {"none", "is on the list"},
-	ReasonUnidentified:   {"unidentified", "has not said yet who it is"},
-	ReasonLagging:        {"lagging", "has not applied what was committed ten seconds ago"},
-	ReasonDivergent:      {"divergent", "has diverged from the majority"},
-	ReasonRestarted:      {"restarted", "has restarted, and was not asked since"},
-	ReasonSlow:           {"slow", "is slow to answer"},
-	ReasonStalled:        {"stalled", "does not respond to Status requests, although the other members do"},
-	ReasonNotServing:     {"not_serving", "reports NOT_SERVING in its gRPC health check"},
-	ReasonUnreachable:    {"unreachable", "does not answer"},
-	ReasonNoLeader:       {"no_leader", "has no leader"},
-	ReasonLearner:        {"learner", "is a learner"},
-	ReasonRemoved:        {"removed", "is not on the member list"},
-	ReasonLoop:           {"loop", "leads back here"},
-	ReasonForeignCluster: {"foreign_cluster", "belongs to another cluster"},
+// reasonStrings holds the metric label of each reason.
+var reasonStrings = [...]string{
+	ReasonNone:           "none",
+	ReasonUnidentified:   "unidentified",
+	ReasonLagging:        "lagging",
+	ReasonDivergent:      "divergent",
+	ReasonRestarted:      "restarted",
+	ReasonSlow:           "slow",
+	ReasonStalled:        "stalled",
+	ReasonNotServing:     "not_serving",
+	ReasonUnreachable:    "unreachable",
+	ReasonNoLeader:       "no_leader",
+	ReasonLearner:        "learner",
+	ReasonRemoved:        "removed",
+	ReasonLoop:           "loop",
+	ReasonForeignCluster: "foreign_cluster",
 }
 
 // ExclusionReasons returns all reasons except [ReasonNone].
@@ -144,11 +164,7 @@ func ExclusionReasons() []ExclusionReason {
 }
 
 // String returns the name of r in metric labels.
-func (r ExclusionReason) String() string { return reasonStrings[r].label }
-
-// Description returns a phrase that completes a sentence whose subject is the
-// endpoint, such as "has no leader".
-func (r ExclusionReason) Description() string { return reasonStrings[r].description }
+func (r ExclusionReason) String() string { return reasonStrings[r] }
 
 // An Exclusion describes a configured endpoint that is out of rotation.
 type Exclusion struct {
@@ -160,18 +176,32 @@ type Exclusion struct {
 	// DrainClients reports whether existing client connections to the endpoint
 	// are drained or closed.
 	DrainClients bool
+	// Status holds the observations that led to Reason.
+	Status EndpointStatus
+	// Refusal explains why the endpoint's cluster does not replace the pinned
+	// one. It is set only while a voter of a foreign cluster responds there.
+	Refusal Refusal
 }
 
 // A Decision is the result of [Router.Update].
 type Decision struct {
 	endpoint.Routes
 	Exclusions []Exclusion
-	// Warnings holds log messages that explain why clients are being drained or
-	// have no endpoint.
-	Warnings []string
-	// Recoveries holds log messages about drained endpoints that are back in
-	// rotation.
-	Recoveries []string
+	// Pinned describes the pinned cluster. Its ID is zero if there is none.
+	Pinned Cluster
+	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
+	// that respond only at other addresses. It is nil if there are none.
+	SuggestedEndpoints []endpoint.Endpoint
+
+	// The remaining fields describe what has changed since the previous decision.
+
+	// Switch is non-nil if another cluster has replaced the pinned one.
+	Switch *Switch
+	// NewDrains holds the exclusions whose clients have begun to be drained or
+	// refused, or for which the reason has changed.
+	NewDrains []Exclusion
+	// Recovered holds the drained endpoints that are back in rotation.
+	Recovered []endpoint.Endpoint
 }
 
 // maxLagSeconds is how far a member may be behind the commit index and stay in
@@ -193,6 +223,9 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
+	// AcceptCluster is a [Refusal.AcceptToken], [AcceptAny] or empty. It may be
+	// changed between calls to Update.
+	AcceptCluster string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
@@ -202,12 +235,7 @@ type Router struct {
 	// keeps only one sample that is older than maxLagSeconds.
 	commitHistory []commitSample
 
-	lastHintAt time.Time
-	lastHint   string // the last instruction that was logged for the operator
-	// suggestedEndpoints is the --endpoints flag that was last recommended.
-	suggestedEndpoints string
-
-	clusterSearch
+	pinState pinState // Update copies Pin to and from this field
 }
 
 // exclusionState is what a Router retains about an endpoint that is out of
@@ -215,8 +243,8 @@ type Router struct {
 type exclusionState struct {
 	Exclusion
 	commitIndexAtDrain uint64 // the cluster's commit index when draining started
-	drainLogged        bool   // draining has been logged for the current reason
-	wasDrained         bool   // draining has been logged for any reason
+	drainReported      bool   // a decision has listed the current reason in NewDrains
+	wasDrained         bool   // a decision has listed any reason in NewDrains
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -235,7 +263,23 @@ func (r *Router) seconds(n int) time.Duration {
 // configured order. divergentIDs lists the members that have diverged from the
 // majority.
 func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
-	decision := Decision{Warnings: r.updatePin(now, statuses)}
+	input := pinInput{
+		now:           now,
+		statuses:      statuses,
+		responding:    filterEndpoints(statuses, EndpointStatus.isResponding),
+		acceptCluster: r.AcceptCluster,
+		gracePeriod:   r.seconds(unreachableGraceSeconds),
+	}
+	var outcome pinOutcome
+	r.pinState.pin = r.Pin
+	r.pinState, outcome = choosePin(r.pinState, input)
+	r.Pin = r.pinState.pin
+
+	decision := Decision{
+		Pinned:             r.Pin.Cluster(),
+		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
+		Switch:             outcome.switched,
+	}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
 
@@ -255,6 +299,8 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 			Reason:       reason,
 			Since:        now,
 			DrainClients: drain,
+			Status:       s,
+			Refusal:      outcome.refusals[s.Endpoint],
 		}
 		state := r.exclusions[s.Endpoint].updatedWith(current, r.latestCommitIndex())
 		exclusions[s.Endpoint] = state
@@ -274,7 +320,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		state, excluded := r.exclusions[s.Endpoint]
 		if !excluded {
 			if prevExclusions[s.Endpoint].wasDrained {
-				decision.Recoveries = append(decision.Recoveries, fmt.Sprintf("clients get %s again", s.Endpoint))
+				decision.Recovered = append(decision.Recovered, s.Endpoint)
 			}
 			continue
 		}
@@ -287,16 +333,28 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		default:
 			state.DrainClients = false
 		}
-		if state.DrainClients && !state.drainLogged {
-			decision.Warnings = append(decision.Warnings,
-				fmt.Sprintf("clients leave %s: it %s", s.Endpoint, state.Reason.Description()))
-			state.drainLogged, state.wasDrained = true, true
+		if state.DrainClients && !state.drainReported {
+			decision.NewDrains = append(decision.NewDrains, state.Exclusion)
+			state.drainReported, state.wasDrained = true, true
 			r.exclusions[s.Endpoint] = state
 		}
 		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
 	}
 	return decision
 }
+
+// likelyPin returns the pin or, while the first probes are still running, a pin
+// of the best candidate so far.
+func (r *Router) likelyPin() ClusterPin {
+	if r.Pin.ClusterID == 0 && !r.pinState.favoriteMayBeWiped {
+		return r.Pin.pinnedTo(r.pinState.favorite)
+	}
+	return r.Pin
+}
+
+// ClusterID returns the ID of the pinned cluster or, until one is pinned, of
+// the best candidate. It returns zero if there is neither.
+func (r *Router) ClusterID() uint64 { return cmp.Or(r.Pin.ClusterID, r.pinState.favorite.ID) }
 
 // groupByPriority groups the endpoints that may receive new connections, from
 // most to least preferred. Healthy endpoints that have applied drainIndex come
@@ -346,6 +404,10 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	current.Since = s.Since
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
 		s.commitIndexAtDrain = commitIndex
+	}
+	if current.Refusal.Reason != "" && (current.Refusal.Reason != s.Refusal.Reason ||
+		current.Refusal.AcceptToken != s.Refusal.AcceptToken) {
+		s.drainReported = false // the operator needs different advice
 	}
 	s.Exclusion = current
 	return s

@@ -25,6 +25,7 @@ import (
 //	                       unless they are stalled or unreachable
 //	tick 10s               advances the time, with one update per second
 //	pause 10m              advances the time while Parallax is suspended
+//	accept of=(m1)         sets --accept-cluster to the token of m1, or to "any"
 //	restart [without-pin]  restarts Parallax, optionally without its saved pin
 //
 // Each input line of observe has an endpoint followed by any of these words.
@@ -33,13 +34,16 @@ import (
 //	A1/123         member 1 of cluster A, whose list has the voters 1, 2 and 3
 //	@1000          the revision and the raft indexes
 //	from-a-backup  resets the raft indexes, as a snapshot restore does
+//	reconfigured   keeps the connection, which any other new identity replaces
+//	unidentified   forgets the identity
 //	healthy        clears all conditions except local
 //	local, learner, balancer, loop, clone, rejects-status, slow, restarted,
 //	stalled, leaderless, unreachable
 //	               set the condition from now on
 //
-// The output shows the log messages, the groups of endpoints in order of
-// preference, and the exclusions. Run "go test -rewrite" to update it.
+// The output shows the changes with their times, the groups of endpoints in
+// order of preference, and the exclusions with their reasons. Run
+// "go test -rewrite" to update it.
 func TestRouter_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		s := newScenario()
@@ -111,6 +115,14 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			for _, word := range words[1:] {
 				s.applyObservation(t, server, word)
 			}
+			if strings.Contains(line, "/") && !slices.Contains(words, "reconfigured") {
+				server.Epoch++
+			}
+		}
+	case "accept":
+		s.AcceptCluster = d.CmdArgs[0].Vals[0]
+		if s.AcceptCluster != AcceptAny {
+			s.AcceptCluster = s.exclusions[httpEndpoint(s.AcceptCluster)].Refusal.AcceptToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -133,13 +145,19 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		if d.HasArg("without-pin") {
 			pin = ClusterPin{}
 		}
-		s.Router = Router{Pin: pin.ForEndpoints(s.configured)}
+		s.Router = Router{Pin: pin.ForEndpoints(s.configured), AcceptCluster: s.AcceptCluster}
 	case "pause":
+		// Package cluster does not count time in which no probes were sent.
 		s.now = s.now.Add(durationArg(t, d))
+		for _, server := range s.servers {
+			if !server.isUp() {
+				server.downSince = server.downSince.Add(durationArg(t, d))
+			}
+		}
 	case "tick":
 		for end := s.now.Add(durationArg(t, d) - time.Second); s.now.Before(end); {
 			s.now = s.now.Add(time.Second)
-			s.writeLogMessages(&out, s.updateRouter())
+			s.writeChanges(&out, s.updateRouter())
 		}
 		s.now = s.now.Add(time.Second)
 	}
@@ -160,6 +178,9 @@ func durationArg(t *testing.T, d *datadriven.TestData) time.Duration {
 func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word string) {
 	server.Probed = true
 	switch word {
+	case "reconfigured": // handled by runCommand
+	case "unidentified":
+		server.ClusterID, server.MemberID, server.Voters = 0, 0, nil
 	case "local":
 		server.IsLocal = true
 	case "learner":
@@ -190,6 +211,7 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 			Configured:   server.Configured,
 			IsLocal:      server.IsLocal,
 			Probed:       true,
+			Epoch:        server.Epoch,
 			ClusterID:    server.ClusterID,
 			MemberID:     server.MemberID,
 			Voters:       server.Voters,
@@ -245,15 +267,40 @@ func (s *scenario) updateRouter() Decision {
 	return s.Update(s.now, statuses, s.divergentIDs)
 }
 
-func (s *scenario) writeLogMessages(out *strings.Builder, decision Decision) {
-	for _, message := range slices.Concat(decision.Warnings, decision.Recoveries) {
-		fmt.Fprintf(out, "%v: %s\n", s.now.Sub(s.startedAt), message)
+// writeChanges writes what has changed since the previous decision.
+func (s *scenario) writeChanges(out *strings.Builder, decision Decision) {
+	elapsed := s.now.Sub(s.startedAt)
+	if change := decision.Switch; change != nil {
+		fmt.Fprintf(out, "%v: switched from %s to %s (%s)\n",
+			elapsed, formatCluster(change.From), formatCluster(change.To), change.Reason)
 	}
+	for _, e := range decision.NewDrains {
+		fmt.Fprintf(out, "%v: reported %s as %s\n", elapsed, e.Endpoint.Address, formatReason(e))
+	}
+	for _, ep := range decision.Recovered {
+		fmt.Fprintf(out, "%v: %s is back in rotation\n", elapsed, ep.Address)
+	}
+}
+
+// formatCluster returns a string such as "A/123 @1000".
+func formatCluster(c Cluster) string {
+	var voters strings.Builder
+	for _, id := range c.VoterIDs {
+		fmt.Fprint(&voters, id)
+	}
+	return fmt.Sprintf("%c/%s @%d", rune(c.ID), voters.String(), c.Revision)
+}
+
+func formatReason(e Exclusion) string {
+	if e.Refusal.Reason == "" {
+		return e.Reason.String()
+	}
+	return fmt.Sprintf("%s (%s)", e.Reason, e.Refusal.Reason)
 }
 
 // writeDecision writes decision in the output format of the scenario files.
 func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
-	s.writeLogMessages(out, decision)
+	s.writeChanges(out, decision)
 
 	var groups []string
 	for _, group := range decision.Priority {
@@ -265,8 +312,12 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 	}
 	fmt.Fprintf(out, "priority: %s\n", strings.Join(groups, ", then "))
 
+	if decision.SuggestedEndpoints != nil {
+		fmt.Fprintf(out, "suggested endpoints: %v\n", decision.SuggestedEndpoints)
+	}
+
 	for _, e := range decision.Exclusions {
-		fmt.Fprintf(out, "%s %s, since %v", e.Endpoint.Address, e.Reason.Description(), e.Since.Sub(s.startedAt))
+		fmt.Fprintf(out, "%s: %s since %v", e.Endpoint.Address, formatReason(e), e.Since.Sub(s.startedAt))
 		switch {
 		case slices.Contains(decision.Draining, e.Endpoint):
 			out.WriteString("; draining")

@@ -118,6 +118,15 @@ const (
 	// CodeProbesRefused means that the members refuse the Status probes, so
 	// clients are balanced over the endpoints that are alive.
 	CodeProbesRefused Code = "probes_refused"
+	// CodePreviousClusterReappeared means that the cluster that Parallax has
+	// switched away from is responding again.
+	CodePreviousClusterReappeared Code = "previous_cluster_reappeared"
+	// CodeEndpointsOutdated means that no configured endpoint can receive clients,
+	// although the cluster responds at other addresses.
+	CodeEndpointsOutdated Code = "endpoints_outdated"
+	// CodeClusterFileIgnored means that the saved identity of the cluster was
+	// damaged or unreadable at startup.
+	CodeClusterFileIgnored Code = "cluster_file_ignored"
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady Code = "not_ready"
 	// CodeInstanceUnreachable means that "parallax status" could not obtain a

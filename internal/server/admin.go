@@ -2,14 +2,13 @@ package server
 
 import (
 	"errors"
-	"fmt"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
@@ -63,10 +62,15 @@ func (s *server) checkListening() error {
 }
 
 // checkMemberReachable is a readiness check that fails if no member responded
-// to its most recent probe.
+// to its most recent probe. In proxy mode, only the endpoints that can receive
+// clients count.
 func (s *server) checkMemberReachable() error {
-	if s.members.NumReachable(s.proxy != nil) == 0 {
+	if s.members.NumReachable(false) == 0 {
 		return errors.New("no etcd member is reachable; check --endpoints and that etcd is running")
+	}
+	decision := s.members.RoutingDecision()
+	if s.proxy != nil && !slices.ContainsFunc(slices.Concat(decision.Priority...), s.members.IsReachable) {
+		return errors.New(status.DescribeNoUsableEndpoint(decision))
 	}
 	return nil
 }
@@ -115,36 +119,8 @@ func (s *server) statusReport() *report.Report {
 			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	for _, description := range s.describeExcludedEndpoints() {
-		r.Warn(report.Noticef(report.CodeEndpointExcluded, "%s.", description))
+	for _, notice := range slices.Concat(s.clusterFile.notices, s.routingNotices()) {
+		r.Warn(notice)
 	}
 	return r
-}
-
-// describeExcludedEndpoints returns a line for each endpoint that is out of
-// rotation, with the time at which it was excluded and the reason.
-func (s *server) describeExcludedEndpoints() []string {
-	if s.proxy == nil {
-		return nil
-	}
-
-	var lines []string
-	for _, exclusion := range s.members.RoutingDecision().Exclusions {
-		action := "has used %s only as a last resort"
-		switch {
-		case exclusion.Reason >= routing.ReasonLoop:
-			action = "has sent no clients to %s"
-		case exclusion.DrainClients:
-			action = "has been moving clients away from %s"
-		}
-
-		since := exclusion.Since.UTC().Format(time.RFC3339)
-		line := fmt.Sprintf("Parallax "+action+" since %s, because it %s",
-			exclusion.Endpoint, since, exclusion.Reason.Description())
-		if exclusion.Reason == routing.ReasonDivergent || exclusion.Reason == routing.ReasonForeignCluster {
-			line += ". Restart any client that used this endpoint and caches watch results, such as kube-apiserver"
-		}
-		lines = append(lines, line)
-	}
-	return lines
 }

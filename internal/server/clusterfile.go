@@ -1,9 +1,11 @@
 package server
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
+	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -13,6 +15,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 )
 
 // A clusterFile persists the cluster pin, which identifies the etcd cluster
@@ -20,12 +24,26 @@ import (
 // clients away from a member that lost its data and bootstrapped a new cluster
 // while Parallax was down.
 //
-// Clients never wait for the file to be written. If it cannot be read in time
-// at startup, Parallax chooses a cluster as if there were no file.
+// Clients never wait for the file to be written. If it is damaged, or cannot be
+// read in time at startup, Parallax chooses a cluster as if there were no file.
 type clusterFile struct {
 	path      string // empty if --data-dir is not set
 	latestPin atomic.Pointer[routing.ClusterPin]
+	// notices holds the warning that the file was ignored, if it was. It is set
+	// before the admin server starts.
+	notices []report.Notice
 }
+
+// clusterFileContent is the format of the cluster file.
+type clusterFileContent struct {
+	Pin json.RawMessage `json:"pin"`
+	// Checksum is the CRC-32 of Pin without white space. A single changed digit in
+	// an ID would otherwise make every member look foreign.
+	Checksum uint32 `json:"crc32"`
+}
+
+// maxClusterFileSize is far more than the pin of any real cluster needs.
+const maxClusterFileSize = 1 << 20
 
 // loadClusterFile passes the pin that a previous run saved to the cluster
 // tracker.
@@ -34,29 +52,47 @@ func (s *server) loadClusterFile() {
 	if s.cfg.DataDir == "" {
 		return
 	}
-	s.clusterFile.path = filepath.Join(s.cfg.DataDir, "cluster.json")
+	path := filepath.Join(s.cfg.DataDir, "cluster.json")
+	s.clusterFile.path = path
 
-	// The pin is passed through a channel because the function below keeps
-	// running after a timeout.
-	loaded := make(chan routing.ClusterPin, 1)
-	s.withDiskTimeout(s.clusterFile.path, func() {
-		var pin routing.ClusterPin
-		data, err := os.ReadFile(s.clusterFile.path)
-		if err == nil {
-			err = json.Unmarshal(data, &pin)
-		}
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			s.log.Warn("failed to load the saved cluster identity; detecting it from the endpoints",
-				"path", s.clusterFile.path, "error", err)
-			return
-		}
-		loaded <- pin
-	})
-	select {
-	case pin := <-loaded:
-		s.members.RestorePin(pin)
-	default:
+	// After a timeout, the function keeps running, so its results must not be read.
+	var pin routing.ClusterPin
+	var readErr error
+	err := errors.New("timed out reading the file")
+	if s.withDiskTimeout(path, func() { pin, readErr = readClusterFile(path) }) {
+		err = readErr
 	}
+
+	switch {
+	case err == nil:
+		s.members.RestorePin(pin)
+	case !errors.Is(err, fs.ErrNotExist):
+		s.log.Warn("failed to load the saved cluster identity; detecting it from the endpoints",
+			"path", path, "error", err)
+		s.clusterFile.notices = []report.Notice{status.ClusterFileNotice(path, err)}
+	}
+}
+
+// readClusterFile returns the pin in the file at path, or an error if the file
+// is missing, unreadable or damaged.
+func readClusterFile(path string) (routing.ClusterPin, error) {
+	var pin routing.ClusterPin
+	data, _, err := smallfile.Read(path, maxClusterFileSize)
+	if err != nil {
+		return pin, err
+	}
+	var content clusterFileContent
+	if err := json.Unmarshal(data, &content); err != nil {
+		return pin, err
+	}
+	var compact bytes.Buffer
+	if json.Compact(&compact, content.Pin) != nil || crc32.ChecksumIEEE(compact.Bytes()) != content.Checksum {
+		return pin, errors.New("the content does not match its checksum")
+	}
+	if err := json.Unmarshal(content.Pin, &pin); err != nil {
+		return pin, err
+	}
+	return pin, pin.Validate()
 }
 
 // logClusterFileState logs that writes of the cluster file have begun to fail
@@ -75,7 +111,7 @@ func (s *server) logClusterFileState(err error) {
 func (f *clusterFile) setPin(pin routing.ClusterPin) { f.latestPin.Store(&pin) }
 
 // revisionSaveInterval is the minimum time between writes of the cluster file
-// when only the revision has changed.
+// when only the revision and the raft index have changed.
 const revisionSaveInterval = time.Minute
 
 // runWriter keeps the file up to date until ctx is canceled. It checks for
@@ -114,17 +150,22 @@ func (f *clusterFile) runWriter(ctx context.Context, onStateChange func(error)) 
 }
 
 // shouldSavePin reports whether pin differs enough from savedPin to be written.
-// A change of only the revision is written once per revisionSaveInterval.
+// Mere progress is written once per revisionSaveInterval, unless the revision
+// has doubled: routing recognizes a wiped member by comparing revisions, so the
+// saved one must be of the right magnitude.
 func shouldSavePin(pin, savedPin routing.ClusterPin, lastAttemptAt time.Time) bool {
-	if pin.Revision != savedPin.Revision && time.Since(lastAttemptAt) >= revisionSaveInterval {
-		return true
+	if time.Since(lastAttemptAt) < revisionSaveInterval && pin.Revision < 2*savedPin.Revision {
+		pin.Revision, pin.RaftIndex = savedPin.Revision, savedPin.RaftIndex
 	}
-	pin.Revision = savedPin.Revision
 	return !reflect.DeepEqual(pin, savedPin)
 }
 
 func (f *clusterFile) write(pin routing.ClusterPin) error {
-	data, err := json.MarshalIndent(pin, "", "  ")
+	encoded, err := json.Marshal(pin)
+	if err != nil {
+		return err
+	}
+	data, err := json.MarshalIndent(clusterFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}, "", "  ")
 	if err != nil {
 		return err
 	}

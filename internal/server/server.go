@@ -151,6 +151,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	}
 
 	s.members = s.newClusterTracker()
+	s.members.SetAcceptedCluster(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
 		s.detector = s.newDetector()
@@ -171,6 +172,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		TLSConfigFor:    s.certs.shadow.Config,
 		Logger:          s.log,
 		Metrics:         cluster.NewMetrics(s.registerer),
+		OnDecision:      (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
 
 		RelayTLSConfigFor:    s.certs.member.Config,
 		KeepDivergentMembers: !s.cfg.DrainDivergent,

@@ -17,8 +17,10 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 		Revision:  1000,
 		Endpoints: endpoints,
 		Voters:    []Voter{{ID: 2, Addresses: endpoints[:1]}},
-		ForeignMembers: map[endpoint.Endpoint]ForeignMember{
-			endpoints[1]: {ClusterID: 1 << 63, MemberID: 1, LowestRevision: 1},
+		RaftIndex: 1200,
+		Previous:  &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
+		Disqualified: map[endpoint.Endpoint]Disqualification{
+			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated, Revision: 1},
 		},
 	}
 	encoded, err := json.Marshal(want)

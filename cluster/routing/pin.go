@@ -1,0 +1,241 @@
+package routing
+
+import (
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A ClusterPin identifies the cluster that clients are routed to. It is
+// persisted, and stays valid across restarts of Parallax and of the members.
+// This package never modifies the slices and maps of an existing ClusterPin, so
+// a copy can be handed to another goroutine.
+//
+// The cluster ID alone is not enough. If the first node of a kubeadm cluster is
+// removed, wiped and started with its old manifest, it forms a new cluster at
+// revision 1 that has the old cluster ID and member ID.
+type ClusterPin struct {
+	// ClusterID is zero if no cluster is pinned.
+	ClusterID uint64  `json:"cluster_id"`
+	Voters    []Voter `json:"voters"`
+	// Revision and RaftIndex are the latest values that the voters reported.
+	Revision  int64  `json:"revision"`
+	RaftIndex uint64 `json:"raft_index"`
+	// Endpoints is the value of --endpoints that the pin applies to.
+	Endpoints []endpoint.Endpoint `json:"endpoints"`
+
+	// IsProvisional reports whether a cluster with more writes can still replace
+	// this one. See [pinState.withInitialPin].
+	IsProvisional bool `json:"provisional,omitempty"`
+	// Previous is the cluster that was pinned before this one, or nil.
+	Previous *Cluster `json:"previous,omitempty"`
+	// Disqualified holds the clusters that must not replace this one, under the
+	// endpoints where they responded. It is persisted because the evidence is
+	// temporary: a wiped member's revision, for example, does not stay low.
+	Disqualified map[endpoint.Endpoint]Disqualification `json:"disqualified,omitempty"`
+}
+
+// A Voter is a voting member of a cluster.
+type Voter struct {
+	ID uint64 `json:"id"` // not a quorum.MemberID, because it is stored as a number
+	// Addresses holds the client URLs that the member advertises. In a
+	// [ClusterPin], it holds the endpoints where the member actually responded,
+	// because an advertised URL such as http://localhost:2379 can reach an
+	// unrelated etcd.
+	Addresses []endpoint.Endpoint `json:"addresses"`
+}
+
+// A Disqualification records why a cluster must not replace the pinned one
+// unless the operator accepts it.
+type Disqualification struct {
+	ClusterID uint64   `json:"cluster_id"`
+	VoterIDs  []uint64 `json:"voter_ids"`
+	// Reason is RefusalUnrelated or RefusalConcurrent.
+	Reason RefusalReason `json:"reason"`
+	// Revision is the cluster's revision at the time it was disqualified.
+	Revision int64 `json:"revision"`
+}
+
+// appliesTo reports whether c is the disqualified cluster. One shared voter is
+// enough, so that a cluster stays disqualified when members join it.
+func (d Disqualification) appliesTo(c Cluster) bool {
+	return d.ClusterID == c.ID &&
+		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
+}
+
+// Validate returns an error if p cannot have been produced by a [Router] that
+// has pinned a cluster.
+func (p ClusterPin) Validate() error {
+	if p.ClusterID == 0 {
+		return errors.New("the cluster ID is missing")
+	}
+	if len(p.Voters) == 0 {
+		return errors.New("the list of voters is empty")
+	}
+	return nil
+}
+
+// ForEndpoints returns the pin to use with the given configured endpoints. If
+// none of them was configured before or is the address of a pinned voter, the
+// operator has chosen a different cluster, and the result pins no cluster.
+func (p ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
+	isKnown := func(ep endpoint.Endpoint) bool {
+		return slices.Contains(p.Endpoints, ep) ||
+			slices.ContainsFunc(p.Voters, func(v Voter) bool { return slices.Contains(v.Addresses, ep) })
+	}
+	if !slices.ContainsFunc(endpoints, isKnown) {
+		p = ClusterPin{}
+	}
+	p.Endpoints = slices.Clone(endpoints)
+	p.Disqualified = maps.Clone(p.Disqualified)
+	maps.DeleteFunc(p.Disqualified, func(ep endpoint.Endpoint, _ Disqualification) bool {
+		return !slices.Contains(endpoints, ep)
+	})
+	return p
+}
+
+// Cluster returns the identity and the progress of the pinned cluster.
+func (p ClusterPin) Cluster() Cluster {
+	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.Revision, RaftIndex: p.RaftIndex}
+}
+
+// pinnedTo returns a pin of c for the same configured endpoints as p. Nothing
+// else is carried over.
+func (p ClusterPin) pinnedTo(c Cluster) ClusterPin {
+	next := ClusterPin{ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, Endpoints: p.Endpoints}
+	return next.withVoters(c.VoterIDs)
+}
+
+// withVoters returns p with the given voters. The voters that remain keep their
+// addresses.
+func (p ClusterPin) withVoters(ids []uint64) ClusterPin {
+	voters := make([]Voter, len(ids))
+	for i, id := range ids {
+		voters[i].ID = id
+		if j := slices.IndexFunc(p.Voters, func(v Voter) bool { return v.ID == id }); j >= 0 {
+			voters[i] = p.Voters[j]
+		}
+	}
+	p.Voters = voters
+	return p
+}
+
+// withAddresses returns p with the addresses at which its voters respond, and
+// without those at which another cluster responds. The caller probes these
+// addresses after a restart, to find voters that are not in --endpoints.
+func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
+	foreign := endpointsOf(filterEndpoints(responding, p.IsForeign))
+	p.Voters = slices.Clone(p.Voters)
+	for i, voter := range p.Voters {
+		addresses := slices.Clone(voter.Addresses)
+		for _, s := range responding {
+			if uint64(s.MemberID) == voter.ID && !slices.Contains(addresses, s.Endpoint) {
+				addresses = append(addresses, s.Endpoint)
+			}
+		}
+		p.Voters[i].Addresses = slices.DeleteFunc(addresses, func(ep endpoint.Endpoint) bool {
+			return slices.Contains(foreign, ep)
+		})
+	}
+	return p
+}
+
+// withProgress returns p with the revision and raft index that its voters
+// report. The values can decrease only if a majority responds, which happens
+// when the whole cluster is restored with its old IDs.
+func (p ClusterPin) withProgress(responding []EndpointStatus) ClusterPin {
+	voters := p.votersWithLeader(responding)
+	if containsMajority(memberIDs(voters), sortedIDs(p.Voters)) {
+		p.Revision, p.RaftIndex = 0, 0
+	}
+	for _, s := range voters {
+		p.Revision = max(p.Revision, s.Revision)
+		p.RaftIndex = max(p.RaftIndex, s.CommitIndex)
+	}
+	return p
+}
+
+// votersWithLeader returns the statuses of the pinned voters that have a leader.
+func (p ClusterPin) votersWithLeader(responding []EndpointStatus) []EndpointStatus {
+	return filterEndpoints(responding, func(s EndpointStatus) bool {
+		return p.affiliationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
+	})
+}
+
+// An affiliation describes how an endpoint relates to the pinned cluster.
+type affiliation int
+
+const (
+	affiliationUnknown affiliation = iota // it has never responded, or no cluster is pinned
+	inPinnedCluster                       // it is a member of the pinned cluster
+	notInMemberList                       // it has the cluster ID, but has just joined or was removed
+	inForeignCluster                      // it belongs to another cluster
+)
+
+// IsForeign reports whether the member that last responded at an endpoint is
+// known to belong to a cluster other than the pinned one.
+func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.affiliationOf(s) == inForeignCluster }
+
+// affiliationOf classifies the member that last responded at an endpoint.
+//
+// A member that was wiped, restored on its own or started with
+// --force-new-cluster can keep its IDs, but its member list then lacks a
+// majority of the pinned voters. Such a member always lists itself, which
+// distinguishes it from a member that was removed.
+func (p ClusterPin) affiliationOf(s EndpointStatus) affiliation {
+	pinned, listed, id := sortedIDs(p.Voters), sortedIDs(s.Voters), uint64(s.MemberID)
+	switch {
+	case p.ClusterID == 0 || s.ClusterID == 0:
+		return affiliationUnknown
+	case s.ClusterID != p.ClusterID || s.IsClone:
+		return inForeignCluster
+	case s.Voters == nil:
+		return inPinnedCluster // without a list, the cluster ID is the only evidence
+	case !containsMajority(listed, pinned) && (s.IsLearner || slices.Contains(listed, id)):
+		return inForeignCluster
+	case s.IsLearner || slices.Contains(pinned, id):
+		return inPinnedCluster
+	case quorum.IsMajority(len(listed)-countShared(listed, pinned), len(listed)):
+		return inForeignCluster // its cluster can commit writes without any pinned voter
+	}
+	return notInMemberList
+}
+
+// sortedIDs returns the IDs of voters in ascending order.
+func sortedIDs(voters []Voter) []uint64 {
+	ids := make([]uint64, len(voters))
+	for i, v := range voters {
+		ids[i] = v.ID
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// memberIDs returns the distinct member IDs in statuses, in ascending order.
+func memberIDs(statuses []EndpointStatus) []uint64 {
+	var ids []uint64
+	for _, s := range statuses {
+		ids = append(ids, uint64(s.MemberID))
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
+// countShared returns the number of voters that are also in ids.
+func countShared(voters, ids []uint64) int {
+	n := 0
+	for _, id := range voters {
+		if slices.Contains(ids, id) {
+			n++
+		}
+	}
+	return n
+}
+
+// containsMajority reports whether ids includes a majority of voters.
+func containsMajority(ids, voters []uint64) bool {
+	return quorum.IsMajority(countShared(voters, ids), len(voters))
+}

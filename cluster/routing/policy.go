@@ -1,0 +1,441 @@
+package routing
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// AcceptAny is the value of [Router.AcceptCluster] that lets any cluster with a
+// leader replace a pinned cluster that has stopped responding.
+const AcceptAny = "any"
+
+// A SwitchReason explains why another cluster has replaced the pinned one.
+type SwitchReason string
+
+const (
+	// SwitchRestored means that the new cluster's revision has exceeded its raft
+	// index, which proves that it was restored from a snapshot.
+	SwitchRestored SwitchReason = "restored"
+	// SwitchContinued means that the new cluster has the same ID and at least
+	// half of the revision.
+	SwitchContinued SwitchReason = "same_cluster_id"
+	// SwitchFromEmpty means that the old cluster had no data to protect.
+	SwitchFromEmpty SwitchReason = "previous_cluster_empty"
+	// SwitchMoreWrites means that the pin was provisional, and the new cluster
+	// has more writes.
+	SwitchMoreWrites SwitchReason = "more_writes"
+	// SwitchAccepted means that --accept-cluster allowed the switch.
+	SwitchAccepted SwitchReason = "accepted"
+)
+
+// A Switch describes the replacement of the pinned cluster.
+type Switch struct {
+	From, To  Cluster
+	Endpoints []endpoint.Endpoint // where To responds
+	Reason    SwitchReason
+}
+
+// A RefusalReason explains why a foreign cluster does not replace the pinned
+// one. The values are persisted as part of a [ClusterPin].
+type RefusalReason string
+
+const (
+	// RefusalPinnedActive means that the pinned cluster may still be running.
+	RefusalPinnedActive RefusalReason = "pinned_active"
+	// RefusalNoLeader means that the foreign cluster has no leader.
+	RefusalNoLeader RefusalReason = "no_leader"
+	// RefusalUnrelated means that the foreign cluster is not known to have been
+	// restored, and has another ID or had less than half of the revision. A
+	// cluster that started empty looks like this.
+	RefusalUnrelated RefusalReason = "unrelated"
+	// RefusalConcurrent means that both clusters had a leader at the same time,
+	// so the foreign one may lack writes that the pinned one has acknowledged.
+	RefusalConcurrent RefusalReason = "concurrent"
+	// RefusalPrevious means that the foreign cluster was pinned before the
+	// current one, and is responding again.
+	RefusalPrevious RefusalReason = "previous"
+)
+
+// A Refusal describes a foreign cluster that responds at a configured endpoint.
+// The zero value means that there is no such cluster.
+type Refusal struct {
+	Reason RefusalReason
+	// AcceptToken is the value of --accept-cluster that switches to the cluster
+	// as soon as it has a leader.
+	AcceptToken string
+	// DisqualifiedAtRevision is the revision that the cluster had when Reason
+	// was first observed. It is set for RefusalUnrelated and RefusalConcurrent.
+	DisqualifiedAtRevision int64
+}
+
+// A pinState is everything that the choice of a cluster carries over from one
+// update to the next. Its methods return modified copies.
+type pinState struct {
+	pin ClusterPin
+	// favorite is the best candidate while no cluster is pinned.
+	favorite Cluster
+	// favoriteMayBeWiped reports whether favorite is neither pinned nor preferred,
+	// because the real cluster may be at the endpoints that reject the probes.
+	favoriteMayBeWiped bool
+	// memberEpochs holds the connection epoch in which each endpoint last
+	// responded as a member of the pinned cluster.
+	memberEpochs map[endpoint.Endpoint]uint64
+	// restoredEpochs holds the connection epoch in which each endpoint last proved
+	// that its cluster was restored.
+	restoredEpochs map[endpoint.Endpoint]uint64
+	// concurrentSince holds, by accept token, the time since which a foreign
+	// cluster and the pinned one have both had a leader.
+	concurrentSince map[string]time.Time
+}
+
+// A pinInput holds the observations and settings for one call of choosePin.
+type pinInput struct {
+	now           time.Time
+	statuses      []EndpointStatus
+	responding    []EndpointStatus // the statuses for which isResponding is true
+	acceptCluster string
+	// gracePeriod is how long the pinned voters must be unreachable before
+	// another cluster can replace them.
+	gracePeriod time.Duration
+}
+
+// candidates ranks the clusters that respond at those configured endpoints for
+// which include returns true.
+func (in pinInput) candidates(include func(EndpointStatus) bool) []candidate {
+	return rankCandidates(filterEndpoints(in.responding, func(s EndpointStatus) bool {
+		return s.Configured && include(s)
+	}))
+}
+
+// anyConfigured reports whether match is true for some configured endpoint.
+func (in pinInput) anyConfigured(match func(EndpointStatus) bool) bool {
+	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool { return s.Configured && match(s) })
+}
+
+// A pinOutcome reports what choosePin has decided.
+type pinOutcome struct {
+	switched *Switch // nil if the same cluster stays pinned
+	refusals map[endpoint.Endpoint]Refusal
+}
+
+// choosePin applies the rules in the package comment, and returns the next
+// state. It is a pure function: it does not modify its arguments, and its result
+// depends on nothing else.
+func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
+	state.restoredEpochs, in.responding = state.rememberRestores(in)
+	if state.pin.ClusterID == 0 {
+		state = state.withInitialPin(in)
+	}
+	if state.pin.ClusterID == 0 {
+		return state, pinOutcome{}
+	}
+	state = state.followPinnedCluster(in).disqualifyCandidates(in)
+
+	outcome := pinOutcome{switched: state.findSwitch(in), refusals: map[endpoint.Endpoint]Refusal{}}
+	if change := outcome.switched; change != nil {
+		pin := state.pin.pinnedTo(change.To)
+		if change.Reason == SwitchMoreWrites {
+			pin.IsProvisional = true
+		} else {
+			pin.Previous = &change.From
+		}
+		state = state.withNewPin(pin).followPinnedCluster(in).disqualifyCandidates(in)
+	}
+
+	// A single voter may be a wiped member whose real cluster has not responded
+	// yet, whereas several voters do not form a cluster by accident as easily.
+	state.pin.IsProvisional = state.pin.IsProvisional && len(state.pin.Voters) == 1 &&
+		in.anyConfigured(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
+
+	for _, c := range in.candidates(state.pin.IsForeign) {
+		for _, ep := range c.endpoints() {
+			outcome.refusals[ep] = state.refusalOf(c, in)
+		}
+	}
+	return state, outcome
+}
+
+// withInitialPin pins the best candidate once every configured endpoint has been
+// probed. The pin starts out as provisional, and choosePin confirms it at once
+// unless the cluster has a single voter.
+func (st pinState) withInitialPin(in pinInput) pinState {
+	candidates := in.candidates(func(EndpointStatus) bool { return true })
+	if len(candidates) == 0 {
+		return st
+	}
+	best := candidates[0].Cluster
+	st.favorite = best
+
+	// Wiping a member also disables authentication on it. It may then be the only
+	// one that accepts probes, which must not earn it all of the clients.
+	st.favoriteMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
+		in.anyConfigured(func(s EndpointStatus) bool { return s.StatusRejected })
+	if st.favoriteMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
+		return st
+	}
+
+	pin := st.pin.pinnedTo(best)
+	pin.IsProvisional = true
+	return st.withNewPin(pin)
+}
+
+// withNewPin returns a state with the given pin, and without the observations
+// that were relative to the old one.
+func (st pinState) withNewPin(pin ClusterPin) pinState {
+	return pinState{pin: pin, restoredEpochs: st.restoredEpochs}
+}
+
+// rememberRestores returns the next value of st.restoredEpochs, and a copy of
+// in.responding in which the restored members are marked. Logins and leases add
+// raft entries but no revisions, so the proof of a restore can disappear while
+// the old cluster's grace period is still running.
+func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
+	epochs := map[endpoint.Endpoint]uint64{}
+	for _, s := range in.statuses {
+		epochs[s.Endpoint] = st.restoredEpochs[s.Endpoint]
+	}
+	responding := slices.Clone(in.responding)
+	for i, s := range responding {
+		if s.Cluster().wasRestored() {
+			epochs[s.Endpoint] = s.Epoch
+		}
+		responding[i].wasSeenRestored = s.Epoch != 0 && s.Epoch == epochs[s.Endpoint] && !s.IsLoadBalancer
+	}
+	return epochs, responding
+}
+
+// followPinnedCluster updates the voters, addresses and progress of the pinned
+// cluster.
+func (st pinState) followPinnedCluster(in pinInput) pinState {
+	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
+	st.pin = st.pin.withAddresses(in.responding).withProgress(in.responding)
+
+	epochs := map[endpoint.Endpoint]uint64{}
+	for _, s := range in.statuses {
+		epochs[s.Endpoint] = st.memberEpochs[s.Endpoint]
+		if s.isResponding() && s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
+			epochs[s.Endpoint] = s.Epoch
+		}
+	}
+	st.memberEpochs = epochs
+	return st
+}
+
+// currentVoterIDs returns the voters of the pinned cluster after any membership
+// change that its members report.
+func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
+	pinned := st.pin.Cluster()
+	witnesses := filterEndpoints(responding, func(s EndpointStatus) bool {
+		return s.ClusterID == pinned.ID && !s.IsClone && s.LeaderlessFor == 0 &&
+			slices.Contains(sortedIDs(s.Voters), uint64(s.MemberID))
+	})
+
+	// Several removals between two probes can leave a list without a majority of
+	// the pinned voters. Wiping a member, restoring it and --force-new-cluster all
+	// require a restart, so a list that shrank over an unbroken connection is a
+	// membership change. The removed members may not know it yet, so they cannot
+	// contradict it. They can contradict a list that also has new voters.
+	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
+	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
+		listed := sortedIDs(s.Voters)
+		isSameProcess := s.Epoch != 0 && s.Epoch == st.memberEpochs[s.Endpoint] && !s.IsLoadBalancer
+		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
+		hasOnlyShrunk := countShared(listed, pinned.VoterIDs) == len(listed)
+		if isSameProcess && isPinnedVoter && s.Cluster().continues(pinned) && (hasOnlyShrunk || !isConfirmed) {
+			return listed
+		}
+	}
+
+	// Members apply a change at slightly different times, so take the list that
+	// most of them report. The current list wins a tie, and members that are
+	// behind the pinned revision cannot bring back an older list.
+	voterIDs, mostMembers := pinned.VoterIDs, 0
+	witnesses = slices.DeleteFunc(witnesses, st.pin.IsForeign)
+	for _, c := range rankCandidates(witnesses) {
+		n := len(memberIDs(c.members))
+		isBetter := n > mostMembers || n == mostMembers && slices.Equal(c.VoterIDs, pinned.VoterIDs)
+		if isBetter && c.Revision >= pinned.Revision {
+			voterIDs, mostMembers = c.VoterIDs, n
+		}
+	}
+	return voterIDs
+}
+
+// disqualifyCandidates records the foreign clusters that must not replace the
+// pinned one later. A record is dropped when its endpoint rejoins the pinned
+// cluster, because a future restore on that host may produce the same IDs.
+func (st pinState) disqualifyCandidates(in pinInput) pinState {
+	records := map[endpoint.Endpoint]Disqualification{}
+	maps.Copy(records, st.pin.Disqualified)
+	for _, s := range in.responding {
+		// Without its member list, a wiped member looks like a pinned one.
+		if s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
+			delete(records, s.Endpoint)
+		}
+	}
+	st.pin.Disqualified = records
+
+	pinned := st.pin.Cluster()
+	votersWithLeader := memberIDs(st.pin.votersWithLeader(in.responding))
+	concurrentSince := map[string]time.Time{}
+	for _, c := range in.candidates(st.pin.IsForeign) {
+		record, found := st.pin.disqualificationOf(c.Cluster)
+		switch {
+		case found:
+		case !c.hasLeader:
+			continue
+		case successorReason(c.Cluster, pinned) == "":
+			record = Disqualification{Reason: RefusalUnrelated, Revision: c.Revision}
+		case len(votersWithLeader) == 0:
+			continue
+		default:
+			token := acceptToken(pinned, c.Cluster)
+			since, ok := st.concurrentSince[token]
+			if !ok {
+				since = in.now
+			}
+			concurrentSince[token] = since
+
+			// A short overlap is normal during a recovery: a minority notices only
+			// after an election timeout that it has lost its leader, and a member
+			// started with --force-new-cluster can make its former peers exit.
+			isCertain := c.wasRestored() && containsMajority(votersWithLeader, pinned.VoterIDs)
+			if !isCertain && in.now.Sub(since) < in.gracePeriod {
+				continue
+			}
+			record = Disqualification{Reason: RefusalConcurrent, Revision: c.Revision}
+		}
+		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
+		for _, ep := range c.endpoints() {
+			records[ep] = record
+		}
+	}
+
+	if len(records) == 0 {
+		st.pin.Disqualified = nil
+	}
+	st.concurrentSince = concurrentSince
+	return st
+}
+
+// disqualificationOf returns the record that prevents c from replacing the
+// pinned cluster, if there is one. A cluster that started empty qualifies again
+// once it has been restored from a snapshot.
+func (p ClusterPin) disqualificationOf(c Cluster) (Disqualification, bool) {
+	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
+	for _, ep := range slices.SortedFunc(maps.Keys(p.Disqualified), byURL) {
+		record := p.Disqualified[ep]
+		if record.appliesTo(c) && (record.Reason != RefusalUnrelated || !c.wasRestored()) {
+			return record, true
+		}
+	}
+	return Disqualification{}, false
+}
+
+// successorReason returns why c can take the place of pinned, or "" if nothing
+// suggests that it has the clients' data.
+func successorReason(c, pinned Cluster) SwitchReason {
+	switch {
+	case c.wasRestored():
+		return SwitchRestored
+	case c.continues(pinned):
+		return SwitchContinued
+	case pinned.isEmpty():
+		return SwitchFromEmpty
+	}
+	return ""
+}
+
+// findSwitch returns the switch to the best foreign cluster that may replace the
+// pinned one now, or nil if there is none.
+func (st pinState) findSwitch(in pinInput) *Switch {
+	pinned := st.pin.Cluster()
+	for _, c := range in.candidates(st.pin.IsForeign) {
+		var reason SwitchReason
+		switch {
+		case !c.hasLeader:
+			continue
+		case in.acceptCluster == acceptToken(pinned, c.Cluster):
+			reason = SwitchAccepted
+		case st.pin.IsProvisional && c.numWrites() > pinned.numWrites():
+			reason = SwitchMoreWrites
+		case st.refusalOf(c, in).Reason == "":
+			reason = successorReason(c.Cluster, pinned)
+		case in.acceptCluster == AcceptAny && !st.pin.mayBeRunning(in):
+			reason = SwitchAccepted
+		default:
+			continue
+		}
+		return &Switch{From: pinned, To: c.Cluster, Endpoints: c.endpoints(), Reason: reason}
+	}
+	return nil
+}
+
+// refusalOf returns why c does not replace the pinned cluster automatically. The
+// Reason is empty if it does. Permanent reasons take precedence, so that the
+// operator is not told to wait for a switch that will never happen.
+func (st pinState) refusalOf(c candidate, in pinInput) Refusal {
+	pinned := st.pin.Cluster()
+	refusal := Refusal{AcceptToken: acceptToken(pinned, c.Cluster)}
+	record, isDisqualified := st.pin.disqualificationOf(c.Cluster)
+	switch {
+	case st.pin.Previous != nil && c.isSameAs(*st.pin.Previous):
+		refusal.Reason = RefusalPrevious
+	case isDisqualified:
+		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.Revision
+	case successorReason(c.Cluster, pinned) == "":
+		refusal.Reason, refusal.DisqualifiedAtRevision = RefusalUnrelated, c.Revision
+	case !c.hasLeader:
+		refusal.Reason = RefusalNoLeader
+	case st.pin.mayBeRunning(in):
+		refusal.Reason = RefusalPinnedActive
+	}
+	return refusal
+}
+
+// mayBeRunning reports whether a pinned voter may have responded within the
+// grace period. An endpoint that is slow, rejects probes or has not been probed
+// yet may be such a voter. An endpoint that another cluster has taken over is
+// not, so there is no wait once that is true of all endpoints.
+func (p ClusterPin) mayBeRunning(in pinInput) bool {
+	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
+		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.gracePeriod
+	})
+}
+
+// suggestEndpoints returns a value for --endpoints that includes the pinned
+// voters that respond only at discovered addresses, or nil if there are none.
+func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
+	var usable []EndpointStatus
+	hasUnreachable := false
+	for _, s := range filterEndpoints(in.statuses, func(s EndpointStatus) bool { return s.Configured }) {
+		switch {
+		case s.IsLoadBalancer:
+			return nil // it may lead to every voter
+		case s.isResponding() && p.affiliationOf(s) == inPinnedCluster:
+			usable = append(usable, s)
+		case !p.IsForeign(s) && s.UnreachableFor < in.gracePeriod:
+			return nil // it may recover
+		case !s.isResponding():
+			hasUnreachable = true
+		}
+	}
+	if hasUnreachable && len(usable) > 0 {
+		return nil // clients are served, and the list would omit a member that is merely down
+	}
+
+	numConfigured := len(usable)
+	for _, s := range p.votersWithLeader(in.responding) {
+		if !s.Configured && !slices.Contains(memberIDs(usable), uint64(s.MemberID)) {
+			usable = append(usable, s)
+		}
+	}
+	if len(usable) == numConfigured {
+		return nil
+	}
+	return endpointsOf(usable)
+}

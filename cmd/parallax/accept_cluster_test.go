@@ -1,0 +1,58 @@
+package main
+
+import (
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+)
+
+// An empty cluster is refused and fails the readiness check, until its token is
+// accepted through SIGHUP. The previous cluster is reported when it reappears.
+func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
+	configFile := filepath.Join(t.TempDir(), "p.yaml")
+	if err := os.WriteFile(configFile, []byte("log-level: info\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c := membertest.Start(t, 1, 1000)
+	p := startServeProcess(t, "--config="+configFile, endpointsFlag(c))
+	waitForReadyz := func(want int) (body string) {
+		waitFor(t, "/readyz to return "+http.StatusText(want), func() bool {
+			var status int
+			status, body = servetest.HTTPGet(t, "http://"+p.adminAddr+"/readyz")
+			return status == want
+		})
+		return body
+	}
+	waitForReadyz(http.StatusOK)
+
+	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 200, 1 })
+	body := waitForReadyz(http.StatusServiceUnavailable)
+	match := regexp.MustCompile(`--accept-cluster=(\w+)`).FindStringSubmatch(body)
+	if match == nil {
+		t.Fatalf("/readyz does not print the flag:\n%s", body)
+	}
+	waitFor(t, "the log to print the flag", func() bool { return strings.Contains(p.stderr.String(), match[0]) })
+
+	if err := os.WriteFile(configFile, []byte("accept-cluster: '"+match[1]+"'\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := p.Process.Signal(syscall.SIGHUP); err != nil {
+		t.Fatal(err)
+	}
+	waitForReadyz(http.StatusOK)
+
+	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 100, 1000 })
+	waitFor(t, "a warning about the previous cluster", func() bool {
+		_, status := servetest.HTTPGet(t, "http://"+p.adminAddr+"/v1/status")
+		return reporttest.Decode(t, status).HasCode(report.CodePreviousClusterReappeared)
+	})
+}

@@ -1,0 +1,73 @@
+package server
+
+import (
+	"log/slog"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+)
+
+// A routingLogger logs the changes between routing decisions. It is not safe for
+// concurrent use.
+type routingLogger struct {
+	log *slog.Logger
+	// isProxy is false in observer mode, where only the choice of the cluster
+	// matters.
+	isProxy bool
+
+	lastSuggestion []endpoint.Endpoint
+	hadNoEndpoint  bool // whether lastSuggestion was made while all clients were refused
+}
+
+// logDecision logs what decision has changed.
+func (l *routingLogger) logDecision(decision routing.Decision) {
+	if change := decision.Switch; change != nil {
+		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.Endpoints,
+			"cluster_id", cluster.FormatID(change.To.ID), "revision", change.To.Revision,
+			"previous_cluster_id", cluster.FormatID(change.From.ID), "previous_revision", change.From.Revision,
+			"detail", status.DescribeSwitch(*change))
+	}
+
+	for _, exclusion := range decision.NewDrains {
+		fields := []any{
+			"endpoint", exclusion.Endpoint, "reason", exclusion.Reason.String(),
+			"detail", status.ExclusionNotice(exclusion, decision.Pinned).Message,
+		}
+		switch {
+		case exclusion.Refusal.Reason == routing.RefusalPrevious:
+			l.log.Warn("the previous cluster has reappeared", fields...)
+		case !l.isProxy && exclusion.Reason != routing.ReasonForeignCluster:
+		case slices.Contains(decision.Excluded, exclusion.Endpoint):
+			l.log.Warn("refusing to use endpoint", fields...)
+		default:
+			l.log.Warn("draining endpoint", fields...)
+		}
+	}
+	if !l.isProxy {
+		return
+	}
+
+	for _, ep := range decision.Recovered {
+		l.log.Info("endpoint is back in rotation", "endpoint", ep)
+	}
+
+	suggestion, hasNoEndpoint := decision.SuggestedEndpoints, status.AreEndpointsOutdated(decision)
+	if suggestion == nil || slices.Equal(suggestion, l.lastSuggestion) && hasNoEndpoint == l.hadNoEndpoint {
+		return
+	}
+	l.lastSuggestion, l.hadNoEndpoint = suggestion, hasNoEndpoint
+	if hasNoEndpoint {
+		l.log.Warn("no configured endpoint can receive clients", "hint", status.DescribeSuggestion(decision))
+	} else {
+		l.log.Warn("some voting members are not in --endpoints", "hint", status.DescribeSuggestion(decision))
+	}
+}
+
+// routingNotices returns the warnings that explain the current routing decision.
+func (s *server) routingNotices() []report.Notice {
+	return status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil)
+}
