@@ -328,7 +328,7 @@ func TestServe_HoldsConnectionsUntilFirstProbes(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			defer client.Close()
+			defer func() { _ = client.Close() }()
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 			defer cancel()
 			// On a busy machine, the probes can take longer than the hold of 1 s.
