@@ -187,8 +187,8 @@ type Exclusion struct {
 type Decision struct {
 	endpoint.Routes
 	Exclusions []Exclusion
-	// Pinned describes the pinned cluster. Its ID is zero if there is none.
-	Pinned Cluster
+	// Cluster describes the pinned cluster. Its ID is zero if there is none.
+	Cluster Cluster
 	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
 	// that respond only at other addresses. It is nil if there are none.
 	SuggestedEndpoints []endpoint.Endpoint
@@ -276,7 +276,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.pinState.pin
 
 	decision := Decision{
-		Pinned:             r.Pin.Cluster(),
+		Cluster:            r.Pin.Cluster(),
 		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
 		Switch:             outcome.switched,
 	}

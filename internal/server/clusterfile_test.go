@@ -7,7 +7,6 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
-	"strings"
 	"testing"
 	"time"
 
@@ -46,7 +45,9 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 		"wrong digit": rewrite(func(data []byte) []byte {
 			return bytes.Replace(data, []byte(`"cluster_id": 100`), []byte(`"cluster_id": 101`), 1)
 		}),
-		"no voters": func(path string) error { return (&clusterFile{path: path}).write(routing.ClusterPin{ClusterID: 1}) },
+		"no voters": func(path string) error {
+			return (&clusterFile{path: path}).write(routing.ClusterPin{ClusterID: 1})
+		},
 		"directory": func(path string) error { return errors.Join(os.Remove(path), os.Mkdir(path, 0o700)) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -54,12 +55,14 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 			c := membertest.Start(t, 1, 10)
 			dataDir := t.TempDir()
 			file := clusterFile{path: filepath.Join(dataDir, "cluster.json")}
-			pin := routing.ClusterPin{ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, Revision: 10, Endpoints: c.Endpoints()}
+			pin := routing.ClusterPin{
+				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, Revision: 10, Endpoints: c.Endpoints(),
+			}
 			if err := errors.Join(file.write(pin), damage(file.path)); err != nil {
 				t.Fatal(err)
 			}
 
-			_, clientAddr, adminAddr := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","), "--data-dir="+dataDir)
+			_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.Members[0].URL, "--data-dir="+dataDir)
 			waitFor(t, "the member to be in rotation", func() bool {
 				return exclusionReason(t, adminAddr, c.Members[0]) == ""
 			})

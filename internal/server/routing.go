@@ -35,7 +35,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	for _, exclusion := range decision.NewDrains {
 		fields := []any{
 			"endpoint", exclusion.Endpoint, "reason", exclusion.Reason.String(),
-			"detail", status.ExclusionNotice(exclusion, decision.Pinned).Message,
+			"detail", status.ExclusionNotice(exclusion, decision.Cluster).Message,
 		}
 		switch {
 		case exclusion.Refusal.Reason == routing.RefusalPrevious:

@@ -25,7 +25,7 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
-			notices = append(notices, ExclusionNotice(e, decision.Pinned))
+			notices = append(notices, ExclusionNotice(e, decision.Cluster))
 		}
 	}
 	if isProxy && AreEndpointsOutdated(decision) {
@@ -204,7 +204,7 @@ func DescribeSuggestion(decision routing.Decision) string {
 	}
 	return fmt.Sprintf("Voters of %s respond at addresses that are not in --endpoints. "+
 		"To send clients to them, restart Parallax with --endpoints=%s",
-		describeCluster(decision.Pinned), strings.Join(urls, ","))
+		describeCluster(decision.Cluster), strings.Join(urls, ","))
 }
 
 // DescribeNoUsableEndpoint returns the text of the readiness failure for an
@@ -215,7 +215,8 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	for _, e := range decision.Exclusions {
 		if token := e.Refusal.AcceptToken; token != "" && !slices.Contains(tokens, token) {
 			tokens = append(tokens, token)
-			text += fmt.Sprintf("; %s belongs to another cluster, which --accept-cluster=%s would accept", e.Endpoint, token)
+			text += fmt.Sprintf("; %s belongs to another cluster, which --accept-cluster=%s would accept",
+				e.Endpoint, token)
 		}
 	}
 	return text + `; run "parallax status" for details`
