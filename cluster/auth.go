@@ -52,9 +52,9 @@ const (
 // necessary. A simple token exists only in one member's memory, and is lost
 // when that member restarts or after five minutes without use. A JWT expires.
 //
-// A token is never carried over to a new connection. A simple token contains a
-// raft index, and etcd waits until it has applied that index before it checks
-// the token. After a restore, requests with an older token therefore hang.
+// The token is discarded when the connection is replaced. A simple token
+// contains a raft index, and etcd waits until it has applied that index before
+// it checks the token. After a restore, requests with an older token hang.
 type authSession struct {
 	credentials *Credentials // nil if no user is configured
 	// wouldDowngradeTLS is set if this endpoint is http while others are https.
@@ -112,13 +112,17 @@ func (s *authSession) interceptUnary(
 	err := invoker(withToken(ctx, token), method, req, reply, conn, opts...)
 	if s.credentials != nil && needsLogin(err, token) {
 		newToken, ok := s.renewToken(ctx, conn, token)
-		if !ok {
+		if ok {
+			err = invoker(withToken(ctx, newToken), method, req, reply, conn, opts...)
+		}
+		// newToken is nil if authentication has been disabled, but also if a new
+		// connection has discarded the token and no login has succeeded since.
+		if !ok || newToken == nil && needsLogin(err, nil) {
 			// The request was not made as the configured user, so its rejection
 			// must not be reported as a missing permission of that user.
 			return status.Errorf(codes.Aborted, "Parallax is not "+
 				"authenticated to etcd: %s", status.Convert(err).Message())
 		}
-		err = invoker(withToken(ctx, newToken), method, req, reply, conn, opts...)
 	}
 
 	if _, isRange := req.(*pb.RangeRequest); isRange {

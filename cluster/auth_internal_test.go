@@ -1,0 +1,40 @@
+package cluster
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// If a new connection discards the token while a request is in flight, and no
+// login is possible, the retry is anonymous. Its rejection must not be reported
+// as a missing user or as a missing permission of the configured user.
+func TestAuth_DoesNotBlameUserForAnonymousRetry(t *testing.T) {
+	for _, rejection := range []error{rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCPermissionDenied} {
+		s := &authSession{
+			credentials:        &Credentials{User: "parallax"},
+			ctx:                t.Context(),
+			lastLoginAt:        time.Now().Add(time.Hour), // the rate limit prevents a login
+			onPermissionDenied: func() { t.Error("reported a missing permission") },
+		}
+		s.token.Store(new(string))
+		invoker := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+			if s.token.Load() == nil {
+				return rejection
+			}
+			s.reset()
+			return rpctypes.ErrGRPCInvalidAuthToken
+		}
+
+		err := s.interceptUnary(t.Context(), pb.KV_Range_FullMethodName, &pb.RangeRequest{}, nil, nil, invoker)
+		if status.Code(err) != codes.Aborted {
+			t.Errorf("interceptUnary() = %v, want code Aborted", err)
+		}
+	}
+}
