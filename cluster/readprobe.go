@@ -10,8 +10,7 @@ import (
 )
 
 // A readProbeState holds the results of the anonymous reads that detect a
-// stalled member when Parallax has no user. The zero value means that the last
-// probe sent no such read.
+// stalled member when Parallax has no user.
 //
 // A member rejects an anonymous Status request at once, even during a
 // defragmentation. It rejects an anonymous linearizable read too, but only
@@ -19,7 +18,8 @@ import (
 // a defragmenting member as soon as any client writes to the cluster.
 type readProbeState struct {
 	timeouts int // consecutive probes whose read timed out
-	// probesUntilSteady counts down from steadyProbes after a timeout.
+	// probesUntilSteady counts down from steadyProbes after a read or a Status
+	// request has timed out.
 	probesUntilSteady int
 	isSteady          bool // the read was answered, and none has timed out recently
 }
@@ -29,7 +29,12 @@ type readProbeState struct {
 // the results of the health check and of the Status request.
 func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
-		state.reads = readProbeState{}
+		// An overloaded member may not get as far as the read. That must not make
+		// it count as steady as soon as it answers one.
+		state.reads = readProbeState{probesUntilSteady: state.reads.probesUntilSteady}
+		if state.statusTimeouts > 0 {
+			state.reads.probesUntilSteady = steadyProbes
+		}
 		return
 	}
 
@@ -55,11 +60,11 @@ func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn)
 		if other == c {
 			continue
 		}
-		peer := other.state.Load().reads
-		if peer.timeouts > 0 {
+		peer := other.state.Load()
+		if peer.reads.timeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.isSteady
+		hasSteadyPeer = hasSteadyPeer || peer.reads.isSteady
 	}
 	return hasSteadyPeer
 }
