@@ -290,6 +290,7 @@ func (t *Tracker) SetAcceptedCluster(token string) {
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
+//
 // The call has no effect if [Config.KeepDivergentMembers] is set.
 func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
 	if !t.cfg.KeepDivergentMembers {
