@@ -29,6 +29,15 @@ func (c Cluster) wasRestored() bool {
 	return c.wasSeenRestored || c.RaftIndex > 0 && c.Revision > int64(c.RaftIndex)
 }
 
+// wasRestoredApartFrom reports whether c shows signs of a restore that it has
+// not inherited from pinned. After a restore with --bump-revision, the revision
+// stays above the raft index, even on a member that is later started with
+// --force-new-cluster. Unlike a restored member, that member keeps its log.
+func (c Cluster) wasRestoredApartFrom(pinned Cluster) bool {
+	isInherited := pinned.wasRestored() && c.continues(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
+	return c.wasRestored() && !isInherited
+}
+
 // continues reports whether c appears to have the data of pinned under a
 // different member list, as it does after --force-new-cluster. The surviving
 // member may have been behind, so half of the revision is enough. A wiped member

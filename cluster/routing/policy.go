@@ -143,6 +143,10 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 		} else {
 			pin.Previous = &change.From
 		}
+		if change.Reason == SwitchContinued {
+			// The data is the same, so the other clusters still lack part of it.
+			pin.Disqualified = state.pin.Disqualified
+		}
 		state = state.withNewPin(pin).followPinnedCluster(in).disqualifyCandidates(in)
 	}
 
@@ -303,7 +307,7 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 			// A short overlap is normal during a recovery: a minority notices only
 			// after an election timeout that it has lost its leader, and a member
 			// started with --force-new-cluster can make its former peers exit.
-			isCertain := c.wasRestored() && containsMajority(votersWithLeader, pinned.VoterIDs)
+			isCertain := c.wasRestoredApartFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
 			if !isCertain && in.now.Sub(since) < in.gracePeriod {
 				continue
 			}
@@ -340,7 +344,7 @@ func (p ClusterPin) disqualificationOf(c Cluster) (Disqualification, bool) {
 // suggests that it has the clients' data.
 func successorReason(c, pinned Cluster) SwitchReason {
 	switch {
-	case c.wasRestored():
+	case c.wasRestoredApartFrom(pinned):
 		return SwitchRestored
 	case c.continues(pinned):
 		return SwitchContinued
