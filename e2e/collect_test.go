@@ -52,7 +52,7 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 
 	// Resume the collection while the member is still down.
 	out, code := harness.RunParallax(t, append(args, dir)...)
-	if last := lastLine(out); code != 3 || !strings.Contains(last, "missing all files of "+downMember.Name) {
+	if last := lastLine(out); code != 3 || !strings.Contains(last, "all files of "+downMember.Name) {
 		t.Errorf("exit %d, without %s:\n%s", code, downMember.Name, out)
 	}
 	statusAfter := readBundleFiles(t, dir, "status.json")

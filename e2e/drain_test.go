@@ -251,15 +251,22 @@ func TestRouting_NeverUsesForeignCluster(t *testing.T) {
 func TestDrain_MovesClientsOffForeignMember(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	// Without a pin, Parallax prefers the cluster with more writes.
+	populateKeys(t, c, "/data/", 10, 10)
 	stopped, foreign := c.Members[0], c.Members[2]
 	wipeAndBootstrap(t, foreign)
 	if err := stopped.Kill(); err != nil {
 		t.Fatal(err)
 	}
+	// While the remaining member still reports a leader, Parallax would pin the
+	// right cluster at once.
+	remaining := c.Members[1]
+	harness.Eventually(t, "the remaining member to lose its leader", func() bool {
+		status, err := remaining.Status(t.Context())
+		return err == nil && status.Leader == 0
+	})
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, SkipReadyWait: true})
 
-	// Some of these clients are routed to the remaining original member, which
-	// has no leader.
 	harness.Eventually(t, "a client to reach the foreign member", func() bool {
 		_, err := servingMemberID(t.Context(), harness.Connect(t, p.ClientURL))
 		return err == nil && numProxiedConns(t, p, foreign) > 0
