@@ -128,7 +128,11 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 		return e, err
 	}
 
-	opts := parallax.Options{Endpoints: e.linkEndpoints(), Flags: aggressiveCheckFlags}
+	// restoreCluster reverts every data directory to a copy from the start of the
+	// run. If most members have been replaced since, the result looks like a wiped
+	// cluster, which Parallax follows only if it is told to.
+	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
+	opts := parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags}
 	if err := e.StartParallax(ctx, cfg.parallaxPath, opts); err != nil {
 		return e, err
 	}
