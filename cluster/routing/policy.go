@@ -164,8 +164,8 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 }
 
 // withInitialPin pins the best candidate once every configured endpoint has been
-// probed. The pin starts out as provisional, and choosePin confirms it at once
-// unless the cluster has a single voter.
+// probed. The pin starts out as provisional, and choosePin confirms it
+// immediately unless the cluster has a single voter.
 func (st pinState) withInitialPin(in pinInput) pinState {
 	candidates := in.candidates(func(EndpointStatus) bool { return true })
 	if len(candidates) == 0 {
@@ -175,7 +175,7 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	st.favorite = best
 
 	// Wiping a member also disables authentication on it. It may then be the only
-	// one that accepts probes, which must not earn it all of the clients.
+	// member that accepts probes, which is no reason to send it all clients.
 	st.favoriteMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
 		in.anyConfigured(func(s EndpointStatus) bool { return s.StatusRejected })
 	if st.favoriteMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
