@@ -23,16 +23,7 @@ func (o *Options) print(r *reportBuilder, w io.Writer) error {
 	} else {
 		_, err = io.WriteString(w, r.formatText(o.Verbose))
 	}
-
-	switch {
-	case err != nil:
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
-	case r.Status == report.StatusDivergent:
-		return cli.ExitError{Code: cli.ExitDivergent}
-	case r.Status == report.StatusInconclusive:
-		return cli.ExitError{Code: cli.ExitInconclusive}
-	}
-	return nil
+	return cli.ExitErrorFor(r.Report, err)
 }
 
 // finish adds the differences to the report, and derives its status, the status

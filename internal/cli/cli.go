@@ -10,7 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // Exit codes of the commands that compare members. Code 0 means that no
@@ -53,16 +53,19 @@ func UsageErrorf(format string, args ...any) error {
 	return ExitError{Code: ExitUsage, Err: fmt.Errorf(format, args...)}
 }
 
-// ExitErrorFor returns the [ExitError] for a divergent or inconclusive verdict,
-// and nil for a consistent one.
-func ExitErrorFor(verdict verify.Verdict) error {
-	switch verdict {
-	case verify.Divergent:
+// ExitErrorFor returns the error with which a command ends after it has printed
+// r. writeErr is the error from printing, if any. The result is nil if r was
+// written and is consistent, and an [ExitError] otherwise.
+func ExitErrorFor(r *report.Report, writeErr error) error {
+	switch {
+	case writeErr != nil:
+		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", writeErr)}
+	case r.Status == report.StatusConsistent:
+		return nil
+	case r.Status == report.StatusDivergent:
 		return ExitError{Code: ExitDivergent}
-	case verify.Inconclusive:
-		return ExitError{Code: ExitInconclusive}
 	}
-	return nil
+	return ExitError{Code: ExitInconclusive}
 }
 
 // NewJSONEncoder returns an encoder for JSON that is printed to a terminal. It

@@ -2,30 +2,10 @@ package cli
 
 import (
 	"fmt"
-	"strconv"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
-
-// Plural formats n followed by noun, and appends "s" to the noun unless n is 1.
-// Examples are "1 key" and "1,000 keys".
-func Plural(n int64, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return FormatCount(n) + " " + noun + "s"
-}
-
-// FormatCount formats n, which must not be negative, with commas as thousands
-// separators.
-func FormatCount(n int64) string {
-	s := strconv.FormatInt(n, 10)
-	for i := len(s) - 3; i > 0; i -= 3 {
-		s = s[:i] + "," + s[i:]
-	}
-	return s
-}
 
 // FormatSize formats a number of bytes in KiB, MiB or GiB.
 func FormatSize(numBytes int64) string {

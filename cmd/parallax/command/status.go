@@ -88,15 +88,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 		} else {
 			err = status.WriteText(stdout, r, *verbose, cli.UseColor())
 		}
-		switch {
-		case err != nil:
-			return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
-		case r.Status == report.StatusConsistent:
-			return nil
-		case r.Status == report.StatusDivergent:
-			return cli.ExitError{Code: cli.ExitDivergent}
-		}
-		return cli.ExitError{Code: cli.ExitInconclusive}
+		return cli.ExitErrorFor(r, err)
 	}
 	return cmd
 }

@@ -34,15 +34,7 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report, plan *savedPla
 		opts := report.TextOptions{Verbose: o.Verbose, Color: cli.UseColor()}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
-	switch {
-	case err != nil:
-		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
-	case r.Status == report.StatusDivergent:
-		return cli.ExitError{Code: cli.ExitDivergent}
-	case r.Status == report.StatusInconclusive:
-		return cli.ExitError{Code: cli.ExitInconclusive}
-	}
-	return nil
+	return cli.ExitErrorFor(r, err)
 }
 
 // formatReport formats r for a terminal. planText, which must already be escaped,
