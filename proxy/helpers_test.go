@@ -52,6 +52,9 @@ func servePipes(t testing.TB, p *Proxy) (client, member net.Conn) {
 // serveListener serves p on l. When the test ends, it closes p and checks that
 // Serve returns ErrClosed.
 func serveListener(t testing.TB, p *Proxy, l *Listener) {
+	// Serve would set the defaults too, but in another goroutine, which races
+	// with tests that read fields such as p.Metrics.
+	p.init()
 	serveErr := make(chan error, 1)
 	go func() { serveErr <- p.Serve(l) }()
 	t.Cleanup(func() {
