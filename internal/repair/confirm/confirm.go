@@ -1,0 +1,113 @@
+// Package confirm asks the operator to confirm a repair step.
+package confirm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/spf13/pflag"
+	"golang.org/x/term"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
+
+// These errors explain why a step was not confirmed. They are returned wrapped
+// in a [cli.ExitError] with the code [cli.ExitUsage].
+var (
+	ErrNoTerminal = errors.New("this step needs confirmation, but standard input is not a terminal; " +
+		"nothing was changed. Run the command in a terminal (with ssh, use -t), or pass --yes")
+	ErrDeclined = errors.New("the step was not confirmed; nothing was changed")
+)
+
+// Options determines how a step is confirmed. The zero value asks on standard
+// input, provided that it is a terminal.
+type Options struct {
+	// Yes confirms the step without asking.
+	Yes bool
+	// DryRun makes a command describe its step without performing it. It takes
+	// precedence over Yes.
+	DryRun bool
+	// Input supplies the operator's answers. If nil, standard input is used.
+	Input io.Reader
+}
+
+// AddFlags adds --yes and --dry-run to fs.
+func (o *Options) AddFlags(fs *pflag.FlagSet) {
+	fs.BoolVar(&o.DryRun, "dry-run", false, "show what the step would change, but do not change anything")
+	fs.BoolVarP(&o.Yes, "yes", "y", false, "perform the step without asking for confirmation")
+}
+
+// Ask writes a yes-or-no question such as "Proceed?" to out, and reports whether
+// the step may be performed. In a dry run, it says so instead and returns false
+// and a nil error. Otherwise, a false result comes with an error that wraps
+// [ErrNoTerminal] or [ErrDeclined].
+func (o *Options) Ask(ctx context.Context, out io.Writer, question string) (bool, error) {
+	return o.ask(ctx, out, question+" [y/N] ", func(answer string) bool {
+		return strings.EqualFold(answer, "y") || strings.EqualFold(answer, "yes")
+	})
+}
+
+// AskForName is like [Options.Ask], but the operator has to type the name of the
+// affected member. It is for steps that can lose data or quorum. The name must
+// not be empty.
+func (o *Options) AskForName(ctx context.Context, out io.Writer, memberName string) (bool, error) {
+	name := escape.Text(memberName)
+	return o.ask(ctx, out, fmt.Sprintf("To proceed, type the member's name (%s): ", name), func(answer string) bool {
+		return answer != "" && answer == strings.TrimSpace(name)
+	})
+}
+
+func (o *Options) ask(ctx context.Context, out io.Writer, prompt string, accepts func(string) bool) (bool, error) {
+	if o.DryRun {
+		_, err := fmt.Fprintln(out, "Dry run: nothing was changed.")
+		return false, err
+	}
+	if o.Yes {
+		return true, nil
+	}
+	input := o.Input
+	if input == nil {
+		if !term.IsTerminal(int(os.Stdin.Fd())) {
+			return false, cli.UsageErrorf("%w", ErrNoTerminal)
+		}
+		input = os.Stdin
+	}
+	if _, err := io.WriteString(out, prompt); err != nil {
+		return false, err
+	}
+
+	// A read from a terminal cannot be interrupted. If ctx is canceled, the
+	// goroutine remains until the process exits.
+	answers := make(chan string, 1)
+	go func() { answers <- readLine(input) }()
+	select {
+	case answer := <-answers:
+		if accepts(strings.TrimSpace(answer)) && ctx.Err() == nil {
+			return true, nil
+		}
+	case <-ctx.Done():
+		_, _ = fmt.Fprintln(out) // only ends the line of the prompt
+	}
+	return false, cli.UsageErrorf("%w", ErrDeclined)
+}
+
+// readLine returns the next line of r, or "" if r ends before a newline. It
+// reads one byte at a time, so that it does not consume a later answer.
+func readLine(r io.Reader) string {
+	var line []byte
+	b := make([]byte, 1)
+	for {
+		if _, err := io.ReadFull(r, b); err != nil {
+			return ""
+		}
+		if b[0] == '\n' {
+			return string(line)
+		}
+		line = append(line, b[0])
+	}
+}
