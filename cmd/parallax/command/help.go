@@ -19,7 +19,12 @@ const helpColumns = 100
 // commandOrder lists the commands in the order of the help text. Commands that
 // it does not name come last.
 var commandOrder = []string{
-	"check", "check-snapshot", "serve", "status", "diagnose", "collect", "runbook", "config", "version", "completion",
+	"check", "check-snapshot", "serve", "status", "diagnose", "repair", "collect", "runbook", "config", "version",
+	"completion",
+
+	// The subcommands of "repair".
+	"next", "lost-keys", "stop-member", "rejoin-member", "start-member", "back-up-member", "inspect-member",
+	"restore-config", "stop-controllers", "start-controllers",
 }
 
 // helpText returns the help of cmd: the one-line description (Short), the
@@ -32,7 +37,7 @@ func helpText(cmd *cobra.Command) string {
 	if cmd.HasAvailableSubCommands() {
 		list := "Commands:"
 		for _, sub := range subcommands(cmd) {
-			list += fmt.Sprintf("\n  %-16s%s", sub.Name(), sub.Short)
+			list += fmt.Sprintf("\n  %-19s%s", sub.Name(), sub.Short)
 		}
 		sections = append(sections, "Usage:\n  "+cmd.CommandPath()+" COMMAND [flags]", list)
 	} else {
