@@ -424,10 +424,19 @@ func (c *clusterModel) findDivergences(readable []*dataDir, isShortRun bool) []D
 			continue
 		}
 		divergences = append(divergences, Divergence{
-			Subject: fmt.Sprint("write ", n), Groups: [][]ID{holders, others}, LatestWriteHolders: holders,
+			Subject: fmt.Sprint("write ", n), Groups: [][]ID{holders, others}, ValueHashes: sameValue(holders),
 		})
 	}
 	return divergences
+}
+
+// sameValue returns value hashes in which the given members have the same value.
+func sameValue(ids []ID) map[ID]string {
+	hashes := map[ID]string{}
+	for _, id := range ids {
+		hashes[id] = "value"
+	}
+	return hashes
 }
 
 // A printedCommand is the command of a step, together with what the planner

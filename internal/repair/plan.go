@@ -2,6 +2,7 @@ package repair
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -11,32 +12,50 @@ import (
 // Plan describes a repair: the steps that are done, the single next step, and
 // the steps that are expected to follow.
 type Plan struct {
+	// Outage is set if the cluster has no quorum. It takes precedence over
+	// everything else in the plan, and should be shown first.
+	Outage *Outage `json:"outage,omitempty"`
+
 	// Keep lists the voters that remain in the cluster with their data.
 	Keep []ID `json:"keep,omitempty"`
 	// Replace lists the current members that are marked for replacement.
 	Replace []ID `json:"replace,omitempty"`
 	// CompletedSteps lists the steps that are done, in order.
-	CompletedSteps []Step `json:"done,omitempty"`
+	CompletedSteps []Step `json:"completed_steps,omitempty"`
 	// NextStep is the step that the operator should perform now.
-	NextStep Step `json:"next"`
+	NextStep Step `json:"next_step"`
 	// LaterSteps predicts the remaining steps, assuming that each one succeeds
 	// and nothing else happens.
-	LaterSteps []Step `json:"later,omitempty"`
+	LaterSteps []Step `json:"later_steps,omitempty"`
 
-	// LostKeys lists the keys found so far that exist only on replaced members
-	// or are newer there. The kept members have either lost or deleted them.
-	// They are not written back, because resurrecting an object such as a
+	// LostKeys lists the keys found so far on which a replaced member has a
+	// value that no kept member has. Revisions play no part, because they are
+	// not comparable between members that have diverged. The values
+	// are not written back, because resurrecting an object such as a
 	// Kubernetes Pod or Lease does harm.
-	LostKeys []string `json:"only_on_replaced,omitempty"`
+	LostKeys []string `json:"lost_keys,omitempty"`
 	// NumPreviouslyLostKeys is the number of LostKeys that earlier runs
 	// reported while the replaced members were running. It is set only if
 	// LostKeys is empty.
-	NumPreviouslyLostKeys int `json:"were_on_replaced,omitempty"`
+	NumPreviouslyLostKeys int `json:"num_previously_lost_keys,omitempty"`
 
 	// Overwritten names members that were the only one to keep and then
 	// received a snapshot from a replaced member. Data that only they had
 	// survives in their snapshot file and in the copy of their data directory.
 	Overwritten []string `json:"overwritten,omitempty"`
+}
+
+// An Outage describes a cluster in which too few voters are running to form a
+// quorum.
+type Outage struct {
+	// NumVoters is the number of voters in the member list.
+	NumVoters int `json:"num_voters"`
+	// Down lists the voters that are not running.
+	Down []Member `json:"down"`
+	// FailedToStart lists the members of Down that an earlier run already
+	// instructed the operator to start. Unless the operator has yet to do so,
+	// their logs explain the outage.
+	FailedToStart []Member `json:"failed_to_start,omitempty"`
 }
 
 // NewPlan plans the repair of the cluster described by state. The caller must
@@ -75,6 +94,9 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		s.Progress.BackedUp = unionIDs(s.Progress.BackedUp, next.Member)
 	}
 
+	for i, step := range append([]*Step{next}, pointers(plan.LaterSteps)...) {
+		step.Number = len(plan.CompletedSteps) + 1 + i
+	}
 	s.addOperatorGuidance(next)
 	s.reportDataLoss(&plan)
 	s.recordPendingSteps(&plan)
@@ -100,6 +122,14 @@ func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
 	if !s.ScanComplete && !s.hasMember(hasID(learner)) {
 		s.Progress.FullyScanned = nil
 	}
+}
+
+func pointers(steps []Step) []*Step {
+	var result []*Step
+	for i := range steps {
+		result = append(result, &steps[i])
+	}
+	return result
 }
 
 func (s *ClusterState) recordCompleted(step Step) {
@@ -154,32 +184,29 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 
 // replacedMayHaveUniqueData reports whether a replaced member may store data
 // that no kept member has. That is the case if it has not been fully scanned,
-// or if it has the latest write to a key and no kept member agrees with it,
-// which includes a different value at the same revision.
+// or if a key is known to be at risk.
 func (s *ClusterState) replacedMayHaveUniqueData() bool {
 	if s.hasMember(func(m Member) bool { return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScanned, m.ID) }) {
 		return true
 	}
-	for _, d := range s.Divergences {
-		hasLatestWrite := func(id ID) bool { return slices.Contains(d.LatestWriteHolders, id) }
-		for _, group := range d.Groups {
-			if slices.ContainsFunc(group, hasLatestWrite) && s.allMarkedForReplacement(group) {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(s.Divergences, s.losesValue)
 }
 
-func (s *ClusterState) allMarkedForReplacement(ids []ID) bool {
-	return !slices.ContainsFunc(ids, func(id ID) bool { return !s.isMarkedForReplacement(id) })
+// losesValue reports whether a member that is marked for replacement has a
+// value for the key of d that no other member has.
+func (s *ClusterState) losesValue(d Divergence) bool {
+	isPreserved := map[string]bool{}
+	for id, hash := range d.ValueHashes {
+		isPreserved[hash] = isPreserved[hash] || !s.isMarkedForReplacement(id)
+	}
+	return slices.Contains(slices.Collect(maps.Values(isPreserved)), false)
 }
 
 // reportDataLoss fills in the fields of plan that describe lost keys and
 // overwritten members.
 func (s *ClusterState) reportDataLoss(plan *Plan) {
 	for _, d := range s.Divergences {
-		if len(d.LatestWriteHolders) > 0 && s.allMarkedForReplacement(d.LatestWriteHolders) {
+		if s.losesValue(d) {
 			plan.LostKeys = append(plan.LostKeys, d.Subject)
 		}
 	}

@@ -46,8 +46,8 @@ type Member struct {
 	// PeerURL holds the member's peer URLs, separated by commas. A replacement
 	// has a new ID but the same PeerURL, which is how the two are matched.
 	PeerURL   string `json:"peer_url"`
-	ClientURL string `json:"url,omitempty"`
-	IsLearner bool   `json:"learner,omitempty"`
+	ClientURL string `json:"client_url,omitempty"`
+	IsLearner bool   `json:"is_learner,omitempty"`
 
 	// The remaining fields are observed on every run and are not persisted.
 
@@ -92,10 +92,10 @@ type Divergence struct {
 	// is therefore not persisted.
 	Subject string `json:"-"`
 	// Groups partitions the members that responded by the state they returned.
-	Groups [][]ID `json:"sides"`
-	// LatestWriteHolders lists the members that have the most recent write to
-	// the key, if other members are missing that write.
-	LatestWriteHolders []ID `json:"-"`
+	Groups [][]ID `json:"groups"`
+	// ValueHashes maps each member that has the key to a hash of its value. It
+	// is empty if the subject is not a key.
+	ValueHashes map[ID]string `json:"-"`
 
 	// isRestored is true if the divergence was found by an earlier run, and was
 	// restored from [Progress].
@@ -134,6 +134,14 @@ type ClusterState struct {
 	VotersUnknown bool
 	// CorruptAlarm is true if etcd's CORRUPT alarm is active.
 	CorruptAlarm bool
+	// HasKubernetesData is true if the cluster stores a Kubernetes control
+	// plane. It is remembered in [Progress], so it may be false in a run that
+	// could not read any keys.
+	HasKubernetesData bool
+	// HostsRestoreConfig is true if the commands that start a member are known
+	// to undo their temporary changes themselves, as they do with systemd. The
+	// plan then contains no ActionRestoreConfig.
+	HostsRestoreConfig bool
 
 	// Divergences lists the disagreements that the current run found.
 	Divergences []Divergence
@@ -163,6 +171,11 @@ type ClusterState struct {
 	// Stopped lists members that the operator confirms will not restart on
 	// their own (--stopped).
 	Stopped []ID
+	// ConfirmedStep is the number of the step that the operator confirms to
+	// have performed (--done), or zero. It must be the pending step, and that
+	// step must have NeedsConfirmation set. Confirming a completed step again
+	// has no effect.
+	ConfirmedStep int
 
 	// Now is the time of the current run.
 	Now time.Time
@@ -183,66 +196,66 @@ type SnapshotTransfer struct {
 type Progress struct {
 	// KnownMembers lists every member seen since the repair began, in the order
 	// in which they were first seen.
-	KnownMembers []Member `json:"members"`
+	KnownMembers []Member `json:"known_members"`
 	// LastMemberList is the member list from the last run that reached a
 	// member.
-	LastMemberList []ID `json:"listed,omitempty"`
+	LastMemberList []ID `json:"last_member_list,omitempty"`
 	// ToReplace lists the members that are marked for replacement.
-	ToReplace []ID `json:"out,omitempty"`
+	ToReplace []ID `json:"to_replace,omitempty"`
 	// MissedWrites lists the members that were down when the cluster last had a
 	// leader. They may receive a snapshot when they start.
-	MissedWrites []ID `json:"away,omitempty"`
+	MissedWrites []ID `json:"missed_writes,omitempty"`
 	// Stopped lists the members that will not restart on their own or cannot be
 	// started at all, with the most recently reported one last.
-	Stopped []ID `json:"gone,omitempty"`
+	Stopped []ID `json:"stopped,omitempty"`
 	// Wiped lists the members that have lost their data directory and can
 	// therefore never start again.
 	Wiped []ID `json:"wiped,omitempty"`
 	// SnapshotTransfers lists observed and suspected snapshot transfers. They
 	// are persisted because etcd forgets them when it restarts.
-	SnapshotTransfers []SnapshotTransfer `json:"copies,omitempty"`
+	SnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
 	// Overwritten lists members that received a snapshot from a replaced member
 	// while no other original kept member was reachable.
 	Overwritten []ID `json:"overwritten,omitempty"`
 
 	// FullyScanned lists the members whose keys have all been compared at some
 	// point during the repair.
-	FullyScanned []ID `json:"whole,omitempty"`
+	FullyScanned []ID `json:"fully_scanned,omitempty"`
 	// ScanStale is true if the last complete scan did not cover recent writes.
-	ScanStale bool `json:"older,omitempty"`
+	ScanStale bool `json:"scan_stale,omitempty"`
 	// Unresolved lists the divergences among kept members that neither a
 	// majority nor the operator has decided.
-	Unresolved []Divergence `json:"open,omitempty"`
+	Unresolved []Divergence `json:"unresolved,omitempty"`
 	// StartTimes holds the process start times of the members that were
 	// reachable when the first unresolved divergence was found.
-	StartTimes map[ID]time.Time `json:"ran,omitempty"`
+	StartTimes map[ID]time.Time `json:"start_times,omitempty"`
 	// SnapshotDir is the directory that holds the snapshot file saved for this
 	// repair, or empty if none has been saved yet.
-	SnapshotDir string `json:"saved,omitempty"`
+	SnapshotDir string `json:"snapshot_dir,omitempty"`
 	// Unreadable lists members that responded but could not be read during the
 	// last attempt to compare all keys.
-	Unreadable []ID `json:"unread,omitempty"`
+	Unreadable []ID `json:"unreadable,omitempty"`
 	// BackedUp lists members whose data directory the operator was instructed
 	// to copy in advance. The copy is not verified, because it only saves time:
 	// the start step makes the copy if it is missing.
-	BackedUp []ID `json:"copied,omitempty"`
+	BackedUp []ID `json:"backed_up,omitempty"`
 	// PendingStep is the step that the previous run instructed the operator to
 	// do.
-	PendingStep *Step `json:"due,omitempty"`
+	PendingStep *Step `json:"pending_step,omitempty"`
 	// PairedStart is the start step that was printed together with PendingStep
 	// in order to shorten a write outage, or nil.
-	PairedStart *Step `json:"ahead,omitempty"`
+	PairedStart *Step `json:"paired_start,omitempty"`
 	// JoiningLearner is the learner that the operator was last instructed to
 	// start.
-	JoiningLearner ID `json:"joins,omitempty"`
+	JoiningLearner ID `json:"joining_learner,omitempty"`
 	// JoinRequestedAt is when the operator was first instructed to start
 	// JoiningLearner.
-	JoinRequestedAt time.Time `json:"since,omitzero"`
+	JoinRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
-	CompletedSteps []Step `json:"done,omitempty"`
+	CompletedSteps []Step `json:"completed_steps,omitempty"`
 	// NumLostKeys is the largest number of [Plan.LostKeys] reported so far. The
 	// key names are not persisted.
-	NumLostKeys int `json:"only_on_replaced,omitempty"`
+	NumLostKeys int `json:"num_lost_keys,omitempty"`
 }
 
 // Validate returns an error if p refers to members that it does not describe.
@@ -301,48 +314,61 @@ type Action string
 
 const (
 	// ActionFullScan runs diagnose again, this time comparing all keys.
-	ActionFullScan Action = "look"
+	ActionFullScan Action = "full_scan"
 	// ActionInspectDataDir compares the database file of a member that is down
 	// with the running members, without starting it.
-	ActionInspectDataDir Action = "ask"
+	ActionInspectDataDir Action = "inspect_data_dir"
 	// ActionChooseSurvivors has the operator choose the members to keep,
 	// because it takes knowledge of the data to decide which are correct.
-	ActionChooseSurvivors Action = "decide"
+	ActionChooseSurvivors Action = "choose_members"
 	// ActionSaveSnapshot saves a snapshot file of a kept member.
-	ActionSaveSnapshot Action = "save"
+	ActionSaveSnapshot Action = "save_snapshot"
 	// ActionBackUpDataDir copies, ahead of time, the data directory of a member
 	// that will have to start during a write outage.
-	ActionBackUpDataDir Action = "prepare"
+	ActionBackUpDataDir Action = "back_up_data_dir"
 	// ActionWaitForSync waits until a member follows the leader and has caught
 	// up.
-	ActionWaitForSync Action = "wait"
+	ActionWaitForSync Action = "wait_for_sync"
 	// ActionMoveLeader transfers leadership to a member.
-	ActionMoveLeader Action = "lead"
+	ActionMoveLeader Action = "move_leader"
 	// ActionStop stops a member and moves its data to a backup directory.
-	ActionStop Action = "stop"
+	ActionStop Action = "stop_member"
 	// ActionStart starts a member with its existing data.
-	ActionStart Action = "start"
+	ActionStart Action = "start_member"
 	// ActionDisarmAlarm disarms etcd's CORRUPT alarm.
-	ActionDisarmAlarm Action = "disarm"
+	ActionDisarmAlarm Action = "disarm_alarm"
 	// ActionRemove removes a member from the member list.
-	ActionRemove Action = "remove"
+	ActionRemove Action = "remove_member"
 	// ActionAddLearner adds a learner to the member list.
-	ActionAddLearner Action = "add"
+	ActionAddLearner Action = "add_learner"
 	// ActionStartLearner starts a learner with an empty data directory.
-	ActionStartLearner Action = "join"
+	ActionStartLearner Action = "start_learner"
 	// ActionPromoteLearner compares all keys, and promotes the learner only if
 	// they are equal.
-	ActionPromoteLearner Action = "vote"
+	ActionPromoteLearner Action = "promote_learner"
+	// ActionStopControllers stops kube-controller-manager and kube-scheduler on
+	// every control plane node, so that they do not act on divergent data.
+	ActionStopControllers Action = "stop_controllers"
+	// ActionStartControllers restarts every kube-apiserver, whose cache may hold
+	// divergent data, and then starts the controllers again.
+	ActionStartControllers Action = "start_controllers"
+	// ActionRestoreConfig undoes the temporary changes that earlier steps made
+	// to the manifest or unit of a member. It may restart the member.
+	ActionRestoreConfig Action = "restore_config"
 	// ActionRestore restores the cluster from a snapshot file, because quorum
 	// is lost and cannot be regained.
-	ActionRestore Action = "restore"
+	ActionRestore Action = "restore_cluster"
 	// ActionDone indicates that the repair is complete.
-	ActionDone Action = "whole"
+	ActionDone Action = "done"
 )
 
 // Step is one step of a repair, with the text and commands for the operator.
 type Step struct {
-	Action Action `json:"kind"`
+	Action Action `json:"action"`
+	// Number is the position of the step in the plan, starting at 1. It is zero
+	// for ActionFullScan, ActionWaitForSync and ActionDone, which the operator
+	// does not perform.
+	Number int `json:"number,omitempty"`
 	// Member is the member that the step applies to. It is zero if that member
 	// has no ID yet, or if the step concerns the whole cluster.
 	Member ID `json:"member,omitempty"`
@@ -358,11 +384,20 @@ type Step struct {
 	Note string `json:"also,omitempty"`
 	// PausesWrites is true if the cluster has no quorum from this step until
 	// the next one is done.
-	PausesWrites bool `json:"writes_pause,omitempty"`
+	PausesWrites bool `json:"pauses_writes,omitempty"`
 	// SkipCorruptCheck is true if the member must start with etcd's initial
 	// corruption check disabled. kubeadm enables the check, which prevents a
 	// member from starting while its peers have diverged from it.
-	SkipCorruptCheck bool `json:"unchecked,omitempty"`
+	SkipCorruptCheck bool `json:"skip_corrupt_check,omitempty"`
+	// AllowsQuorumLoss is true if the step stops a member although the other
+	// in-sync voters are not known to be a quorum (--allow-quorum-loss).
+	AllowsQuorumLoss bool `json:"allows_quorum_loss,omitempty"`
+	// RisksDataOrQuorum is true if the step can lose data or quorum, so that
+	// the operator has to confirm it by typing the member's name.
+	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
+	// NeedsConfirmation is true if the effect of the step cannot be observed.
+	// The step is complete once [ClusterState.ConfirmedStep] names it.
+	NeedsConfirmation bool `json:"needs_confirmation,omitempty"`
 
 	// Rollback describes how to undo the step.
 	Rollback string `json:"way_back,omitempty"`

@@ -25,9 +25,9 @@ import (
 //	    Makes all members unreachable, so that the last known list is used.
 //	rebootstrapped
 //	    Names a member that lost its data and bootstrapped a new cluster.
-//	diverge [subject=/a] [latest-write=(e3)]
+//	diverge [subject=/a] [values=(a,missing)]
 //	    Adds a divergence, with one group of agreeing members per input line.
-//	    Only the latest-write members have the most recent write to the key.
+//	    The values are those that the groups have for the key.
 //	consistent [short-run]
 //	    Clears all divergences. With short-run, diagnose did not run for long
 //	    enough to confirm a divergence in revisions or leases.
@@ -131,10 +131,18 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	case "rebootstrapped":
 		state.Rebootstrapped = append(state.Rebootstrapped, testMember(strings.TrimSpace(d.Input)))
 	case "diverge":
-		divergence := Divergence{Subject: "a key", LatestWriteHolders: optionalIDsArg(t, d, "latest-write")}
+		divergence := Divergence{Subject: "a key", ValueHashes: map[ID]string{}}
+		var values []string
+		d.MaybeScanArgs(t, "values", &values)
 		d.MaybeScanArgs(t, "subject", &divergence.Subject)
 		for line := range strings.Lines(d.Input) {
-			divergence.Groups = append(divergence.Groups, idsOf(strings.Split(strings.TrimSpace(line), ",")))
+			group := idsOf(strings.Split(strings.TrimSpace(line), ","))
+			if i := len(divergence.Groups); i < len(values) && values[i] != "missing" {
+				for _, id := range group {
+					divergence.ValueHashes[id] = values[i]
+				}
+			}
+			divergence.Groups = append(divergence.Groups, group)
 		}
 		state.Divergences = append(state.Divergences, divergence)
 	case "consistent":

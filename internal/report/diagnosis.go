@@ -198,6 +198,15 @@ const (
 	// ActionPromoteLearner compares all keys, and promotes the learner if they
 	// match.
 	ActionPromoteLearner RepairAction = "promote_learner"
+	// ActionStopControllers stops the Kubernetes controllers on every control plane
+	// node.
+	ActionStopControllers RepairAction = "stop_controllers"
+	// ActionStartControllers restarts every kube-apiserver, and then starts the
+	// Kubernetes controllers.
+	ActionStartControllers RepairAction = "start_controllers"
+	// ActionRestoreConfig undoes the temporary changes to a member's manifest or
+	// unit.
+	ActionRestoreConfig RepairAction = "restore_config"
 	// ActionRestore restores the whole cluster from a snapshot.
 	ActionRestore RepairAction = "restore_cluster"
 	// ActionDone means that the repair is complete.

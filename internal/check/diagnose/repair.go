@@ -339,10 +339,14 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 			continue
 		}
 		d := repair.Divergence{Subject: cmp.Or(repairSubject(observed), "revisions")}
+		d.ValueHashes = map[repair.ID]string{}
 		for _, group := range observed.Groups {
 			d.Groups = append(d.Groups, slices.Clone(group.Members))
-			if group.HasNewerWrite {
-				d.LatestWriteHolders = append(d.LatestWriteHolders, group.Members...)
+			if group.Record == nil {
+				continue
+			}
+			for _, id := range group.Members {
+				d.ValueHashes[id] = group.Record.ValueHash
 			}
 		}
 		state.Divergences = append(state.Divergences, d)
