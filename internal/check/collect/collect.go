@@ -279,13 +279,13 @@ func (o *Options) snapshotEntries(
 		fetch := func(ctx context.Context, m *cluster.Member, w io.Writer) error {
 			name := etcdclient.MemberName(client.View(), m.ID)
 			dbSize := m.LastProbe().Status.GetDbSize()
-			if err := checkFreeSpace(bundleDir, dbSize); err != nil {
+			if err := CheckFreeSpace(bundleDir, dbSize); err != nil {
 				return err
 			}
 
 			progress.PrintOnce(fmt.Sprintf("saving a snapshot of %s (%s)", name, cli.FormatSize(dbSize)))
 			sources[path] = snapshotSource{member: m, statusBefore: requestStatus(ctx, m)}
-			return downloadSnapshot(ctx, m, w, o.BytesPerSecond, func(received int64) {
+			return DownloadSnapshot(ctx, m, w, o.BytesPerSecond, func(received int64) {
 				progress.Update(fmt.Sprintf("saving a snapshot of %s: received %s of %s",
 					name, cli.FormatSize(received), cli.FormatSize(dbSize)))
 			})
@@ -341,9 +341,9 @@ func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotS
 	return b.SaveManifest()
 }
 
-// checkFreeSpace returns an error unless dir has room for twice the size of the
+// CheckFreeSpace returns an error unless dir has room for twice the size of the
 // snapshot. The margin matters because etcd may be writing to the same disk.
-func checkFreeSpace(dir string, snapshotSize int64) error {
+func CheckFreeSpace(dir string, snapshotSize int64) error {
 	var stat syscall.Statfs_t
 	if err := syscall.Statfs(dir, &stat); err != nil {
 		return fmt.Errorf("failed to determine the free disk space in %s: %w", dir, err)
@@ -356,10 +356,10 @@ func checkFreeSpace(dir string, snapshotSize int64) error {
 	return nil
 }
 
-// downloadSnapshot streams a member's snapshot to w. The last chunk is the
+// DownloadSnapshot streams a member's snapshot to w. The last chunk is the
 // SHA-256 checksum of the others; it is verified and, as with etcdctl, also
 // written to w. A bytesPerSecond of zero means no rate limit.
-func downloadSnapshot(
+func DownloadSnapshot(
 	ctx context.Context, m *cluster.Member, w io.Writer, bytesPerSecond int64, onProgress func(totalBytes int64),
 ) error {
 	release, err := m.AcquireRequestSlot(ctx)
