@@ -114,11 +114,6 @@ test-e2e: ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
 	$(if $(RACE),,$(NO_RACE))
 	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
 
-.PHONY: test-zsh
-test-zsh: ## Run the printed repair commands in zsh as well as in bash
-## and dash. Needs zsh.
-	$(GO) test ./internal/repair -count=1 -run='^(TestCommandsInEachShell|TestNobodyVotesWithoutAComparison)$$' -args -zsh
-
 .PHONY: fuzz
 fuzz: ## Run every fuzz test for DURATION (default 10s), one per
 ## core. ONLY=FuzzName selects tests by name prefix.

@@ -167,7 +167,7 @@ func (op *operator) diagnose(ctx context.Context, extraFlags ...string) (plan re
 		return plan, output
 	}
 	plan = *diagnosis.Repair
-	return plan, plan.NextStep.Reason + plan.NextStep.Note
+	return plan, plan.NextStep.Reason + strings.Join(plan.NextStep.Notes, " ")
 }
 
 // repair follows the steps that diagnose prints until it reports that the

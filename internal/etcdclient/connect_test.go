@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -136,7 +136,7 @@ func TestConnect_StopsWhenCanceled(t *testing.T) {
 
 func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
 	ca := testkit.NewCA(t.TempDir())
-	for name, want := range map[string]string{"talos": repair.Talos, "root": ""} {
+	for name, want := range map[string]string{"talos": config.InstallerTalos, "root": ""} {
 		pair := ca.Issue(name, testkit.WithCommonName(name))
 		tracker := cluster.NewTracker(cluster.Config{})
 		c := Cluster{Tracker: tracker, Target: &Target{System: System{RootDir: t.TempDir()}}}

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
@@ -28,6 +27,10 @@ type Plan struct {
 	// and nothing else happens.
 	LaterSteps []Step `json:"later_steps,omitempty"`
 
+	// Unresolved lists the subjects of the divergences on which kept members
+	// disagree, as far as the current run found them.
+	Unresolved []string `json:"unresolved,omitempty"`
+
 	// LostKeys lists the keys found so far on which a replaced member has a
 	// value that no kept member has. Revisions play no part, because they are
 	// not comparable between members that have diverged. The values
@@ -39,10 +42,10 @@ type Plan struct {
 	// LostKeys is empty.
 	NumPreviouslyLostKeys int `json:"num_previously_lost_keys,omitempty"`
 
-	// Overwritten names members that were the only one to keep and then
+	// Overwritten lists members that were the only one to keep and then
 	// received a snapshot from a replaced member. Data that only they had
 	// survives in their snapshot file and in the copy of their data directory.
-	Overwritten []string `json:"overwritten,omitempty"`
+	Overwritten []ID `json:"overwritten,omitempty"`
 }
 
 // An Outage describes a cluster in which too few voters are running to form a
@@ -59,8 +62,8 @@ type Outage struct {
 }
 
 // NewPlan plans the repair of the cluster described by state. The caller must
-// pass the returned Progress to the next call. An error explains why the
-// members given with --keep cannot be kept.
+// pass the returned Progress to the next call. The only possible error is a
+// [*KeepError].
 func NewPlan(state ClusterState) (Plan, Progress, error) {
 	return state.planWithRules(repairRules)
 }
@@ -98,6 +101,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		step.Number = len(plan.CompletedSteps) + 1 + i
 	}
 	s.addOperatorGuidance(next)
+	plan.Unresolved = s.unresolvedSubjects()
 	s.reportDataLoss(&plan)
 	s.recordPendingSteps(&plan)
 	for _, m := range s.Members {
@@ -137,49 +141,47 @@ func (s *ClusterState) recordCompleted(step Step) {
 }
 
 // recordPendingSteps records the steps that plan instructs the operator to
-// perform, so that the next run can check whether they are done. It omits their
-// explanatory text, which may contain key names.
+// perform, so that the next run can check whether they are done.
 func (s *ClusterState) recordPendingSteps(plan *Plan) {
 	pending := plan.NextStep
-	pending.Reason = ""
-	pending.Note = ""
-	pending.Warning = ""
-	pending.Rollback = ""
-	pending.BackupCheckCommand = ""
-	pending.Choices = nil
 	s.Progress.PendingStep = &pending
 
 	s.Progress.PairedStart = nil
-	if start := plan.pairedStart(); start != nil {
+	if start := plan.PairedStart(); start != nil {
 		s.Progress.PairedStart = &Step{
 			Action: ActionStart, Member: start.Member, Name: start.Name, PeerURL: start.PeerURL,
 		}
 	}
 }
 
-// backupFilePlaceholder stands for the path of a backup in a printed command.
-// The operator has to substitute the real path.
-const backupFilePlaceholder = "BACKUP.db"
-
-// addOperatorGuidance adds the caveats, warnings, choices and rollback
-// instructions that are shown only for the next step.
+// addOperatorGuidance adds the warnings, choices and requirements that are shown
+// only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	if precedesDataLoss && s.QuorumCaveat != "" && s.replacedMayHaveUniqueData() {
-		next.Reason += ". I cannot tell " + s.QuorumCaveat
-		next.BackupCheckCommand = "parallax check-snapshot " + backupFilePlaceholder
+		next.warn(WarningMajorityUnverified)
 	}
-	if next.Action == ActionStop {
-		next.Warning = s.minimalQuorumWarning(next.Member)
+	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
+		next.warn(WarningMinimalQuorum)
 	}
 	next.Choices = s.choicesFor(*next)
-	next.Rollback, next.RequiredDiskBytes = s.rollbackAndDiskSpace(*next)
-
-	// No later steps are listed after a decision, so mention the alarm here.
-	awaitsDecision := next.Action == ActionInspectDataDir || next.Action == ActionChooseSurvivors
-	if s.CorruptAlarm && awaitsDecision {
-		next.Reason += ". Nobody can write until then: etcd's alarm is on, and a later step takes it off"
+	next.CanRollBack = s.canRollBack(*next)
+	switch next.Action {
+	case ActionSaveSnapshot, ActionBackUpDataDir, ActionStart, ActionStartLearner:
+		next.RequiredDiskBytes = s.maxDBSize()
 	}
+}
+
+// unresolvedSubjects returns the distinct subjects of the unresolved divergences
+// that the current run found.
+func (s *ClusterState) unresolvedSubjects() []string {
+	var subjects []string
+	for _, d := range s.Divergences {
+		if s.isUnresolved(d) && !d.isRestored && !slices.Contains(subjects, d.Subject) {
+			subjects = append(subjects, d.Subject)
+		}
+	}
+	return subjects
 }
 
 // replacedMayHaveUniqueData reports whether a replaced member may store data
@@ -214,32 +216,25 @@ func (s *ClusterState) reportDataLoss(plan *Plan) {
 	if len(plan.LostKeys) == 0 {
 		plan.NumPreviouslyLostKeys = s.Progress.NumLostKeys
 	}
-
-	for _, id := range s.Progress.Overwritten {
-		m := findMemberIn(s.Progress.KnownMembers, hasID(id))
-		plan.Overwritten = append(plan.Overwritten, m.displayName())
-	}
+	plan.Overwritten = s.Progress.Overwritten
 }
 
-// minimalQuorumWarning returns a warning if stopping the given member leaves
-// exactly a quorum of active voters, so that no further member may fail. It
-// returns "" otherwise, or if the member is not an active voter anyway.
-func (s *ClusterState) minimalQuorumWarning(toStop ID) string {
+// leavesMinimalQuorum reports whether stopping the given member leaves exactly a
+// quorum of active voters, so that no further member may fail. It returns false
+// if the member is not an active voter anyway.
+func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
 	remaining := countMembers(s.Members, func(m Member) bool { return m.isActiveVoter() && m.ID != toStop })
 	if remaining == countMembers(s.Members, Member.isActiveVoter) {
-		return ""
+		return false
 	}
 	voters := s.numVoters()
-	if !quorum.IsMajority(remaining, voters) || quorum.IsMajority(remaining-1, voters) {
-		return ""
-	}
-	return fmt.Sprintf("only %d of %d members run then. If one more fails, there is no quorum", remaining, voters)
+	return quorum.IsMajority(remaining, voters) && !quorum.IsMajority(remaining-1, voters)
 }
 
-// pairedStart returns the start step that ends the write outage caused by the
+// PairedStart returns the start step that ends the write outage caused by the
 // next step, or nil. The two steps are printed together, so that the outage
 // does not have to last for another run of diagnose.
-func (p *Plan) pairedStart() *Step {
+func (p *Plan) PairedStart() *Step {
 	if p.NextStep.Action != ActionStop || !p.NextStep.PausesWrites || len(p.LaterSteps) == 0 {
 		return nil
 	}
@@ -250,38 +245,17 @@ func (p *Plan) pairedStart() *Step {
 	return start
 }
 
-// rollbackAndDiskSpace describes how to undo step, and estimates how many bytes
-// of disk space the step needs.
-func (s *ClusterState) rollbackAndDiskSpace(step Step) (rollback string, diskBytes int64) {
+// canRollBack reports whether step can be undone safely. Starting a member
+// cannot: it may since have voted and acknowledged entries that the copy of its
+// data lacks.
+func (s *ClusterState) canRollBack(step Step) bool {
 	switch step.Action {
-	case ActionSaveSnapshot:
-		var totalDBSize int64
-		for _, m := range s.Members {
-			totalDBSize += m.DBSize
-		}
-		return "none is needed: it changes nothing. The folder holds all secrets of the cluster", totalDBSize
-	case ActionBackUpDataDir:
-		return "none is needed: it changes nothing", s.maxDBSize()
-	case ActionMoveLeader:
-		return "move-leader to who led", 0
+	case ActionMoveLeader, ActionAddLearner, ActionStartLearner:
+		return true
 	case ActionStop:
-		if slices.ContainsFunc(s.Rebootstrapped, hasID(step.Member)) {
-			return "none: what clients write there is lost to the others", 0
-		}
-		return "as long as no other step is done: move back all that was set aside, and start etcd", 0
-	case ActionStart:
-		return "none once it has run: since then it may have promised and acknowledged " +
-			"what the copy of its data lacks. Never start a member from that copy", s.maxDBSize()
-	case ActionRemove:
-		return "none for this id. What it holds stays on its disk", 0
-	case ActionAddLearner:
-		return "take it off the member list again", 0
-	case ActionPromoteLearner:
-		return "none once it votes, and none is needed: it holds the same as the others", 0
-	case ActionStartLearner:
-		return "stop etcd, and take it off the member list again: it has no vote yet", s.maxDBSize()
+		return !slices.ContainsFunc(s.Rebootstrapped, hasID(step.Member))
 	}
-	return "", 0
+	return false
 }
 
 // choicesFor returns the flags with which the operator can report an outcome of
@@ -307,29 +281,28 @@ func (s *ClusterState) confirmStopChoices(step Step) []Choice {
 	if !s.hasMember(hasID(step.Member)) || slices.Contains(s.Progress.Wiped, step.Member) {
 		return nil
 	}
-	return []Choice{{Condition: "that machine said DONE, or never starts again", Stopped: step.Member.String()}}
+	return []Choice{{Outcome: OutcomeMemberStopped, Stopped: step.Member}}
 }
 
 // failedStartChoices lets the operator report that the member of step cannot be
 // started.
 func (s *ClusterState) failedStartChoices(step Step) []Choice {
-	const condition = "it never starts"
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
-		return []Choice{{Condition: condition, Stopped: step.Member.String()}}
+		return []Choice{{Outcome: OutcomeStartFailed, Stopped: step.Member}}
 	}
 
 	// Offer to keep only the other members, provided that the flag would be
 	// accepted and would lead to a different step.
-	choice := Choice{Condition: condition}
+	choice := Choice{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
 	trial.Progress.ToReplace = slices.Clone(s.Progress.ToReplace)
 	trial.Progress.PendingStep = &step
 	for _, m := range s.Members {
 		if s.isKept(m) && m.ID != step.Member {
-			choice.Keep = append(choice.Keep, s.commandLineName(m))
+			choice.Keep = append(choice.Keep, m.ID)
 			trial.Keep = append(trial.Keep, m.ID)
 		}
 	}
@@ -348,30 +321,21 @@ func (s *ClusterState) failedStartChoices(step Step) []Choice {
 // twice: with the inspected member and without it.
 func (s *ClusterState) survivorChoices(step Step) []Choice {
 	var withInspected, withoutInspected []Choice
-	for _, names := range s.agreeingMemberNames() {
-		joined := strings.Join(names, " and ")
-		condition := joined + " is right"
-		if len(names) > 1 {
-			condition = joined + " are right"
-		}
+	for _, ids := range s.agreeingSets() {
 		if step.Action == ActionInspectDataDir {
-			inspected := s.commandLineName(*s.findMember(hasID(step.Member)))
-			withInspected = append(withInspected, Choice{
-				Condition: "the file matches " + joined,
-				Keep:      append(slices.Clone(names), inspected),
-			})
-			condition = "it matches neither, or is gone, and the owners of the data say that " + condition
+			withInspected = append(withInspected,
+				Choice{Outcome: OutcomeFileMatches, Members: ids, Keep: unionIDs(ids, step.Member)})
 		}
-		withoutInspected = append(withoutInspected, Choice{Condition: condition, Keep: names})
+		withoutInspected = append(withoutInspected, Choice{Outcome: OutcomeMembersCorrect, Members: ids, Keep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
 
-// agreeingMemberNames partitions the running kept members into sets that agree
-// on every unresolved divergence, and returns the names in each set.
-func (s *ClusterState) agreeingMemberNames() [][]string {
+// agreeingSets partitions the running kept members into sets that agree on every
+// unresolved divergence.
+func (s *ClusterState) agreeingSets() [][]ID {
 	var (
-		sets       [][]string
+		sets       [][]ID
 		signatures []string // for each set, its group index in every divergence
 	)
 	for _, m := range s.Members {
@@ -389,7 +353,7 @@ func (s *ClusterState) agreeingMemberNames() [][]string {
 			signatures = append(signatures, signature)
 			sets = append(sets, nil)
 		}
-		sets[i] = append(sets[i], s.commandLineName(m))
+		sets[i] = append(sets[i], m.ID)
 	}
 	return sets
 }
@@ -402,22 +366,20 @@ func (s *ClusterState) manualFixChoices(step Step) []Choice {
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil
 	}
-	var reachable []string
+	var reachable []ID
 	for _, m := range s.Members {
 		if s.isKeptAndReachable(m) {
-			reachable = append(reachable, s.commandLineName(m))
+			reachable = append(reachable, m.ID)
 		}
 	}
 
-	const condition = "somebody has written anew what differed"
+	onlyReachable := Choice{Outcome: OutcomeKeysRewritten, Members: reachable, Keep: reachable}
 	if step.Action != ActionInspectDataDir {
-		return []Choice{{Condition: condition, Keep: reachable}}
+		return []Choice{onlyReachable}
 	}
-	inspected := s.commandLineName(*s.findMember(hasID(step.Member)))
-	return []Choice{
-		{Condition: condition, Keep: append(slices.Clone(reachable), inspected)},
-		{Condition: condition + ", and " + inspected + " is gone", Keep: reachable},
-	}
+	withInspected := onlyReachable
+	withInspected.Keep = unionIDs(reachable, step.Member)
+	return []Choice{withInspected, onlyReachable}
 }
 
 // isCompleted reports whether the current state shows that step has been

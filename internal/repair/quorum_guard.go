@@ -16,14 +16,10 @@ func (s *ClusterState) guardQuorum(step Step) Step {
 	if m == nil {
 		return step
 	}
-	wait := newStep(ActionWaitForSync, m, "it responds to clients, but it does not follow the leader or is behind, "+
-		"and the next step relies on it")
 	if !s.hasLeader() {
-		wait.Reason = "no member has a leader, so it is not known which members a quorum can rely on"
+		return *newStep(ActionWaitForSync, m, ReasonNoLeader)
 	}
-	wait.Warning = "do not stop or remove any member now: the cluster could lose quorum"
-	wait.Note = "if this lasts, check the member's log and its network connections to the other members"
-	return *wait
+	return *newStep(ActionWaitForSync, m, ReasonOutOfSync)
 }
 
 // blockingMember returns an out-of-sync member that makes step unsafe, or nil.

@@ -68,8 +68,8 @@ func TestNewPlan_GuardsQuorumAgainstOutOfSyncMembers(t *testing.T) {
 			if next.Action != tt.wantAction || next.Member != tt.wantMember {
 				t.Fatalf("next step is %s e%d, want %s e%d", next.Action, next.Member, tt.wantAction, tt.wantMember)
 			}
-			if hasWarning := next.Action == ActionStop && next.Warning != ""; hasWarning != tt.wantWarning {
-				t.Errorf("warning = %q, want one: %v", next.Warning, tt.wantWarning)
+			if hasWarning := next.HasWarning(WarningMinimalQuorum); hasWarning != tt.wantWarning {
+				t.Errorf("warnings = %q, want one: %v", next.Warnings, tt.wantWarning)
 			}
 			isSameWait := func(s Step) bool { return s.Action == ActionWaitForSync && s.Member == next.Member }
 			if next.Action == ActionWaitForSync && slices.ContainsFunc(plan.LaterSteps, isSameWait) {

@@ -1,8 +1,8 @@
 // Package repair plans the repair of an etcd cluster whose members have
 // diverged. [NewPlan] turns an observed [ClusterState] into a [Plan] with
-// exactly one next step. The package performs no I/O and executes nothing: the
-// operator runs the printed command, and then runs "parallax diagnose" again to
-// get the next step.
+// exactly one next step. The package performs no I/O and produces no text:
+// reasons, warnings, choices and errors are typed values, which package
+// repairtext puts into words.
 //
 // # Terms
 //
@@ -76,20 +76,13 @@ func (m Member) isReachable() bool { return m.Reachable }
 
 func (m Member) isVoter() bool { return !m.IsLearner }
 
-// displayName returns the member's name, or its ID if it has no name.
-func (m Member) displayName() string {
-	if m.Name == "" {
-		return m.ID.String()
-	}
-	return m.Name
-}
-
 // Divergence describes one key, lease or revision on which members disagree. It
 // holds what a plan needs to know about a verify.Divergence. [Progress] persists
 // only its Groups.
 type Divergence struct {
 	// Subject names what the members disagree on. It may contain a key name and
-	// is therefore not persisted.
+	// is therefore not persisted. It is empty if only an earlier run found the
+	// divergence.
 	Subject string `json:"-"`
 	// Groups partitions the members that responded by the state they returned.
 	Groups [][]ID `json:"groups"`
@@ -362,7 +355,7 @@ const (
 	ActionDone Action = "done"
 )
 
-// Step is one step of a repair, with the text and commands for the operator.
+// Step is one step of a repair, with what the operator has to know about it.
 type Step struct {
 	Action Action `json:"action"`
 	// Number is the position of the step in the plan, starting at 1. It is zero
@@ -377,11 +370,9 @@ type Step struct {
 	// PeerURL holds the member's peer URLs, which identify its host.
 	PeerURL string `json:"peer_url,omitempty"`
 	// Reason explains why the step is needed.
-	Reason string `json:"rests_on"`
-	// Warning is what the operator must know before running the command.
-	Warning string `json:"warning,omitempty"`
-	// Note gives additional instructions.
-	Note string `json:"also,omitempty"`
+	Reason Reason `json:"reason,omitempty"`
+	// Warnings lists what the operator must know before the step is performed.
+	Warnings []Warning `json:"-"`
 	// PausesWrites is true if the cluster has no quorum from this step until
 	// the next one is done.
 	PausesWrites bool `json:"pauses_writes,omitempty"`
@@ -399,35 +390,36 @@ type Step struct {
 	// The step is complete once [ClusterState.ConfirmedStep] names it.
 	NeedsConfirmation bool `json:"needs_confirmation,omitempty"`
 
-	// Rollback describes how to undo the step.
-	Rollback string `json:"way_back,omitempty"`
+	// The remaining fields are set only for the next step.
+
+	// CanRollBack is true if the step changes something and can be undone safely
+	// as long as no other step has been performed.
+	CanRollBack bool `json:"-"`
 	// RequiredDiskBytes estimates the free disk space that the step needs.
-	RequiredDiskBytes int64 `json:"disk_bytes,omitempty"`
-	// RunOnHost is the host on which Command must run. If empty, any host will
-	// do.
-	RunOnHost string `json:"on,omitempty"`
-	// Command is the shell command that performs the step.
-	Command string `json:"command,omitempty"`
-	// Choices lists the flags that the operator may pass to the next run of
-	// diagnose, depending on the outcome of the step.
-	Choices []Choice `json:"choices,omitempty"`
+	RequiredDiskBytes int64 `json:"-"`
+	// Choices lists the flags that the operator may pass to the next run,
+	// depending on the outcome of the step.
+	Choices []Choice `json:"-"`
+}
 
-	// BackupCheckCommand compares an earlier backup with the members. It is set
-	// if the majority might agree only because of a snapshot transfer.
-	BackupCheckCommand string `json:"check_backup,omitempty"`
+// HasWarning reports whether the step carries the given warning.
+func (s Step) HasWarning(w Warning) bool { return slices.Contains(s.Warnings, w) }
 
-	// ControllersCommand stops or starts the Kubernetes controllers. It must
-	// run on every control-plane node.
-	ControllersCommand string `json:"controllers,omitempty"`
+func (s *Step) warn(w Warning) {
+	if !s.HasWarning(w) {
+		s.Warnings = append(s.Warnings, w)
+	}
 }
 
 // Choice pairs a possible outcome of a step with the flag that reports that
-// outcome to the next run of diagnose.
+// outcome to the next run.
 type Choice struct {
-	// Condition describes the outcome to which the choice applies.
-	Condition string `json:"if"`
-	// Keep holds the member names or IDs to pass to --keep.
-	Keep []string `json:"keep,omitempty"`
-	// Stopped, if not empty, is the member ID to pass to --stopped instead.
-	Stopped string `json:"stopped,omitempty"`
+	Outcome Outcome
+	// Members lists the running members that the outcome is about. It is empty if
+	// the outcome is about the step's member.
+	Members []ID
+	// Keep lists the members to pass to --keep.
+	Keep []ID
+	// Stopped, if not zero, is the member to pass to --stopped instead.
+	Stopped ID
 }

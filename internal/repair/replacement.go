@@ -1,7 +1,6 @@
 package repair
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -136,10 +135,6 @@ func (s *ClusterState) unmarkIfAllAgree() {
 	s.Progress.ToReplace = filterOut(s.Progress.ToReplace, func(id ID) bool { return s.hasMember(hasID(id)) })
 }
 
-// restoredSubject is the Subject of a divergence that was restored from
-// [Progress], which does not persist subjects.
-const restoredSubject = "what was found before"
-
 // restoreUnresolved adds the unresolved divergences of earlier runs to
 // s.Divergences unless the current run could have found them again. A partial
 // scan may not reach the affected keys, and no scan covers a member that is
@@ -161,7 +156,7 @@ func (s *ClusterState) restoreUnresolved() {
 			// have just been compared.
 			continue
 		}
-		d.Subject = restoredSubject
+		d.Subject = ""
 		d.isRestored = true
 		if !slices.ContainsFunc(s.Divergences, d.hasSameGroups) {
 			s.Divergences = append(s.Divergences, d)
@@ -385,20 +380,17 @@ func (s *ClusterState) validateKeepFlag(minority []ID) error {
 	for _, id := range s.Keep {
 		m := s.findMember(hasID(id))
 		if m == nil {
-			return fmt.Errorf("--keep: no member %s is listed", id)
+			return &KeepError{Problem: KeepUnknownMember, Member: id}
 		}
 		if slices.Contains(minority, id) {
-			return fmt.Errorf("--keep: %s differs from a quorum that agrees, and cannot stay. "+
-				"If the quorum is wrong, write those keys anew", m.displayName())
+			return &KeepError{Problem: KeepOverrulesMajority, Member: id}
 		}
 		if !m.isDown() || s.isComparedAndCurrent(id) {
 			dataSurvives = true
 		}
 	}
 	if !dataSurvives {
-		return fmt.Errorf("--keep: none of these members answers, and once started, they may copy the others. " +
-			"Leave them off. If only their files are right, keep another member, and write those keys anew. " +
-			"If these are many: parallax runbook restore")
+		return &KeepError{Problem: KeepAllDown}
 	}
 	return nil
 }
@@ -412,7 +404,7 @@ func (s *ClusterState) membersDisagreeingWithKeepFlag() (map[ID]bool, error) {
 		otherGroups := filterOut(d.Groups, func(group []ID) bool { return slices.ContainsFunc(group, s.isInKeepFlag) })
 		numKeptGroups := len(d.Groups) - len(otherGroups)
 		if numKeptGroups > 1 {
-			return nil, fmt.Errorf("--keep: these members differ from each other in %s", d.Subject)
+			return nil, &KeepError{Problem: KeepMembersDisagree, Subject: d.Subject}
 		}
 		if numKeptGroups == 0 {
 			continue

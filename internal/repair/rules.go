@@ -3,8 +3,6 @@ package repair
 import (
 	"cmp"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 )
 
@@ -42,15 +40,6 @@ var repairRules = []rule{
 	{"add learner", (*ClusterState).addLearner},
 }
 
-// These fragments warn of a risk that no order of steps can remove: a member
-// that has been down for long receives a snapshot from the leader when it
-// starts, whether or not the leader's data is correct.
-const (
-	uniqueDataNotePrefix = "What only it held is then in "
-	snapshotRiskNote     = "if it was away for long, it copies the leader. " + uniqueDataNotePrefix +
-		"the copy that this makes, beside its data"
-)
-
 // nextStep returns the step proposed by the first rule that applies, or
 // ActionDone if none does. A step that relies on an out-of-sync member is
 // replaced by a wait.
@@ -61,29 +50,23 @@ func (s *ClusterState) nextStep(rules []rule) Step {
 		}
 	}
 
-	done := Step{Action: ActionDone, Reason: "all members are there, vote, and agree"}
-	if len(s.Progress.ToReplace) > 0 {
-		done.Note = "in Kubernetes, restart each kube-apiserver that used a member which was replaced, " +
-			"and start the controllers: parallax runbook kubernetes. " +
-			"What was set aside beside the data of etcd may go once there is a new backup, and nobody misses anything"
-	}
-	return s.guardQuorum(done)
+	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
 }
 
 // newStep returns a step that applies action to m.
-func newStep(action Action, m *Member, reason string) *Step {
+func newStep(action Action, m *Member, reason Reason) *Step {
 	return &Step{Action: action, Member: m.ID, Name: m.Name, PeerURL: m.PeerURL, Reason: reason}
 }
 
 // startWithoutCorruptCheck returns a step that starts m with etcd's initial
 // corruption check disabled, or nil if m is nil. With the check enabled, m
 // would refuse to start while its peers have diverged from it.
-func startWithoutCorruptCheck(m *Member, reason string) *Step {
+func startWithoutCorruptCheck(m *Member, reason Reason) *Step {
 	if m == nil {
 		return nil
 	}
 	step := newStep(ActionStart, m, reason)
-	step.Note = snapshotRiskNote
+	step.warn(WarningMayBeOverwritten)
 	step.SkipCorruptCheck = true
 	return step
 }
@@ -94,8 +77,7 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	if len(s.Rebootstrapped) == 0 {
 		return nil
 	}
-	return newStep(ActionStop, &s.Rebootstrapped[0],
-		"it was wiped, and began a cluster of its own: what clients write there is lost to the others")
+	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
 // requestFullScan requests a longer run of diagnose if a reachable kept member
@@ -105,8 +87,7 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 // whether a replaced member still diverges in revisions or leases.
 func (s *ClusterState) requestFullScan() *Step {
 	if m := s.findMember(s.isReplaced); m != nil && s.allMembersAgree() && !s.MonitorComplete {
-		return newStep(ActionFullScan, m,
-			"all keys are equal now. It is replaced only if it still differs, in revisions or leases")
+		return newStep(ActionFullScan, m, ReasonKeysNowEqual)
 	}
 
 	// A replaced member that cannot be read would make every scan incomplete.
@@ -131,10 +112,9 @@ func (s *ClusterState) requestFullScan() *Step {
 	if unscanned == nil {
 		return nil
 	}
-	step := newStep(ActionFullScan, unscanned,
-		"not all of its keys were compared. If it differs, too, others may copy it")
+	step := newStep(ActionFullScan, unscanned, ReasonNotFullyScanned)
 	if pending := s.Progress.PendingStep; pending != nil && pending.Action == ActionFullScan {
-		step.Note = "they could not be compared this time either. The warnings above say why: mend that first"
+		step.warn(WarningScanFailed)
 	}
 	return step
 }
@@ -154,12 +134,12 @@ func (s *ClusterState) startToRegainLeader() *Step {
 
 	canStart := func(m Member) bool { return s.isKeptAndDown(m) && !slices.Contains(s.Progress.Stopped, m.ID) }
 	if m := s.findMember(func(m Member) bool { return canStart(m) && s.isComparedAndCurrent(m.ID) }); m != nil {
-		return startWithoutCorruptCheck(m, "it ran when the members were compared, and without it there is no quorum")
+		return startWithoutCorruptCheck(m, ReasonComparedVoterDown)
 	}
 	if s.hasMember(Member.isReachable) {
 		return nil
 	}
-	return startWithoutCorruptCheck(s.findMember(canStart), "no member answers before a quorum runs")
+	return startWithoutCorruptCheck(s.findMember(canStart), ReasonNoMemberResponds)
 }
 
 // inspectDownMember uses the database file of a member that is down as the
@@ -173,13 +153,7 @@ func (s *ClusterState) inspectDownMember() *Step {
 	if down == nil {
 		return nil
 	}
-	step := newStep(ActionInspectDataDir, down,
-		"no quorum agrees on "+s.formatUnresolvedSubjects()+", and its file can say who is right. "+
-			"Once started, it may copy the leader, right or wrong")
-	step.Note = "parallax has to be on that machine, and the certificates that the command names. " +
-		"If the machine is off, boot it with the kernel option systemd.mask=etcd.service, or with kubeadm " +
-		"systemd.mask=kubelet.service, and after this command without it: etcd stays off"
-	return step
+	return newStep(ActionInspectDataDir, down, ReasonTiebreaker)
 }
 
 // askOperatorToChoose has the operator choose the members to keep if a
@@ -190,40 +164,16 @@ func (s *ClusterState) askOperatorToChoose() *Step {
 	if i < 0 {
 		return nil
 	}
-	step := &Step{
-		Action: ActionChooseSurvivors,
-		Reason: "no quorum agrees on " + s.formatUnresolvedSubjects() + ", and no other member can be asked",
-	}
+	step := &Step{Action: ActionChooseSurvivors, Reason: ReasonNoMajority}
 	for _, group := range s.Divergences[i].Groups {
 		isWithinGroup := func(t SnapshotTransfer) bool {
 			return slices.Contains(group, t.From) && slices.Contains(group, t.To)
 		}
 		if slices.ContainsFunc(s.Progress.SnapshotTransfers, isWithinGroup) {
-			step.Note = "do not count heads: where members agree, one may have been sent the database of another"
+			step.warn(WarningSharedVote)
 		}
 	}
 	return step
-}
-
-// formatUnresolvedSubjects returns the subjects of the unresolved divergences
-// as an English list. There must be at least one such divergence.
-func (s *ClusterState) formatUnresolvedSubjects() string {
-	var subjects []string
-	for _, d := range s.Divergences {
-		if s.isUnresolved(d) && !slices.Contains(subjects, d.Subject) {
-			subjects = append(subjects, d.Subject)
-		}
-	}
-
-	const maxSubjects = 5
-	if omitted := len(subjects) - maxSubjects; omitted > 0 {
-		subjects = append(subjects[:maxSubjects], strconv.Itoa(omitted)+" more")
-	}
-	if len(subjects) == 1 {
-		return subjects[0]
-	}
-	last := len(subjects) - 1
-	return "all of " + strings.Join(subjects[:last], ", ") + " and " + subjects[last]
 }
 
 // saveSnapshot saves a snapshot file of a kept member before any member is
@@ -240,15 +190,10 @@ func (s *ClusterState) saveSnapshot() *Step {
 		return nil
 	}
 
-	step := newStep(ActionSaveSnapshot, source, "it is kept")
-	step.Note = "if a member lives on this machine, keep it on another one, too. " +
-		"If there is no room, go on in another folder, with repair-*.json of this one"
-	step.Warning = "in Kubernetes, stop the controllers now, as they delete and evict by what they read: " +
-		"parallax runbook kubernetes"
+	step := newStep(ActionSaveSnapshot, source, ReasonNoSnapshot)
 	if s.isQuorum(s.isReplaced) {
-		step.Note = "until the others are removed, " + source.displayName() +
-			" may copy them if it ends and starts again. " +
-			uniqueDataNotePrefix + "this snapshot. " + strings.ToUpper(step.Note[:1]) + step.Note[1:]
+		// If source restarts, the replaced members can elect a leader without it.
+		step.warn(WarningMayBeOverwritten)
 	}
 	return step
 }
@@ -267,7 +212,7 @@ func (s *ClusterState) startVoterForQuorum() *Step {
 	}
 	keptDown := s.findMember(s.isKeptAndDown)
 	if !s.hasMember(func(m Member) bool { return s.isKept(m) && !m.isDown() }) {
-		return startWithoutCorruptCheck(keptDown, "it stays, and no other one that does is running")
+		return startWithoutCorruptCheck(keptDown, ReasonNoKeptMemberRuns)
 	}
 	if s.reachableLeader() != nil {
 		return nil
@@ -281,12 +226,9 @@ func (s *ClusterState) startVoterForQuorum() *Step {
 	// Replaced members that are known to be stopped come last.
 	voter := cmp.Or(s.findMember(s.replacedMayRestartItself), keptDown, s.firstStopped(s.canRestartReplaced))
 	if voter == nil {
-		return &Step{Action: ActionRestore, Reason: "nobody leads, and no member is left that could help"}
+		return &Step{Action: ActionRestore, Reason: ReasonQuorumUnrecoverable}
 	}
-	step := startWithoutCorruptCheck(voter, "without its vote there is no quorum, and nobody can be removed")
-	step.Note += ". If the data is gone of all members that are down, " +
-		"no quorum comes back: parallax runbook restore"
-	return step
+	return startWithoutCorruptCheck(voter, ReasonVoteNeeded)
 }
 
 // removeUnreachable removes a replaced member that is unreachable. It comes
@@ -300,7 +242,7 @@ func (s *ClusterState) removeUnreachable() *Step {
 	if m == nil {
 		return nil
 	}
-	return newStep(ActionRemove, m, "it is down and does not stay, and its vote is missing")
+	return newStep(ActionRemove, m, ReasonReplacedUnreachable)
 }
 
 // moveLeader transfers leadership to a kept member if the leader is being
@@ -317,7 +259,7 @@ func (s *ClusterState) moveLeader() *Step {
 	if target == nil {
 		return nil
 	}
-	return newStep(ActionMoveLeader, target, "it stays, and is to lead when the others are removed")
+	return newStep(ActionMoveLeader, target, ReasonLeaderIsReplaced)
 }
 
 // removeWhileRunning removes a replaced member while it is still running, so
@@ -330,8 +272,7 @@ func (s *ClusterState) removeWhileRunning() *Step {
 	if m == nil {
 		return nil
 	}
-	return newStep(ActionRemove, m,
-		"it does not stay. It is removed while it runs: once it is stopped, there is no quorum")
+	return newStep(ActionRemove, m, ReasonStopWouldLoseQuorum)
 }
 
 // backUpDataDir copies the data of a kept member that has to start as soon as a
@@ -347,17 +288,16 @@ func (s *ClusterState) backUpDataDir() *Step {
 	if m == nil {
 		return nil
 	}
-	return newStep(ActionBackUpDataDir, m,
-		"it is to start when another one is stopped, and writes pause until then. A copy made now makes that shorter")
+	return newStep(ActionBackUpDataDir, m, ReasonShortenOutage)
 }
 
 // stopReplaced stops a replaced member that is known to be running.
 func (s *ClusterState) stopReplaced() *Step {
 	if m := s.nextToStopOrRemove(func(m Member) bool { return s.isReplaced(m) && !m.isDown() }); m != nil {
-		return newStep(ActionStop, m, "it is replaced, and clients read it")
+		return newStep(ActionStop, m, ReasonReplacedRunning)
 	}
 	if m := s.findMember(func(m Member) bool { return s.isReplaced(m) && m.IsLeader }); m != nil {
-		return newStep(ActionStop, m, "it does not answer, but others follow it: so it runs")
+		return newStep(ActionStop, m, ReasonReplacedStillLeads)
 	}
 	return nil
 }
@@ -375,9 +315,7 @@ func (s *ClusterState) preventRestartOfReplaced() *Step {
 	if replaced == nil || kept == nil {
 		return nil
 	}
-	return newStep(ActionStop, replaced,
-		"it does not answer, and I cannot tell whether it was stopped or starts again. "+
-			"Then "+kept.displayName()+" could copy its damage")
+	return newStep(ActionStop, replaced, ReasonReplacedMayRestart)
 }
 
 // startKeptForQuorum starts a kept member if its vote is needed before the
@@ -396,8 +334,8 @@ func (s *ClusterState) startKept() *Step {
 	if m == nil {
 		return s.waitForLeader()
 	}
-	step := newStep(ActionStart, m, "it stays, and no member runs any more whose damage it could copy")
-	step.Note = snapshotRiskNote
+	step := newStep(ActionStart, m, ReasonKeptMemberDown)
+	step.warn(WarningMayBeOverwritten)
 	// A running learner has not been verified yet. If it has diverged, the
 	// corruption check would keep m from starting.
 	step.SkipCorruptCheck = s.hasMember(func(m Member) bool { return m.IsLearner && m.Reachable })
@@ -412,11 +350,7 @@ func (s *ClusterState) waitForLeader() *Step {
 	if s.hasLeader() || !s.isQuorum(isRunningVoter) {
 		return nil
 	}
-	step := newStep(ActionFullScan, s.findMember(isRunningVoter),
-		"those that run are a quorum, and no member leads yet")
-	step.Note = "if that lasts, their logs say why. " +
-		"If one does not run, and a tunnel answers for it, name it with --stopped"
-	return step
+	return newStep(ActionFullScan, s.findMember(isRunningVoter), ReasonElectionPending)
 }
 
 // disarmAlarm disarms the CORRUPT alarm. It comes after the divergent members
@@ -425,10 +359,7 @@ func (s *ClusterState) disarmAlarm() *Step {
 	if !s.CorruptAlarm {
 		return nil
 	}
-	return &Step{
-		Action: ActionDisarmAlarm,
-		Reason: "no member runs any more that differs. Before, the alarm would return within seconds",
-	}
+	return &Step{Action: ActionDisarmAlarm, Reason: ReasonAlarmActive}
 }
 
 // removeStopped removes a replaced member that earlier rules have stopped.
@@ -437,7 +368,7 @@ func (s *ClusterState) removeStopped() *Step {
 	if m == nil {
 		return nil
 	}
-	return newStep(ActionRemove, m, "it is replaced, and is stopped")
+	return newStep(ActionRemove, m, ReasonReplacedStopped)
 }
 
 // learnerStartTimeout returns how long a learner may take to become reachable
@@ -463,19 +394,17 @@ func (s *ClusterState) startOrRemoveLearner() *Step {
 		return nil
 	}
 	if s.isMarkedForReplacement(m.ID) {
-		return newStep(ActionRemove, m, "it differs. It has no vote, so nothing is risked")
+		return newStep(ActionRemove, m, ReasonLearnerDiverged)
 	}
 	alreadyRequested := s.Progress.JoiningLearner == m.ID
 	if alreadyRequested && s.Now.Sub(s.Progress.JoinRequestedAt) > s.learnerStartTimeout() {
-		return newStep(ActionRemove, m, "it did not come back before it had a vote, so nothing is risked")
+		return newStep(ActionRemove, m, ReasonLearnerTimedOut)
 	}
 
 	m.Name = s.originalMemberAt(m.PeerURL).Name
-	step := newStep(ActionStartLearner, m, "it is listed, and all others run and agree: whichever leads may be copied")
-	step.Warning = `until it votes, writes that reach it can fail, as with etcd 3.5: ` +
-		`"rpc not supported for learner". Do the next step soon`
+	step := newStep(ActionStartLearner, m, ReasonLearnerNotRunning)
 	if alreadyRequested {
-		step.Note = "if you did this already, only wait: it is copying"
+		step.warn(WarningAlreadyRequested)
 	}
 	return step
 }
@@ -487,10 +416,9 @@ func (s *ClusterState) promoteLearner() *Step {
 	if m == nil {
 		return nil
 	}
-	step := newStep(ActionPromoteLearner, m, "it has copied the leader")
+	step := newStep(ActionPromoteLearner, m, ReasonLearnerRunning)
 	if s.originalMemberAt(m.PeerURL).IsLearner {
-		step.Note = "it was a learner when this repair began. If somebody wants it to remain one, " +
-			"take it off the member list, and go on: it is added again when all others vote. Then stop here"
+		step.warn(WarningWasLearner)
 	}
 	return step
 }
@@ -503,7 +431,7 @@ func (s *ClusterState) addLearner() *Step {
 		for _, m := range s.Progress.KnownMembers {
 			if s.originalMemberAt(m.PeerURL).IsLearner == wasLearner && !s.hasMember(hasPeerURL(m.PeerURL)) {
 				m.ID = 0 // etcd assigns a new ID.
-				return newStep(ActionAddLearner, &m, "it is missing, and all that are listed run and agree")
+				return newStep(ActionAddLearner, &m, ReasonMemberMissing)
 			}
 		}
 	}

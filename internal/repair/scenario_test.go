@@ -1,6 +1,8 @@
 package repair
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -234,18 +236,83 @@ func (s *scenario) performNextStep() {
 	}
 }
 
-// planAndFormat calls NewPlan, saves the progress, and returns the text of the
-// plan or of the error.
+// planAndFormat calls NewPlan, saves the progress, and returns a compact form
+// of the plan or of the error.
 func (s *scenario) planAndFormat() string {
 	plan, progress, err := NewPlan(s.state)
 	s.state.Progress = progress
 	s.state.Keep = nil
 	s.state.Stopped = nil
-	if err != nil {
-		return err.Error() + "\n"
+	if keepErr, ok := errors.AsType[*KeepError](err); ok {
+		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.Subject)
+		return strings.Join(strings.Fields(words), " ") + "\n"
 	}
 	s.nextStep = plan.NextStep
-	return plan.Text("diagnose")
+	return formatPlan(plan)
+}
+
+// formatPlan returns one line for each step and for each other finding of plan.
+// It contains only codes, so that rewording does not affect the scenarios.
+func formatPlan(plan Plan) string {
+	var b strings.Builder
+	if len(plan.Unresolved) > 0 {
+		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.Unresolved, ", "))
+	}
+	if len(plan.LostKeys) > 0 {
+		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.LostKeys, ", "))
+	}
+	if plan.NumPreviouslyLostKeys > 0 {
+		fmt.Fprintf(&b, "previously lost keys: %d\n", plan.NumPreviouslyLostKeys)
+	}
+	if len(plan.Overwritten) > 0 {
+		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.Overwritten...))
+	}
+	for _, step := range plan.CompletedSteps {
+		fmt.Fprintf(&b, "done  %s\n", formatAction(step))
+	}
+	fmt.Fprintf(&b, "NEXT  %s\n", formatStep(plan.NextStep))
+	for _, w := range plan.NextStep.Warnings {
+		fmt.Fprintf(&b, "        warning: %s\n", w)
+	}
+	for _, c := range plan.NextStep.Choices {
+		flag := "--keep=" + formatIDs(c.Keep...)
+		if c.Stopped != 0 {
+			flag = "--stopped=" + formatIDs(c.Stopped)
+		}
+		fmt.Fprintf(&b, "        if %s: %s\n", strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.Members...)), flag)
+	}
+	for _, step := range plan.LaterSteps {
+		fmt.Fprintf(&b, "later %s\n", formatStep(step))
+	}
+	return b.String()
+}
+
+// formatStep returns the action, member, reason and flags of step.
+func formatStep(step Step) string {
+	text := fmt.Sprintf("%s (%s)", formatAction(step), step.Reason)
+	if step.PausesWrites {
+		text += " pauses-writes"
+	}
+	if step.SkipCorruptCheck {
+		text += " skip-corrupt-check"
+	}
+	return text
+}
+
+// formatAction returns the action of step and the member that it applies to.
+func formatAction(step Step) string {
+	return strings.TrimSpace(string(step.Action) + " " + cmp.Or(step.Name, formatIDs(step.Member), step.PeerURL))
+}
+
+// formatIDs is the inverse of idsOf. It omits zero IDs.
+func formatIDs(ids ...ID) string {
+	var names []string
+	for _, id := range ids {
+		if id != 0 {
+			names = append(names, fmt.Sprintf("e%d", uint64(id)))
+		}
+	}
+	return strings.Join(names, ",")
 }
 
 // testMember returns a member whose ID and peer URL are derived from a name

@@ -176,7 +176,7 @@ func (o *simulatedOperator) runRepair() (failure string) {
 		}
 		o.progress = progress
 		state.Progress = progress
-		o.readPlan(plan, state.QuorumCaveat)
+		o.readPlan(plan)
 
 		switch plan.NextStep.Action {
 		case ActionDisarmAlarm, ActionRemove, ActionAddLearner, ActionPromoteLearner:
@@ -234,13 +234,13 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 }
 
 // readPlan records which warnings plan has shown to the operator.
-func (o *simulatedOperator) readPlan(plan Plan, quorumCaveat string) {
+func (o *simulatedOperator) readPlan(plan Plan) {
 	next := plan.NextStep
-	o.tracef("%s (%s)", next.Text(), next.Reason)
-	if len(plan.LostKeys) > 0 || strings.Contains(next.Reason, quorumCaveat) {
+	o.tracef("%s", formatStep(next))
+	if len(plan.LostKeys) > 0 || next.HasWarning(WarningMajorityUnverified) {
 		o.knowsOfLostKeys = true
 	}
-	if strings.Contains(next.Note, uniqueDataNotePrefix) {
+	if next.HasWarning(WarningMayBeOverwritten) {
 		o.knowsOfSnapshotRisk = true
 	}
 }
@@ -338,7 +338,7 @@ func (o *simulatedOperator) commandForStep(step Step) printedCommand {
 // maybePerformPairedStart usually performs the start step that was printed with
 // a stop step, provided that the stop succeeded.
 func (o *simulatedOperator) maybePerformPairedStart(state ClusterState, plan Plan) {
-	start := plan.pairedStart()
+	start := plan.PairedStart()
 	if start == nil || o.oneIn(4) {
 		return
 	}
@@ -346,8 +346,8 @@ func (o *simulatedOperator) maybePerformPairedStart(state ClusterState, plan Pla
 	if !o.stopSucceeded(stop) || o.hosts[stop.hostIndex].isRunning {
 		return
 	}
-	o.tracef("paired start: %s", start.Text())
-	if strings.Contains(start.Note, uniqueDataNotePrefix) {
+	o.tracef("paired start: %s", formatStep(*start))
+	if start.HasWarning(WarningMayBeOverwritten) {
 		o.knowsOfSnapshotRisk = true
 	}
 	o.performStep(state, *start)
@@ -365,10 +365,10 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 func (o *simulatedOperator) applyChoice(state ClusterState, choice Choice) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
-		if slices.Contains(choice.Keep, state.commandLineName(m)) {
+		if slices.Contains(choice.Keep, m.ID) {
 			keep = append(keep, m.ID)
 		}
-		if choice.Stopped == m.ID.String() {
+		if choice.Stopped == m.ID {
 			stopped = []ID{m.ID}
 		}
 	}
@@ -485,15 +485,15 @@ func (o *simulatedOperator) causeRandomMishap() {
 	switch kind {
 	case 3, 4:
 		cmd := o.commands[o.rng.IntN(len(o.commands))]
-		o.tracef("an old command is run again: %s", cmd.Text())
+		o.tracef("an old command is run again: %s", formatStep(cmd.Step))
 		o.runCommand(cmd, cmd.intendedHost())
 	case 5:
 		hostIndex := o.rng.IntN(len(o.hosts))
-		o.tracef("the last command is run on the host of %s: %s", hostMemberName(hostIndex), last.Text())
+		o.tracef("the last command is run on the host of %s: %s", hostMemberName(hostIndex), formatStep(last.Step))
 		o.runCommand(last, hostIndex)
 	case 6:
-		if last.Rollback != "" && !strings.HasPrefix(last.Rollback, "none") {
-			o.tracef("the last command is rolled back: %s", last.Text())
+		if last.CanRollBack {
+			o.tracef("the last command is rolled back: %s", formatStep(last.Step))
 			o.rollBack(last, last.intendedHost())
 		}
 	}

@@ -142,16 +142,6 @@ func (s *ClusterState) maxDBSize() int64 {
 	return size
 }
 
-// commandLineName returns the name of m if it is unique and safe to use in a
-// shell command, and the member's ID otherwise.
-func (s *ClusterState) commandLineName(m Member) string {
-	numWithName := countMembers(s.Members, func(other Member) bool { return other.Name == m.Name })
-	if !word.MatchString(m.Name) || numWithName > 1 {
-		return m.ID.String()
-	}
-	return m.Name
-}
-
 // findMember returns a copy of the first matching member in the member list, or
 // nil.
 func (s *ClusterState) findMember(match func(Member) bool) *Member {

@@ -100,75 +100,168 @@ type HashKV struct {
 }
 
 // A RepairPlan lists the steps of a repair. Perform only the next step, and then
-// run "parallax diagnose" again, because the later steps may change.
+// run its follow-up command, because the later steps may change.
 type RepairPlan struct {
-	// StateFile is the path of the file that records the progress of the repair.
-	StateFile string `json:"state_file"`
+	// StateDir is the directory that records the progress of the repair.
+	StateDir string `json:"state_dir"`
+	// Summary says which members are replaced and which are kept.
+	Summary string `json:"summary"`
+	// Progress says how far the repair has advanced.
+	Progress string `json:"progress"`
+	// ClusterStatus describes the members' availability and the leader.
+	ClusterStatus string `json:"cluster_status"`
+	// Outage is empty unless the cluster has no quorum. It then describes the
+	// outage, and where to find the logs of the members that failed.
+	Outage List[string] `json:"outage"`
+	// Warning is present while a member may be acknowledging writes that will be
+	// lost.
+	Warning string `json:"warning,omitempty"`
 	// KeepMemberIDs lists the voting members that keep their data.
 	KeepMemberIDs List[string] `json:"keep_member_ids"`
-	// ReplaceMemberIDs lists the members that are to be replaced.
+	// ReplaceMemberIDs lists the current members that are to be replaced.
 	ReplaceMemberIDs List[string] `json:"replace_member_ids"`
-	// KeysAtRisk lists the keys found so far that exist only on the members to be
-	// replaced, or are newer there. The repair does not preserve them.
+	// KeysAtRisk lists the keys found so far for which a member to be replaced has
+	// a value that no kept member has. The repair does not preserve those values.
 	KeysAtRisk List[string] `json:"keys_at_risk"`
+	// DataAtRisk describes the data that the repair discards.
+	DataAtRisk string `json:"data_at_risk,omitempty"`
+	// LostKeysCommands holds, for each replaced member whose data can be read, the
+	// command that lists the values that the repair discards.
+	LostKeysCommands List[LostKeysCommand] `json:"lost_keys_commands"`
+	// LeftBehind lists the snapshot and the data directories that remain on disk.
+	// It is empty until the repair is complete.
+	LeftBehind List[string] `json:"left_behind"`
+	// ContinueCommand is the "parallax repair next" command line that performs or
+	// shows the next step. It is absent once the repair is complete.
+	ContinueCommand string `json:"continue_command,omitempty"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps List[RepairStep] `json:"completed_steps"`
 	// NextStep is the step to perform now.
 	NextStep RepairStep `json:"next_step"`
-	// LaterSteps predicts the remaining steps. If the first one has a command, run
-	// it as soon as the next step has succeeded.
+	// LaterSteps predicts the remaining steps. If the first one has a command, it
+	// ends a write outage: run it as soon as the command of the next step has
+	// succeeded, and only then the follow-up command.
 	LaterSteps List[RepairStep] `json:"later_steps"`
 }
 
-// A RepairStep is one step of a repair.
+// A LostKeysCommand is a "parallax repair lost-keys" command line.
+type LostKeysCommand struct {
+	// MemberID is the ID that the replaced member had.
+	MemberID string `json:"member_id"`
+	// Instruction says where to run the command.
+	Instruction string `json:"instruction"`
+	// Host is the host on which the command must run. It is absent while the member
+	// is running, because any host will do then.
+	Host string `json:"host,omitempty"`
+	// Command is the command line. It is absent if the operator has to locate the
+	// member's database file first.
+	Command string `json:"command,omitempty"`
+}
+
+// A RepairStep is one step of a repair. Explanations and commands are present
+// only for steps that are due.
 type RepairStep struct {
+	// Number is the position of the step in the plan, starting at 1. It is absent
+	// for the actions full_scan, wait_for_sync and done.
+	Number int `json:"number,omitempty"`
 	// Action identifies what the step does.
 	Action RepairAction `json:"action"`
-	// Description describes the step in one line.
+	// Description says in one line what the step changes.
 	Description string `json:"description"`
 	// MemberID is the member that the step applies to, if it has an ID.
 	MemberID string `json:"member_id,omitempty"`
+	// MemberName is the name of that member, if it is known.
+	MemberName string `json:"member_name,omitempty"`
 	// PeerURL holds the peer URLs of that member, separated by commas.
 	PeerURL string `json:"peer_url,omitempty"`
-	// Reason explains why the step is needed.
-	Reason string `json:"reason,omitempty"`
-	// Warning is what the operator must know before running the command.
-	Warning string `json:"warning,omitempty"`
-	// Note gives additional instructions.
-	Note string `json:"note,omitempty"`
-	// Rollback describes how to undo the step.
-	Rollback string `json:"rollback,omitempty"`
+	// Automatic is true if "parallax repair next" performs the step itself.
+	Automatic bool `json:"automatic"`
 	// PausesWrites is true if the cluster has no quorum from this step until the
 	// following one is done.
 	PausesWrites bool `json:"pauses_writes,omitempty"`
 	// SkipsCorruptionCheck is true if the step starts the member with etcd's initial
 	// corruption check disabled.
 	SkipsCorruptionCheck bool `json:"skips_corruption_check,omitempty"`
-	// Host is the host on which the command must run. It is absent if any host
-	// will do.
+	// ReasonCode identifies why the step is needed, for example "replaced_running".
+	ReasonCode string `json:"reason_code,omitempty"`
+	// Reason explains why the step is needed.
+	Reason string `json:"reason,omitempty"`
+	// Risk describes what can go wrong during or after the step.
+	Risk string `json:"risk,omitempty"`
+	// DataLoss describes the data that the step removes from the cluster.
+	DataLoss string `json:"data_loss,omitempty"`
+	// Rollback describes how to undo the step.
+	Rollback string `json:"rollback,omitempty"`
+	// Warnings lists what the operator must know before the step is performed.
+	Warnings List[string] `json:"warnings"`
+	// Notes gives additional information.
+	Notes List[string] `json:"notes"`
+	// Prerequisite says what has to be copied to the host before the command can
+	// run there.
+	Prerequisite string `json:"prerequisite,omitempty"`
+	// Instruction says where to run the command. If there is no command, it says
+	// what the operator has to achieve by other means.
+	Instruction string `json:"instruction,omitempty"`
+	// Host is the host of the member, if the step has to be performed there. The
+	// steps for the Kubernetes controllers have no host, because they have to be
+	// performed on every control plane node.
 	Host string `json:"host,omitempty"`
-	// Command is the shell command that performs the step, if there is one.
+	// Command is the command with which the operator performs the step.
 	Command string `json:"command,omitempty"`
-	// Choices lists flags for the next run of "parallax diagnose", of which one may
-	// apply depending on the outcome of the step.
+	// ProcedureURL links to the vendor's documentation, on a platform for which
+	// Parallax has no commands.
+	ProcedureURL string `json:"procedure_url,omitempty"`
+	// NextCommand is the complete follow-up command. Run it once the step has
+	// succeeded, on the host that printed the plan. It is absent if one of the
+	// choices has to be made, and if the repair cannot continue.
+	NextCommand string `json:"next_command,omitempty"`
+	// Choices lists the follow-up commands for outcomes that only the operator can
+	// observe. At most one applies, and their order is not a recommendation.
 	Choices List[RepairChoice] `json:"choices"`
 }
 
-// A RepairChoice is a decision that the operator passes to "parallax diagnose".
+// A RepairChoice is a follow-up command that reports an outcome of a step.
 type RepairChoice struct {
-	// Condition describes the outcome to which the choice applies.
+	// Outcome identifies the outcome to which the choice applies.
+	Outcome RepairOutcome `json:"outcome"`
+	// Condition describes the outcome and the consequence of the choice.
 	Condition string `json:"condition"`
-	// Keep holds the member names or IDs to pass to --keep.
+	// MemberIDs lists the running members that the outcome is about. It is empty if
+	// the outcome is about the member of the step.
+	MemberIDs List[string] `json:"member_ids"`
+	// Keep lists the IDs of the members that the command passes to --keep.
 	Keep List[string] `json:"keep"`
-	// Stopped is the member ID to pass to --stopped instead, if any.
+	// Replace lists the IDs of the members that are replaced as a result.
+	Replace List[string] `json:"replace"`
+	// Stopped is the member ID that the command passes to --stopped, if any.
 	Stopped string `json:"stopped,omitempty"`
+	// Command is the complete command line.
+	Command string `json:"command"`
 }
+
+// A RepairOutcome is a result of a step that only the operator can observe.
+type RepairOutcome string
+
+const (
+	// OutcomeFileMatches means that the inspected database agrees with the members.
+	OutcomeFileMatches RepairOutcome = "file_matches"
+	// OutcomeMembersCorrect means that the operator has decided that the members
+	// have the correct data.
+	OutcomeMembersCorrect RepairOutcome = "members_correct"
+	// OutcomeKeysRewritten means that the members agree because the divergent keys
+	// have been rewritten.
+	OutcomeKeysRewritten RepairOutcome = "keys_rewritten"
+	// OutcomeMemberStopped means that the member will not restart on its own.
+	OutcomeMemberStopped RepairOutcome = "member_stopped"
+	// OutcomeStartFailed means that the member cannot be started.
+	OutcomeStartFailed RepairOutcome = "start_failed"
+)
 
 // A RepairAction identifies what a repair step does.
 type RepairAction string
 
 const (
-	// ActionFullScan runs "parallax diagnose" again to compare all keys.
+	// ActionFullScan compares all keys.
 	ActionFullScan RepairAction = "full_scan"
 	// ActionInspectDataDir compares the database of a stopped member with the
 	// running members.

@@ -26,6 +26,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -37,6 +38,8 @@ const revisionSkewConfirmTime = 12 * time.Second
 type savedPlan struct {
 	*repair.Plan
 	file *repairFile
+	// described is the plan with its explanations and commands.
+	described *report.RepairPlan
 }
 
 // planAndReport plans a repair if one is needed, and prints the report. A plan
@@ -435,11 +438,10 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 
 	plan, progress, err := repair.NewPlan(state)
 	if err != nil {
-		// The error may contain member names and keys, so it has to be escaped.
-		return nil, cli.UsageErrorf("%s", escape.Text(err.Error()))
+		return nil, cli.UsageErrorf("%s", repairtext.DescribeError(err, state))
 	}
 	state.Progress = progress
-	state.RenderCommands(&plan, o.commandEnvironment(c, file, bundleDir))
+	described := repairtext.Describe(plan, state, o.commandEnvironment(c, file))
 
 	file.path = cmp.Or(file.path, filepath.Join(o.StateDir, file.StartedAt.Format(repairFileNameLayout)))
 	file.Progress = progress
@@ -447,7 +449,7 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 	if err := file.save(); err != nil {
 		return nil, fmt.Errorf("failed to save the progress of the repair: %w; pass a writable directory to --dir", err)
 	}
-	return &savedPlan{Plan: &plan, file: file}, nil
+	return &savedPlan{Plan: &plan, file: file, described: described}, nil
 }
 
 // hasSnapshotOfKeptMember reports whether bundleDir contains a snapshot file of
@@ -495,46 +497,20 @@ func (o *Options) resolveKeepFlag(members []repair.Member) ([]quorum.MemberID, e
 // commandEnvironment returns the environment for the commands of a plan, which
 // connect to the members with the same options as this run. It stores the local
 // etcd installation in file unless an earlier run has detected it.
-func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile, bundleDir string) repair.Environment {
+func (o *Options) commandEnvironment(c *etcdclient.Cluster, file *repairFile) repairtext.Environment {
 	detected := c.LocalInstallation()
 	if file.Installation.DataDir == "" {
 		file.Installation = detected
 	}
-	installation := file.Installation
-	managedBy := ""
-	if installation.ManagesEtcd() {
-		managedBy = installation.Installer
-	}
-
 	omittedFlags := []string{"duration", "hash", "output", "verbose", "wait", "keep", "stopped", "dir"}
-	collectCommand := o.PortableCommandLine(reachableURLs(c), "collect",
-		append(omittedFlags, "redact-keys", "show-secret-names")...)
-	return repair.Environment{
-		EtcdctlCommand: func(urls []string, args string) string {
-			return o.EtcdctlCommand(strings.Join(urls, ","), args)
+	return repairtext.Environment{
+		Platform: repairtext.Platform(file.Installation.Installer),
+		PortableCommand: func(urls []string, args string) string {
+			return o.PortableCommandLine(urls, args, omittedFlags...)
 		},
-		CheckCommand: func(subcommand string, urls []string, args string) string {
-			return o.PortableCommandLine(urls, subcommand, omittedFlags...) + " " + args
-		},
-		Quote:          cli.ShellQuote,
-		CollectCommand: collectCommand + " " + cli.ShellQuote(bundleDir),
-		DataDir:        cmp.Or(installation.DataDir, "/var/lib/etcd"),
-		WALDir:         installation.WALDir,
-		StaticPod:      installation.Installer == "kubeadm",
-		ManagedBy:      managedBy,
+		NextCommand: o.CommandLine("repair next", omittedFlags...),
+		StateDir:    o.StateDir,
 	}
-}
-
-// reachableURLs returns the client URLs of the members that responded to their
-// most recent probe.
-func reachableURLs(c *etcdclient.Cluster) []string {
-	var urls []string
-	for _, m := range c.View().Members {
-		if m.LastProbe().Reachable {
-			urls = append(urls, m.URL)
-		}
-	}
-	return urls
 }
 
 // rerunCommand returns the command line that produces the next plan. It omits

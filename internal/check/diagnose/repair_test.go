@@ -41,9 +41,9 @@ func TestDiagnose_DoesNotResumeExpiredRepair(t *testing.T) {
 	}
 	out, err := runDiagnose(t, args...)
 	if clitest.ExitCode(err) != 1 || len(files()) != 1 ||
-		!strings.Contains(out, "THE REPAIR, remembered in "+files()[0]+" since ") ||
-		strings.Contains(out, "\nNext steps:\n") || strings.Count(out, " NOW ") != 1 ||
-		strings.Contains(out, "; replace ") && strings.Contains(out, "does not prove that it has the correct data") {
+		!strings.Contains(out, "Repair plan: ") ||
+		strings.Contains(out, "\nNext steps:\n") || strings.Count(out, "  next  ") != 1 ||
+		strings.Contains(out, "plan: replace ") && strings.Contains(out, "does not prove that it has the correct data") {
 		t.Fatalf("%v, %v\n%s", err, files(), out)
 	}
 	expiredAt := time.Now().Add(-repairFileMaxAge - time.Minute)
@@ -51,7 +51,7 @@ func TestDiagnose_DoesNotResumeExpiredRepair(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, err = runDiagnose(t, args...)
-	if clitest.ExitCode(err) != 1 || strings.Contains(out, "THE REPAIR, ") ||
+	if clitest.ExitCode(err) != 1 || strings.Contains(out, "Repair plan: ") ||
 		!strings.Contains(out, files()[0]+" records a repair that started on ") {
 		t.Errorf("after the repair file expired: %v\n%s", err, out)
 	}
@@ -121,13 +121,13 @@ func TestDiagnose_DetectsClusterRebuiltWithSameIDs(t *testing.T) {
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--duration", "1s", "--dir", dir}
 	setRaftIndex(900)
-	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 || !strings.Contains(out, "THE REPAIR, ") {
+	if out, err := runDiagnose(t, args...); clitest.ExitCode(err) != 1 || !strings.Contains(out, "Repair plan: ") {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	setRaftIndex(20)
 	out, err := runDiagnose(t, args...)
 	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "was rebuilt with the same IDs") ||
-		strings.Contains(out, " NOW ") {
+		strings.Contains(out, "  next  ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -139,7 +139,7 @@ func TestDiagnose_PrintsNoPlanIfProgressCannotBeSaved(t *testing.T) {
 	out, err := runDiagnose(t, "--endpoints", clitest.StartCluster(t, 5).URLs()[0], "--duration", "1s", "--dir",
 		"/nowhere")
 	if clitest.ExitCode(err) != 1 || !strings.Contains(out, "pass a writable directory to --dir") ||
-		strings.Contains(out, " NOW ") {
+		strings.Contains(out, "  next  ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -237,7 +237,7 @@ func TestDiagnose_ContinuesRepairWhileMembersAreDown(t *testing.T) {
 	c, dir := clitest.StartCluster(t, 5), t.TempDir()
 	runAndExpectStep := func() string {
 		out, err := runDiagnose(t, "--endpoints", c.URLs()[0], "--duration", "1s", "--wait", "1s", "--dir", dir)
-		if clitest.ExitCode(err) != 1 || strings.Count(out, " NOW ") != 1 {
+		if clitest.ExitCode(err) != 1 || strings.Count(out, "  next  ") != 1 {
 			t.Fatalf("%v\n%s", err, out)
 		}
 		return out
@@ -251,7 +251,7 @@ func TestDiagnose_ContinuesRepairWhileMembersAreDown(t *testing.T) {
 		t.Error(out)
 	}
 	invalidArgs := []string{"--endpoints", c.URLs()[0], "--cacert", "/nowhere", "--dir", dir}
-	if out, err := runDiagnose(t, invalidArgs...); err == nil || strings.Contains(out, " NOW ") {
+	if out, err := runDiagnose(t, invalidArgs...); err == nil || strings.Contains(out, "  next  ") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -303,8 +303,7 @@ func TestDiagnose_InaccessibleBundleDoesNotCountAsSnapshot(t *testing.T) {
 		}
 
 		// Unlike missing permissions, a symbolic link loop also stops root.
-		words := strings.Fields(plan.NextStep.Command)
-		bundleDir := words[len(words)-1]
+		bundleDir := bundleDirIn(t, dir)
 		if err := os.Symlink(bundleDir, bundleDir); err != nil {
 			t.Fatal(err)
 		}
@@ -373,7 +372,7 @@ func TestDiagnose_JSONHasFullStepButRepairFileHasNoKeys(t *testing.T) {
 	}
 	next := reporttest.Decode(t, out).Diagnosis.Repair.NextStep
 	if next.Action != report.ActionInspectDataDir || next.MemberID != "2" || next.Host != "127.0.0.2" ||
-		!strings.HasPrefix(next.Command, "bash ") || !strings.Contains(next.Reason, `"/k/0005"`) {
+		!strings.HasPrefix(next.Command, "parallax repair inspect-member ") || !strings.Contains(next.Reason, `"/k/0005"`) {
 		t.Errorf("want a step that inspects member 2 because of /k/0005:\n%s", out)
 	}
 	files, err := filepath.Glob(dir + "/repair-*")

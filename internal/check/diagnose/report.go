@@ -7,13 +7,11 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
 // printReport writes r, together with the repair plan if that is not nil. It
@@ -22,7 +20,7 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report, plan *savedPla
 	planText := ""
 	if plan != nil {
 		addPlan(r, plan)
-		planText = plan.format(o.rerunCommand())
+		planText = repairtext.FormatOverview(plan.described)
 	} else if cause := r.Diagnosis.Cause; cause != "" {
 		r.NextCommand = "parallax runbook " + string(cause)
 	}
@@ -173,58 +171,4 @@ func hashTable(r *report.Report) []string {
 	}
 	return append(report.FormatTable([]string{"MEMBER", "HASH", "REVISION", "COMPACT REVISION"}, rows),
 		"Compare hashes only if both revisions are equal. Even then, healthy members can return different hashes.")
-}
-
-// format returns the repair section of the text report. rerunCommand
-// is the command line that produces the next plan.
-func (p *savedPlan) format(rerunCommand string) string {
-	var b strings.Builder
-	escape.Fprintf(&b, "\nTHE REPAIR, remembered in %s since %s",
-		cli.EscapeText(p.file.path), p.file.StartedAt.Format(time.RFC3339))
-	b.WriteString("\nOne person leads, in one folder: others would not know what was decided here.")
-	if len(p.Replace) > 0 {
-		escape.Fprintf(&b, "\nKeep %s; replace %s", p.formatKnownMembers(p.Keep), p.formatKnownMembers(p.Replace))
-	}
-	b.WriteString("\n" + p.Text(rerunCommand))
-	next := p.NextStep
-	if next.Action == repair.ActionDone {
-		return b.String()
-	}
-
-	// Repeat the host at the end, because a long script scrolls the first
-	// mention off the screen.
-	b.WriteString("\n")
-	if host := next.RunOnHost; host != "" {
-		if next.Action == repair.ActionStartLearner && next.Note != "" {
-			b.WriteString("Did you do this already? Then only wait: it is copying. If not: ")
-		}
-		if len(p.LaterSteps) > 0 && p.LaterSteps[0].Command != "" {
-			escape.Fprintf(&b, "Paste the first script on %s. Once it says DONE, paste the second on %s. "+
-				"Then run this again: %s --stopped=%s\n",
-				cli.EscapeText(host), cli.EscapeText(p.LaterSteps[0].RunOnHost), rerunCommand, next.Member)
-			return b.String()
-		}
-		b.WriteString("Paste that on " + cli.EscapeText(host) + ". ")
-	}
-	if len(next.Choices) == 0 || next.Action == repair.ActionStart {
-		b.WriteString("Then run this again: " + rerunCommand)
-	}
-	b.WriteString("\n")
-	return b.String()
-}
-
-// formatKnownMembers returns a comma-separated list of ids, each as "name (ID)"
-// if the repair file has a name for it.
-func (p *savedPlan) formatKnownMembers(ids []quorum.MemberID) string {
-	var labels []string
-	for _, id := range ids {
-		label := id.String()
-		for _, m := range p.file.Progress.KnownMembers {
-			if m.ID == id && m.Name != "" {
-				label = cli.EscapeText(m.Name) + " (" + label + ")"
-			}
-		}
-		labels = append(labels, label)
-	}
-	return strings.Join(labels, ", ")
 }

@@ -181,8 +181,7 @@ func (o *simulatedOperator) performStep(step report.RepairStep) {
 	m := o.findMember(step.MemberID)
 	switch step.Action {
 	case report.ActionSaveSnapshot:
-		words := strings.Fields(step.Command)
-		o.createEmptySnapshotFiles(words[len(words)-1])
+		o.createEmptySnapshotFiles(bundleDirIn(o.T, o.dir))
 	case report.ActionStop:
 		if m != nil {
 			m.Kill()
@@ -211,6 +210,20 @@ func (o *simulatedOperator) performStep(step report.RepairStep) {
 		o.checkAndPromote(m)
 	}
 	o.pickChoice(step, m)
+}
+
+// bundleDirIn returns the snapshot directory of the newest repair in dir.
+func bundleDirIn(t *testing.T, dir string) string {
+	t.Helper()
+	files, _ := filepath.Glob(dir + "/repair-*.json")
+	if len(files) == 0 {
+		t.Fatalf("no repair file in %s", dir)
+	}
+	startedAt, err := time.Parse(repairFileNameLayout, filepath.Base(files[len(files)-1]))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return filepath.Join(dir, startedAt.Format(bundleDirNameLayout))
 }
 
 // createEmptySnapshotFiles creates a placeholder for the snapshot file of each

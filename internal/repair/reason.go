@@ -1,0 +1,161 @@
+package repair
+
+import "fmt"
+
+// A Reason explains why a step is needed. Its values appear in JSON output.
+// Package repairtext puts them into words.
+type Reason string
+
+const (
+	// ReasonRebootstrapped means that the member has lost its data and runs a
+	// new cluster, whose writes never reach the real one.
+	ReasonRebootstrapped Reason = "rebootstrapped"
+	// ReasonKeysNowEqual means that a replaced member has the same keys as the
+	// others, but may still diverge in revisions or leases.
+	ReasonKeysNowEqual Reason = "keys_now_equal"
+	// ReasonNotFullyScanned means that a kept member has keys that have not been
+	// compared.
+	ReasonNotFullyScanned Reason = "not_fully_scanned"
+	// ReasonElectionPending means that the running voters are a quorum, but have
+	// no leader yet.
+	ReasonElectionPending Reason = "election_pending"
+	// ReasonComparedVoterDown means that quorum depends on a member that went
+	// down after its data had been compared.
+	ReasonComparedVoterDown Reason = "compared_voter_down"
+	// ReasonNoMemberResponds means that no member can be queried until a quorum
+	// is running.
+	ReasonNoMemberResponds Reason = "no_member_responds"
+	// ReasonTiebreaker means that no majority agrees, and that the database of a
+	// member that is down may decide.
+	ReasonTiebreaker Reason = "tiebreaker"
+	// ReasonNoMajority means that no majority agrees, and that no other member
+	// can be consulted.
+	ReasonNoMajority Reason = "no_majority"
+	// ReasonNoSnapshot means that no snapshot file has been saved for this repair.
+	ReasonNoSnapshot Reason = "no_snapshot"
+	// ReasonNoKeptMemberRuns means that all kept members are down.
+	ReasonNoKeptMemberRuns Reason = "no_kept_member_runs"
+	// ReasonVoteNeeded means that no member can be removed without the vote of a
+	// member that is down.
+	ReasonVoteNeeded Reason = "vote_needed"
+	// ReasonQuorumUnrecoverable means that there is no leader, and no voter left
+	// to start.
+	ReasonQuorumUnrecoverable Reason = "quorum_unrecoverable"
+	// ReasonReplacedUnreachable means that a replaced member counts toward the
+	// quorum size without contributing a vote.
+	ReasonReplacedUnreachable Reason = "replaced_unreachable"
+	// ReasonLeaderIsReplaced means that the leader is a replaced member.
+	ReasonLeaderIsReplaced Reason = "leader_is_replaced"
+	// ReasonStopWouldLoseQuorum means that a replaced member has to vote for its
+	// own removal.
+	ReasonStopWouldLoseQuorum Reason = "stop_would_lose_quorum"
+	// ReasonShortenOutage means that the member has to start during a write
+	// outage, which copying its data would prolong.
+	ReasonShortenOutage Reason = "shorten_outage"
+	// ReasonReplacedRunning means that a replaced member is running.
+	ReasonReplacedRunning Reason = "replaced_running"
+	// ReasonReplacedStillLeads means that a replaced member is unreachable, but
+	// that other members follow it.
+	ReasonReplacedStillLeads Reason = "replaced_still_leads"
+	// ReasonReplacedMayRestart means that a replaced member is unreachable, but
+	// could return and send a snapshot to a kept member that has to start.
+	ReasonReplacedMayRestart Reason = "replaced_may_restart"
+	// ReasonKeptMemberDown means that a kept member is down, and that no replaced
+	// member can send it a snapshot.
+	ReasonKeptMemberDown Reason = "kept_member_down"
+	// ReasonAlarmActive means that the CORRUPT alarm is active although no
+	// divergent member is running.
+	ReasonAlarmActive Reason = "alarm_active"
+	// ReasonReplacedStopped means that a replaced member is down.
+	ReasonReplacedStopped Reason = "replaced_stopped"
+	// ReasonMemberMissing means that a removed member has not been added again.
+	ReasonMemberMissing Reason = "member_missing"
+	// ReasonLearnerNotRunning means that a learner is listed but unreachable.
+	ReasonLearnerNotRunning Reason = "learner_not_running"
+	// ReasonLearnerDiverged means that a learner disagrees with the voters.
+	ReasonLearnerDiverged Reason = "learner_diverged"
+	// ReasonLearnerTimedOut means that a learner did not become reachable in time.
+	ReasonLearnerTimedOut Reason = "learner_timed_out"
+	// ReasonLearnerRunning means that a learner is running and can be verified.
+	ReasonLearnerRunning Reason = "learner_running"
+	// ReasonOutOfSync means that the following step relies on a member that does
+	// not follow the leader or is behind.
+	ReasonOutOfSync Reason = "out_of_sync"
+	// ReasonNoLeader means that without a leader, it is unknown which members a
+	// quorum can rely on.
+	ReasonNoLeader Reason = "no_leader"
+	// ReasonAllAgree means that all members are voters and agree.
+	ReasonAllAgree Reason = "all_agree"
+)
+
+// A Warning identifies a circumstance that the operator has to know about before
+// a step is performed.
+type Warning string
+
+const (
+	// WarningMinimalQuorum means that after the step, no further member may fail.
+	WarningMinimalQuorum Warning = "minimal_quorum"
+	// WarningMajorityUnverified means that the majority might agree only because
+	// of a snapshot transfer, while a replaced member may have unique data.
+	WarningMajorityUnverified Warning = "majority_unverified"
+	// WarningSharedVote means that one of the members that agree may have
+	// received a snapshot from another.
+	WarningSharedVote Warning = "shared_vote"
+	// WarningMayBeOverwritten means that the member may receive a snapshot from a
+	// leader whose data is wrong, which no order of steps can rule out. Data that
+	// only the member had then survives only in the copy that the step makes.
+	WarningMayBeOverwritten Warning = "may_be_overwritten"
+	// WarningScanFailed means that the previous attempt to compare all keys
+	// failed too.
+	WarningScanFailed Warning = "scan_failed"
+	// WarningAlreadyRequested means that the operator has been instructed to
+	// start the learner before, so it may be receiving its data.
+	WarningAlreadyRequested Warning = "already_requested"
+	// WarningWasLearner means that the member was a learner before the repair.
+	WarningWasLearner Warning = "was_learner"
+)
+
+// An Outcome is a result of a step that only the operator can observe.
+type Outcome string
+
+const (
+	// OutcomeFileMatches means that the inspected database agrees with the members.
+	OutcomeFileMatches Outcome = "file_matches"
+	// OutcomeMembersCorrect means that the operator has decided that the members
+	// have the correct data.
+	OutcomeMembersCorrect Outcome = "members_correct"
+	// OutcomeKeysRewritten means that the members agree because clients have
+	// rewritten the divergent keys.
+	OutcomeKeysRewritten Outcome = "keys_rewritten"
+	// OutcomeMemberStopped means that the step's member will not restart on its own.
+	OutcomeMemberStopped Outcome = "member_stopped"
+	// OutcomeStartFailed means that the step's member cannot be started.
+	OutcomeStartFailed Outcome = "start_failed"
+)
+
+// A KeepProblem is a reason to reject the members given with --keep.
+type KeepProblem string
+
+const (
+	// KeepUnknownMember means that a member is not in the member list.
+	KeepUnknownMember KeepProblem = "unknown_member"
+	// KeepOverrulesMajority means that a member disagrees with a majority.
+	KeepOverrulesMajority KeepProblem = "overrules_majority"
+	// KeepAllDown means that all the members are down, and could be overwritten
+	// by a snapshot when they start.
+	KeepAllDown KeepProblem = "all_down"
+	// KeepMembersDisagree means that the members disagree with each other.
+	KeepMembersDisagree KeepProblem = "members_disagree"
+)
+
+// A KeepError reports that the members given with --keep cannot be kept.
+type KeepError struct {
+	Problem KeepProblem
+	// Member is set for KeepUnknownMember and KeepOverrulesMajority.
+	Member ID
+	// Subject is the [Divergence.Subject] for KeepMembersDisagree.
+	Subject string
+}
+
+// Error returns the problem's code. Use repairtext.DescribeError for operators.
+func (e *KeepError) Error() string { return fmt.Sprintf("invalid --keep: %s", e.Problem) }

@@ -1,0 +1,300 @@
+// Package repairtext puts repair plans into words. [Describe] converts the
+// planner's typed plan into a [report.RepairPlan] with explanations and command
+// lines, and the Format functions lay that out for a terminal. The package
+// performs no I/O.
+//
+// The reader is an on-call engineer who has never used Parallax. Every step
+// therefore names its member, says where each command runs, and states the
+// risk, the data loss and the rollback before the command that causes them.
+//
+// Member names, URLs and keys come from etcd and are untrusted. Describe quotes
+// them in command lines, and the Format functions escape them in all text.
+package repairtext
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// Environment describes how etcd is installed, and how to invoke Parallax.
+type Environment struct {
+	// Platform selects the instructions for steps on a member's host.
+	Platform Platform
+	// PortableCommand returns a command line that works on any host. It consists
+	// of "parallax", args, and the flags that connect to urls.
+	PortableCommand func(urls []string, args string) string
+	// NextCommand is the "parallax repair next" command line for this host,
+	// without flags that apply to a single run, such as --keep and --yes.
+	NextCommand string
+	// LostKeysCommand is the "parallax repair lost-keys" command line for this
+	// host. If empty, PortableCommand is used.
+	LostKeysCommand string
+	// CredentialFiles lists the files that PortableCommand refers to.
+	CredentialFiles []string
+	// StateDir is the directory that holds the progress and the snapshot.
+	StateDir string
+}
+
+// A describer holds the inputs of [Describe].
+type describer struct {
+	plan     repair.Plan
+	state    repair.ClusterState
+	env      Environment
+	platform platform
+}
+
+// Describe returns plan with its explanations and commands. state is the input
+// of [repair.NewPlan], with Progress replaced by the one that NewPlan returned.
+func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *report.RepairPlan {
+	d := &describer{plan: plan, state: state, env: env, platform: platformFor(env)}
+	p := &report.RepairPlan{
+		StateDir:         env.StateDir,
+		Summary:          d.summary(),
+		Progress:         d.progress(),
+		ClusterStatus:    d.clusterStatus(),
+		Outage:           d.outage(),
+		Warning:          d.ongoingLoss(),
+		KeepMemberIDs:    formatIDs(plan.Keep),
+		ReplaceMemberIDs: formatIDs(plan.Replace),
+		KeysAtRisk:       plan.LostKeys,
+		DataAtRisk:       d.dataAtRisk(),
+		LostKeysCommands: d.lostKeysCommands(),
+		NextStep:         d.describeStep(plan.NextStep),
+	}
+	if plan.NextStep.Action == repair.ActionDone {
+		p.LeftBehind = d.leftBehind()
+	} else {
+		p.ContinueCommand = env.NextCommand
+	}
+	for _, step := range plan.CompletedSteps {
+		p.CompletedSteps = append(p.CompletedSteps, d.outlineStep(step))
+	}
+	for _, step := range plan.LaterSteps {
+		p.LaterSteps = append(p.LaterSteps, d.outlineStep(step))
+	}
+	if start := plan.PairedStart(); start != nil {
+		p.LaterSteps[0] = d.describeStep(*start)
+		p.LaterSteps[0].NextCommand = p.NextStep.NextCommand
+	}
+	return p
+}
+
+// summary says which members are replaced and which are kept.
+func (d *describer) summary() string {
+	replaced := d.replacedNames()
+	switch {
+	case d.awaitsDecision():
+		return "no majority agrees, so you have to decide which members to keep"
+	case replaced == "" && len(d.state.Progress.Unresolved) > 0:
+		return "no majority agrees, and no member has been chosen for replacement yet"
+	case replaced == "":
+		return "no member has to be replaced"
+	}
+	// A replacement that has been promoted is kept too, but is not listed twice.
+	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
+		return slices.ContainsFunc(d.replacedMembers(), func(m repair.Member) bool {
+			return m.PeerURL == d.member(id).PeerURL
+		})
+	})
+	if len(kept) == 0 {
+		return "replace " + replaced
+	}
+	return fmt.Sprintf("replace %s; keep %s", replaced, d.names(kept))
+}
+
+// progress says what the repair is doing and how many steps are complete.
+func (d *describer) progress() string {
+	replaced := d.replacedNames()
+	if d.plan.NextStep.Action == repair.ActionDone {
+		if replaced == "" {
+			return "Repair complete: no member was replaced"
+		}
+		return "Repair complete: replaced " + replaced
+	}
+	if replaced == "" || d.awaitsDecision() || d.plan.NextStep.Action == repair.ActionRestore {
+		return "Repair in progress"
+	}
+	total := len(d.plan.CompletedSteps)
+	for _, step := range d.remainingSteps() {
+		total = max(total, step.Number)
+	}
+	return fmt.Sprintf("Replacing %s: %d of %d steps complete", replaced, len(d.plan.CompletedSteps), total)
+}
+
+func (d *describer) clusterStatus() string {
+	numUp := 0
+	leader := "no leader"
+	for _, m := range d.state.Members {
+		if m.Reachable || m.AwaitingLeader {
+			numUp++
+		}
+		if m.IsLeader {
+			leader = "leader " + displayName(m)
+		}
+	}
+	status := fmt.Sprintf("%d/%d members up, %s", numUp, len(d.state.Members), leader)
+	if d.state.CorruptAlarm {
+		status += ", CORRUPT alarm blocks writes"
+	}
+	return status
+}
+
+// outage describes a loss of quorum, or returns nil if there is none.
+func (d *describer) outage() []string {
+	outage := d.plan.Outage
+	if outage == nil {
+		return nil
+	}
+	lines := []string{fmt.Sprintf("etcd has no quorum and rejects writes, with %d of %d voters down (%s).",
+		len(outage.Down), outage.NumVoters, joinNames(outage.Down))}
+	for _, m := range outage.FailedToStart {
+		lines = append(lines, fmt.Sprintf("%s is still down. If you have already started it, it has failed, and "+
+			"repeating the step will not help. For the cause, %s.", displayName(m), d.platform.logLocation(m)))
+	}
+	if len(outage.FailedToStart) > 0 {
+		return lines
+	}
+	for _, m := range outage.Down {
+		if !slices.Contains(d.plan.Replace, m.ID) {
+			lines = append(lines, fmt.Sprintf("To find out why %s is down, %s.",
+				displayName(m), d.platform.logLocation(m)))
+		}
+	}
+	return append(lines, "Start a member only when a step says so, because the order protects your data.")
+}
+
+// awaitsDecision reports whether the plan cannot continue until the operator has
+// chosen the members to keep.
+func (d *describer) awaitsDecision() bool {
+	action := d.plan.NextStep.Action
+	return action == repair.ActionInspectDataDir || action == repair.ActionChooseSurvivors
+}
+
+func (d *describer) remainingSteps() []repair.Step {
+	return append([]repair.Step{d.plan.NextStep}, d.plan.LaterSteps...)
+}
+
+// findStep returns the first of steps that applies action to the member at
+// peerURL, or nil.
+func findStep(steps []repair.Step, action repair.Action, peerURL string) *repair.Step {
+	for i, step := range steps {
+		if step.Action == action && step.PeerURL == peerURL {
+			return &steps[i]
+		}
+	}
+	return nil
+}
+
+// member returns the current or former member with the given ID. If there is
+// none, only the ID of the result is set.
+func (d *describer) member(id repair.ID) repair.Member {
+	for _, m := range slices.Concat(d.state.Members, d.state.Rebootstrapped, d.state.Progress.KnownMembers) {
+		if m.ID == id {
+			return m
+		}
+	}
+	return repair.Member{ID: id}
+}
+
+// stepMember returns the member that step applies to. A learner that has never
+// started has no name, so it gets the name of its predecessor.
+func (d *describer) stepMember(step repair.Step) repair.Member {
+	m := repair.Member{ID: step.Member, Name: step.Name, PeerURL: step.PeerURL}
+	for _, known := range d.state.Progress.KnownMembers {
+		if known.PeerURL == m.PeerURL {
+			m.Name = cmp.Or(m.Name, known.Name)
+		}
+	}
+	return m
+}
+
+// replacedMembers returns the voters that the repair replaces or has replaced.
+func (d *describer) replacedMembers() []repair.Member {
+	var members []repair.Member
+	for _, id := range d.state.Progress.ToReplace {
+		if m := d.member(id); !m.IsLearner {
+			members = append(members, m)
+		}
+	}
+	return members
+}
+
+// replacedNames lists the members that the repair replaces or has replaced,
+// including learners. Successive members at one peer URL count as one.
+func (d *describer) replacedNames() string {
+	var members []repair.Member
+	for _, id := range d.state.Progress.ToReplace {
+		m := d.member(id)
+		if !slices.ContainsFunc(members, func(other repair.Member) bool { return other.PeerURL == m.PeerURL }) {
+			members = append(members, m)
+		}
+	}
+	return joinNames(members)
+}
+
+// names returns the names of the given members as an English list.
+func (d *describer) names(ids []repair.ID) string {
+	var members []repair.Member
+	for _, id := range ids {
+		members = append(members, d.member(id))
+	}
+	return joinNames(members)
+}
+
+func joinNames(members []repair.Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, displayName(m))
+	}
+	return report.JoinWords(names)
+}
+
+// displayName returns the member's name, or else its ID or its peer URL.
+func displayName(m repair.Member) string {
+	if m.Name == "" && m.ID == 0 {
+		return m.PeerURL
+	}
+	return cmp.Or(m.Name, m.ID.String())
+}
+
+// nameAndHost returns a label such as "cp1 (10.0.0.1)".
+func nameAndHost(m repair.Member) string {
+	name, host := displayName(m), hostname(m.PeerURL)
+	if host == "" || host == name {
+		return name
+	}
+	return name + " (" + host + ")"
+}
+
+// hostname returns the host in the first of the comma-separated URLs, or "" if
+// that URL is invalid.
+func hostname(urls string) string {
+	first, _, _ := strings.Cut(urls, ",")
+	u, err := url.Parse(first)
+	if err != nil {
+		return ""
+	}
+	return u.Hostname()
+}
+
+func formatIDs(ids []repair.ID) []string {
+	var texts []string
+	for _, id := range ids {
+		texts = append(texts, id.String())
+	}
+	return texts
+}
+
+// byNumber returns singular if n is 1, and plural otherwise.
+func byNumber(n int, singular, plural string) string {
+	if n == 1 {
+		return singular
+	}
+	return plural
+}

@@ -1,0 +1,261 @@
+package repairtext
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// FormatOverview returns the part of the output of "parallax diagnose" that
+// describes the plan: the data at risk, one line per step, and how to continue.
+func FormatOverview(p *report.RepairPlan) string {
+	var w writer
+	w.outage(p)
+	if p.NextStep.Action == report.ActionDone {
+		w.line(p.Progress + ".")
+		w.result(p)
+		return w.String()
+	}
+	if p.Warning != "" {
+		w.paragraph("WARNING: ", p.Warning)
+	}
+	if p.DataAtRisk != "" {
+		w.dataLoss("Data at risk: ", p.DataAtRisk, p.LostKeysCommands)
+	}
+	w.blankLine()
+
+	w.line("Repair plan: " + p.Summary + ".")
+	var rows [][]string
+	addRow := func(status string, step report.RepairStep) {
+		number, actor, description := "", "you", escape.Text(step.Description)
+		if step.Number > 0 {
+			number = strconv.Itoa(step.Number)
+		}
+		if step.Automatic {
+			actor = "Parallax"
+		}
+		if step.PausesWrites && status != "done" {
+			description += " (WRITE OUTAGE)"
+		}
+		rows = append(rows, []string{number, status, actor, description})
+	}
+	for _, step := range p.CompletedSteps {
+		addRow("done", step)
+	}
+	addRow("next", p.NextStep)
+	for _, step := range p.LaterSteps {
+		addRow("", step)
+	}
+	for _, line := range report.FormatTable([]string{"STEP", "STATUS", "BY", "ACTION"}, rows) {
+		w.line("  " + line)
+	}
+	w.line("To continue, run the following command. It explains each step, and asks before it changes anything.")
+	w.command("  ", p.ContinueCommand)
+	return w.String()
+}
+
+// FormatStep returns the output of "parallax repair next" for the next step. If
+// Parallax performs the step, the request for confirmation has to follow.
+func FormatStep(p *report.RepairPlan) string {
+	var w writer
+	step := p.NextStep
+	w.outage(p)
+	w.line(p.Progress + ". Cluster: " + p.ClusterStatus + ".")
+	if step.Action == report.ActionDone {
+		w.result(p)
+		return w.String()
+	}
+	// For these reasons, the step itself gives the same warning.
+	explainsLoss := slices.Contains(
+		[]repair.Reason{repair.ReasonReplacedRunning, repair.ReasonRebootstrapped}, repair.Reason(step.ReasonCode))
+	if p.Warning != "" && !explainsLoss {
+		w.paragraph("WARNING: ", p.Warning)
+	}
+
+	w.step(p, step, "")
+	isPaired := len(p.LaterSteps) > 0 && p.LaterSteps[0].Instruction != ""
+	if isPaired {
+		w.step(p, p.LaterSteps[0], fmt.Sprintf(
+			"Do this as soon as step %d has succeeded, to end the outage. Do NOT do it if step %[1]d failed.",
+			step.Number))
+		w.blankLine()
+	}
+	w.followUp(step, isPaired)
+	return w.String()
+}
+
+// FormatContinuation returns the text to print after a step has been performed.
+// p is the plan that was computed afterwards.
+func FormatContinuation(p *report.RepairPlan) string {
+	if p.NextStep.Action == report.ActionDone {
+		return FormatStep(p)
+	}
+	var w writer
+	w.outage(p)
+	w.line("Next: " + p.NextStep.Description + ". To continue, run:")
+	w.command("  ", p.ContinueCommand)
+	return w.String()
+}
+
+// lineWidth is the number of columns at which paragraphs are wrapped. Commands
+// are never wrapped, so that they can be copied.
+const lineWidth = 100
+
+// A writer builds text for a terminal. Its methods escape their arguments.
+type writer struct{ strings.Builder }
+
+func (w *writer) line(text string) { w.WriteString(escape.Text(text) + "\n") }
+
+// blankLine ends a section, unless nothing has been written yet.
+func (w *writer) blankLine() {
+	if w.Len() > 0 && !strings.HasSuffix(w.String(), "\n\n") {
+		w.WriteString("\n")
+	}
+}
+
+func (w *writer) command(indent, command string) {
+	for line := range strings.Lines(command) {
+		w.line(indent + strings.TrimSuffix(line, "\n"))
+	}
+}
+
+// wordPattern matches the units of wrapping. Quoted text counts as one word,
+// because it is a key or a command.
+var wordPattern = regexp.MustCompile(`(?:"[^"]*"|\S)+`)
+
+// paragraph writes label and text, and aligns continuation lines with the start
+// of text. It writes nothing if text is empty.
+func (w *writer) paragraph(label, text string) {
+	line, isEmpty := label, true
+	for _, word := range wordPattern.FindAllString(escape.Text(text), -1) {
+		switch {
+		case isEmpty:
+			line, isEmpty = line+word, false
+		case utf8.RuneCountInString(line+" "+word) > lineWidth:
+			w.line(line)
+			line = strings.Repeat(" ", len(label)) + word
+		default:
+			line += " " + word
+		}
+	}
+	if !isEmpty {
+		w.line(line)
+	}
+}
+
+func (w *writer) outage(p *report.RepairPlan) {
+	label := "OUTAGE: "
+	for _, text := range p.Outage {
+		w.paragraph(label, text)
+		label = strings.Repeat(" ", len(label))
+	}
+	w.blankLine()
+}
+
+// dataLoss writes a description of lost data, followed by the commands that list
+// the keys.
+func (w *writer) dataLoss(label, text string, commands []report.LostKeysCommand) {
+	indent := strings.Repeat(" ", len(label))
+	for _, c := range commands {
+		w.paragraph(label, text+" "+c.Instruction)
+		w.command(indent+"  ", c.Command)
+		label, text = indent, ""
+	}
+	w.paragraph(label, text)
+}
+
+// step writes the explanation of step and how to perform it. If timing is not
+// empty, it precedes the instruction.
+func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing string) {
+	w.blankLine()
+	if step.Number > 0 {
+		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
+	} else {
+		w.line("Before the next step: " + step.Description)
+	}
+	var lostKeys []report.LostKeysCommand
+	if step.Action == report.ActionStop || step.Action == report.ActionRemove {
+		lostKeys = slices.DeleteFunc(slices.Clone(p.LostKeysCommands), func(c report.LostKeysCommand) bool {
+			return c.MemberID != step.MemberID
+		})
+	}
+	w.paragraph("  Why:       ", step.Reason)
+	w.paragraph("  Risk:      ", step.Risk)
+	w.dataLoss("  Data loss: ", step.DataLoss, lostKeys)
+	w.paragraph("  Rollback:  ", step.Rollback)
+	for _, warning := range step.Warnings {
+		w.paragraph("  WARNING:   ", warning)
+	}
+	for _, note := range step.Notes {
+		w.paragraph("  Note:      ", note)
+	}
+
+	if step.Automatic && step.Number > 0 {
+		w.blankLine()
+		w.line("Parallax performs this step itself, from this host.")
+	}
+	if step.Instruction == "" {
+		return
+	}
+	w.blankLine()
+	w.paragraph("", timing)
+	if step.Prerequisite != "" {
+		w.line(step.Prerequisite)
+	}
+	w.paragraph("", step.Instruction)
+	w.command("  ", step.Command)
+	if step.ProcedureURL != "" {
+		w.line("  See " + step.ProcedureURL)
+	}
+}
+
+// followUp writes the commands with which the operator continues after step.
+func (w *writer) followUp(step report.RepairStep, isPaired bool) {
+	choices := step.Choices
+	switch {
+	case step.Automatic:
+		return
+	case isPaired:
+		w.line("After both steps, back in this terminal: " + step.NextCommand)
+		return
+	case step.NextCommand == "" && len(choices) > 0:
+		w.blankLine()
+		w.line("Choose ONE of these commands, and run it in this terminal. Their order is not a recommendation.")
+	case step.NextCommand != "" && (len(choices) == 0 || choices[0].Command != step.NextCommand):
+		w.line("Then, back in this terminal: " + step.NextCommand)
+	}
+	for _, c := range choices {
+		if step.NextCommand == "" {
+			w.paragraph("  ", c.Condition+":")
+			w.command("    ", c.Command)
+			continue
+		}
+		w.paragraph("", c.Condition+", run in this terminal:")
+		w.command("  ", c.Command)
+	}
+}
+
+// result writes the outcome of a complete repair.
+func (w *writer) result(p *report.RepairPlan) {
+	w.line(p.NextStep.Reason)
+	if p.DataAtRisk != "" {
+		w.blankLine()
+		w.dataLoss("Data loss: ", p.DataAtRisk, p.LostKeysCommands)
+	}
+	if len(p.LeftBehind) == 0 {
+		return
+	}
+	w.blankLine()
+	w.paragraph("", "The repair left these files behind. They contain every secret in the cluster. Delete them "+
+		"only after you have taken a new backup and recovered any lost values that you need.")
+	for _, item := range p.LeftBehind {
+		w.paragraph("  - ", item)
+	}
+}

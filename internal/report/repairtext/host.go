@@ -1,0 +1,189 @@
+package repairtext
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// hostPlatform is a platform on which the operator runs Parallax's own commands
+// on a member's host: kubeadm or systemd.
+type hostPlatform struct {
+	// isKubeadm is false for systemd, and if the platform is unknown.
+	isKubeadm bool
+}
+
+// hostSubcommands maps the actions that are performed on a member's host to the
+// subcommands of "parallax repair".
+var hostSubcommands = map[repair.Action]string{
+	repair.ActionInspectDataDir: "inspect-member",
+	repair.ActionBackUpDataDir:  "back-up-member",
+	repair.ActionStop:           "stop-member",
+	repair.ActionStart:          "start-member",
+	repair.ActionStartLearner:   "rejoin-member",
+	repair.ActionRestoreConfig:  "restore-config",
+}
+
+func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+	if step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers {
+		p.instructControllers(step, out)
+		return
+	}
+	subcommand, ok := hostSubcommands[step.Action]
+	if !ok {
+		return
+	}
+
+	m := d.stepMember(step)
+	args := "repair " + subcommand
+	if step.Action != repair.ActionRestoreConfig {
+		args += " --id " + m.ID.String()
+	}
+	if step.SkipCorruptCheck {
+		args += " --skip-corrupt-check"
+	}
+	if step.AllowsQuorumLoss {
+		args += " --allow-quorum-loss"
+	}
+	out.Host = hostname(m.PeerURL)
+	out.Instruction = "On " + nameAndHost(m) + ", as root:"
+	out.Command = d.portableCommand(m, args)
+	out.Prerequisite = d.prerequisite(step)
+
+	switch step.Action {
+	case repair.ActionBackUpDataDir:
+		out.Command = "parallax " + args // It does not connect to etcd.
+	case repair.ActionStop:
+		if step.CanRollBack {
+			out.Rollback = fmt.Sprintf(`Before step %d only: "parallax repair start-member --id %s" on that host.`,
+				step.Number+1, m.ID)
+		}
+	case repair.ActionInspectDataDir:
+		option := "systemd.mask=etcd.service (with kubeadm, systemd.mask=kubelet.service)"
+		if p.isKubeadm {
+			option = "systemd.mask=kubelet.service"
+		}
+		out.Notes = append(out.Notes, "If the host is powered off, boot it with the kernel option "+option+
+			", so that etcd does not start. After the command, reboot without that option.")
+	}
+	if note := diskSpace("This needs about %s of free space on etcd's disk.", step); note != "" {
+		out.Notes = append(out.Notes, note)
+	}
+}
+
+func (p hostPlatform) instructControllers(step repair.Step, out *report.RepairStep) {
+	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
+	if step.Action == repair.ActionStartControllers {
+		command = "parallax repair start-controllers"
+		instruction = "On every control plane node, one node at a time, as root:"
+	}
+	if !p.isKubeadm {
+		out.Instruction = fmt.Sprintf("%s With kubeadm, run %q as root on each node.",
+			controllersTask(step.Action), command)
+		return
+	}
+	out.Instruction, out.Command = instruction, command
+	if step.Action == repair.ActionStopControllers {
+		out.Rollback = `Run "parallax repair start-controllers" on the same nodes.`
+		out.Prerequisite = "Each node needs this parallax binary. Copy it with scp to those that lack it."
+	}
+}
+
+// prerequisite says what to copy to the host of step, or returns "" if an earlier
+// step has said so.
+func (d *describer) prerequisite(step repair.Step) string {
+	if slices.ContainsFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
+		return hostSubcommands[earlier.Action] != "" && earlier.PeerURL == step.PeerURL
+	}) {
+		return ""
+	}
+	name := displayName(d.stepMember(step))
+	if len(d.env.CredentialFiles) == 0 {
+		return name + " needs this parallax binary. If it is missing there, copy it with scp to /usr/local/bin."
+	}
+	if step.Action == repair.ActionBackUpDataDir {
+		return name + " needs this parallax binary, and later " + report.JoinWords(d.env.CredentialFiles) +
+			". Copy any that it lacks with scp."
+	}
+	return name + " needs this parallax binary and the files named in the command. Copy any that it lacks with scp."
+}
+
+// portableCommand returns a command line for the host of target. It connects to
+// the kept members that are reachable, or else to any other member.
+func (d *describer) portableCommand(target repair.Member, args string) string {
+	var kept, others, all []string
+	for _, m := range d.state.Members {
+		if m.ClientURL == "" {
+			continue
+		}
+		all = append(all, m.ClientURL)
+		// On another host, a loopback address would lead to the target itself.
+		isLocalOnly := isLoopback(hostname(m.ClientURL)) && !isLoopback(hostname(target.PeerURL))
+		if m.PeerURL == target.PeerURL || isLocalOnly {
+			continue
+		}
+		others = append(others, m.ClientURL)
+		if m.Reachable && slices.Contains(d.plan.Keep, m.ID) {
+			kept = append(kept, m.ClientURL)
+		}
+	}
+	switch {
+	case len(kept) > 0:
+		return d.env.PortableCommand(kept, args)
+	case len(others) > 0:
+		return d.env.PortableCommand(others, args)
+	}
+	return d.env.PortableCommand(all, args)
+}
+
+func isLoopback(host string) bool {
+	addr, err := netip.ParseAddr(host)
+	return host == "localhost" || err == nil && addr.IsLoopback()
+}
+
+const staticPodLog = "read /var/log/pods/kube-system_etcd-*/etcd/*.log"
+
+func (p hostPlatform) logLocation(m repair.Member) string {
+	if p.isKubeadm {
+		return staticPodLog + " on " + nameAndHost(m)
+	}
+	return `run "journalctl -u etcd" on ` + nameAndHost(m) + ", or with kubeadm, " + staticPodLog + " there"
+}
+
+func (hostPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand {
+	return report.LostKeysCommand{
+		Instruction: "on " + nameAndHost(m) + ", as root:",
+		Host:        hostname(m.PeerURL),
+		Command:     d.portableCommand(m, "repair lost-keys --id "+m.ID.String()),
+	}
+}
+
+func (hostPlatform) leftBehind(d *describer) []string {
+	var items []string
+	for _, id := range d.state.Progress.ToReplace {
+		m := d.member(id)
+		wasStopped := slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
+			return step.Action == repair.ActionStop && step.Member == id
+		})
+		item := fmt.Sprintf("On %s: member.%s in etcd's data directory", nameAndHost(m), id)
+		switch {
+		case wasStopped:
+			items = append(items, item+", and any separate WAL directory with that suffix")
+		case !d.isWiped(m):
+			items = append(items, item+", if the old data was still there")
+		}
+	}
+	for _, step := range d.plan.CompletedSteps {
+		if step.Action != repair.ActionStart && step.Action != repair.ActionBackUpDataDir {
+			continue
+		}
+		item := fmt.Sprintf("On %s: copy.%s in etcd's data directory", nameAndHost(d.stepMember(step)), step.Member)
+		if !slices.Contains(items, item) {
+			items = append(items, item)
+		}
+	}
+	return items
+}

@@ -1,0 +1,56 @@
+package repairtext
+
+import (
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A Platform is a way of running etcd. Except for PlatformStatefulSet, its values
+// are the installer names that package config detects.
+type Platform string
+
+// These platforms are known. Any other value is treated as PlatformSystemd.
+const (
+	// PlatformSystemd also stands for an unknown platform, because the commands
+	// on a member's host detect kubeadm and systemd themselves.
+	PlatformSystemd     Platform = ""
+	PlatformKubeadm     Platform = "kubeadm"
+	PlatformK3s         Platform = "k3s"
+	PlatformRKE2        Platform = "RKE2"
+	PlatformOpenShift   Platform = "OpenShift"
+	PlatformKOps        Platform = "kOps"
+	PlatformTalos       Platform = "Talos"
+	PlatformStatefulSet Platform = "StatefulSet"
+)
+
+// A platform supplies the wording that depends on how etcd is run.
+type platform interface {
+	// instruct tells the operator how to perform step. It is called last, for
+	// every step, and may change any field of out.
+	instruct(d *describer, step repair.Step, out *report.RepairStep)
+	// logLocation returns a clause such as `run "journalctl -u etcd" on cp1`.
+	logLocation(m repair.Member) string
+	// lostKeysCommand returns the command that reads the data of m after m has
+	// been stopped. Its Instruction continues the words "To list them, run".
+	lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand
+	// leftBehind lists the data directories that remain after the repair.
+	leftBehind(d *describer) []string
+}
+
+func platformFor(env Environment) platform {
+	if v, ok := vendors[env.Platform]; ok {
+		return v
+	}
+	return hostPlatform{isKubeadm: env.Platform == PlatformKubeadm}
+}
+
+// controllersTask says what has to be achieved in a step that stops or starts the
+// Kubernetes controllers, where Parallax has no command for it.
+func controllersTask(action repair.Action) string {
+	if action == repair.ActionStopControllers {
+		return "On every control plane node, stop kube-controller-manager and kube-scheduler so that they do not " +
+			`restart on their own. See "parallax runbook kubernetes".`
+	}
+	return "Restart kube-apiserver on one control plane node at a time. Then start kube-controller-manager and " +
+		"kube-scheduler on every node where you stopped them."
+}

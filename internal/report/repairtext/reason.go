@@ -1,0 +1,147 @@
+package repairtext
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// reasonTexts explains each reason. See [describer.expand] for the placeholders.
+var reasonTexts = map[repair.Reason]string{
+	repair.ReasonRebootstrapped: "{member} lost its data and started a separate cluster. Writes that it " +
+		"acknowledges never reach this cluster.",
+	repair.ReasonKeysNowEqual: "All keys are equal now. {member} is replaced only if its revisions or leases " +
+		"still differ.",
+	repair.ReasonNotFullyScanned: "Not all keys of {member} have been compared. If it has diverged too, a new " +
+		"member could copy its data.",
+	repair.ReasonElectionPending: "Enough members are running for a quorum, but they have not elected a leader yet.",
+	repair.ReasonComparedVoterDown: "There is no quorum without {member}, and its data was compared before it " +
+		"went down.",
+	repair.ReasonNoMemberResponds: "No member responds to requests until a quorum is running.",
+	repair.ReasonTiebreaker: "No majority agrees on {unresolved}. {member} is down, and its database can break " +
+		"the tie.",
+	repair.ReasonNoMajority: "No majority agrees on {unresolved}, and no other member can break the tie. " +
+		"Parallax cannot tell which data is correct, and does not recommend a side.",
+	repair.ReasonNoSnapshot:       "If the repair goes wrong, you can restore the cluster from this snapshot.",
+	repair.ReasonNoKeptMemberRuns: "{member} has the data to keep, and no other member with that data is running.",
+	repair.ReasonVoteNeeded: "There is no quorum without the vote of {member}, and no member can be removed " +
+		"without a quorum.",
+	repair.ReasonQuorumUnrecoverable: "There is no leader, and no member is left that could be started to " +
+		"regain quorum.",
+	repair.ReasonReplacedUnreachable: "{member} is being replaced and is down. While it is listed, it counts " +
+		"toward the quorum size without voting.",
+	repair.ReasonLeaderIsReplaced: "The current leader is being replaced. A leader can send its database to " +
+		"other members, so a kept member has to take over.",
+	repair.ReasonStopWouldLoseQuorum: "{member} is being replaced. It is removed while it is running, because " +
+		"stopping it first would lose quorum.",
+	repair.ReasonShortenOutage: "{member} has to start during a later write outage. Copying its data now makes " +
+		"that outage shorter.",
+	repair.ReasonReplacedRunning: "Until it is stopped, this member may be acknowledging writes that will be lost.",
+	repair.ReasonReplacedStillLeads: "{member} does not respond to Parallax, but it is running: the other members " +
+		"follow it as their leader.",
+	repair.ReasonReplacedMayRestart: "{member} does not respond, but it may restart on its own. It could then " +
+		"overwrite the kept member that starts next with its divergent data.",
+	repair.ReasonKeptMemberDown: "{member} is kept, and no divergent member is running that could overwrite " +
+		"its data.",
+	repair.ReasonAlarmActive: "The alarm blocks all writes. No divergent member is running any more that would " +
+		"raise it again.",
+	repair.ReasonReplacedStopped: "{member} is down. It has to leave the member list before it can rejoin with " +
+		"an empty data directory.",
+	repair.ReasonMemberMissing:     "{member} rejoins as a learner, which has no vote until its data has been verified.",
+	repair.ReasonLearnerNotRunning: "{member} receives a fresh copy of the data from the leader.",
+	repair.ReasonLearnerDiverged:   "The data of the learner {member} differs from that of the voters.",
+	repair.ReasonLearnerTimedOut: "The learner {member} did not come up in time, so it is removed and added " +
+		"again. For the cause, {log}.",
+	repair.ReasonLearnerRunning: "{member} is running as a learner. It gets a vote only if all of its keys match.",
+	repair.ReasonOutOfSync: "{member} responds to clients, but it is behind or does not follow the leader. The " +
+		"next step relies on it.",
+	repair.ReasonNoLeader: "There is no leader, so Parallax cannot tell which members a quorum can rely on.",
+	repair.ReasonAllAgree: "All members are running, are voters, and have the same data.",
+}
+
+// expand replaces the placeholders in text: {member} by the name of the step's
+// member, {log} by the location of its log, and {unresolved} by the keys on
+// which no majority agrees.
+func (d *describer) expand(text string, step repair.Step) string {
+	unresolved := "the differences that an earlier run found"
+	if len(d.plan.Unresolved) > 0 {
+		unresolved = listSubjects(d.plan.Unresolved)
+	}
+	m := d.stepMember(step)
+	return strings.NewReplacer(
+		"{member}", displayName(m), "{log}", d.platform.logLocation(m), "{unresolved}", unresolved,
+	).Replace(text)
+}
+
+// addWarning adds the text for one of the planner's warnings to out.
+func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.RepairStep) {
+	warn := func(text string) { out.Warnings = append(out.Warnings, d.expand(text, step)) }
+	switch w {
+	case repair.WarningMinimalQuorum:
+		out.Risk = d.minimalQuorumRisk(step)
+	case repair.WarningMajorityUnverified:
+		// The stop step carries this warning too, but always follows the
+		// snapshot, and already says that the minority can be correct.
+		if step.Action == repair.ActionSaveSnapshot {
+			warn("The majority could agree only because one member copied another in a raft snapshot. To rule " +
+				`that out, see "parallax runbook sides", or compare an older backup by running ` +
+				`"parallax check-snapshot FILE" with --endpoints.`)
+		}
+	case repair.WarningSharedVote:
+		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +
+			"in a raft snapshot, including any corruption.")
+	case repair.WarningMayBeOverwritten:
+		if step.Action == repair.ActionSaveSnapshot {
+			warn("Do not restart {member} until the other members have been removed, because they could overwrite " +
+				"its data. Whatever only {member} had would then survive only in this snapshot.")
+			return
+		}
+		out.DataLoss = d.expand("If {member} is far behind, the leader overwrites its database. Whatever only "+
+			"{member} had then survives only in the copy that this step makes.", step)
+	case repair.WarningScanFailed:
+		warn("The previous attempt to compare all keys failed too. Fix the problem that it reported first. " +
+			`"parallax check" shows it again.`)
+	case repair.WarningAlreadyRequested:
+		warn("If you have already done this, do not repeat it: {member} may still be receiving its data. If it " +
+			"stays down, {log}.")
+	case repair.WarningWasLearner:
+		warn("{member} was a learner before the repair. To keep it one, do not perform this step. If other " +
+			"members still have to rejoin, remove {member} with etcdctl and continue: the plan adds it again " +
+			"last, and you can end the repair before its promotion.")
+	default:
+		warn(string(w))
+	}
+}
+
+// DescribeError explains an error from [repair.NewPlan] for the given state. The
+// result is escaped.
+func DescribeError(err error, state repair.ClusterState) string {
+	keepErr, ok := errors.AsType[*repair.KeepError](err)
+	if !ok {
+		return escape.Text(err.Error())
+	}
+	d := &describer{state: state}
+	name := displayName(d.member(keepErr.Member))
+	text := keepErr.Error()
+	switch keepErr.Problem {
+	case repair.KeepUnknownMember:
+		text = fmt.Sprintf("--keep: the cluster has no member %s; pass the name or ID of a current member", name)
+	case repair.KeepOverrulesMajority:
+		text = fmt.Sprintf("--keep: %s cannot be kept, because it differs from a majority that agrees; if its "+
+			`values are the correct ones, save them with "parallax repair lost-keys" and write them again after `+
+			"the repair", name)
+	case repair.KeepAllDown:
+		text = "--keep: all of these members are down, and the leader could overwrite their data when they " +
+			"start; leave them stopped, keep a running member instead, and write the affected keys again after " +
+			`the repair; if there are too many keys for that, see "parallax runbook restore"`
+	case repair.KeepMembersDisagree:
+		text = fmt.Sprintf("--keep: these members disagree with each other on %s; pass only members that agree",
+			cmp.Or(keepErr.Subject, "a difference that an earlier run found"))
+	}
+	return escape.Text(text)
+}

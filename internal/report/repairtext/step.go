@@ -1,0 +1,388 @@
+package repairtext
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// An actionText holds the wording of an action that does not depend on the state
+// of the cluster. See [describer.expand] for the placeholders.
+type actionText struct {
+	description, risk, dataLoss, rollback, note string
+
+	// isAutomatic is true if "parallax repair next" performs the action.
+	isAutomatic bool
+}
+
+const (
+	noDataLoss       = "None."
+	rollbackUnneeded = "Not needed."
+)
+
+var actionTexts = map[repair.Action]actionText{
+	repair.ActionFullScan: {
+		description: "Compare all keys on the running members",
+		risk:        "None. The comparison only reads, but it can take long on a large database.",
+		isAutomatic: true,
+	},
+	repair.ActionWaitForSync: {
+		description: "Wait until {member} follows the leader and has caught up",
+		risk:        "Do not stop or remove any member now, because the cluster could lose quorum.",
+		note:        "If this lasts, check the network between the members, and {log}.",
+		isAutomatic: true,
+	},
+	repair.ActionInspectDataDir: {
+		description: "Compare the database of {member} with the running members, without starting etcd",
+		risk: "Do not start {member}: the leader could overwrite its database, which is the only independent " +
+			"evidence. etcd stays stopped there, even after a reboot, until a later step starts it.",
+		dataLoss: "None in this step. Your choice below decides which members' data the repair discards.",
+		rollback: rollbackUnneeded,
+	},
+	repair.ActionChooseSurvivors: {
+		description: "Decide which members have the correct data",
+		risk: `If you choose wrongly, the repair discards the correct data. List the differences with ` +
+			`"parallax check", ask the owners of those keys, and see "parallax runbook sides".`,
+		dataLoss: "Every value that only the replaced members have leaves the cluster in the later steps.",
+		rollback: "Your choice changes nothing in etcd until you perform the later steps.",
+	},
+	repair.ActionSaveSnapshot: {
+		description: "Save a snapshot of {member}",
+		risk:        "None for etcd. The file contains every secret in the cluster.",
+		dataLoss:    noDataLoss,
+		rollback:    rollbackUnneeded,
+		isAutomatic: true,
+	},
+	repair.ActionBackUpDataDir: {
+		description: "Copy the data directory of {member}, without starting etcd",
+		risk:        "None, as long as you do not start {member} yet. A divergent leader could overwrite its data.",
+		dataLoss:    noDataLoss,
+		rollback:    rollbackUnneeded,
+	},
+	repair.ActionMoveLeader: {
+		description: "Transfer leadership to {member}",
+		risk:        "Requests can fail for a moment during the transfer.",
+		dataLoss:    noDataLoss,
+		rollback:    `Not needed. To transfer leadership back, use "etcdctl move-leader".`,
+		isAutomatic: true,
+	},
+	repair.ActionStop: {
+		description: "Stop etcd on {member} and move its data directory aside",
+		risk:        "Clients that use only {member} lose access to etcd until it has rejoined.",
+		rollback:    "None. The separate cluster must not run again.",
+	},
+	repair.ActionStart: {
+		description: "Copy the data directory of {member}, then start etcd with its existing data",
+		risk:        "None for the other members.",
+		dataLoss:    noDataLoss,
+		rollback: "None. Never start {member} from the copy: it would forget the votes and writes that it has " +
+			"acknowledged since.",
+	},
+	repair.ActionDisarmAlarm: {
+		description: "Disarm etcd's CORRUPT alarm",
+		risk:        "Clients can write again immediately.",
+		dataLoss:    noDataLoss,
+		rollback:    "None. etcd raises the alarm again if its own check finds a difference.",
+		isAutomatic: true,
+	},
+	repair.ActionRemove: {
+		description: "Remove {member} from the member list",
+		rollback:    "None. A removed member ID can never rejoin. The data stays on the member's disk.",
+		isAutomatic: true,
+	},
+	repair.ActionAddLearner: {
+		description: "Add {member} to the member list as a learner",
+		risk:        "None. A learner does not count toward quorum.",
+		dataLoss:    noDataLoss,
+		rollback:    `Remove the learner with "etcdctl member remove".`,
+		isAutomatic: true,
+	},
+	repair.ActionStartLearner: {
+		description: "Start etcd on {member} as a learner with an empty data directory",
+		risk: `Until {member} is promoted, requests sent to it can fail with "rpc not supported for learner". ` +
+			"Continue without delay.",
+		dataLoss: "None. Any old data on the host is moved aside, not deleted.",
+		rollback: `Stop etcd there, and remove the learner with "etcdctl member remove".`,
+	},
+	repair.ActionPromoteLearner: {
+		description: "Compare all keys of {member}, and promote it to a voter if they match",
+		risk:        "If any key differs, Parallax removes the learner instead, which does not affect quorum.",
+		dataLoss:    noDataLoss,
+		rollback:    "None, and none is needed, because {member} has the same data as the other members.",
+		isAutomatic: true,
+	},
+	repair.ActionStopControllers: {
+		description: "Stop kube-controller-manager and kube-scheduler on every control plane node",
+		risk:        "Running Pods are not affected, but no Pods are scheduled or replaced until the controllers start.",
+		dataLoss:    noDataLoss,
+		rollback:    "Start the controllers again. The last step of the plan does that.",
+	},
+	repair.ActionStartControllers: {
+		description: "Restart every kube-apiserver, then start the Kubernetes controllers",
+		risk:        "The Kubernetes API is unavailable if all kube-apiserver instances restart at the same time.",
+		dataLoss:    noDataLoss,
+		rollback:    rollbackUnneeded,
+		note: "Also restart any operator or custom controller that has stopped reacting to changes. See " +
+			`"parallax runbook kubernetes".`,
+	},
+	repair.ActionRestoreConfig: {
+		description: "Undo the temporary changes to the etcd configuration of {member}",
+		risk:        "With kubeadm, etcd restarts on {member}. Another failure during that time can lose quorum.",
+		dataLoss:    noDataLoss,
+		rollback:    "Not needed. The configuration returns to what it was before the repair.",
+	},
+	repair.ActionRestore: {
+		description: "Restore the whole cluster from a snapshot",
+		risk:        "All members have to be stopped for the restore.",
+		dataLoss:    "Every write that was made after the snapshot was taken.",
+		rollback:    "None. Keep the members' old data directories.",
+	},
+	repair.ActionDone: {description: "The repair is complete"},
+}
+
+// outlineStep returns step without explanations and commands.
+func (d *describer) outlineStep(step repair.Step) report.RepairStep {
+	full := d.describeStep(step)
+	return report.RepairStep{
+		Number:               full.Number,
+		Action:               full.Action,
+		Description:          full.Description,
+		MemberID:             full.MemberID,
+		MemberName:           full.MemberName,
+		PeerURL:              full.PeerURL,
+		Automatic:            full.Automatic,
+		PausesWrites:         full.PausesWrites,
+		SkipsCorruptionCheck: full.SkipsCorruptionCheck,
+		ReasonCode:           full.ReasonCode,
+		Host:                 full.Host,
+	}
+}
+
+// describeStep returns step with everything that is needed to perform it.
+func (d *describer) describeStep(step repair.Step) report.RepairStep {
+	text := actionTexts[step.Action]
+	out := report.RepairStep{
+		Number:               step.Number,
+		Action:               report.RepairAction(step.Action),
+		Description:          d.expand(cmp.Or(text.description, string(step.Action)), step),
+		MemberName:           d.stepMember(step).Name,
+		PeerURL:              step.PeerURL,
+		Automatic:            text.isAutomatic,
+		PausesWrites:         step.PausesWrites,
+		SkipsCorruptionCheck: step.SkipCorruptCheck,
+		ReasonCode:           string(step.Reason),
+		Reason:               d.expand(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
+		Risk:                 d.expand(text.risk, step),
+		DataLoss:             text.dataLoss,
+		Rollback:             d.expand(text.rollback, step),
+	}
+	if step.Member != 0 {
+		out.MemberID = step.Member.String()
+	}
+	if text.note != "" {
+		out.Notes = append(out.Notes, d.expand(text.note, step))
+	}
+	d.addCircumstances(step, &out)
+	for _, w := range step.Warnings {
+		d.addWarning(w, step, &out)
+	}
+	d.addFollowUp(step, &out)
+	d.platform.instruct(d, step, &out)
+	return out
+}
+
+// addCircumstances adds the wording that depends on the state of the cluster.
+func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
+	note := func(text string) { out.Notes = append(out.Notes, d.expand(text, step)) }
+	switch step.Action {
+	case repair.ActionFullScan:
+		if step.Reason == repair.ReasonElectionPending {
+			out.Description = "Wait for the running members to elect a leader"
+			out.Risk = "Do not stop or remove any member now."
+			note("If this lasts, {log}. If a member is stopped, and only a tunnel or proxy accepts connections " +
+				"for it, add --stopped with its ID to the command.")
+		}
+	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors:
+		if d.state.CorruptAlarm {
+			note("The CORRUPT alarm blocks all writes until a later step disarms it. Do not disarm it yourself.")
+		}
+	case repair.ActionSaveSnapshot:
+		out.Notes = append(out.Notes, fmt.Sprintf("The file is saved in %s%s. If this host runs an etcd member, "+
+			"copy the file to another host too.", d.env.StateDir, diskSpace(" and needs about %s", step)))
+	case repair.ActionStop:
+		out.DataLoss = d.stepDataLoss(step)
+		if step.PausesWrites {
+			out.Risk = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
+				"Open a root shell on both hosts before you begin.", step.Number+1)
+		} else if step.AllowsQuorumLoss {
+			out.Risk = "The other members are not known to be a quorum, so the cluster may be unable to accept " +
+				"writes until a later step restores quorum."
+		}
+	case repair.ActionStart:
+		if step.SkipCorruptCheck {
+			out.Risk = d.expand("etcd's startup corruption check is disabled for now, because it would keep "+
+				"{member} from starting while members differ.", step)
+		}
+		if step.Reason == repair.ReasonVoteNeeded {
+			note(`If every member that is down has lost its data, quorum cannot return. See "parallax runbook restore".`)
+		}
+	case repair.ActionRemove:
+		out.DataLoss = d.stepDataLoss(step)
+		out.Risk = d.removalRisk(step)
+	case repair.ActionRestoreConfig:
+		if step.AllowsQuorumLoss {
+			out.Risk = d.expand("With kubeadm, etcd restarts on {member}. The cluster is too small to keep its "+
+				"quorum meanwhile, so WRITES FAIL until {member} is back.", step)
+		}
+	case repair.ActionRestore:
+		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore".`
+		if path := d.state.Progress.SnapshotDir; path != "" {
+			out.Notes = append(out.Notes, "The snapshot that this repair saved is in "+path+".")
+		}
+	}
+}
+
+// diskSpace formats the disk space that step needs, or returns "" if unknown.
+func diskSpace(format string, step repair.Step) string {
+	if step.RequiredDiskBytes == 0 {
+		return ""
+	}
+	return fmt.Sprintf(format, cli.FormatSize(step.RequiredDiskBytes))
+}
+
+// remainingVoters returns the voters other than the member of step: how many
+// there are, and the names of those that a quorum can rely on.
+func (d *describer) remainingVoters(step repair.Step) (total int, active []string) {
+	for _, m := range d.state.Members {
+		if m.IsLearner || m.ID == step.Member {
+			continue
+		}
+		total++
+		if m.Reachable && !m.OutOfSync {
+			active = append(active, displayName(m))
+		}
+	}
+	return total, active
+}
+
+// minimalQuorumRisk describes a step after which no further voter may fail.
+func (d *describer) minimalQuorumRisk(step repair.Step) string {
+	total, active := d.remainingVoters(step)
+	// With more voters, removing the member can already restore some tolerance.
+	promotion := findStep(d.plan.LaterSteps, repair.ActionPromoteLearner, step.PeerURL)
+	if total <= 2 && promotion != nil {
+		return fmt.Sprintf("Until step %d, losing %s means losing quorum.",
+			promotion.Number, strings.Join(active, " or "))
+	}
+	return fmt.Sprintf("The cluster loses quorum if any one of %s fails after this step.", report.JoinWords(active))
+}
+
+func (d *describer) removalRisk(step repair.Step) string {
+	if d.member(step.Member).IsLearner {
+		return "None. A learner does not count toward quorum."
+	}
+	total, active := d.remainingVoters(step)
+	quorumSize := total/2 + 1
+	if len(active) == quorumSize {
+		return d.minimalQuorumRisk(step)
+	}
+	return fmt.Sprintf("The cluster then has %s, and needs %d of them for a quorum.",
+		report.Plural(int64(total), "voter"), quorumSize)
+}
+
+// addFollowUp adds the commands with which the operator continues after step.
+func (d *describer) addFollowUp(step repair.Step, out *report.RepairStep) {
+	switch step.Action {
+	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors, repair.ActionRestore, repair.ActionDone:
+	default:
+		out.NextCommand = d.env.NextCommand
+	}
+	if step.NeedsConfirmation {
+		out.NextCommand = fmt.Sprintf("%s --done %d", d.env.NextCommand, step.Number)
+	}
+	for _, c := range step.Choices {
+		choice := d.describeChoice(step, c)
+		out.Choices = append(out.Choices, choice)
+		if c.Outcome == repair.OutcomeMemberStopped {
+			out.NextCommand = choice.Command
+		}
+	}
+}
+
+func (d *describer) describeChoice(step repair.Step, c repair.Choice) report.RepairChoice {
+	out := report.RepairChoice{
+		Outcome:   report.RepairOutcome(c.Outcome),
+		Condition: d.condition(step, c),
+		MemberIDs: formatIDs(c.Members),
+		Keep:      formatIDs(c.Keep),
+	}
+	if c.Stopped != 0 {
+		out.Stopped = c.Stopped.String()
+		out.Command = d.env.NextCommand + " --stopped " + out.Stopped
+		return out
+	}
+
+	var args []string
+	for _, id := range c.Keep {
+		args = append(args, d.commandLineName(id))
+	}
+	out.Command = d.env.NextCommand + " --keep " + strings.Join(args, ",")
+	replaced := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
+		return slices.Contains(c.Keep, id)
+	})
+	out.Replace = formatIDs(replaced)
+	if len(replaced) == 0 {
+		out.Condition += " (KEEP " + d.names(c.Keep) + ")"
+	} else {
+		out.Condition += " (KEEP " + d.names(c.Keep) + "; DISCARD the data of " + d.names(replaced) + ")"
+	}
+	return out
+}
+
+// condition describes the outcome to which c applies.
+func (d *describer) condition(step repair.Step, c repair.Choice) string {
+	name, members := displayName(d.stepMember(step)), d.names(c.Members)
+	isInspection := step.Action == repair.ActionInspectDataDir
+	switch c.Outcome {
+	case repair.OutcomeFileMatches:
+		return fmt.Sprintf("If the database of %s matches %s", name, members)
+	case repair.OutcomeMembersCorrect:
+		decision := fmt.Sprintf("you decide that %s %s correct", members, byNumber(len(c.Members), "is", "are"))
+		if isInspection {
+			return "If it is lost or matches no member, and " + decision
+		}
+		return "If " + decision
+	case repair.OutcomeKeysRewritten:
+		condition := "If the running members agree only because the differing keys were written again on purpose"
+		if isInspection && !slices.Contains(c.Keep, step.Member) {
+			condition += ", and " + name + " is lost"
+		}
+		return condition
+	case repair.OutcomeMemberStopped:
+		return fmt.Sprintf("Only once %s has been stopped, or if its host is permanently lost", name)
+	case repair.OutcomeStartFailed:
+		return fmt.Sprintf("Only if %s can never be started again", name)
+	}
+	return string(c.Outcome)
+}
+
+// commandLineName returns the member's name if that identifies it and needs no
+// quoting in a comma-separated flag value, and its ID otherwise.
+func (d *describer) commandLineName(id repair.ID) string {
+	name := d.member(id).Name
+	isAmbiguous := slices.ContainsFunc(d.state.Members, func(m repair.Member) bool {
+		return m.ID != id && (m.Name == name || m.ID.String() == name)
+	})
+	if isAmbiguous || !plainName.MatchString(name) {
+		return id.String()
+	}
+	return name
+}
+
+var plainName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)

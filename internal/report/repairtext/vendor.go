@@ -1,0 +1,139 @@
+package repairtext
+
+import (
+	"fmt"
+
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A vendor is a Kubernetes distribution that starts and stops etcd itself.
+// Parallax has no commands for it, so a step says what has to be achieved and
+// links to the vendor's documentation.
+type vendor struct {
+	name Platform
+	// replaceURL documents how to replace a member, or how to join a server if
+	// the vendor has no such procedure.
+	replaceURL string
+	// log says where etcd's log is, without naming the host.
+	log string
+}
+
+const (
+	talosDocs      = "https://docs.siderolabs.com/talos/v1.13/"
+	talosBackupURL = talosDocs + "build-and-extend-talos/cluster-operations-and-maintenance/disaster-recovery"
+)
+
+var vendors = map[Platform]vendor{
+	PlatformK3s:  {PlatformK3s, "https://docs.k3s.io/datastore/ha-embedded", `run "journalctl -u k3s" on`},
+	PlatformRKE2: {PlatformRKE2, "https://docs.rke2.io/install/ha", staticPodLog + " on"},
+	PlatformOpenShift: {
+		PlatformOpenShift,
+		"https://docs.openshift.com/container-platform/4.17/backup_and_restore/control_plane_backup_and_restore/" +
+			"replacing-unhealthy-etcd-member.html",
+		"read /var/log/pods/openshift-etcd_etcd-*/etcd/*.log on",
+	},
+	PlatformKOps: {
+		PlatformKOps, "https://kops.sigs.k8s.io/operations/etcd_administration/",
+		"read /var/log/etcd.log or /var/log/etcd-events.log on",
+	},
+	PlatformTalos: {
+		PlatformTalos, talosDocs + "deploy-and-manage-workloads/scaling-down", `run "talosctl logs etcd" against`,
+	},
+}
+
+// vendorTasks says what the operator has to achieve on a member's host.
+var vendorTasks = map[repair.Action]string{
+	repair.ActionInspectDataDir: "keep etcd stopped and copy its database file (member/snap/db). Then compare " +
+		`the copy with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
+	repair.ActionBackUpDataDir: "keep etcd stopped, and copy its data directory.",
+	repair.ActionStop: "stop etcd so that it does not restart on its own, and move its data directory aside. " +
+		"Do not delete it.",
+	repair.ActionStart:         "copy etcd's data directory, and then start etcd with its existing data.",
+	repair.ActionStartLearner:  "make etcd rejoin the existing cluster with an empty data directory.",
+	repair.ActionRestoreConfig: "undo any change that you made to etcd's configuration for this repair.",
+}
+
+func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+	switch {
+	case step.Action == repair.ActionStopControllers && v.name == PlatformK3s:
+		out.Instruction = "On k3s, skip this step. The controllers run in the same process as etcd, so stopping " +
+			"them would stop etcd too."
+		return
+	case step.Action == repair.ActionStartControllers && v.name == PlatformK3s:
+		out.Instruction = "Restart k3s on one server at a time. That also restarts its etcd member, so wait until " +
+			"the server is ready before you continue with the next one."
+		return
+	case step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers:
+		out.Instruction = controllersTask(step.Action)
+		return
+	case step.Action == repair.ActionRestore:
+		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore-distribution".`
+		return
+	}
+
+	task := vendorTasks[step.Action]
+	out.ProcedureURL = v.replaceURL
+	if v.name == PlatformTalos {
+		task = adaptToTalos(step, task, out)
+	}
+	if task == "" {
+		out.ProcedureURL = ""
+		return
+	}
+
+	m := d.stepMember(step)
+	out.Automatic = false
+	out.Host = hostname(m.PeerURL)
+	out.Instruction = fmt.Sprintf("%[1]s manages etcd, so use the tools of %[1]s. On %[2]s, %[3]s",
+		v.name, nameAndHost(m), task)
+	switch {
+	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
+		out.Rollback = fmt.Sprintf("Before step %d only: move the directory back, and start etcd.", step.Number+1)
+	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
+		out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
+			"enabled, disable it for this start."
+	case step.Action == repair.ActionStartLearner && (v.name == PlatformK3s || v.name == PlatformRKE2):
+		out.Warnings = append(out.Warnings, `The "server" option of this node must name another server. `+
+			"Otherwise, the node starts a new, empty cluster.")
+	case step.Action == repair.ActionRestoreConfig:
+		out.Risk = "If etcd has to restart, another failure during that time can lose quorum."
+		out.ProcedureURL = ""
+	}
+}
+
+// adaptToTalos returns the task for a Talos node, which has no shell. Talos
+// replaces a member by erasing the node, so only the steps that replace a member
+// may link to that procedure.
+func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string {
+	switch step.Action {
+	case repair.ActionStop:
+		out.Rollback = "None. The vendor's procedure ERASES THE NODE'S DISKS."
+		return "copy etcd's database file to another host first. Then remove the node from the cluster."
+	case repair.ActionAddLearner, repair.ActionStartLearner:
+		out.DataLoss = "The vendor's procedure ERASES THE NODE'S DISKS. Copy etcd's database file first."
+		return "reset the node if you have not done so, and let it rejoin the cluster. Do this only after " +
+			"every divergent member has been removed."
+	case repair.ActionInspectDataDir, repair.ActionBackUpDataDir, repair.ActionStart:
+		out.Warnings = append(out.Warnings, "Do not reset this node, because the repair needs its data.")
+		out.ProcedureURL = talosBackupURL
+	}
+	return task
+}
+
+func (v vendor) logLocation(m repair.Member) string { return v.log + " " + nameAndHost(m) }
+
+func (vendor) lostKeysCommand(_ *describer, m repair.Member) report.LostKeysCommand {
+	return report.LostKeysCommand{
+		Instruction: `"parallax repair lost-keys --file FILE" with --endpoints, where FILE is the old database ` +
+			"(member/snap/db) of " + nameAndHost(m) + ".",
+		Host: hostname(m.PeerURL),
+	}
+}
+
+func (vendor) leftBehind(d *describer) []string {
+	if len(d.state.Progress.ToReplace) == 0 {
+		return nil
+	}
+	return []string{"The old data of " + d.replacedNames() + ", and any other copies, where you put them"}
+}
