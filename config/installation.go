@@ -1,7 +1,6 @@
 package config
 
 import (
-	"path/filepath"
 	"regexp"
 	"slices"
 )
@@ -38,7 +37,7 @@ var (
 // and is empty except in tests.
 func DetectLocalInstallation(root string, memberURLs []string) LocalInstallation {
 	for _, source := range slices.Concat(etcdSources, apiServerSources) {
-		content, err := readTrustedFile(filepath.Join(root, source.path))
+		content, err := source.readFile(root)
 		if err != nil {
 			continue // treat an unreadable file like a missing one
 		}
