@@ -25,5 +25,15 @@ other commands, and on which host.
 Each step describes what it will change, the risk and the rollback, and then asks for confirmation.
 It is safe to interrupt a step or to run it again. No step deletes a data directory.`,
 	})
+	cmd.AddCommand(
+		newStopMember(system, stdout),
+		newRejoinMember(system, stdout),
+		newStartMember(system, stdout),
+		newBackUpMember(system, stdout),
+		newInspectMember(system, stdout, stderr),
+		newRestoreConfig(system, stdout),
+		newStopControllers(system, stdout),
+		newStartControllers(system, stdout),
+	)
 	return cmd
 }

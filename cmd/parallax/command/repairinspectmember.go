@@ -1,0 +1,58 @@
+package command
+
+import (
+	"context"
+	"io"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// newInspectMember returns the "parallax repair inspect-member" command.
+func newInspectMember(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+	c := newHostCommand(&cobra.Command{
+		Use:     "inspect-member --id ID",
+		Short:   "On a member's host: keep etcd stopped, and compare its data with the running members",
+		Example: `  sudo parallax repair inspect-member --id 67668cef63a7a658 --endpoints http://10.0.0.2:2379`,
+		Long: `If the running members disagree, the data of a member that is down can show which of them is right.
+The command keeps that member from starting, because the leader could overwrite its data. It then
+compares the member's database with the running members, as "parallax check-snapshot" does.
+
+With -o json, the field matching_member_ids lists the members that agree with the database, and all
+other text goes to standard error.
+
+Exit codes:
+  0  The database and the running members are consistent.
+  1  They differ, or the database is damaged. The report says which members match it.
+  2  The command line is invalid, or the step was not confirmed.
+  3  The step was refused or failed, or the comparison is inconclusive.`,
+	}, system, stdout)
+	c.addMemberFlags()
+	var f checkFlags
+	f.addTo(c.cmd, system)
+
+	return c.build(func(ctx context.Context) error {
+		if err := f.parse(); err != nil {
+			return err
+		}
+		if f.OutputFormat == "json" {
+			c.host.Out = stderr
+		}
+		database, err := c.host.HoldForInspection(ctx, c.id)
+		if err != nil && f.OutputFormat == "json" {
+			return cli.WriteFailureReport(stdout, f.OutputFormat, report.CodeSnapshotUnreadable, err)
+		}
+		if err != nil || c.host.Confirm.DryRun {
+			return err
+		}
+		err = check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
+		_, _ = io.WriteString(c.host.Out, "Next: return to the host where you run \"parallax repair next\", and run "+
+			"the command that it printed\n      for this result. Do not start or restore this member.\n")
+		return err
+	})
+}

@@ -1,0 +1,207 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"path/filepath"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/cli"
+)
+
+// BackUpMember copies the data of a member that is not running, so that
+// [Host.StartMember] does not have to. It does not use h.Cluster.
+func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
+	return h.perform(ctx, func(ctx context.Context) (*step, error) {
+		etcd, err := h.loadEtcd(ctx)
+		if err != nil {
+			return nil, err
+		}
+		source, err := etcd.data.locate(id, nil)
+		if err != nil {
+			return nil, err
+		}
+		if err := etcd.requireNotRunning(ctx); err != nil {
+			return nil, err
+		}
+		changes, copyDir, err := etcd.data.backUp(id, source)
+		return &step{
+			title:    fmt.Sprintf("Copy the data of etcd member %s", id),
+			changes:  changes,
+			risk:     "None. The copy takes at most half of the free disk space.",
+			rollback: fmt.Sprintf("Delete %s.", copyDir),
+			result:   fmt.Sprintf("%s is a current copy of the member's data.", copyDir),
+			next:     continueRepair,
+		}, err
+	})
+}
+
+// A fileTree maps relative paths to the files and directories there.
+type fileTree map[string]sourceFile
+
+type sourceFile struct {
+	fs.FileInfo
+	path string
+}
+
+// add adds path and everything below it to t, under the given name.
+func (t fileTree) add(sys OS, name, path string) error {
+	info, err := sys.Stat(path)
+	if err != nil {
+		return ignoreNotExist(err)
+	}
+	if info.IsDir() || info.Mode().IsRegular() {
+		t[name] = sourceFile{info, path}
+	}
+	if !info.IsDir() {
+		return nil
+	}
+	entries, err := sys.ReadDir(path)
+	if err != nil {
+		return err
+	}
+	for _, entry := range entries {
+		// Temporary files, such as the preallocated next WAL segment, hold no data.
+		if filepath.Ext(entry.Name()) == ".tmp" {
+			continue
+		}
+		if err := t.add(sys, filepath.Join(name, entry.Name()), filepath.Join(path, entry.Name())); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readTree lists a member's data as it is laid out in a copy, where the WAL is
+// always the subdirectory "wal".
+func readTree(sys OS, paths dataPaths) (fileTree, error) {
+	t := fileTree{}
+	if err := t.add(sys, ".", paths.member); err != nil || paths.separateWAL == "" {
+		return t, err
+	}
+	// etcd ignores a WAL that is left in the member directory.
+	maps.DeleteFunc(t, func(name string, _ sourceFile) bool { return filepath.Dir(name) == "wal" })
+	return t, t.add(sys, "wal", paths.separateWAL)
+}
+
+func (t fileTree) size() (size int64) {
+	for _, file := range t {
+		if !file.IsDir() {
+			size += file.Size()
+		}
+	}
+	return size
+}
+
+// equal reports whether both trees have files of the same names, sizes and
+// modification times.
+func (t fileTree) equal(other fileTree) bool {
+	return maps.EqualFunc(t, other, func(a, b sourceFile) bool {
+		return a.IsDir() && b.IsDir() || a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
+	})
+}
+
+// backUp returns the change that copies the member's data, and the directory of
+// the copy. There is no change if the latest copy is still current.
+func (inv *inventory) backUp(id quorum.MemberID, source dataPaths) (changes []change, copyDir string, err error) {
+	dataDir := filepath.Dir(inv.live.member)
+	base := filepath.Join(dataDir, "copy")
+	copies, err := listGenerations(inv.sys, base, id)
+	if err != nil {
+		return nil, "", err
+	}
+	files, err := readTree(inv.sys, source)
+	if err != nil {
+		return nil, "", err
+	}
+	last := lastNumber(copies, id)
+	if last > 0 {
+		copyDir = base + generation{id, last}.suffix()
+		if copied, err := readTree(inv.sys, dataPaths{member: copyDir}); err != nil || copied.equal(files) {
+			return nil, copyDir, err
+		}
+	}
+
+	copyDir = base + generation{id, last + 1}.suffix()
+	partialDir := copyDir + ".part"
+	partial, err := readTree(inv.sys, dataPaths{member: partialDir})
+	if err != nil {
+		return nil, "", err
+	}
+	free, err := inv.sys.FreeSpace(dataDir)
+	if err != nil {
+		return nil, "", err
+	}
+	// etcd needs as much space again if the leader sends it a snapshot.
+	if needed := 2 * files.size(); needed > free+partial.size() {
+		return nil, "", fmt.Errorf("%w: %s has %s free, but needs %s. Free some space, or copy %s to another disk "+
+			"yourself and pass --skip-copy to start-member",
+			errNoSpace, dataDir, cli.FormatSize(free), cli.FormatSize(needed), source.member)
+	}
+
+	what := source.member
+	if source.separateWAL != "" {
+		what += " and " + source.separateWAL
+	}
+	return []change{{fmt.Sprintf("Copy %s to %s.", what, copyDir), func(ctx context.Context) error {
+		if err := inv.copyData(ctx, source, partialDir); err != nil {
+			// An incomplete copy would take up space that etcd needs.
+			return errors.Join(err, inv.sys.RemoveAll(partialDir))
+		}
+		return inv.sys.Rename(partialDir, copyDir)
+	}}}, copyDir, nil
+}
+
+var errNoSpace = errors.New("there is not enough disk space for a copy of the data")
+
+// copyData replaces dir with a copy of the data at source.
+func (inv *inventory) copyData(ctx context.Context, source dataPaths, dir string) error {
+	// An etcd that is restarted meanwhile waits for this lock before it changes
+	// anything.
+	unlock, err := tryLock(inv.sys, source.database(), lockShared)
+	if err == nil {
+		defer unlock()
+	} else if ignoreNotExist(err) != nil {
+		return fmt.Errorf("failed to lock %s: %w", source.database(), err)
+	}
+
+	files, err := readTree(inv.sys, source)
+	if err != nil {
+		return err
+	}
+	if err := inv.sys.RemoveAll(dir); err != nil {
+		return err
+	}
+	if err := inv.sys.Mkdir(dir, files["."].FileInfo); err != nil {
+		return err
+	}
+	// A directory sorts before its contents.
+	for _, name := range slices.Sorted(maps.Keys(files)) {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if err := inv.copyFile(files[name], filepath.Join(dir, name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (inv *inventory) copyFile(source sourceFile, path string) error {
+	if source.IsDir() {
+		return inv.sys.Mkdir(path, source.FileInfo)
+	}
+	f, err := inv.sys.Open(source.path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if err := inv.sys.WriteFile(path, f, source.FileInfo); err != nil {
+		return err
+	}
+	return inv.sys.SetModTime(path, source.ModTime())
+}

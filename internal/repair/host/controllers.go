@@ -1,0 +1,174 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/config"
+)
+
+// loadControllers returns the static Pods that act on the data in etcd by
+// themselves, and could therefore delete workloads because of wrong data.
+func (h *Host) loadControllers() ([]*staticPod, error) {
+	var pods []*staticPod
+	for _, component := range []string{"kube-controller-manager", "kube-scheduler"} {
+		pod, err := loadStaticPod(h.OS, component)
+		if errors.Is(err, errNoManifest) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		pods = append(pods, pod)
+	}
+	if len(pods) == 0 {
+		return nil, fmt.Errorf("%w for kube-controller-manager or kube-scheduler in %s. Run the command on a kubeadm "+
+			"control plane node; on other platforms, use their own tools", errNoManifest, manifestDir)
+	}
+	return pods, nil
+}
+
+// StopControllers stops kube-controller-manager and kube-scheduler on this
+// kubeadm node. It does not use h.Cluster.
+func (h *Host) StopControllers(ctx context.Context) error {
+	return h.perform(ctx, func(ctx context.Context) (*step, error) {
+		pods, err := h.loadControllers()
+		if err != nil {
+			return nil, err
+		}
+		s := &step{
+			title: "Stop the Kubernetes controllers on this node",
+			risk: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. Running " +
+				"Pods are not affected.",
+			rollback: "Run: parallax repair start-controllers",
+			result:   "the controllers are stopped on this node, and stay stopped after a reboot.",
+			next:     "repeat this on the other control plane nodes. Then " + continueRepair,
+		}
+		for _, pod := range pods {
+			if err := pod.checkMovable(ctx); err != nil {
+				return nil, err
+			}
+			if pod.state != configHeld {
+				description := fmt.Sprintf("Move %s to %s/.", pod.activePath(), config.RepairDir)
+				s.changes = append(s.changes, change{description, func(context.Context) error {
+					return pod.deactivate()
+				}})
+			}
+		}
+		s.await = func(ctx context.Context) (string, error) {
+			for _, pod := range pods {
+				if err := pod.awaitStopped(ctx); err != nil {
+					return "", err
+				}
+			}
+			return s.result, nil
+		}
+		return s, nil
+	})
+}
+
+// StartControllers undoes [Host.StopControllers]. It first restarts the node's
+// kube-apiserver, whose watch cache may hold data from a divergent member. It
+// does not use h.Cluster.
+func (h *Host) StartControllers(ctx context.Context) error {
+	return h.perform(ctx, h.planStartControllers)
+}
+
+func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
+	pods, err := h.loadControllers()
+	if err != nil {
+		return nil, err
+	}
+	s := &step{
+		title:    "Start the Kubernetes controllers on this node",
+		risk:     "The controllers act on the data that etcd has now.",
+		rollback: "Run: parallax repair stop-controllers",
+		result:   "the controllers have been started on this node.",
+		next:     "repeat this on the other control plane nodes, one at a time. Then " + continueRepair,
+	}
+	for _, pod := range pods {
+		if _, err := pod.sandboxIDs(ctx); err != nil {
+			return nil, err
+		}
+		if pod.state == configHeld {
+			description := fmt.Sprintf("Move %s back to %s/.", pod.heldPath(), manifestDir)
+			s.changes = append(s.changes, change{description, func(context.Context) error { return pod.activate() }})
+		}
+	}
+	s.await = func(ctx context.Context) (string, error) {
+		for _, pod := range pods {
+			if err := pod.awaitSandboxes(ctx, "start", func(ids string) bool { return ids != "" }); err != nil {
+				return "", err
+			}
+		}
+		return s.result, removeFilesAndEmptyDir(h.OS, config.RepairDir)
+	}
+	if len(s.changes) == 0 {
+		s.result += " kube-apiserver was left alone; to restart it, run \"" + restartAPIServerCommand + "\"."
+		return s, nil
+	}
+
+	container, err := h.restartableAPIServer(ctx)
+	if container == "" {
+		s.warnings = append(s.warnings, "Parallax cannot restart kube-apiserver here, because it or the kubelet is "+
+			"not running as kubeadm sets it up. If it does run, restart it first to clear its cache: "+
+			restartAPIServerCommand)
+		return s, err
+	}
+	s.risk = "This node's API server is briefly unavailable. " + s.risk
+	s.changes = slices.Insert(s.changes, 0, change{
+		"Restart kube-apiserver, whose watch cache may hold divergent data.",
+		func(ctx context.Context) error { return h.restartAPIServer(ctx, container) },
+	})
+	return s, nil
+}
+
+const (
+	apiServerLabel          = "io.kubernetes.container.name=kube-apiserver"
+	restartAPIServerCommand = "crictl stop $(crictl ps -q --name kube-apiserver)"
+)
+
+func (h *Host) apiServerContainers(ctx context.Context) ([]string, error) {
+	ids, err := h.OS.Run(ctx, "crictl", "ps", "-q", "--state", "running", "--label", apiServerLabel)
+	return strings.Fields(ids), err
+}
+
+// restartableAPIServer returns the ID of kube-apiserver's container if the
+// kubelet can be relied on to replace it, and "" otherwise.
+func (h *Host) restartableAPIServer(ctx context.Context) (string, error) {
+	hasManifest, err := exists(h.OS, manifestDir+"/kube-apiserver.yaml")
+	if !hasManifest {
+		return "", err
+	}
+	// An error means that systemd does not run the kubelet, or cannot tell.
+	kubelet, _ := showUnit(ctx, h.OS, "kubelet.service")
+	if !slices.Contains(kubelet["ActiveState"], "active") {
+		return "", nil
+	}
+	// A second container would be that of a cluster that is hosted in this one.
+	containers, err := h.apiServerContainers(ctx)
+	if len(containers) != 1 {
+		return "", err
+	}
+	return containers[0], nil
+}
+
+// restartAPIServer stops the container and waits for the kubelet to replace it.
+// No file changes, so an interrupt cannot leave kube-apiserver stopped.
+func (h *Host) restartAPIServer(ctx context.Context, container string) error {
+	if _, err := h.OS.Run(ctx, "crictl", "stop", "--timeout", "30", container); err != nil {
+		return err
+	}
+	err := poll(ctx, stopTimeout, func() (bool, error) {
+		containers, err := h.apiServerContainers(ctx)
+		return len(containers) > 0 && !slices.Contains(containers, container), err
+	})
+	if errors.Is(err, errTimeout) {
+		return fmt.Errorf("%w: the kubelet did not restart kube-apiserver within %v. To see why, run: "+
+			"journalctl -u kubelet -n 50", err, stopTimeout)
+	}
+	return err
+}

@@ -1,0 +1,231 @@
+package host
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v4"
+
+	"github.com/etcd-parallax/parallax/config"
+)
+
+const (
+	// podStartDelay is how long the kubelet may take to start a static Pod. It
+	// can take 20 seconds to notice the manifest.
+	podStartDelay = 45 * time.Second
+
+	// unlimitedProbeFailures disables the effect of a startup probe. A learner
+	// is never ready, so the kubelet would kill it every four minutes.
+	unlimitedProbeFailures = 1_000_000
+)
+
+// An etcdPod is the [service] for kubeadm's static Pod.
+type etcdPod struct {
+	*staticPod
+	etcdConfig
+	spec      podSpec
+	container int // the index of etcd's container
+}
+
+// podSpec holds the fields of a Pod that determine etcd's settings.
+type podSpec struct {
+	Containers []containerSpec
+	Volumes    []struct {
+		Name     string
+		HostPath struct{ Path string } `yaml:"hostPath"`
+	}
+}
+
+type containerSpec struct {
+	Name          string
+	Command, Args []string
+	Env           []struct{ Name, Value string }
+	VolumeMounts  []struct {
+		Name      string
+		MountPath string `yaml:"mountPath"`
+		SubPath   string `yaml:"subPath"`
+	} `yaml:"volumeMounts"`
+}
+
+func newEtcdPod(pod *staticPod) (service, error) {
+	var manifest struct{ Spec podSpec }
+	if err := yaml.Unmarshal(pod.original, &manifest); err != nil {
+		return nil, fmt.Errorf("failed to parse etcd's manifest: %w", err)
+	}
+	p := &etcdPod{staticPod: pod, spec: manifest.Spec}
+	p.container = slices.IndexFunc(p.spec.Containers, func(c containerSpec) bool { return c.Name == "etcd" })
+	if p.container < 0 {
+		return nil, fmt.Errorf("%s has no container named etcd", pod.activePath())
+	}
+
+	c := p.spec.Containers[p.container]
+	env := map[string]string{}
+	for _, variable := range c.Env {
+		env[variable.Name] = variable.Value
+	}
+	s := parseSettings(slices.Concat(c.Command, c.Args), env)
+	p.etcdConfig = etcdConfig{
+		state: pod.state, settings: s, dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
+	}
+	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
+		p.manualReason = "the manifest does not pass them as flags to etcd"
+	}
+	return p, nil
+}
+
+// hostPath converts a path in etcd's container to the path on the host.
+func (p *etcdPod) hostPath(path string) string {
+	if !filepath.IsAbs(path) {
+		return ""
+	}
+	result, longestMatch := filepath.Clean(path), 0
+	for _, mount := range p.spec.Containers[p.container].VolumeMounts {
+		rest, err := filepath.Rel(mount.MountPath, path)
+		if err != nil || !filepath.IsLocal(rest) || len(mount.MountPath) < longestMatch {
+			continue
+		}
+		for _, volume := range p.spec.Volumes {
+			if volume.Name == mount.Name && volume.HostPath.Path != "" {
+				result, longestMatch = filepath.Join(volume.HostPath.Path, mount.SubPath, rest), len(mount.MountPath)
+			}
+		}
+	}
+	return result
+}
+
+func (p *etcdPod) config() *etcdConfig { return &p.etcdConfig }
+
+func (p *etcdPod) tempPath() string { return p.heldPath() + ".tmp" }
+
+func (p *etcdPod) checkControl(ctx context.Context, _ *inventory) error { return p.checkMovable(ctx) }
+
+func (p *etcdPod) hold(otherURLs []string) change {
+	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activePath(), config.RepairDir)
+	switch p.staticPod.state {
+	case configHeld:
+		description, otherURLs = "Make sure that the etcd Pod has stopped.", nil
+	case configTemporary:
+		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activePath())
+	}
+	if len(otherURLs) > 0 {
+		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
+	}
+	return change{description, func(ctx context.Context) error {
+		if err := p.deactivate(); err != nil {
+			return err
+		}
+		if len(otherURLs) > 0 {
+			// The file only saves typing --endpoints, so a full disk must not
+			// abort the step.
+			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.tempPath(), strings.Join(otherURLs, ",")+"\n", nil)
+		}
+		return p.awaitStopped(ctx)
+	}}
+}
+
+func (p *etcdPod) start(changed settings) (change, error) {
+	if len(changed) == 0 {
+		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.heldPath(), manifestDir)
+		return change{description, func(ctx context.Context) error {
+			if err := p.activate(); err != nil {
+				return err
+			}
+			return p.removeLeftovers(ctx)
+		}}, nil
+	}
+
+	manifest, err := p.temporaryManifest(changed)
+	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s and lifts the startup probe's time "+
+		"limit. The original stays in %s/.", p.activePath(), changed.formatNames(), config.RepairDir)
+	return change{description, func(context.Context) error {
+		original, err := p.sys.Stat(p.heldPath())
+		if err != nil {
+			return err
+		}
+		// The kubelet must not see a partial file, so it is written elsewhere.
+		return replaceFile(p.sys, p.activePath(), p.tempPath(), manifest, original)
+	}}, err
+}
+
+// temporaryManifest returns the original manifest with the given settings
+// changed.
+func (p *etcdPod) temporaryManifest(changed settings) (string, error) {
+	var pod map[string]any
+	if err := yaml.Unmarshal(p.original, &pod); err != nil {
+		return "", err
+	}
+	spec, _ := pod["spec"].(map[string]any)
+	containers, _ := spec["containers"].([]any)
+	var container map[string]any
+	if p.container < len(containers) {
+		container, _ = containers[p.container].(map[string]any)
+	}
+	if container == nil {
+		return "", fmt.Errorf("cannot edit the etcd container in %s", p.activePath())
+	}
+
+	var command []string
+	c := p.spec.Containers[p.container]
+	for args := slices.Concat(c.Command, c.Args); len(args) > 0; {
+		name, _, numArgs := parseFlag(args)
+		if _, isChanged := changed[name]; !isChanged {
+			command = append(command, args[:numArgs]...)
+		}
+		args = args[numArgs:]
+	}
+	container["command"] = append(command, changed.flags()...)
+	delete(container, "args")
+
+	if env, ok := container["env"].([]any); ok {
+		container["env"] = slices.DeleteFunc(env, func(entry any) bool {
+			variable, _ := entry.(map[string]any)
+			return slices.ContainsFunc(changed.names(), func(name string) bool {
+				return variable["name"] == variableFor(name)
+			})
+		})
+	}
+	if probe, ok := container["startupProbe"].(map[string]any); ok {
+		probe["failureThreshold"] = unlimitedProbeFailures
+	}
+
+	body, err := yaml.Marshal(pod)
+	return temporaryHeader(body) + "\n" + string(body), err
+}
+
+func (p *etcdPod) hasFailed(_ context.Context, downtime time.Duration) (bool, error) {
+	return downtime > podStartDelay, nil
+}
+
+func (p *etcdPod) logCommand() string {
+	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
+}
+
+func (p *etcdPod) restore() change {
+	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
+		p.heldPath(), manifestDir)
+	return change{description, func(ctx context.Context) error {
+		before, err := p.sandboxIDs(ctx)
+		if err != nil {
+			return err
+		}
+		if err := p.activate(); err != nil {
+			return err
+		}
+		if err := p.removeLeftovers(ctx); err != nil {
+			return err
+		}
+		return p.awaitSandboxes(ctx, "restart", func(ids string) bool {
+			return ids != "" && (before == "" || !strings.Contains(ids, before))
+		})
+	}}
+}
+
+func (p *etcdPod) restoreRestartsEtcd() bool { return true }
+
+func (p *etcdPod) removeLeftovers(context.Context) error {
+	return removeFilesAndEmptyDir(p.sys, config.RepairDir, p.tempPath(), config.RepairEndpointsFile)
+}

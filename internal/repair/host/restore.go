@@ -1,0 +1,64 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+)
+
+var errTooEarly = errors.New("it is too early to restore etcd's configuration")
+
+// RestoreConfig undoes the temporary changes to etcd's manifest or unit. If that
+// restarts etcd, the other voters must be known to be a quorum, unless
+// allowQuorumLoss is set.
+func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
+	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planRestore(ctx, allowQuorumLoss) })
+}
+
+func (h *Host) planRestore(ctx context.Context, allowQuorumLoss bool) (*step, error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s := &step{
+		title:    "Restore etcd's original configuration on this host",
+		risk:     "None.",
+		rollback: "None is needed. The temporary settings have served their purpose.",
+		result:   "etcd has its original configuration.",
+		next:     continueRepair,
+	}
+	s.await = func(ctx context.Context) (string, error) { return s.result, etcd.removeLeftovers(ctx) }
+
+	id := etcd.data.owner.memberID
+	switch {
+	case etcd.state == configOriginal:
+		return s, nil
+	case etcd.state == configHeld:
+		return nil, fmt.Errorf("%w: etcd is kept stopped on this host until start-member or rejoin-member starts it. "+
+			"Run \"parallax repair next\" for the current step", errTooEarly)
+	case id == 0:
+		// On kubeadm's first node, --initial-cluster lists only that node.
+		return nil, fmt.Errorf("%w: etcd has no data yet, so with the original settings it could bootstrap a new "+
+			"cluster. Run rejoin-member again", errTooEarly)
+	}
+	s.changes = []change{etcd.restore()}
+	if !etcd.restoreRestartsEtcd() {
+		return s, nil
+	}
+
+	status, statusErr := h.Cluster.Status(ctx)
+	if status.member(id).IsLearner {
+		return nil, fmt.Errorf("%w: member %s is still a learner, which the original startup probe would kill. "+
+			"Run \"parallax repair next\" for the current step", errTooEarly, status.describe(id))
+	}
+	risk, err := assessStop(etcd, id, status, statusErr, allowQuorumLoss)
+	if err != nil {
+		return nil, err
+	}
+	s.risk = "The member is briefly down. " + risk
+	s.await = func(ctx context.Context) (string, error) {
+		result, err := h.completeStart(ctx, id)
+		return "the manifest is as it was before the repair, and " + result, err
+	}
+	return s, etcd.checkControl(ctx, etcd.data)
+}

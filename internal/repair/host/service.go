@@ -1,0 +1,206 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+// unlockTimeout is how long to wait for etcd to release its database. An etcd
+// that keeps crashing holds it for some of the time.
+const unlockTimeout = 30 * time.Second
+
+// A configState says what the repair has done to etcd's configuration.
+type configState int
+
+const (
+	// configOriginal means that the configuration is unchanged.
+	configOriginal configState = iota
+	// configHeld means that etcd cannot be started.
+	configHeld
+	// configTemporary means that etcd is started with changed settings.
+	configTemporary
+)
+
+// etcdConfig is what can be read from etcd's manifest or unit.
+type etcdConfig struct {
+	state configState
+	// settings excludes the temporary changes.
+	settings settings
+	// dataDir and walDir are paths on the host. They are empty if unknown.
+	dataDir, walDir string
+	// manualReason, if not empty, explains why Parallax cannot change etcd's
+	// settings. It may then not have seen all of them either.
+	manualReason string
+}
+
+// A service is the means by which etcd is run: a static Pod or a systemd unit.
+// It describes the configuration at the time when it was loaded.
+type service interface {
+	config() *etcdConfig
+
+	// checkControl returns an error unless Parallax can stop the service, and
+	// doing so affects no other etcd than the one with the given data.
+	checkControl(ctx context.Context, data *inventory) error
+	// isStopped reports whether etcd is held and its process has ended.
+	isStopped(ctx context.Context) (bool, error)
+	// hold returns the change that stops etcd and keeps it stopped. otherURLs
+	// lists the client URLs of the other members, if they are known.
+	hold(otherURLs []string) change
+
+	// start returns the change that starts etcd after hold, with the given
+	// settings changed temporarily.
+	start(changed settings) (change, error)
+	// hasFailed reports whether etcd has failed to start, given the total time
+	// for which it has been seen not running since it was started.
+	hasFailed(ctx context.Context, downtime time.Duration) (bool, error)
+	// logCommand returns a shell command that shows etcd's log.
+	logCommand() string
+
+	// restore returns the change that undoes the temporary settings, and
+	// restoreRestartsEtcd reports whether that change restarts etcd.
+	restore() change
+	restoreRestartsEtcd() bool
+	// removeLeftovers removes the auxiliary files that are no longer needed
+	// once the original configuration is in place.
+	removeLeftovers(ctx context.Context) error
+}
+
+func (h *Host) loadService(ctx context.Context) (service, error) {
+	if h.Unit == "" {
+		pod, err := loadStaticPod(h.OS, "etcd")
+		if err == nil {
+			return newEtcdPod(pod)
+		}
+		if !errors.Is(err, errNoManifest) {
+			return nil, err
+		}
+	}
+	return loadUnit(ctx, h.OS, cmp.Or(h.Unit, "etcd"))
+}
+
+// A localEtcd is the etcd on this host.
+type localEtcd struct {
+	service
+	*etcdConfig
+	data *inventory
+}
+
+func (h *Host) loadEtcd(ctx context.Context) (*localEtcd, error) {
+	svc, err := h.loadService(ctx)
+	if err != nil {
+		return nil, err
+	}
+	paths, err := h.resolvePaths(svc.config())
+	if err != nil {
+		return nil, err
+	}
+	data, err := takeInventory(h.OS, paths)
+	return &localEtcd{svc, svc.config(), data}, err
+}
+
+// resolvePaths returns where etcd keeps its data.
+func (h *Host) resolvePaths(config *etcdConfig) (dataPaths, error) {
+	for _, dir := range []string{h.DataDir, h.WALDir} {
+		if dir != "" && !filepath.IsAbs(dir) {
+			return dataPaths{}, fmt.Errorf("%s is not an absolute path", dir)
+		}
+	}
+	dataDir := config.dataDir
+	if h.DataDir != "" || dataDir == "" {
+		var err error
+		if dataDir, err = findDataDir(h.OS, cmp.Or(h.DataDir, "/var/lib/etcd")); err != nil {
+			return dataPaths{}, err
+		}
+	}
+	paths := dataPaths{member: filepath.Join(dataDir, "member")}
+	if walDir := cmp.Or(h.WALDir, config.walDir); walDir != "" && filepath.Clean(walDir) != paths.wal() {
+		paths.separateWAL = filepath.Clean(walDir)
+	}
+
+	// An override must not pair the service of one etcd with the data of another.
+	if config.dataDir == "" || config.dataDir == dataDir {
+		return paths, nil
+	}
+	configured, err := h.OS.Stat(filepath.Join(config.dataDir, "member"))
+	if err != nil {
+		return paths, ignoreNotExist(err)
+	}
+	if given, err := h.OS.Stat(paths.member); err != nil || !os.SameFile(given, configured) {
+		return dataPaths{}, fmt.Errorf("%w: it keeps its data in %s, not in %s. If another unit runs this member, "+
+			"pass --unit", errOtherEtcd, config.dataDir, dataDir)
+	}
+	return paths, nil
+}
+
+var errOtherEtcd = errors.New("the etcd service that Parallax found does not run this member")
+
+// findDataDir returns dir, or its subdirectory if the data is there. Debian
+// uses /var/lib/etcd/default, and Red Hat uses /var/lib/etcd/default.etcd.
+func findDataDir(sys OS, dir string) (string, error) {
+	entries, err := listDir(sys, dir)
+	if err != nil {
+		return "", err
+	}
+	var found []string
+	for _, entry := range entries {
+		if isMemberDir(entry.Name()) {
+			return filepath.Clean(dir), nil
+		}
+		if !entry.IsDir() {
+			continue
+		}
+		subdir := filepath.Join(dir, entry.Name())
+		children, err := listDir(sys, subdir)
+		if err != nil {
+			return "", err
+		}
+		for _, child := range children {
+			if isMemberDir(child.Name()) {
+				found = append(found, subdir)
+				break
+			}
+		}
+	}
+	if len(found) > 1 {
+		return "", fmt.Errorf("there is etcd data in %s; choose one with --data-dir", strings.Join(found, " and "))
+	}
+	return append(found, filepath.Clean(dir))[0], nil
+}
+
+func isMemberDir(name string) bool { return name == "member" || strings.HasPrefix(name, "member.") }
+
+// stop returns the change that holds etcd and waits until its data can be moved.
+func (e *localEtcd) stop(ctx context.Context, otherURLs []string) (change, error) {
+	hold := e.hold(otherURLs)
+	return change{hold.description, func(ctx context.Context) error {
+		if err := hold.apply(ctx); err != nil {
+			return err
+		}
+		return e.data.awaitUnused(ctx)
+	}}, e.checkControl(ctx, e.data)
+}
+
+// isRunning reports whether etcd is running and is not about to be stopped.
+func (e *localEtcd) isRunning() (bool, error) {
+	if e.state == configHeld {
+		return false, nil
+	}
+	return e.data.isInUse()
+}
+
+var errRunning = errors.New("etcd is running on this host")
+
+func (e *localEtcd) requireNotRunning(ctx context.Context) error {
+	err := e.data.awaitUnused(ctx)
+	if errors.Is(err, errTimeout) {
+		return fmt.Errorf("%w, but this step is for a member that is down. If the member does not respond, "+
+			"check its log: %s", errRunning, e.logCommand())
+	}
+	return err
+}

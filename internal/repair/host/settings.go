@@ -1,0 +1,115 @@
+package host
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// settings maps the names of etcd's flags, without dashes, to their values.
+type settings map[string]string
+
+// plainWord matches names and URLs that need no quoting in a unit, a manifest
+// or a shell. Member names are arbitrary text that any etcd client can set.
+var plainWord = regexp.MustCompile(`^[][A-Za-z0-9._:/@-]+$`)
+
+// parseSettings returns the settings of an etcd process with the given
+// arguments and environment variables.
+func parseSettings(args []string, env map[string]string) settings {
+	s := settings{}
+	for variable, value := range env {
+		if name, ok := strings.CutPrefix(variable, "ETCD_"); ok && value != "" {
+			s[strings.ReplaceAll(strings.ToLower(name), "_", "-")] = value
+		}
+	}
+	for i := range args {
+		if name, value, _ := parseFlag(args[i:]); name != "" {
+			s[name] = value
+		}
+	}
+	return s
+}
+
+// parseFlag parses the flag at the start of args, and returns the number of
+// arguments that it consists of. The name is empty if args[0] is not a flag.
+func parseFlag(args []string) (name, value string, numArgs int) {
+	if !strings.HasPrefix(args[0], "-") {
+		return "", "", 1
+	}
+	name, value, hasValue := strings.Cut(strings.TrimLeft(args[0], "-"), "=")
+	switch {
+	case hasValue:
+		return name, value, 1
+	case len(args) > 1 && !strings.HasPrefix(args[1], "-"):
+		return name, args[1], 2
+	}
+	return name, "true", 1
+}
+
+// variableFor returns the environment variable that corresponds to a flag. etcd
+// refuses to start if both are set.
+func variableFor(name string) string {
+	return "ETCD_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
+}
+
+func (s settings) names() []string { return slices.Sorted(maps.Keys(s)) }
+
+// flags returns s as command-line arguments.
+func (s settings) flags() []string {
+	var flags []string
+	for _, name := range s.names() {
+		flags = append(flags, "--"+name+"="+s[name])
+	}
+	return flags
+}
+
+// formatNames lists the flags in s, without their values.
+func (s settings) formatNames() string { return "--" + strings.Join(s.names(), ", --") }
+
+// memberName returns the name that etcd gives itself.
+func (s settings) memberName() string { return cmp.Or(s["name"], "default") }
+
+// peerURLs returns the peer URLs that etcd advertises, or nil if they are not
+// configured.
+func (s settings) peerURLs() []string {
+	return strings.FieldsFunc(s["initial-advertise-peer-urls"], func(r rune) bool { return r == ',' || r == ' ' })
+}
+
+func isTrue(value string) bool {
+	enabled, _ := strconv.ParseBool(value) // etcd would reject an invalid value
+	return enabled
+}
+
+// withoutCorruptCheck returns the settings that must change to disable the
+// initial corruption check. The result is empty if the check is not enabled.
+func (s settings) withoutCorruptCheck() settings {
+	changed := settings{}
+	const flag = "experimental-initial-corrupt-check" // before etcd 3.6
+	if isTrue(s[flag]) {
+		changed[flag] = "false"
+	}
+	gates := strings.Split(strings.ReplaceAll(s["feature-gates"], " ", ""), ",")
+	for i, gate := range gates {
+		if value, ok := strings.CutPrefix(gate, "InitialCorruptCheck="); ok && isTrue(value) {
+			gates[i] = "InitialCorruptCheck=false"
+			changed["feature-gates"] = strings.Join(gates, ",")
+		}
+	}
+	return changed
+}
+
+// forJoining returns the settings that must change for etcd to join the given
+// cluster. etcd ignores them once it has a WAL.
+func (s settings) forJoining(initialCluster string) settings {
+	changed := settings{"initial-cluster": initialCluster, "initial-cluster-state": "existing"}
+	// etcd accepts only one way of finding its peers.
+	for _, name := range []string{"discovery", "discovery-srv", "discovery-token", "discovery-endpoints"} {
+		if s[name] != "" {
+			changed[name] = ""
+		}
+	}
+	return changed
+}

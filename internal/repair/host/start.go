@@ -1,0 +1,210 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// settleTime is how long etcd must keep running to count as started if it
+// cannot serve requests for lack of a quorum. It covers the initial corruption
+// check, which waits for each peer that does not respond.
+const settleTime = 20 * time.Second
+
+var (
+	errStartFailed     = errors.New("etcd failed to start")
+	errWrongIdentity   = errors.New("etcd started as another member")
+	errForceNewCluster = errors.New("etcd is configured with force-new-cluster, so it would split off from the " +
+		"cluster; remove that setting, and run the command again")
+)
+
+// StartOptions configures [Host.StartMember].
+type StartOptions struct {
+	// SkipCorruptCheck disables etcd's initial corruption check, which keeps a
+	// member from starting while its data differs from that of a peer.
+	SkipCorruptCheck bool
+	// SkipCopy starts the member without copying its data first.
+	SkipCopy bool
+}
+
+// StartMember copies the member's data, and starts etcd with it. If
+// [Host.StopMember] has moved the data aside, it is moved back.
+func (h *Host) StartMember(ctx context.Context, id quorum.MemberID, o StartOptions) error {
+	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planStart(ctx, id, o) })
+}
+
+func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions) (*step, error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// The cluster may be entirely down, which is no reason to refuse.
+	status, _ := h.Cluster.Status(ctx)
+	source, err := etcd.data.locate(id, status)
+	if err != nil {
+		return nil, err
+	}
+	if status.hasQuorum() && !status.lists(id) {
+		return nil, fmt.Errorf("%w, so etcd cannot start with this data. Run \"parallax repair next\" for the "+
+			"current step", errNotListed)
+	}
+
+	s := &step{
+		title: fmt.Sprintf("Start etcd member %s with its existing data", status.describe(id)),
+		risk:  "If the member is far behind, the leader overwrites its data with a snapshot.",
+		rollback: "To stop the member again: " +
+			h.commandLine("stop-member", "--id", id.String()),
+		next: continueRepair,
+	}
+	var changed settings
+	if o.SkipCorruptCheck && etcd.manualReason != "" {
+		s.warnings = append(s.warnings, fmt.Sprintf("Parallax cannot change etcd's settings, because %s. If etcd "+
+			"fails its corruption check, disable experimental-initial-corrupt-check or the feature gate "+
+			"InitialCorruptCheck yourself, and run this command again.", etcd.manualReason))
+	} else if o.SkipCorruptCheck {
+		changed = etcd.settings.withoutCorruptCheck()
+	}
+
+	isRunning, err := etcd.isRunning()
+	if err != nil {
+		return nil, err
+	}
+	if isRunning && (status.member(id).Responds || len(changed) == 0 || etcd.state == configTemporary) {
+		return h.finishStart(s, etcd, id), nil
+	}
+
+	var prepare []change
+	if !o.SkipCopy {
+		var copyDir string
+		if prepare, copyDir, err = etcd.data.backUp(id, source); err != nil {
+			return nil, err
+		}
+		s.risk += fmt.Sprintf(" The present data remains in %s.", copyDir)
+	}
+	prepare = append(prepare, etcd.data.moveBack(source)...)
+	return s, h.addStart(ctx, s, etcd, id, status, prepare, changed)
+}
+
+// addStart adds to s the changes that stop etcd, prepare its data, and start it
+// with the given settings changed.
+func (h *Host) addStart(
+	ctx context.Context, s *step, etcd *localEtcd, id quorum.MemberID, status *ClusterStatus,
+	prepare []change, changed settings,
+) error {
+	if isTrue(etcd.settings["force-new-cluster"]) {
+		return errForceNewCluster
+	}
+	start, err := etcd.start(changed)
+	if err != nil {
+		return err
+	}
+	// An etcd that is down may be restarted at any time, unless it is held.
+	isStopped, err := etcd.isStopped(ctx)
+	if err != nil {
+		return err
+	}
+	stop, err := etcd.stop(ctx, status.otherClientURLs(id))
+	if err != nil {
+		return err
+	}
+	if !isStopped {
+		s.changes = []change{stop}
+	}
+	s.changes = slices.Concat(s.changes, prepare, []change{start})
+	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
+	return nil
+}
+
+// finishStart turns s into the step for an etcd that has already been started.
+func (h *Host) finishStart(s *step, etcd *localEtcd, id quorum.MemberID) *step {
+	s.result = "etcd has been started."
+	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
+	if etcd.state == configTemporary && !etcd.restoreRestartsEtcd() {
+		s.risk, s.rollback = "None. etcd has already been started.", "None is needed."
+		s.changes = []change{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
+			return nil // completeStart makes this change
+		}}}
+	}
+	return s
+}
+
+// completeStart waits for etcd, and then undoes the temporary settings if that
+// is possible without a restart. It returns a description of the result.
+func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, error) {
+	svc, err := h.loadService(ctx)
+	if err != nil {
+		return "", err
+	}
+	paths, err := h.resolvePaths(svc.config())
+	if err != nil {
+		return "", err
+	}
+	result, err := h.awaitStart(ctx, svc, &inventory{sys: h.OS, live: paths}, id)
+	switch {
+	case errors.Is(err, errWrongIdentity):
+		// It would accept writes that never reach the real cluster.
+		return "", errors.Join(err, svc.hold(nil).apply(ctx))
+	case errors.Is(err, errTimeout):
+		return "", fmt.Errorf("%w: etcd has not caught up within %v. If it is still receiving data, run the "+
+			"command again to keep waiting\nTo see its log, run: %s", err, h.StartTimeout, svc.logCommand())
+	case err != nil:
+		return "", err
+	case svc.config().state != configTemporary:
+		return result, svc.removeLeftovers(ctx)
+	case svc.restoreRestartsEtcd():
+		return result + " Its manifest is temporary, until you run restore-config here at the end of the repair.", nil
+	}
+	return result + " Its unit is as it was before.", svc.restore().apply(ctx)
+}
+
+// awaitStart waits until etcd serves requests, or keeps running while the
+// cluster has no quorum. etcd serves nothing until it has seen a leader.
+func (h *Host) awaitStart(ctx context.Context, svc service, data *inventory, id quorum.MemberID) (string, error) {
+	var (
+		result           string
+		uptime, downtime time.Duration
+		lastPollAt       = time.Now()
+	)
+	err := poll(ctx, h.StartTimeout, func() (bool, error) {
+		elapsed := time.Since(lastPollAt)
+		lastPollAt = time.Now()
+		isRunning, err := data.isInUse()
+		if err != nil {
+			return false, err
+		}
+		if !isRunning {
+			uptime, downtime = 0, downtime+elapsed
+			hasFailed, err := svc.hasFailed(ctx, downtime)
+			if hasFailed {
+				err = fmt.Errorf("%w\nTo see its log, run: %s", errStartFailed, svc.logCommand())
+			}
+			return false, err
+		}
+		uptime += elapsed
+
+		owner, err := readIdentity(h.OS, data.live.wal())
+		if err != nil || owner.memberID == 0 {
+			return false, err
+		}
+		if owner.memberID != id {
+			return false, fmt.Errorf("%w (%s), so Parallax stops it again. Correct its settings initial-cluster and "+
+				"initial-cluster-state, and move its new data aside: %s", errWrongIdentity, owner.memberID,
+				h.commandLine("stop-member", "--id", owner.memberID.String()))
+		}
+		status, _ := h.Cluster.Status(ctx)
+		// A voter must also catch up, because the next step may stop another.
+		switch m := status.member(id); {
+		case m.Responds && (m.InSync || m.IsLearner || !status.hasQuorum()):
+			result = fmt.Sprintf("member %s is running and responds.", status.describe(id))
+		case !status.hasQuorum() && uptime >= settleTime:
+			result = "etcd is running, but does not respond yet, and Parallax sees no quorum. To see its log, run \"" +
+				svc.logCommand() + "\"."
+		}
+		return result != "", nil
+	})
+	return result, err
+}

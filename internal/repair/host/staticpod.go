@@ -1,0 +1,164 @@
+package host
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"strings"
+
+	"go.yaml.in/yaml/v4"
+
+	"github.com/etcd-parallax/parallax/config"
+)
+
+const manifestDir = "/etc/kubernetes/manifests"
+
+// A staticPod is a control-plane component that the kubelet runs from a
+// kubeadm manifest. The kubelet restarts a process that merely ends, so the Pod
+// is stopped by moving its manifest to [config.RepairDir].
+type staticPod struct {
+	sys       OS
+	component string
+	state     configState
+	// original is the content of the original manifest, wherever it is.
+	original []byte
+}
+
+var (
+	errNoManifest          = errors.New("there is no kubeadm manifest")
+	errConflictingManifest = errors.New("found two manifests for the same Pod")
+)
+
+// activePath is where the kubelet reads the manifest.
+func (p *staticPod) activePath() string { return filepath.Join(manifestDir, p.component+".yaml") }
+
+// heldPath is where the original manifest is kept while it is not active.
+func (p *staticPod) heldPath() string { return filepath.Join(config.RepairDir, p.component+".yaml") }
+
+func loadStaticPod(sys OS, component string) (*staticPod, error) {
+	p := &staticPod{sys: sys, component: component}
+	active, activeErr := readFile(sys, p.activePath())
+	held, heldErr := readFile(sys, p.heldPath())
+	if err := errors.Join(ignoreNotExist(activeErr), ignoreNotExist(heldErr)); err != nil {
+		return nil, err
+	}
+	switch {
+	case activeErr != nil && heldErr != nil:
+		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.activePath())
+	case activeErr != nil:
+		p.state, p.original = configHeld, held
+	case heldErr != nil || bytes.Equal(active, held):
+		p.state, p.original = configOriginal, active
+	case isTemporaryManifest(active):
+		p.state, p.original = configTemporary, held
+	default:
+		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
+			"Delete the one that you do not want, and run the command again",
+			errConflictingManifest, p.activePath(), p.heldPath())
+	}
+	return p, nil
+}
+
+// temporaryHeader returns the first line of a temporary manifest. Its checksum
+// shows whether the rest has been edited, in which case it must not be
+// discarded.
+func temporaryHeader(body []byte) string {
+	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
+		sha256.Sum256(body))
+}
+
+func isTemporaryManifest(content []byte) bool {
+	header, body, _ := bytes.Cut(content, []byte("\n"))
+	return string(header) == temporaryHeader(body)
+}
+
+// checkMovable returns an error unless moving the manifest will stop the Pod,
+// and Parallax can observe that.
+func (p *staticPod) checkMovable(ctx context.Context) error {
+	entries, err := listDir(p.sys, manifestDir)
+	if err != nil {
+		return err
+	}
+	for _, entry := range entries {
+		path := filepath.Join(manifestDir, entry.Name())
+		if path == p.activePath() && entry.Type()&fs.ModeSymlink != 0 {
+			return fmt.Errorf("%s is a symbolic link; replace it with the file that it points to", path)
+		}
+		// The kubelet reads every file that is not hidden, whatever its extension.
+		if path == p.activePath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
+			continue
+		}
+		content, err := readFile(p.sys, path)
+		if ignoreNotExist(err) != nil {
+			return err
+		}
+		var other struct{ Metadata struct{ Name string } }
+		if yaml.Unmarshal(content, &other) == nil && other.Metadata.Name == p.component {
+			return fmt.Errorf("%w: the kubelet would also run %s from %s. Move that file out of %s",
+				errConflictingManifest, p.component, path, manifestDir)
+		}
+	}
+	_, err = p.sandboxIDs(ctx)
+	return err
+}
+
+// sandboxIDs returns the IDs of the component's Pod sandboxes. Until they are
+// gone, the kubelet may restart the container.
+func (p *staticPod) sandboxIDs(ctx context.Context) (string, error) {
+	ids, err := p.sys.Run(ctx, "crictl", "pods", "-q", "--state", "ready", "--namespace", "kube-system",
+		"--label", "component="+p.component)
+	if err != nil {
+		return "", fmt.Errorf("a working crictl is needed to see whether %s runs: %w", p.component, err)
+	}
+	return strings.TrimSpace(ids), nil
+}
+
+func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
+	if p.state != configHeld {
+		return false, nil
+	}
+	ids, err := p.sandboxIDs(ctx)
+	return ids == "", err
+}
+
+// deactivate removes the manifest from the kubelet's directory.
+func (p *staticPod) deactivate() error {
+	switch p.state {
+	case configHeld:
+		return nil
+	case configTemporary:
+		return p.sys.Remove(p.activePath())
+	}
+	if err := p.sys.Mkdir(config.RepairDir, nil); err != nil {
+		return err
+	}
+	return p.sys.Rename(p.activePath(), p.heldPath())
+}
+
+// activate puts the original manifest back, in place of any temporary one.
+func (p *staticPod) activate() error { return p.sys.Rename(p.heldPath(), p.activePath()) }
+
+// awaitSandboxes waits until the sandbox IDs satisfy isDone. goal completes the
+// phrase "the kubelet did not".
+func (p *staticPod) awaitSandboxes(ctx context.Context, goal string, isDone func(ids string) bool) error {
+	var lastErr error
+	err := poll(ctx, stopTimeout, func() (bool, error) {
+		// A runtime that does not respond says nothing about the Pod.
+		var ids string
+		ids, lastErr = p.sandboxIDs(ctx)
+		return lastErr == nil && isDone(ids), nil
+	})
+	if errors.Is(err, errTimeout) {
+		return errors.Join(lastErr, fmt.Errorf("%w: the kubelet did not %s %s within %v. Check that it is running: "+
+			"systemctl status kubelet", err, goal, p.component, stopTimeout))
+	}
+	return err
+}
+
+func (p *staticPod) awaitStopped(ctx context.Context) error {
+	return p.awaitSandboxes(ctx, "stop", func(ids string) bool { return ids == "" })
+}

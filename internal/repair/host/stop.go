@@ -1,0 +1,102 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// StopMember stops the member, keeps it stopped, and moves its data aside.
+// Unless allowQuorumLoss is set, the other voters must be known to be a quorum.
+func (h *Host) StopMember(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) error {
+	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planStop(ctx, id, allowQuorumLoss) })
+}
+
+func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) (*step, error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return nil, err
+	}
+	status, statusErr := h.Cluster.Status(ctx)
+	s := &step{
+		title:      fmt.Sprintf("Stop etcd member %s and move its data aside", status.describe(id)),
+		memberName: cmp.Or(status.member(id).Name, etcd.settings["name"], id.String()),
+		rollback: "Until the member is removed from the cluster: " +
+			h.commandLine("start-member", "--id", id.String(), "--skip-corrupt-check"),
+		result: "etcd is stopped, and stays stopped after a reboot.",
+		next:   continueRepair,
+	}
+
+	var moves []change
+	switch owner, data := etcd.data.owner.memberID, etcd.data; {
+	case owner == id:
+		var destination string
+		moves, destination = data.moveAside()
+		s.result = fmt.Sprintf("etcd is stopped, and its data is in %s.", destination)
+	case owner != 0 && data.hasMoved(id):
+		s.result = fmt.Sprintf("the data of member %s is in %s. This host now has member %s, which was left alone.",
+			id, data.movedPath(id), status.describe(owner))
+		return s, nil
+	case data.hasMoved(id):
+		s.result = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.movedPath(id))
+	case owner == 0 && status.member(id).advertises(etcd.settings.peerURLs()):
+		s.rollback = "None. The member has no data, and must be replaced."
+	default:
+		return nil, data.wrongHostError(id, status)
+	}
+
+	isStopped, err := etcd.isStopped(ctx)
+	if err != nil || isStopped && len(moves) == 0 {
+		return s, err
+	}
+	if isStopped {
+		s.risk = "None for the quorum, because etcd is already stopped."
+	} else if s.risk, err = assessStop(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
+		return nil, err
+	}
+	if etcd.manualReason != "" {
+		s.warnings = append(s.warnings, fmt.Sprintf("Parallax cannot change etcd's settings, because %s. Before the "+
+			"member rejoins, you will have to set initial-cluster and initial-cluster-state yourself. rejoin-member "+
+			"prints the values.", etcd.manualReason))
+	}
+	stop, err := etcd.stop(ctx, status.otherClientURLs(id))
+	s.changes = append([]change{stop}, moves...)
+	return s, err
+}
+
+// HoldForInspection keeps a member that is down from starting, because the
+// leader could then overwrite its data. It returns the path of the member's
+// database, which may have been moved aside. It does not use h.Cluster.
+func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (database string, err error) {
+	err = h.perform(ctx, func(ctx context.Context) (*step, error) {
+		etcd, err := h.loadEtcd(ctx)
+		if err != nil {
+			return nil, err
+		}
+		paths := dataPaths{member: etcd.data.movedPath(id)}
+		if etcd.data.owner.memberID != 0 || !etcd.data.hasMoved(id) {
+			if paths, err = etcd.data.locate(id, nil); err != nil {
+				return nil, err
+			}
+		}
+		database = paths.database()
+		s := &step{
+			title:    fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members", id),
+			risk:     "The member stays down, even after a reboot, until a later step starts it.",
+			rollback: "Once the comparison is no longer needed: " + h.commandLine("start-member", "--id", id.String()),
+			result:   "etcd is kept stopped.",
+		}
+		if isStopped, err := etcd.isStopped(ctx); isStopped || err != nil {
+			return s, err
+		}
+		if err := etcd.requireNotRunning(ctx); err != nil {
+			return nil, err
+		}
+		stop, err := etcd.stop(ctx, nil)
+		s.changes = []change{stop}
+		return s, err
+	})
+	return database, err
+}

@@ -1,0 +1,299 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v4"
+)
+
+const (
+	// unitStartDelay is how long systemd may take to start etcd's process.
+	unitStartDelay = 20 * time.Second
+
+	unitProperties = "LoadState,ActiveState,ControlGroup,FragmentPath,DropInPaths,ExecStart,Environment," +
+		"EnvironmentFiles,WorkingDirectory"
+
+	// flagsVariable holds the temporary flags. Passing them in a variable keeps
+	// them distinguishable from the original ones in systemd's output.
+	flagsVariable = "PARALLAX_REPAIR_FLAGS"
+)
+
+var (
+	unitNamePattern = regexp.MustCompile(`^\w[\w:.@-]*$`)
+
+	errNoEtcd = errors.New("found neither a kubeadm manifest nor a systemd unit for etcd on this host")
+	errMasked = errors.New("etcd's unit is masked")
+)
+
+// A systemdUnit is the [service] for an etcd that systemd runs.
+//
+// All changes are made through one drop-in, which either holds etcd or changes
+// its flags. The unit is never disabled or masked, so there is no earlier state
+// to remember. The drop-in is in /etc so that it also applies after a reboot.
+type systemdUnit struct {
+	etcdConfig
+	sys        OS
+	name       string
+	properties map[string][]string
+
+	execStart string
+	// configFile is the path of etcd's --config-file, or empty if it has none.
+	configFile       string
+	configFileValues map[string]any
+}
+
+func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
+	if !unitNamePattern.MatchString(name) {
+		return nil, fmt.Errorf("%q is not a valid unit name", name)
+	}
+	u := &systemdUnit{sys: sys, name: strings.TrimSuffix(name, ".service") + ".service"}
+	var err error
+	u.properties, err = showUnit(ctx, sys, u.name)
+	if errors.Is(err, exec.ErrNotFound) || u.property("LoadState") == "not-found" {
+		return nil, fmt.Errorf("%w (looked for %s/etcd.yaml and %s). Run the command on the member's host, "+
+			"and pass --unit if the unit has another name", errNoEtcd, manifestDir, u.name)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	switch dropIn, err := readFile(sys, u.dropInPath()); {
+	case ignoreNotExist(err) != nil:
+		return nil, err
+	case strings.Contains(string(dropIn), u.holdDirective()):
+		u.state = configHeld
+	case err == nil:
+		u.state = configTemporary
+	}
+	return u, u.readConfig()
+}
+
+// showUnit returns the properties of a unit. Some have more than one value.
+func showUnit(ctx context.Context, sys OS, name string) (map[string][]string, error) {
+	output, err := sys.Run(ctx, "systemctl", "show", name, "--property="+unitProperties)
+	properties := map[string][]string{}
+	for line := range strings.Lines(output) {
+		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+		properties[key] = append(properties[key], value)
+	}
+	return properties, err
+}
+
+func (u *systemdUnit) property(name string) string { return strings.Join(u.properties[name], " ") }
+
+func (u *systemdUnit) isInactive() bool {
+	return u.property("ActiveState") == "inactive" || u.property("ActiveState") == "failed"
+}
+
+func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.name + ".d" }
+
+// dropInPath sorts last, because later drop-ins override earlier ones.
+func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax-repair.conf" }
+
+// systemd ignores the following two files, which do not end in ".conf".
+func (u *systemdUnit) configCopyPath() string { return u.dropInDir() + "/parallax-repair.yaml" }
+func (u *systemdUnit) tempPath() string       { return u.dropInDir() + "/parallax-repair.tmp" }
+
+// holdDirective makes every attempt to start the unit fail while the drop-in
+// exists, whether it comes from a boot, a dependency or a package upgrade.
+func (u *systemdUnit) holdDirective() string { return "AssertPathExists=!" + u.dropInPath() }
+
+func (u *systemdUnit) config() *etcdConfig { return &u.etcdConfig }
+
+func (u *systemdUnit) systemctl(ctx context.Context, args ...string) error {
+	_, err := u.sys.Run(ctx, "systemctl", args...)
+	return err
+}
+
+func (u *systemdUnit) checkControl(_ context.Context, data *inventory) error {
+	inUse, err := data.isInUse()
+	if err != nil {
+		return err
+	}
+	if u.isInactive() {
+		if inUse {
+			return fmt.Errorf("%w: %s is not running, but %s is in use. If another unit runs this member, pass --unit",
+				errOtherEtcd, u.name, data.live.database())
+		}
+		return nil
+	}
+	if u.manualReason == "" && u.dataDir == filepath.Dir(data.live.member) {
+		return nil
+	}
+
+	// The unit's configuration does not prove which data it uses, and a host
+	// can have members of two clusters.
+	if u.state == configHeld || u.hasOpen(data.live.database()) {
+		return nil
+	}
+	return fmt.Errorf("%w: no process of %s has %s open. If another unit runs this member, pass --unit. If this "+
+		"one does, for example in a container, run \"systemctl stop %[2]s\", and then this command again",
+		errOtherEtcd, u.name, data.live.database())
+}
+
+// hasOpen reports whether a process of the unit is seen to have a file open. It
+// ignores errors, because processes and descriptors disappear at any time.
+func (u *systemdUnit) hasOpen(path string) bool {
+	file, err := u.sys.Stat(path)
+	if err != nil || u.property("ControlGroup") == "" {
+		return false
+	}
+	processes, _ := u.sys.ReadDir("/proc")
+	for _, process := range processes {
+		dir := filepath.Join("/proc", process.Name())
+		cgroups, _ := readFile(u.sys, dir+"/cgroup")
+		if !strings.Contains(string(cgroups), ":"+u.property("ControlGroup")+"\n") {
+			continue
+		}
+		descriptors, _ := u.sys.ReadDir(dir + "/fd")
+		for _, descriptor := range descriptors {
+			if open, err := u.sys.Stat(dir + "/fd/" + descriptor.Name()); err == nil && os.SameFile(open, file) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (u *systemdUnit) isStopped(context.Context) (bool, error) {
+	return u.state == configHeld && u.isInactive(), nil
+}
+
+func (u *systemdUnit) hold([]string) change {
+	description := fmt.Sprintf("Stop %s, and keep it from starting with %s.", u.name, u.dropInPath())
+	if u.state == configHeld {
+		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
+	}
+	return change{description, func(ctx context.Context) error {
+		if err := u.writeDropIn(ctx, "[Unit]", u.holdDirective()); err != nil {
+			return err
+		}
+		return u.systemctl(ctx, "stop", u.name)
+	}}
+}
+
+func (u *systemdUnit) writeDropIn(ctx context.Context, lines ...string) error {
+	content := "# Written by \"parallax repair\", which also removes this file.\n" + strings.Join(lines, "\n") + "\n"
+	if err := u.sys.Mkdir(u.dropInDir(), nil); err != nil {
+		return err
+	}
+	if err := replaceFile(u.sys, u.dropInPath(), u.tempPath(), content, nil); err != nil {
+		return err
+	}
+	return u.systemctl(ctx, "daemon-reload")
+}
+
+func (u *systemdUnit) start(changed settings) (change, error) {
+	if u.property("LoadState") == "masked" {
+		return change{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
+			"systemd.mask, and run this command again", errMasked, u.name)
+	}
+	description := fmt.Sprintf("Remove %s, and start %s.", u.dropInPath(), u.name)
+	configure := u.removeDropIn
+	if len(changed) > 0 {
+		where := u.dropInPath()
+		if u.configFile != "" {
+			where += fmt.Sprintf(" and %s, a copy of %s", u.configCopyPath(), u.configFile)
+		}
+		description = fmt.Sprintf("Start %s with %s changed through %s. Undo that once etcd runs, without a restart.",
+			u.name, changed.formatNames(), where)
+		configure = func(ctx context.Context) error { return u.override(ctx, changed) }
+	}
+	return change{description, func(ctx context.Context) error {
+		if err := configure(ctx); err != nil {
+			return err
+		}
+		// etcd does not report that it has started until it has a leader.
+		return u.systemctl(ctx, "start", "--no-block", u.name)
+	}}, nil
+}
+
+// override replaces the drop-in with one that changes the given settings.
+func (u *systemdUnit) override(ctx context.Context, changed settings) error {
+	if u.configFile != "" {
+		if err := u.writeConfigCopy(changed); err != nil {
+			return err
+		}
+		changed = settings{"config-file": u.configCopyPath()}
+	}
+	var variables []string
+	for _, name := range changed.names() {
+		variables = append(variables, variableFor(name))
+	}
+	// Of two occurrences of a flag, etcd uses the last.
+	return u.writeDropIn(ctx,
+		"[Service]",
+		"TimeoutStartSec=infinity", // receiving the leader's snapshot can take long
+		"UnsetEnvironment="+strings.Join(variables, " "),
+		`Environment="`+flagsVariable+"="+strings.Join(changed.flags(), " ")+`"`,
+		"ExecStart=",
+		"ExecStart="+u.execStart+" $"+flagsVariable,
+	)
+}
+
+func (u *systemdUnit) writeConfigCopy(changed settings) error {
+	values := map[string]any{}
+	maps.Copy(values, u.configFileValues)
+	for name, value := range changed {
+		values[name] = value
+		if _, isBool := u.configFileValues[name].(bool); isBool {
+			values[name] = isTrue(value)
+		}
+	}
+	content, err := yaml.Marshal(values)
+	if err != nil {
+		return err
+	}
+	original, err := u.sys.Stat(u.configFile)
+	if err != nil {
+		return err
+	}
+	return replaceFile(u.sys, u.configCopyPath(), u.tempPath(), string(content), original)
+}
+
+func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bool, error) {
+	properties, err := showUnit(ctx, u.sys, u.name)
+	// The state of an earlier failure remains until the start job has run.
+	isFailed := downtime > time.Second && slices.Contains(properties["ActiveState"], "failed")
+	return isFailed || downtime > unitStartDelay, err
+}
+
+func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }
+
+func (u *systemdUnit) restore() change {
+	return change{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
+}
+
+func (u *systemdUnit) restoreRestartsEtcd() bool { return false }
+
+func (u *systemdUnit) removeDropIn(ctx context.Context) error {
+	if err := u.sys.Remove(u.dropInPath()); err != nil {
+		return err
+	}
+	if err := u.systemctl(ctx, "daemon-reload"); err != nil {
+		return err
+	}
+	return u.removeAuxiliaryFiles()
+}
+
+func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
+	if strings.Contains(u.property("ExecStart"), flagsVariable) {
+		// An earlier run removed the drop-in, but systemd still has it loaded.
+		return u.removeDropIn(ctx)
+	}
+	return u.removeAuxiliaryFiles()
+}
+
+func (u *systemdUnit) removeAuxiliaryFiles() error {
+	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.configCopyPath(), u.tempPath())
+}

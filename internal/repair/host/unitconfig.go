@@ -1,0 +1,181 @@
+package host
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/coreos/go-systemd/v22/unit"
+	"go.yaml.in/yaml/v4"
+)
+
+var (
+	// execStartPattern matches the ExecStart property, and captures the program
+	// and its arguments. systemd prints the arguments without their quotes.
+	execStartPattern = regexp.MustCompile(`path=(\S+) ; argv\[\]=(.*?) ; ignore_errors=`)
+	// assignmentPattern matches an entry of the Environment property.
+	assignmentPattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\S+`)
+)
+
+// readConfig fills in u.etcdConfig, except for its state.
+func (u *systemdUnit) readConfig() error {
+	env, err := u.environment()
+	if err != nil {
+		return err
+	}
+	var program string
+	var args []string
+	if match := execStartPattern.FindStringSubmatch(u.property("ExecStart")); match != nil {
+		program = match[1]
+		for _, word := range strings.Fields(os.Expand(match[2], func(name string) string { return env[name] })) {
+			args = append(args, strings.NewReplacer(`"`, "", `'`, "").Replace(word))
+		}
+	}
+	u.settings = parseSettings(args, env)
+
+	if path := u.settings["config-file"]; path != "" {
+		if err := u.readConfigFile(u.absolutePath(path)); err != nil {
+			return err
+		}
+	}
+	isEtcd, err := u.isEtcdBinary(program)
+	if err != nil {
+		return err
+	}
+	switch {
+	case program == "":
+		// A masked unit has no command.
+	case !isEtcd:
+		u.manualReason = fmt.Sprintf("%s starts etcd through %s", u.name, program)
+	default:
+		u.settings["data-dir"] = cmp.Or(u.settings["data-dir"], u.settings.memberName()+".etcd")
+		if err := u.readExecStart(); err != nil {
+			return err
+		}
+	}
+	u.dataDir, u.walDir = u.absolutePath(u.settings["data-dir"]), u.absolutePath(u.settings["wal-dir"])
+	return nil
+}
+
+// absolutePath resolves a path against the unit's working directory.
+func (u *systemdUnit) absolutePath(path string) string {
+	switch {
+	case path == "":
+		return ""
+	case filepath.IsAbs(path):
+		return filepath.Clean(path)
+	}
+	// The prefix marks a directory that may be missing.
+	return filepath.Join("/", strings.TrimLeft(u.property("WorkingDirectory"), "!-"), path)
+}
+
+// environment returns the unit's variables, except the one that holds the
+// temporary flags.
+func (u *systemdUnit) environment() (map[string]string, error) {
+	assignments := assignmentPattern.FindAllString(u.property("Environment"), -1)
+	for i, assignment := range assignments {
+		assignments[i] = unquote(assignment)
+	}
+	for _, entry := range u.properties["EnvironmentFiles"] {
+		path, _, _ := strings.Cut(entry, " (ignore_errors=")
+		if path == "" {
+			continue
+		}
+		content, err := readFile(u.sys, path)
+		if ignoreNotExist(err) != nil {
+			return nil, err
+		}
+		assignments = append(assignments, logicalLines(string(content))...)
+	}
+
+	env := map[string]string{}
+	for _, assignment := range assignments {
+		if name, value, ok := strings.Cut(assignment, "="); ok {
+			env[strings.TrimSpace(name)] = unquote(strings.TrimSpace(value))
+		}
+	}
+	delete(env, flagsVariable)
+	return env, nil
+}
+
+// logicalLines splits text into lines, drops comments, and joins each line that
+// ends in a backslash with the next.
+func logicalLines(text string) []string {
+	var kept strings.Builder
+	for line := range strings.Lines(text) {
+		if trimmed := strings.TrimSpace(line); !strings.HasPrefix(trimmed, "#") && !strings.HasPrefix(trimmed, ";") {
+			kept.WriteString(strings.TrimRight(line, "\r\n") + "\n")
+		}
+	}
+	return strings.Split(strings.ReplaceAll(kept.String(), "\\\n", ""), "\n")
+}
+
+func unquote(s string) string {
+	if len(s) >= 2 && (s[0] == '"' || s[0] == '\'') && s[len(s)-1] == s[0] {
+		return s[1 : len(s)-1]
+	}
+	return s
+}
+
+// readConfigFile replaces u.settings with those in etcd's configuration file.
+// Given such a file, etcd ignores all other flags and variables.
+func (u *systemdUnit) readConfigFile(path string) error {
+	content, err := readFile(u.sys, path)
+	if err == nil {
+		err = yaml.Unmarshal(content, &u.configFileValues)
+	}
+	if err != nil {
+		return fmt.Errorf("failed to read etcd's configuration file: %w", err)
+	}
+	u.configFile, u.settings = path, settings{}
+	for name, value := range u.configFileValues {
+		if value != nil {
+			u.settings[name] = fmt.Sprint(value)
+		}
+	}
+	return nil
+}
+
+// isEtcdBinary reports whether program is etcd itself, as opposed to a shell, a
+// script or a container runtime, which may not pass on additional flags.
+func (u *systemdUnit) isEtcdBinary(program string) (bool, error) {
+	if !strings.HasPrefix(filepath.Base(program), "etcd") {
+		return false, nil
+	}
+	content, err := readFile(u.sys, program)
+	return !bytes.HasPrefix(content, []byte("#!")), ignoreNotExist(err)
+}
+
+// readExecStart sets u.execStart to the command as it is written in the unit's
+// files, with its quotes and specifiers.
+func (u *systemdUnit) readExecStart() error {
+	for _, path := range strings.Fields(u.property("FragmentPath") + " " + u.property("DropInPaths")) {
+		if path == u.dropInPath() {
+			continue
+		}
+		content, err := readFile(u.sys, path)
+		if ignoreNotExist(err) != nil {
+			return err
+		}
+		options, err := unit.DeserializeOptions(bytes.NewReader(content))
+		if err != nil {
+			u.manualReason = fmt.Sprintf("%s cannot be parsed (%v)", path, err)
+			return nil
+		}
+		for _, option := range options {
+			if option.Section == "Service" && option.Name == "ExecStart" {
+				// systemd replaces the backslash of a continued line with a space.
+				u.execStart = strings.TrimSpace(logicalLines(strings.ReplaceAll(option.Value+"\n", "\\\n", " \\\n"))[0])
+			}
+		}
+	}
+	// The prefix ":" disables the expansion of variables.
+	if prefixes, _, _ := strings.Cut(u.execStart, "/"); u.execStart == "" || strings.Contains(prefixes, ":") {
+		u.manualReason = fmt.Sprintf("flags cannot be added to the ExecStart line of %s", u.name)
+	}
+	return nil
+}

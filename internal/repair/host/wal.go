@@ -1,0 +1,86 @@
+package host
+
+import (
+	"encoding/binary"
+	"fmt"
+	"path/filepath"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// An identity says to which member some data belongs. The zero value means
+// that there is no WAL.
+type identity struct {
+	memberID  quorum.MemberID
+	clusterID uint64
+}
+
+// readIdentity returns the identity that the WAL in dir records.
+func readIdentity(sys OS, dir string) (identity, error) {
+	entries, err := listDir(sys, dir)
+	if err != nil {
+		return identity{}, err
+	}
+	hasSegments := false
+	for _, entry := range entries {
+		if filepath.Ext(entry.Name()) != ".wal" {
+			continue
+		}
+		hasSegments = true
+		segment, err := readFile(sys, filepath.Join(dir, entry.Name()))
+		if ignoreNotExist(err) != nil { // a running etcd purges old segments
+			return identity{}, err
+		}
+		if id := parseIdentity(segment); id.memberID != 0 {
+			return id, nil
+		}
+	}
+	if hasSegments {
+		return identity{}, fmt.Errorf("the WAL in %s is damaged, so Parallax cannot tell which member it belongs "+
+			"to. If this is the member to replace, stop etcd and rename its data yourself", dir)
+	}
+	return identity{}, nil
+}
+
+// parseIdentity decodes the metadata at the start of a WAL segment, or returns
+// the zero identity.
+//
+// Every segment begins with a checksum record and a metadata record. Each is a
+// walpb.Record, preceded by a little-endian word that holds its length in the
+// lower 56 bits and the length of the padding after it in the next three.
+func parseIdentity(segment []byte) identity {
+	var record []byte
+	for range 2 {
+		if len(segment) < 8 {
+			return identity{}
+		}
+		frame := binary.LittleEndian.Uint64(segment)
+		length, padding := frame&(1<<56-1), frame>>56&7
+		if segment = segment[8:]; length+padding > uint64(len(segment)) {
+			return identity{}
+		}
+		record, segment = segment[:length], segment[length+padding:]
+	}
+
+	const dataField = 3
+	for len(record) > 0 {
+		number, wireType, length := protowire.ConsumeField(record)
+		if length < 0 {
+			break
+		}
+		if number == dataField && wireType == protowire.BytesType {
+			data, _ := protowire.ConsumeBytes(record[protowire.SizeTag(number):])
+			var metadata pb.Metadata
+			if proto.Unmarshal(data, &metadata) != nil {
+				break
+			}
+			return identity{quorum.MemberID(metadata.GetNodeID()), metadata.GetClusterID()}
+		}
+		record = record[length:]
+	}
+	return identity{}
+}
