@@ -208,6 +208,10 @@ type RepairStep struct {
 	Host string `json:"host,omitempty"`
 	// Command is the command with which the operator performs the step.
 	Command string `json:"command,omitempty"`
+	// LostKeysCommand lists the values that only the member had. Run it on the same
+	// host, right after Command has stopped the member. It is absent if the cluster
+	// may have no quorum then.
+	LostKeysCommand string `json:"lost_keys_command,omitempty"`
 	// ProcedureURL links to the vendor's documentation, on a platform for which
 	// Parallax has no commands.
 	ProcedureURL string `json:"procedure_url,omitempty"`
@@ -224,8 +228,10 @@ type RepairStep struct {
 type RepairChoice struct {
 	// Outcome identifies the outcome to which the choice applies.
 	Outcome RepairOutcome `json:"outcome"`
-	// Condition describes the outcome and the consequence of the choice.
+	// Condition describes the outcome.
 	Condition string `json:"condition"`
+	// Consequence says which members the choice keeps, and whose data it discards.
+	Consequence string `json:"consequence,omitempty"`
 	// MemberIDs lists the running members that the outcome is about. It is empty if
 	// the outcome is about the member of the step.
 	MemberIDs List[string] `json:"member_ids"`

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -14,7 +15,8 @@ import (
 func (d *describer) ongoingLoss() string {
 	running := slices.Clone(d.state.Rebootstrapped)
 	for _, m := range d.state.Members {
-		if slices.Contains(d.plan.Replace, m.ID) && !m.IsLearner && (m.Reachable || m.IsLeader) {
+		isRunningVoter := !m.IsLearner && (m.Reachable || m.IsLeader)
+		if isRunningVoter && slices.Contains(d.plan.Replace, m.ID) && !d.rejectsWrites() {
 			running = append(running, m)
 		}
 	}
@@ -22,11 +24,14 @@ func (d *describer) ongoingLoss() string {
 	case len(running) > 0:
 		return fmt.Sprintf("%s may be acknowledging writes that will be lost, for as long as %s.",
 			joinNames(running), byNumber(len(running), "it runs", "they run"))
-	case d.awaitsDecision() && d.plan.Outage == nil && !d.state.CorruptAlarm:
-		return "Members that disagree are still serving clients. Writes that only one side accepts can be lost."
+	case d.awaitsDecision() && !d.rejectsWrites():
+		return "Until you decide, members may be acknowledging writes that will be lost."
 	}
 	return ""
 }
+
+// rejectsWrites reports whether no member of the cluster can acknowledge a write.
+func (d *describer) rejectsWrites() bool { return d.plan.Outage != nil || d.state.CorruptAlarm }
 
 // dataAtRisk describes the data that the whole repair discards.
 func (d *describer) dataAtRisk() string {
@@ -49,32 +54,21 @@ func (d *describer) isWiped(m repair.Member) bool {
 // have. The numbers are lower bounds, because a scan may have been partial, and
 // a running member accepts further writes.
 func (d *describer) discardedValues(members []repair.Member) string {
-	holders, has := joinNames(members), byNumber(len(members), "has", "have")
-	isDone := d.plan.NextStep.Action == repair.ActionDone
-	if isDone {
-		has = "had"
+	holders, exists, mayHave := joinNames(members), "exists", "may have"
+	consequence := "The repair discards such values"
+	if d.plan.NextStep.Action == repair.ActionDone {
+		exists, mayHave = "existed", "may have had"
+		consequence = "The cluster no longer has such values"
 	}
 
-	var finding string
-	numKeys := max(len(d.plan.LostKeys), d.plan.NumPreviouslyLostKeys)
-	switch {
-	case numKeys == 0 && isDone:
-		finding = fmt.Sprintf("%s may have had values that no other member has.", holders)
-	case numKeys == 0:
-		finding = fmt.Sprintf("%s may have values that no kept member has, although none were found so far.", holders)
-	default:
-		finding = fmt.Sprintf("%s %s %s for at least %s", holders, has,
-			byNumber(len(members), "its own value", "their own values"), report.Plural(int64(numKeys), "key"))
-		if len(d.plan.LostKeys) > 0 {
-			finding += ": " + listSubjects(d.plan.LostKeys)
-		}
-		finding += "."
+	finding := fmt.Sprintf("%s %s values that no other member has", holders, mayHave)
+	if n := max(len(d.plan.LostKeys), d.plan.NumPreviouslyLostKeys); n > 0 {
+		finding = fmt.Sprintf("For at least %s, a value %s only on %s", report.Plural(int64(n), "key"), exists, holders)
 	}
-	if isDone {
-		return finding + " Such values are no longer in the cluster, although they can be the correct ones " +
-			"(as after etcd #18667)."
+	if len(d.plan.LostKeys) > 0 {
+		finding += ": " + listSubjects(d.plan.LostKeys)
 	}
-	return finding + " The repair discards such values, although they can be the correct ones (as after etcd #18667)."
+	return finding + ". " + consequence + ". A minority can hold the right data, as after etcd #18667."
 }
 
 // stepDataLoss describes the data that the cluster loses with the member of step.
@@ -131,19 +125,21 @@ func listSubjects(subjects []string) string {
 // or whose data directory has been moved aside.
 func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 	var commands []report.LostKeysCommand
-	members := slices.DeleteFunc(d.replacedMembers(), d.isWiped)
+	members := slices.DeleteFunc(d.replacedMembers(), func(m repair.Member) bool {
+		return d.isWiped(m) && !d.wasStopped(m)
+	})
 	for _, m := range members {
-		values := "them"
+		values := "the values"
 		if len(members) > 1 {
-			values = "those of " + displayName(m)
+			values = "the values of " + displayName(m)
 		}
 		var command report.LostKeysCommand
 		switch {
 		case m.Reachable && slices.Contains(d.plan.Replace, m.ID):
 			command.Instruction = "in this terminal:"
-			command.Command = d.env.LostKeysCommand + " --id " + m.ID.String()
+			command.Command = d.env.LostKeysCommand + d.lostKeysFlags(m)
 			if d.env.LostKeysCommand == "" {
-				command.Command = d.portableCommand(m, "repair lost-keys --id "+m.ID.String())
+				command.Command = d.portableCommand(m, "repair lost-keys"+d.lostKeysFlags(m))
 			}
 		case d.wasMovedAside(m):
 			command = d.platform.lostKeysCommand(d, m)
@@ -157,10 +153,28 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 	return commands
 }
 
+// lostKeysFlags returns the flags with which lost-keys compares m with the kept
+// members. Without a majority, it has to be told which members those are.
+func (d *describer) lostKeysFlags(m repair.Member) string {
+	flags := " --id " + m.ID.String()
+	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool { return !d.member(id).Reachable })
+	numVoters := len(slices.DeleteFunc(slices.Clone(d.state.Members), func(m repair.Member) bool { return m.IsLearner }))
+	if len(kept) == 0 || quorum.IsMajority(len(kept), numVoters) {
+		return flags
+	}
+	return flags + " " + d.keepFlag(kept)
+}
+
+// wasStopped reports whether a completed step has stopped the member with m's ID.
+func (d *describer) wasStopped(m repair.Member) bool {
+	return slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
+		return step.Action == repair.ActionStop && step.Member == m.ID
+	})
+}
+
 // wasMovedAside reports whether a completed step has moved the data of m aside.
 func (d *describer) wasMovedAside(m repair.Member) bool {
-	return findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil ||
-		findStep(d.plan.CompletedSteps, repair.ActionStartLearner, m.PeerURL) != nil
+	return d.wasStopped(m) || findStep(d.plan.CompletedSteps, repair.ActionStartLearner, m.PeerURL) != nil
 }
 
 // leftBehind lists the files that remain after the repair.

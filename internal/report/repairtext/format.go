@@ -72,16 +72,10 @@ func FormatStep(p *report.RepairPlan) string {
 		w.result(p)
 		return w.String()
 	}
-	// For these reasons, the step itself gives the same warning.
-	explainsLoss := slices.Contains(
-		[]repair.Reason{repair.ReasonReplacedRunning, repair.ReasonRebootstrapped}, repair.Reason(step.ReasonCode))
-	if p.Warning != "" && !explainsLoss {
-		w.paragraph("WARNING: ", p.Warning)
-	}
-
 	w.step(p, step, "")
 	isPaired := len(p.LaterSteps) > 0 && p.LaterSteps[0].Instruction != ""
 	if isPaired {
+		w.blankLine()
 		w.step(p, p.LaterSteps[0], fmt.Sprintf(
 			"Do this as soon as step %d has succeeded, to end the outage. Do NOT do it if step %[1]d failed.",
 			step.Number))
@@ -174,14 +168,19 @@ func (w *writer) dataLoss(label, text string, commands []report.LostKeysCommand)
 // step writes the explanation of step and how to perform it. If timing is not
 // empty, it precedes the instruction.
 func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing string) {
-	w.blankLine()
 	if step.Number > 0 {
 		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
 	} else {
 		w.line("Before the next step: " + step.Description)
 	}
+	// For these reasons, the step itself gives the plan's warning.
+	explainsLoss := slices.Contains(
+		[]repair.Reason{repair.ReasonReplacedRunning, repair.ReasonRebootstrapped}, repair.Reason(p.NextStep.ReasonCode))
+	if !explainsLoss && timing == "" {
+		w.paragraph("  WARNING:   ", p.Warning)
+	}
 	var lostKeys []report.LostKeysCommand
-	if step.Action == report.ActionStop || step.Action == report.ActionRemove {
+	if step.Action == report.ActionRemove || step.Action == report.ActionStop && step.LostKeysCommand == "" {
 		lostKeys = slices.DeleteFunc(slices.Clone(p.LostKeysCommands), func(c report.LostKeysCommand) bool {
 			return c.MemberID != step.MemberID
 		})
@@ -211,6 +210,10 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	}
 	w.paragraph("", step.Instruction)
 	w.command("  ", step.Command)
+	if step.LostKeysCommand != "" {
+		w.line("Next, on the same host, list the lost values before etcd compacts the history that this needs:")
+		w.command("  ", step.LostKeysCommand)
+	}
 	if step.ProcedureURL != "" {
 		w.line("  See " + step.ProcedureURL)
 	}
@@ -227,17 +230,19 @@ func (w *writer) followUp(step report.RepairStep, isPaired bool) {
 		return
 	case step.NextCommand == "" && len(choices) > 0:
 		w.blankLine()
-		w.line("Choose ONE of these commands, and run it in this terminal. Their order is not a recommendation.")
+		w.line("Then run ONE of these commands in this terminal. Their order is not a recommendation.")
 	case step.NextCommand != "" && (len(choices) == 0 || choices[0].Command != step.NextCommand):
 		w.line("Then, back in this terminal: " + step.NextCommand)
 	}
 	for _, c := range choices {
 		if step.NextCommand == "" {
+			w.blankLine()
 			w.paragraph("  ", c.Condition+":")
+			w.paragraph("    ", c.Consequence)
 			w.command("    ", c.Command)
 			continue
 		}
-		w.paragraph("", c.Condition+", run in this terminal:")
+		w.paragraph("", c.Condition+", run the following command in this terminal. "+c.Consequence)
 		w.command("  ", c.Command)
 	}
 }

@@ -57,6 +57,9 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 	case repair.ActionBackUpDataDir:
 		out.Command = "parallax " + args // It does not connect to etcd.
 	case repair.ActionStop:
+		if !step.PausesWrites && !step.AllowsQuorumLoss {
+			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
+		}
 		if step.CanRollBack {
 			out.Rollback = fmt.Sprintf(`Before step %d only: "parallax repair start-member --id %s" on that host.`,
 				step.Number+1, m.ID)
@@ -157,7 +160,7 @@ func (hostPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKe
 	return report.LostKeysCommand{
 		Instruction: "on " + nameAndHost(m) + ", as root:",
 		Host:        hostname(m.PeerURL),
-		Command:     d.portableCommand(m, "repair lost-keys --id "+m.ID.String()),
+		Command:     d.portableCommand(m, "repair lost-keys"+d.lostKeysFlags(m)),
 	}
 }
 
@@ -165,12 +168,9 @@ func (hostPlatform) leftBehind(d *describer) []string {
 	var items []string
 	for _, id := range d.state.Progress.ToReplace {
 		m := d.member(id)
-		wasStopped := slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
-			return step.Action == repair.ActionStop && step.Member == id
-		})
 		item := fmt.Sprintf("On %s: member.%s in etcd's data directory", nameAndHost(m), id)
 		switch {
-		case wasStopped:
+		case d.wasStopped(m):
 			items = append(items, item+", and any separate WAL directory with that suffix")
 		case !d.isWiped(m):
 			items = append(items, item+", if the old data was still there")

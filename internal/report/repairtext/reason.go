@@ -27,6 +27,13 @@ var reasonTexts = map[repair.Reason]string{
 		"the tie.",
 	repair.ReasonNoMajority: "No majority agrees on {unresolved}, and no other member can break the tie. " +
 		"Parallax cannot tell which data is correct, and does not recommend a side.",
+	"stopped_tiebreaker": "The kept members turn out to disagree on {unresolved}. {member} is replaced in any " +
+		"case, but its old database can break the tie. Ignore the differences for which it was stopped.",
+	"controllers_running": "kube-apiserver may still serve divergent data from its cache, and the controllers " +
+		"can delete or evict Pods because of it.",
+	"controllers_stopped": "kube-apiserver serves the data in its cache until it restarts, and Kubernetes " +
+		"schedules no Pods while the controllers are stopped.",
+	"config_changed":              "An earlier step changed how etcd starts on {member}.",
 	repair.ReasonNoSnapshot:       "If the repair goes wrong, you can restore the cluster from this snapshot.",
 	repair.ReasonNoKeptMemberRuns: "{member} has the data to keep, and no other member with that data is running.",
 	repair.ReasonVoteNeeded: "There is no quorum without the vote of {member}, and no member can be removed " +
@@ -46,8 +53,7 @@ var reasonTexts = map[repair.Reason]string{
 		"follow it as their leader.",
 	repair.ReasonReplacedMayRestart: "{member} does not respond, but it may restart on its own. It could then " +
 		"overwrite the kept member that starts next with its divergent data.",
-	repair.ReasonKeptMemberDown: "{member} is kept, and no divergent member is running that could overwrite " +
-		"its data.",
+	repair.ReasonKeptMemberDown: "{member} is kept. It is safe to start once no divergent member is running.",
 	repair.ReasonAlarmActive: "The alarm blocks all writes. No divergent member is running any more that would " +
 		"raise it again.",
 	repair.ReasonReplacedStopped: "{member} is down. It has to leave the member list before it can rejoin with " +
@@ -88,9 +94,8 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 		// The stop step carries this warning too, but always follows the
 		// snapshot, and already says that the minority can be correct.
 		if step.Action == repair.ActionSaveSnapshot {
-			warn("The majority could agree only because one member copied another in a raft snapshot. To rule " +
-				`that out, see "parallax runbook sides", or compare an older backup by running ` +
-				`"parallax check-snapshot FILE" with --endpoints.`)
+			warn("The majority could agree only because one member copied another. To check, see " +
+				`"parallax runbook sides", or compare an older backup with "parallax check-snapshot".`)
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +

@@ -216,6 +216,9 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 		out.Notes = append(out.Notes, fmt.Sprintf("The file is saved in %s%s. If this host runs an etcd member, "+
 			"copy the file to another host too.", d.env.StateDir, diskSpace(" and needs about %s", step)))
 	case repair.ActionStop:
+		if step.Reason == repair.ReasonReplacedRunning && d.rejectsWrites() {
+			out.Reason = "This member has divergent data, and has to be stopped before clients can write again."
+		}
 		out.DataLoss = d.stepDataLoss(step)
 		if step.PausesWrites {
 			out.Risk = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
@@ -328,20 +331,16 @@ func (d *describer) describeChoice(step repair.Step, c repair.Choice) report.Rep
 		return out
 	}
 
-	var args []string
-	for _, id := range c.Keep {
-		args = append(args, d.commandLineName(id))
-	}
-	out.Command = d.env.NextCommand + " --keep " + strings.Join(args, ",")
+	out.Command = d.env.NextCommand + " " + d.keepFlag(c.Keep)
 	replaced := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
 		return slices.Contains(c.Keep, id)
 	})
 	out.Replace = formatIDs(replaced)
-	if len(replaced) == 0 {
-		out.Condition += " (KEEP " + d.names(c.Keep) + ")"
-	} else {
-		out.Condition += " (KEEP " + d.names(c.Keep) + "; DISCARD the data of " + d.names(replaced) + ")"
+	out.Consequence = "This keeps " + d.names(c.Keep)
+	if len(replaced) > 0 {
+		out.Consequence += ", and DISCARDS the data of " + d.names(replaced)
 	}
+	out.Consequence += "."
 	return out
 }
 
@@ -351,11 +350,11 @@ func (d *describer) condition(step repair.Step, c repair.Choice) string {
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch c.Outcome {
 	case repair.OutcomeFileMatches:
-		return fmt.Sprintf("If the database of %s matches %s", name, members)
+		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
 		decision := fmt.Sprintf("you decide that %s %s correct", members, byNumber(len(c.Members), "is", "are"))
 		if isInspection {
-			return "If it is lost or matches no member, and " + decision
+			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}
 		return "If " + decision
 	case repair.OutcomeKeysRewritten:
@@ -370,6 +369,14 @@ func (d *describer) condition(step repair.Step, c repair.Choice) string {
 		return fmt.Sprintf("Only if %s can never be started again", name)
 	}
 	return string(c.Outcome)
+}
+
+func (d *describer) keepFlag(ids []repair.ID) string {
+	var names []string
+	for _, id := range ids {
+		names = append(names, d.commandLineName(id))
+	}
+	return "--keep " + strings.Join(names, ",")
 }
 
 // commandLineName returns the member's name if that identifies it and needs no
