@@ -28,6 +28,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -121,7 +122,7 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 	}
 	paths = slices.Clone(paths)
 	for i, path := range paths {
-		paths[i] = resolveDataDir(path)
+		paths[i] = snapshot.ResolveDataDir(path)
 	}
 	if err := rejectRepeatedFiles(paths); err != nil {
 		return err

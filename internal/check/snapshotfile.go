@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"runtime/debug"
 	"slices"
 
@@ -67,18 +66,6 @@ func (f *snapshotFile) formatChanges() []string {
 			len(rows), report.Plural(total, "change")))
 	}
 	return lines
-}
-
-// resolveDataDir returns the path of the database file if path is an etcd data
-// directory, or its "member" subdirectory. Otherwise it returns path.
-func resolveDataDir(path string) string {
-	for _, relativePath := range []string{"member/snap/db", "snap/db"} {
-		dbPath := filepath.Join(path, relativePath)
-		if _, err := os.Stat(dbPath); err == nil {
-			return dbPath
-		}
-	}
-	return path
 }
 
 // openFiles opens the snapshot files at paths. A file that has to be unpacked

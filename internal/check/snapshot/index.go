@@ -131,6 +131,11 @@ func (b *indexBuilder) addRecord(elem leafElement) error {
 		// "etcdutl snapshot restore --bump-revision" writes an empty record.
 		return nil
 	}
+	if f.visitRecord != nil {
+		kv.ModRevision = revision // A tombstone stores only its key.
+		f.visitRecord(Record{KV: kv, IsTombstone: isTombstone})
+		return nil
+	}
 
 	if n := len(f.writeRevisions); n == 0 || f.writeRevisions[n-1] != revision {
 		f.writeRevisions = append(f.writeRevisions, revision)

@@ -121,6 +121,12 @@ func (m *Metadata) MemberIDs() []quorum.MemberID {
 	return ids
 }
 
+// MemberName returns the name under which the file lists a member, or "" if it
+// does not.
+func (m *Metadata) MemberName(id quorum.MemberID) string {
+	return m.members[strconv.FormatUint(uint64(id), 16)].Name
+}
+
 // MembershipMismatches holds the names of the members on which a file's member
 // list disagrees with its confState, the membership according to the raft log.
 // etcd 3.5 ignores this member list, but 3.6 relies on it, so a mismatch can

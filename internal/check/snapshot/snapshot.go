@@ -38,6 +38,7 @@ import (
 	"io"
 	"math"
 	"os"
+	"path/filepath"
 	"slices"
 	"syscall"
 
@@ -100,6 +101,9 @@ type File struct {
 	writeRevisions []int64
 	// keyLeaseIDs lists the distinct leases that those records are attached to.
 	keyLeaseIDs []int64
+
+	// visitRecord, if non-nil, receives every record in place of the index.
+	visitRecord func(Record)
 }
 
 // Open opens a snapshot file, verifies its checksum and structure, and indexes
@@ -109,6 +113,40 @@ type File struct {
 // If shareKeysWith is non-nil, keys that both files contain are stored in
 // memory only once.
 func Open(ctx context.Context, path string, shareKeysWith *File) (*File, error) {
+	file, err := OpenRegular(path)
+	if err != nil {
+		return nil, err
+	}
+	f := &File{Path: path, file: file}
+	if shareKeysWith != nil {
+		f.records = slices.Clone(shareKeysWith.records)
+	}
+	err = f.verify(ctx)
+	if err == nil {
+		err = f.buildIndex(ctx, math.MaxInt64)
+	}
+	if err != nil {
+		f.Close()
+		return nil, err
+	}
+	return f, nil
+}
+
+// ResolveDataDir returns the path of the database file if path is an etcd data
+// directory, or its "member" subdirectory. Otherwise it returns path.
+func ResolveDataDir(path string) string {
+	for _, relativePath := range []string{"member/snap/db", "snap/db"} {
+		dbPath := filepath.Join(path, relativePath)
+		if _, err := os.Stat(dbPath); err == nil {
+			return dbPath
+		}
+	}
+	return path
+}
+
+// OpenRegular opens path for reading if it is a regular file. The error is an
+// [*Error].
+func OpenRegular(path string) (*os.File, error) {
 	// Check the file type first, because opening a named pipe would block.
 	info, err := os.Stat(path)
 	switch {
@@ -124,15 +162,7 @@ func Open(ctx context.Context, path string, shareKeysWith *File) (*File, error) 
 	if err != nil {
 		return nil, &Error{Message: "cannot be read: " + messageWithoutPath(err)}
 	}
-	f := &File{Path: path, Size: info.Size(), file: file}
-	if shareKeysWith != nil {
-		f.records = slices.Clone(shareKeysWith.records)
-	}
-	if err := f.verifyAndIndex(ctx); err != nil {
-		f.Close()
-		return nil, err
-	}
-	return f, nil
+	return file, nil
 }
 
 // messageWithoutPath returns the message of err without the path that an
@@ -147,7 +177,13 @@ func messageWithoutPath(err error) string {
 // Close closes the underlying file.
 func (f *File) Close() { f.file.Close() }
 
-func (f *File) verifyAndIndex(ctx context.Context) (err error) {
+// verify sets f.Size, and checks the file's format, length and checksum.
+func (f *File) verify(ctx context.Context) error {
+	info, err := f.file.Stat()
+	if err != nil {
+		return &Error{Message: "cannot be read: " + messageWithoutPath(err)}
+	}
+	f.Size = info.Size()
 	if err := checkNotLockedByEtcd(f.file); err != nil {
 		return err
 	}
@@ -170,11 +206,9 @@ func (f *File) verifyAndIndex(ctx context.Context) (err error) {
 	// of pages, so a remainder of exactly one SHA-256 hash is the checksum.
 	f.HasChecksum = f.Size%minPageSize == sha256.Size
 	if f.HasChecksum {
-		if err := f.verifyChecksum(ctx); err != nil {
-			return err
-		}
+		return f.verifyChecksum(ctx)
 	}
-	return f.buildIndex(ctx, math.MaxInt64)
+	return nil
 }
 
 // checkNotLockedByEtcd returns an error if file is the database of a running
