@@ -82,6 +82,9 @@ type Report struct {
 	Diagnosis *Diagnosis `json:"diagnosis,omitempty"`
 	// Bundle describes the directory that "parallax collect" has written.
 	Bundle *Bundle `json:"bundle,omitempty"`
+	// LostKeys is the result of "parallax repair lost-keys". It is absent if the
+	// comparison failed.
+	LostKeys *LostKeys `json:"lost_keys,omitempty"`
 }
 
 // New returns an empty report for the given time. Its status is consistent until

@@ -198,12 +198,17 @@ func describeSubject(d Difference) string {
 	case AuthMismatch:
 		return strings.TrimSpace("authentication " + d.Subject)
 	}
-	// A key starts its line, and must not be mistaken for the verdict.
-	label, _, hasColon := strings.Cut(d.Key, ":")
+	return QuoteIfLikeVerdict(d.Key)
+}
+
+// QuoteIfLikeVerdict quotes a key that could be mistaken for a verdict, such as
+// "CONSISTENT: ...", when it is printed at the start of a line.
+func QuoteIfLikeVerdict(key string) string {
+	label, _, hasColon := strings.Cut(key, ":")
 	if hasColon && label == strings.ToUpper(label) && label != strings.ToLower(label) {
-		return strconv.Quote(d.Key)
+		return strconv.Quote(key)
 	}
-	return d.Key
+	return key
 }
 
 // describeProblem says in a few words how the divergent members differ.

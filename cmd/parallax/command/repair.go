@@ -35,5 +35,6 @@ It is safe to interrupt a step or to run it again. No step deletes a data direct
 		newStopControllers(system, stdout),
 		newStartControllers(system, stdout),
 	)
+	cmd.AddCommand(NewLostKeys(system, stdout, stderr))
 	return cmd
 }

@@ -1,0 +1,96 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/e2e/cluster"
+	"github.com/etcd-parallax/parallax/e2e/fault"
+	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged reproduces etcd
+// issue 18667. The client retries on the same member, which is the only one to
+// accept the retry, so all members are at the same revision again.
+func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	ctx, m1, m2 := t.Context(), c.Members[0], c.Members[1]
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	expect := func(wantCode int, wantFinal bool, wantKeys []string, flags ...string) *report.Report {
+		t.Helper()
+		args := append([]string{"repair", "lost-keys", "--wait=1s", "--endpoints=" + m2.ClientURL}, flags...)
+		r, code := harness.RunReport(t, args...)
+		if r.LostKeys == nil {
+			t.Fatalf("%q: the comparison failed: %+v", flags, r.InconclusiveReasons)
+		}
+		var keys []string
+		for _, key := range r.LostKeys.Keys {
+			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.Confirmed))
+		}
+		if code != wantCode || r.LostKeys.Final != wantFinal || !slices.Equal(keys, wantKeys) ||
+			r.LostKeys.MemberID != m1.HexID() || r.LostKeys.ReferenceMemberID == m1.HexID() {
+			t.Errorf("%q: exit %d with %+v, want exit %d, final=%t and the keys %q of m1",
+				flags, code, r.LostKeys, wantCode, wantFinal, wantKeys)
+		}
+		return r
+	}
+
+	for _, key := range []string{"/deleted", "/overwritten", "/updated-later"} {
+		must(c.Put(ctx, key, "initial"))
+	}
+	must(nil, fault.ReproduceIssue18667(ctx, m1.Client(), "/deleted", "/retried", "first attempt"))
+	must(m1.Client().Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision("/retried"), "=", 0)).
+		Then(clientv3.OpPut("/retried", "second attempt")).Commit())
+	must(nil, c.WaitApplied(ctx))
+	lost := []string{"/retried different_value confirmed=true"}
+	expect(1, false, lost, "--wait=1m")
+
+	// Each of these transactions succeeds only on m1, and adds to its offset.
+	for _, op := range []clientv3.Op{clientv3.OpDelete("/deleted"), clientv3.OpPut("/overwritten", "only on m1")} {
+		must(m1.Client().Txn(ctx).If(clientv3.Compare(clientv3.Value("/retried"), "=", "second attempt")).
+			Then(op).Commit())
+	}
+	must(c.Put(ctx, "/overwritten", "everywhere"))
+	must(c.Put(ctx, "/other-revision", "everywhere"))
+	must(nil, c.WaitApplied(ctx))
+	earlier, values := filepath.Join(t.TempDir(), "m2.db"), filepath.Join(t.TempDir(), "lost.jsonl")
+	must(nil, m2.SaveSnapshot(ctx, earlier))
+	must(nil, m1.Stop())
+	must(m2.Client().Put(ctx, "/updated-later", "after the stop"))
+	lost = []string{"/deleted deletion confirmed=true", lost[0], "/overwritten overwritten_value confirmed=true"}
+	expect(1, true, lost, "--file="+m1.DataDir, "--save-values="+values)
+	saved, err := os.ReadFile(values)
+	if err != nil || !strings.Contains(string(saved), `"value":"c2Vjb25kIGF0dGVtcHQ="`) {
+		t.Errorf("saved values = %s, %v; want them to include the second attempt", saved, err)
+	}
+
+	// After a compaction, only the earlier snapshot shows that the majority had
+	// the values that it has overwritten.
+	resp, err := m2.Client().Put(ctx, "/other-revision", "after the stop")
+	must(resp, err)
+	must(m2.Client().Compact(ctx, resp.Header.Revision, clientv3.WithCompactPhysical()))
+	expect(1, true, lost, "--file="+m1.DataDir, "--snapshot="+earlier)
+
+	// With this flag, etcd does not commit the put to its database in time.
+	m1.Flags = []string{"--backend-batch-interval=1h"}
+	must(nil, m1.Start(ctx))
+	must(m1.Client().Put(ctx, "/only-in-wal", "v"))
+	must(nil, m1.Kill())
+	r, code := harness.RunReport(t, "repair", "lost-keys", "--wait=1s", "--endpoints="+m2.ClientURL, "--file="+m1.DataDir)
+	if code != 3 || !r.HasCode(report.CodeWritesOnlyInWAL) {
+		t.Errorf("after a kill: exit %d with %+v, want 3 and %s", code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
+	}
+}

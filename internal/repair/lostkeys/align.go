@@ -1,0 +1,117 @@
+package lostkeys
+
+import "slices"
+
+// unmatched marks a write that has no counterpart in the result of align.
+const unmatched = -1
+
+// maxAlignmentCells limits the table with which matchOptimally aligns the writes
+// to one key, and thereby its time and memory.
+const maxAlignmentCells = 1 << 22
+
+// align pairs the writes to one key on two members, so that the writes of each
+// pair have the same content and the pairs are in the same order on both sides.
+// For each of ours, it returns the index in theirs, or unmatched.
+//
+// The order matters because contents repeat. All deletions are alike, and a
+// deletion that only one member applied must not be explained by an earlier one
+// that both applied.
+func align(ours, theirs []write) []int {
+	matches := slices.Repeat([]int{unmatched}, len(ours))
+	start := 0
+	for start < min(len(ours), len(theirs)) && ours[start].content == theirs[start].content {
+		matches[start] = start
+		start++
+	}
+	if start == len(ours) || start == len(theirs) {
+		return matches
+	}
+
+	// Writes whose content the other side does not have cannot be paired. Without
+	// them, the rest is usually the same on both sides.
+	a, b := sharedWrites(ours, theirs, start), sharedWrites(theirs, ours, start)
+	for len(a) > 0 && len(b) > 0 && a[0].content == b[0].content {
+		matches[a[0].index] = b[0].index
+		a, b = a[1:], b[1:]
+	}
+	if len(a)*len(b) <= maxAlignmentCells {
+		matchOptimally(a, b, matches)
+	} else {
+		matchGreedily(a, b, matches)
+	}
+	return matches
+}
+
+// An indexedContent is the content of a write, and the write's position among
+// those to its key.
+type indexedContent struct {
+	content uint64
+	index   int
+}
+
+// sharedWrites returns those of writes[start:] whose content is also in
+// others[start:].
+func sharedWrites(writes, others []write, start int) []indexedContent {
+	counts := countContents(others[start:])
+	var shared []indexedContent
+	for i := start; i < len(writes); i++ {
+		if counts[writes[i].content] > 0 {
+			shared = append(shared, indexedContent{writes[i].content, i})
+		}
+	}
+	return shared
+}
+
+func countContents(writes []write) map[uint64]int {
+	counts := map[uint64]int{}
+	for _, w := range writes {
+		counts[w.content]++
+	}
+	return counts
+}
+
+// matchOptimally records a longest common subsequence of a and b in matches.
+func matchOptimally(a, b []indexedContent, matches []int) {
+	// lengths[i*width+j] is the length of that subsequence for a[i:] and b[j:].
+	width := len(b) + 1
+	lengths := make([]int32, (len(a)+1)*width)
+	for i := range slices.Backward(a) {
+		for j := range slices.Backward(b) {
+			if a[i].content == b[j].content {
+				lengths[i*width+j] = lengths[(i+1)*width+j+1] + 1
+			} else {
+				lengths[i*width+j] = max(lengths[(i+1)*width+j], lengths[i*width+j+1])
+			}
+		}
+	}
+	for i, j := 0, 0; i < len(a) && j < len(b); {
+		switch {
+		case a[i].content == b[j].content:
+			matches[a[i].index] = b[j].index
+			i++
+			j++
+		case lengths[(i+1)*width+j] >= lengths[i*width+j+1]:
+			i++
+		default:
+			j++
+		}
+	}
+}
+
+// matchGreedily records a common subsequence of a and b in matches, in nearly
+// linear time. It may not be the longest, so too many writes may be reported as
+// lost, but never too few.
+func matchGreedily(a, b []indexedContent, matches []int) {
+	positions := map[uint64][]int{}
+	for _, w := range b {
+		positions[w.content] = append(positions[w.content], w.index)
+	}
+	next := 0
+	for _, w := range a {
+		candidates := positions[w.content]
+		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
+			matches[w.index] = candidates[i]
+			next = candidates[i] + 1
+		}
+	}
+}

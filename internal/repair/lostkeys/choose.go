@@ -1,0 +1,180 @@
+package lostkeys
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// chooseFile sets r.path if the replaced member's database is on this host.
+func (r *run) chooseFile(ctx context.Context) error {
+	if r.File != "" {
+		r.path = snapshot.ResolveDataDir(r.File)
+		return nil
+	}
+	moved, err := r.findMovedDatabases(ctx)
+	if err != nil {
+		if r.replacedID != 0 && r.runningMember(r.replacedID) == nil {
+			return fmt.Errorf("failed to search this host for the member's data directory; pass it with --file: %w", err)
+		}
+		return nil // The running member can still be compared.
+	}
+
+	// Directories from earlier repairs are never deleted, so they may still exist.
+	moved = slices.DeleteFunc(moved, func(m movedDatabase) bool {
+		if r.replacedID != 0 {
+			return m.memberID != r.replacedID
+		}
+		return len(r.repair.toReplace) > 0 && !slices.Contains(r.repair.toReplace, m.memberID)
+	})
+	if len(moved) > 1 {
+		var choices []string
+		for _, m := range moved {
+			choices = append(choices, "--file="+cli.ShellQuote(m.path))
+		}
+		return cli.UsageErrorf("this host has several data directories that were moved aside; pass one of these "+
+			"flags:\n  %s", strings.Join(choices, "\n  "))
+	}
+	if len(moved) == 1 {
+		r.replacedID, r.path = moved[0].memberID, moved[0].path
+	}
+	return nil
+}
+
+// chooseMembers sets r.keptIDs and, unless a file is read, r.replacedID. The
+// replaced member is never among the kept ones.
+func (r *run) chooseMembers(ctx context.Context) error {
+	var (
+		others []quorum.MemberID
+		err    error
+	)
+	if len(r.KeepMembers) > 0 {
+		others, err = r.useKeepFlag()
+	} else {
+		others, err = r.findMajority(ctx)
+	}
+	if err != nil {
+		return err
+	}
+
+	if r.replacedID == 0 && r.path == "" {
+		if len(r.repair.toReplace) > 0 {
+			others = r.repair.toReplace
+		}
+		if len(others) != 1 {
+			return r.ambiguousMemberError(others)
+		}
+		r.replacedID = others[0]
+	}
+	r.keptIDs = slices.DeleteFunc(r.keptIDs, func(id quorum.MemberID) bool { return id == r.replacedID })
+	if len(r.keptIDs) == 0 {
+		return cli.UsageErrorf("member %s is the only one that is kept, so there is nothing to compare it with; "+
+			"pass the ID of a replaced member with --id", r.replacedID)
+	}
+
+	for _, m := range r.report.Members {
+		if m.Status == report.MemberDivergent && m.ID != r.replacedID.String() && r.replacedID != 0 {
+			r.report.Warn(report.Noticef(report.CodeOtherMemberDiffers, "%s differs from the majority. To list its "+
+				"lost keys, pass --id=%s.", m.DisplayName(), m.ID).About(m.ID))
+		}
+	}
+	return nil
+}
+
+func (r *run) ambiguousMemberError(candidates []quorum.MemberID) error {
+	if len(candidates) == 0 {
+		return cli.UsageErrorf("no running member differs from the others, and this host has no data directory " +
+			"that was moved aside. Run this command on the host of the replaced member, or pass --file or --id")
+	}
+	var choices []string
+	for _, id := range candidates {
+		choices = append(choices, fmt.Sprintf("--id=%s (%s)", id, etcdclient.MemberName(r.client.View(), id)))
+	}
+	return cli.UsageErrorf("several members are to be replaced; run this command once for each of them:\n  %s",
+		strings.Join(choices, "\n  "))
+}
+
+// useKeepFlag sets r.keptIDs to the members that the operator has named, and
+// returns the others.
+func (r *run) useKeepFlag() (others []quorum.MemberID, err error) {
+	members := r.client.View().Members
+	for _, m := range members {
+		if slices.Contains(r.KeepMembers, m.Name) || slices.Contains(r.KeepMembers, m.ID.String()) {
+			r.keptIDs = append(r.keptIDs, m.ID)
+		} else {
+			others = append(others, m.ID)
+		}
+	}
+	for _, name := range r.KeepMembers {
+		if !slices.ContainsFunc(members, func(m *cluster.Member) bool { return m.Name == name || m.ID.String() == name }) {
+			return nil, cli.UsageErrorf("--keep: the cluster has no member with the name or ID %s", escape.Text(name))
+		}
+	}
+	return others, nil
+}
+
+// findMajority sets r.keptIDs to the voters that agree, and returns those that
+// differ from them.
+func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err error) {
+	view := r.client.View()
+	var voters []*cluster.Member
+	for _, m := range view.Members {
+		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repair.toReplace, m.ID) {
+			voters = append(voters, m)
+		}
+	}
+	v, err := takeVote(ctx, voters)
+	if err != nil {
+		return nil, withCode(report.CodeNoMajority, err)
+	}
+
+	winner := -1
+	switch {
+	case len(v.groups) > 1:
+		// Members that have copied their data from each other count as one vote.
+		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
+	case len(v.groups) == 0:
+	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repair.toReplace) > 0:
+		// A repair may already have chosen members that are not a majority.
+		winner = 0
+	}
+	if winner < 0 {
+		return nil, r.noMajorityError(v)
+	}
+
+	for i, group := range v.groups {
+		status := report.MemberOK
+		if i != winner {
+			status, minority = report.MemberDivergent, append(minority, group.Members...)
+		}
+		for _, id := range group.Members {
+			if m := r.report.Member(id.String()); m != nil {
+				m.Status = status
+			}
+		}
+	}
+	r.keptIDs = v.groups[winner].Members
+	return minority, nil
+}
+
+func (r *run) noMajorityError(v vote) error {
+	var errs []error
+	for _, id := range slices.Sorted(maps.Keys(v.failures)) {
+		errs = append(errs, fmt.Errorf("failed to read %s: %s",
+			etcdclient.MemberName(r.client.View(), id), escape.Text(v.failures[id].Error())))
+	}
+	errs = append(errs, errors.New("no majority of the voting members is known to agree, so Parallax does not choose "+
+		`a reference. Name the members whose data is kept with --keep; "parallax diagnose" helps you choose them`))
+	return withCode(report.CodeNoMajority, errors.Join(errs...))
+}

@@ -1,0 +1,380 @@
+// Package lostkeys implements "parallax repair lost-keys", which lists the
+// writes that are discarded when a divergent member is replaced.
+//
+// # Terms
+//
+// The replaced member is the one whose data the repair discards, whether or not
+// that has happened yet. The reference is a member whose data is kept. A write
+// is one record in a member's database: a value or a deletion. A write is lost
+// if the replaced member applied it and the reference did not.
+//
+// # Method
+//
+// A database does not record which member acknowledged a write, so every lost
+// write is listed, even if a later one overwrote it. Revisions cannot identify
+// a write, because the two members may use different numbers for the same write
+// and the same number for different ones. The writes to each key are therefore
+// aligned by content (align.go). Writes that only the reference has are
+// ignored, which includes everything after the replaced member was stopped.
+//
+// A compaction removes superseded writes. A write that the reference may have
+// compacted is listed as unconfirmed (compare.go). What the replaced member has
+// compacted is gone: an overwritten value cannot be listed, and a deletion
+// shows only as a key that this member lacks.
+//
+// The package never writes to etcd, and reads no keys through range requests.
+package lostkeys
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+)
+
+// Options configures [Run]. It must not be copied after flags have been bound
+// to it, because a run fills in the unset flags from the environment.
+type Options struct {
+	etcdclient.Target
+	cli.RedactionFlags
+
+	// MemberID identifies the replaced member. If it is zero, Run chooses the
+	// member if only one is possible.
+	MemberID quorum.MemberID
+	// File is the replaced member's database file or data directory. If it is
+	// empty, Run reads the moved data directory or the running member.
+	File string
+	// KeepMembers holds the names or IDs of the members that the operator has
+	// chosen to keep. If it is empty, the reference is a member of the majority.
+	KeepMembers []string
+	// EarlierSnapshot is a snapshot of a kept member. If it is empty, the snapshot
+	// of the repair in progress is used, if there is one.
+	EarlierSnapshot string
+	// ValuesFile is the new file that receives the lost writes, or empty.
+	ValuesFile string
+	// BytesPerSecond limits the rate of reads from a member. Zero means no limit.
+	BytesPerSecond int64
+	// OutputFormat is "text" or "json".
+	OutputFormat string
+	// Verbose lists all keys in the text output.
+	Verbose bool
+}
+
+// A run holds the state of one call to [Run].
+type run struct {
+	*Options
+	client   *etcdclient.Cluster
+	progress *cli.Progress
+	redactor *redact.Redactor
+	// values is nil unless the lost writes are to be saved.
+	values *valuesFile
+	report *report.Report
+
+	// repair is the zero value if this host knows of no repair in progress.
+	repair repairInProgress
+	// replacedID is zero until the member is known, which it may never be for a
+	// file. path is its database file, or empty to read the running member.
+	replacedID quorum.MemberID
+	path       string
+	// keptIDs lists the members that may serve as the reference.
+	keptIDs []quorum.MemberID
+	// usedEarlierSnapshot is true if an earlier snapshot is part of the reference.
+	usedEarlierSnapshot bool
+}
+
+// Run lists the lost keys on stdout, and writes progress messages to stderr.
+// Unless the comparison is complete and nothing is lost, it returns an error,
+// which carries the exit code as a [cli.ExitError].
+func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
+	// Most of the heap consists of fingerprints, which never become garbage, so
+	// letting it double between collections would waste memory.
+	debug.SetGCPercent(25)
+
+	if err := o.Resolve(); err != nil {
+		return err
+	}
+	r := &run{Options: o, progress: cli.NewProgress(stderr), replacedID: o.MemberID}
+	var err error
+	if _, r.redactor, err = o.NewRedactor(); err != nil {
+		return err
+	}
+	if o.ValuesFile != "" {
+		if r.values, err = createValuesFile(o.ValuesFile); err != nil {
+			return cli.UsageErrorf("--save-values must name a new file in a writable directory: %w", err)
+		}
+		defer r.values.close()
+	}
+	if r.client, err = o.Connect(ctx, r.progress); err != nil {
+		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
+	}
+	defer r.client.Close()
+
+	r.report = newReport(r.client.View(), time.Now())
+	err = r.findLostKeys(ctx)
+	r.progress.Clear()
+	if exitErr, ok := errors.AsType[cli.ExitError](err); ok && exitErr.Code == cli.ExitUsage {
+		return err
+	}
+	if err != nil {
+		r.recordFailure(ctx, err)
+	}
+	return r.print(stdout)
+}
+
+// findLostKeys sets r.report.LostKeys, unless it returns an error.
+func (r *run) findLostKeys(ctx context.Context) error {
+	r.loadRepair()
+	if err := r.chooseFile(ctx); err != nil {
+		return err
+	}
+
+	var (
+		replaced *database
+		isFinal  bool
+		err      error
+	)
+	if r.path != "" {
+		if replaced, err = openDatabase(ctx, r.path, r.progress); err != nil {
+			return err
+		}
+		defer replaced.close()
+		if isFinal, err = r.checkStoppedMember(replaced); err != nil {
+			return err
+		}
+	}
+	if err := r.chooseMembers(ctx); err != nil {
+		return err
+	}
+	if replaced == nil {
+		if replaced, err = r.downloadReplacedMember(ctx); err != nil {
+			return err
+		}
+		defer replaced.close()
+	}
+
+	// The reference is read last, so that it is the newer of the two.
+	referenceMember, err := r.awaitReference(ctx, replaced.ConsistentIndex)
+	if err != nil {
+		return err
+	}
+	current, err := r.downloadDatabase(ctx, referenceMember)
+	if err != nil {
+		return err
+	}
+	defer current.close()
+	ref := reference{current: &current.history, earlier: r.readEarlierSnapshot(ctx, &current.history)}
+	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
+	if err != nil {
+		return err
+	}
+
+	r.report.LostKeys = &report.LostKeys{
+		Path: r.path, ReferenceMemberID: referenceMember.ID.String(), Final: isFinal, Keys: keys,
+	}
+	r.describeReplacedMember(replaced)
+	r.saveValues()
+	return nil
+}
+
+// checkStoppedMember examines the write-ahead log that belongs to db, which was
+// read from r.path, and learns the member's ID from it. It reports whether db
+// is known to hold every write that the member will ever have acknowledged.
+func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
+	wal, err := readWAL(r.walDir(), db.ConsistentIndex)
+	if err != nil {
+		r.report.Warn(report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
+			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err))
+		return false, nil
+	}
+	if r.replacedID != 0 && r.replacedID != wal.memberID {
+		return false, cli.UsageErrorf("%s belongs to member %s, not to %s; correct or omit --id",
+			escape.Text(r.path), wal.memberID, r.replacedID)
+	}
+	r.replacedID = wal.memberID
+	if wal.numUnsaved > 0 {
+		r.report.MarkInconclusive(report.Noticef(report.CodeWritesOnlyInWAL, "etcd did not shut down cleanly. Its "+
+			"write-ahead log has %s from its clients that it may have acknowledged, but that its database lacks. "+
+			"To see them, run etcd-dump-logs with --start-index=%d.",
+			report.Plural(wal.numUnsaved, "write request"), db.ConsistentIndex+1))
+		return false, nil
+	}
+	return r.runningMember(r.replacedID) == nil, nil
+}
+
+// runningMember returns the member with the given ID, or nil if it is unknown
+// or unreachable.
+func (r *run) runningMember(id quorum.MemberID) *cluster.Member {
+	if m := r.client.View().Member(id); m != nil && m.LastProbe().Reachable {
+		return m
+	}
+	return nil
+}
+
+func (r *run) downloadReplacedMember(ctx context.Context) (*database, error) {
+	m := r.runningMember(r.replacedID)
+	if m == nil {
+		return nil, withCode(report.CodeMemberUnreachable, fmt.Errorf("member %s is not reachable, and this host has "+
+			"no data directory that was moved aside for it. Run this command on that member's host, or pass its "+
+			"data directory with --file", etcdclient.MemberName(r.client.View(), r.replacedID)))
+	}
+	return r.downloadDatabase(ctx, m)
+}
+
+// awaitReference returns a kept member that has applied every raft log entry
+// that the replaced member has, which are those up to index. Otherwise ordinary
+// replication lag would look like lost writes.
+func (r *run) awaitReference(ctx context.Context, index uint64) (*cluster.Member, error) {
+	var followers, leaders []*cluster.Member
+	for _, id := range r.keptIDs {
+		switch m := r.runningMember(id); {
+		case m == nil:
+		case m.LastProbe().Status.GetLeader() == uint64(id):
+			leaders = append(leaders, m)
+		default:
+			followers = append(followers, m)
+		}
+	}
+	// A snapshot loads the member that sends it, so prefer a follower.
+	for _, m := range append(followers, leaders...) {
+		if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
+			return m, nil
+		}
+		if p, err := readPosition(ctx, m); err == nil && p.isCaughtUp {
+			return m, nil
+		}
+	}
+	return nil, withCode(report.CodeMemberLagging, errors.New("no kept member is reachable and has applied all "+
+		"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
+}
+
+// readEarlierSnapshot returns the history of the earlier snapshot. It returns
+// nil if there is none, or if it is not needed or not usable.
+func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
+	path := cmp.Or(r.EarlierSnapshot, r.repair.snapshotPath)
+	if path == "" || current.compactRevision == 0 {
+		return nil
+	}
+	db, err := openDatabase(ctx, path, r.progress)
+	if err != nil {
+		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable, "The earlier snapshot was not used: %v.", err))
+		return nil
+	}
+	defer db.close()
+	if !db.history.isEarlierStateOf(current) {
+		r.report.Warn(report.Noticef(report.CodeHistoryForked, "%s was not used, because its history differs "+
+			"from that of the kept members. It may have been taken from a divergent member.", path))
+		return nil
+	}
+	r.usedEarlierSnapshot = true
+	return &db.history
+}
+
+// listKeys reads the databases again to find the keys and values of the lost
+// writes, and passes these to r.values.
+func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
+	list := keyList{redactor: r.redactor, values: r.values, byKey: map[string]*listedKey{}}
+	if len(c.absentKeys) > 0 {
+		err := current.Scan(ctx, func(rec snapshot.Record) {
+			if rec.CreateRevision <= c.deletionHorizon && c.absentKeys[fingerprint(rec)] {
+				deletion := snapshot.Record{IsTombstone: true}
+				deletion.Key = rec.Key
+				list.add(deletion, loss{kind: report.LossDeletion}, rec.CreateRevision)
+			}
+		})
+		if err != nil {
+			return nil, fmt.Errorf("%s %w", current.name, err)
+		}
+	}
+	if len(c.losses) > 0 {
+		err := replaced.Scan(ctx, func(rec snapshot.Record) {
+			if l, isLost := c.losses[fingerprint(rec)]; isLost {
+				list.add(rec, l, rec.CreateRevision)
+			}
+		})
+		if err != nil {
+			return nil, fmt.Errorf("%s %w", replaced.name, err)
+		}
+	}
+	return list.sorted(), nil
+}
+
+// A keyList summarizes lost writes by key.
+type keyList struct {
+	redactor *redact.Redactor
+	values   *valuesFile
+	byKey    map[string]*listedKey
+}
+
+type listedKey struct {
+	report.LostKey
+	// createRevision identifies the key if its name is redacted.
+	createRevision int64
+}
+
+// add records a lost write. The writes to one key must be added oldest first.
+func (l *keyList) add(rec snapshot.Record, lost loss, createRevision int64) {
+	key := l.byKey[string(rec.Key)]
+	if key == nil {
+		key = &listedKey{}
+		l.byKey[string(rec.Key)] = key
+	}
+	key.Writes++
+	key.createRevision = cmp.Or(createRevision, key.createRevision)
+	if lost.isConfirmed || !key.Confirmed {
+		key.Type, key.Confirmed, key.Revision = lost.kind, lost.isConfirmed, rec.ModRevision
+	}
+	if l.values != nil {
+		l.values.add(SavedWrite{
+			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
+			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, Confirmed: lost.isConfirmed,
+		})
+	}
+}
+
+// sorted returns the redacted keys. Confirmed losses come first, and among
+// those the ones that change the current state of a key.
+func (l *keyList) sorted() []report.LostKey {
+	keys := make([]report.LostKey, 0, len(l.byKey))
+	for name, key := range l.byKey {
+		key.Key = cli.FormatKey([]byte(l.redactor.Key(name, key.createRevision)))
+		keys = append(keys, key.LostKey)
+	}
+	rank := func(key report.LostKey) int {
+		switch {
+		case !key.Confirmed:
+			return 2
+		case key.Type == report.LossOverwrittenValue:
+			return 1
+		}
+		return 0
+	}
+	slices.SortFunc(keys, func(a, b report.LostKey) int {
+		return cmp.Or(rank(a)-rank(b), cmp.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
+	})
+	return keys
+}
+
+func (r *run) saveValues() {
+	if r.values == nil {
+		return
+	}
+	if err := r.values.commit(); err != nil {
+		r.report.MarkInconclusive(report.Noticef(report.CodeValuesNotSaved, "The values were not saved: %v.", err))
+		return
+	}
+	r.report.LostKeys.ValuesFile = filepath.Clean(r.ValuesFile)
+}

@@ -1,0 +1,274 @@
+package lostkeys
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// maxListedKeys limits the rows of the table unless --verbose is set.
+const maxListedKeys = 20
+
+// newReport returns a report that lists the members in view, none of which has
+// been compared yet.
+func newReport(view *cluster.View, now time.Time) *report.Report {
+	r := report.New(now)
+	r.Cluster.ID = cluster.FormatID(view.ClusterID)
+	for _, m := range view.Members {
+		status := report.MemberUnverified
+		if !m.LastProbe().Reachable {
+			status = report.MemberUnreachable
+		}
+		r.Members = append(r.Members, report.Member{ID: m.ID.String(), Name: m.Name, Endpoint: m.URL, Status: status})
+	}
+	slices.SortStableFunc(r.Members, func(a, b report.Member) int { return cmp.Compare(a.Name, b.Name) })
+	return r
+}
+
+// A codedError is an error that has its own code in the report.
+type codedError struct {
+	error
+	code report.Code
+}
+
+func withCode(code report.Code, err error) error { return codedError{err, code} }
+
+// recordFailure adds an inconclusive reason for each line of err.
+func (r *run) recordFailure(ctx context.Context, err error) {
+	if ctx.Err() != nil {
+		r.report.MarkInconclusive(report.Noticef(report.CodeInterrupted, "The command was interrupted."))
+		return
+	}
+	code := report.CodeMemberNotCompared
+	if coded, ok := errors.AsType[codedError](err); ok {
+		code = coded.code
+	} else if fileErr, ok := errors.AsType[*snapshot.Error](err); ok {
+		code = report.CodeSnapshotUnreadable
+		if fileErr.Corrupt {
+			code = report.CodeSnapshotDamaged
+		}
+	}
+	for line := range strings.Lines(err.Error()) {
+		r.report.MarkInconclusive(report.Noticef(code, "%s.", strings.TrimSpace(line)))
+	}
+}
+
+// describeReplacedMember adds the member's identity to the result, and warns
+// about the limits of its database.
+func (r *run) describeReplacedMember(db *database) {
+	result, view := r.report.LostKeys, r.client.View()
+	if r.replacedID != 0 {
+		result.MemberID, result.MemberName = r.replacedID.String(), db.MemberName(r.replacedID)
+		if m := view.Member(r.replacedID); m != nil {
+			result.MemberName = m.Name
+		}
+	}
+	if db.IsOtherCluster(view.ClusterID, view.MemberIDs) {
+		r.report.Warn(report.Noticef(report.CodeDifferentClusters,
+			"%s comes from another cluster, or from before this cluster was restored.", db.name))
+	}
+	if db.CompactRevision > 0 {
+		r.report.Warn(report.Noticef(report.CodeHistoryCompacted, "Values that were overwritten on %s before its "+
+			"compaction at revision %d cannot be listed.", replacedName(result), db.CompactRevision))
+	}
+}
+
+// replacedName returns the words with which sentences refer to the replaced
+// member.
+func replacedName(result *report.LostKeys) string {
+	return cmp.Or(result.MemberName, result.MemberID, "the replaced member")
+}
+
+// print completes the report and writes it.
+func (r *run) print(stdout io.Writer) error {
+	summarize(r.report)
+	if r.OutputFormat == "json" {
+		return cli.ExitErrorFor(r.report, r.report.WriteJSON(stdout))
+	}
+	text := formatText(r.report, textOptions{
+		verbose:             r.Verbose,
+		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repair.toReplace) > 0,
+		usedEarlierSnapshot: r.usedEarlierSnapshot,
+	})
+	_, err := io.WriteString(stdout, text)
+	return cli.ExitErrorFor(r.report, err)
+}
+
+// summarize sets the status and the summary of r.
+func summarize(r *report.Report) {
+	result := r.LostKeys
+	if result == nil {
+		r.Summary = "the comparison was not completed, so it is unknown whether keys are lost"
+		return
+	}
+
+	name := replacedName(result)
+	numUnconfirmed := countUnconfirmed(result.Keys)
+	numConfirmed := int64(len(result.Keys)) - numUnconfirmed
+	switch {
+	case numConfirmed > 0:
+		r.Summary = fmt.Sprintf("only %s applied writes to %s", name, report.Plural(numConfirmed, "key"))
+		if numUnconfirmed > 0 {
+			r.Summary += fmt.Sprintf(", and possibly to %s more", report.FormatCount(numUnconfirmed))
+		}
+	case numUnconfirmed > 0:
+		r.Summary = fmt.Sprintf("writes to %s may have been applied only by %s",
+			report.Plural(numUnconfirmed, "key"), name)
+	case r.Status == report.StatusInconclusive:
+		r.Summary = "the command did not complete, so keys may have been lost"
+		return
+	default:
+		r.Summary = fmt.Sprintf("the kept members have every write that was found on %s", name)
+	}
+
+	switch {
+	case r.Status == report.StatusInconclusive:
+		r.Summary = "the result is incomplete, but " + r.Summary
+	case len(result.Keys) > 0:
+		r.Status = report.StatusDivergent
+	}
+}
+
+func countUnconfirmed(keys []report.LostKey) int64 {
+	var n int64
+	for _, key := range keys {
+		if !key.Confirmed {
+			n++
+		}
+	}
+	return n
+}
+
+type textOptions struct {
+	verbose bool
+	// referenceWasChosen is true if the operator or the repair has chosen the kept
+	// members, which then need not be a majority.
+	referenceWasChosen  bool
+	usedEarlierSnapshot bool
+}
+
+// formatText renders a summarized report. Its last line is the verdict.
+func formatText(r *report.Report, opts textOptions) string {
+	var heading, table, notices, advice []string
+	for _, reason := range r.InconclusiveReasons {
+		notices = append(notices, "Not verified: "+reason.Message)
+	}
+	for _, warning := range r.Warnings {
+		notices = append(notices, "Warning: "+warning.Message)
+	}
+	verdict := "INCONCLUSIVE"
+	if result := r.LostKeys; result != nil {
+		heading, table, advice = formatHeading(r, opts), formatKeys(result, opts), formatAdvice(result, opts)
+		switch {
+		case r.Status == report.StatusDivergent:
+			verdict = "LOST KEYS"
+		case r.Status == report.StatusConsistent && result.Final:
+			verdict = "NO LOST KEYS"
+		case r.Status == report.StatusConsistent:
+			verdict = "NO LOST KEYS SO FAR"
+		}
+	}
+
+	var paragraphs []string
+	for _, lines := range [][]string{heading, table, notices, append(advice, verdict+": "+r.Summary+".")} {
+		var paragraph strings.Builder
+		for _, line := range lines {
+			paragraph.WriteString(escape.Text(line) + "\n")
+		}
+		if len(lines) > 0 {
+			paragraphs = append(paragraphs, paragraph.String())
+		}
+	}
+	return strings.Join(paragraphs, "\n")
+}
+
+func formatHeading(r *report.Report, opts textOptions) []string {
+	result := r.LostKeys
+	role := "a member of the majority"
+	if opts.referenceWasChosen {
+		role = "a member that is kept"
+	}
+	lines := []string{fmt.Sprintf("Compared the history of %s with that of %s, %s.",
+		replacedName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
+	if result.Path != "" {
+		lines = append(lines, "Database: "+result.Path)
+	}
+	return lines
+}
+
+func formatKeys(result *report.LostKeys, opts textOptions) []string {
+	listed := result.Keys
+	if !opts.verbose {
+		listed = listed[:min(len(listed), maxListedKeys)]
+	}
+	var rows [][]string
+	for _, key := range listed {
+		rows = append(rows, []string{
+			escape.Text(report.QuoteIfLikeVerdict(key.Key)), report.FormatCount(key.Writes), describeLoss(key),
+		})
+	}
+	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
+	if len(listed) < len(result.Keys) {
+		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (use --verbose to list all).",
+			len(listed), report.Plural(int64(len(result.Keys)), "key")))
+	}
+	return lines
+}
+
+func describeLoss(key report.LostKey) string {
+	var text string
+	switch key.Type {
+	case report.LossExtraKey:
+		text = "the key; the kept members do not have it"
+	case report.LossDifferentValue:
+		text = "its value; the kept members have another"
+	case report.LossOverwrittenValue:
+		text = "an earlier value, since overwritten or deleted"
+	case report.LossDeletion:
+		text = "its deletion"
+	}
+	if !key.Confirmed {
+		return "unconfirmed: " + text
+	}
+	return text
+}
+
+func formatAdvice(result *report.LostKeys, opts textOptions) []string {
+	var lines []string
+	if countUnconfirmed(result.Keys) > 0 {
+		lines = append(lines, "Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
+		if !opts.usedEarlierSnapshot {
+			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
+		}
+	}
+	if len(result.Keys) > 0 {
+		lines = append(lines,
+			"Clients may have been told that these writes succeeded, so the lost data can be the correct data.",
+			"Parallax writes nothing back: clients may since have acted on the kept values, and only the owner",
+			"of the data can decide whether restoring a value is safe.")
+	}
+	switch {
+	case result.ValuesFile != "":
+		lines = append(lines, "The lost values, which may include secrets, are in "+result.ValuesFile+".")
+	case len(result.Keys) > 0:
+		lines = append(lines, "To save the lost values, add --save-values FILE.")
+	}
+	switch {
+	case result.Final:
+		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
+	case result.Path == "":
+		return append(lines, "This result is not final. Run this command on the member's host right after it is stopped.")
+	}
+	return append(lines, "This result is not final: the member may have acknowledged writes that are not in this file.")
+}

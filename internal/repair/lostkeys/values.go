@@ -1,0 +1,73 @@
+package lostkeys
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+)
+
+// A SavedWrite is one line of the file that --save-values writes. The fields up
+// to Lease are encoded as in the output of "etcdctl get -w json", so the key and
+// the value are in base64. The revisions are those of the replaced member.
+type SavedWrite struct {
+	Key            []byte `json:"key"`
+	CreateRevision int64  `json:"create_revision,omitempty"`
+	ModRevision    int64  `json:"mod_revision,omitempty"`
+	Version        int64  `json:"version,omitempty"`
+	Value          []byte `json:"value,omitempty"`
+	Lease          int64  `json:"lease,omitempty"`
+	// Deleted is true if the write is a deletion.
+	Deleted bool `json:"deleted,omitempty"`
+	// Confirmed is false if a compaction has removed the history that would show
+	// whether the write is lost.
+	Confirmed bool `json:"confirmed"`
+}
+
+// A valuesFile writes to a temporary file with mode 0600, which receives its
+// final name only once it is complete.
+type valuesFile struct {
+	path string
+	temp *os.File
+	// buffer remembers the first write error until commit.
+	buffer *bufio.Writer
+}
+
+// createValuesFile prepares to write a new file at path. It fails if anything
+// exists there, even a dangling symbolic link. The caller must call close.
+func createValuesFile(path string) (*valuesFile, error) {
+	if _, err := os.Lstat(path); err == nil {
+		return nil, &fs.PathError{Op: "create", Path: path, Err: fs.ErrExist}
+	} else if !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	temp, err := os.CreateTemp(filepath.Dir(path), ".parallax-partial-")
+	if err != nil {
+		return nil, err
+	}
+	return &valuesFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
+}
+
+func (f *valuesFile) add(w SavedWrite) {
+	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
+}
+
+// commit gives the file its name.
+func (f *valuesFile) commit() error {
+	if err := f.buffer.Flush(); err != nil {
+		return err
+	}
+	if err := f.temp.Sync(); err != nil {
+		return err
+	}
+	// Unlike a rename, a link fails if the name has been taken in the meantime.
+	return os.Link(f.temp.Name(), f.path)
+}
+
+// close removes the temporary name, and with it an uncommitted file.
+func (f *valuesFile) close() {
+	_ = f.temp.Close()
+	_ = os.Remove(f.temp.Name())
+}

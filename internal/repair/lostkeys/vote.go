@@ -1,0 +1,183 @@
+package lostkeys
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+const (
+	// requestTimeout limits the wait for a request that reads no keys.
+	requestTimeout = 10 * time.Second
+	// hashTimeout limits the wait for a member to hash its whole database.
+	hashTimeout = 5 * time.Minute
+	// maxVoteRounds limits how often the members are hashed.
+	maxVoteRounds = 4
+)
+
+// A vote divides members into groups that have the same history.
+type vote struct {
+	// groups is sorted by the first member of each group.
+	groups []quorum.Group
+	// failures holds the reason for each member that is in no group.
+	failures map[quorum.MemberID]error
+}
+
+// takeVote groups members, which must be sorted by ID, by their HashKV. That
+// call covers overwritten values, and does not crash a member whose records are
+// missing. A compaction between two members' responses makes their hashes
+// differ, so a disagreement counts only if the next round repeats it.
+func takeVote(ctx context.Context, members []*cluster.Member) (vote, error) {
+	var previous vote
+	for range maxVoteRounds {
+		v := voteOnce(ctx, members)
+		if ctx.Err() != nil {
+			return vote{}, context.Cause(ctx)
+		}
+		sameMembers := func(a, b quorum.Group) bool { return slices.Equal(a.Members, b.Members) }
+		if len(v.groups) == 1 && len(v.failures) == 0 ||
+			previous.failures != nil && slices.EqualFunc(v.groups, previous.groups, sameMembers) {
+			return v, nil
+		}
+		previous = v
+	}
+	return vote{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
+}
+
+// A ballot is equal for members that have the same history.
+type ballot struct {
+	hash            uint32
+	compactRevision int64
+	// idleRevision is the member's revision if the cluster is idle, and 0 if not.
+	idleRevision int64
+	// isBehind is true if the member has applied all entries, but has not reached
+	// the revision that was to be hashed.
+	isBehind bool
+}
+
+func voteOnce(ctx context.Context, members []*cluster.Member) vote {
+	// After a second linearizable read, a healthy member has reached every
+	// revision that another healthy member reported in the first.
+	first, _ := askAll(ctx, members, readPosition)
+	second, failures := askAll(ctx, members, readPosition)
+
+	var revisions []int64
+	for _, p := range first {
+		revisions = append(revisions, p.revision)
+	}
+	slices.Sort(revisions)
+	// Revision 0 hashes the latest revision. On an idle cluster, that also exposes
+	// a member whose only difference is an additional last write.
+	var revision int64
+	if len(revisions) > 0 && !maps.Equal(first, second) {
+		revision = revisions[(len(revisions)-1)/2]
+	}
+
+	ballots, failures := askAll(ctx, members, func(ctx context.Context, m *cluster.Member) (ballot, error) {
+		if err := failures[m.ID]; err != nil {
+			return ballot{}, err
+		}
+		return castBallot(ctx, m, revision, second[m.ID])
+	})
+	v := vote{failures: failures}
+	groupIndexes := map[ballot]int{}
+	for _, m := range members {
+		b, hasVoted := ballots[m.ID]
+		if !hasVoted {
+			continue
+		}
+		if _, exists := groupIndexes[b]; !exists {
+			groupIndexes[b] = len(v.groups)
+			v.groups = append(v.groups, quorum.Group{})
+		}
+		group := &v.groups[groupIndexes[b]]
+		group.Members = append(group.Members, m.ID)
+	}
+	return v
+}
+
+func castBallot(ctx context.Context, m *cluster.Member, revision int64, p position) (ballot, error) {
+	if p.isCaughtUp && p.revision < revision {
+		return ballot{isBehind: true}, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
+	defer cancel()
+	resp := m.HashKV(ctx, revision)
+	if err := responseError(resp); err != nil {
+		return ballot{}, err
+	}
+	b := ballot{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	if revision == 0 {
+		b.idleRevision = p.revision
+	}
+	return b, nil
+}
+
+// A position is a member's revision.
+type position struct {
+	revision int64
+	// isCaughtUp is true if the member has applied every entry that was committed
+	// when it was asked. That cannot be established without a quorum.
+	isCaughtUp bool
+}
+
+func readPosition(ctx context.Context, m *cluster.Member) (position, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	resp := m.Status(ctx)
+	if err := responseError(resp); err != nil {
+		return position{}, err
+	}
+	if resp.Body.GetLeader() != 0 {
+		if read := m.LinearizableRevision(ctx); responseError(read) == nil {
+			return position{revision: read.Body.GetHeader().GetRevision(), isCaughtUp: true}, nil
+		}
+	}
+	return position{revision: resp.Body.GetHeader().GetRevision()}, nil
+}
+
+// askAll calls ask for all members concurrently.
+func askAll[T any](
+	ctx context.Context, members []*cluster.Member, ask func(context.Context, *cluster.Member) (T, error),
+) (map[quorum.MemberID]T, map[quorum.MemberID]error) {
+	var (
+		mu sync.Mutex
+		wg sync.WaitGroup
+	)
+	results, failures := map[quorum.MemberID]T{}, map[quorum.MemberID]error{}
+	for _, m := range members {
+		wg.Go(func() {
+			result, err := ask(ctx, m)
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				failures[m.ID] = err
+			} else {
+				results[m.ID] = result
+			}
+		})
+	}
+	wg.Wait()
+	return results, failures
+}
+
+func responseError[T any](resp cluster.Response[T]) error {
+	switch {
+	case errors.Is(resp.Err, rpctypes.ErrGRPCPermissionDenied):
+		return errors.New("permission denied; this command requires etcd's root role")
+	case resp.Err != nil:
+		return errors.New(status.Convert(resp.Err).Message())
+	case resp.IDMismatch:
+		return errors.New("a different member responded at this member's address")
+	}
+	return nil
+}

@@ -1,0 +1,175 @@
+package lostkeys
+
+import (
+	"bufio"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+)
+
+// A walSummary describes the end of a stopped member's write-ahead log.
+type walSummary struct {
+	memberID quorum.MemberID
+	// numUnsaved counts the write requests that the member may have acknowledged
+	// although they are not in its database.
+	numUnsaved int64
+}
+
+// These constants come from etcd's packages wal and walpb, and from raftpb.
+const (
+	walMetadataRecord = 1
+	walEntryRecord    = 2
+
+	recordTypeField = 1
+	recordDataField = 3
+
+	metadataMemberIDField = 1
+
+	entryTypeField  = 1
+	entryIndexField = 3
+	entryDataField  = 4
+	normalEntry     = 0
+
+	// maxWALRecordSize is far above the size of any request that etcd accepts.
+	maxWALRecordSize = 256 << 20
+)
+
+// readWAL examines the log in dir, which belongs to a database that includes
+// the entries up to consistentIndex.
+//
+// etcd acknowledges a write before it commits its database, which it does every
+// 100 ms and when it shuts down. After a clean shutdown, any later entries were
+// therefore never applied. A clean shutdown also removes the file *.tmp that
+// etcd preallocates for its next segment.
+func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
+	files, err := os.ReadDir(dir) // sorted by name, and therefore by sequence number
+	if err != nil {
+		return walSummary{}, err
+	}
+	var segments []string
+	wasKilled := false
+	for _, file := range files {
+		wasKilled = wasKilled || strings.HasSuffix(file.Name(), ".tmp")
+		var sequence, firstIndex uint64
+		if _, err := fmt.Sscanf(file.Name(), "%16x-%16x.wal", &sequence, &firstIndex); err != nil ||
+			!strings.HasSuffix(file.Name(), ".wal") {
+			continue
+		}
+		if firstIndex <= consistentIndex {
+			segments = nil // The database includes all earlier segments.
+		}
+		segments = append(segments, filepath.Join(dir, file.Name()))
+	}
+
+	var summary walSummary
+	for _, path := range segments {
+		err := readWALSegment(path, func(recordType uint64, data []byte) {
+			switch recordType {
+			case walMetadataRecord:
+				summary.memberID = quorum.MemberID(decodeFields(data).numbers[metadataMemberIDField])
+			case walEntryRecord:
+				entry := decodeFields(data)
+				if wasKilled && entry.numbers[entryIndexField] > consistentIndex &&
+					entry.numbers[entryTypeField] == normalEntry &&
+					isWriteFrom(summary.memberID, entry.bytes[entryDataField]) {
+					summary.numUnsaved++
+				}
+			}
+		})
+		if err != nil {
+			return walSummary{}, err
+		}
+	}
+	if summary.memberID == 0 {
+		return walSummary{}, fmt.Errorf("%s contains no valid segment", dir)
+	}
+	return summary, nil
+}
+
+// isWriteFrom reports whether data is a request that can change keys, and that
+// the member received from a client. The first two bytes of a request's ID are
+// the last two of that member's ID (etcd's package idutil).
+func isWriteFrom(member quorum.MemberID, data []byte) bool {
+	var req pb.InternalRaftRequest
+	if proto.Unmarshal(data, &req) != nil {
+		return false
+	}
+	isWrite := req.GetPut() != nil || req.GetDeleteRange() != nil || req.GetTxn() != nil || req.GetLeaseRevoke() != nil
+	return isWrite && uint16(req.GetHeader().GetID()>>48) == uint16(member)
+}
+
+// readWALSegment calls visit for each record of a segment. A partly written
+// record ends the segment, as it does for etcd.
+func readWALSegment(path string, visit func(recordType uint64, data []byte)) error {
+	file, err := snapshot.OpenRegular(path)
+	if err != nil {
+		return fmt.Errorf("%s %w", path, err)
+	}
+	defer file.Close()
+
+	reader := bufio.NewReader(file)
+	for {
+		// The low 56 bits of a frame's header are the length of its record, which
+		// is padded to a multiple of 8 bytes. Unused space is filled with zeros.
+		var header uint64
+		if err := binary.Read(reader, binary.LittleEndian, &header); err != nil || header == 0 {
+			return ignoreEOF(err)
+		}
+		size := header & (1<<56 - 1)
+		if size > maxWALRecordSize {
+			return fmt.Errorf("%s is damaged", path)
+		}
+		frame := make([]byte, (size+7)&^7)
+		if _, err := io.ReadFull(reader, frame); err != nil {
+			return ignoreEOF(err)
+		}
+		record := decodeFields(frame[:size])
+		visit(record.numbers[recordTypeField], record.bytes[recordDataField])
+	}
+}
+
+func ignoreEOF(err error) error {
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		return nil
+	}
+	return err
+}
+
+// protoFields holds the first fields of a protobuf message, by field number.
+type protoFields struct {
+	numbers [entryDataField + 1]uint64
+	bytes   [entryDataField + 1][]byte
+}
+
+// decodeFields decodes a message up to its first malformed field. The generated
+// types are in modules of etcd that Parallax does not link.
+func decodeFields(message []byte) protoFields {
+	var fields protoFields
+	for len(message) > 0 {
+		number, wireType, size := protowire.ConsumeField(message)
+		if size < 0 {
+			break
+		}
+		_, _, tagSize := protowire.ConsumeTag(message)
+		switch value := message[tagSize:size]; {
+		case int(number) >= len(fields.numbers):
+		case wireType == protowire.VarintType:
+			fields.numbers[number], _ = protowire.ConsumeVarint(value)
+		case wireType == protowire.BytesType:
+			fields.bytes[number], _ = protowire.ConsumeBytes(value)
+		}
+		message = message[size:]
+	}
+	return fields
+}
