@@ -39,6 +39,12 @@ type clusterModel struct {
 	mustSurvive writeSet
 
 	corruptAlarm bool
+	// hasKubernetesData is true if the cluster stores a Kubernetes control plane.
+	hasKubernetesData  bool
+	controllersStopped bool
+	// apiServerCacheIsStale is true if a member has been removed since every
+	// kube-apiserver last restarted.
+	apiServerCacheIsStale bool
 	// initialCorruptCheck models the etcd flag, set by kubeadm, that prevents a
 	// member from starting if its data differs from a running member's.
 	initialCorruptCheck bool
@@ -56,6 +62,8 @@ type clusterModel struct {
 	skipPromotionCheck bool
 	// hideTransfers withholds all snapshot transfers from the planner.
 	hideTransfers bool
+	// isUndisturbed disables lag, timeouts, crashes and operator mistakes.
+	isUndisturbed bool
 }
 
 // A memberEntry is an entry in the model's member list.
@@ -85,7 +93,9 @@ type modelHost struct {
 	autoStart bool
 	// crashLoops is true if etcd crashes and restarts repeatedly.
 	crashLoops bool
-	startTime  time.Time
+	// configChanged is true if the manifest contains temporary changes.
+	configChanged bool
+	startTime     time.Time
 }
 
 // A dataDir is the content of a member's data directory.
@@ -170,6 +180,10 @@ func newClusterModel(seed uint64, numMembers int) *clusterModel {
 
 // oneIn returns true with probability 1/n.
 func (c *clusterModel) oneIn(n int) bool { return c.rng.IntN(n) == 0 }
+
+// isDisturbedOneIn returns true with probability 1/n, unless disturbances are
+// disabled.
+func (c *clusterModel) isDisturbedOneIn(n int) bool { return !c.isUndisturbed && c.oneIn(n) }
 
 // runningData returns the data of the given member if the member is running and
 // is in the member list, and nil otherwise.
@@ -342,7 +356,7 @@ func hostMemberName(hostIndex int) string { return fmt.Sprintf("e%d", hostIndex+
 
 // observeState returns the state that a run of diagnose would observe. A short
 // run may miss a divergence. Occasionally, a running member does not respond in
-// time.
+// time or is behind.
 func (c *clusterModel) observeState(isShortRun bool) ClusterState {
 	state := ClusterState{
 		Now:             c.now,
@@ -350,14 +364,18 @@ func (c *clusterModel) observeState(isShortRun bool) ClusterState {
 		ScanComplete:    !isShortRun,
 		MonitorComplete: !isShortRun,
 		// etcd forgets snapshot transfers, so one can never be ruled out.
-		QuorumCaveat: "who copied whom",
+		QuorumCaveat:      "snapshot history is unknown",
+		HasKubernetesData: c.hasKubernetesData,
 	}
 	if !c.hideTransfers {
 		state.SnapshotTransfers = slices.Clone(c.transfers)
 	}
-	unresponsiveHost := -1
-	if c.oneIn(8) {
+	unresponsiveHost, laggingHost := -1, -1
+	if c.isDisturbedOneIn(8) {
 		unresponsiveHost = c.rng.IntN(len(c.hosts))
+	}
+	if c.isDisturbedOneIn(8) {
+		laggingHost = c.rng.IntN(len(c.hosts))
 	}
 
 	var readable []*dataDir
@@ -376,7 +394,7 @@ func (c *clusterModel) observeState(isShortRun bool) ClusterState {
 		default:
 			m.Reachable = true
 			m.StartTime = h.startTime
-			m.OutOfSync = c.leader == 0
+			m.OutOfSync = c.leader == 0 || e.hostIndex == laggingHost && !m.IsLeader
 			readable = append(readable, data)
 		}
 		state.Members = append(state.Members, m)
@@ -423,20 +441,25 @@ func (c *clusterModel) findDivergences(readable []*dataDir, isShortRun bool) []D
 		if isShortRun && c.oneIn(2) {
 			continue
 		}
-		divergences = append(divergences, Divergence{
-			Subject: fmt.Sprint("write ", n), Groups: [][]ID{holders, others}, ValueHashes: sameValue(holders),
-		})
+		divergences = append(divergences, divergenceOfWrite(n, holders, others))
 	}
 	return divergences
 }
 
-// sameValue returns value hashes in which the given members have the same value.
-func sameValue(ids []ID) map[ID]string {
-	hashes := map[ID]string{}
-	for _, id := range ids {
-		hashes[id] = "value"
+// divergenceOfWrite returns the divergence that results if holders have write n
+// and others do not. Even writes create a key. Odd writes update one, so that
+// the others have a different value.
+func divergenceOfWrite(n int, holders, others []ID) Divergence {
+	d := Divergence{Subject: fmt.Sprint("write ", n), Groups: [][]ID{holders, others}, ValueHashes: map[ID]string{}}
+	for _, id := range holders {
+		d.ValueHashes[id] = "written"
 	}
-	return hashes
+	if n%2 == 1 {
+		for _, id := range others {
+			d.ValueHashes[id] = "different"
+		}
+	}
+	return d
 }
 
 // A printedCommand is the command of a step, together with what the planner
@@ -453,13 +476,13 @@ type printedCommand struct {
 // A command that concerns no particular host runs on the first one.
 func (p printedCommand) intendedHost() int { return max(p.hostIndex, 0) }
 
-// runCommand runs cmd on the given host. Like the real scripts, it first checks
+// runCommand runs cmd on the given host. Like the real commands, it first checks
 // that the host has the data of the right member.
 func (c *clusterModel) runCommand(cmd printedCommand, hostIndex int) {
 	h := c.hosts[hostIndex]
 	switch cmd.Action {
 	case ActionStop:
-		if h.hasDataOf(cmd.Member) {
+		if h.hasDataOf(cmd.Member) && (cmd.AllowsQuorumLoss || c.hasQuorumWithout(cmd.Member)) {
 			h.moveDataAside()
 			h.autoStart = false
 			c.stopEtcd(h)
@@ -481,6 +504,14 @@ func (c *clusterModel) runCommand(cmd printedCommand, hostIndex int) {
 	case ActionDisarmAlarm:
 		c.corruptAlarm = false
 	}
+}
+
+// hasQuorumWithout reports whether the running voters other than the given
+// member are a quorum.
+func (c *clusterModel) hasQuorumWithout(id ID) bool {
+	all, running := c.voters()
+	others := slices.DeleteFunc(running, func(e *memberEntry) bool { return e.id == id })
+	return quorum.IsMajority(len(others), len(all))
 }
 
 func (h *modelHost) hasDataOf(id ID) bool { return h.data != nil && h.data.memberID == id }
@@ -601,6 +632,9 @@ func (c *clusterModel) removeMember(id ID) {
 		return
 	}
 
+	if c.hasKubernetesData && !e.isLearner {
+		c.apiServerCacheIsStale = true
+	}
 	c.memberList = slices.DeleteFunc(c.memberList, func(other *memberEntry) bool { return other == e })
 	if h.isRunning && h.data.memberID == id && !h.data.isRebootstrapped {
 		h.isRunning = false

@@ -19,12 +19,13 @@ type Plan struct {
 	Keep []ID `json:"keep,omitempty"`
 	// Replace lists the current members that are marked for replacement.
 	Replace []ID `json:"replace,omitempty"`
-	// CompletedSteps lists the steps that are done, in order.
+	// CompletedSteps lists the numbered steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// NextStep is the step that the operator should perform now.
+	// NextStep is the step to perform now. Only this step can be a scan or a
+	// wait, which have no number.
 	NextStep Step `json:"next_step"`
-	// LaterSteps predicts the remaining steps, assuming that each one succeeds
-	// and nothing else happens.
+	// LaterSteps predicts the remaining numbered steps, assuming that each one
+	// succeeds and nothing else happens.
 	LaterSteps []Step `json:"later_steps,omitempty"`
 
 	// Unresolved lists the subjects of the divergences on which kept members
@@ -33,9 +34,9 @@ type Plan struct {
 
 	// LostKeys lists the keys found so far on which a replaced member has a
 	// value that no kept member has. Revisions play no part, because they are
-	// not comparable between members that have diverged. The values
-	// are not written back, because resurrecting an object such as a
-	// Kubernetes Pod or Lease does harm.
+	// not comparable between members that have diverged. The values are not
+	// written back, because resurrecting an object such as a Kubernetes Pod or
+	// Lease does harm.
 	LostKeys []string `json:"lost_keys,omitempty"`
 	// NumPreviouslyLostKeys is the number of LostKeys that earlier runs
 	// reported while the replaced members were running. It is set only if
@@ -62,48 +63,53 @@ type Outage struct {
 }
 
 // NewPlan plans the repair of the cluster described by state. The caller must
-// pass the returned Progress to the next call. The only possible error is a
-// [*KeepError].
+// pass the returned Progress to the next call. An error is either a
+// [*KeepError] or a [*ConfirmError].
 func NewPlan(state ClusterState) (Plan, Progress, error) {
 	return state.planWithRules(repairRules)
 }
 
 // planWithRules implements [NewPlan]. Tests call it with modified rules.
 func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
+	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
+	if err := s.applyConfirmation(); err != nil {
+		return Plan{}, s.Progress, err
+	}
 	if err := s.selectReplacements(); err != nil {
 		return Plan{}, s.Progress, err
 	}
-	pending := s.Progress.PendingStep
-	pendingIsDone := pending != nil && s.isCompleted(*pending)
-	if pending != nil && pending.Action == ActionPromoteLearner {
-		s.recordPromotionCheck(pending.Member, pendingIsDone)
+	s.updateControllerState()
+	outstanding := s.Progress.outstandingStep()
+	isPerformed := outstanding != nil && s.isCompleted(*outstanding)
+	if outstanding != nil && outstanding.Action == ActionPromoteLearner {
+		s.recordPromotionCheck(outstanding.Member, isPerformed)
 	}
 
-	plan := Plan{NextStep: s.nextStep(rules)}
+	plan := Plan{Outage: s.outage(), NextStep: s.nextStep(rules)}
 	next := &plan.NextStep
-	if pendingIsDone && (pending.Action != next.Action || pending.Member != next.Member) {
-		s.recordCompleted(*pending)
+	// A step can be needed again although its effect is visible. For example, a
+	// member is down, but the operator has not confirmed that it stays down.
+	if isPerformed && (outstanding.Action != next.Action || outstanding.Member != next.Member) {
+		s.recordCompleted(*outstanding)
+		outstanding = nil
 	}
 	if start := s.Progress.PairedStart; start != nil && s.isCompleted(*start) {
 		s.recordCompleted(*start)
 	}
-	if next.Action == ActionStartLearner && next.Member != s.Progress.JoiningLearner {
-		s.Progress.JoiningLearner = next.Member
-		s.Progress.JoinRequestedAt = s.Now
-	}
+
 	plan.CompletedSteps = s.Progress.CompletedSteps
 	plan.LaterSteps = s.predictLaterSteps(rules, next)
-	if next.Action == ActionBackUpDataDir {
-		s.Progress.BackedUp = unionIDs(s.Progress.BackedUp, next.Member)
+	for i, step := range plan.LaterSteps {
+		// A learner that has yet to be added has only a placeholder ID.
+		if !slices.ContainsFunc(s.Progress.KnownMembers, hasID(step.Member)) {
+			plan.LaterSteps[i].Member = 0
+		}
 	}
-
-	for i, step := range append([]*Step{next}, pointers(plan.LaterSteps)...) {
-		step.Number = len(plan.CompletedSteps) + 1 + i
-	}
+	plan.numberSteps()
 	s.addOperatorGuidance(next)
 	plan.Unresolved = s.unresolvedSubjects()
 	s.reportDataLoss(&plan)
-	s.recordPendingSteps(&plan)
+	s.recordPendingSteps(&plan, outstanding)
 	for _, m := range s.Members {
 		switch {
 		case s.isKept(m):
@@ -115,43 +121,37 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	return plan, s.Progress, nil
 }
 
-// recordPromotionCheck records the outcome of the full comparison that the
-// promotion command runs before it promotes or removes a learner.
-func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
-	if wasPromoted {
-		s.Progress.FullyScanned = unionIDs(s.Progress.FullyScanned, learner)
+// numberSteps numbers the next and later steps, and drops the later steps that
+// get no number.
+func (p *Plan) numberSteps() {
+	number := len(p.CompletedSteps) + 1
+	if p.NextStep.Action.isNumbered() {
+		p.NextStep.Number = number
+		number++
 	}
-	// The command removes the learner if it finds any divergence. That may be
-	// one among the voters, so they all have to be scanned again.
-	if !s.ScanComplete && !s.hasMember(hasID(learner)) {
-		s.Progress.FullyScanned = nil
+	p.LaterSteps = filterOut(p.LaterSteps, func(step Step) bool { return !step.Action.isNumbered() })
+	for i := range p.LaterSteps {
+		p.LaterSteps[i].Number = number + i
 	}
 }
 
-func pointers(steps []Step) []*Step {
-	var result []*Step
-	for i := range steps {
-		result = append(result, &steps[i])
+// outage describes the loss of quorum. It returns nil if the cluster has a
+// leader, or if enough voters are running to elect one.
+func (s *ClusterState) outage() *Outage {
+	if s.hasLeader() || s.isQuorum(Member.isRunningVoter) {
+		return nil
 	}
-	return result
-}
-
-func (s *ClusterState) recordCompleted(step Step) {
-	s.Progress.CompletedSteps = append(slices.Clone(s.Progress.CompletedSteps), step)
-}
-
-// recordPendingSteps records the steps that plan instructs the operator to
-// perform, so that the next run can check whether they are done.
-func (s *ClusterState) recordPendingSteps(plan *Plan) {
-	pending := plan.NextStep
-	s.Progress.PendingStep = &pending
-
-	s.Progress.PairedStart = nil
-	if start := plan.PairedStart(); start != nil {
-		s.Progress.PairedStart = &Step{
-			Action: ActionStart, Member: start.Member, Name: start.Name, PeerURL: start.PeerURL,
+	outage := &Outage{NumVoters: s.numVoters()}
+	for _, m := range s.Members {
+		if !m.isVoter() || !m.isDown() {
+			continue
+		}
+		outage.Down = append(outage.Down, m)
+		if slices.Contains(s.Progress.StartRequested, m.ID) {
+			outage.FailedToStart = append(outage.FailedToStart, m)
 		}
 	}
+	return outage
 }
 
 // addOperatorGuidance adds the warnings, choices and requirements that are shown
@@ -318,13 +318,17 @@ func (s *ClusterState) failedStartChoices(step Step) []Choice {
 
 // survivorChoices returns one choice for each set of running kept members that
 // agree with each other. If step inspects a database file, each set is offered
-// twice: with the inspected member and without it.
+// twice: for a file that matches and for one that does not. The inspected
+// member is kept if its file matches, unless it is known to have diverged.
 func (s *ClusterState) survivorChoices(step Step) []Choice {
 	var withInspected, withoutInspected []Choice
 	for _, ids := range s.agreeingSets() {
 		if step.Action == ActionInspectDataDir {
-			withInspected = append(withInspected,
-				Choice{Outcome: OutcomeFileMatches, Members: ids, Keep: unionIDs(ids, step.Member)})
+			matches := Choice{Outcome: OutcomeFileMatches, Members: ids, Keep: ids}
+			if !s.isMarkedForReplacement(step.Member) {
+				matches.Keep = unionIDs(ids, step.Member)
+			}
+			withInspected = append(withInspected, matches)
 		}
 		withoutInspected = append(withoutInspected, Choice{Outcome: OutcomeMembersCorrect, Members: ids, Keep: ids})
 	}
@@ -374,45 +378,12 @@ func (s *ClusterState) manualFixChoices(step Step) []Choice {
 	}
 
 	onlyReachable := Choice{Outcome: OutcomeKeysRewritten, Members: reachable, Keep: reachable}
-	if step.Action != ActionInspectDataDir {
+	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
 		return []Choice{onlyReachable}
 	}
 	withInspected := onlyReachable
 	withInspected.Keep = unionIDs(reachable, step.Member)
 	return []Choice{withInspected, onlyReachable}
-}
-
-// isCompleted reports whether the current state shows that step has been
-// performed.
-func (s *ClusterState) isCompleted(step Step) bool {
-	m := s.findMember(hasID(step.Member))
-	switch step.Action {
-	case ActionFullScan:
-		return s.ScanComplete
-	case ActionInspectDataDir, ActionChooseSurvivors:
-		return len(s.Keep) > 0
-	case ActionSaveSnapshot:
-		return s.Progress.SnapshotDir != ""
-	case ActionBackUpDataDir:
-		return slices.Contains(s.Progress.BackedUp, step.Member)
-	case ActionMoveLeader:
-		return m != nil && m.IsLeader
-	case ActionStop:
-		isStopped := m == nil || m.isDown() && !m.IsLeader
-		return isStopped && !slices.ContainsFunc(s.Rebootstrapped, hasPeerURL(step.PeerURL))
-	case ActionStart, ActionStartLearner:
-		return m != nil && !m.isDown()
-	case ActionDisarmAlarm:
-		// Only a reachable member can show that the alarm is off.
-		return !s.CorruptAlarm && s.hasMember(Member.isReachable)
-	case ActionRemove:
-		return m == nil
-	case ActionAddLearner:
-		return s.hasMember(hasPeerURL(step.PeerURL))
-	case ActionPromoteLearner:
-		return m != nil && !m.IsLearner
-	}
-	return false
 }
 
 // predictLaterSteps returns the steps that follow next if every step succeeds
@@ -421,6 +392,7 @@ func (s *ClusterState) isCompleted(step Step) bool {
 func (s ClusterState) predictLaterSteps(rules []rule, next *Step) []Step {
 	s.Members = slices.Clone(s.Members)
 	s.Rebootstrapped = slices.Clone(s.Rebootstrapped)
+	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
 	s.Progress.JoinRequestedAt = s.Now
 
 	// Every step removes its own cause, so this limit is only a safeguard.
@@ -433,7 +405,9 @@ func (s ClusterState) predictLaterSteps(rules []rule, next *Step) []Step {
 			return later
 		}
 		hadLeader := s.reachableLeader() != nil
+		s.recordInstruction(*next)
 		s.applyExpectedEffect(*next)
+		s.recordScanCoverage()
 		next.PausesWrites = hadLeader && s.reachableLeader() == nil
 
 		following := s.nextStep(rules)
@@ -453,6 +427,9 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 	if i := slices.IndexFunc(s.Members, hasID(step.Member)); i >= 0 {
 		m = &s.Members[i]
 	}
+	if step.NeedsConfirmation {
+		s.recordCompleted(step)
+	}
 
 	switch step.Action {
 	case ActionFullScan:
@@ -460,8 +437,6 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 		s.MonitorComplete = true
 	case ActionSaveSnapshot:
 		s.Progress.SnapshotDir = "assumed"
-	case ActionBackUpDataDir:
-		s.Progress.BackedUp = unionIDs(s.Progress.BackedUp, step.Member)
 	case ActionWaitForSync:
 		m.OutOfSync = false
 	case ActionMoveLeader:
@@ -485,12 +460,11 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 	case ActionRemove:
 		s.Members = slices.DeleteFunc(s.Members, hasID(step.Member))
 	case ActionAddLearner:
-		// The learner's ID is not known yet, so it is left zero.
-		s.Members = append(s.Members, Member{PeerURL: step.PeerURL, IsLearner: true})
+		// etcd assigns the learner's ID. Until then, any distinct one will do.
+		placeholderID := ^ID(len(s.Members))
+		s.Members = append(s.Members, Member{ID: placeholderID, PeerURL: step.PeerURL, IsLearner: true})
 	case ActionPromoteLearner:
 		m.IsLearner = false
-		// Change the ID, because the next predicted learner has ID zero too.
-		m.ID = ^m.ID
 		s.Progress.FullyScanned = unionIDs(s.Progress.FullyScanned, m.ID)
 	}
 	s.applyExpectedElection(hadLeader)
@@ -501,7 +475,7 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 // and a kept member is elected unless there is a reachable leader already.
 // Otherwise, the cluster has no leader.
 func (s *ClusterState) applyExpectedElection(hadLeader bool) {
-	hasQuorum := s.isQuorum(func(m Member) bool { return m.isVoter() && !m.isDown() })
+	hasQuorum := s.isQuorum(Member.isRunningVoter)
 	for i := range s.Members {
 		m := &s.Members[i]
 		m.IsLeader = m.IsLeader && m.Reachable && hasQuorum

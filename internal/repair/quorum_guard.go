@@ -8,6 +8,14 @@ func (m Member) isOutOfSync() bool { return m.Reachable && m.OutOfSync }
 // isActiveVoter reports whether m can be counted toward a quorum.
 func (m Member) isActiveVoter() bool { return m.isVoter() && m.Reachable && !m.OutOfSync }
 
+func (s *ClusterState) isKeptAndActive(m Member) bool { return s.isKept(m) && m.isActiveVoter() }
+
+// hasActiveQuorumWithout reports whether the active voters other than the given
+// member are a quorum of the current voters.
+func (s *ClusterState) hasActiveQuorumWithout(id ID) bool {
+	return s.isQuorum(func(m Member) bool { return m.isActiveVoter() && m.ID != id })
+}
+
 // guardQuorum returns step, or a step that waits if step relies on a member
 // that is out of sync. The rules plan around members that are down, but assume
 // that a member that responds also votes.
@@ -52,7 +60,7 @@ func (s *ClusterState) blockingMember(step Step) *Member {
 		if step.Action == ActionPromoteLearner && !quorum.IsMajority(remaining+1, voters+1) {
 			return outOfSyncVoter
 		}
-	case ActionDone:
+	case ActionRestoreConfig, ActionStartControllers, ActionDone:
 		return outOfSyncVoter
 	}
 	return nil

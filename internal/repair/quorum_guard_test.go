@@ -19,7 +19,7 @@ func TestNewPlan_GuardsQuorumAgainstOutOfSyncMembers(t *testing.T) {
 	}{
 		{"stop with all voters in sync", []string{"leads", "", "out"}, ActionStop, 3, true},
 		{"stop would lose quorum", []string{"leads", "cut", "out"}, ActionWaitForSync, 2, false},
-		{"stop of the leader would lose quorum", []string{"", "cut", "out leads"}, ActionWaitForSync, 2, false},
+		{"move leadership to a member in sync", []string{"cut", "", "out leads"}, ActionMoveLeader, 2, false},
 		{"stop during an election", []string{"cut", "cut", "out cut"}, ActionWaitForSync, 1, false},
 		{"stop of the member that is cut off", []string{"leads", "", "out cut"}, ActionStop, 3, false},
 		{"stop leaves a bare quorum", []string{"leads", "", "", "cut", "out"}, ActionStop, 5, true},

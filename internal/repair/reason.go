@@ -28,6 +28,10 @@ const (
 	// ReasonTiebreaker means that no majority agrees, and that the database of a
 	// member that is down may decide.
 	ReasonTiebreaker Reason = "tiebreaker"
+	// ReasonStoppedTiebreaker means that the kept members turned out to disagree
+	// after a replaced member was stopped. Its database may show which of them
+	// is right, although the member itself is replaced in any case.
+	ReasonStoppedTiebreaker Reason = "stopped_tiebreaker"
 	// ReasonNoMajority means that no majority agrees, and that no other member
 	// can be consulted.
 	ReasonNoMajority Reason = "no_majority"
@@ -84,6 +88,15 @@ const (
 	// ReasonNoLeader means that without a leader, it is unknown which members a
 	// quorum can rely on.
 	ReasonNoLeader Reason = "no_leader"
+	// ReasonControllersRunning means that the Kubernetes controllers may act on
+	// divergent data, which kube-apiserver caches even after the member stops.
+	ReasonControllersRunning Reason = "controllers_running"
+	// ReasonControllersStopped means that the members agree again, and that the
+	// operator was instructed to stop the Kubernetes controllers.
+	ReasonControllersStopped Reason = "controllers_stopped"
+	// ReasonConfigChanged means that an earlier step made temporary changes to
+	// the member's manifest or unit.
+	ReasonConfigChanged Reason = "config_changed"
 	// ReasonAllAgree means that all members are voters and agree.
 	ReasonAllAgree Reason = "all_agree"
 )

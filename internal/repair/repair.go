@@ -1,8 +1,8 @@
 // Package repair plans the repair of an etcd cluster whose members have
 // diverged. [NewPlan] turns an observed [ClusterState] into a [Plan] with
-// exactly one next step. The package performs no I/O and produces no text:
-// reasons, warnings, choices and errors are typed values, which package
-// repairtext puts into words.
+// exactly one next step. The package performs no I/O and executes nothing. In
+// each run, the caller observes the cluster, calls NewPlan, saves the returned
+// [Progress], and then performs or prints the next step.
 //
 // # Terms
 //
@@ -15,9 +15,13 @@
 // # Order of steps
 //
 // Steps always occur in the same order, and unnecessary steps are
-// omitted. The order follows from three facts, each confirmed with real etcd
+// omitted. The order follows from four facts, each confirmed with real etcd
 // members:
 //
+//   - A divergent member acknowledges writes that the others reject, for as
+//     long as it runs. It is therefore stopped as soon as quorum allows, even
+//     before the kept members have been compared completely. The stop preserves
+//     its data, and the comparison precedes its removal, which is irreversible.
 //   - A member that is down may hold the last independent copy of the data. If
 //     it is started too early, a snapshot transfer overwrites that copy.
 //   - Any voter in the member list can become the leader and then send
@@ -75,6 +79,8 @@ func (m Member) isDown() bool { return !m.Reachable && !m.AwaitingLeader }
 func (m Member) isReachable() bool { return m.Reachable }
 
 func (m Member) isVoter() bool { return !m.IsLearner }
+
+func (m Member) isRunningVoter() bool { return m.isVoter() && !m.isDown() }
 
 // Divergence describes one key, lease or revision on which members disagree. It
 // holds what a plan needs to know about a verify.Divergence. [Progress] persists
@@ -225,16 +231,31 @@ type Progress struct {
 	// SnapshotDir is the directory that holds the snapshot file saved for this
 	// repair, or empty if none has been saved yet.
 	SnapshotDir string `json:"snapshot_dir,omitempty"`
+	// SnapshotSource is the member from which the snapshot file is saved.
+	SnapshotSource ID `json:"snapshot_source,omitempty"`
 	// Unreadable lists members that responded but could not be read during the
 	// last attempt to compare all keys.
 	Unreadable []ID `json:"unreadable,omitempty"`
-	// BackedUp lists members whose data directory the operator was instructed
-	// to copy in advance. The copy is not verified, because it only saves time:
-	// the start step makes the copy if it is missing.
-	BackedUp []ID `json:"backed_up,omitempty"`
-	// PendingStep is the step that the previous run instructed the operator to
-	// do.
+	// HasKubernetesData is true if any run has found Kubernetes data.
+	HasKubernetesData bool `json:"has_kubernetes_data,omitempty"`
+	// DivergenceSeen is true if any run has found a divergence or a
+	// rebootstrapped member. It is false if the repair only replaces members
+	// that are down.
+	DivergenceSeen bool `json:"divergence_seen,omitempty"`
+	// Controllers is the state of the Kubernetes controllers.
+	Controllers ControllerState `json:"controllers,omitempty"`
+	// ChangedConfigs lists the peer URLs of the hosts whose manifest or unit may
+	// contain temporary changes.
+	ChangedConfigs []string `json:"changed_configs,omitempty"`
+	// StartRequested lists the members that the operator was instructed to
+	// start, and that have not been reachable since.
+	StartRequested []ID `json:"start_requested,omitempty"`
+	// PendingStep is the next step of the previous plan.
 	PendingStep *Step `json:"pending_step,omitempty"`
+	// SuspendedStep is the numbered step that was still outstanding when a scan
+	// or a wait took its place as PendingStep. The operator may perform it in
+	// the meantime.
+	SuspendedStep *Step `json:"suspended_step,omitempty"`
 	// PairedStart is the start step that was printed together with PendingStep
 	// in order to shorten a write outage, or nil.
 	PairedStart *Step `json:"paired_start,omitempty"`
@@ -282,12 +303,17 @@ func (p *Progress) LastKnownMembers() []Member {
 
 // IsResolvedWithoutRepair reports whether the repair has become unnecessary
 // before any step changed the cluster: a member is reachable at every known
-// peer URL, and a complete scan found no divergence.
+// peer URL, a complete scan found no divergence, and there is nothing to undo.
 func (s *ClusterState) IsResolvedWithoutRepair() bool {
 	if !s.ScanComplete || len(s.Divergences) > 0 {
 		return false
 	}
-	preliminary := []Action{ActionFullScan, ActionInspectDataDir, ActionChooseSurvivors, ActionSaveSnapshot}
+	if s.Progress.Controllers.MayBeStopped() || len(s.Progress.ChangedConfigs) > 0 {
+		return false
+	}
+	preliminary := []Action{
+		ActionInspectDataDir, ActionChooseSurvivors, ActionSaveSnapshot, ActionBackUpDataDir, ActionMoveLeader,
+	}
 	for _, step := range s.Progress.CompletedSteps {
 		if !slices.Contains(preliminary, step.Action) {
 			return false
@@ -306,7 +332,8 @@ func (s *ClusterState) IsResolvedWithoutRepair() bool {
 type Action string
 
 const (
-	// ActionFullScan runs diagnose again, this time comparing all keys.
+	// ActionFullScan has the caller observe the cluster again, this time
+	// comparing all keys.
 	ActionFullScan Action = "full_scan"
 	// ActionInspectDataDir compares the database file of a member that is down
 	// with the running members, without starting it.
@@ -355,6 +382,22 @@ const (
 	ActionDone Action = "done"
 )
 
+// isNumbered reports whether a step with this action is listed and counted in a
+// plan. Scans and waits change nothing, and the caller performs them unasked.
+func (a Action) isNumbered() bool {
+	return a != ActionFullScan && a != ActionWaitForSync && a != ActionDone
+}
+
+// needsConfirmation reports whether only the operator can tell that a step with
+// this action has been performed.
+func (a Action) needsConfirmation() bool {
+	switch a {
+	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig:
+		return true
+	}
+	return false
+}
+
 // Step is one step of a repair, with what the operator has to know about it.
 type Step struct {
 	Action Action `json:"action"`
@@ -380,8 +423,8 @@ type Step struct {
 	// corruption check disabled. kubeadm enables the check, which prevents a
 	// member from starting while its peers have diverged from it.
 	SkipCorruptCheck bool `json:"skip_corrupt_check,omitempty"`
-	// AllowsQuorumLoss is true if the step stops a member although the other
-	// in-sync voters are not known to be a quorum (--allow-quorum-loss).
+	// AllowsQuorumLoss is true if the step stops or restarts a member although
+	// the other in-sync voters are not a quorum (--allow-quorum-loss).
 	AllowsQuorumLoss bool `json:"allows_quorum_loss,omitempty"`
 	// RisksDataOrQuorum is true if the step can lose data or quorum, so that
 	// the operator has to confirm it by typing the member's name.

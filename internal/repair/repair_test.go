@@ -33,6 +33,18 @@ func TestIsResolvedWithoutRepair(t *testing.T) {
 		"a step has changed the cluster": {
 			state: ClusterState{Members: all, ScanComplete: true, Progress: afterRemoval},
 		},
+		"the controllers may be stopped": {
+			state: ClusterState{
+				Members: all, ScanComplete: true,
+				Progress: Progress{KnownMembers: all, Controllers: ControllersStopRequested},
+			},
+		},
+		"a configuration may have been changed": {
+			state: ClusterState{
+				Members: all, ScanComplete: true,
+				Progress: Progress{KnownMembers: all, ChangedConfigs: []string{e3.PeerURL}},
+			},
+		},
 		"a divergence remains": {
 			state: ClusterState{Members: all, ScanComplete: true, Divergences: []Divergence{{}}, Progress: noSteps},
 		},

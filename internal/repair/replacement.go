@@ -43,6 +43,11 @@ func (s *ClusterState) selectReplacements() error {
 	}
 
 	s.recordUnresolved()
+	// The snapshot file has to hold the data that is kept.
+	if s.isMarkedForReplacement(s.Progress.SnapshotSource) && s.hasMember(s.isReplaced) {
+		s.Progress.SnapshotDir = ""
+		s.Progress.SnapshotSource = 0
+	}
 	return nil
 }
 
@@ -98,10 +103,13 @@ func (s *ClusterState) recordMembers() {
 }
 
 // recordStopped adds the members given with --stopped to Progress.Stopped, and
-// removes members that are running again.
+// removes members that are running again from it and from StartRequested.
 func (s *ClusterState) recordStopped() {
 	s.Progress.Stopped = filterOut(unionIDs(s.Progress.Stopped, s.Stopped...), func(id ID) bool {
 		return s.hasMember(func(m Member) bool { return m.ID == id && !m.isDown() })
+	})
+	s.Progress.StartRequested = filterOut(s.Progress.StartRequested, func(id ID) bool {
+		return s.hasMember(func(m Member) bool { return m.ID == id && m.Reachable })
 	})
 }
 

@@ -19,6 +19,11 @@ type rule struct {
 // needed, a test omits one at a time and expects a simulated repair to fail.
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
+	{"confirm that divergence persists", (*ClusterState).confirmDivergence},
+	{"save snapshot before early stop", beforeEarlyStop((*ClusterState).saveSnapshot)},
+	{"move leader before early stop", beforeEarlyStop((*ClusterState).moveLeader)},
+	{"stop replaced member early", (*ClusterState).stopEarly},
+	{"stop controllers", (*ClusterState).stopControllers},
 	{"request full scan", (*ClusterState).requestFullScan},
 	{"start member to regain a leader", (*ClusterState).startToRegainLeader},
 	{"inspect data of down member", (*ClusterState).inspectDownMember},
@@ -26,7 +31,7 @@ var repairRules = []rule{
 	{"save snapshot", (*ClusterState).saveSnapshot},
 	{"start voter for quorum", (*ClusterState).startVoterForQuorum},
 	{"remove unreachable member", (*ClusterState).removeUnreachable},
-	{"move leader to kept member", (*ClusterState).moveLeader},
+	{"move leader before removal", (*ClusterState).moveLeaderBeforeRemoval},
 	{"remove running member", (*ClusterState).removeWhileRunning},
 	{"back up data directory", (*ClusterState).backUpDataDir},
 	{"stop replaced member", (*ClusterState).stopReplaced},
@@ -38,6 +43,8 @@ var repairRules = []rule{
 	{"start or remove learner", (*ClusterState).startOrRemoveLearner},
 	{"promote learner", (*ClusterState).promoteLearner},
 	{"add learner", (*ClusterState).addLearner},
+	{"restore configuration", (*ClusterState).restoreConfig},
+	{"start controllers", (*ClusterState).startControllers},
 }
 
 // nextStep returns the step proposed by the first rule that applies, or
@@ -46,11 +53,30 @@ var repairRules = []rule{
 func (s *ClusterState) nextStep(rules []rule) Step {
 	for _, r := range rules {
 		if step := r.proposeStep(s); step != nil {
-			return s.guardQuorum(*step)
+			return s.withRequirements(s.guardQuorum(*step))
 		}
 	}
 
 	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
+}
+
+// withRequirements returns step with the fields set that say what the operator
+// has to confirm, before and after performing it.
+func (s *ClusterState) withRequirements(step Step) Step {
+	step.NeedsConfirmation = step.Action.needsConfirmation()
+	switch step.Action {
+	case ActionStop:
+		step.AllowsQuorumLoss = !s.hasActiveQuorumWithout(step.Member)
+		step.RisksDataOrQuorum = true
+	case ActionRestoreConfig:
+		step.AllowsQuorumLoss = !s.hasActiveQuorumWithout(step.Member)
+		step.RisksDataOrQuorum = step.AllowsQuorumLoss
+	case ActionRemove:
+		step.RisksDataOrQuorum = s.hasMember(func(m Member) bool { return m.ID == step.Member && m.isVoter() })
+	case ActionRestore:
+		step.RisksDataOrQuorum = true
+	}
+	return step
 }
 
 // newStep returns a step that applies action to m.
@@ -80,16 +106,72 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// requestFullScan requests a longer run of diagnose if a reachable kept member
-// has not had all of its keys compared. That member may have diverged too and
-// pass its data on in a snapshot, or it may complete a majority. The rule also
-// applies if all keys are now equal, but the run was too short to determine
-// whether a replaced member still diverges in revisions or leases.
-func (s *ClusterState) requestFullScan() *Step {
-	if m := s.findMember(s.isReplaced); m != nil && s.allMembersAgree() && !s.MonitorComplete {
-		return newStep(ActionFullScan, m, ReasonKeysNowEqual)
+// confirmDivergence requests a longer run if all keys are now equal, but the run
+// was too short to determine whether a replaced member still diverges in
+// revisions or leases.
+func (s *ClusterState) confirmDivergence() *Step {
+	m := s.findMember(s.isReplaced)
+	if m == nil || !s.allMembersAgree() || s.MonitorComplete {
+		return nil
 	}
+	return newStep(ActionFullScan, m, ReasonKeysNowEqual)
+}
 
+// stopEarly stops a replaced member if the cluster keeps its quorum without it.
+// Every write that the member acknowledges may be lost, so the rule does not
+// wait for a full scan, the controllers, or a decision about other members.
+//
+// The later scan may show that the kept members disagree too. No data is lost by
+// then: the stopped member's database serves as a tiebreaker, and nothing is
+// removed until the disagreement is resolved. If a disagreement is known
+// already, the scan comes first, because it may reverse the attribution.
+func (s *ClusterState) stopEarly() *Step {
+	step := s.stopReplaced()
+	if step == nil || !s.keptHaveQuorum() {
+		return nil
+	}
+	// Members that are out of sync count here, so that guardQuorum waits for
+	// them instead of leaving the turn to a rule that takes longer. Unreadable
+	// members do not count, because the scan that follows could crash them.
+	unreliable := slices.Concat(s.Unreadable, s.Progress.Unreadable, []ID{step.Member})
+	if !s.isQuorum(func(m Member) bool { return m.isVoter() && m.Reachable && !slices.Contains(unreliable, m.ID) }) {
+		return nil
+	}
+	if s.hasUnresolvedDivergence() && s.requestFullScan() != nil {
+		return nil
+	}
+	return step
+}
+
+// beforeEarlyStop restricts a rule to the states in which stopEarly applies.
+func beforeEarlyStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
+	return func(s *ClusterState) *Step {
+		if s.stopEarly() == nil {
+			return nil
+		}
+		return proposeStep(s)
+	}
+}
+
+// moveLeader transfers leadership to a kept member if the leader is being
+// replaced. That spares clients an election, and keeps the leader from sending
+// its data to another member in a snapshot.
+func (s *ClusterState) moveLeader() *Step {
+	leader := s.reachableLeader()
+	if leader == nil || s.isKept(*leader) {
+		return nil
+	}
+	target := cmp.Or(s.findMember(s.isKeptAndActive), s.findMember(s.isKeptAndReachable))
+	if target == nil {
+		return nil
+	}
+	return newStep(ActionMoveLeader, target, ReasonLeaderIsReplaced)
+}
+
+// requestFullScan requests a comparison of all keys if a reachable kept member
+// has not had one. That member may have diverged too and pass its data on in a
+// snapshot, or it may complete a majority.
+func (s *ClusterState) requestFullScan() *Step {
 	// A replaced member that cannot be read would make every scan incomplete.
 	// Replacing it fixes that, and the others are compared once it is stopped.
 	hasUnreadableReplaced := s.hasMember(func(m Member) bool {
@@ -149,11 +231,20 @@ func (s *ClusterState) inspectDownMember() *Step {
 	if !s.hasUnresolvedDivergence() {
 		return nil
 	}
-	down := s.findMember(func(m Member) bool { return s.isKeptAndDown(m) && m.Name != "" })
-	if down == nil {
-		return nil
+	if m := s.findMember(func(m Member) bool { return s.isKeptAndDown(m) && m.Name != "" }); m != nil {
+		return newStep(ActionInspectDataDir, m, ReasonTiebreaker)
 	}
-	return newStep(ActionInspectDataDir, down, ReasonTiebreaker)
+
+	// A member that was stopped for one divergence may be right about another.
+	missedComparison := func(m Member) bool {
+		return s.canRestartReplaced(m) && slices.ContainsFunc(s.Divergences, func(d Divergence) bool {
+			return s.isUnresolved(d) && !d.involves(m.ID)
+		})
+	}
+	if m := s.findMember(missedComparison); m != nil {
+		return newStep(ActionInspectDataDir, m, ReasonStoppedTiebreaker)
+	}
+	return nil
 }
 
 // askOperatorToChoose has the operator choose the members to keep if a
@@ -245,21 +336,13 @@ func (s *ClusterState) removeUnreachable() *Step {
 	return newStep(ActionRemove, m, ReasonReplacedUnreachable)
 }
 
-// moveLeader transfers leadership to a kept member if the leader is being
-// replaced.
-func (s *ClusterState) moveLeader() *Step {
+// moveLeaderBeforeRemoval moves leadership away from the replaced members before
+// they are removed while running.
+func (s *ClusterState) moveLeaderBeforeRemoval() *Step {
 	if s.keptHaveQuorum() {
 		return nil
 	}
-	leader := s.reachableLeader()
-	if leader == nil || s.isKept(*leader) {
-		return nil
-	}
-	target := s.findMember(s.isKeptAndReachable)
-	if target == nil {
-		return nil
-	}
-	return newStep(ActionMoveLeader, target, ReasonLeaderIsReplaced)
+	return s.moveLeader()
 }
 
 // removeWhileRunning removes a replaced member while it is still running, so
@@ -283,7 +366,7 @@ func (s *ClusterState) backUpDataDir() *Step {
 		return nil
 	}
 	m := s.findMember(func(m Member) bool {
-		return s.isKeptAndUnreachable(m) && !slices.Contains(s.Progress.BackedUp, m.ID)
+		return s.isKeptAndUnreachable(m) && !s.isConfirmed(ActionBackUpDataDir, m.ID)
 	})
 	if m == nil {
 		return nil
@@ -336,21 +419,25 @@ func (s *ClusterState) startKept() *Step {
 	}
 	step := newStep(ActionStart, m, ReasonKeptMemberDown)
 	step.warn(WarningMayBeOverwritten)
-	// A running learner has not been verified yet. If it has diverged, the
-	// corruption check would keep m from starting.
-	step.SkipCorruptCheck = s.hasMember(func(m Member) bool { return m.IsLearner && m.Reachable })
+	// If a running member has diverged unnoticed, the corruption check would keep
+	// m from starting, and m would be taken for the faulty one.
+	step.SkipCorruptCheck = s.hasMember(func(other Member) bool {
+		if other.IsLearner {
+			return other.Reachable
+		}
+		return !other.isDown() && !slices.Contains(s.Progress.FullyScanned, other.ID)
+	})
 	return step
 }
 
-// waitForLeader has the operator run diagnose again if the running voters
+// waitForLeader has the caller observe the cluster again if the running voters
 // are a quorum but have not elected a leader yet. A member that has just
 // started serves no requests until there is one.
 func (s *ClusterState) waitForLeader() *Step {
-	isRunningVoter := func(m Member) bool { return m.isVoter() && !m.isDown() }
-	if s.hasLeader() || !s.isQuorum(isRunningVoter) {
+	if s.hasLeader() || !s.isQuorum(Member.isRunningVoter) {
 		return nil
 	}
-	return newStep(ActionFullScan, s.findMember(isRunningVoter), ReasonElectionPending)
+	return newStep(ActionFullScan, s.findMember(Member.isRunningVoter), ReasonElectionPending)
 }
 
 // disarmAlarm disarms the CORRUPT alarm. It comes after the divergent members
@@ -409,8 +496,7 @@ func (s *ClusterState) startOrRemoveLearner() *Step {
 	return step
 }
 
-// promoteLearner promotes a running learner. The command of the step compares
-// all keys first.
+// promoteLearner promotes a running learner. The step compares all keys first.
 func (s *ClusterState) promoteLearner() *Step {
 	m := s.findMember(func(m Member) bool { return m.IsLearner })
 	if m == nil {
@@ -433,6 +519,19 @@ func (s *ClusterState) addLearner() *Step {
 				m.ID = 0 // etcd assigns a new ID.
 				return newStep(ActionAddLearner, &m, ReasonMemberMissing)
 			}
+		}
+	}
+	return nil
+}
+
+// restoreConfig undoes the temporary changes on one host. That restarts a static
+// Pod, so the rule comes after all members have become voters, and guardQuorum
+// waits until they are in sync. The restart then interrupts writes only in a
+// cluster of fewer than three members, where that is unavoidable.
+func (s *ClusterState) restoreConfig() *Step {
+	for _, peerURL := range s.Progress.ChangedConfigs {
+		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
+			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)
 		}
 	}
 	return nil

@@ -22,7 +22,7 @@ import (
 //	members
 //	    Sets the member list. Each input line has the form
 //	    NAME [leader] [down] [awaiting-leader] [learner] [unstarted] [large]
-//	    [replaces=NAME].
+//	    [out-of-sync] [replaces=NAME].
 //	all-unreachable
 //	    Makes all members unreachable, so that the last known list is used.
 //	rebootstrapped
@@ -49,13 +49,17 @@ import (
 //	    Advances the process start times of the members.
 //	alarm
 //	    Raises the CORRUPT alarm.
+//	kubernetes
+//	    Reports that the cluster holds Kubernetes data.
+//	systemd
+//	    Reports that the hosts undo temporary configuration changes themselves.
 //	wait 7m
 //	    Advances the clock.
 //
 // These commands print the resulting plan:
 //
-//	plan [keep=(e1,e2)] [stopped=(e3)]
-//	    Plans with the given --keep and --stopped flags.
+//	plan [keep=(e1,e2)] [stopped=(e3)] [done=N]
+//	    Plans with the given --keep, --stopped and --done flags.
 //	complete [N]
 //	    Performs the next N steps (default 1), and plans again after each.
 //	complete-paired
@@ -84,6 +88,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "plan":
 		s.state.Keep = optionalIDsArg(t, d, "keep")
 		s.state.Stopped = optionalIDsArg(t, d, "stopped")
+		d.MaybeScanArgs(t, "done", &s.state.ConfirmedStep)
 		return s.planAndFormat()
 	case "complete":
 		n := 1
@@ -177,6 +182,10 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		}
 	case "alarm":
 		state.CorruptAlarm = true
+	case "kubernetes":
+		state.HasKubernetesData = true
+	case "systemd":
+		state.HostsRestoreConfig = true
 	case "wait":
 		duration, err := time.ParseDuration(d.CmdArgs[0].Key)
 		if err != nil {
@@ -199,6 +208,7 @@ func parseMemberLine(line string) Member {
 	m.AwaitingLeader = has("awaiting-leader")
 	m.IsLeader = has("leader")
 	m.IsLearner = has("learner")
+	m.OutOfSync = has("out-of-sync")
 	if has("large") {
 		m.DBSize = 1 << 30
 	}
@@ -221,16 +231,17 @@ func optionalIDsArg(t *testing.T, d *datadriven.TestData, key string) []ID {
 }
 
 // performNextStep applies the effect of the next step. Unlike the planner's
-// prediction, it gives a new learner a real ID, which survives its promotion.
+// prediction, it gives a new learner a permanent ID.
 func (s *scenario) performNextStep() {
+	if s.nextStep.NeedsConfirmation {
+		s.state.ConfirmedStep = s.nextStep.Number
+		return
+	}
 	s.state.applyExpectedEffect(s.nextStep)
-	last := len(s.state.Members) - 1
 	switch s.nextStep.Action {
 	case ActionAddLearner:
 		s.numLearnersAdded++
-		s.state.Members[last].ID = 0xa0 + s.numLearnersAdded
-	case ActionPromoteLearner:
-		s.state.Members[last].ID = s.nextStep.Member
+		s.state.Members[len(s.state.Members)-1].ID = 0xa0 + s.numLearnersAdded
 	case ActionSaveSnapshot:
 		s.state.Progress.SnapshotDir = "incident-1"
 	}
@@ -243,9 +254,13 @@ func (s *scenario) planAndFormat() string {
 	s.state.Progress = progress
 	s.state.Keep = nil
 	s.state.Stopped = nil
+	s.state.ConfirmedStep = 0
 	if keepErr, ok := errors.AsType[*KeepError](err); ok {
 		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.Subject)
 		return strings.Join(strings.Fields(words), " ") + "\n"
+	}
+	if err != nil {
+		return "error: " + err.Error() + "\n"
 	}
 	s.nextStep = plan.NextStep
 	return formatPlan(plan)
@@ -255,6 +270,13 @@ func (s *scenario) planAndFormat() string {
 // It contains only codes, so that rewording does not affect the scenarios.
 func formatPlan(plan Plan) string {
 	var b strings.Builder
+	if o := plan.Outage; o != nil {
+		fmt.Fprintf(&b, "OUTAGE: %s down of %d voters", formatMembers(o.Down), o.NumVoters)
+		if len(o.FailedToStart) > 0 {
+			fmt.Fprintf(&b, ", %s failed to start", formatMembers(o.FailedToStart))
+		}
+		b.WriteString("\n")
+	}
 	if len(plan.Unresolved) > 0 {
 		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.Unresolved, ", "))
 	}
@@ -296,12 +318,33 @@ func formatStep(step Step) string {
 	if step.SkipCorruptCheck {
 		text += " skip-corrupt-check"
 	}
+	if step.AllowsQuorumLoss {
+		text += " allows-quorum-loss"
+	}
+	if step.RisksDataOrQuorum {
+		text += " risky"
+	}
+	if step.NeedsConfirmation {
+		text += " needs-confirmation"
+	}
 	return text
 }
 
-// formatAction returns the action of step and the member that it applies to.
+// formatAction returns the number, action and member of step.
 func formatAction(step Step) string {
-	return strings.TrimSpace(string(step.Action) + " " + cmp.Or(step.Name, formatIDs(step.Member), step.PeerURL))
+	text := string(step.Action) + " " + cmp.Or(step.Name, formatIDs(step.Member), step.PeerURL)
+	if step.Number != 0 {
+		text = fmt.Sprintf("%d. %s", step.Number, text)
+	}
+	return strings.TrimSpace(text)
+}
+
+func formatMembers(members []Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, m.Name)
+	}
+	return strings.Join(names, ",")
 }
 
 // formatIDs is the inverse of idsOf. It omits zero IDs.

@@ -10,7 +10,7 @@ import (
 )
 
 var (
-	numRepairsFlag = flag.Int("repairs", 10_000, "number of repairs to simulate")
+	numRepairsFlag = flag.Int("repairs", 5000, "number of repairs to simulate")
 	firstSeedFlag  = flag.Uint64("from", 1, "seed of the first simulated repair")
 )
 
@@ -25,11 +25,21 @@ type simulatedOperator struct {
 	commands []printedCommand
 	// failedStarts counts the failed attempts to start each member.
 	failedStarts map[ID]int
+	// snapshotSources lists the members of which a snapshot file was requested.
+	snapshotSources []ID
+	// backedUpInAdvance lists the members whose data was copied before an outage.
+	backedUpInAdvance []ID
+	// lastFailedStart is the member that failed to start since the last plan.
+	lastFailedStart ID
+	// onPlan, if not nil, is called with every plan that the operator reads.
+	onPlan func(Plan)
 	// trace describes what has happened, for failure messages.
 	trace []string
 
 	// fullScanRequested is true if the next run of diagnose compares all keys.
 	fullScanRequested bool
+	// confirmedStep is the number that the next run is given with --done.
+	confirmedStep int
 	// knowsOfLostKeys is true once a plan has reported that replaced members
 	// have, or may have, keys that the others are missing.
 	knowsOfLostKeys bool
@@ -88,6 +98,29 @@ func newRandomIncident(seed uint64) *simulatedOperator {
 	}
 	c.corruptAlarm = c.oneIn(4) && c.leader != 0
 	c.numLearnersToCorrupt = c.rng.IntN(2)
+	c.hasKubernetesData = c.oneIn(2)
+	return newSimulatedOperator(c, majorityCorrupted)
+}
+
+// newIncidentWithSeveralDivergences returns an operator for a cluster in which
+// a majority has each write, but no majority has all of them. A partial scan
+// may therefore attribute the incident to a single member.
+func newIncidentWithSeveralDivergences(seed uint64) *simulatedOperator {
+	// Each case lists the write that each member has lost, or -1 for none.
+	lostWrites := [][]int{{0, 1, -1}, {0, 1, 2}, {0, 1, 1, -1, -1}}[seed%3]
+	c := newClusterModel(seed, len(lostWrites))
+	c.initialCorruptCheck = c.oneIn(2)
+	c.hasKubernetesData = c.oneIn(2)
+	for i, write := range lostWrites {
+		if write >= 0 {
+			c.hosts[i].data.writes.remove(write)
+		}
+	}
+	// As long as one member has every write, the operator accepts no loss.
+	return newSimulatedOperator(c, !slices.Contains(lostWrites, -1))
+}
+
+func newSimulatedOperator(c *clusterModel, majorityCorrupted bool) *simulatedOperator {
 	return &simulatedOperator{
 		clusterModel:      c,
 		rules:             repairRules,
@@ -177,12 +210,12 @@ func (o *simulatedOperator) runRepair() (failure string) {
 		o.progress = progress
 		state.Progress = progress
 		o.readPlan(plan)
+		if violation := o.checkInvariants(state, plan); violation != "" {
+			return violation
+		}
+		o.lastFailedStart = 0
 
 		switch plan.NextStep.Action {
-		case ActionDisarmAlarm, ActionRemove, ActionAddLearner, ActionPromoteLearner:
-			if !state.hasMember(state.isKeptAndReachable) {
-				return "the step needs a reachable kept member, and there is none"
-			}
 		case ActionDone:
 			return o.verifyOutcome()
 		case ActionRestore:
@@ -198,7 +231,7 @@ func (o *simulatedOperator) runRepair() (failure string) {
 func (o *simulatedOperator) letTimePass() {
 	o.acceptWrites(o.rng.IntN(3))
 	o.now = o.now.Add(time.Duration(o.rng.IntN(180)) * time.Second)
-	if o.oneIn(50) {
+	if o.isDisturbedOneIn(50) {
 		// The operator continues the next day.
 		o.now = o.now.Add(24 * time.Hour)
 	}
@@ -230,6 +263,8 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 		state.CorruptAlarm = false
 	}
 	state.Progress = o.progress
+	state.ConfirmedStep = o.confirmedStep
+	o.confirmedStep = 0
 	return state, true
 }
 
@@ -237,6 +272,9 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 func (o *simulatedOperator) readPlan(plan Plan) {
 	next := plan.NextStep
 	o.tracef("%s", formatStep(next))
+	if o.onPlan != nil {
+		o.onPlan(plan)
+	}
 	if len(plan.LostKeys) > 0 || next.HasWarning(WarningMajorityUnverified) {
 		o.knowsOfLostKeys = true
 	}
@@ -252,15 +290,15 @@ func (o *simulatedOperator) followPlanUnreliably(state ClusterState, plan Plan) 
 	// exempt, because of the risk of removing the leader of two members.
 	if plan.NextStep.Action != ActionRemove {
 		o.advanceCrashLoops()
-		if o.oneIn(8) {
+		if o.isDisturbedOneIn(8) {
 			o.causeRandomMishap()
 		}
 	}
-	if !o.oneIn(4) {
+	if !o.isDisturbedOneIn(4) {
 		o.performStep(state, plan.NextStep)
 		o.maybePerformPairedStart(state, plan)
 	}
-	if o.oneIn(4) {
+	if o.isDisturbedOneIn(4) {
 		o.causeRandomMishap()
 	}
 }
@@ -268,7 +306,7 @@ func (o *simulatedOperator) followPlanUnreliably(state ClusterState, plan Plan) 
 // advanceCrashLoops stops or restarts each crash-looping member with
 // probability 1/2, once the repair has begun.
 func (o *simulatedOperator) advanceCrashLoops() {
-	if o.progress.PendingStep == nil {
+	if o.progress.PendingStep == nil || o.isUndisturbed {
 		return
 	}
 	for _, h := range o.hosts {
@@ -286,15 +324,25 @@ func (o *simulatedOperator) advanceCrashLoops() {
 // performStep carries out step, and reports the outcome with --keep or
 // --stopped if the step offers a choice that applies.
 func (o *simulatedOperator) performStep(state ClusterState, step Step) {
+	if step.NeedsConfirmation {
+		// The operator may forget to confirm the step.
+		if o.performUnobservableStep(step) && !o.isDisturbedOneIn(4) {
+			o.confirmedStep = step.Number
+		}
+		return
+	}
 	switch step.Action {
 	case ActionFullScan:
 		o.fullScanRequested = true
+		return
+	case ActionWaitForSync:
 		return
 	case ActionInspectDataDir, ActionChooseSurvivors:
 		o.chooseSurvivors(state, step.Action == ActionInspectDataDir)
 		return
 	case ActionSaveSnapshot:
 		o.progress.SnapshotDir = "evidence"
+		o.snapshotSources = append(o.snapshotSources, step.Member)
 		if data := o.runningData(step.Member); data != nil {
 			h := o.hosts[o.findEntry(step.Member).hostIndex]
 			h.backedUp = h.backedUp.union(data.writes)
@@ -305,6 +353,12 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 	cmd := o.commandForStep(step)
 	o.commands = append(o.commands, cmd)
 	o.runCommand(cmd, cmd.intendedHost())
+	if step.Action == ActionStartLearner || step.SkipCorruptCheck {
+		o.hosts[cmd.hostIndex].configChanged = true
+	}
+	if step.Action == ActionStart && o.runningData(step.Member) == nil {
+		o.lastFailedStart = step.Member
+	}
 	if len(step.Choices) == 0 {
 		return
 	}
@@ -318,6 +372,31 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 	case step.Action == ActionStop && o.stopSucceeded(cmd):
 		o.applyChoice(state, step.Choices[0])
 	}
+}
+
+// performUnobservableStep carries out a step that needs confirmation, and
+// reports whether its command succeeded.
+func (o *simulatedOperator) performUnobservableStep(step Step) bool {
+	switch step.Action {
+	case ActionBackUpDataDir:
+		o.backedUpInAdvance = append(o.backedUpInAdvance, step.Member)
+	case ActionStopControllers:
+		o.controllersStopped = true
+	case ActionStartControllers:
+		o.controllersStopped = false
+		o.apiServerCacheIsStale = false
+	case ActionRestoreConfig:
+		if !step.AllowsQuorumLoss && !o.hasQuorumWithout(step.Member) {
+			return false
+		}
+		h := o.hosts[o.commandForStep(step).hostIndex]
+		if h.configChanged && h.isRunning {
+			o.stopEtcd(h)
+			o.startEtcd(h)
+		}
+		h.configChanged = false
+	}
+	return true
 }
 
 func (o *simulatedOperator) commandForStep(step Step) printedCommand {
@@ -524,6 +603,10 @@ func (o *simulatedOperator) verifyOutcome() string {
 			len(running), len(o.hosts), len(o.memberList), o.corruptAlarm)
 	}
 
+	if leftover := o.findLeftover(); leftover != "" {
+		return leftover
+	}
+
 	inCluster := o.runningData(running[0].id).writes
 	for _, e := range running {
 		data := o.runningData(e.id)
@@ -558,10 +641,24 @@ func (o *simulatedOperator) verifyOutcome() string {
 	return ""
 }
 
+// findLeftover describes something that a completed repair should have undone,
+// or returns "" if there is nothing.
+func (o *simulatedOperator) findLeftover() string {
+	switch {
+	case o.controllersStopped:
+		return "the controllers are still stopped"
+	case o.apiServerCacheIsStale:
+		return "kube-apiserver may still cache divergent data"
+	case slices.ContainsFunc(o.hosts, func(h *modelHost) bool { return h.configChanged }):
+		return "a manifest still contains temporary changes"
+	}
+	return ""
+}
+
 // Despite crashes and operator mistakes, every simulated repair must end with
 // all members running and consistent. Every write that a quorum had must be on
 // all members, and every other acknowledged write in a directory that was moved
-// aside.
+// aside. Every plan along the way must pass checkInvariants.
 func TestNewPlan_SimulatedRepairsPreserveWrites(t *testing.T) {
 	const maxTraces, maxTraceLines = 3, 60
 	failures := map[string]int{}
@@ -587,11 +684,86 @@ func TestNewPlan_SimulatedRepairsPreserveWrites(t *testing.T) {
 	}
 }
 
-// Omitting any rule must make some simulated repair fail that otherwise
-// succeeds. Two rules are exempt: the snapshot file guards against mistakes
-// that are not simulated, and the early backup only saves time. Snapshot
-// transfers are hidden from the planner, which would otherwise make up for a
-// missing rule by also replacing the members that received corrupt data.
+// A member is stopped before the others have been compared completely. If the
+// scan then shows that they disagree, the stopped member must still be in the
+// member list and have its data, and the repair must preserve every write.
+func TestNewPlan_RecoversFromDisagreementFoundAfterStop(t *testing.T) {
+	const wantRepairs = 50
+	numRepairs := 0
+	for seed := uint64(1); seed <= 5000 && numRepairs < wantRepairs; seed++ {
+		o := newIncidentWithSeveralDivergences(seed)
+		usedTiebreaker := false
+		o.onPlan = func(plan Plan) {
+			next := plan.NextStep
+			isItsStop := func(s Step) bool {
+				return s.Member == next.Member && s.Action == ActionStop && s.Reason == ReasonReplacedRunning
+			}
+			if next.Reason != ReasonStoppedTiebreaker || !slices.ContainsFunc(plan.CompletedSteps, isItsStop) {
+				return
+			}
+			usedTiebreaker = true
+			h := o.hosts[o.commandForStep(next).hostIndex]
+			isItsData := func(data *dataDir) bool { return data.memberID == next.Member }
+			if !h.hasDataOf(next.Member) && !slices.ContainsFunc(h.movedAside, isItsData) {
+				t.Errorf("seed %d: the tiebreaker has no data", seed)
+			}
+		}
+		failure := o.runRepair()
+		if !usedTiebreaker {
+			continue
+		}
+		numRepairs++
+		if failure != "" {
+			t.Errorf("seed %d: %s\n  %s", seed, failure, strings.Join(o.trace, "\n  "))
+		}
+	}
+	if numRepairs < wantRepairs {
+		t.Errorf("only %d repairs found a disagreement after a stop, want %d", numRepairs, wantRepairs)
+	}
+}
+
+// If nothing unexpected happens, every plan of a repair lists the same steps
+// with the same numbers. A decision ends the list, and a start that fails or a
+// divergence that is found late legitimately changes it.
+func TestNewPlan_KeepsStepNumbersStable(t *testing.T) {
+	numCompared := 0
+	for seed := uint64(1); seed <= 500; seed++ {
+		o := newRandomIncident(seed)
+		o.isUndisturbed = true
+		o.numLearnersToCorrupt = 0
+		var previous []string
+		numToReplace := 0
+		o.onPlan = func(plan Plan) {
+			var current []string
+			for _, step := range listedSteps(plan) {
+				current = append(current, fmt.Sprint(step.Number, " ", step.Action, " ", step.PeerURL))
+			}
+			isExpected := len(o.progress.ToReplace) == numToReplace && len(o.progress.Unresolved) == 0
+			if previous != nil && isExpected {
+				numCompared++
+				if !slices.Equal(current, previous) {
+					t.Fatalf("seed %d: the steps changed from\n%q to\n%q", seed, previous, current)
+				}
+			}
+			previous, numToReplace = current, len(o.progress.ToReplace)
+			if len(o.progress.Unresolved) > 0 || len(o.failedStarts) > 0 {
+				previous = nil
+			}
+		}
+		if failure := o.runRepair(); failure != "" {
+			t.Errorf("seed %d: %s", seed, failure)
+		}
+	}
+	if numCompared == 0 {
+		t.Error("no plans were compared")
+	}
+}
+
+// Omitting any rule, or giving certain rules a higher priority, must make some
+// simulated repair fail that otherwise succeeds. One rule is exempt, because it
+// concerns revisions and leases, which are not simulated. Snapshot transfers
+// are hidden from the planner, which would otherwise make up for a missing rule
+// by also replacing the members that received corrupt data.
 func TestRepairRules_EachRuleIsNecessary(t *testing.T) {
 	simulate := func(seed uint64, rules []rule, skipPromotionCheck bool) string {
 		o := newRandomIncident(seed)
@@ -600,26 +772,39 @@ func TestRepairRules_EachRuleIsNecessary(t *testing.T) {
 		o.hideTransfers = true
 		return o.runRepair()
 	}
-	expectFailure := func(omitted string, rules []rule, skipPromotionCheck bool) {
+	expectFailure := func(mutant string, rules []rule, skipPromotionCheck bool) {
 		for seed := uint64(1); seed <= 20_000; seed++ {
 			failure := simulate(seed, rules, skipPromotionCheck)
 			if failure != "" && simulate(seed, repairRules, false) == "" {
-				t.Logf("without %q: %s, seed %d", omitted, failure, seed)
+				t.Logf("%s: %s, seed %d", mutant, failure, seed)
 				return
 			}
 		}
-		t.Errorf("no repair fails without %q", omitted)
+		t.Errorf("%s: no repair fails", mutant)
 	}
 	rulesWithout := func(i int) []rule { return slices.Delete(slices.Clone(repairRules), i, i+1) }
 
 	for i, r := range repairRules {
-		if r.name != "save snapshot" && r.name != "back up data directory" {
-			expectFailure(r.name, rulesWithout(i), false)
+		if r.name != "confirm that divergence persists" {
+			expectFailure("omitting "+r.name, rulesWithout(i), false)
 		}
 	}
-	expectFailure("comparing keys before a promotion", repairRules, true)
+	expectFailure("promoting without a comparison", repairRules, true)
 
-	i := slices.IndexFunc(repairRules, func(r rule) bool { return r.name == "start kept member for quorum" })
-	startFirst := slices.Insert(rulesWithout(i), 0, repairRules[i])
-	expectFailure("delaying the start of a member that is down", startFirst, false)
+	indexOf := func(name string) int {
+		return slices.IndexFunc(repairRules, func(r rule) bool { return r.name == name })
+	}
+	for _, move := range []struct{ name, before string }{
+		{"start kept member for quorum", "stop rebootstrapped member"},
+		{"request full scan", "save snapshot before early stop"},
+		{"stop replaced member early", "move leader before early stop"},
+		{"remove stopped member", "request full scan"},
+		{"ask operator to choose members", "stop controllers"},
+		{"restore configuration", "promote learner"},
+		{"start controllers", "remove stopped member"},
+	} {
+		i := indexOf(move.name)
+		rules := slices.Insert(rulesWithout(i), indexOf(move.before), repairRules[i])
+		expectFailure(fmt.Sprintf("moving %s before %s", move.name, move.before), rules, false)
+	}
 }

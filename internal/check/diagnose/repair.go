@@ -436,6 +436,8 @@ func (o *Options) planAndSave(c *etcdclient.Cluster, file *repairFile, state rep
 		}
 	}
 
+	// This command has no flag with which to confirm a restored configuration.
+	state.HostsRestoreConfig = true
 	plan, progress, err := repair.NewPlan(state)
 	if err != nil {
 		return nil, cli.UsageErrorf("%s", repairtext.DescribeError(err, state))

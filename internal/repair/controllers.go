@@ -1,0 +1,70 @@
+package repair
+
+// A ControllerState is what is known about the Kubernetes controllers during a
+// repair. The zero value means that the repair has not touched them.
+type ControllerState string
+
+const (
+	// ControllersStopRequested means that the operator has been instructed to
+	// stop the controllers, so that they may be stopped on some nodes.
+	ControllersStopRequested ControllerState = "stop_requested"
+	// ControllersStopped means that the operator has confirmed the stop.
+	ControllersStopped ControllerState = "stopped"
+	// ControllersStartRequested means that the operator has been instructed to
+	// start the controllers, so that they may be running on some nodes.
+	ControllersStartRequested ControllerState = "start_requested"
+	// ControllersRestarted means that the operator has confirmed the start.
+	ControllersRestarted ControllerState = "restarted"
+)
+
+// MayBeStopped reports whether the repair may have stopped the controllers on
+// any node without starting them again.
+func (c ControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
+
+// updateControllerState records the observations that decide whether the
+// controllers have to be stopped. If another member diverges after they may
+// have been started again, they have to be stopped a second time.
+func (s *ClusterState) updateControllerState() {
+	p := &s.Progress
+	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
+	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0
+
+	mayHaveRestarted := p.Controllers == ControllersStartRequested || p.Controllers == ControllersRestarted
+	if mayHaveRestarted && (s.hasMember(s.isReplaced) || s.hasUnresolvedDivergence()) {
+		p.Controllers = ControllersStopRequested
+	}
+}
+
+// stopControllers stops the Kubernetes controllers, which delete and evict
+// objects according to the data that they read. The step takes minutes on
+// several hosts, so it yields to stopping a divergent member and to regaining
+// quorum. It does precede a decision of the operator, which can take hours.
+func (s *ClusterState) stopControllers() *Step {
+	p := &s.Progress
+	if !p.HasKubernetesData || !p.DivergenceSeen {
+		return nil
+	}
+	if p.Controllers != "" && p.Controllers != ControllersStopRequested {
+		return nil
+	}
+
+	isDue := len(p.ToReplace) > 0 && s.stopReplaced() == nil && s.reachableKeptHaveQuorum()
+	if s.hasUnresolvedDivergence() {
+		stopAwaitsScan := s.stopReplaced() != nil && s.requestFullScan() != nil
+		isDue = !stopAwaitsScan && s.startToRegainLeader() == nil
+	}
+	if !isDue {
+		return nil
+	}
+	return &Step{Action: ActionStopControllers, Reason: ReasonControllersRunning}
+}
+
+// startControllers restarts every kube-apiserver, which discards any divergent
+// data in its cache, and then starts the controllers. It is the last rule, so
+// that the controllers return to a cluster that is completely repaired.
+func (s *ClusterState) startControllers() *Step {
+	if !s.Progress.Controllers.MayBeStopped() {
+		return nil
+	}
+	return &Step{Action: ActionStartControllers, Reason: ReasonControllersStopped}
+}
