@@ -120,7 +120,8 @@ func (p *connPool) newEndpointConn(
 			c.numBroken.Add(1)
 			c.onStateChange()
 		}
-		c.client = restartDetectingConn{Conn: p.cfg.NewConn(c.url, onOpened, onLost), owner: c, pool: p}
+		client := p.cfg.NewConn(c.url, onOpened, onLost)
+		c.client = restartDetectingConn{Conn: readOnlyConn{client}, owner: c, pool: p}
 		return c, nil
 	}
 
@@ -156,7 +157,7 @@ func (p *connPool) newEndpointConn(
 	if err != nil {
 		return nil, err
 	}
-	c.client = restartDetectingConn{Conn: client, owner: c, pool: p}
+	c.client = restartDetectingConn{Conn: readOnlyConn{client}, owner: c, pool: p}
 	return c, nil
 }
 

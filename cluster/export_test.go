@@ -33,3 +33,12 @@ func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason 
 	}
 	return decision.Exclusions[i].Reason
 }
+
+// NewConnForTest returns a connection to ep of the kind that t uses itself.
+func (t *Tracker) NewConnForTest(ep endpoint.Endpoint, dialTimeout time.Duration) (Conn, error) {
+	c, err := t.conns.newEndpointConn(ep, dialTimeout, t.conns.newAuthSession())
+	if err != nil {
+		return nil, err
+	}
+	return c.client, nil
+}
