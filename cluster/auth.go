@@ -254,7 +254,7 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 		return nil, errors.New("refusing to send the password over http because other endpoints use https; " +
 			"use an https:// URL for this endpoint")
 	}
-	password, err := s.credentials.readPassword()
+	password, err := s.credentials.ReadPassword()
 	if err != nil {
 		return nil, err
 	}
@@ -278,10 +278,10 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 	return nil, err
 }
 
-// readPassword returns the password, from PasswordFile if that is set. Neither
+// ReadPassword returns the password, from PasswordFile if that is set. Neither
 // the password nor a token may ever appear in an error or a log line (the
 // confidentiality guarantee in docs/design/guarantees.md).
-func (c *Credentials) readPassword() (string, error) {
+func (c *Credentials) ReadPassword() (string, error) {
 	if c.PasswordFile == "" {
 		return c.Password, nil
 	}

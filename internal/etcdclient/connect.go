@@ -122,9 +122,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		DialTimeout:     t.settings.DialTimeout,
 		TLSConfigFor:    tlsFiles.Config,
 		NewConn:         t.DialMember,
-	}
-	if s := t.settings; s.User != "" {
-		cfg.Credentials = &cluster.Credentials{User: s.User, PasswordFile: s.PasswordFile, Password: s.Password}
+		Credentials:     t.Credentials(),
 	}
 	c := &Cluster{
 		Target:     t,

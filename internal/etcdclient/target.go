@@ -140,6 +140,16 @@ func (t *Target) resolve() error {
 	return nil
 }
 
+// Credentials returns the etcd user and its password, or nil if no user is
+// configured.
+func (t *Target) Credentials() *cluster.Credentials {
+	s := t.settings
+	if s.User == "" {
+		return nil
+	}
+	return &cluster.Credentials{User: s.User, PasswordFile: s.PasswordFile, Password: s.Password}
+}
+
 // getenv returns the value of an environment variable, or "" if it is not set.
 func (t *Target) getenv(name string) string {
 	value, _ := config.LookupEnv(t.Environ, name)
