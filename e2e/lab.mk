@@ -81,9 +81,9 @@ simulate-week: ## Simulate a week without false positives, and detect 1,000
 	GOMAXPROCS=1 GOGC=400 nice -n 19 $(SIMULATE) -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$' -args -week -planted=1000 -seed=$(or $(SEED),1)
 
 .PHONY: simulate-repairs
-simulate-repairs: ## Repair 500 damaged clusters with "parallax diagnose" while
+simulate-repairs: ## Repair 500 damaged clusters with "parallax repair next" while
 ## faults are injected on the hosts (10 minutes).
-	$(GO) test ./internal/check/diagnose -count=1 -timeout=1h -run='^TestDiagnose_SimulatedRepairsFinish$$' -args -repairs=500
+	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500
 
 .PHONY: simulate-beside
 simulate-beside: ## Check that detection is not delayed by another member that

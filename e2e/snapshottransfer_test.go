@@ -185,7 +185,7 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
 				t.Error("serve drains a member")
 			}
-			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s", "--dir=" + t.TempDir()}} {
+			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s", "--state-dir=" + t.TempDir()}} {
 				r, code := harness.RunReport(t, append(command, "--endpoints="+good.ClientURL)...)
 				blamesMember := func(d report.Difference) bool { return len(d.MemberIDs) > 0 }
 				d := r.Diagnosis

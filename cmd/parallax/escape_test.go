@@ -85,9 +85,9 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"check"},
 				{"check", "--output=json", "--prefix=/"},
 				{"check-snapshot", backup},
-				{"diagnose", "--duration=1s", "--dir=" + dir},
-				{"diagnose", "--duration=1s", "--dir=" + dir, "--output=json"},
-				{"diagnose", "--duration=1s", "--dir=" + dir, "--keep=3"},
+				{"diagnose", "--duration=1s", "--state-dir=" + dir},
+				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--output=json"},
+				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--keep=3"},
 				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer

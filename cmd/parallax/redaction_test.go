@@ -37,7 +37,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 		for _, args := range [][]string{
 			{"check", endpoints},
 			{"check-snapshot", backup, otherBackup},
-			{"diagnose", endpoints, "--duration=1s", "--dir=" + t.TempDir()},
+			{"diagnose", endpoints, "--duration=1s", "--state-dir=" + t.TempDir()},
 		} {
 			var stdout strings.Builder
 			code := command.Run(t.Context(), args, []string{variable}, &stdout, io.Discard)

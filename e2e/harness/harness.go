@@ -186,9 +186,8 @@ func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 		t.Fatal(err)
 	}
 	if args[0] == "diagnose" {
-		// diagnose saves the state of a repair in --dir, so give each run its
-		// own.
-		args = append(slices.Clone(args), "--dir="+t.TempDir())
+		// Keep diagnose from finding a repair that is in progress on this machine.
+		args = append(slices.Clone(args), "--state-dir="+t.TempDir())
 	}
 
 	cmd := exec.CommandContext(t.Context(), path, args...)

@@ -105,7 +105,7 @@ func runCommand(t *testing.T, s scenario, name, format string) string {
 	}
 	if name == "diagnose" {
 		newCommand = command.NewDiagnose
-		args = append(args, "--dir="+f.tempDir)
+		args = append(args, "--state-dir="+f.tempDir)
 	}
 	if format == "json" {
 		args = append(args, "--output=json")

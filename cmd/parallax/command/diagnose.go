@@ -9,6 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/diagnose"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair/session"
 )
 
 // These constants are the limits of the --duration flag.
@@ -31,15 +32,11 @@ func NewDiagnose(system etcdclient.System, stdout, stderr io.Writer) *cobra.Comm
   parallax diagnose --endpoints https://10.0.0.1:2379 \
     --cacert ca.crt --cert client.crt --key client.key
 
-  # If no majority agrees, choose the members whose data you want to keep.
+  # If no majority agrees, preview the plan that keeps the data of these members.
   sudo parallax diagnose --keep etcd-1,etcd-3`,
-		Long: `Observe the cluster for about 30 seconds, and report whether its members have diverged, the
-likely cause, and how to repair it. This command only prints the repair steps. It never runs
-them, and it never modifies your data.
-
-Run it again after each step, on the same host and in the same directory, to get the next step.
-Progress is saved in a file named repair-TIME.json in --dir, which contains no keys or values.
-Once the plan has chosen which members to keep, most runs take only a few seconds.
+		Long: `Observe the cluster for up to 30 seconds, and report whether its members have diverged, the likely
+cause, the data at risk, and the repair plan. This command changes nothing, and writes no files. To
+carry out the plan, run "parallax repair next". During a repair, it shows how far that has come.
 
 Parallax compares keys for up to 5 seconds, reading at most 8 MiB/s from each member, and then
 monitors revisions, leases and member lists. If that is not enough time to compare all keys, the
@@ -55,7 +52,7 @@ Exit codes:
   2  The command line is invalid.
   3  The result is inconclusive. The output says why.`,
 	}
-	cmd.Flags().DurationVar(&duration, "duration", diagnose.DefaultMonitorDuration,
+	cmd.Flags().DurationVar(&duration, "duration", session.DefaultMonitorDuration,
 		"how long to monitor revisions, leases and member lists, from 1s to 10m; an idle cluster needs at least "+
 			"12s, and a value above 20s also enables a full scan of all keys")
 	cmd.Flags().BoolVar(&o.RequestHashes, "hash", false,
@@ -64,20 +61,14 @@ Exit codes:
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&o.Verbose, "verbose", "v", false,
 		"also show each member's raft state, more differences, and all known bugs of the members' etcd versions")
-	cmd.Flags().StringSliceVar(&o.KeepMembers, "keep", nil,
-		"names or IDs of the members to keep, while all others are replaced; use this if no majority agrees, or if "+
-			"a member is permanently lost")
-	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
-		"IDs of members that you have confirmed are stopped and will not restart automatically")
-	cmd.Flags().StringVar(&o.StateDir, "dir", ".", "directory for the repair's progress file and snapshots")
-	o.RedactionFlags.AddFlags(cmd.Flags())
-	o.Target.AddFlags(cmd.Flags(), system)
+	o.AddFlags(cmd.Flags(), system)
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if duration < minMonitorDuration || duration > maxMonitorDuration {
 			return cli.UsageErrorf("--duration must be between 1s and 10m, but is %s", duration)
 		}
-		// Without the flag, Run chooses the duration. It is shorter during a repair.
+		// Without the flag, Run chooses the duration. It is shorter if that is
+		// enough for a repair plan.
 		if cmd.Flags().Changed("duration") {
 			o.MonitorDuration = duration
 		}

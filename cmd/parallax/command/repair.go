@@ -26,6 +26,7 @@ Each step describes what it will change, the risk and the rollback, and then ask
 It is safe to interrupt a step or to run it again. No step deletes a data directory.`,
 	})
 	cmd.AddCommand(
+		NewRepairNext(system, stdout, stderr),
 		newStopMember(system, stdout),
 		newRejoinMember(system, stdout),
 		newStartMember(system, stdout),

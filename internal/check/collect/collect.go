@@ -56,6 +56,10 @@ const (
 	// maxListedKeys limits the number of divergent keys that are named in
 	// check.json. The snapshots contain all of them.
 	maxListedKeys = 10_000
+
+	// These files hold a member's responses to HTTP requests.
+	versionFileName = "version.json"
+	metricsFileName = "metrics.txt"
 )
 
 // Run collects a diagnostic bundle from the cluster at o.Target into dir, or
@@ -155,8 +159,8 @@ func statusEntries(client *etcdclient.Cluster, members []*pb.Member) []*bundle.E
 				return writeResponseJSON(w, m.LeaseLeases(ctx))
 			})
 		}
-		add("version.json", fetchHTTPPath(client, "/version"))
-		add("metrics.txt", fetchHTTPPath(client, "/metrics"))
+		add(versionFileName, fetchHTTPPath(client, "/version"))
+		add(metricsFileName, fetchHTTPPath(client, "/metrics"))
 	}
 	return entries
 }

@@ -103,12 +103,12 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	}
 }
 
-// runDiagnose runs the command with a temporary --dir, which args may override.
+// runDiagnose runs the command with a temporary --state-dir, which args may override.
 func runDiagnose(t *testing.T, args ...string) (stdout string, err error) {
 	t.Helper()
 	var out strings.Builder
 	err = clitest.Execute(t.Context(), Command(etcdclient.System{}, &out, io.Discard),
-		append([]string{"--dir", t.TempDir()}, args...)...)
+		append([]string{"--state-dir", t.TempDir()}, args...)...)
 	return out.String(), err
 }
 
@@ -154,7 +154,7 @@ func TestDiagnose_JSONReportExplainsDownMember(t *testing.T) {
 		t.Errorf("got %s", out)
 	}
 	if next := strings.Join(r.Diagnosis.NextSteps, "\n"); !strings.Contains(next, "If C can never be started again") ||
-		!strings.Contains(next, "parallax diagnose --dir=") || !strings.Contains(next, " --keep=1,2") {
+		!strings.Contains(next, "parallax repair next ") || !strings.Contains(next, " --keep=1,2") {
 		t.Errorf("the report does not show how to replace C: %s", next)
 	}
 }
@@ -248,7 +248,7 @@ func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 			var out strings.Builder
 			system := etcdclient.System{DialMember: dialSlowMember}
 			err := clitest.Execute(t.Context(), Command(system, &out, io.Discard),
-				"--dir="+t.TempDir(), "--duration="+duration, "--endpoints="+sim.URLs()[0], "--output=json")
+				"--state-dir="+t.TempDir(), "--duration="+duration, "--endpoints="+sim.URLs()[0], "--output=json")
 			wantExitCode := cli.ExitInconclusive
 			if wantFullScan {
 				wantExitCode = 0

@@ -1,31 +1,31 @@
 package diagnose
 
 import (
-	"errors"
-	"io"
-	"slices"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/spf13/pflag"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/repairtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
 
-// putSimulatedKey writes key and waits until all members have applied it.
-func putSimulatedKey(t *testing.T, sim *simulation.Cluster, key string) {
+// diagnoseSimulated runs the command against a simulated cluster. It returns
+// the printed plan, or nil if there is none, and all output including the
+// error.
+func diagnoseSimulated(t *testing.T, sim *simulation.Cluster) (plan *report.RepairPlan, output string) {
 	t.Helper()
-	put := &pb.PutRequest{Key: []byte(key), Value: []byte("v")}
-	err := sim.ConnectClient(sim.URLs()[0]).Invoke(t.Context(), pb.KV_Put_FullMethodName, put, &pb.PutResponse{})
-	if err != nil {
-		t.Fatal(err)
+	var stdout, stderr strings.Builder
+	err := clitest.Execute(t.Context(), Command(repairtest.New(t, sim).System(), &stdout, &stderr),
+		"--output=json", "--duration=20s", "--endpoints="+strings.Join(sim.URLs()[:2], ","))
+	if d := reporttest.Decode(t, stdout.String()).Diagnosis; d != nil {
+		plan = d.Repair
 	}
-	time.Sleep(time.Second)
+	return plan, fmt.Sprint(stdout.String(), stderr.String(), err)
 }
 
 // Under revision skew diagnose scans the keys twice. The second scan must not
@@ -33,11 +33,9 @@ func putSimulatedKey(t *testing.T, sim *simulation.Cluster, key string) {
 func TestDiagnose_SharesQuarantineBetweenScans(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sim := simulation.New(1, 3)
-		putSimulatedKey(t, sim, "fatal")
-		faults := simulation.Faults()
-		skipIndex := slices.IndexFunc(faults, func(d simulation.Fault) bool { return d.Name == "an entry skipped" })
-		sim.InjectFault(faults[skipIndex], sim.Members()[2])
-		putSimulatedKey(t, sim, "skipped")
+		repairtest.Put(t, sim, "fatal")
+		repairtest.InjectFault(t, sim, repairtest.SkippedEntry, sim.Members()[2])
+		repairtest.Put(t, sim, "skipped")
 
 		// A supervisor restarts the member whenever it exits.
 		victim, crashes := sim.Members()[0], 0
@@ -57,7 +55,7 @@ func TestDiagnose_SharesQuarantineBetweenScans(t *testing.T) {
 				}
 			}
 		}()
-		plan, out := diagnoseSimulated(t, sim, t.TempDir())
+		plan, out := diagnoseSimulated(t, sim)
 		close(done)
 		<-stopped
 
@@ -74,39 +72,4 @@ func TestDiagnose_SharesQuarantineBetweenScans(t *testing.T) {
 			t.Errorf("the report does not name the member:\n%s", out)
 		}
 	})
-}
-
-func TestReadFirstKeys_CrashesAtMostOneMember(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		sim := simulation.New(1, 3)
-		putSimulatedKey(t, sim, "fatal")
-		for _, m := range sim.Members() {
-			m.CrashOnRead([]byte("fatal"))
-		}
-		c := connectSimulated(t, sim)
-		defer c.Close()
-
-		if _, ok := readFirstKeys(t.Context(), c); ok {
-			t.Error("readFirstKeys succeeded, want failure")
-		}
-		if down := slices.DeleteFunc(sim.Members(), (*simulation.Member).IsRunning); len(down) != 1 {
-			t.Errorf("%d members crashed, want 1", len(down))
-		}
-	})
-}
-
-// connectSimulated connects to sim in the way that the command does.
-func connectSimulated(t *testing.T, sim *simulation.Cluster) *etcdclient.Cluster {
-	t.Helper()
-	var target etcdclient.Target
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	target.AddFlags(flags, simulatedSystem(sim))
-	if err := errors.Join(flags.Set("endpoints", sim.URLs()[0]), target.Resolve()); err != nil {
-		t.Fatal(err)
-	}
-	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return c
 }

@@ -14,13 +14,11 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
-// printReport writes r, together with the repair plan if that is not nil. It
-// returns the error that determines the exit code.
-func (o *Options) printReport(stdout io.Writer, r *report.Report, plan *savedPlan) error {
+// printReport writes r, and returns the error that determines the exit code.
+func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	planText := ""
-	if plan != nil {
-		addPlan(r, plan)
-		planText = repairtext.FormatOverview(plan.described)
+	if plan := r.Diagnosis.Repair; plan != nil {
+		planText = repairtext.FormatOverview(plan)
 	} else if cause := r.Diagnosis.Cause; cause != "" {
 		r.NextCommand = "parallax runbook " + string(cause)
 	}

@@ -49,13 +49,16 @@ type Options struct {
 	// MonitorDuration is how long revisions, leases and member lists are
 	// monitored. Comparing keys and requesting hashes take additional time.
 	MonitorDuration time.Duration
+	// IsSufficient, if not nil, is called repeatedly with the observations so
+	// far. Monitoring ends before MonitorDuration if it returns true.
+	IsSufficient func(*Observations) bool
 	// ScanAllKeys removes the time limit on the comparison of keys.
 	ScanAllKeys bool
 	// RequestHashes enables HashKV requests, each of which blocks a member while
 	// it scans all of its keys.
 	RequestHashes bool
 	// OnProgress is called with a description of each phase as it starts. It
-	// must not be nil.
+	// may be nil.
 	OnProgress func(phase string)
 	// FormatKey returns a key as it should appear in a message. createRevision
 	// is 0 if it is unknown. FormatKey must not be nil.
@@ -86,13 +89,16 @@ func Collect(ctx context.Context, opts Options) Observations {
 	c.recordMembers()
 
 	runPhase := func(description string, run func(context.Context)) {
-		if ctx.Err() == nil {
-			c.OnProgress(description)
-			run(ctx)
+		if ctx.Err() != nil {
+			return
 		}
+		if c.OnProgress != nil {
+			c.OnProgress(description)
+		}
+		run(ctx)
 	}
 	runPhase("comparing keys", c.scanKeysAtCommonRevision)
-	runPhase("monitoring revisions, leases and member lists for "+opts.MonitorDuration.String(), c.runMonitor)
+	runPhase("monitoring revisions, leases and member lists for up to "+opts.MonitorDuration.String(), c.runMonitor)
 	if c.observations.hasDivergence(verify.RuleRevision) {
 		runPhase("comparing keys again, reading each member at the same raft index", c.rescanKeysAtCommonIndex)
 		// A member may have received a snapshot during that comparison.

@@ -25,12 +25,27 @@ func newMonitor(members *cluster.Tracker, interval time.Duration) (*monitor.Moni
 	}), divergences
 }
 
-// runMonitor compares revisions, leases and member lists for MonitorDuration.
+// runMonitor compares revisions, leases and member lists for MonitorDuration,
+// or until the observations are sufficient.
 func (c *collector) runMonitor(ctx context.Context) {
 	mon, divergences := newMonitor(c.Members, 2*time.Second)
-	mon.RunFor(ctx, c.MonitorDuration)
+	startedAt := time.Now()
+	if c.IsSufficient == nil {
+		mon.RunFor(ctx, c.MonitorDuration)
+	} else {
+		monitorCtx, cancel := context.WithTimeout(ctx, c.MonitorDuration)
+		defer cancel()
+		mon.RunUntil(monitorCtx, func(monitor.Summary) bool {
+			// Evaluate a copy, because the results can be recorded only once.
+			trial := *c
+			trial.observations.Members = slices.Clone(c.observations.Members)
+			trial.observations.MonitorDuration = time.Since(startedAt)
+			trial.recordMonitorResults(ctx, mon, slices.Clone(*divergences))
+			return c.IsSufficient(&trial.observations)
+		})
+	}
 	if ctx.Err() == nil {
-		c.observations.MonitorDuration = c.MonitorDuration
+		c.observations.MonitorDuration = min(time.Since(startedAt), c.MonitorDuration)
 	}
 	c.recordMonitorResults(ctx, mon, *divergences)
 }

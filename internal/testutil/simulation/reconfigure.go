@@ -104,6 +104,22 @@ func (c *Cluster) Remove(m *Member) bool {
 	})
 }
 
+// MoveLeader transfers leadership to m. It reports false if the cluster has no
+// leader, or if m is not a running voter that can reach its peers.
+func (c *Cluster) MoveLeader(m *Member) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := time.Now()
+	c.runLeaderTasks(now)
+	if c.log.leader == nil || !c.hasQuorum() || !c.isActiveVoter(m) {
+		return false
+	}
+	c.log.leader = m
+	c.log.term++
+	c.appendEntry(nil, now)
+	return true
+}
+
 // Destroy kills m permanently and drops it from [Cluster.Members]. It does not
 // change the member list.
 func (c *Cluster) Destroy(m *Member) {

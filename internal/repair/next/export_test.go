@@ -1,0 +1,9 @@
+package next
+
+// These errors are exported for the tests, which are in another package because
+// they import the command.
+var (
+	ErrPlanChanged      = errPlanChanged
+	ErrLearnerDiffers   = errLearnerDiffers
+	ErrPermissionDenied = errPermissionDenied
+)

@@ -1,0 +1,440 @@
+// Package next implements "parallax repair next", which carries out a repair
+// one step at a time. A step is either a request to etcd's API, which the
+// command performs after asking for confirmation, or a command for a member's
+// host, which it only prints.
+//
+// # Interruptions
+//
+// The command saves a step in the state directory before it acts, and never
+// relies on recording that the step succeeded. Instead, the next run observes
+// the cluster, and the planner decides from that whether the step is complete.
+// It therefore makes no difference at which point a run is interrupted.
+package next
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+	"github.com/etcd-parallax/parallax/internal/repair/session"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
+)
+
+// Options configures [Run]. It must not be copied after flags have been bound
+// to it, because a run fills in the unset flags from the environment.
+type Options struct {
+	session.Options
+	Confirm confirm.Options
+
+	// OutputFormat is "text" or "json".
+	OutputFormat string
+}
+
+// These errors are returned wrapped in a [cli.ExitError] with the code
+// [cli.ExitInconclusive].
+var (
+	errPlanChanged      = errors.New("the plan changed before the step could begin, so nothing was changed")
+	errLearnerDiffers   = errors.New("the learner differs from the other members, so it was not promoted")
+	errPermissionDenied = errors.New("a repair requires an etcd user with the root role")
+	errStillWaiting     = errors.New("the repair cannot continue yet")
+)
+
+const (
+	// maxWait limits the wait for a leader or for a voter to catch up.
+	maxWait = time.Minute
+	// maxLearnerWait limits the wait for a learner, which may have to receive
+	// the whole database.
+	maxLearnerWait = 10 * time.Minute
+	// maxFullScans limits the attempts to compare all keys in one run.
+	maxFullScans = 3
+	// retryInterval is the pause between two observations while waiting.
+	retryInterval = time.Second
+)
+
+// A runner holds the state of one run of the command.
+type runner struct {
+	*Options
+	session  *session.Session
+	progress *cli.Progress
+	// text receives the output for the operator.
+	text io.Writer
+	// outcome is the latest observation, or nil before the first one.
+	outcome *session.Outcome
+}
+
+// Run performs or prints the next step of the repair of the cluster at
+// o.Target. It returns nil if it did so, or if there is nothing to repair.
+// Otherwise, the error carries the exit code as a [cli.ExitError].
+func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
+	r := &runner{Options: o, progress: cli.NewProgress(stderr), text: stdout}
+	if o.OutputFormat == "json" {
+		r.text = stderr
+		if o.Confirm.Yes || o.Confirm.DryRun {
+			r.text = io.Discard
+		}
+	}
+	var err error
+	r.session, err = session.Open(ctx, &o.Options, r.progress)
+	if err != nil {
+		return err
+	}
+	defer r.session.Close()
+
+	err = r.run(ctx)
+	exitErr, _ := errors.AsType[cli.ExitError](err)
+	if err != nil && exitErr.Code != cli.ExitUsage {
+		if ctx.Err() != nil {
+			err = errors.New("interrupted; it is safe to run this command again")
+		}
+		err = cli.ExitError{Code: cli.ExitInconclusive, Err: err}
+	}
+	if o.OutputFormat == "json" {
+		return r.writeJSON(stdout, err)
+	}
+	return err
+}
+
+// writeJSON writes the report of a run that ended with runErr, and returns the
+// error of the command.
+func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
+	if r.outcome == nil {
+		// The result has the same exit code as runErr, but not its message.
+		_ = cli.WriteFailureReport(stdout, "json", report.CodeRepairBlocked, runErr)
+		return runErr
+	}
+	if runErr != nil {
+		notice := report.Noticef(report.CodeRepairBlocked, "%s.", strings.TrimSuffix(runErr.Error(), "."))
+		r.outcome.Report.MarkInconclusive(notice)
+	}
+	if err := r.outcome.Report.WriteJSON(stdout); err != nil && runErr == nil {
+		return cli.ExitErrorFor(r.outcome.Report, err)
+	}
+	return runErr
+}
+
+func (r *runner) run(ctx context.Context) error {
+	if err := r.Store.CheckRootState(); err != nil {
+		return err
+	}
+	if !r.Confirm.DryRun {
+		if err := r.session.Lock(); err != nil {
+			return err
+		}
+	}
+	r.progress.PrintOnce("checking the cluster")
+	if err := r.observeUntilReady(ctx, false); err != nil {
+		return errors.Join(err, r.saveIfStarted())
+	}
+	if r.outcome.Plan == nil {
+		return r.endWithoutPlan()
+	}
+
+	step := r.outcome.Plan.NextStep
+	if step.Action == repair.ActionDone {
+		return r.finish()
+	}
+	if err := r.checkPermission(ctx); err != nil {
+		return err
+	}
+	if r.describedPlan().NextStep.Automatic {
+		return r.confirmAndPerform(ctx, step)
+	}
+	text := repairtext.FormatStep(r.describedPlan())
+	if r.Confirm.DryRun {
+		return r.print(text + "Dry run: nothing was saved. Run this command without --dry-run before you do the step.\n")
+	}
+	// Save first, because the operator acts on whatever is printed.
+	if err := r.session.Save(); err != nil {
+		return err
+	}
+	return r.print(text)
+}
+
+func (r *runner) describedPlan() *report.RepairPlan { return r.outcome.Report.Diagnosis.Repair }
+
+func (r *runner) print(text string) error {
+	if _, err := io.WriteString(r.text, text); err != nil {
+		return fmt.Errorf("failed to write the output: %w", err)
+	}
+	return nil
+}
+
+// saveIfStarted saves what this run has learned before the operator has agreed
+// to anything, such as the result of a full scan or a --done flag. It does not
+// begin a repair, and it does not record a choice made with --keep.
+func (r *runner) saveIfStarted() error {
+	hasPlan := r.outcome != nil && r.outcome.Plan != nil
+	if r.Confirm.DryRun || !hasPlan || !r.session.IsSaved() || len(r.KeepMembers) > 0 {
+		return nil
+	}
+	return r.session.Save()
+}
+
+func (r *runner) observe(ctx context.Context, fullScan bool) error {
+	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan})
+	if err != nil {
+		return err
+	}
+	r.outcome = outcome
+	return nil
+}
+
+// observeUntilReady observes the cluster until the next step is neither a full
+// scan nor a wait, both of which it performs itself. If it returns nil,
+// r.outcome has a numbered or final step, or no repair is needed.
+func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
+	var (
+		waitStartedAt time.Time
+		numFullScans  int
+	)
+	for {
+		if err := r.observe(ctx, fullScan); err != nil {
+			return err
+		}
+		if fullScan {
+			numFullScans++
+		}
+		wait := r.nextWait(numFullScans)
+		if wait == nil {
+			return r.outcome.Blocked
+		}
+
+		if wait.isFullScan {
+			if numFullScans >= maxFullScans {
+				return r.stillWaitingError("not all keys could be compared")
+			}
+			fullScan = true
+		} else {
+			waitStartedAt = cmp.Or(waitStartedAt, time.Now())
+			if time.Since(waitStartedAt) > wait.limit {
+				return r.stillWaitingError(fmt.Sprintf("Parallax gave up after %s of %s", wait.limit, wait.activity))
+			}
+			fullScan = false
+		}
+		r.progress.PrintOnce(wait.activity)
+		select {
+		case <-time.After(retryInterval):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// A wait is a reason to observe the cluster again.
+type wait struct {
+	// activity describes the wait in a progress message.
+	activity string
+	// isFullScan is true if the next observation has to compare all keys.
+	// Otherwise, limit is how long to keep trying.
+	isFullScan bool
+	limit      time.Duration
+}
+
+// nextWait returns what r.outcome requires before the repair can continue, or
+// nil if there is nothing to wait for.
+func (r *runner) nextWait(numFullScans int) *wait {
+	fullScan := &wait{activity: "comparing all keys", isFullScan: true}
+	o := r.outcome
+	switch {
+	case session.IsTemporary(o.Blocked):
+		return &wait{activity: "waiting for all members to be comparable", limit: maxWait}
+	case o.Blocked != nil:
+		return nil
+	case o.Plan == nil:
+		// The divergence may be among the keys that a short scan did not reach.
+		if numFullScans == 0 && o.Report.HasCode(report.CodeScanIncomplete) {
+			return fullScan
+		}
+		return nil
+	}
+
+	step := o.Plan.NextStep
+	if step.Action != repair.ActionFullScan && step.Action != repair.ActionWaitForSync {
+		return nil
+	}
+	isLearner := func(m repair.Member) bool { return m.ID == step.Member && m.IsLearner }
+	activity := "waiting for " + cmp.Or(step.Name, step.Member.String()) + " to catch up"
+	switch {
+	case !slices.ContainsFunc(o.Cluster.Members, func(m repair.Member) bool { return m.IsLeader }) &&
+		(step.Action == repair.ActionWaitForSync || step.Reason == repair.ReasonElectionPending):
+		return &wait{activity: "waiting for a leader", limit: maxWait}
+	case step.Action == repair.ActionFullScan:
+		return fullScan
+	case slices.ContainsFunc(o.Cluster.Members, isLearner):
+		return &wait{activity: activity, limit: maxLearnerWait}
+	}
+	return &wait{activity: activity, limit: maxWait}
+}
+
+// stillWaitingError prints the planner's explanation of the current wait, and
+// returns the error that ends the run.
+func (r *runner) stillWaitingError(reason string) error {
+	if r.outcome.Blocked != nil {
+		return r.outcome.Blocked
+	}
+	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
+	return errors.Join(err, r.print(repairtext.FormatStep(r.describedPlan())))
+}
+
+// endWithoutPlan handles a cluster that needs no repair, or none that this
+// command can carry out.
+func (r *runner) endWithoutPlan() error {
+	rep := r.outcome.Report
+	if rep.Status != report.StatusConsistent {
+		advice := append([]string{`Run "parallax diagnose" for details.`}, rep.Diagnosis.NextSteps...)
+		if rep.Status == report.StatusDivergent {
+			advice = []string{fmt.Sprintf(`Replacing a member does not repair this. See "parallax runbook %s".`,
+				rep.Diagnosis.Cause)}
+		}
+		return fmt.Errorf("there is no repair plan: %s.\n%s", escape.Text(rep.Summary), strings.Join(advice, "\n"))
+	}
+
+	message := "Nothing to repair: " + rep.Summary + "."
+	if r.outcome.IsResolved {
+		message = "The repair is no longer needed: " + rep.Summary + "."
+		if !r.Confirm.DryRun {
+			if err := r.session.Finish(); err != nil {
+				return err
+			}
+		}
+	}
+	rep.Diagnosis.Repair = &report.RepairPlan{
+		NextStep: report.RepairStep{Action: report.ActionDone, Description: message},
+	}
+	return r.print(escape.Text(message) + "\n")
+}
+
+// finish prints the end of the repair, and then retires its state. In the other
+// order, an interruption could lose the final instructions.
+func (r *runner) finish() error {
+	if err := r.print(repairtext.FormatStep(r.describedPlan())); err != nil {
+		return err
+	}
+	if r.Confirm.DryRun || !r.session.IsSaved() {
+		return nil
+	}
+	return r.session.Finish()
+}
+
+// confirmAndPerform carries out a step that uses etcd's API.
+func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error {
+	if err := r.saveIfStarted(); err != nil {
+		return err
+	}
+	if err := r.print(repairtext.FormatStep(r.describedPlan())); err != nil {
+		return err
+	}
+	if confirmed, err := r.ask(ctx, step); !confirmed {
+		return err
+	}
+	if err := r.recheck(ctx, step); err != nil {
+		return err
+	}
+	if err := r.session.Save(); err != nil {
+		return err
+	}
+
+	result, err := r.perform(ctx, step)
+	if err != nil {
+		return err
+	}
+	if err := r.print(escape.Text(result) + "\n"); err != nil {
+		return err
+	}
+
+	performed, remaining := r.outcome, *r.describedPlan()
+	if len(remaining.LaterSteps) > 0 {
+		remaining.NextStep = remaining.LaterSteps[0]
+		return r.print(repairtext.FormatContinuation(&remaining))
+	}
+
+	// That was the last step, so try to end the repair now. The operator might not
+	// run the command again, and the state would get in the way of a later repair.
+	err = r.observeUntilReady(ctx, false)
+	if err == nil && r.outcome.Plan != nil && r.outcome.Plan.NextStep.Action == repair.ActionDone {
+		return r.finish()
+	}
+	r.outcome = performed
+	return r.print("To continue, run: " + escape.Text(remaining.ContinueCommand) + "\n")
+}
+
+func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err error) {
+	if step.RisksDataOrQuorum {
+		return r.Confirm.AskForName(ctx, r.text, cmp.Or(step.Name, step.Member.String()))
+	}
+	return r.Confirm.Ask(ctx, r.text, "Proceed?")
+}
+
+// recheck observes the cluster again after the confirmation, and returns an
+// error unless step is still the next step. Before a promotion, it also
+// compares all keys.
+func (r *runner) recheck(ctx context.Context, step repair.Step) error {
+	if step.Action == repair.ActionSaveSnapshot && r.Confirm.Yes {
+		// No time has passed, a snapshot changes nothing, and the divergent member
+		// is still serving clients.
+		return nil
+	}
+	confirmed := r.outcome.Plan
+	isPromotion := step.Action == repair.ActionPromoteLearner
+	if isPromotion {
+		r.progress.PrintOnce("comparing all keys")
+	}
+	for attempt := 1; ; attempt++ {
+		if err := r.observeUntilReady(ctx, isPromotion); err != nil {
+			return err
+		}
+		if isPromotion && r.learnerDiffers(step.Member) {
+			r.session.RejectLearner(step.Member)
+			return errors.Join(fmt.Errorf("%w; the next step replaces it with a new learner: %s",
+				errLearnerDiffers, r.describedPlan().ContinueCommand), r.session.Save())
+		}
+		if !isSameStep(confirmed, r.outcome.Plan) {
+			return fmt.Errorf("%w; run this command again to see the new step", errPlanChanged)
+		}
+		if !isPromotion || r.hasComparedAllKeys() {
+			return nil
+		}
+		if attempt == maxFullScans {
+			return fmt.Errorf("%w: not all keys of the learner could be compared, so it was not promoted; "+
+				`run "parallax check" for details`, errStillWaiting)
+		}
+	}
+}
+
+// isSameStep reports whether current, which may be nil, has the same next step
+// as confirmed, with no greater risk, and replaces the same members.
+func isSameStep(confirmed, current *repair.Plan) bool {
+	if current == nil {
+		return false
+	}
+	a, b := confirmed.NextStep, current.NextStep
+	return a.Action == b.Action && a.Member == b.Member && a.PeerURL == b.PeerURL &&
+		(a.RisksDataOrQuorum || !b.RisksDataOrQuorum) && (a.PausesWrites || !b.PausesWrites) &&
+		slices.Equal(confirmed.Replace, current.Replace)
+}
+
+// learnerDiffers reports whether the latest observation found data on the
+// learner that no other member has.
+func (r *runner) learnerDiffers(learner repair.ID) bool {
+	isLearnerAlone := func(group []repair.ID) bool { return slices.Equal(group, []repair.ID{learner}) }
+	return slices.ContainsFunc(r.outcome.Cluster.Divergences, func(d repair.Divergence) bool {
+		return slices.ContainsFunc(d.Groups, isLearnerAlone)
+	})
+}
+
+// hasComparedAllKeys reports whether the latest observation has found all
+// current keys to be equal on all reachable members.
+func (r *runner) hasComparedAllKeys() bool {
+	c := r.outcome.Cluster
+	return c.ScanComplete && !c.ScanStale && len(c.Divergences) == 0
+}

@@ -1,0 +1,279 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+const (
+	// DefaultMonitorDuration is how long an observation monitors revisions,
+	// leases and member lists, unless it ends early or is told otherwise.
+	DefaultMonitorDuration = 20 * time.Second
+
+	// minMonitorDuration is the time after which monitoring may end early.
+	minMonitorDuration = time.Second
+
+	// revisionSkewConfirmTime is how long it can take to confirm that the
+	// revisions of the members of an idle cluster have diverged.
+	revisionSkewConfirmTime = 12 * time.Second
+)
+
+// ObserveOptions configures one call of [Session.Observe].
+type ObserveOptions struct {
+	// MonitorDuration is how long revisions, leases and member lists are
+	// monitored. If zero, they are monitored for up to [DefaultMonitorDuration],
+	// but during a repair or after a divergence has been found, only for as long
+	// as the plan requires.
+	MonitorDuration time.Duration
+	// FullScan removes the time limit on the comparison of keys.
+	FullScan bool
+	// RequestHashes enables HashKV requests.
+	RequestHashes bool
+	// OnPhase, if not nil, is called with a description of each phase.
+	OnPhase func(description string)
+}
+
+// An Outcome is the result of one observation.
+type Outcome struct {
+	// Report describes the findings. It includes the plan, if there is one, or
+	// the reason why there is none.
+	Report *report.Report
+	// Plan is nil if no repair is needed, or if Blocked is set.
+	Plan *repair.Plan
+	// Cluster is the input from which Plan was computed, with the resulting
+	// progress.
+	Cluster repair.ClusterState
+	// Blocked explains why no step can be recommended although a repair may be
+	// needed. See also [IsTemporary].
+	Blocked error
+	// IsResolved is true if the repair in progress has become unnecessary before
+	// it changed anything.
+	IsResolved bool
+}
+
+// Observe compares the members, and plans a repair if one is needed. It updates
+// the state of the repair only in memory. It returns an error if the options
+// are invalid, or if no member is reachable and no repair is in progress.
+func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, error) {
+	startedAt := time.Now()
+	err := s.connect(ctx)
+	if unreachable, ok := errors.AsType[etcdclient.UnreachableError](err); ok && s.state != nil {
+		return s.planWithoutMembers(ctx, unreachable)
+	}
+	if err != nil {
+		return nil, errors.Join(err, s.loadErr)
+	}
+	c := s.cluster
+	if id := cluster.ID(c.View().ClusterID); s.state == nil || s.state.ClusterID != id {
+		// The cluster responded too slowly for findState, or is not the one that
+		// it expected.
+		s.opts.Store.unlock()
+		s.setLoaded(s.opts.Store.Load(id))
+	}
+
+	// This read comes first, so that the diagnosis notices if it crashes a member.
+	isKubernetes := hasKubernetesData(ctx, c)
+
+	collectOpts := diagnosis.Options{
+		Members:         c.Tracker,
+		Quarantine:      c.Quarantine,
+		MonitorDuration: cmp.Or(opts.MonitorDuration, DefaultMonitorDuration),
+		RequestHashes:   opts.RequestHashes,
+		FormatKey:       s.redactor.QuotedKey,
+		ReportKey: func(key []byte, createRevision int64) string {
+			return cli.FormatKey([]byte(s.redactor.Key(string(key), createRevision)))
+		},
+		ScanAllKeys: opts.FullScan,
+		OnProgress:  opts.OnPhase,
+		Commands:    s.opts.suggestedCommands(),
+	}
+	if opts.MonitorDuration == 0 {
+		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool { return s.isSufficient(obs, opts.FullScan) }
+	}
+	observations := diagnosis.Collect(ctx, collectOpts)
+	addConnectionProblems(c, &observations)
+	result := diagnosis.NewResult(observations, startedAt, time.Since(startedAt))
+	return s.plan(ctx, &result, isKubernetes)
+}
+
+// isSufficient reports whether a plan can be based on obs, so that monitoring
+// can end. While a divergent member is running, it may be acknowledging writes
+// that will be lost, so every second counts.
+func (s *Session) isSufficient(obs *diagnosis.Observations, isFullScan bool) bool {
+	switch {
+	case obs.MonitorDuration < minMonitorDuration:
+		return false
+	case s.state == nil && len(s.opts.KeepMembers) == 0 && len(obs.Divergences) == 0:
+		return false // This is an ordinary diagnosis.
+	case s.state != nil && obs.Leader() == 0:
+		return true // Without a leader, nothing more can be confirmed.
+	case isFullScan || !s.hasDecided():
+		return isMetadataConclusive(obs)
+	}
+	return obs.RevisionCaveat() == ""
+}
+
+// isMetadataConclusive reports whether revisions, leases and member lists have
+// each been shown either to be equal or to differ.
+func isMetadataConclusive(obs *diagnosis.Observations) bool {
+	return !slices.ContainsFunc(obs.MetadataResults(), func(r diagnosis.RuleResult) bool {
+		return r.InconclusiveReasons != nil && (!r.Unsupported || r.Rule == verify.RuleRevision)
+	})
+}
+
+// addConnectionProblems adds to obs the reasons why members could not be
+// queried, and the endpoints that do not lead to a member.
+func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
+	isAccountedFor := map[string]bool{} // by URL
+	for i := range obs.Members {
+		m := &obs.Members[i]
+		isAccountedFor[m.URL] = true
+		problem := c.MemberProblem(m.ID)
+		if m.SkipReason == "" || problem.Kind == "" {
+			continue
+		}
+		m.SkipReason = c.DescribeError(problem)
+		// An endpoint that leads to another cluster affects the conclusion, so
+		// it is also listed as unusable below.
+		isAccountedFor[problem.URL] = problem.Kind != cluster.ProblemForeignCluster
+	}
+
+	for _, problem := range c.UnreachableNonMembers() {
+		isAccountedFor[problem.URL] = true
+		obs.UnlistedEndpoints = append(obs.UnlistedEndpoints, c.DescribeError(problem))
+	}
+
+	for _, problem := range c.Problems() {
+		if isAccountedFor[problem.URL] {
+			continue
+		}
+		obs.UnusableEndpoints = append(obs.UnusableEndpoints, diagnosis.UnusableEndpoint{
+			URL:       problem.URL,
+			Reason:    c.DescribeError(problem),
+			ErrorKind: problem.Kind,
+		})
+	}
+}
+
+// newClusterState converts a result into the input of the repair planner. It
+// omits divergent member lists, which need a different repair procedure.
+func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
+	obs := &result.Observations
+	state := repair.ClusterState{
+		Now:             result.StartedAt,
+		QuorumCaveat:    obs.TransferQuestion(),
+		CorruptAlarm:    len(obs.CorruptAlarmMembers) > 0,
+		VotersUnknown:   len(obs.Voters) == 0,
+		ScanComplete:    obs.KeyScan.Complete,
+		ScanStale:       obs.KeyScan.ComparedAtOldRevision,
+		MonitorComplete: obs.MonitorDuration >= revisionSkewConfirmTime || isMetadataConclusive(obs),
+	}
+
+	// The times of the transfers are unknown, so each one may have carried any
+	// of the divergences.
+	for _, t := range obs.SnapshotTransfers {
+		state.SnapshotTransfers = append(state.SnapshotTransfers,
+			quorum.SnapshotTransfer{From: t.From, To: t.To})
+	}
+
+	for _, listed := range c.View().MemberList() {
+		m := newRepairMember(listed, obs)
+		wasSkipped := m.Reachable && slices.Contains(obs.KeyScan.SkippedMembers, m.ID)
+		if wasSkipped || slices.Contains(obs.KeyScan.DisconnectedMembers, m.ID) {
+			state.ScanComplete = false
+			state.Unreadable = append(state.Unreadable, m.ID)
+		}
+		state.Members = append(state.Members, m)
+	}
+	slices.SortFunc(state.Members, func(a, b repair.Member) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
+
+	for _, observed := range obs.Divergences {
+		if observed.Rule == verify.RuleMembership {
+			continue
+		}
+		d := repair.Divergence{Subject: cmp.Or(repairSubject(observed), "revisions")}
+		d.ValueHashes = map[repair.ID]string{}
+		for _, group := range observed.Groups {
+			d.Groups = append(d.Groups, slices.Clone(group.Members))
+			if group.Record == nil {
+				continue
+			}
+			for _, id := range group.Members {
+				d.ValueHashes[id] = group.Record.ValueHash
+			}
+		}
+		state.Divergences = append(state.Divergences, d)
+	}
+	return state
+}
+
+// newRepairMember combines an entry of etcd's member list with the observed
+// status of that member.
+func newRepairMember(listed *pb.Member, obs *diagnosis.Observations) repair.Member {
+	m := repair.Member{
+		ID:        quorum.MemberID(listed.GetID()),
+		Name:      listed.GetName(),
+		IsLearner: listed.GetIsLearner(),
+		PeerURL:   strings.Join(listed.GetPeerURLs(), ","),
+	}
+	if urls := listed.GetClientURLs(); len(urls) > 0 {
+		m.ClientURL = urls[0]
+	}
+	for _, observed := range obs.Members {
+		if observed.ID != m.ID {
+			continue
+		}
+		m.ClientURL = cmp.Or(observed.URL, m.ClientURL)
+		m.Reachable = observed.SkipReason == ""
+		m.DBSize = observed.DBSize
+		if observed.ProcessStartedAt != nil {
+			m.StartTime = *observed.ProcessStartedAt
+		}
+	}
+	m.IsLeader = m.ID == obs.Leader()
+	m.OutOfSync = m.Reachable && !obs.IsInSync(m.ID)
+	return m
+}
+
+// repairSubject returns the name by which a repair plan refers to a divergence.
+func repairSubject(d diagnosis.Divergence) string {
+	return cmp.Or(kubernetesObjectName(d.Key), d.Subject)
+}
+
+// kubernetesObjectName returns the resource and name of the Kubernetes object
+// that is stored at a key, such as "configmaps prod/limits". It returns ""
+// unless the key is printable and under /registry/.
+func kubernetesObjectName(quotedKey string) string {
+	key, err := strconv.Unquote(quotedKey)
+	if err != nil || !escape.IsPrintable(key) {
+		return ""
+	}
+	path, ok := strings.CutPrefix(key, "/registry/")
+	if !ok {
+		return ""
+	}
+	resource, name, ok := strings.Cut(path, "/")
+	if !ok {
+		return ""
+	}
+	return resource + " " + name
+}

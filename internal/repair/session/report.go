@@ -1,0 +1,88 @@
+package session
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
+)
+
+// perRunFlags lists the flags of diagnose and repair next that apply to only one
+// run, and that a printed command therefore does not repeat.
+var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "stopped", "done", "yes", "dry-run"}
+
+// omitFlags returns perRunFlags followed by more.
+func omitFlags(more ...string) []string { return slices.Concat(perRunFlags, more) }
+
+// nextCommand returns the command line that continues the repair.
+func (o *Options) nextCommand() string { return o.CommandLine("repair next", perRunFlags...) }
+
+// suggestedCommands returns the command lines that a diagnosis without a plan
+// may suggest. They repeat the connection flags of this run.
+func (o *Options) suggestedCommands() diagnosis.SuggestedCommands {
+	return diagnosis.SuggestedCommands{
+		Check: o.CommandLine("check", omitFlags("state-dir")...),
+		Collect: o.CommandLine("collect", omitFlags("state-dir", "redact-keys", "show-secret-names")...) +
+			" /var/tmp/etcd-incident",
+		RunbookVariables: o.RunbookShellSetup,
+	}
+}
+
+// environment returns what the description of a plan needs to know about this
+// host and this command line.
+func (s *Session) environment() repairtext.Environment {
+	o := s.opts
+	env := repairtext.Environment{
+		Platform: repairtext.Platform(s.state.Installation.Installer),
+		PortableCommand: func(urls []string, subcommand string) string {
+			omitted := []string{"state-dir", "wait"}
+			if !strings.HasPrefix(subcommand, "repair lost-keys") { // Only that command prints keys.
+				omitted = append(omitted, "redact-keys", "show-secret-names")
+			}
+			return o.PortableCommandLine(urls, subcommand,
+				omitFlags(omitted...)...)
+		},
+		NextCommand:     o.nextCommand(),
+		LostKeysCommand: o.CommandLine("repair lost-keys", perRunFlags...),
+		StateDir:        o.Store.ClusterDir(s.state.ClusterID),
+	}
+	files := []string{o.TLSOptions.CACert, o.TLSOptions.Cert, o.TLSOptions.Key}
+	if credentials := o.Credentials(); credentials != nil {
+		files = append(files, credentials.PasswordFile)
+	}
+	env.CredentialFiles = slices.DeleteFunc(files, func(path string) bool { return path == "" })
+	return env
+}
+
+// addPlanToReport adds the plan of outcome, if there is one, to its report.
+func (s *Session) addPlanToReport(outcome *Outcome) {
+	if outcome.Plan == nil {
+		return
+	}
+	r := outcome.Report
+	r.Diagnosis.Repair = repairtext.Describe(*outcome.Plan, outcome.Cluster, s.environment())
+	r.Diagnosis.NextSteps = nil
+	setRepairStatus(r, outcome.Plan.NextStep.Action == repair.ActionDone)
+}
+
+// setRepairStatus makes the status of r reflect a repair. An unfinished repair
+// counts as divergent even if the running members agree, because a member may
+// still be missing from the cluster.
+func setRepairStatus(r *report.Report, isComplete bool) {
+	switch {
+	case r.Status == report.StatusDivergent:
+	case isComplete:
+		// The planner has verified the cluster over several observations, so the
+		// gaps in this one do not affect the status.
+		r.Status = report.StatusConsistent
+		r.Summary = "the repair is complete"
+		r.Warnings = append(r.Warnings, r.InconclusiveReasons...)
+		r.InconclusiveReasons = nil
+	default:
+		r.Status = report.StatusDivergent
+		r.Summary = "the repair is not finished yet"
+	}
+}

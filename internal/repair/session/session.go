@@ -1,0 +1,275 @@
+// Package session connects the pure repair planner to a real cluster. A
+// [Session] loads the state of the repair, observes the members (package
+// diagnosis), and computes the plan (package repair). Both "parallax diagnose"
+// and "parallax repair next" use it, so they always agree on the plan.
+//
+// The package never writes to etcd. It writes to the state directory only in
+// [Session.Lock], [Session.Save] and [Session.Finish], which diagnose does not
+// call.
+package session
+
+import (
+	"context"
+	"errors"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+)
+
+// Options configures a [Session]. It must not be copied after flags have been
+// bound to it, because [Open] fills in the unset flags from the environment.
+type Options struct {
+	etcdclient.Target
+	cli.RedactionFlags
+	Store Store
+
+	// KeepMembers holds the names or IDs of the members that a repair keeps.
+	KeepMembers []string
+	// StoppedMembers holds the IDs of members that the operator confirms will
+	// not restart on their own.
+	StoppedMembers []string
+	// ConfirmedStep is the number of the step that the operator confirms to have
+	// performed, or zero.
+	ConfirmedStep int
+}
+
+// AddFlags adds the flags that diagnose and repair next share to fs.
+func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
+	fs.StringSliceVar(&o.KeepMembers, "keep", nil,
+		"names or IDs of the members to keep, while all others are replaced; use this if no majority agrees, or if "+
+			"a member is permanently lost")
+	o.Store.AddFlags(fs)
+	o.RedactionFlags.AddFlags(fs)
+	o.Target.AddFlags(fs, system)
+}
+
+const (
+	// identifyTimeout limits the wait for the cluster ID at the endpoints.
+	identifyTimeout = 2 * time.Second
+	// resumedWaitTimeout is the default for --wait once a repair has decided
+	// which members to keep. Some members are then expected to be down.
+	resumedWaitTimeout = time.Second
+)
+
+// A Session observes one cluster and plans its repair. It is not safe for
+// concurrent use.
+type Session struct {
+	opts     *Options
+	redactor *redact.Redactor
+	progress *cli.Progress
+
+	// givenSeeds holds the endpoints that the operator has configured.
+	// opts.Seeds changes to the members that are kept.
+	givenSeeds []endpoint.Endpoint
+	// state is the repair in progress, or nil. Observe updates it in memory.
+	state *State
+	// loadErr explains why a repair that may be in progress cannot be resumed.
+	loadErr error
+	// cluster holds the connections of the latest observation, or is nil.
+	cluster *etcdclient.Cluster
+}
+
+// Open resolves the options and looks for a repair in progress. A problem with
+// its state is not an error here, but blocks the plan of every observation. The
+// caller must close the session.
+func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, error) {
+	if err := o.Resolve(); err != nil {
+		return nil, err
+	}
+	_, redactor, err := o.NewRedactor()
+	if err != nil {
+		return nil, err
+	}
+	if err := o.Store.Resolve(o.System); err != nil {
+		return nil, cli.UsageErrorf("--state-dir: %w", err)
+	}
+	s := &Session{opts: o, redactor: redactor, progress: progress, givenSeeds: o.Seeds}
+	s.setLoaded(s.findState(ctx))
+	return s, nil
+}
+
+func (s *Session) setLoaded(state *State, err error) {
+	s.state, s.loadErr = state, err
+	if err != nil {
+		s.state = nil
+	}
+}
+
+// Close closes the connections and releases the lock.
+func (s *Session) Close() {
+	s.disconnect()
+	s.opts.Store.unlock()
+}
+
+func (s *Session) disconnect() {
+	if s.cluster != nil {
+		s.cluster.Close()
+		s.cluster = nil
+	}
+}
+
+// Cluster returns the connections of the latest observation, or nil if it
+// reached no member.
+func (s *Session) Cluster() *etcdclient.Cluster { return s.cluster }
+
+// IsSaved reports whether the state directory holds the repair of this session.
+func (s *Session) IsSaved() bool { return s.state != nil && s.state.savedContent != nil }
+
+// Lock keeps other processes from changing the state of a saved repair until
+// the session is closed. A new repair is locked when it is first saved.
+func (s *Session) Lock() error {
+	if !s.IsSaved() {
+		return nil
+	}
+	return s.opts.Store.lock(s.state)
+}
+
+// The following methods may be called only after an observation has resulted in
+// a plan, or has found a repair to be unnecessary.
+
+// Save writes the state of the repair, including the next step of the latest
+// plan, to the state directory.
+func (s *Session) Save() error { return s.opts.Store.save(s.state) }
+
+// Finish ends the repair.
+func (s *Session) Finish() error { return s.opts.Store.finish(s.state) }
+
+// SnapshotDir returns the directory in which the snapshot is to be saved.
+func (s *Session) SnapshotDir() string {
+	return filepath.Join(s.opts.Store.ClusterDir(s.state.ClusterID), s.state.StartedAt.Format(snapshotDirLayout))
+}
+
+// RecordSnapshot notes in memory that the snapshot has been saved at path.
+func (s *Session) RecordSnapshot(path string) { s.state.Progress.SnapshotDir = path }
+
+// RejectLearner notes in memory that a learner differs from the voters, so that
+// the next plan removes it. The planner does so by itself only if the voters
+// are known to be an independent majority.
+func (s *Session) RejectLearner(id quorum.MemberID) {
+	if progress := &s.state.Progress; !slices.Contains(progress.ToReplace, id) {
+		progress.ToReplace = append(slices.Clone(progress.ToReplace), id)
+	}
+}
+
+// findState returns the repair in progress for the cluster at the configured
+// endpoints, or nil.
+//
+// The cluster ID normally identifies it. But the endpoints may all be down, or
+// may lead to a member that was wiped and has bootstrapped a new cluster. The
+// repair is then the one that mentions one of the endpoints.
+func (s *Session) findState(ctx context.Context) (*State, error) {
+	store := &s.opts.Store
+	ids, err := store.clusterIDs()
+	if len(ids) == 0 {
+		return nil, err
+	}
+	view := s.identifyCluster(ctx)
+	if view != nil && slices.Contains(ids, cluster.ID(view.ClusterID)) {
+		return store.Load(cluster.ID(view.ClusterID))
+	}
+
+	var (
+		newest             *State
+		newestErr, readErr error
+	)
+	for _, id := range ids {
+		state, err := store.Load(id)
+		switch {
+		case state == nil:
+			readErr = errors.Join(readErr, err)
+		case !slices.ContainsFunc(s.givenSeeds, state.mentionsEndpoint):
+		case view != nil && !sharesPeerURL(view, state):
+			// The endpoint now leads to an unrelated cluster, as the local end
+			// of a tunnel can.
+		case newest == nil || state.StartedAt.After(newest.StartedAt):
+			newest, newestErr = state, err
+		}
+	}
+	if newest == nil && view == nil {
+		// A file that cannot be read may be the one for this cluster.
+		return nil, readErr
+	}
+	return newest, newestErr
+}
+
+// identifyCluster returns a view of the cluster at the configured endpoints, or
+// nil if none of them responds quickly.
+func (s *Session) identifyCluster(ctx context.Context) *cluster.View {
+	ctx, cancel := context.WithTimeout(ctx, identifyTimeout)
+	defer cancel()
+	c := s.opts.TryConnect(ctx, s.givenSeeds...)
+	if c == nil {
+		return nil
+	}
+	defer c.Close()
+	return c.View()
+}
+
+// sharesPeerURL reports whether a member of view has the peer URLs of a member
+// that state knows.
+func sharesPeerURL(view *cluster.View, state *State) bool {
+	for _, m := range view.MemberList() {
+		hasSamePeerURL := func(known repair.Member) bool { return known.PeerURL == strings.Join(m.GetPeerURLs(), ",") }
+		if len(m.GetPeerURLs()) > 0 && slices.ContainsFunc(state.Progress.KnownMembers, hasSamePeerURL) {
+			return true
+		}
+	}
+	return false
+}
+
+// hasDecided reports whether a repair is in progress and the members to keep
+// have been chosen.
+func (s *Session) hasDecided() bool {
+	return s.state != nil && (len(s.state.Progress.ToReplace) > 0 || len(s.opts.KeepMembers) > 0)
+}
+
+// connect opens new connections to the members. Once a repair has chosen the
+// members to keep, it takes the member list from those if it can.
+func (s *Session) connect(ctx context.Context) (err error) {
+	s.disconnect()
+	o := s.opts
+	if s.hasDecided() {
+		if err := s.useEndpointsOf(s.state.Progress.KnownMembers, s.state.Progress.ToReplace); err != nil {
+			return err
+		}
+		if !o.Flags.Changed("wait") {
+			o.WaitTimeout = resumedWaitTimeout
+		}
+	}
+	s.cluster, err = o.Connect(ctx, s.progress)
+	if _, ok := errors.AsType[etcdclient.UnreachableError](err); ok && s.state != nil {
+		// Any other member may still be reachable. Wiped members are omitted,
+		// because they may have bootstrapped a new cluster.
+		if err := s.useEndpointsOf(s.state.Progress.LastKnownMembers(), s.state.Progress.Wiped); err != nil {
+			return err
+		}
+		s.cluster, err = o.Connect(ctx, s.progress)
+	}
+	return err
+}
+
+// useEndpointsOf makes later connections start from the client URLs of the
+// members whose IDs are not in excluded, if there are any.
+func (s *Session) useEndpointsOf(members []repair.Member, excluded []quorum.MemberID) (err error) {
+	var urls []string
+	for _, m := range members {
+		if m.ClientURL != "" && !slices.Contains(excluded, m.ID) && !slices.Contains(urls, m.ClientURL) {
+			urls = append(urls, m.ClientURL)
+		}
+	}
+	if len(urls) > 0 {
+		s.opts.Seeds, err = cli.ParseEndpoints("the endpoints in the state of the repair", urls, s.opts.TLSOptions)
+	}
+	return err
+}

@@ -1,0 +1,342 @@
+package session
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
+)
+
+const (
+	// rootStateDir is the default state directory of the root user.
+	rootStateDir = "/var/lib/parallax-repair"
+
+	stateFileName = "state.json"
+	stateSchema   = "parallax.repair/v2"
+
+	// These time layouts turn the start time of a repair into the name of its
+	// snapshot directory, and into the name of its state file once it has ended.
+	snapshotDirLayout  = "snapshot-20060102-150405"
+	finishedFileLayout = "finished-20060102-150405.json"
+
+	// maxStateAge is how long after its last update a repair is still resumed.
+	// An older state may mark members for replacement that have been repaired
+	// since.
+	maxStateAge = 24 * time.Hour
+)
+
+// These errors explain why the saved state of a repair cannot be used or
+// updated. They are returned wrapped, with the path and with advice.
+var (
+	ErrStateDamaged    = errors.New("the state of the repair is damaged or was written by another version of Parallax")
+	ErrStateForeign    = errors.New("the state of the repair belongs to another cluster")
+	ErrStateOutdated   = errors.New("the state of the repair has not been updated for over a day")
+	ErrStateUnreadable = errors.New("the state of a repair could not be read")
+	ErrConcurrentRun   = errors.New(`another "parallax repair next" is working on this cluster`)
+)
+
+// A State is the saved state of a repair that is in progress. It contains no
+// keys or values.
+type State struct {
+	Schema    string     `json:"schema"`
+	ClusterID cluster.ID `json:"cluster_id"`
+	StartedAt time.Time  `json:"started_at"`
+	// Endpoints lists the endpoints with which the repair began. Together with
+	// the members' client URLs, they identify the repair while no member is
+	// reachable.
+	Endpoints []string `json:"endpoints"`
+	// RaftIndex is the highest commit index seen during the repair. Every later
+	// leader of the same cluster has the log up to that index.
+	RaftIndex uint64          `json:"raft_index"`
+	Progress  repair.Progress `json:"progress"`
+	// Installation describes how etcd is installed on the local host. It is
+	// saved because it may not be detected once a step has stopped etcd.
+	Installation config.LocalInstallation `json:"installation"`
+
+	// savedContent is the content of the state file when it was last read or
+	// written, or nil if the repair has not been saved yet.
+	savedContent []byte
+}
+
+// setProgress sets s.Progress to the part of p that is saved. The planner
+// expects the other fields, such as whether a member was reachable, to be unset
+// in its next call, even if that happens in the same process.
+func (s *State) setProgress(p repair.Progress) error {
+	content, err := json.Marshal(p)
+	if err != nil {
+		return err
+	}
+	s.Progress = repair.Progress{}
+	return json.Unmarshal(content, &s.Progress)
+}
+
+// mentionsEndpoint reports whether e is an endpoint with which the repair
+// began, or the client URL of one of its members.
+func (s *State) mentionsEndpoint(e endpoint.Endpoint) bool {
+	url := e.String()
+	return slices.Contains(s.Endpoints, url) ||
+		slices.ContainsFunc(s.Progress.KnownMembers, func(m repair.Member) bool { return m.ClientURL == url })
+}
+
+// A Store is a state directory. It has a subdirectory for each cluster, which
+// is named after the cluster ID and holds the state file and the snapshots.
+// Call [Store.AddFlags], parse the flags, and call [Store.Resolve] before using
+// it.
+type Store struct {
+	// Dir is the path of the state directory.
+	Dir string
+
+	// hiddenDir is root's default state directory if it exists but the current
+	// user cannot read it, and no directory was chosen explicitly.
+	hiddenDir string
+	// lockedDir is the open subdirectory on which the lock is held, or nil.
+	lockedDir *os.File
+}
+
+// AddFlags adds --state-dir to fs.
+func (st *Store) AddFlags(fs *pflag.FlagSet) {
+	fs.StringVar(&st.Dir, "state-dir", "",
+		"`directory` for the progress and the snapshot of a repair (default $"+config.StateDirEnvVar+", or "+
+			rootStateDir+" for root and $XDG_STATE_HOME/parallax/repair for other users)")
+}
+
+// Resolve sets st.Dir to an absolute path, using the environment or the default
+// if the flag was not given. It creates nothing.
+func (st *Store) Resolve(system etcdclient.System) error {
+	return st.resolve(system, os.Geteuid() == 0)
+}
+
+func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
+	if st.Dir == "" {
+		st.Dir, _ = config.LookupEnv(system.Environ, config.StateDirEnvVar)
+	}
+	if st.Dir != "" {
+		st.Dir, err = filepath.Abs(st.Dir)
+		return err
+	}
+
+	dirOfRoot := filepath.Join(system.RootDir, rootStateDir)
+	stateHome, _ := config.LookupEnv(system.Environ, "XDG_STATE_HOME")
+	home, _ := config.LookupEnv(system.Environ, "HOME")
+	switch {
+	case isRoot:
+		st.Dir = dirOfRoot
+		return nil
+	case filepath.IsAbs(stateHome):
+		st.Dir = filepath.Join(stateHome, "parallax", "repair")
+	case filepath.IsAbs(home):
+		st.Dir = filepath.Join(home, ".local", "state", "parallax", "repair")
+	default:
+		// A container may have no home directory, but can still run diagnose.
+		st.Dir = dirOfRoot
+	}
+	if _, err := os.Lstat(dirOfRoot); !errors.Is(err, fs.ErrNotExist) && st.Dir != dirOfRoot {
+		st.hiddenDir = dirOfRoot
+	}
+	return nil
+}
+
+// CheckRootState returns an error if root may have begun a repair that the
+// current user's state directory does not show.
+func (st *Store) CheckRootState() error {
+	if st.hiddenDir == "" {
+		return nil
+	}
+	return fmt.Errorf("%w: root may have a repair in progress in %s; run this command with sudo, or pass "+
+		"--state-dir if you know that there is none", ErrStateUnreadable, st.hiddenDir)
+}
+
+// ClusterDir returns the path of a cluster's subdirectory.
+func (st *Store) ClusterDir(id cluster.ID) string { return filepath.Join(st.Dir, id.String()) }
+
+func (st *Store) statePath(id cluster.ID) string {
+	return filepath.Join(st.ClusterDir(id), stateFileName)
+}
+
+// clusterIDs returns the IDs of the clusters that may have a repair in progress.
+func (st *Store) clusterIDs() ([]cluster.ID, error) {
+	entries, err := os.ReadDir(st.Dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, unreadableError(st.Dir, err)
+	}
+	var ids []cluster.ID
+	for _, entry := range entries {
+		var id cluster.ID
+		if id.UnmarshalText([]byte(entry.Name())) != nil {
+			continue
+		}
+		if _, err := os.Lstat(st.statePath(id)); !errors.Is(err, fs.ErrNotExist) {
+			ids = append(ids, id)
+		}
+	}
+	return ids, nil
+}
+
+func unreadableError(path string, err error) error {
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
+		err = pathErr.Err
+	}
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("%w: %s: %w; run this command as the user that began the repair, for example with sudo",
+			ErrStateUnreadable, path, err)
+	}
+	return fmt.Errorf("%w: %s: %w", ErrStateUnreadable, path, err)
+}
+
+// readStateFile returns the content of a cluster's state file and the time of
+// its last update. The content is nil if there is no such file.
+func (st *Store) readStateFile(id cluster.ID) (content []byte, updatedAt time.Time, err error) {
+	const maxSize = 16 << 20
+	content, info, err := smallfile.Read(st.statePath(id), maxSize)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, time.Time{}, nil
+	case err != nil:
+		return nil, time.Time{}, unreadableError(st.statePath(id), err)
+	}
+	return content, info.ModTime(), nil
+}
+
+// Load returns the repair that is in progress for a cluster, or nil if there is
+// none. It changes nothing. If the error is [ErrStateOutdated], the state is
+// returned too.
+func (st *Store) Load(id cluster.ID) (*State, error) {
+	content, updatedAt, err := st.readStateFile(id)
+	if content == nil {
+		return nil, err
+	}
+	path := st.statePath(id)
+	const startOver = "move the file to another directory to start a new repair, and check that no member is " +
+		"missing from the cluster"
+
+	state := &State{savedContent: content}
+	err = json.Unmarshal(content, state)
+	if err == nil && state.Schema != stateSchema {
+		err = fmt.Errorf("unknown schema %q", state.Schema)
+	}
+	if err == nil {
+		err = state.Progress.Validate()
+	}
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("%w: %s: %w; %s", ErrStateDamaged, path, err, startOver)
+	case state.ClusterID != id:
+		return nil, fmt.Errorf("%w: %s is for cluster %s; %s", ErrStateForeign, path, state.ClusterID, startOver)
+	case time.Since(updatedAt) > maxStateAge:
+		return state, fmt.Errorf(`%w: to resume the repair that started on %s, run "touch %s"; otherwise, %s`,
+			ErrStateOutdated, state.StartedAt.Format(time.DateOnly), cli.ShellQuote(path), startOver)
+	}
+	return state, nil
+}
+
+// lock creates the subdirectory of the cluster, and locks it until unlock is
+// called. It fails if another process holds the lock, or has changed the state
+// file since state was loaded. If st already holds the lock, it does nothing.
+func (st *Store) lock(state *State) error {
+	if st.lockedDir != nil {
+		return nil
+	}
+	path := st.ClusterDir(state.ClusterID)
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return st.writeError(err)
+	}
+	dir, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW, 0)
+	if err != nil {
+		return st.writeError(err)
+	}
+	if err := st.lockOpenDir(dir, state); err != nil {
+		dir.Close()
+		return err
+	}
+	st.lockedDir = dir
+	return nil
+}
+
+func (st *Store) lockOpenDir(dir *os.File, state *State) error {
+	// The state decides which members are removed, so no other user may have
+	// had a chance to write it.
+	info, err := dir.Stat()
+	if err != nil {
+		return st.writeError(err)
+	}
+	if stat, ok := info.Sys().(*syscall.Stat_t); ok && int(stat.Uid) != os.Geteuid() || info.Mode().Perm()&0o022 != 0 {
+		return fmt.Errorf("%s belongs to another user or is writable by other users; run this command as its owner "+
+			"after making it private with chmod 700, or pass another --state-dir", dir.Name())
+	}
+
+	// Other errors are ignored, because some file systems do not support locks.
+	if errors.Is(syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
+		return fmt.Errorf("%w; wait for it to finish, and run this command again", ErrConcurrentRun)
+	}
+	content, _, err := st.readStateFile(state.ClusterID)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(content, state.savedContent) {
+		return fmt.Errorf("%w, and has changed the plan; run this command again", ErrConcurrentRun)
+	}
+	return nil
+}
+
+func (st *Store) unlock() {
+	if st.lockedDir != nil {
+		st.lockedDir.Close()
+		st.lockedDir = nil
+	}
+}
+
+// save replaces the state file atomically, so a failure leaves it unchanged.
+func (st *Store) save(state *State) error {
+	if err := st.lock(state); err != nil {
+		return err
+	}
+	content, err := json.MarshalIndent(state, "", "  ")
+	if err != nil {
+		return err
+	}
+	content = append(content, '\n')
+	if err := smallfile.WriteAtomic(st.statePath(state.ClusterID), content); err != nil {
+		return st.writeError(err)
+	}
+	state.savedContent = content
+	return nil
+}
+
+// finish saves the state under another name, so that it remains available as a
+// record but has no effect on a later repair.
+func (st *Store) finish(state *State) error {
+	if err := st.save(state); err != nil {
+		return err
+	}
+	finishedPath := filepath.Join(st.ClusterDir(state.ClusterID), state.StartedAt.Format(finishedFileLayout))
+	if err := os.Rename(st.statePath(state.ClusterID), finishedPath); err != nil {
+		return st.writeError(err)
+	}
+	state.savedContent = nil
+	return nil
+}
+
+func (st *Store) writeError(err error) error {
+	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+		return fmt.Errorf("failed to save the progress of the repair: %w; free up space on the disk of %s, and run "+
+			"this command again", err, st.Dir)
+	}
+	return fmt.Errorf("failed to save the progress of the repair: %w; make %s writable, or pass another --state-dir",
+		err, st.Dir)
+}
