@@ -129,9 +129,9 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 		return d.isWiped(m) && !d.wasStopped(m)
 	})
 	for _, m := range members {
-		values := "the values"
+		keys := "the keys"
 		if len(members) > 1 {
-			values = "the values of " + displayName(m)
+			keys = "the keys of " + displayName(m)
 		}
 		var command report.LostKeysCommand
 		switch {
@@ -147,7 +147,7 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 			continue
 		}
 		command.MemberID = m.ID.String()
-		command.Instruction = "To list " + values + ", run " + command.Instruction
+		command.Instruction = "To list " + keys + ", run " + command.Instruction
 		commands = append(commands, command)
 	}
 	return commands

@@ -211,7 +211,7 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	w.paragraph("", step.Instruction)
 	w.command("  ", step.Command)
 	if step.LostKeysCommand != "" {
-		w.line("Next, on the same host, list the lost values before etcd compacts the history that this needs:")
+		w.line("Right afterwards, on the same host, list the lost keys. Exit code 1 means that it found some.")
 		w.command("  ", step.LostKeysCommand)
 	}
 	if step.ProcedureURL != "" {
@@ -230,7 +230,7 @@ func (w *writer) followUp(step report.RepairStep, isPaired bool) {
 		return
 	case step.NextCommand == "" && len(choices) > 0:
 		w.blankLine()
-		w.line("Then run ONE of these commands in this terminal. Their order is not a recommendation.")
+		w.line("To continue, run ONE of these commands in this terminal. Their order is not a recommendation.")
 	case step.NextCommand != "" && (len(choices) == 0 || choices[0].Command != step.NextCommand):
 		w.line("Then, back in this terminal: " + step.NextCommand)
 	}

@@ -91,7 +91,7 @@ func (p hostPlatform) instructControllers(step repair.Step, out *report.RepairSt
 	out.Instruction, out.Command = instruction, command
 	if step.Action == repair.ActionStopControllers {
 		out.Rollback = `Run "parallax repair start-controllers" on the same nodes.`
-		out.Prerequisite = "Each node needs this parallax binary. Copy it with scp to those that lack it."
+		out.Prerequisite = "Each node needs this parallax binary. Use scp to copy it to those that lack it."
 	}
 }
 
@@ -105,13 +105,13 @@ func (d *describer) prerequisite(step repair.Step) string {
 	}
 	name := displayName(d.stepMember(step))
 	if len(d.env.CredentialFiles) == 0 {
-		return name + " needs this parallax binary. If it is missing there, copy it with scp to /usr/local/bin."
+		return name + " needs this parallax binary. If it is missing, use scp to copy it to /usr/local/bin there."
 	}
 	if step.Action == repair.ActionBackUpDataDir {
 		return name + " needs this parallax binary, and later " + report.JoinWords(d.env.CredentialFiles) +
-			". Copy any that it lacks with scp."
+			". Use scp for any that it lacks."
 	}
-	return name + " needs this parallax binary and the files named in the command. Copy any that it lacks with scp."
+	return name + " needs this parallax binary and the files named in the command. Use scp for any that it lacks."
 }
 
 // portableCommand returns a command line for the host of target. It connects to

@@ -31,7 +31,7 @@ type platform interface {
 	// logLocation returns a clause such as `run "journalctl -u etcd" on cp1`.
 	logLocation(m repair.Member) string
 	// lostKeysCommand returns the command that reads the data of m after m has
-	// been stopped. Its Instruction continues the words "To list them, run".
+	// been stopped. Its Instruction continues the words "To list the keys, run".
 	lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand
 	// leftBehind lists the data directories that remain after the repair.
 	leftBehind(d *describer) []string

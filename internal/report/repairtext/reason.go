@@ -52,7 +52,7 @@ var reasonTexts = map[repair.Reason]string{
 	repair.ReasonReplacedStillLeads: "{member} does not respond to Parallax, but it is running: the other members " +
 		"follow it as their leader.",
 	repair.ReasonReplacedMayRestart: "{member} does not respond, but it may restart on its own. It could then " +
-		"overwrite the kept member that starts next with its divergent data.",
+		"send its divergent data to the kept member that starts next.",
 	repair.ReasonKeptMemberDown: "{member} is kept. It is safe to start once no divergent member is running.",
 	repair.ReasonAlarmActive: "The alarm blocks all writes. No divergent member is running any more that would " +
 		"raise it again.",
@@ -94,8 +94,8 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 		// The stop step carries this warning too, but always follows the
 		// snapshot, and already says that the minority can be correct.
 		if step.Action == repair.ActionSaveSnapshot {
-			warn("The majority could agree only because one member copied another. To check, see " +
-				`"parallax runbook sides", or compare an older backup with "parallax check-snapshot".`)
+			warn("Parallax cannot rule out that the majority agrees only because one member copied another. " +
+				`See "parallax runbook sides", or run "parallax check-snapshot" on an older backup.`)
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +

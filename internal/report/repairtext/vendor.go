@@ -110,7 +110,10 @@ func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string 
 	case repair.ActionStop:
 		out.Rollback = "None. The vendor's procedure ERASES THE NODE'S DISKS."
 		return "copy etcd's database file to another host first. Then remove the node from the cluster."
-	case repair.ActionAddLearner, repair.ActionStartLearner:
+	case repair.ActionStartLearner:
+		out.DataLoss = noDataLoss
+		return "wait for the node that you have reset to start etcd and rejoin the cluster."
+	case repair.ActionAddLearner:
 		out.DataLoss = "The vendor's procedure ERASES THE NODE'S DISKS. Copy etcd's database file first."
 		return "reset the node if you have not done so, and let it rejoin the cluster. Do this only after " +
 			"every divergent member has been removed."
