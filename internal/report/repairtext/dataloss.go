@@ -158,8 +158,8 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 func (d *describer) lostKeysFlags(m repair.Member) string {
 	flags := " --id " + m.ID.String()
 	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool { return !d.member(id).Reachable })
-	numVoters := len(slices.DeleteFunc(slices.Clone(d.state.Members), func(m repair.Member) bool { return m.IsLearner }))
-	if len(kept) == 0 || quorum.IsMajority(len(kept), numVoters) {
+	voters := slices.DeleteFunc(slices.Clone(d.state.Members), func(m repair.Member) bool { return m.IsLearner })
+	if len(kept) == 0 || quorum.IsMajority(len(kept), len(voters)) {
 		return flags
 	}
 	return flags + " " + d.keepFlag(kept)

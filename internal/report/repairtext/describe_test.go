@@ -91,6 +91,7 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		err := &repair.KeepError{Problem: problem, Member: memberID(1), Subject: testKeys[0]}
 		record("error", string(problem), DescribeError(err, oneOfThree(PlatformKubeadm).ClusterState))
 	}
+	record("error", "not_pending", DescribeError(&repair.ConfirmError{Number: 3}, repair.ClusterState{}))
 	checkGolden(t, "codes", golden.String())
 }
 
@@ -122,7 +123,7 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 
 func TestDescribe_EveryNumberedStepStatesItsConsequences(t *testing.T) {
 	for _, action := range plannerConstants[repair.Action](t, "Action") {
-		if slices.Contains([]repair.Action{repair.ActionFullScan, repair.ActionWaitForSync, repair.ActionDone}, action) {
+		if action == repair.ActionFullScan || action == repair.ActionWaitForSync || action == repair.ActionDone {
 			continue
 		}
 		step := describeAsNextStep(t, repair.Step{Action: action}).NextStep

@@ -174,8 +174,8 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 		w.line("Before the next step: " + step.Description)
 	}
 	// For these reasons, the step itself gives the plan's warning.
-	explainsLoss := slices.Contains(
-		[]repair.Reason{repair.ReasonReplacedRunning, repair.ReasonRebootstrapped}, repair.Reason(p.NextStep.ReasonCode))
+	reason := repair.Reason(step.ReasonCode)
+	explainsLoss := reason == repair.ReasonReplacedRunning || reason == repair.ReasonRebootstrapped
 	if !explainsLoss && timing == "" {
 		w.paragraph("  WARNING:   ", p.Warning)
 	}

@@ -72,6 +72,9 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 		out.Notes = append(out.Notes, "If the host is powered off, boot it with the kernel option "+option+
 			", so that etcd does not start. After the command, reboot without that option.")
 	}
+	if step.Action == repair.ActionStartLearner || step.SkipCorruptCheck {
+		out.Notes = append(out.Notes, "The command lists its temporary changes to etcd's configuration first.")
+	}
 	if note := diskSpace("This needs about %s of free space on etcd's disk.", step); note != "" {
 		out.Notes = append(out.Notes, note)
 	}

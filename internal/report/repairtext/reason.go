@@ -27,13 +27,14 @@ var reasonTexts = map[repair.Reason]string{
 		"the tie.",
 	repair.ReasonNoMajority: "No majority agrees on {unresolved}, and no other member can break the tie. " +
 		"Parallax cannot tell which data is correct, and does not recommend a side.",
-	"stopped_tiebreaker": "The kept members turn out to disagree on {unresolved}. {member} is replaced in any " +
-		"case, but its old database can break the tie. Ignore the differences for which it was stopped.",
-	"controllers_running": "kube-apiserver may still serve divergent data from its cache, and the controllers " +
-		"can delete or evict Pods because of it.",
-	"controllers_stopped": "kube-apiserver serves the data in its cache until it restarts, and Kubernetes " +
+	repair.ReasonStoppedTiebreaker: "The kept members turn out to disagree on {unresolved}. {member} " +
+		"is replaced in any case, but its old database can break the tie. " +
+		"Ignore the differences for which it was stopped.",
+	repair.ReasonControllersRunning: "kube-apiserver may still serve divergent data from its cache, " +
+		"and the controllers can delete or evict Pods because of it.",
+	repair.ReasonControllersStopped: "kube-apiserver serves the data in its cache until it restarts, and Kubernetes " +
 		"schedules no Pods while the controllers are stopped.",
-	"config_changed":              "An earlier step changed how etcd starts on {member}.",
+	repair.ReasonConfigChanged:    "An earlier step changed how etcd starts on {member}.",
 	repair.ReasonNoSnapshot:       "If the repair goes wrong, you can restore the cluster from this snapshot.",
 	repair.ReasonNoKeptMemberRuns: "{member} has the data to keep, and no other member with that data is running.",
 	repair.ReasonVoteNeeded: "There is no quorum without the vote of {member}, and no member can be removed " +
@@ -58,7 +59,8 @@ var reasonTexts = map[repair.Reason]string{
 		"raise it again.",
 	repair.ReasonReplacedStopped: "{member} is down. It has to leave the member list before it can rejoin with " +
 		"an empty data directory.",
-	repair.ReasonMemberMissing:     "{member} rejoins as a learner, which has no vote until its data has been verified.",
+	repair.ReasonMemberMissing: "{member} rejoins as a learner, which has no vote until its " +
+		"data has been verified.",
 	repair.ReasonLearnerNotRunning: "{member} receives a fresh copy of the data from the leader.",
 	repair.ReasonLearnerDiverged:   "The data of the learner {member} differs from that of the voters.",
 	repair.ReasonLearnerTimedOut: "The learner {member} did not come up in time, so it is removed and added " +
@@ -126,6 +128,10 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 // DescribeError explains an error from [repair.NewPlan] for the given state. The
 // result is escaped.
 func DescribeError(err error, state repair.ClusterState) string {
+	if confirmErr, ok := errors.AsType[*repair.ConfirmError](err); ok {
+		return fmt.Sprintf("--done: step %d is not waiting for your confirmation; run the command without --done "+
+			"to see the current step", confirmErr.Number)
+	}
 	keepErr, ok := errors.AsType[*repair.KeepError](err)
 	if !ok {
 		return escape.Text(err.Error())

@@ -119,9 +119,10 @@ var actionTexts = map[repair.Action]actionText{
 	},
 	repair.ActionStopControllers: {
 		description: "Stop kube-controller-manager and kube-scheduler on every control plane node",
-		risk:        "Running Pods are not affected, but no Pods are scheduled or replaced until the controllers start.",
-		dataLoss:    noDataLoss,
-		rollback:    "Start the controllers again. The last step of the plan does that.",
+		risk: "Running Pods are not affected, but no Pods are scheduled or replaced until " +
+			"the controllers start.",
+		dataLoss: noDataLoss,
+		rollback: "Start the controllers again. The last step of the plan does that.",
 	},
 	repair.ActionStartControllers: {
 		description: "Restart every kube-apiserver, then start the Kubernetes controllers",
@@ -233,7 +234,8 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 				"{member} from starting while members differ.", step)
 		}
 		if step.Reason == repair.ReasonVoteNeeded {
-			note(`If every member that is down has lost its data, quorum cannot return. See "parallax runbook restore".`)
+			note(`If every member that is down has lost its data, quorum cannot return. See ` +
+				`"parallax runbook restore".`)
 		}
 	case repair.ActionRemove:
 		out.DataLoss = d.stepDataLoss(step)
