@@ -168,10 +168,13 @@ func (w *writer) dataLoss(label, text string, commands []report.LostKeysCommand)
 // step writes the explanation of step and how to perform it. If timing is not
 // empty, it precedes the instruction.
 func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing string) {
-	if step.Number > 0 {
-		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
-	} else {
+	switch {
+	case step.Number == 0:
 		w.line("Before the next step: " + step.Description)
+	case step.Automatic:
+		w.line(fmt.Sprintf("Step %d (Parallax performs it): %s", step.Number, step.Description))
+	default:
+		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
 	}
 	// For these reasons, the step itself gives the plan's warning.
 	reason := repair.Reason(step.ReasonCode)
@@ -196,10 +199,6 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 		w.paragraph("  Note:      ", note)
 	}
 
-	if step.Automatic && step.Number > 0 {
-		w.blankLine()
-		w.line("Parallax performs this step itself, from this host.")
-	}
 	if step.Instruction == "" {
 		return
 	}

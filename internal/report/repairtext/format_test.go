@@ -104,6 +104,9 @@ func TestFormatContinuation_MatchesGoldenFile(t *testing.T) {
 func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 	const (
 		maxStepLines = 15
+		// These follow a step that Parallax performs: the question, a wait, the
+		// result and the continuation.
+		numInteractionLines = 4
 		// The finding takes up to half of the 45 lines of diagnose.
 		maxOverviewLines = 22
 	)
@@ -124,8 +127,12 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 				t.Errorf("the overview has more than %d lines:\n%s", maxOverviewLines, text)
 			}
 			for _, p := range plans {
-				if text := FormatStep(p); strings.Count(text, "\n") > maxStepLines {
-					t.Errorf("the step has more than %d lines:\n%s", maxStepLines, text)
+				limit := maxStepLines
+				if p.NextStep.Automatic {
+					limit -= numInteractionLines
+				}
+				if text := FormatStep(p); strings.Count(text, "\n") > limit {
+					t.Errorf("the step has more than %d lines:\n%s", limit, text)
 				}
 			}
 		}

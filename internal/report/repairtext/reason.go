@@ -96,8 +96,8 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 		// The stop step carries this warning too, but always follows the
 		// snapshot, and already says that the minority can be correct.
 		if step.Action == repair.ActionSaveSnapshot {
-			warn("Parallax cannot rule out that the majority agrees only because one member copied another. " +
-				`See "parallax runbook sides", or run "parallax check-snapshot" on an older backup.`)
+			warn("The majority might agree only because one member copied another. To check, see " +
+				`"parallax runbook sides", or run "parallax check-snapshot" on an older backup.`)
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +

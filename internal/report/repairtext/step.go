@@ -112,7 +112,7 @@ var actionTexts = map[repair.Action]actionText{
 	},
 	repair.ActionPromoteLearner: {
 		description: "Compare all keys of {member}, and promote it to a voter if they match",
-		risk:        "If any key differs, Parallax removes the learner instead, which does not affect quorum.",
+		risk:        "If any key differs, the learner is not promoted, and the next step removes it.",
 		dataLoss:    noDataLoss,
 		rollback:    "None, and none is needed, because {member} has the same data as the other members.",
 		isAutomatic: true,
