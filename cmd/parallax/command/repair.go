@@ -35,7 +35,7 @@ It is safe to interrupt a step or to run it again. No step deletes a data direct
 		newRestoreConfig(system, stdout),
 		newStopControllers(system, stdout),
 		newStartControllers(system, stdout),
+		NewLostKeys(system, stdout, stderr),
 	)
-	cmd.AddCommand(NewLostKeys(system, stdout, stderr))
 	return cmd
 }

@@ -70,17 +70,23 @@ func countContents(writes []write) map[uint64]int {
 	return counts
 }
 
-// matchOptimally records a longest common subsequence of a and b in matches.
+// matchOptimally records in matches a common subsequence of a and b that has as
+// many values as possible, and then as many deletions. Equal values are much
+// more likely than two deletions to be the same write.
 func matchOptimally(a, b []indexedContent, matches []int) {
-	// lengths[i*width+j] is the length of that subsequence for a[i:] and b[j:].
+	valueScore := int32(min(len(a), len(b)) + 1)
+	// scores[i*width+j] is the score of that subsequence for a[i:] and b[j:].
 	width := len(b) + 1
-	lengths := make([]int32, (len(a)+1)*width)
+	scores := make([]int32, (len(a)+1)*width)
 	for i := range slices.Backward(a) {
 		for j := range slices.Backward(b) {
-			if a[i].content == b[j].content {
-				lengths[i*width+j] = lengths[(i+1)*width+j+1] + 1
-			} else {
-				lengths[i*width+j] = max(lengths[(i+1)*width+j], lengths[i*width+j+1])
+			switch {
+			case a[i].content != b[j].content:
+				scores[i*width+j] = max(scores[(i+1)*width+j], scores[i*width+j+1])
+			case a[i].content == tombstone:
+				scores[i*width+j] = scores[(i+1)*width+j+1] + 1
+			default:
+				scores[i*width+j] = scores[(i+1)*width+j+1] + valueScore
 			}
 		}
 	}
@@ -90,7 +96,7 @@ func matchOptimally(a, b []indexedContent, matches []int) {
 			matches[a[i].index] = b[j].index
 			i++
 			j++
-		case lengths[(i+1)*width+j] >= lengths[i*width+j+1]:
+		case scores[(i+1)*width+j] >= scores[i*width+j+1]:
 			i++
 		default:
 			j++

@@ -1,10 +1,12 @@
 package lostkeys
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -14,40 +16,40 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// chooseFile sets r.path if the replaced member's database is on this host.
+// chooseFile sets r.path and r.walDir if the replaced member's database is on
+// this host.
 func (r *run) chooseFile(ctx context.Context) error {
 	if r.File != "" {
 		r.path = snapshot.ResolveDataDir(r.File)
+		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.path), "..", "wal"))
 		return nil
 	}
-	moved, err := r.findMovedDatabases(ctx)
+	moved, err := host.FindMovedData(ctx, r.RootDir, r.replacedID, r.Overrides)
 	if err != nil {
-		if r.replacedID != 0 && r.runningMember(r.replacedID) == nil {
-			return fmt.Errorf("failed to search this host for the member's data directory; pass it with --file: %w", err)
-		}
-		return nil // The running member can still be compared.
+		// A running member can still be compared.
+		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable,
+			"This host could not be searched for a moved data directory: %v.", err))
+		return nil
 	}
 
 	// Directories from earlier repairs are never deleted, so they may still exist.
-	moved = slices.DeleteFunc(moved, func(m movedDatabase) bool {
-		if r.replacedID != 0 {
-			return m.memberID != r.replacedID
-		}
-		return len(r.repair.toReplace) > 0 && !slices.Contains(r.repair.toReplace, m.memberID)
+	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
+		return r.replacedID == 0 && len(r.repair.toReplace) > 0 && !slices.Contains(r.repair.toReplace, m.MemberID)
 	})
 	if len(moved) > 1 {
 		var choices []string
 		for _, m := range moved {
-			choices = append(choices, "--file="+cli.ShellQuote(m.path))
+			choices = append(choices, "--file="+cli.ShellQuote(m.Database))
 		}
 		return cli.UsageErrorf("this host has several data directories that were moved aside; pass one of these "+
 			"flags:\n  %s", strings.Join(choices, "\n  "))
 	}
 	if len(moved) == 1 {
-		r.replacedID, r.path = moved[0].memberID, moved[0].path
+		r.replacedID, r.path, r.walDir = moved[0].MemberID, moved[0].Database, moved[0].WALDir
 	}
 	return nil
 }

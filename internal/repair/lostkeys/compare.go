@@ -1,6 +1,7 @@
 package lostkeys
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -13,6 +14,9 @@ type loss struct {
 	// isConfirmed is false if the kept members may have applied the write and then
 	// compacted it.
 	isConfirmed bool
+	// firstAlikeRevision is the revision of the earliest write that the alignment
+	// cannot tell from this one. The reference may lack that write instead.
+	firstAlikeRevision int64
 }
 
 // A comparison is the result of compare.
@@ -85,12 +89,12 @@ func (g *gap) addAnchor(a anchor) {
 	}
 }
 
-// mayContain reports whether the write that the replaced member applied at
-// revision would be in the gap if the kept members had applied it too. An
-// anchor can be false, if a client wrote the same value to each side at
+// mayOverlap reports whether a write that the replaced member applied between
+// two of its revisions could be in the gap if the kept members applied it too.
+// An anchor can be false, if a client wrote the same value to each side at
 // different times, so the revision numbers have to agree with the anchors.
-func (g *gap) mayContain(revision int64) bool {
-	return revision > min(g.lastAnchorBefore, g.after) && revision <= max(g.firstAnchorAfter, g.upTo)
+func (g *gap) mayOverlap(first, last int64) bool {
+	return last > min(g.lastAnchorBefore, g.after) && first <= max(g.firstAnchorAfter, g.upTo)
 }
 
 // A comparer holds the temporary state of compare.
@@ -114,7 +118,7 @@ func compare(replaced *history, ref reference) comparison {
 
 	// The gaps can be located only now that all anchors are known.
 	for w, l := range c.losses {
-		if !slices.ContainsFunc(c.gaps, func(g *gap) bool { return g.mayContain(w.revision) }) {
+		if !slices.ContainsFunc(c.gaps, func(g *gap) bool { return g.mayOverlap(l.firstAlikeRevision, w.revision) }) {
 			l.isConfirmed = true
 			c.losses[w] = l
 		}
@@ -138,13 +142,17 @@ func (c *comparer) compareKey(key uint64, ours []write) {
 	// The reference has compacted none of the writes that follow one that it
 	// retains. completeAfter is its revision of such a common write.
 	var completeAfter int64 = math.MaxInt64
+	// firstRevisions holds the first revision of each content since the last anchor.
+	firstRevisions := map[uint64]int64{}
 	for i, match := range align(ours, theirs) {
 		w := ours[i]
+		firstRevisions[w.content] = cmp.Or(firstRevisions[w.content], w.revision)
 		switch {
 		case match != unmatched:
 			if w.content == tombstone || ourCounts[w.content] > 1 || theirCounts[w.content] > 1 {
 				continue // The pair may consist of two different writes.
 			}
+			clear(firstRevisions)
 			revision := theirs[match].revision
 			c.addAnchor(anchor{replacedRevision: w.revision, referenceRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
@@ -156,8 +164,9 @@ func (c *comparer) compareKey(key uint64, ours []write) {
 			// The write changed nothing.
 		default:
 			c.losses[w] = loss{
-				kind:        classify(w, ours[len(ours)-1], currentContent),
-				isConfirmed: completeAfter < w.revision,
+				kind:               classify(w, ours[len(ours)-1], currentContent),
+				isConfirmed:        completeAfter < w.revision,
+				firstAlikeRevision: firstRevisions[w.content],
 			}
 		}
 	}
@@ -195,7 +204,7 @@ func (c *comparer) addAnchor(a anchor) {
 func (c *comparer) findAbsentKeys() {
 	if c.deletionHorizon == math.MaxInt64 {
 		offset := c.lastAnchor.referenceRevision - c.lastAnchor.replacedRevision
-		c.deletionHorizon = c.replaced.compactRevision + max(offset, 0)
+		c.deletionHorizon = c.replaced.compactRevision + max(offset, 0) - 1
 	}
 	for key, writes := range c.ref.current.keys() {
 		if last := writes[len(writes)-1]; last.content != tombstone && len(c.replaced.writesTo(key)) == 0 {

@@ -42,6 +42,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 )
@@ -52,6 +53,8 @@ type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
 
+	// Overrides locates etcd's data on this host.
+	Overrides host.Overrides
 	// MemberID identifies the replaced member. If it is zero, Run chooses the
 	// member if only one is possible.
 	MemberID quorum.MemberID
@@ -90,6 +93,8 @@ type run struct {
 	// file. path is its database file, or empty to read the running member.
 	replacedID quorum.MemberID
 	path       string
+	// walDir is the directory of the write-ahead log that belongs to path.
+	walDir string
 	// keptIDs lists the members that may serve as the reference.
 	keptIDs []quorum.MemberID
 	// usedEarlierSnapshot is true if an earlier snapshot is part of the reference.
@@ -194,7 +199,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 // read from r.path, and learns the member's ID from it. It reports whether db
 // is known to hold every write that the member will ever have acknowledged.
 func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
-	wal, err := readWAL(r.walDir(), db.ConsistentIndex)
+	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
 		r.report.Warn(report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
 			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err))

@@ -87,7 +87,10 @@ func (r *run) describeReplacedMember(db *database) {
 // replacedName returns the words with which sentences refer to the replaced
 // member.
 func replacedName(result *report.LostKeys) string {
-	return cmp.Or(result.MemberName, result.MemberID, "the replaced member")
+	if result.MemberID == "" {
+		return "the replaced member"
+	}
+	return cmp.Or(result.MemberName, "member "+result.MemberID)
 }
 
 // print completes the report and writes it.
@@ -126,7 +129,7 @@ func summarize(r *report.Report) {
 		r.Summary = fmt.Sprintf("writes to %s may have been applied only by %s",
 			report.Plural(numUnconfirmed, "key"), name)
 	case r.Status == report.StatusInconclusive:
-		r.Summary = "the command did not complete, so keys may have been lost"
+		r.Summary = "the result is incomplete, so keys may have been lost"
 		return
 	default:
 		r.Summary = fmt.Sprintf("the kept members have every write that was found on %s", name)
@@ -171,6 +174,8 @@ func formatText(r *report.Report, opts textOptions) string {
 	if result := r.LostKeys; result != nil {
 		heading, table, advice = formatHeading(r, opts), formatKeys(result, opts), formatAdvice(result, opts)
 		switch {
+		case r.Status == report.StatusDivergent && !result.Keys[0].Confirmed:
+			verdict = "POSSIBLY LOST KEYS"
 		case r.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
 		case r.Status == report.StatusConsistent && result.Final:

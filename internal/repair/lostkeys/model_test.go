@@ -1,0 +1,246 @@
+package lostkeys
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"pgregory.net/rapid"
+
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+)
+
+// A store models the MVCC store of one member.
+type store struct {
+	// records holds every write that the member has ever applied.
+	records         []modelRecord
+	compactRevision int64
+}
+
+type modelRecord struct {
+	snapshot.Record
+	// isCommon is true if the other member applied the same write.
+	isCommon bool
+}
+
+func (s *store) revision() int64 { return int64(len(s.records)) + 1 }
+
+// get returns the key's current record, or nil if it does not exist.
+func (s *store) get(key string) *modelRecord {
+	for i, rec := range slices.Backward(s.records) {
+		if string(rec.Key) == key {
+			if rec.IsTombstone {
+				return nil
+			}
+			return &s.records[i]
+		}
+	}
+	return nil
+}
+
+// apply puts a key, or deletes it if value is empty. It returns the new record,
+// or nil if there was nothing to delete.
+func (s *store) apply(key, value string) *modelRecord {
+	rec := snapshot.Record{KV: kvcheck.KV{Key: []byte(key), ModRevision: s.revision() + 1}, IsTombstone: value == ""}
+	switch previous := s.get(key); {
+	case previous == nil && rec.IsTombstone:
+		return nil
+	case rec.IsTombstone:
+	case previous == nil:
+		rec.Value, rec.CreateRevision, rec.Version = []byte(value), rec.ModRevision, 1
+	default:
+		rec.Value, rec.CreateRevision, rec.Version = []byte(value), previous.CreateRevision, previous.Version+1
+	}
+	s.records = append(s.records, modelRecord{Record: rec})
+	return &s.records[len(s.records)-1]
+}
+
+// compact fails, as in etcd, for a revision that is compacted or in the future.
+func (s *store) compact(revision int64) {
+	if s.compactRevision < revision && revision <= s.revision() {
+		s.compactRevision = revision
+	}
+}
+
+// retained returns the records that are still in the database.
+func (s *store) retained() []modelRecord {
+	var retained []modelRecord
+	for i, rec := range s.records {
+		supersedes := func(later modelRecord) bool {
+			return string(later.Key) == string(rec.Key) && later.ModRevision <= s.compactRevision
+		}
+		if rec.ModRevision > s.compactRevision || !rec.IsTombstone && !slices.ContainsFunc(s.records[i+1:], supersedes) {
+			retained = append(retained, rec)
+		}
+	}
+	return retained
+}
+
+func (s *store) history() *history {
+	var h history
+	for _, rec := range s.retained() {
+		h.add(rec.Record)
+	}
+	h.finish(s.revision(), s.compactRevision)
+	return &h
+}
+
+func (s *store) keyValues() []*mvccpb.KeyValue {
+	var kvs []*mvccpb.KeyValue
+	for _, rec := range s.retained() {
+		kvs = append(kvs, &mvccpb.KeyValue{
+			Key: rec.Key, Value: rec.Value,
+			CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
+		})
+	}
+	return kvs
+}
+
+// A model holds the replaced member and a kept one, which apply the same log.
+type model struct {
+	replaced, kept store
+	// earlier is a snapshot of kept, or nil.
+	earlier *store
+}
+
+// newModel applies a script of space-separated steps to an empty model:
+//
+//	k=v       both members put k
+//	k=        both members delete k
+//	R:k=v     only the replaced member applies the write
+//	K:k=v     only the kept member applies the write
+//	compact   both members compact at the kept member's revision; also with K: or R:
+//	snapshot  the kept member's state becomes the earlier snapshot
+func newModel(script string) *model {
+	m := &model{}
+	for step := range strings.FieldsSeq(script) {
+		m.apply(step)
+	}
+	return m
+}
+
+func (m *model) apply(step string) {
+	stores := []*store{&m.replaced, &m.kept}
+	if rest, found := strings.CutPrefix(step, "R:"); found {
+		step, stores = rest, stores[:1]
+	} else if rest, found := strings.CutPrefix(step, "K:"); found {
+		step, stores = rest, stores[1:]
+	}
+
+	if step == "snapshot" {
+		m.earlier = &store{records: slices.Clone(m.kept.records), compactRevision: m.kept.compactRevision}
+		return
+	}
+	var written []*modelRecord
+	for _, s := range stores {
+		if key, value, isWrite := strings.Cut(step, "="); !isWrite {
+			s.compact(stores[len(stores)-1].revision())
+		} else if rec := s.apply(key, value); rec != nil {
+			written = append(written, rec)
+		}
+	}
+	for _, rec := range written {
+		rec.isCommon = len(written) == 2
+	}
+}
+
+func (m *model) compare() comparison {
+	ref := reference{current: m.kept.history()}
+	if m.earlier != nil {
+		ref.earlier = m.earlier.history()
+	}
+	return compare(m.replaced.history(), ref)
+}
+
+// drawModel generates the writes of a divergence, followed by those that the
+// kept member applies after the other has stopped.
+func drawModel(t *rapid.T, hasUniqueValues bool) *model {
+	mayCompact := rapid.Bool().Draw(t, "mayCompact")
+	var script []string
+	drawSteps := func(sides []string) {
+		for range rapid.IntRange(0, 30).Draw(t, "steps") {
+			side, key := rapid.SampledFrom(sides).Draw(t, "side"), rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
+			switch kind := rapid.IntRange(0, 11).Draw(t, "kind"); {
+			case kind == 11 && mayCompact:
+				script = append(script, sides[0]+"compact")
+			case kind == 10:
+				script = append(script, "snapshot")
+			case kind >= 7:
+				script = append(script, side+key+"=")
+			case hasUniqueValues:
+				script = append(script, fmt.Sprintf("%s%s=v%d", side, key, len(script)))
+			default:
+				script = append(script, fmt.Sprintf("%s%s=v%d", side, key, kind%2))
+			}
+		}
+	}
+	drawSteps(rapid.SampledFrom([][]string{{"", "", "", "R:", "K:"}, {"", "", "K:"}, {""}}).Draw(t, "divergence"))
+	drawSteps([]string{"K:"})
+	t.Log(strings.Join(script, " "))
+	return newModel(strings.Join(script, " "))
+}
+
+// has reports whether the member has ever applied a write to the key of rec for
+// which match is true.
+func (s *store) has(rec modelRecord, match func(modelRecord) bool) bool {
+	return slices.ContainsFunc(s.records, func(other modelRecord) bool {
+		return string(other.Key) == string(rec.Key) && match(other)
+	})
+}
+
+func isKeyListed(c comparison, rec modelRecord) bool {
+	for w := range c.losses {
+		if w.key == fingerprint(rec.Record).key {
+			return true
+		}
+	}
+	return false
+}
+
+func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := drawModel(t, true)
+		c := m.compare()
+		for _, rec := range m.replaced.retained() {
+			l, isListed := c.losses[fingerprint(rec.Record)]
+			isOwnDeletion := func(other modelRecord) bool { return other.IsTombstone && !other.isCommon }
+			switch {
+			case isListed && !l.isConfirmed && m.kept.compactRevision == 0:
+				t.Fatalf("revision %d is unconfirmed without a compaction", rec.ModRevision)
+			case rec.isCommon && l.isConfirmed && !(rec.IsTombstone && m.replaced.has(rec, isOwnDeletion)):
+				// Deletions are alike, so one may be listed in place of another.
+				t.Fatalf("revision %d is reported as lost, but both members applied it", rec.ModRevision)
+			case rec.isCommon:
+			case !rec.IsTombstone && !isListed:
+				t.Fatalf("the lost value at revision %d is not listed", rec.ModRevision)
+			case rec.IsTombstone && !isKeyListed(c, rec) &&
+				m.kept.get(string(rec.Key)) != nil && !m.kept.has(rec, isOwnDeletion):
+				t.Fatalf("the lost deletion at revision %d is not listed", rec.ModRevision)
+			}
+		}
+		if m.earlier != nil && !m.earlier.history().isEarlierStateOf(m.kept.history()) {
+			t.Fatal("a snapshot of the kept member is rejected")
+		}
+	})
+}
+
+func TestCompare_AgreesWithModelIfValuesRepeat(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := drawModel(t, false)
+		c := m.compare()
+		for _, rec := range m.replaced.retained() {
+			isListed := isKeyListed(c, rec)
+			isSame := func(other modelRecord) bool { return string(other.Value) == string(rec.Value) }
+			if !isListed && !rec.IsTombstone && !m.kept.has(rec, isSame) {
+				t.Fatalf("the value at revision %d is neither listed nor in the kept history", rec.ModRevision)
+			}
+			isOwn := func(other modelRecord) bool { return !other.isCommon }
+			if isListed && m.kept.compactRevision == 0 && !m.replaced.has(rec, isOwn) {
+				t.Fatalf("key %s is listed, but the kept member applied all writes to it", rec.Key)
+			}
+		}
+	})
+}
