@@ -29,10 +29,13 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	args := []string{
+		"repair", "lost-keys", "--wait=1s", "--endpoints=" + m2.ClientURL,
+		"--data-dir=" + m1.DataDir, "--state-dir=" + t.TempDir(),
+	}
 	expect := func(wantCode int, wantFinal bool, wantKeys []string, flags ...string) *report.Report {
 		t.Helper()
-		args := append([]string{"repair", "lost-keys", "--wait=1s", "--endpoints=" + m2.ClientURL}, flags...)
-		r, code := harness.RunReport(t, args...)
+		r, code := harness.RunReport(t, slices.Concat(args, flags)...)
 		if r.LostKeys == nil {
 			t.Fatalf("%q: the comparison failed: %+v", flags, r.InconclusiveReasons)
 		}
@@ -89,7 +92,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(nil, m1.Start(ctx))
 	must(m1.Client().Put(ctx, "/only-in-wal", "v"))
 	must(nil, m1.Kill())
-	r, code := harness.RunReport(t, "repair", "lost-keys", "--wait=1s", "--endpoints="+m2.ClientURL, "--file="+m1.DataDir)
+	r, code := harness.RunReport(t, append(args, "--file="+m1.DataDir)...)
 	if code != 3 || !r.HasCode(report.CodeWritesOnlyInWAL) {
 		t.Errorf("after a kill: exit %d with %+v, want 3 and %s", code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
 	}

@@ -74,6 +74,9 @@ const (
 	// CodeOtherMemberDiffers means that a member other than the replaced one differs
 	// from the majority.
 	CodeOtherMemberDiffers Code = "other_member_differs"
+	// CodeRepairStateIgnored means that the saved state of the repair is damaged,
+	// outdated or unreadable, and was not used.
+	CodeRepairStateIgnored Code = "repair_state_ignored"
 	// CodeValuesNotSaved means that the file for --save-values could not be written.
 	CodeValuesNotSaved Code = "values_not_saved"
 )

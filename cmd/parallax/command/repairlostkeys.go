@@ -68,6 +68,7 @@ Exit codes:
 		"maximum amount of data to read from a member per second, or 0 for no limit")
 	flags.BoolVarP(&opts.Verbose, "verbose", "v", false, "list all keys instead of the first 20")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
+	opts.Store.AddFlags(flags)
 	opts.Overrides.AddFlags(flags)
 	opts.RedactionFlags.AddFlags(flags)
 	opts.Target.AddFlags(flags, system)

@@ -20,6 +20,17 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
+// loadRepair sets r.repair. The command also works without the state of the
+// repair, so one that cannot be used is only a warning.
+func (r *run) loadRepair() {
+	state, err := r.Store.Load(cluster.ID(r.client.View().ClusterID))
+	if err != nil {
+		r.report.Warn(report.Noticef(report.CodeRepairStateIgnored, "The repair in progress was ignored: %v.", err))
+	} else if state != nil {
+		r.repair = state.Progress
+	}
+}
+
 // chooseFile sets r.path and r.walDir if the replaced member's database is on
 // this host.
 func (r *run) chooseFile(ctx context.Context) error {
@@ -38,7 +49,7 @@ func (r *run) chooseFile(ctx context.Context) error {
 
 	// Directories from earlier repairs are never deleted, so they may still exist.
 	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
-		return r.replacedID == 0 && len(r.repair.toReplace) > 0 && !slices.Contains(r.repair.toReplace, m.MemberID)
+		return r.replacedID == 0 && len(r.repair.ToReplace) > 0 && !slices.Contains(r.repair.ToReplace, m.MemberID)
 	})
 	if len(moved) > 1 {
 		var choices []string
@@ -71,8 +82,8 @@ func (r *run) chooseMembers(ctx context.Context) error {
 	}
 
 	if r.replacedID == 0 && r.path == "" {
-		if len(r.repair.toReplace) > 0 {
-			others = r.repair.toReplace
+		if len(r.repair.ToReplace) > 0 {
+			others = r.repair.ToReplace
 		}
 		if len(others) != 1 {
 			return r.ambiguousMemberError(others)
@@ -132,7 +143,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	view := r.client.View()
 	var voters []*cluster.Member
 	for _, m := range view.Members {
-		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repair.toReplace, m.ID) {
+		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repair.ToReplace, m.ID) {
 			voters = append(voters, m)
 		}
 	}
@@ -147,7 +158,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 		// Members that have copied their data from each other count as one vote.
 		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
 	case len(v.groups) == 0:
-	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repair.toReplace) > 0:
+	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repair.ToReplace) > 0:
 		// A repair may already have chosen members that are not a majority.
 		winner = 0
 	}

@@ -42,7 +42,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/repair/session"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 )
@@ -55,6 +57,8 @@ type Options struct {
 
 	// Overrides locates etcd's data on this host.
 	Overrides host.Overrides
+	// Store is the state directory, which is only read.
+	Store session.Store
 	// MemberID identifies the replaced member. If it is zero, Run chooses the
 	// member if only one is possible.
 	MemberID quorum.MemberID
@@ -88,7 +92,7 @@ type run struct {
 	report *report.Report
 
 	// repair is the zero value if this host knows of no repair in progress.
-	repair repairInProgress
+	repair repair.Progress
 	// replacedID is zero until the member is known, which it may never be for a
 	// file. path is its database file, or empty to read the running member.
 	replacedID quorum.MemberID
@@ -111,6 +115,9 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 
 	if err := o.Resolve(); err != nil {
 		return err
+	}
+	if err := o.Store.Resolve(o.System); err != nil {
+		return cli.UsageErrorf("--state-dir: %w", err)
 	}
 	r := &run{Options: o, progress: cli.NewProgress(stderr), replacedID: o.MemberID}
 	var err error
@@ -269,7 +276,7 @@ func (r *run) awaitReference(ctx context.Context, index uint64) (*cluster.Member
 // readEarlierSnapshot returns the history of the earlier snapshot. It returns
 // nil if there is none, or if it is not needed or not usable.
 func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
-	path := cmp.Or(r.EarlierSnapshot, r.repair.snapshotPath)
+	path := cmp.Or(r.EarlierSnapshot, r.repair.SnapshotDir)
 	if path == "" || current.compactRevision == 0 {
 		return nil
 	}

@@ -2,6 +2,7 @@ package lostkeys
 
 import (
 	"context"
+	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -16,6 +17,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/repair/session"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
@@ -324,6 +327,32 @@ func TestRun_FindsMovedDataDirectory(t *testing.T) {
 	f.expectGolden("two-moved-directories", 2)
 	if got := f.expectReport(1, "--id=8").LostKeys; got.Path != "/var/lib/etcd/member.8/snap/db" {
 		t.Errorf("result = %+v, want that of member 8", got)
+	}
+}
+
+func TestRun_UsesMembersAndSnapshotOfRepairInProgress(t *testing.T) {
+	t.Parallel()
+	// The repair keeps only A, which is not a majority, and replaces B.
+	f := newFixture(t, "a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", 1, 2)
+	state, err := json.Marshal(session.State{Schema: "parallax.repair/v2", ClusterID: 100, Progress: repair.Progress{
+		KnownMembers:   []repair.Member{{ID: 1}, {ID: 2}},
+		LastMemberList: []repair.ID{1, 2},
+		ToReplace:      []repair.ID{2},
+		SnapshotDir:    f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier),
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	statePath, stateDirFlag := filepath.Join(f.root, "state/64/state.json"), "--state-dir="+filepath.Join(f.root, "state")
+	writeFile(t, statePath, state)
+	f.writeMemberDir("var/lib/etcd/member.9", 9) // This is left from an earlier repair.
+	if got := f.expectReport(1, stateDirFlag).LostKeys; got.MemberID != "2" || len(got.Keys) != 1 {
+		t.Errorf("result = %+v, want one key of member 2", got)
+	}
+
+	writeFile(t, statePath, state[:10])
+	if r := f.expectReport(1, stateDirFlag, "--id=2", "--keep=A"); !r.HasCode(report.CodeRepairStateIgnored) {
+		t.Errorf("warnings = %v, want %s", r.Warnings, report.CodeRepairStateIgnored)
 	}
 }
 

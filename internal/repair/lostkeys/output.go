@@ -101,7 +101,7 @@ func (r *run) print(stdout io.Writer) error {
 	}
 	text := formatText(r.report, textOptions{
 		verbose:             r.Verbose,
-		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repair.toReplace) > 0,
+		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repair.ToReplace) > 0,
 		usedEarlierSnapshot: r.usedEarlierSnapshot,
 	})
 	_, err := io.WriteString(stdout, text)
