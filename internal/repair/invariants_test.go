@@ -6,28 +6,28 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// checkInvariants returns a description of the first invariant that plan
-// violates, or "" if there is none. state is the state that plan was made for.
-func (o *simulatedOperator) checkInvariants(state ClusterState, plan Plan) string {
-	for _, check := range []func(*ClusterState, Plan) string{
-		checkStopComesFirst,
-		checkQuorumLossIsDeclared,
-		checkNumbering,
-		checkLostKeys,
-		o.checkPreconditions,
-		o.checkControllers,
-		o.checkOutage,
-	} {
-		if violation := check(&state, plan); violation != "" {
-			return violation
-		}
-	}
-	return ""
+// An invariant describes how plan, which was made for the given state, violates
+// it. It returns "" if there is no violation.
+type invariant func(*simulatedOperator, *ClusterState, Plan) string
+
+var allInvariants = []invariant{
+	checkStopComesFirst,
+	checkQuorumLossIsDeclared,
+	checkNumbering,
+	checkLostKeys,
+	checkKeptMemberIsReachable,
+	checkBackups,
+	checkAgreementPrecedesRemoval,
+	checkControllers,
+	checkOutage,
 }
 
 // checkStopComesFirst checks that only a snapshot and a leadership transfer
 // delay the stop of a replaced member that the quorum can do without.
-func checkStopComesFirst(s *ClusterState, plan Plan) string {
+func checkStopComesFirst(_ *simulatedOperator, s *ClusterState, plan Plan) string {
+	if len(s.Rebootstrapped) > 0 && plan.NextStep.Action != ActionStop {
+		return "a member keeps serving clients as a separate cluster"
+	}
 	numReachable := countMembers(s.Members, func(m Member) bool { return m.isVoter() && m.Reachable })
 	isServing := s.hasMember(func(m Member) bool { return s.isReplaced(m) && m.Reachable })
 	if !isServing || !s.keptHaveQuorum() || !quorum.IsMajority(numReachable-1, s.numVoters()) {
@@ -53,7 +53,7 @@ func checkStopComesFirst(s *ClusterState, plan Plan) string {
 
 // checkQuorumLossIsDeclared checks that a step allows quorum loss if and only if
 // it has to, and that a restart never needs to if the cluster is large enough.
-func checkQuorumLossIsDeclared(s *ClusterState, plan Plan) string {
+func checkQuorumLossIsDeclared(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 	restoreLosesQuorum := func(step Step) bool { return step.Action == ActionRestoreConfig && step.AllowsQuorumLoss }
 	peerURLs := map[string]bool{}
 	for _, m := range s.Progress.KnownMembers {
@@ -92,7 +92,7 @@ func listedSteps(plan Plan) []Step {
 
 // checkNumbering checks that the listed steps are numbered consecutively, and
 // include no scans or waits.
-func checkNumbering(_ *ClusterState, plan Plan) string {
+func checkNumbering(_ *simulatedOperator, _ *ClusterState, plan Plan) string {
 	for i, step := range listedSteps(plan) {
 		if step.Action == ActionFullScan || step.Action == ActionWaitForSync {
 			return "a scan or a wait is listed as a step"
@@ -106,7 +106,7 @@ func checkNumbering(_ *ClusterState, plan Plan) string {
 
 // checkLostKeys checks that a key is reported if and only if one of its values
 // is stored only on replaced members. In the model, each group has its own value.
-func checkLostKeys(s *ClusterState, plan Plan) string {
+func checkLostKeys(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 	isNotReplaced := func(id ID) bool { return !slices.Contains(plan.Replace, id) }
 	for _, d := range s.Divergences {
 		isLost := slices.ContainsFunc(d.Groups, func(group []ID) bool {
@@ -119,42 +119,49 @@ func checkLostKeys(s *ClusterState, plan Plan) string {
 	return ""
 }
 
-// checkPreconditions checks what must have happened before the next step.
-func (o *simulatedOperator) checkPreconditions(s *ClusterState, plan Plan) string {
-	next := plan.NextStep
-	needsKeptMember := []Action{ActionDisarmAlarm, ActionRemove, ActionAddLearner, ActionPromoteLearner}
-	if slices.Contains(needsKeptMember, next.Action) && !s.hasMember(s.isKeptAndReachable) {
+// checkKeptMemberIsReachable checks that a request to etcd has a recipient.
+func checkKeptMemberIsReachable(_ *simulatedOperator, s *ClusterState, plan Plan) string {
+	requests := []Action{ActionDisarmAlarm, ActionRemove, ActionAddLearner, ActionPromoteLearner}
+	if slices.Contains(requests, plan.NextStep.Action) && !s.hasMember(s.isKeptAndReachable) {
 		return "the step needs a reachable kept member, and there is none"
 	}
+	return ""
+}
+
+func removesVoter(s *ClusterState, step Step) bool {
+	return step.Action == ActionRemove && s.findMember(hasID(step.Member)).isVoter()
+}
+
+// checkBackups checks that snapshots and copies precede the steps that rely on
+// them.
+func checkBackups(o *simulatedOperator, s *ClusterState, plan Plan) string {
 	if start := plan.PairedStart(); start != nil && !slices.Contains(o.backedUpInAdvance, start.Member) {
 		return "a data directory has to be copied during a write outage"
 	}
-
-	removesVoter := next.Action == ActionRemove && slices.Contains(plan.Replace, next.Member) &&
-		s.findMember(hasID(next.Member)).isVoter()
-	stopsDivergent := next.Action == ActionStop && next.Reason == ReasonReplacedRunning
+	needsSnapshot := removesVoter(s, plan.NextStep) || plan.NextStep.Reason == ReasonReplacedRunning
 	hasSnapshot := slices.ContainsFunc(o.snapshotSources, func(id ID) bool { return slices.Contains(plan.Keep, id) })
-	if (removesVoter || stopsDivergent) && s.hasMember(s.isKeptAndReachable) && !hasSnapshot {
+	if needsSnapshot && s.hasMember(s.isKeptAndReachable) && !hasSnapshot {
 		return "a member is stopped or removed without a snapshot of a kept member"
 	}
-	if removesVoter && !o.reachableKeptMembersAgree(s) {
+	return ""
+}
+
+// checkAgreementPrecedesRemoval checks that a voter is removed only if the
+// reachable kept members really have the same data, whatever the scans found.
+func checkAgreementPrecedesRemoval(o *simulatedOperator, s *ClusterState, plan Plan) string {
+	first := s.findMember(s.isKeptAndReachable)
+	disagrees := func(m Member) bool {
+		return s.isKeptAndReachable(m) && !agreeOnCommonLog(o.runningData(m.ID), o.runningData(first.ID))
+	}
+	if removesVoter(s, plan.NextStep) && s.hasMember(disagrees) {
 		return "a voter is removed although the kept members disagree"
 	}
 	return ""
 }
 
-// reachableKeptMembersAgree reports whether the reachable kept members really
-// have the same data, regardless of what the scans have found.
-func (o *simulatedOperator) reachableKeptMembersAgree(s *ClusterState) bool {
-	first := s.findMember(s.isKeptAndReachable)
-	return !s.hasMember(func(m Member) bool {
-		return s.isKeptAndReachable(m) && !agreeOnCommonLog(o.runningData(m.ID), o.runningData(first.ID))
-	})
-}
-
 // checkControllers checks that the controllers are mentioned only if they exist,
 // and that they are stopped while the operator decides or a member is replaced.
-func (o *simulatedOperator) checkControllers(_ *ClusterState, plan Plan) string {
+func checkControllers(o *simulatedOperator, _ *ClusterState, plan Plan) string {
 	concernsControllers := func(step Step) bool {
 		return step.Action == ActionStopControllers || step.Action == ActionStartControllers
 	}
@@ -175,7 +182,7 @@ func (o *simulatedOperator) checkControllers(_ *ClusterState, plan Plan) string 
 
 // checkOutage checks that the plan reports a loss of quorum, and names a member
 // that has just failed to start.
-func (o *simulatedOperator) checkOutage(s *ClusterState, plan Plan) string {
+func checkOutage(o *simulatedOperator, s *ClusterState, plan Plan) string {
 	if s.hasLeader() && plan.Outage != nil {
 		return "the plan reports an outage although the cluster has a leader"
 	}

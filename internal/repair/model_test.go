@@ -354,7 +354,7 @@ func hostPeerURL(hostIndex int) string { return fmt.Sprintf("https://10.0.0.%d:2
 
 func hostMemberName(hostIndex int) string { return fmt.Sprintf("e%d", hostIndex+1) }
 
-// observeState returns the state that a run of diagnose would observe. A short
+// observeState returns the state that a run would observe. A short
 // run may miss a divergence. Occasionally, a running member does not respond in
 // time or is behind.
 func (c *clusterModel) observeState(isShortRun bool) ClusterState {

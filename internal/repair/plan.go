@@ -233,7 +233,7 @@ func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
 
 // PairedStart returns the start step that ends the write outage caused by the
 // next step, or nil. The two steps are printed together, so that the outage
-// does not have to last for another run of diagnose.
+// does not have to last for another run.
 func (p *Plan) PairedStart() *Step {
 	if p.NextStep.Action != ActionStop || !p.NextStep.PausesWrites || len(p.LaterSteps) == 0 {
 		return nil
@@ -247,7 +247,7 @@ func (p *Plan) PairedStart() *Step {
 
 // canRollBack reports whether step can be undone safely. Starting a member
 // cannot: it may since have voted and acknowledged entries that the copy of its
-// data lacks.
+// data does not contain.
 func (s *ClusterState) canRollBack(step Step) bool {
 	switch step.Action {
 	case ActionMoveLeader, ActionAddLearner, ActionStartLearner:
@@ -259,7 +259,7 @@ func (s *ClusterState) canRollBack(step Step) bool {
 }
 
 // choicesFor returns the flags with which the operator can report an outcome of
-// step that diagnose cannot observe by itself.
+// step that a run cannot observe.
 func (s *ClusterState) choicesFor(step Step) []Choice {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:

@@ -42,7 +42,7 @@ import (
 // ID is an etcd member ID.
 type ID = quorum.MemberID
 
-// Member describes an etcd member as observed by one run of diagnose.
+// Member describes an etcd member as observed by one run.
 type Member struct {
 	ID ID `json:"id"`
 	// Name is empty if the member was added but has never started.
@@ -120,8 +120,8 @@ func (d Divergence) hasSameGroups(other Divergence) bool {
 	return true
 }
 
-// ClusterState is the input to [NewPlan]. It combines what the current run of
-// diagnose observed, the operator's flags, and the progress of earlier runs.
+// ClusterState is the input to [NewPlan]. It combines what the current run
+// observed, the operator's flags, and the progress of earlier runs.
 type ClusterState struct {
 	// Members is the cluster's member list.
 	Members []Member
@@ -189,7 +189,7 @@ type SnapshotTransfer struct {
 	To   ID `json:"to"`
 }
 
-// Progress is the state of a repair that is persisted between runs of diagnose.
+// Progress is the state of a repair that is persisted between runs.
 // It is needed because the cluster itself does not remember, for example, that
 // a removed member has yet to be added again. It contains no keys or values.
 type Progress struct {
@@ -383,12 +383,12 @@ const (
 )
 
 // isNumbered reports whether a step with this action is listed and counted in a
-// plan. Scans and waits change nothing, and the caller performs them unasked.
+// plan. Scans and waits change nothing, and the caller performs them itself.
 func (a Action) isNumbered() bool {
 	return a != ActionFullScan && a != ActionWaitForSync && a != ActionDone
 }
 
-// needsConfirmation reports whether only the operator can tell that a step with
+// needsConfirmation reports whether only the operator knows whether a step with
 // this action has been performed.
 func (a Action) needsConfirmation() bool {
 	switch a {

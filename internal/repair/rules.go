@@ -60,7 +60,7 @@ func (s *ClusterState) nextStep(rules []rule) Step {
 	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
 }
 
-// withRequirements returns step with the fields set that say what the operator
+// withRequirements returns step with the fields set that specify what the operator
 // has to confirm, before and after performing it.
 func (s *ClusterState) withRequirements(step Step) Step {
 	step.NeedsConfirmation = step.Action.needsConfirmation()

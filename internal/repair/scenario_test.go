@@ -29,9 +29,9 @@ import (
 //	    Names a member that lost its data and bootstrapped a new cluster.
 //	diverge [subject=/a] [values=(a,missing)]
 //	    Adds a divergence, with one group of agreeing members per input line.
-//	    The values are those that the groups have for the key.
+//	    The values are the groups' values for the key.
 //	consistent [short-run]
-//	    Clears all divergences. With short-run, diagnose did not run for long
+//	    Clears all divergences. With short-run, the run did not last long
 //	    enough to confirm a divergence in revisions or leases.
 //	scan-misses-divergences
 //	    Makes the following scans too short to find any divergence.

@@ -18,8 +18,9 @@ var (
 // random mistakes along the way.
 type simulatedOperator struct {
 	*clusterModel
-	rules    []rule
-	progress Progress
+	rules      []rule
+	invariants []invariant
+	progress   Progress
 
 	// commands lists the commands that the operator has run so far.
 	commands []printedCommand
@@ -36,7 +37,7 @@ type simulatedOperator struct {
 	// trace describes what has happened, for failure messages.
 	trace []string
 
-	// fullScanRequested is true if the next run of diagnose compares all keys.
+	// fullScanRequested is true if the next run compares all keys.
 	fullScanRequested bool
 	// confirmedStep is the number that the next run is given with --done.
 	confirmedStep int
@@ -124,6 +125,7 @@ func newSimulatedOperator(c *clusterModel, majorityCorrupted bool) *simulatedOpe
 	return &simulatedOperator{
 		clusterModel:      c,
 		rules:             repairRules,
+		invariants:        allInvariants,
 		failedStarts:      map[ID]int{},
 		majorityCorrupted: majorityCorrupted,
 	}
@@ -131,8 +133,8 @@ func newSimulatedOperator(c *clusterModel, majorityCorrupted bool) *simulatedOpe
 
 // simulateLongOutage stops the member on h until it is too far behind to catch
 // up from the log. Its data may become lost or unusable. Otherwise, if
-// restartUnnoticed is true, the member starts again before the first run of
-// diagnose, and etcd forgets the resulting snapshot transfer.
+// restartUnnoticed is true, the member starts again before the first run,
+// and etcd forgets the resulting snapshot transfer.
 func (c *clusterModel) simulateLongOutage(h *modelHost, restartUnnoticed bool) {
 	// The member may restart by itself before its data has been inspected.
 	h.autoStart = c.oneIn(4)
@@ -210,8 +212,10 @@ func (o *simulatedOperator) runRepair() (failure string) {
 		o.progress = progress
 		state.Progress = progress
 		o.readPlan(plan)
-		if violation := o.checkInvariants(state, plan); violation != "" {
-			return violation
+		for _, check := range o.invariants {
+			if violation := check(o, &state, plan); violation != "" {
+				return violation
+			}
 		}
 		o.lastFailedStart = 0
 
@@ -226,8 +230,7 @@ func (o *simulatedOperator) runRepair() (failure string) {
 	return "the repair does not finish"
 }
 
-// letTimePass simulates the writes, delays and crashes between two runs of
-// diagnose.
+// letTimePass simulates the writes, delays and crashes between two runs.
 func (o *simulatedOperator) letTimePass() {
 	o.acceptWrites(o.rng.IntN(3))
 	o.now = o.now.Add(time.Duration(o.rng.IntN(180)) * time.Second)
@@ -238,7 +241,7 @@ func (o *simulatedOperator) letTimePass() {
 	o.advanceCrashLoops()
 }
 
-// observeForPlanning returns the state that diagnose would pass to the planner.
+// observeForPlanning returns the state that a run would pass to the planner.
 // needsRepair is false if no repair is in progress and the run found nothing.
 func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepair bool) {
 	isShortRun := !o.fullScanRequested && (len(o.progress.ToReplace) > 0 || o.oneIn(2))
@@ -248,7 +251,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 		return state, false
 	}
 
-	// Without a reachable member, diagnose uses the last known member list.
+	// Without a reachable member, a run uses the last known member list.
 	if !state.hasMember(Member.isReachable) {
 		members := o.progress.LastKnownMembers()
 		for i, known := range members {
@@ -440,7 +443,7 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 		slices.ContainsFunc(h.movedAside, func(data *dataDir) bool { return data.memberID == stop.Member })
 }
 
-// applyChoice runs diagnose again with the flags of choice.
+// applyChoice plans again with the flags of choice.
 func (o *simulatedOperator) applyChoice(state ClusterState, choice Choice) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
@@ -454,7 +457,7 @@ func (o *simulatedOperator) applyChoice(state ClusterState, choice Choice) {
 	o.rerunWithFlags(keep, stopped)
 }
 
-// rerunWithFlags simulates a run of diagnose with --keep and --stopped.
+// rerunWithFlags simulates a run with --keep and --stopped.
 func (o *simulatedOperator) rerunWithFlags(keep, stopped []ID) {
 	state := o.observeState(false)
 	state.Progress = o.progress
@@ -481,7 +484,7 @@ func (o *simulatedOperator) rerunWithFlags(keep, stopped []ID) {
 	}
 }
 
-// chooseSurvivors runs diagnose with --keep for a set of members that agree. It
+// chooseSurvivors plans with --keep for a set of members that agree. It
 // chooses the set that is missing the fewest writes that must survive, and
 // among those the largest. If inspectFiles is true, it also considers the data
 // of members that are down.
@@ -658,7 +661,7 @@ func (o *simulatedOperator) findLeftover() string {
 // Despite crashes and operator mistakes, every simulated repair must end with
 // all members running and consistent. Every write that a quorum had must be on
 // all members, and every other acknowledged write in a directory that was moved
-// aside. Every plan along the way must pass checkInvariants.
+// aside. Every plan along the way must satisfy allInvariants.
 func TestNewPlan_SimulatedRepairsPreserveWrites(t *testing.T) {
 	const maxTraces, maxTraceLines = 3, 60
 	failures := map[string]int{}
@@ -759,52 +762,94 @@ func TestNewPlan_KeepsStepNumbersStable(t *testing.T) {
 	}
 }
 
-// Omitting any rule, or giving certain rules a higher priority, must make some
-// simulated repair fail that otherwise succeeds. One rule is exempt, because it
-// concerns revisions and leases, which are not simulated. Snapshot transfers
-// are hidden from the planner, which would otherwise make up for a missing rule
-// by also replacing the members that received corrupt data.
-func TestRepairRules_EachRuleIsNecessary(t *testing.T) {
-	simulate := func(seed uint64, rules []rule, skipPromotionCheck bool) string {
-		o := newRandomIncident(seed)
-		o.rules = rules
-		o.skipPromotionCheck = skipPromotionCheck
-		o.hideTransfers = true
-		return o.runRepair()
+// A mutant is a faulty variant of the repair procedure.
+type mutant struct {
+	name               string
+	rules              []rule
+	skipPromotionCheck bool
+	// invariant is the invariant that exposes the mutant. If it is nil, the
+	// repair itself has to go wrong. The other invariants are disabled, because
+	// they could flag a side effect and prove nothing about the rule.
+	invariant invariant
+}
+
+// simulate runs one repair with m. Snapshot transfers are hidden from the
+// planner, which would otherwise make up for a missing rule by also replacing
+// the members that received corrupt data.
+func (m mutant) simulate(seed uint64) (failure string) {
+	o := newRandomIncident(seed)
+	o.rules = m.rules
+	o.skipPromotionCheck = m.skipPromotionCheck
+	o.hideTransfers = true
+	o.invariants = []invariant{checkKeptMemberIsReachable}
+	if m.invariant != nil {
+		o.invariants = append(o.invariants, m.invariant)
 	}
-	expectFailure := func(mutant string, rules []rule, skipPromotionCheck bool) {
+	return o.runRepair()
+}
+
+// mutantsWithoutOneRule returns one mutant for each rule that the simulation
+// exercises.
+func mutantsWithoutOneRule() []mutant {
+	exposedBy := map[string]invariant{
+		"stop rebootstrapped member":      checkStopComesFirst,
+		"save snapshot before early stop": checkBackups,
+		"move leader before early stop":   checkStopComesFirst,
+		"stop replaced member early":      checkStopComesFirst,
+		"stop controllers":                checkControllers,
+		"save snapshot":                   checkBackups,
+		"back up data directory":          checkBackups,
+	}
+	var mutants []mutant
+	for i, r := range repairRules {
+		// This rule concerns revisions and leases, which are not simulated.
+		if r.name == "confirm that divergence persists" {
+			continue
+		}
+		rules := slices.Delete(slices.Clone(repairRules), i, i+1)
+		mutants = append(mutants, mutant{name: "omit " + r.name, rules: rules, invariant: exposedBy[r.name]})
+	}
+	return mutants
+}
+
+// mutantWithMovedRule returns a mutant in which the named rule directly precedes
+// the rule named before.
+func mutantWithMovedRule(name, before string, exposedBy invariant) mutant {
+	rules := slices.Clone(repairRules)
+	indexOf := func(name string) int { return slices.IndexFunc(rules, func(r rule) bool { return r.name == name }) }
+	i := indexOf(name)
+	moved := rules[i]
+	rules = slices.Delete(rules, i, i+1)
+	rules = slices.Insert(rules, indexOf(before), moved)
+	return mutant{name: fmt.Sprintf("move %q before %q", name, before), rules: rules, invariant: exposedBy}
+}
+
+// Omitting a rule, or changing the priority of certain rules, must make some
+// simulated repair fail that otherwise succeeds.
+func TestRepairRules_EachRuleIsNecessary(t *testing.T) {
+	mutants := append(mutantsWithoutOneRule(),
+		mutant{name: "promote without a comparison", rules: repairRules, skipPromotionCheck: true},
+		mutantWithMovedRule("start kept member for quorum", "stop rebootstrapped member", nil),
+		mutantWithMovedRule("request full scan", "save snapshot before early stop", checkStopComesFirst),
+		mutantWithMovedRule("request full scan", "start remaining kept members", checkAgreementPrecedesRemoval),
+		mutantWithMovedRule("stop replaced member early", "move leader before early stop", checkStopComesFirst),
+		mutantWithMovedRule("ask operator to choose members", "stop controllers", checkControllers),
+		mutantWithMovedRule("restore configuration", "promote learner", checkQuorumLossIsDeclared),
+		mutantWithMovedRule("start controllers", "remove stopped member", checkControllers),
+	)
+	original := mutant{rules: repairRules}
+	isExposed := func(m mutant) bool {
 		for seed := uint64(1); seed <= 20_000; seed++ {
-			failure := simulate(seed, rules, skipPromotionCheck)
-			if failure != "" && simulate(seed, repairRules, false) == "" {
-				t.Logf("%s: %s, seed %d", mutant, failure, seed)
-				return
+			if failure := m.simulate(seed); failure != "" && original.simulate(seed) == "" {
+				t.Logf("%s: %s, seed %d", m.name, failure, seed)
+				return true
 			}
 		}
-		t.Errorf("%s: no repair fails", mutant)
+		return false
 	}
-	rulesWithout := func(i int) []rule { return slices.Delete(slices.Clone(repairRules), i, i+1) }
-
-	for i, r := range repairRules {
-		if r.name != "confirm that divergence persists" {
-			expectFailure("omitting "+r.name, rulesWithout(i), false)
+	for _, m := range mutants {
+		if !isExposed(m) {
+			t.Errorf("%s: no repair fails", m.name)
 		}
-	}
-	expectFailure("promoting without a comparison", repairRules, true)
-
-	indexOf := func(name string) int {
-		return slices.IndexFunc(repairRules, func(r rule) bool { return r.name == name })
-	}
-	for _, move := range []struct{ name, before string }{
-		{"start kept member for quorum", "stop rebootstrapped member"},
-		{"request full scan", "save snapshot before early stop"},
-		{"stop replaced member early", "move leader before early stop"},
-		{"remove stopped member", "request full scan"},
-		{"ask operator to choose members", "stop controllers"},
-		{"restore configuration", "promote learner"},
-		{"start controllers", "remove stopped member"},
-	} {
-		i := indexOf(move.name)
-		rules := slices.Insert(rulesWithout(i), indexOf(move.before), repairRules[i])
-		expectFailure(fmt.Sprintf("moving %s before %s", move.name, move.before), rules, false)
 	}
 }
