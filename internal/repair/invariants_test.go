@@ -18,6 +18,7 @@ var allInvariants = []invariant{
 	checkKeptMemberIsReachable,
 	checkBackups,
 	checkAgreementPrecedesRemoval,
+	checkDecisionIsPossible,
 	checkControllers,
 	checkOutage,
 }
@@ -51,8 +52,9 @@ func checkStopComesFirst(_ *simulatedOperator, s *ClusterState, plan Plan) strin
 	return "a divergent member keeps serving clients although quorum allows stopping it"
 }
 
-// checkQuorumLossIsDeclared checks that a step allows quorum loss if and only if
-// it has to, and that a restart never needs to if the cluster is large enough.
+// checkQuorumLossIsDeclared checks that a step allows quorum loss if and only
+// if it has to, and that a restart never needs to if the cluster is large
+// enough.
 func checkQuorumLossIsDeclared(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 	restoreLosesQuorum := func(step Step) bool { return step.Action == ActionRestoreConfig && step.AllowsQuorumLoss }
 	peerURLs := map[string]bool{}
@@ -105,7 +107,8 @@ func checkNumbering(_ *simulatedOperator, _ *ClusterState, plan Plan) string {
 }
 
 // checkLostKeys checks that a key is reported if and only if one of its values
-// is stored only on replaced members. In the model, each group has its own value.
+// is stored only on replaced members. In the model, each group has its own
+// value.
 func checkLostKeys(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 	isNotReplaced := func(id ID) bool { return !slices.Contains(plan.Replace, id) }
 	for _, d := range s.Divergences {
@@ -159,8 +162,24 @@ func checkAgreementPrecedesRemoval(o *simulatedOperator, s *ClusterState, plan P
 	return ""
 }
 
-// checkControllers checks that the controllers are mentioned only if they exist,
-// and that they are stopped while the operator decides or a member is replaced.
+// checkDecisionIsPossible checks that the operator is not asked to choose among
+// the running members while there is none and one could be started.
+func checkDecisionIsPossible(_ *simulatedOperator, s *ClusterState, plan Plan) string {
+	canStart := s.hasMember(func(m Member) bool { return s.isKept(m) && !slices.Contains(s.Progress.Stopped, m.ID) })
+	isAnyRunning := s.hasMember(func(m Member) bool { return !m.isDown() })
+	if isDecision(plan.NextStep) && canStart && !isAnyRunning {
+		return "the operator has to decide while no member is running"
+	}
+	return ""
+}
+
+func isDecision(step Step) bool {
+	return step.Action == ActionInspectDataDir || step.Action == ActionChooseSurvivors
+}
+
+// checkControllers checks that the controllers are mentioned only if they
+// exist, and that they are stopped while the operator decides or a member is
+// replaced.
 func checkControllers(o *simulatedOperator, _ *ClusterState, plan Plan) string {
 	concernsControllers := func(step Step) bool {
 		return step.Action == ActionStopControllers || step.Action == ActionStartControllers
@@ -173,8 +192,7 @@ func checkControllers(o *simulatedOperator, _ *ClusterState, plan Plan) string {
 	}
 
 	next := plan.NextStep
-	isDecision := next.Action == ActionInspectDataDir || next.Action == ActionChooseSurvivors
-	if (isDecision || next.Reason == ReasonReplacedStopped) && !o.controllersStopped {
+	if (isDecision(next) || next.Reason == ReasonReplacedStopped) && !o.controllersStopped {
 		return "the controllers keep running while they may read divergent data"
 	}
 	return ""

@@ -476,8 +476,8 @@ type printedCommand struct {
 // A command that concerns no particular host runs on the first one.
 func (p printedCommand) intendedHost() int { return max(p.hostIndex, 0) }
 
-// runCommand runs cmd on the given host. Like the real commands, it first checks
-// that the host has the data of the right member.
+// runCommand runs cmd on the given host. Like the real commands, it first
+// checks that the host has the data of the right member.
 func (c *clusterModel) runCommand(cmd printedCommand, hostIndex int) {
 	h := c.hosts[hostIndex]
 	switch cmd.Action {

@@ -154,8 +154,8 @@ func (s *ClusterState) outage() *Outage {
 	return outage
 }
 
-// addOperatorGuidance adds the warnings, choices and requirements that are shown
-// only for the next step.
+// addOperatorGuidance adds the warnings, choices and requirements that are
+// shown only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	if precedesDataLoss && s.QuorumCaveat != "" && s.replacedMayHaveUniqueData() {
@@ -172,8 +172,8 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	}
 }
 
-// unresolvedSubjects returns the distinct subjects of the unresolved divergences
-// that the current run found.
+// unresolvedSubjects returns the distinct subjects of the unresolved
+// divergences that the current run found.
 func (s *ClusterState) unresolvedSubjects() []string {
 	var subjects []string
 	for _, d := range s.Divergences {
@@ -219,9 +219,9 @@ func (s *ClusterState) reportDataLoss(plan *Plan) {
 	plan.Overwritten = s.Progress.Overwritten
 }
 
-// leavesMinimalQuorum reports whether stopping the given member leaves exactly a
-// quorum of active voters, so that no further member may fail. It returns false
-// if the member is not an active voter anyway.
+// leavesMinimalQuorum reports whether stopping the given member leaves exactly
+// a quorum of active voters, so that no further member may fail. It returns
+// false if the member is not an active voter anyway.
 func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
 	remaining := countMembers(s.Members, func(m Member) bool { return m.isActiveVoter() && m.ID != toStop })
 	if remaining == countMembers(s.Members, Member.isActiveVoter) {
@@ -335,8 +335,8 @@ func (s *ClusterState) survivorChoices(step Step) []Choice {
 	return append(withInspected, withoutInspected...)
 }
 
-// agreeingSets partitions the running kept members into sets that agree on every
-// unresolved divergence.
+// agreeingSets partitions the running kept members into sets that agree on
+// every unresolved divergence.
 func (s *ClusterState) agreeingSets() [][]ID {
 	var (
 		sets       [][]ID

@@ -101,8 +101,8 @@ const (
 	ReasonAllAgree Reason = "all_agree"
 )
 
-// A Warning identifies a circumstance that the operator has to know about before
-// a step is performed.
+// A Warning identifies a circumstance that the operator has to know about
+// before a step is performed.
 type Warning string
 
 const (
@@ -132,7 +132,8 @@ const (
 type Outcome string
 
 const (
-	// OutcomeFileMatches means that the inspected database agrees with the members.
+	// OutcomeFileMatches means that the inspected database agrees with the
+	// members.
 	OutcomeFileMatches Outcome = "file_matches"
 	// OutcomeMembersCorrect means that the operator has decided that the members
 	// have the correct data.
@@ -140,7 +141,8 @@ const (
 	// OutcomeKeysRewritten means that the members agree because clients have
 	// rewritten the divergent keys.
 	OutcomeKeysRewritten Outcome = "keys_rewritten"
-	// OutcomeMemberStopped means that the step's member will not restart on its own.
+	// OutcomeMemberStopped means that the step's member will not restart on its
+	// own.
 	OutcomeMemberStopped Outcome = "member_stopped"
 	// OutcomeStartFailed means that the step's member cannot be started.
 	OutcomeStartFailed Outcome = "start_failed"

@@ -83,8 +83,8 @@ func (m Member) isVoter() bool { return !m.IsLearner }
 func (m Member) isRunningVoter() bool { return m.isVoter() && !m.isDown() }
 
 // Divergence describes one key, lease or revision on which members disagree. It
-// holds what a plan needs to know about a verify.Divergence. [Progress] persists
-// only its Groups.
+// holds what a plan needs to know about a verify.Divergence. [Progress]
+// persists only its Groups.
 type Divergence struct {
 	// Subject names what the members disagree on. It may contain a key name and
 	// is therefore not persisted. It is empty if only an earlier run found the

@@ -60,8 +60,8 @@ func (s *ClusterState) nextStep(rules []rule) Step {
 	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
 }
 
-// withRequirements returns step with the fields set that specify what the operator
-// has to confirm, before and after performing it.
+// withRequirements returns step with the fields set that specify what the
+// operator has to confirm, before and after performing it.
 func (s *ClusterState) withRequirements(step Step) Step {
 	step.NeedsConfirmation = step.Action.needsConfirmation()
 	switch step.Action {
@@ -106,8 +106,8 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// confirmDivergence requests a longer run if all keys are now equal, but the run
-// was too short to determine whether a replaced member still diverges in
+// confirmDivergence requests a longer run if all keys are now equal, but the
+// run was too short to determine whether a replaced member still diverges in
 // revisions or leases.
 func (s *ClusterState) confirmDivergence() *Step {
 	m := s.findMember(s.isReplaced)
@@ -121,8 +121,8 @@ func (s *ClusterState) confirmDivergence() *Step {
 // Every write that the member acknowledges may be lost, so the rule does not
 // wait for a full scan, the controllers, or a decision about other members.
 //
-// The later scan may show that the kept members disagree too. No data is lost by
-// then: the stopped member's database serves as a tiebreaker, and nothing is
+// The later scan may show that the kept members disagree too. No data is lost
+// by then: the stopped member's database serves as a tiebreaker, and nothing is
 // removed until the disagreement is resolved. If a disagreement is known
 // already, the scan comes first, because it may reverse the attribution.
 func (s *ClusterState) stopEarly() *Step {
@@ -336,8 +336,8 @@ func (s *ClusterState) removeUnreachable() *Step {
 	return newStep(ActionRemove, m, ReasonReplacedUnreachable)
 }
 
-// moveLeaderBeforeRemoval moves leadership away from the replaced members before
-// they are removed while running.
+// moveLeaderBeforeRemoval moves leadership away from the replaced members
+// before they are removed while running.
 func (s *ClusterState) moveLeaderBeforeRemoval() *Step {
 	if s.keptHaveQuorum() {
 		return nil
@@ -524,10 +524,10 @@ func (s *ClusterState) addLearner() *Step {
 	return nil
 }
 
-// restoreConfig undoes the temporary changes on one host. That restarts a static
-// Pod, so the rule comes after all members have become voters, and guardQuorum
-// waits until they are in sync. The restart then interrupts writes only in a
-// cluster of fewer than three members, where that is unavoidable.
+// restoreConfig undoes the temporary changes on one host. That restarts a
+// static Pod, so the rule comes after all members have become voters, and
+// guardQuorum waits until they are in sync. The restart then interrupts writes
+// only in a cluster of fewer than three members, where that is unavoidable.
 func (s *ClusterState) restoreConfig() *Step {
 	for _, peerURL := range s.Progress.ChangedConfigs {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {

@@ -797,6 +797,7 @@ func mutantsWithoutOneRule() []mutant {
 		"move leader before early stop":   checkStopComesFirst,
 		"stop replaced member early":      checkStopComesFirst,
 		"stop controllers":                checkControllers,
+		"start member to regain a leader": checkDecisionIsPossible,
 		"save snapshot":                   checkBackups,
 		"back up data directory":          checkBackups,
 	}
@@ -812,8 +813,8 @@ func mutantsWithoutOneRule() []mutant {
 	return mutants
 }
 
-// mutantWithMovedRule returns a mutant in which the named rule directly precedes
-// the rule named before.
+// mutantWithMovedRule returns a mutant in which the named rule directly
+// precedes the rule named before.
 func mutantWithMovedRule(name, before string, exposedBy invariant) mutant {
 	rules := slices.Clone(repairRules)
 	indexOf := func(name string) int { return slices.IndexFunc(rules, func(r rule) bool { return r.name == name }) }
