@@ -26,11 +26,14 @@ require (
 	github.com/google/jsonschema-go v0.4.4 // indirect
 )
 
-require github.com/prometheus/procfs v0.22.0
+require (
+	github.com/prometheus/procfs v0.22.0
+	go.yaml.in/yaml/v4 v4.0.0
+)
 
 require (
 	github.com/coreos/go-semver v0.3.1 // indirect
-	github.com/coreos/go-systemd/v22 v22.8.0 // indirect
+	github.com/coreos/go-systemd/v22 v22.8.0
 	github.com/etcd-parallax/parallax v0.0.0
 	github.com/golang/protobuf v1.5.4 // indirect
 	github.com/grpc-ecosystem/grpc-gateway/v2 v2.29.0 // indirect

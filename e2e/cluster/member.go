@@ -44,6 +44,11 @@ type Member struct {
 	// Flags are passed to etcd at the next start, after Options.ExtraFlags.
 	Flags []string
 
+	// Command, if non-nil, returns the command line that starts the member,
+	// given the etcd binary and the flags that would otherwise be used. The
+	// command must replace itself with etcd, so that signals reach etcd.
+	Command func(etcdPath string, flags []string) ([]string, error)
+
 	initialCluster      string // the value of --initial-cluster
 	initialClusterState string // the value of --initial-cluster-state
 
@@ -106,9 +111,17 @@ func (m *Member) Launch(ctx context.Context) error {
 		"--initial-cluster-state=" + m.initialClusterState,
 		"--initial-cluster-token=" + m.cluster.ip,
 	}
+	flags := slices.Concat(baseFlags, m.cluster.serverTLSFlags(), m.cluster.opts.flags(m.Version), m.Flags)
+	command := append([]string{path}, flags...)
+	if m.Command != nil {
+		command, err = m.Command(path, flags)
+		if err != nil {
+			return err
+		}
+	}
 	p, err := process.Start(process.Spec{
-		Path:            path,
-		Args:            slices.Concat(baseFlags, m.cluster.serverTLSFlags(), m.cluster.opts.flags(m.Version), m.Flags),
+		Path:            command[0],
+		Args:            command[1:],
 		DropEnvPrefixes: []string{"ETCD_"},
 		Stdout:          logFile,
 		Stderr:          logFile,
