@@ -28,9 +28,16 @@ outages: ## Compare the outages that etcd operations cause through
 
 .PHONY: repair
 repair: ## Repair damaged clusters using only the commands that
-## "parallax diagnose" prints (30 minutes).
+## Parallax prints (40 minutes). Needs root.
 ## Example option: ONLY=3.7.3
 	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=5 -v -run 'TestRepair/cases/$(ONLY)' -args -all
+
+.PHONY: repair-trial
+repair-trial: ## Damage a cluster for a person to repair, and then check
+## the outcome (up to an hour). Needs root. CASE is one-divergent,
+## leader-alarm, two-of-five or divergent-and-down.
+## Example options: CASE=two-of-five DIR=/tmp/trial ETCD=3.7.3
+	cd e2e && $(GO) test ./repair -count=1 -timeout=80m -v -run '^TestTrial$$' -args -trial='$(or $(CASE),one-divergent)' -trial-dir='$(DIR)' -trial-etcd='$(ETCD)'
 
 .PHONY: e2e-patroni
 e2e-patroni: ## Fail over Patroni and PostgreSQL through Parallax, with

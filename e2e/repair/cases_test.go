@@ -1,368 +1,316 @@
 package repair
 
 import (
+	"encoding/base64"
 	"errors"
-	"flag"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"testing"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/cluster"
+	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/e2e/simhost"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-var runAllCases = flag.Bool("all", false, "run all cases on all etcd versions (half an hour on two cores)")
-
-// terminalMessage is a message with which "parallax diagnose" ends a repair
-// that it cannot complete. The constants list all of them.
-type terminalMessage string
-
-const (
-	msgDifferentSnapshots terminalMessage = "restored from different snapshots"
-	msgNoQuorum           terminalMessage = "no quorum comes back: parallax runbook restore"
-	msgTwoClusters        terminalMessage = "decide which of the two clusters to keep"
-)
-
-// repairCases lists the failures that TestRepair recovers from.
-var repairCases = []struct {
+// A repairCase is a failure that an operator has to recover from.
+type repairCase struct {
 	name string
-	size int // number of members
+	// runsByDefault selects the case even without the -all flag.
+	runsByDefault bool
+	// trialName, if not empty, is the name under which TestTrial offers the
+	// case. The setup of such a case must not set any hooks.
+	trialName string
+
+	size                int // the number of members; the default is 3
+	platform            simhost.Platform
+	hasSeparateWAL      bool
+	hasAuth             bool
+	hasNoKubernetesData bool
 	// setup puts the cluster into the state in which the operator finds it.
-	setup func(*operator)
-	// wantMessage is the expected terminal message, or empty if the repair must
-	// succeed.
-	wantMessage terminalMessage
-	// runByDefault selects the case even without the -all flag.
-	runByDefault bool
-}{
-	{name: "one member diverged", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
+	setup func(*environment)
+
+	// readsText makes the operator perform each step with text output, after
+	// previewing it as JSON. Otherwise, it performs the step with JSON output,
+	// which takes half as long, and formats the text from the report.
+	readsText bool
+	// isDownPermanently tells the operator that the member that is down will
+	// never start again.
+	isDownPermanently bool
+	// hasNoTiebreaker means that the database of the member that is down cannot
+	// show which of the others is right.
+	hasNoTiebreaker bool
+	// maxRepetitions, if not zero, replaces the constant of that name.
+	maxRepetitions int
+
+	// hasHealthyMajority requires that only the snapshot and a leadership
+	// transfer precede the first stop.
+	hasHealthyMajority bool
+	// isOneOfThree means that one of three running members has diverged. It
+	// implies hasHealthyMajority, and limits the length of the output.
+	isOneOfThree bool
+	// discardsWrites requires that some acknowledged write reached only a
+	// divergent member.
+	discardsWrites bool
+	// lostKey, if not empty, is a key that the final lost-keys must list.
+	lostKey string
+	// isFinal, if non-nil, means that Parallax cannot complete the repair. It
+	// recognizes the report that says so.
+	isFinal func(*report.Report) bool
+}
+
+// soleKey is the key of a value that only the divergent member has.
+const soleKey = "/registry/configmaps/default/sole"
+
+var repairCases = []repairCase{
+	{name: "one member diverged", readsText: true, isOneOfThree: true, setup: corruptLastMember},
+	{name: "revision gap, clients lose writes", isOneOfThree: true, discardsWrites: true,
+		setup: func(env *environment) { env.dropRevisions(env.hosts[2]) }},
+	{name: "kubeadm, revision gap", readsText: true, trialName: "one-divergent", platform: simhost.Kubeadm,
+		isOneOfThree: true, discardsWrites: true,
+		setup: func(env *environment) { env.dropRevisions(env.hosts[0]) }},
+	{name: "no Kubernetes data, leader has a revision gap", hasNoKubernetesData: true,
+		isOneOfThree: true, discardsWrites: true,
+		setup: func(env *environment) {
+			env.dropRevisions(env.hosts[2])
+			env.makeLeader(env.hosts[2])
+		}},
+	{name: "authentication, revision gap", hasAuth: true, isOneOfThree: true, discardsWrites: true,
+		setup: func(env *environment) { env.dropRevisions(env.hosts[2]) }},
+	{name: "etcd issue 18667 and a retry", isOneOfThree: true, discardsWrites: true, lostKey: soleKey,
+		setup: retryAfterIssue18667},
+	{name: "operator follows the hint for lost keys", isOneOfThree: true, lostKey: soleKey,
+		setup: followLostKeysHint},
+	{name: "leader diverged, follower down and 16,000 writes behind", setup: func(env *environment) {
+		corruptLastMember(env)
+		env.makeLeader(env.hosts[2])
+		env.stopAndWrite(env.hosts[1], 16_000)
 	}},
-	{name: "leader diverged, follower down and 16,000 writes behind", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.must(op.MoveLeader(op.Context(), op.Members[2]))
-		op.stopMemberAndWrite(op.Members[1], 16_000)
-	}},
-	{name: "leader diverged, alarm blames healthy members", size: 3, runByDefault: true, setup: func(op *operator) {
-		divergent := op.Members[2]
-		divergent.Flags = append(divergent.Flags, cluster.CorruptCheckFlag(divergent.Version, time.Second))
-		op.corruptMember(divergent, 3)
-		op.must(op.MoveLeader(op.Context(), divergent))
-		harness.Eventually(op.T, "the alarm", func() bool {
-			_, err := op.Members[0].Client().Put(op.Context(), "/while", "v")
-			return errors.Is(err, rpctypes.ErrCorrupt)
-		})
-	}},
-	{name: "two of five diverged, leader changes on join", size: 5, runByDefault: true, setup: func(op *operator) {
-		op.corruptMember(op.Members[3], 3)
-		op.corruptMember(op.Members[4], 4)
-		op.afterStep[report.ActionAddLearner] = op.transferLeadership
-		op.afterStep[report.ActionStartLearner] = op.transferLeadership
-	}},
-	{name: "one of three diverged, the other two crash", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.afterStep[report.ActionSaveSnapshot] = func() {
-			op.must(errors.Join(op.Members[0].Kill(), op.Members[1].Kill()))
+	{name: "leader diverged, follower down and fails to start", readsText: true, setup: failToStartKeptMember},
+	{name: "leader diverged, alarm blames healthy members", runsByDefault: true, isOneOfThree: true,
+		setup: func(env *environment) { raiseCorruptAlarm(env, env.hosts[2]) }},
+	{name: "kubeadm, leader diverged, alarm", readsText: true, trialName: "leader-alarm", platform: simhost.Kubeadm,
+		isOneOfThree: true,
+		setup:        func(env *environment) { raiseCorruptAlarm(env, env.hosts[0]) }},
+	{name: "two of five diverged", trialName: "two-of-five", size: 5, hasHealthyMajority: true, discardsWrites: true,
+		setup: damageTwoOfFive},
+	{name: "two of five diverged, leader changes on join", runsByDefault: true, size: 5,
+		hasHealthyMajority: true, discardsWrites: true,
+		setup: func(env *environment) {
+			damageTwoOfFive(env)
+			env.hooks.afterStep[report.ActionAddLearner] = env.transferLeadership
+			env.hooks.afterStep[report.ActionStartLearner] = env.transferLeadership
+		}},
+	{name: "one of three diverged, the other two crash", setup: func(env *environment) {
+		corruptLastMember(env)
+		env.hooks.afterStep[report.ActionSaveSnapshot] = func() {
+			env.must(errors.Join(env.hosts[0].Kill(), env.hosts[1].Kill()))
 		}
 	}},
-	{name: "one of five diverged, three others crash", size: 5, setup: func(op *operator) {
-		op.corruptMember(op.Members[4], 3)
-		op.afterStep[report.ActionSaveSnapshot] = func() {
-			op.must(errors.Join(op.Members[1].Kill(), op.Members[2].Kill(), op.Members[3].Kill()))
+	{name: "one of five diverged, three others crash", size: 5, setup: func(env *environment) {
+		corruptLastMember(env)
+		env.hooks.afterStep[report.ActionSaveSnapshot] = func() {
+			env.must(errors.Join(env.hosts[1].Kill(), env.hosts[2].Kill(), env.hosts[3].Kill()))
 		}
 	}},
-	{name: "one of two diverged", size: 2, setup: func(op *operator) {
-		op.corruptMember(op.Members[1], 3)
-	}},
-	{name: "wiped member accepts writes", size: 3, setup: func(op *operator) {
-		op.wipeAndBootstrap(op.Members[2], "anew")
-	}},
-	{name: "wiped first member accepts writes under its old ID", size: 3, setup: func(op *operator) {
-		op.wipeAndBootstrap(op.Members[0], "")
-	}},
-	{name: "one diverged, operator makes mistakes", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.afterStep[report.ActionStop] = op.makeMistakes
-		op.afterStep[report.ActionAddLearner] = op.makeMistakes
-		op.afterStep[report.ActionRemove] = func() { // restart the leader
-			if leader, err := op.Leader(op.Context()); err == nil {
-				op.must(errors.Join(leader.Stop(), leader.Launch(op.Context())))
+	{name: "one of two diverged", size: 2, setup: corruptLastMember},
+	{name: "wiped member accepts writes", hasHealthyMajority: true, discardsWrites: true,
+		setup: func(env *environment) { env.wipeAndBootstrap(env.hosts[2], "--initial-cluster-token=new") }},
+	{name: "wiped first member accepts writes under its old ID", hasHealthyMajority: true, discardsWrites: true,
+		setup: func(env *environment) { env.wipeAndBootstrap(env.hosts[0]) }},
+	{name: "one diverged, operator makes mistakes", discardsWrites: true, setup: func(env *environment) {
+		env.dropRevisions(env.hosts[2])
+		env.makeMistakes()
+		env.hooks.afterStep[report.ActionStartLearner] = func() { // restart the leader
+			if leader, err := env.Leader(env.Context()); err == nil {
+				host := env.hostNamed(leader.Name)
+				env.must(errors.Join(host.Stop(), host.Start()))
 			}
 		}
 	}},
-	{name: "learner crashes before promotion", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.afterStep[report.ActionStartLearner] = func() { op.must(op.Members[2].Kill()) }
+	{name: "learner crashes before promotion", hasHealthyMajority: true, setup: func(env *environment) {
+		corruptLastMember(env)
+		env.hooks.afterStep[report.ActionStartLearner] = func() { env.must(env.hosts[2].Kill()) }
 	}},
-	{name: "learner crashes before promotion and fails to restart", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.afterStep[report.ActionStartLearner] = func() {
-			op.must(op.Members[2].Kill())
-			op.hosts[2].failsToStart = true
+	{name: "learner crashes before promotion and fails to restart", hasHealthyMajority: true, maxRepetitions: 200,
+		setup: func(env *environment) {
+			host := env.hosts[2]
+			corruptLastMember(env)
+			env.hooks.afterStep[report.ActionStartLearner] = func() {
+				host.SetBroken(true)
+				env.must(host.Kill())
 
-			// The host is fixed once the learner has been removed.
-			op.afterStep[report.ActionRemove] = func() { op.hosts[2].failsToStart = false }
-		}
-	}},
-	{name: "one diverged, snap directory moved as etcd.io advises", size: 3, setup: func(op *operator) {
-		divergent := op.Members[2]
-		op.corruptMember(divergent, 3)
-		op.afterStep[report.ActionSaveSnapshot] = func() {
+				// The host is fixed once the learner has been removed.
+				env.hooks.afterStep[report.ActionRemove] = func() { host.SetBroken(false) }
+			}
+		}},
+	{name: "one diverged, snap directory moved as etcd.io advises", setup: func(env *environment) {
+		host := env.hosts[2]
+		corruptLastMember(env)
+		env.hooks.afterStep[report.ActionSaveSnapshot] = func() {
 			// The member either exits, or replays its log if the log is still
 			// complete.
-			op.must(errors.Join(divergent.Stop(),
-				os.Rename(filepath.Dir(divergent.DBPath()), divergent.DataDir+"/snap.old"),
-				divergent.Launch(op.Context())))
+			env.must(host.Stop())
+			env.must(os.Rename(filepath.Dir(host.Member.DBPath()), host.Member.DataDir+"/snap.old"))
+			env.must(host.Start())
 		}
 	}},
-	{name: "one diverged and removed manually", size: 3, setup: func(op *operator) {
-		op.corruptMember(op.Members[2], 3)
-		op.afterStep[report.ActionSaveSnapshot] = func() {
-			_, err := op.Client().MemberRemove(op.Context(), op.Members[2].ID)
-			op.must(err)
+	{name: "one diverged and removed manually", setup: func(env *environment) {
+		corruptLastMember(env)
+		env.hooks.afterStep[report.ActionSaveSnapshot] = func() {
+			_, err := env.Members[0].Client().MemberRemove(env.Context(), env.Members[2].ID)
+			env.must(err)
 		}
 	}},
-	{name: "kubeadm, leader diverged, follower down", size: 3, runByDefault: true, setup: func(op *operator) {
-		corruptCheckFlag := "--feature-gates=InitialCorruptCheck=true"
-		if op.Members[0].Version < binary.Etcd36 {
-			corruptCheckFlag = "--experimental-initial-corrupt-check=true"
-		}
-		for _, host := range op.hosts {
-			op.must(host.writeKubeadmManifest(corruptCheckFlag))
-		}
-		op.corruptMember(op.Members[0], 3)
-		op.must(op.MoveLeader(op.Context(), op.Members[0]))
-		op.diagnoseHost = op.hosts[0]
-		op.stopMemberAndWrite(op.Members[1], 200)
+	{name: "kubeadm, leader diverged, follower down", runsByDefault: true, trialName: "divergent-and-down",
+		platform: simhost.Kubeadm, setup: corruptLeaderAndStopFollower},
+	{name: "separate WAL directory, leader diverged, follower down", platform: simhost.Kubeadm, hasSeparateWAL: true,
+		setup: corruptLeaderAndStopFollower},
+	{name: "disk lost, no divergence", isDownPermanently: true, setup: func(env *environment) {
+		env.stopAndWrite(env.hosts[2], 200)
+		env.must(os.RemoveAll(env.Members[2].DataDir))
 	}},
-	{name: "separate WAL directory, leader diverged, follower down", size: 3, setup: func(op *operator) {
-		for _, host := range op.hosts {
-			const wal = "-wal"
-			op.must(errors.Join(host.Stop(), os.Rename(host.DataDir+"/member/wal", host.DataDir+wal)))
-			host.Flags = append(host.Flags, "--wal-dir="+host.DataDir+wal)
-			op.must(errors.Join(host.Start(op.Context()), host.writeKubeadmManifest("--wal-dir=/var/lib/etcd"+wal)))
-		}
-		op.corruptMember(op.Members[0], 3)
-		op.must(op.MoveLeader(op.Context(), op.Members[0]))
-		op.diagnoseHost = op.hosts[0]
-		op.stopMemberAndWrite(op.Members[1], 200)
-	}},
-	{name: "disk lost, no divergence", size: 3, setup: func(op *operator) {
-		op.stopMemberAndWrite(op.Members[2], 200)
-		op.must(os.RemoveAll(op.Members[2].DataDir))
-		op.downPermanently = true
-	}},
-	{name: "failing disk, member stopped permanently", size: 3, runByDefault: true, setup: func(op *operator) {
-		op.stopMemberAndWrite(op.Members[2], 200) // as "parallax runbook replace" advises
-		op.downPermanently = true
-	}},
-	{name: "one diverged, one down, both lose their disks", size: 3, wantMessage: msgNoQuorum,
-		setup: func(op *operator) {
-			op.corruptMember(op.Members[2], 3)
-			op.stopMemberAndWrite(op.Members[1], 200)
-			op.must(os.RemoveAll(op.Members[1].DataDir))
-			op.afterStep[report.ActionInspectDataDir] = func() {
-				op.must(errors.Join(op.Members[2].Kill(), os.RemoveAll(op.Members[2].DataDir)))
-				op.hosts[1].failsToStart = true
-				op.hosts[2].failsToStart = true
+	{name: "failing disk, member stopped permanently", runsByDefault: true, isDownPermanently: true,
+		setup: func(env *environment) {
+			env.stopAndWrite(env.hosts[2], 200) // as "parallax runbook replace" advises
+		}},
+	{name: "one diverged, one down, both lose their disks", hasNoTiebreaker: true,
+		isFinal: func(r *report.Report) bool {
+			return planOf(r) != nil && planOf(r).NextStep.Action == report.ActionRestore
+		},
+		setup: func(env *environment) {
+			corruptLastMember(env)
+			env.stopAndWrite(env.hosts[1], 200)
+			env.must(os.RemoveAll(env.Members[1].DataDir))
+			env.hooks.afterStep[report.ActionInspectDataDir] = func() {
+				env.must(errors.Join(env.hosts[2].Kill(), os.RemoveAll(env.Members[2].DataDir)))
 			}
 		}},
-	{name: "one restored alone while the others run", size: 3, wantMessage: msgTwoClusters,
-		setup: func(op *operator) {
-			m := op.Members[0]
-			file := filepath.Join(op.dir, "backup.db")
-			op.must(errors.Join(saveSnapshot(op, m.Client(), file), m.Stop(), op.WaitReady(op.Context())))
-			op.restoreMember(m, file, m.Name+"="+m.PeerURL)
-			op.must(m.Launch(op.Context()))
+	{name: "one restored alone while the others run",
+		isFinal: func(r *report.Report) bool { return planOf(r) == nil && r.HasCode(report.CodeRepairBlocked) },
+		setup: func(env *environment) {
+			host := env.hosts[0]
+			snapshot := env.saveSnapshot(host)
+			env.stopAndWrite(host, 0)
+			env.restore(host, snapshot, host)
+			env.must(host.Start())
 		}},
-	{name: "members restored from different snapshots", size: 3, wantMessage: msgDifferentSnapshots,
-		setup: func(op *operator) { op.restoreFromDifferentSnapshots() }},
+	{name: "members restored from different snapshots", setup: restoreFromDifferentSnapshots,
+		isFinal: func(r *report.Report) bool {
+			return r.Diagnosis != nil && r.Diagnosis.Cause == report.CauseRestore && planOf(r) == nil
+		}},
 }
 
-// stopMemberAndWrite stops m and then performs the given number of writes on
-// the remaining members.
-func (op *operator) stopMemberAndWrite(m *cluster.Member, numWrites int) {
-	op.Helper()
+func corruptLastMember(env *environment) { env.corruptValue(env.hosts[len(env.hosts)-1], 3) }
 
-	// Stop only the process, and leave any kubeadm manifest in place.
-	op.must(errors.Join(m.Stop(), op.WaitReady(op.Context())))
-	op.writeConcurrently(numWrites)
+func damageTwoOfFive(env *environment) {
+	env.corruptValue(env.hosts[3], 3)
+	env.dropRevisions(env.hosts[4])
 }
 
-// writeConcurrently performs the given number of writes, up to 100 at a time.
-func (op *operator) writeConcurrently(numWrites int) {
-	op.Helper()
-	g, ctx := errgroup.WithContext(op.Context())
-	g.SetLimit(100)
-	for i := range numWrites {
-		g.Go(func() error {
-			_, err := op.Put(ctx, configMapKey(100+i%100), "later")
-			return err
-		})
+func corruptLeaderAndStopFollower(env *environment) {
+	env.corruptValue(env.hosts[0], 3)
+	env.makeLeader(env.hosts[0])
+	env.stopAndWrite(env.hosts[1], 200)
+}
+
+// raiseCorruptAlarm makes the host's member a divergent leader, and waits until
+// its periodic corruption check has raised the alarm.
+func raiseCorruptAlarm(env *environment, host *simhost.Host) {
+	env.must(host.SetFlags(cluster.CorruptCheckFlag(host.Member.Version, time.Second)))
+	env.corruptValue(host, 3)
+	env.makeLeader(host)
+	harness.Eventually(env.T, "the alarm", func() bool {
+		_, err := env.Members[1].Client().Put(env.Context(), "/while", "v")
+		return errors.Is(err, rpctypes.ErrCorrupt)
+	})
+}
+
+// retryAfterIssue18667 has the last member reject a transaction that the others
+// apply. The client tries again on the same member, which is the only one to
+// apply the second transaction. The revisions are then equal, and the minority
+// has the only value that was acknowledged.
+func retryAfterIssue18667(env *environment) {
+	const rejected, acknowledged = "rejected", "acknowledged"
+	host := env.hosts[2]
+	if m := host.Member; m.Version < binary.Etcd37 {
+		env.must(fault.ReproduceIssue18667(env.Context(), m.Client(), env.fixedKey(0), soleKey, rejected))
+		env.must(env.writers.update(env.Context(), m.Client(), soleKey, acknowledged))
+	} else {
+		// The bug is fixed, so the same state has to be forged.
+		env.put(soleKey, rejected)
+		env.editDB(host, func(db string) error { return fault.ChangeValue(db, soleKey, acknowledged) })
+		env.writers.record(write{key: soleKey, value: acknowledged, memberID: m.ID})
 	}
-	op.must(g.Wait())
+
+	env.hooks.afterDiagnose = func(_ *operator, r *report.Report) {
+		if keys := planOf(r).KeysAtRisk; !slices.Contains(keys, soleKey) {
+			env.Errorf("the keys at risk are %v, want %s", keys, soleKey)
+		}
+	}
 }
 
-// wipeAndBootstrap deletes the data of m and restarts it as a new single-member
-// cluster, as the first node of a kubeadm cluster does with its original
-// manifest. If token is empty, the cluster token is unchanged.
-func (op *operator) wipeAndBootstrap(m *cluster.Member, token string) {
-	op.Helper()
-	op.must(errors.Join(m.Kill(), os.RemoveAll(m.DataDir)))
-	m.Flags = []string{"--initial-cluster=" + m.Name + "=" + m.PeerURL, "--initial-cluster-state=new"}
-	if token != "" {
-		m.Flags = append(m.Flags, "--initial-cluster-token="+token)
+// followLostKeysHint gives the last member a key of its own. The operator runs
+// the lost-keys command that diagnose prints, and saves the values.
+func followLostKeysHint(env *environment) {
+	const value, valuesFile = "only here", "/root/values.jsonl"
+	env.editDB(env.hosts[2], func(db string) error { return fault.AddPhantomKey(db, soleKey, value) })
+
+	env.hooks.afterDiagnose = func(op *operator, r *report.Report) {
+		out := op.run(op.ctx, op.console, planOf(r).LostKeysCommands[0].Command+" --save-values "+valuesFile).text()
+		if !strings.Contains(out, soleKey) || strings.Contains(out, value) || strings.Contains(out, "etcdutl") {
+			env.Errorf("lost-keys must name %s, and show neither its value nor a restore command:\n%s", soleKey, out)
+		}
+
+		saved, err := os.ReadFile(op.console.Path(valuesFile))
+		env.must(err)
+		info, err := os.Stat(op.console.Path(valuesFile))
+		env.must(err)
+		if !strings.Contains(string(saved), base64.StdEncoding.EncodeToString([]byte(value))) || info.Mode() != 0o600 {
+			env.Errorf("the file with the values has mode %v and contains %s", info.Mode(), saved)
+		}
 	}
-	op.must(m.Launch(op.Context()))
-	op.hadSplitBrain = true
 }
 
-// transferLeadership moves the leadership to any other member that accepts it.
-func (op *operator) transferLeadership() {
-	leader, err := op.Leader(op.Context())
-	if err != nil {
-		return // an election is already in progress
-	}
-	for _, m := range op.OtherMembers(leader) {
-		if _, err := leader.Client().MoveLeader(op.Context(), m.ID); err == nil {
-			op.Logf("%s is now the leader", m.Name)
+// failToStartKeptMember makes the member that is down fail to start once the
+// divergent leader has been stopped. The operator fixes it only if the outage
+// is the headline, and the step says where to find the member's log.
+func failToStartKeptMember(env *environment) {
+	host := env.hosts[1]
+	corruptLeaderAndStopFollower(env)
+	host.SetBroken(true)
+
+	env.hooks.beforeStep = func(op *operator, plan *report.RepairPlan, text string) {
+		if !slices.Contains(op.actions, report.ActionStop) {
 			return
 		}
-	}
-}
-
-// makeMistakes reruns an outdated command, and runs the latest command on every
-// host that it is not meant for.
-func (op *operator) makeMistakes() {
-	old := op.printedCommands[len(op.printedCommands)/2]
-	last := op.printedCommands[len(op.printedCommands)-1]
-	op.runCommand(op.Context(), old, old.peerURL)
-	for _, host := range op.hosts {
-		if host.PeerURL != last.peerURL {
-			op.runCommand(op.Context(), last, host.PeerURL)
+		if len(plan.Outage) == 0 || !strings.HasPrefix(text, "OUTAGE") || !strings.Contains(text, "journalctl") {
+			env.Errorf("the output must begin with the outage, and name the member's log:\n%s", text)
 		}
+		host.SetBroken(false)
+		env.hooks.beforeStep = nil
 	}
 }
 
 // restoreFromDifferentSnapshots restores each member from a snapshot of its
 // own, with writes between the snapshots.
-func (op *operator) restoreFromDifferentSnapshots() {
-	op.Helper()
-	var initialCluster, files []string
-	for i, m := range op.Members {
-		initialCluster = append(initialCluster, m.Name+"="+m.PeerURL)
-		files = append(files, filepath.Join(op.dir, m.Name+".db"))
-
+func restoreFromDifferentSnapshots(env *environment) {
+	var snapshots []string
+	for _, host := range env.hosts {
 		// This exceeds the number of writes that occur before the divergence is
 		// diagnosed.
-		op.writeConcurrently(20_000)
-		op.must(op.WaitApplied(op.Context()))
-		op.must(saveSnapshot(op, m.Client(), files[i]))
+		env.writeConcurrently(20_000)
+		snapshots = append(snapshots, env.saveSnapshot(host))
 	}
-
-	op.must(op.StopAll())
-	for i, m := range op.Members {
-		op.restoreMember(m, files[i], strings.Join(initialCluster, ","))
+	env.must(env.StopAll())
+	for i, host := range env.hosts {
+		env.restore(host, snapshots[i], env.hosts...)
 	}
-	op.must(op.StartAll(op.Context()))
-}
-
-// restoreMember replaces the data directory of m with a snapshot, using the
-// given value of --initial-cluster.
-func (op *operator) restoreMember(m *cluster.Member, file, initialCluster string) {
-	op.Helper()
-	etcdutl, err := binary.Etcdutl(op.Context())
-	op.must(errors.Join(err, os.RemoveAll(m.DataDir)))
-	out, err := exec.CommandContext(op.Context(), etcdutl, "snapshot", "restore", file,
-		"--data-dir="+m.DataDir, "--name="+m.Name,
-		"--initial-cluster="+initialCluster, "--initial-advertise-peer-urls="+m.PeerURL).CombinedOutput()
-	m.ID = 0
-	if err != nil {
-		op.Fatalf("%v\n%s", err, out)
-	}
-}
-
-// saveSnapshot saves a snapshot of the member that client is connected to.
-func saveSnapshot(op *operator, client *clientv3.Client, path string) error {
-	body, err := client.Snapshot(op.Context())
-	if err != nil {
-		return err
-	}
-	defer body.Close()
-	file, err := os.Create(path)
-	if err != nil {
-		return err
-	}
-	_, err = file.ReadFrom(body)
-	return errors.Join(err, file.Close())
-}
-
-// TestRepair runs the repair cases and logs a table of the results.
-func TestRepair(t *testing.T) {
-	// Build Parallax first, so that no running cluster has to wait for the
-	// build.
-	if _, err := binary.Parallax(t.Context(), false); err != nil {
-		t.Fatal(err)
-	}
-
-	rows := make(chan string, 100)
-	t.Run("cases", func(t *testing.T) {
-		numSelected := 0
-		for _, c := range repairCases {
-			versions := binary.EtcdVersions()
-			switch {
-			case *runAllCases:
-			case c.runByDefault:
-				// Give each default case a single version, in rotation.
-				versions = versions[numSelected%len(versions):][:1]
-				numSelected++
-			default:
-				continue // only "make repair" runs this case
-			}
-			for _, version := range versions {
-				t.Run(version+"/"+c.name, func(t *testing.T) {
-					t.Parallel()
-					op := newOperator(t,
-						cluster.Options{Version: version, Size: c.size, ElectionTimeout: 2 * time.Second})
-					c.setup(op)
-					op.startWriter()
-					op.repair(c.wantMessage)
-					if c.wantMessage == "" {
-						op.assertRepaired()
-					} else {
-						op.writer.stop()
-					}
-					rows <- fmt.Sprintf("| %s | %s | %s |", version, c.name, op.summaryRow(c.wantMessage))
-				})
-			}
-		}
-	})
-
-	close(rows)
-	table := []string{"| etcd | what was wrong | etcd's alarm named | steps | minutes | writes that failed | " +
-		"acknowledged writes that are nowhere |", "|---|---|---|---|---|---|---|"}
-	t.Log("\n" + strings.Join(append(table, slices.Sorted(channelValues(rows))...), "\n"))
-}
-
-// channelValues returns an iterator over the values that are received from
-// rows.
-func channelValues(rows <-chan string) func(func(string) bool) {
-	return func(yield func(string) bool) {
-		for row := range rows {
-			if !yield(row) {
-				return
-			}
-		}
-	}
+	env.must(env.StartAll(env.Context()))
 }

@@ -19,6 +19,8 @@ const (
 	// EtcdManifest is the path of etcd's manifest on a kubeadm host.
 	EtcdManifest = manifestDir + "/etcd.yaml"
 
+	podLogDir = "/var/log/pods/kube-system_etcd-%s_0/etcd"
+
 	// kubeletPollInterval is how often the kubelet reads the manifests.
 	kubeletPollInterval = 200 * time.Millisecond
 	// restartBackoff is the least time between two starts of the same Pod.
@@ -102,6 +104,7 @@ func (h *Host) syncEtcdPod() error {
 	}
 	if manifest := manifests["etcd"]; manifest != h.kubelet.manifest {
 		h.kubelet = kubeletState{manifest: manifest, wantsRunning: manifest != ""}
+		h.restarts["etcd"]++
 		// The only error is that etcd had to be killed after the grace period.
 		_ = h.Member.Stop()
 	}
@@ -146,7 +149,7 @@ func (h *Host) RunningPods() ([]string, error) {
 	return names, err
 }
 
-// Restarts returns how often crictl has restarted the named container.
+// Restarts returns how often the named Pod or its container has been restarted.
 func (h *Host) Restarts(name string) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -274,6 +277,12 @@ func formatManifestHeader(name string, flags ...string) string {
 func (h *Host) writeEtcdManifest() error {
 	h.kubelet.manifest = formatManifestHeader("etcd", h.flags...) + etcdManifestBody
 	return h.WriteFile(EtcdManifest, h.kubelet.manifest)
+}
+
+// linkPodLog makes etcd's log appear where the kubelet would write it.
+func (h *Host) linkPodLog() error {
+	dir := h.Path(fmt.Sprintf(podLogDir, h.Name))
+	return errors.Join(os.MkdirAll(dir, 0o755), os.Symlink(h.Member.LogPath, dir+"/0.log"))
 }
 
 // writeControlPlaneManifests writes the manifests of the Pods other than etcd.

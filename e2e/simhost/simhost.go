@@ -75,7 +75,7 @@ type Host struct {
 	isBroken bool
 	systemd  systemdState
 	kubelet  kubeletState
-	// restarts counts the restarts of each container that crictl has caused.
+	// restarts counts the restarts of each Pod or its container.
 	restarts map[string]int
 }
 
@@ -286,7 +286,7 @@ func (h *Host) installEtcd(etcdPath string, flags []string) error {
 
 	if h.platform == Kubeadm {
 		h.kubelet.wantsRunning = true
-		errs = append(errs, h.writeControlPlaneManifests())
+		errs = append(errs, h.writeControlPlaneManifests(), h.linkPodLog())
 	}
 	return errors.Join(append(errs, h.writeConfig())...)
 }
