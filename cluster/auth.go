@@ -49,7 +49,7 @@ const (
 )
 
 // An authSession holds the auth token for one endpoint and renews it when
-// necessary. A simple token exists only in one member's memory, and is lost
+// necessary. A simple token exists only in a member's memory, and is lost
 // when that member restarts or after five minutes without use. A JWT expires.
 //
 // The token is discarded when the connection is replaced. A simple token
@@ -62,6 +62,8 @@ type authSession struct {
 	wouldDowngradeTLS  bool
 	onPermissionDenied func() // called when a Range request is denied
 	runWithRecover     func(func())
+	// pool provides the connections to the other members; see findVoterForLogin.
+	pool *connPool
 
 	token        atomic.Pointer[string]  // nil if not logged in
 	loginProblem atomic.Pointer[Problem] // why the last login failed; its URL is empty
@@ -84,6 +86,7 @@ func (p *connPool) newAuthSession() *authSession {
 	s := &authSession{
 		credentials:    p.cfg.Credentials,
 		runWithRecover: p.cfg.runWithRecover,
+		pool:           p,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.onPermissionDenied = func() {
@@ -175,6 +178,11 @@ func needsLogin(err error, token *string) bool {
 		// Without a token, etcd takes the user from the client certificate's
 		// common name, and that user may not have the permission.
 		return token == nil
+	case codes.Unknown:
+		// The Maintenance service of etcd 3.5 does not convert these errors to
+		// gRPC codes.
+		message := status.Convert(err).Message()
+		return message == "auth: user name is empty" || message == "auth: permission denied" && token == nil
 	}
 	return isEtcdError(err, rpctypes.ErrGRPCUserEmpty) || isEtcdError(err, rpctypes.ErrGRPCAuthOldRevision)
 }
@@ -262,6 +270,11 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 	s.lastLoginAt = time.Now()
 	req := &pb.AuthenticateRequest{Name: s.credentials.User, Password: password}
 	resp, err := pb.NewAuthClient(conn).Authenticate(ctx, req)
+	if isEtcdError(err, rpctypes.ErrGRPCNotSupportedForLearner) {
+		if voter := s.pool.findVoterForLogin(); voter != nil {
+			resp, err = pb.NewAuthClient(voter).Authenticate(ctx, req)
+		}
+	}
 	switch {
 	case err == nil:
 		s.loginInterval = minLoginInterval
@@ -276,6 +289,21 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 		s.loginInterval = min(max(2*s.loginInterval, minLoginInterval), maxLoginInterval)
 	}
 	return nil, err
+}
+
+// findVoterForLogin returns a connection to a responding voter to which the
+// password may be sent, or nil. It is needed because a learner rejects
+// Authenticate. A learner does accept a token from a voter: it verifies a JWT
+// itself, and learns of a simple token from the raft log.
+func (p *connPool) findVoterForLogin() Conn {
+	for _, c := range p.all() {
+		state := c.state.Load()
+		isVoter := state.err == nil && state.status != nil && !state.status.GetIsLearner()
+		if isVoter && state.status.GetLeader() != 0 && !c.isForeign.Load() && !c.auth.wouldDowngradeTLS {
+			return c.client
+		}
+	}
+	return nil
 }
 
 // ReadPassword returns the password, from PasswordFile if that is set. Neither

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -311,5 +312,41 @@ func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 
 	if log.Count("secret") != 0 || log.Count("token-") != 0 {
 		t.Errorf("a password or token was logged:\n%s", log.String())
+	}
+}
+
+func TestAuth_LogsInAtVoterToReadLearner(t *testing.T) {
+	c := membertest.Start(t, 2, 7)
+	enableAuth(c)
+	voter, learner := c.Members[0], c.Members[1]
+	learner.Update(func(m *membertest.Member) {
+		m.IsLearner = true
+		m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCNotSupportedForLearner}
+	})
+	voter.Update(func(m *membertest.Member) {
+		m.MutateResponse = func(resp any) {
+			if login, ok := resp.(*pb.AuthenticateResponse); ok {
+				learner.AcceptToken(login.GetToken())
+			}
+		}
+	})
+	tracker, _ := startTracker(t, cluster.Config{
+		Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret"),
+	})
+	waitFor(t, "a successful read from the learner", func() bool {
+		m := tracker.View().Member(learner.ID)
+		return m != nil && m.PinnedRange(t.Context(), []byte("a"), nil, 7, 0).Err == nil
+	})
+}
+
+func TestIsAuthError_RecognizesUnconvertedErrors(t *testing.T) {
+	for message, want := range map[string]bool{
+		"auth: permission denied":                      true,
+		"auth: user name is empty":                     true,
+		"mvcc: required revision is a future revision": false,
+	} {
+		if got := cluster.IsAuthError(status.Error(codes.Unknown, message)); got != want {
+			t.Errorf("IsAuthError(%q) = %t, want %t", message, got, want)
+		}
 	}
 }

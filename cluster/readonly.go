@@ -13,9 +13,6 @@ import (
 // A readOnlyConn refuses to send any request that could change etcd. Every
 // connection that this package creates is wrapped in one, which enforces the
 // read-only access guarantee in docs/design/guarantees.md.
-//
-// The only request that bypasses it is Authenticate, which the interceptors of
-// an authSession send on the underlying connection.
 type readOnlyConn struct{ conn Conn }
 
 func (c readOnlyConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
@@ -38,10 +35,12 @@ func (c readOnlyConn) Close() error { return c.conn.Close() }
 
 // checkReadOnly returns an error unless method is one of the reads that
 // Parallax uses. Txn and Alarm are not among them, because they can either read
-// or write, depending on the request.
+// or write, depending on the request. Authenticate appends an entry to the raft
+// log, but changes no data.
 func checkReadOnly(method string) error {
 	switch method {
 	case grpc_health_v1.Health_Check_FullMethodName,
+		pb.Auth_Authenticate_FullMethodName,
 		pb.KV_Range_FullMethodName,
 		pb.Lease_LeaseLeases_FullMethodName,
 		pb.Cluster_MemberList_FullMethodName,

@@ -67,6 +67,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	defer mu.Unlock()
 	slices.Sort(received)
 	want := []string{
+		pb.Auth_Authenticate_FullMethodName,
 		pb.Cluster_MemberList_FullMethodName,
 		pb.KV_Range_FullMethodName,
 		pb.Lease_LeaseLeases_FullMethodName,

@@ -62,6 +62,17 @@ func (m *Member) Authenticate(ctx context.Context, req *pb.AuthenticateRequest) 
 	return &pb.AuthenticateResponse{Header: m.responseHeaderLocked(), Token: token}, nil
 }
 
+// AcceptToken makes the member accept a token that another member has issued, as
+// etcd does once it has applied the login.
+func (m *Member) AcceptToken(token string) {
+	m.Lock()
+	defer m.Unlock()
+	if m.authRevisionByToken == nil {
+		m.authRevisionByToken = map[string]int{}
+	}
+	m.authRevisionByToken[token] = m.AuthRevision
+}
+
 // ExpireTokens invalidates all auth tokens, as etcd does with a simple token
 // that has not been used for five minutes.
 func (m *Member) ExpireTokens() { m.Update(func(m *Member) { m.authRevisionByToken = nil }) }
