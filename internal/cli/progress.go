@@ -17,6 +17,9 @@ import (
 type Progress struct {
 	// StartedAt is the time at which the Progress was created.
 	StartedAt time.Time
+	// Transient makes PrintOnce use the status line, so that its messages do not
+	// remain on the screen. They are omitted if the output is not a terminal.
+	Transient bool
 
 	out          io.Writer
 	isTerminal   bool
@@ -87,6 +90,10 @@ func (p *Progress) Update(text string) {
 		escape.Fprintf(p.out, "parallax: %s\n", text)
 		return
 	}
+	p.showStatusLine(text)
+}
+
+func (p *Progress) showStatusLine(text string) {
 	// Truncate the text at the edge of the terminal. If it wrapped, Clear would
 	// erase only its last row.
 	p.Clear()
@@ -96,6 +103,12 @@ func (p *Progress) Update(text string) {
 // PrintOnce prints text on a line that is not overwritten, unless it has
 // printed the same text before.
 func (p *Progress) PrintOnce(text string) {
+	if p.Transient {
+		if p.isTerminal {
+			p.showStatusLine(text)
+		}
+		return
+	}
 	if slices.Contains(p.printedOnce, text) {
 		return
 	}

@@ -21,6 +21,9 @@ type TextOptions struct {
 	// Verbose lists every difference in the report, with what each group of
 	// members holds.
 	Verbose bool
+	// Brief lists fewer differences, to leave room for other output. It has no
+	// effect if Verbose is set.
+	Brief bool
 	// Color highlights statuses with ANSI escape sequences.
 	Color bool
 	// Details holds lines that are specific to the command. They are printed
@@ -44,7 +47,7 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 		urgent,
 		r.memberTable(opts.Color),
 		r.snapshotTable(opts.Color),
-		r.DifferenceLines(opts.Verbose),
+		r.differenceLines(opts),
 		escapeAll(opts.Details),
 		notices,
 		append(escapeAll(opts.Advice), verdict),
@@ -98,7 +101,16 @@ func (r *Report) snapshotTable(color bool) []string {
 // a line for each kind of difference that it omits. Unless verbose is set, the
 // table is short and omits keys that differ only in their revisions.
 func (r *Report) DifferenceLines(verbose bool) []string {
+	return r.differenceLines(TextOptions{Verbose: verbose})
+}
+
+func (r *Report) differenceLines(opts TextOptions) []string {
+	const maxBriefDifferences = 3
+	verbose := opts.Verbose
 	listed := r.selectDifferences(verbose)
+	if opts.Brief && !verbose {
+		listed = listed[:min(len(listed), maxBriefDifferences)]
+	}
 
 	header := []string{"KEY", "MEMBER", "PROBLEM"}
 	if len(r.Snapshots) > 0 {

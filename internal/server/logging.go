@@ -69,6 +69,10 @@ func (w *AsyncWriter) Close(timeout time.Duration) {
 	}
 }
 
+// Unbuffered returns the destination of w. It is for interactive commands, whose
+// messages have to stay in order with their standard output.
+func (w *AsyncWriter) Unbuffered() io.Writer { return w.dest }
+
 func (w *AsyncWriter) writeLoop() {
 	defer close(w.done)
 

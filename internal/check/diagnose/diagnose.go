@@ -33,7 +33,7 @@ type Options struct {
 	// OutputFormat is "text" or "json".
 	OutputFormat string
 	// Verbose adds raft details, all listed differences and all known bugs to the
-	// text output.
+	// text output, and prints each phase of the observation on a line of its own.
 	Verbose bool
 }
 
@@ -48,12 +48,15 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	}
 	defer s.Close()
 
+	phases := cli.NewProgress(stderr)
+	phases.Transient = !o.Verbose
 	outcome, err := s.Observe(ctx, session.ObserveOptions{
 		MonitorDuration: o.MonitorDuration,
 		FullScan:        o.MonitorDuration > session.DefaultMonitorDuration,
 		RequestHashes:   o.RequestHashes,
-		OnPhase:         progress.PrintOnce,
+		OnPhase:         phases.PrintOnce,
 	})
+	phases.Clear()
 	if err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}

@@ -260,3 +260,23 @@ func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 		})
 	}
 }
+
+func TestDiagnose_LimitsDifferencesToLeaveRoomForPlan(t *testing.T) {
+	t.Parallel()
+	c := clitest.StartCluster(t, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12)
+	out, err := runDiagnoseUntilConclusive(t, "--endpoints", c.URLs()[0])
+	if n := strings.Count(out, "\n/k/"); clitest.ExitCode(err) != 1 || n != 3 {
+		t.Errorf("got %d rows and %v, want 3 rows:\n%s", n, err, out)
+	}
+}
+
+// The choice is not saved, so the command that continues has to repeat it.
+func TestDiagnose_RepeatsKeepFlagInNextCommand(t *testing.T) {
+	t.Parallel()
+	c := clitest.StartCluster(t, 5)
+	out, _ := runDiagnoseUntilConclusive(t, "--endpoints", c.URLs()[0], "--keep=A,B", "--output=json")
+	if plan := reporttest.Decode(t, out).Diagnosis.Repair; plan == nil ||
+		!strings.HasSuffix(plan.ContinueCommand, " --keep=A,B") {
+		t.Error(out)
+	}
+}

@@ -21,7 +21,7 @@ func diagnoseSimulated(t *testing.T, sim *simulation.Cluster) (plan *report.Repa
 	t.Helper()
 	var stdout, stderr strings.Builder
 	err := clitest.Execute(t.Context(), Command(repairtest.New(t, sim).System(), &stdout, &stderr),
-		"--output=json", "--duration=20s", "--endpoints="+strings.Join(sim.URLs()[:2], ","))
+		"--output=json", "--duration=20s", "--verbose", "--endpoints="+strings.Join(sim.URLs()[:2], ","))
 	if d := reporttest.Decode(t, stdout.String()).Diagnosis; d != nil {
 		plan = d.Repair
 	}

@@ -27,7 +27,7 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	if o.OutputFormat == "json" {
 		err = r.WriteJSON(stdout)
 	} else {
-		opts := report.TextOptions{Verbose: o.Verbose, Color: cli.UseColor()}
+		opts := report.TextOptions{Verbose: o.Verbose, Brief: planText != "", Color: cli.UseColor()}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
 	return cli.ExitErrorFor(r, err)
@@ -37,6 +37,10 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 // is inserted unchanged before the verdict.
 func formatReport(r *report.Report, planText string, opts report.TextOptions) string {
 	sections := [][]string{causeLines(r), bulleted("Evidence:", r.Diagnosis.Evidence), knownBugLines(r, true)}
+	if planText != "" && !opts.Verbose {
+		// The plan needs the room, and upgrading has to wait until after the repair.
+		sections[0], sections[2] = append(sections[0], knownBugSummary(r)...), nil
+	}
 	if opts.Verbose {
 		sections = append(sections, knownBugLines(r, false), raftTable(r))
 	}
@@ -62,10 +66,14 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 }
 
 // moveClientsAdvice returns the advice to move clients off the divergent members,
-// unless the operator has chosen to keep one of them.
+// unless the plan has its own warning about them, or the operator has chosen to
+// keep one of them.
 func moveClientsAdvice(r *report.Report) []string {
+	plan := r.Diagnosis.Repair
+	if plan != nil && plan.Warning != "" {
+		return nil
+	}
 	for _, m := range r.Members {
-		plan := r.Diagnosis.Repair
 		if m.Status == report.MemberDivergent && plan != nil && slices.Contains(plan.KeepMemberIDs, m.ID) {
 			return nil
 		}
@@ -101,6 +109,22 @@ func causeLines(r *report.Report) []string {
 		lines = append(lines, "The majority agrees, but that does not prove that it has the correct data.")
 	}
 	return lines
+}
+
+// knownBugSummary names the known bugs that match the symptoms in one line, or
+// returns nil if there are none.
+func knownBugSummary(r *report.Report) []string {
+	var issues []string
+	for _, bug := range r.Diagnosis.KnownBugs {
+		if bug.MatchesSymptoms {
+			issues = append(issues, fmt.Sprint("#", bug.Issue))
+		}
+	}
+	if issues == nil {
+		return nil
+	}
+	return []string{"Known etcd bugs that could explain this: " + strings.Join(issues, ", ") +
+		" (use --verbose to see which version fixes them)."}
 }
 
 // knownBugLines lists either the known bugs that match the symptoms, or the

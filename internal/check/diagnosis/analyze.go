@@ -85,6 +85,12 @@ func Analyze(obs Observations) Conclusion {
 	return c
 }
 
+// storageOrTxnSummary explains keys that differ at equal revisions on a version
+// with etcd #18667. A client that retries the rejected transaction on the same
+// member makes the revisions equal again, which hides the usual sign of that bug.
+const storageOrTxnSummary = "keys differ although the revisions are equal, so either the members applied a " +
+	"transaction differently (etcd #18667), or the index or database file of a member is corrupt"
+
 func (o *Observations) analyzeDivergences() Conclusion {
 	c := Conclusion{Verdict: verify.Divergent, DivergentMembers: o.divergentMembers()}
 	if o.CorruptAlarmMembers != nil {
@@ -104,6 +110,9 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		}
 		if !confirmed {
 			continue
+		}
+		if cause == CauseStorage && o.isAffectedBy(issueDivergentTxn) {
+			summary = storageOrTxnSummary
 		}
 
 		if c.Cause == "" {

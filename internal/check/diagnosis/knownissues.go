@@ -26,6 +26,10 @@ type KnownIssue struct {
 	affectedVersions []versionRange
 }
 
+// issueDivergentTxn is the bug in which only the member that serves a
+// transaction rejects it.
+const issueDivergentTxn = 18667
+
 // A versionRange is an inclusive range of etcd versions.
 type versionRange struct{ first, last string }
 
@@ -87,7 +91,7 @@ func allKnownIssues() []KnownIssue {
 		Causes:           []Cause{CauseApply},
 		affectedVersions: []versionRange{{"3.0.0", "3.4.31"}, {"3.5.0", "3.5.13"}},
 	}, {
-		Number: 18667,
+		Number: issueDivergentTxn,
 		Description: "If a write transaction also reads at a compacted or future revision, the member that " +
 			"serves it rejects the transaction, but the other members apply it.",
 		UpgradeTo:        "3.7.0",
@@ -130,6 +134,13 @@ func findKnownIssues(members []Member, c Conclusion) []KnownIssue {
 		}
 	}
 	return issues
+}
+
+// isAffectedBy reports whether any member runs a version with the given issue.
+func (o *Observations) isAffectedBy(number int) bool {
+	return slices.ContainsFunc(findKnownIssues(o.Members, Conclusion{}), func(k KnownIssue) bool {
+		return k.Number == number
+	})
 }
 
 // canProduce reports whether the bug can lead to a diagnosis with this cause.

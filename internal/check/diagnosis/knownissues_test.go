@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/docs"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestFindKnownIssues_MatchesMemberVersion(t *testing.T) {
@@ -39,6 +40,19 @@ func TestKnownIssues_AreListedInRunbook(t *testing.T) {
 	for _, issue := range allKnownIssues() {
 		if !strings.Contains(docs.Runbook, fmt.Sprintf("/issues/%d)", issue.Number)) {
 			t.Errorf("docs/runbook.md does not link to issue %d", issue.Number)
+		}
+	}
+}
+
+func TestAnalyze_DoesNotBlameStorageAloneOnVersionWithTxnBug(t *testing.T) {
+	for version, want := range map[string]bool{"3.5.35": true, "3.6.16": true, "3.7.3": false} {
+		c := Analyze(Observations{
+			Members:     []Member{{ID: 1, Version: version}, {ID: 2, Version: version}},
+			Divergences: []Divergence{{Rule: verify.RuleKey, Groups: make([]Group, 2)}},
+			Commands:    SuggestedCommands{RunbookVariables: func([]string, string) string { return "" }},
+		})
+		if got := c.Explanation == storageOrTxnSummary; got != want || c.Cause != CauseStorage {
+			t.Errorf("etcd %s: got the cause %q: %s", version, c.Cause, c.Explanation)
 		}
 	}
 }

@@ -59,13 +59,17 @@ const (
 	maxFullScans = 3
 	// retryInterval is the pause between two observations while waiting.
 	retryInterval = time.Second
+
+	fullScanActivity = "comparing all keys"
 )
 
 // A runner holds the state of one run of the command.
 type runner struct {
 	*Options
-	session  *session.Session
-	progress *cli.Progress
+	session *session.Session
+	// progress announces a wait. status shows routine activity, and leaves nothing
+	// on the screen.
+	progress, status *cli.Progress
 	// text receives the output for the operator.
 	text io.Writer
 	// outcome is the latest observation, or nil before the first one.
@@ -76,7 +80,8 @@ type runner struct {
 // o.Target. It returns nil if it did so, or if there is nothing to repair.
 // Otherwise, the error carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	r := &runner{Options: o, progress: cli.NewProgress(stderr), text: stdout}
+	r := &runner{Options: o, progress: cli.NewProgress(stderr), status: cli.NewProgress(stderr), text: stdout}
+	r.status.Transient = true
 	if o.OutputFormat == "json" {
 		r.text = stderr
 		if o.Confirm.Yes || o.Confirm.DryRun {
@@ -84,13 +89,14 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		}
 	}
 	var err error
-	r.session, err = session.Open(ctx, &o.Options, r.progress)
+	r.session, err = session.Open(ctx, &o.Options, r.status)
 	if err != nil {
 		return err
 	}
 	defer r.session.Close()
 
 	err = r.run(ctx)
+	r.status.Clear()
 	exitErr, _ := errors.AsType[cli.ExitError](err)
 	if err != nil && exitErr.Code != cli.ExitUsage {
 		if ctx.Err() != nil {
@@ -131,7 +137,6 @@ func (r *runner) run(ctx context.Context) error {
 			return err
 		}
 	}
-	r.progress.PrintOnce("checking the cluster")
 	if err := r.observeUntilReady(ctx, false); err != nil {
 		return errors.Join(err, r.saveIfStarted())
 	}
@@ -163,6 +168,7 @@ func (r *runner) run(ctx context.Context) error {
 func (r *runner) describedPlan() *report.RepairPlan { return r.outcome.Report.Diagnosis.Repair }
 
 func (r *runner) print(text string) error {
+	r.status.Clear()
 	if _, err := io.WriteString(r.text, text); err != nil {
 		return fmt.Errorf("failed to write the output: %w", err)
 	}
@@ -181,7 +187,7 @@ func (r *runner) saveIfStarted() error {
 }
 
 func (r *runner) observe(ctx context.Context, fullScan bool) error {
-	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan})
+	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan, OnPhase: r.status.PrintOnce})
 	if err != nil {
 		return err
 	}
@@ -243,7 +249,7 @@ type wait struct {
 // nextWait returns what r.outcome requires before the repair can continue, or
 // nil if there is nothing to wait for.
 func (r *runner) nextWait(numFullScans int) *wait {
-	fullScan := &wait{activity: "comparing all keys", isFullScan: true}
+	fullScan := &wait{activity: fullScanActivity, isFullScan: true}
 	o := r.outcome
 	switch {
 	case session.IsTemporary(o.Blocked):
@@ -352,20 +358,16 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 		return err
 	}
 
-	performed, remaining := r.outcome, *r.describedPlan()
-	if len(remaining.LaterSteps) > 0 {
-		remaining.NextStep = remaining.LaterSteps[0]
-		return r.print(repairtext.FormatContinuation(&remaining))
-	}
-
-	// That was the last step, so try to end the repair now. The operator might not
+	// After the last step, try to end the repair at once. The operator might not
 	// run the command again, and the state would get in the way of a later repair.
-	err = r.observeUntilReady(ctx, false)
-	if err == nil && r.outcome.Plan != nil && r.outcome.Plan.NextStep.Action == repair.ActionDone {
-		return r.finish()
+	if performed := r.outcome; len(performed.Plan.LaterSteps) == 0 {
+		err := r.observeUntilReady(ctx, false)
+		if err == nil && r.outcome.Plan != nil && r.outcome.Plan.NextStep.Action == repair.ActionDone {
+			return r.finish()
+		}
+		r.outcome = performed
 	}
-	r.outcome = performed
-	return r.print("To continue, run: " + escape.Text(remaining.ContinueCommand) + "\n")
+	return r.print("To continue, run: " + escape.Text(r.describedPlan().ContinueCommand) + "\n")
 }
 
 func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err error) {
@@ -379,15 +381,15 @@ func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err
 // error unless step is still the next step. Before a promotion, it also
 // compares all keys.
 func (r *runner) recheck(ctx context.Context, step repair.Step) error {
-	if step.Action == repair.ActionSaveSnapshot && r.Confirm.Yes {
-		// No time has passed, a snapshot changes nothing, and the divergent member
-		// is still serving clients.
+	if r.Confirm.Yes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
+		// No time has passed since the observation, these steps risk nothing, and
+		// the divergent member is still serving clients.
 		return nil
 	}
 	confirmed := r.outcome.Plan
 	isPromotion := step.Action == repair.ActionPromoteLearner
 	if isPromotion {
-		r.progress.PrintOnce("comparing all keys")
+		r.progress.PrintOnce(fullScanActivity)
 	}
 	for attempt := 1; ; attempt++ {
 		if err := r.observeUntilReady(ctx, isPromotion); err != nil {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -440,4 +441,117 @@ func TestNext_WaitsForVoterThatIsOutOfSync(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The limits include progress messages, and the lines that a terminal wraps in
+// the output of diagnose.
+func TestOutput_FitsOnOneScreen(t *testing.T) {
+	t.Parallel()
+	const maxDiagnoseLines, maxStepLines, columns = 45, 15, 110
+	check := func(t *testing.T, res result, limit int) {
+		t.Helper()
+		n := 0
+		for line := range strings.Lines(res.stderr + res.stdout) {
+			n++
+			if limit > maxStepLines { // The paths in a step are longer in a test.
+				n += (len(line) - 2) / columns
+			}
+		}
+		t.Logf("%d lines:\n%s%s", n, res.stderr, res.stdout)
+		if n > limit {
+			t.Errorf("got %d lines, want at most %d", n, limit)
+		}
+	}
+	for _, fault := range []string{repairtest.ChangedRecord, repairtest.SkippedEntry} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, simulation.New(1, 3))
+			f.put(kubernetesKey)
+			f.put("/registry/pods/default/web")
+			repairtest.InjectFault(t, f.Cluster.Cluster, fault, f.Members()[2])
+			for i := range 30 {
+				f.put(fmt.Sprint("/registry/leases/kube-node-lease/node", i))
+			}
+			f.MoveLeader(f.Members()[2])
+			// On a control plane node, one more line names the detected installation.
+			check(t, f.run(command.NewDiagnose), maxDiagnoseLines-1)
+
+			var args []string
+			for range 20 {
+				step := f.next(append(args, "--dry-run")...).step()
+				res := f.run(command.NewRepairNext, append(args, "--yes")...)
+				f.expect(res, 0, nil)
+				check(t, res, maxStepLines)
+				if f.savedState() == nil {
+					return
+				}
+				args = f.performOnHost(step)
+			}
+			t.Error("the repair did not finish")
+		})
+	}
+}
+
+// A divergent member may crash whenever its corrupt keys are read. That must
+// not block the repair, because replacing the member is the fix.
+func TestNext_RepairsMemberThatCrashesOnRead(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		writer := f.ConnectClient(f.URLs()[0])
+		for i := range 2000 {
+			put := &pb.PutRequest{Key: fmt.Appendf(nil, "/k/%05d", i)}
+			if err := writer.Invoke(t.Context(), pb.KV_Put_FullMethodName, put, &pb.PutResponse{}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		f.divergent.CrashOnRead([]byte("/k/01900"))
+		for range 2 {
+			f.divergent.Start() // systemd would restart the member.
+			time.Sleep(10 * time.Second)
+			f.expect(f.next("--yes"), 0, nil)
+		}
+		f.finishRepair()
+	})
+}
+
+func TestNext_RepeatsHostStepUntilItIsDone(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.put(kubernetesKey)
+		f.advanceTo(report.ActionStop)
+		first, second := f.next("--yes").step(), f.next("--yes").step()
+		if first.Number != second.Number || first.Command != second.Command || f.Changes() != nil {
+			t.Fatalf("got %+v and then %+v, with the changes %v", first, second, f.Changes())
+		}
+		f.expect(f.next("--yes", fmt.Sprint("--done=", first.Number)), 2, nil) // A stop has to be observed.
+
+		f.performOnHost(first)
+		controllers := f.next("--yes").step()
+		if controllers.Action != report.ActionStopControllers {
+			t.Fatalf("got the step %q, want the controllers to be stopped", controllers.Action)
+		}
+		// The confirmation counts although the following step is not confirmed,
+		// and repeating it does no harm.
+		done := f.performOnHost(controllers)
+		for _, args := range [][]string{done, nil, done} {
+			f.input = strings.NewReader("\n")
+			if res := f.next(args...); res.step().Action != report.ActionRemove {
+				t.Errorf("%v: got the step %q (error: %v), want the removal", args, res.step().Action, res.err)
+			}
+		}
+	})
+}
+
+func TestNext_MovesLeaderAndDisarmsAlarm(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.MoveLeader(f.divergent)
+		for _, m := range f.Members() {
+			m.SetAlarms("memberID:0 alarm:CORRUPT ")
+		}
+		f.finishRepair()
+		if got := f.Changes(); !slices.Contains(got, pb.Maintenance_Alarm_FullMethodName) ||
+			got[0] != pb.Maintenance_MoveLeader_FullMethodName {
+			t.Errorf("got the changes %v, want a leadership transfer first, and a disarmed alarm", got)
+		}
+	})
 }

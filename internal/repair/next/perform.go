@@ -73,7 +73,7 @@ func (r *runner) checkPermission(ctx context.Context) error {
 func (r *runner) perform(ctx context.Context, step repair.Step) (result string, err error) {
 	name := cmp.Or(step.Name, step.Member.String())
 	if step.Action == repair.ActionSaveSnapshot {
-		path, err := collect.SaveSnapshot(ctx, r.session.Cluster(), step.Member, r.session.SnapshotDir(), r.progress)
+		path, err := collect.SaveSnapshot(ctx, r.session.Cluster(), step.Member, r.session.SnapshotDir(), r.status)
 		if err != nil {
 			return "", fmt.Errorf("failed to save a snapshot in %s (--state-dir): %w", r.session.SnapshotDir(), err)
 		}

@@ -47,8 +47,8 @@ type Options struct {
 // AddFlags adds the flags that diagnose and repair next share to fs.
 func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 	fs.StringSliceVar(&o.KeepMembers, "keep", nil,
-		"names or IDs of the members to keep, while all others are replaced; use this if no majority agrees, or if "+
-			"a member is permanently lost")
+		"names or IDs of the members to keep; members that differ from them or are down are replaced. Use this "+
+			"if no majority agrees, or if a member is permanently lost")
 	o.Store.AddFlags(fs)
 	o.RedactionFlags.AddFlags(fs)
 	o.Target.AddFlags(fs, system)

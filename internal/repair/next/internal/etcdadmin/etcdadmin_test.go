@@ -1,0 +1,71 @@
+package etcdadmin
+
+import (
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/spf13/pflag"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+)
+
+// newClient returns a client for the first member of fake.
+func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
+	t.Helper()
+	var target etcdclient.Target
+	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+	target.AddFlags(flags, etcdclient.System{})
+	if err := errors.Join(flags.Parse(append(args, "--endpoints="+fake.URLs()[0])), target.Resolve()); err != nil {
+		t.Fatal(err)
+	}
+	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(c.Close)
+	client, err := New(c, fake.Members[0].ID, func(string) {})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(client.Close)
+	return client
+}
+
+// The fake member does not implement MemberRemove, but says so only after it
+// has accepted the certificate and the token.
+func TestClient_UsesTLSAndLogsIn(t *testing.T) {
+	ca := testkit.NewCA(t.TempDir())
+	cert := ca.Issue("operator")
+	fake := membertest.StartTLS(t, 1, 1, ca)
+	fake.Members[0].Update(func(m *membertest.Member) { m.User, m.Password = "root", "secret" })
+	for _, serverName := range []string{"", "127.0.0.1"} {
+		client := newClient(t, fake, "--cacert="+ca.CertFile, "--cert="+cert.CertFile, "--key="+cert.KeyFile,
+			"--user=root:secret", "--tls-server-name="+serverName)
+		if err := client.Remove(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "not implemented") {
+			t.Errorf("--tls-server-name=%q: the request did not reach its handler: %v", serverName, err)
+		}
+	}
+}
+
+func TestClient_SendsNoChangeToAnotherClusterOrMember(t *testing.T) {
+	for name, replace := range map[string]func(*membertest.Member){
+		"cluster": func(m *membertest.Member) { m.ClusterID++ },
+		"member":  func(m *membertest.Member) { m.ID++ },
+	} {
+		fake := membertest.Start(t, 1, 1)
+		client := newClient(t, fake)
+		fake.Members[0].Update(replace)
+		err := client.Remove(t.Context(), 2)
+		fake.Members[0].Update(func(m *membertest.Member) {
+			if n := m.CallCounts[pb.Cluster_MemberRemove_FullMethodName]; n > 0 || !errors.Is(err, ErrWrongMember) {
+				t.Errorf("another %s received %d requests, and the error is %v", name, n, err)
+			}
+		})
+	}
+}
