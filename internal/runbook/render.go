@@ -40,12 +40,35 @@ var (
 
 func isFence(line string) bool { return strings.HasPrefix(strings.TrimSpace(line), "```") }
 
-// unwrap joins the lines of each paragraph and list item in markdown. It leaves
-// fenced code blocks unchanged.
+// tablePattern matches a Markdown table that is not indented.
+var tablePattern = regexp.MustCompile(`(?m)^\|.*\|\n\|[-|]+\|(?:\n\|.*\|)+$`)
+
+// tablesToLists replaces each table in markdown with a list, which can be
+// wrapped to any width. The first cell of a row becomes an item, and the other
+// cells become nested items that are labeled with their column.
+func tablesToLists(markdown string) string {
+	cellsOf := func(row string) []string { return strings.Split(strings.Trim(row, "| "), " | ") }
+	return tablePattern.ReplaceAllStringFunc(markdown, func(table string) string {
+		rows := strings.Split(table, "\n")
+		columns := cellsOf(rows[0])
+		var items []string
+		for _, row := range rows[2:] {
+			cells := cellsOf(row)
+			items = append(items, "- "+cells[0])
+			for i := 1; i < min(len(cells), len(columns)); i++ {
+				items = append(items, "  - "+columns[i]+": "+cells[i])
+			}
+		}
+		return strings.Join(items, "\n")
+	})
+}
+
+// unwrap joins the lines of each paragraph and list item in markdown, and turns
+// tables into lists. It leaves fenced code blocks unchanged.
 func unwrap(markdown string) string {
 	var lines []string
 	inCode, inParagraph := false, false
-	for line := range strings.SplitSeq(markdown, "\n") {
+	for line := range strings.SplitSeq(tablesToLists(markdown), "\n") {
 		if isFence(line) {
 			inCode = !inCode
 		}

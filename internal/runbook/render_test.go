@@ -21,6 +21,16 @@ func TestRender_FormatsMarkdownForTerminal(t *testing.T) {
 	}
 }
 
+func TestRender_FormatsTableAsList(t *testing.T) {
+	const markdown = "Steps:\n\n| Step | Risk | Rollback |\n|---|---|---|\n" +
+		"| Stop | Clients of the member lose access. | `start` |\n| Add | None | Remove it |\n\nDone.\n"
+	const want = "Steps:\n\n- Stop\n  - Risk: Clients of the\n    member lose access.\n  - Rollback: `start`\n" +
+		"- Add\n  - Risk: None\n  - Rollback: Remove it\n\nDone.\n"
+	if got := render(unwrap(markdown), 30); got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+	}
+}
+
 // Rendering must fit prose into the terminal width without losing words, and
 // must leave the commands in code blocks unchanged.
 func TestRender_PreservesWordsAndCommands(t *testing.T) {
