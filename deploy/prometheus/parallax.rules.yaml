@@ -17,8 +17,9 @@ groups:
           summary: etcd member {{ $labels.member_name }} has diverged from the majority of cluster {{ $labels.etcd_cluster }}.
           description: >-
             Member {{ $labels.member_name }} (ID {{ $labels.member_id }}) stores different data than the majority of the
-            members, so its clients can get wrong results. Do not restart any member, because a restart does not repair
-            the data. Run "parallax status" to see what differs, and "parallax diagnose" to get a repair plan.
+            members. Its clients can get wrong results, and writes that it acknowledges can be lost, so act now. Do not
+            restart any member, because a restart does not repair the data. Run "parallax diagnose" to see what differs,
+            and then "parallax repair next" to repair the cluster step by step.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
       - alert: ParallaxDivergenceWithoutMajority
@@ -33,7 +34,8 @@ groups:
           description: >-
             Parallax cannot determine which member is wrong, because a member is unreachable or too many members differ.
             Do not restart or remove any member. If a member is down, leave it stopped, because its database file can
-            show which data is correct. Run "parallax diagnose" to get the next steps.
+            show which data is correct. Acknowledged writes can be lost until the cluster is repaired. Run
+            "parallax diagnose" to see what differs, and then "parallax repair next" for each step of the repair.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#no-majority
 
       - alert: ParallaxEtcdAlarmActive
@@ -45,7 +47,8 @@ groups:
           description: >-
             etcd has raised the {{ $labels.alarm }} alarm for member {{ $labels.member_id }}.
             {{ if eq $labels.alarm "CORRUPT" }}The alarm can name a healthy member if the leader is the corrupt one. Run
-            "parallax diagnose" before you replace a member or disarm the alarm.{{ else }}The database has reached its
+            "parallax diagnose" before you replace a member or disarm the alarm. If a member has diverged,
+            "parallax repair next" disarms the alarm at a safe time.{{ else }}The database has reached its
             size quota. Compact and defragment it, and then disarm the alarm.{{ end }}
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#alarm
 

@@ -49,9 +49,10 @@ tests:
             exp_annotations:
               summary: etcd member m2 has diverged from the majority of cluster c.
               description: >-
-                Member m2 (ID 2) stores different data than the majority of the members, so its clients can get wrong
-                results. Do not restart any member, because a restart does not repair the data. Run "parallax status" to
-                see what differs, and "parallax diagnose" to get a repair plan.
+                Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
+                results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
+                restart does not repair the data. Run "parallax diagnose" to see what differs, and then
+                "parallax repair next" to repair the cluster step by step.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: A divergence without a majority fires only if it lasts
