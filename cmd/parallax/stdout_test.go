@@ -77,7 +77,7 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 		"check --output=json " + clusterFlags:    cli.ExitDivergent,
 		"diagnose --duration=1s " + clusterFlags: cli.ExitDivergent,
 		"runbook":                                command.ExitOK,
-		"runbook evidence":                       command.ExitOK,
+		"runbook collect":                        command.ExitOK,
 		"help serve":                             command.ExitOK,
 		"config print":                           command.ExitOK,
 		"version --output=json":                  command.ExitOK,

@@ -18,18 +18,22 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // reason. Commands that start with make need no entry: they run with -n, which
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
-	"sudo parallax check":          "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
-	"crictl ":                      "there is no kubelet",
-	"mv -b /etc/kubernetes/":       "there is no kubelet; TestControllersStayStopped moves such files",
-	"mv -n /etc/kubernetes/":       "there is no kubelet",
-	"kubeadm certs renew ":         "there is no control-plane node; make e2e-kube runs these commands",
-	"systemctl disable --now etcd": "systemd does not run the members; TestRepair stops a member permanently",
-	"systemctl stop rke2-server":   "there is no RKE2 node",
-	"systemctl start rke2-server":  "there is no RKE2 node",
-	"rke2 server ":                 "there is no RKE2 node",
+	"sudo parallax check":         "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"crictl ":                     "there is no kubelet",
+	"kubeadm certs renew ":        "there is no control-plane node; make e2e-kube runs these commands",
+	"systemctl stop rke2-server":  "there is no RKE2 node",
+	"systemctl start rke2-server": "there is no RKE2 node",
+	"rke2 server ":                "there is no RKE2 node",
+	"scp ":                        "there is no other host",
+
+	// These commands would change the host that runs the tests.
+	"parallax repair stop-member ":      "see TestRepair",
+	"parallax repair stop-controllers":  "see TestRepair",
+	"parallax repair start-controllers": "see TestRepair",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":  "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
+	"etcdctl --endpoints=$KEEP member add ":      "see TestRunbook_ResumesRepairWithoutState",
 	"etcdctl --endpoints=$KEEP member remove ":   "see TestRunbook_RemovesZombieMember",
 	"etcdctl --endpoints=$ALL lease keep-alive ": "see TestRunbook_KeepsDivergentLeaseAlive",
 }

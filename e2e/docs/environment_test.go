@@ -105,6 +105,14 @@ func (r *docRunner) substitute(text string) string {
 			return r.target.ClientURL
 		case "NAME":
 			return r.target.Name
+		case "NAMES":
+			var names []string
+			for _, m := range r.plainCluster.Members {
+				if m != r.target {
+					names = append(names, m.Name)
+				}
+			}
+			return strings.Join(names, ",")
 		case "DATA_DIR":
 			return r.target.DataDir
 		case "PEER_URL":
@@ -112,7 +120,7 @@ func (r *docRunner) substitute(text string) string {
 		case "PASSWORD":
 			return testPassword
 		case "FILE":
-			snapshots, err := filepath.Glob(filepath.Join(r.dir, "evidence-*", "*", "snapshot.db"))
+			snapshots, err := filepath.Glob(filepath.Join(r.dir, "bundle-*", "*", "snapshot.db"))
 			r.must(err)
 			return snapshots[0]
 		}
@@ -316,7 +324,7 @@ func (e *testEnv) installPrograms(ctx context.Context) error {
 
 	bin := filepath.Join(e.dir, "bin")
 	e.environ = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "ROOT="+absRoot,
-		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791")
+		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791", "PARALLAX_STATE_DIR="+filepath.Join(e.dir, "state"))
 	err = os.Mkdir(bin, 0o700)
 	for name, path := range map[string]string{"parallax": parallaxPath, "etcdctl": etcdctl, "etcdutl": etcdutl} {
 		err = errors.Join(err, os.Symlink(path, filepath.Join(bin, name)))

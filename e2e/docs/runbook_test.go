@@ -231,11 +231,31 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 		endpoints := strings.Join(r.plainCluster.Endpoints(), ",")
 		out, _ := harness.RunParallax(t, "diagnose", "--duration=1s", "--wait=1s", "--endpoints="+endpoints)
 		return strings.Contains(out, "belongs to cluster") &&
-			strings.Contains(out, ": stop "+r.target.Name+", and set its data aside\n")
+			strings.Contains(out, "Stop etcd on "+r.target.Name+" and move its data directory aside\n")
 	})
 	r.setRunbookVariables()
 	r.runRunbookCommand("foreign-cluster", "member list")
 	r.runRunbookCommand("foreign-cluster", "snapshot save")
+}
+
+// TestRunbook_ResumesRepairWithoutState tests the procedure for a repair whose
+// state was lost after it had removed a member. The new repair must continue by
+// starting the learner.
+func TestRunbook_ResumesRepairWithoutState(t *testing.T) {
+	t.Parallel()
+	r := newRunnerWithCluster(t, cluster.Options{})
+	r.must(r.target.Stop())
+	harness.Eventually(t, "the member to be removed", func() bool {
+		_, err := r.plainCluster.Members[0].Client().MemberRemove(t.Context(), r.target.ID)
+		return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
+	})
+
+	r.setRunbookVariables()
+	r.variables += "export PARALLAX_ENDPOINTS=$ALL\n"
+	r.runRunbookCommand("repair-resume", "member add")
+	r.runRunbookCommand("repair-resume", "repair next --keep")
+	r.runToCompletion(`parallax repair next --dry-run -o json |
+		jq -e '.diagnosis.repair.next_step.action == "start_learner"'`)
 }
 
 // TestRunbook_KeepsDivergentLeaseAlive tests the command that renews a lease

@@ -54,9 +54,14 @@ func (r *docRunner) runCommand(text string) {
 	text = r.substitute(text)
 
 	// With no Parallax running, the admin address is unreachable, and the
-	// evidence would be reported as incomplete.
+	// bundle would be reported as incomplete.
 	if strings.Contains(text, "parallax collect") && r.server == nil {
 		text = "unset PARALLAX_LISTEN_ADMIN_URLS\n" + text
+	}
+
+	// There is no terminal on which to confirm the step.
+	if strings.Contains(text, "parallax repair next") {
+		text = strings.TrimSpace(text) + " --yes\n"
 	}
 	r.Logf("$ %s", strings.TrimSpace(text))
 
@@ -99,6 +104,10 @@ func (r *docRunner) shellCommand(ctx context.Context, text string) *exec.Cmd {
 // they fail.
 var retryableCommand = regexp.MustCompile(`etcdctl .*( member | alarm disarm && )`)
 
+// comparingCommand matches the commands that exit with code 1 if they find a
+// difference.
+var comparingCommand = regexp.MustCompile(`parallax (check|diagnose|repair lost-keys)`)
+
 // runToCompletion runs a command that exits on its own. It must exit with code
 // 0, or with 1 if it checks a cluster that is divergent. Commands that match
 // retryableCommand are retried until they succeed or time out.
@@ -114,8 +123,7 @@ func (r *docRunner) runToCompletion(text string) {
 		case err == nil, r.allowInconclusive && errors.As(err, &exitErr) && exitErr.ExitCode() == 3:
 			r.Logf("%.2000s", out)
 			return
-		case errors.As(err, &exitErr) && exitErr.ExitCode() == 1 && r.isDivergent &&
-			(strings.Contains(text, "parallax check") || strings.Contains(text, "parallax diagnose")):
+		case errors.As(err, &exitErr) && exitErr.ExitCode() == 1 && r.isDivergent && comparingCommand.MatchString(text):
 			r.Logf("%.2000s", out)
 			return
 		case !retryableCommand.MatchString(text) || ctx.Err() != nil:
