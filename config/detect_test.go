@@ -76,6 +76,33 @@ func TestApplyDetectedEtcd_SupportsEachInstaller(t *testing.T) {
 	}
 }
 
+func TestApplyDetectedEtcd_FindsManifestThatRepairHasMoved(t *testing.T) {
+	root := t.TempDir()
+	const otherURL = "https://10.0.0.2:2379"
+	if err := errors.Join(
+		os.CopyFS(root, os.DirFS(filepath.Join(nodeFixturesDir, "kubeadm"))),
+		os.Mkdir(root+RepairDir, 0o700),
+		os.Rename(root+kubeadmManifest, root+RepairDir+"/etcd.yaml"),
+		os.WriteFile(root+RepairEndpointsFile, []byte(otherURL+"\n"), 0o600),
+	); err != nil {
+		t.Fatal(err)
+	}
+
+	cfg := Default()
+	if _, err := ApplyDetectedEtcd(root, cfg.flagSet(), noFlagIsSet); err != nil {
+		t.Fatal(err)
+	}
+	if want := root + "/etc/kubernetes/pki/etcd/healthcheck-client.crt"; cfg.Cert != want {
+		t.Errorf("cert is %s, want %s", cfg.Cert, want)
+	}
+	if len(cfg.Endpoints) != 2 || cfg.Endpoints[1].String() != otherURL {
+		t.Errorf("endpoints are %v, want the local member and %s", cfg.Endpoints, otherURL)
+	}
+	if got := DetectLocalInstallation(root, []string{"https://10.0.0.1:2379"}); got.Installer != "kubeadm" {
+		t.Errorf("installation is %+v, want kubeadm", got)
+	}
+}
+
 // A single connection option disables detection, even if it is not sufficient
 // to connect.
 func TestLoad_AnyConnectionOptionDisablesDetection(t *testing.T) {
