@@ -46,7 +46,7 @@ func newHostCommand(cmd *cobra.Command, system etcdclient.System, stdout io.Writ
 // addMemberFlags adds --id, and the flags that locate etcd on the host.
 func (c *hostCommand) addMemberFlags() {
 	c.idFlag = c.cmd.Flags().String("id", "", "hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
-	c.host.Overrides.AddFlags(c.cmd.Flags())
+	c.host.AddFlags(c.cmd.Flags())
 }
 
 func (c *hostCommand) addConnectionFlags() {

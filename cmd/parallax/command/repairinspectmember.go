@@ -27,10 +27,11 @@ With -o json, the field matching_member_ids lists the members that agree with th
 other text goes to standard error.
 
 Exit codes:
-  0  The database and the running members are consistent.
-  1  They differ, or the database is damaged. The report says which members match it.
+  0  The database and all members are consistent.
+  1  They differ, or the database is damaged. The report says which members match the database.
   2  The command line is invalid, or the step was not confirmed.
-  3  The step was refused or failed, or the comparison is inconclusive.`,
+  3  The step was refused or failed, or the comparison is inconclusive. That is also the result if
+     nothing differs, because the stopped member itself cannot be read.`,
 	}, system, stdout)
 	c.addMemberFlags()
 	var f checkFlags
@@ -52,7 +53,7 @@ Exit codes:
 		}
 		err = check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
 		_, _ = io.WriteString(c.host.Out, "Next: return to the host where you run \"parallax repair next\", and run "+
-			"the command that it printed\n      for this result. Do not start or restore this member.\n")
+			"the command that it printed\n      for this result. Do not start this member yet.\n")
 		return err
 	})
 }

@@ -21,7 +21,7 @@ refuses to run while the member is a learner, or if the other voters are not kno
 With systemd, it removes Parallax's drop-in without restarting etcd. That is necessary only if
 rejoin-member or start-member did not finish.` + hostExitCodes,
 	}, system, stdout)
-	c.host.Overrides.AddFlags(c.cmd.Flags())
+	c.host.AddFlags(c.cmd.Flags())
 	c.addConnectionFlags()
 	c.addStartTimeoutFlag()
 	allowQuorumLoss := c.addAllowQuorumLossFlag()

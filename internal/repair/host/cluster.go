@@ -145,7 +145,7 @@ func assessStop(
 		return "The cluster may stop accepting writes, because " + problem + ".", nil
 	}
 	return "", fmt.Errorf("%w, because %s\nRun \"parallax repair next\" for the current step. To accept an outage, "+
-		"pass --allow-quorum-loss.", errQuorumAtRisk, problem)
+		"pass --allow-quorum-loss", errQuorumAtRisk, problem)
 }
 
 // requestTimeout is how long to wait for a member's response.

@@ -114,8 +114,8 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 	container, err := h.restartableAPIServer(ctx)
 	if container == "" {
 		s.warnings = append(s.warnings, "Parallax cannot restart kube-apiserver here, because it or the kubelet is "+
-			"not running as kubeadm sets it up. If it does run, restart it first to clear its cache: "+
-			restartAPIServerCommand)
+			"not running as kubeadm sets it up. If it does run, first restart it with \""+restartAPIServerCommand+
+			"\" to clear its cache.")
 		return s, err
 	}
 	s.risk = "This node's API server is briefly unavailable. " + s.risk

@@ -134,7 +134,8 @@ func (inv *inventory) isInUse() (bool, error) {
 	return false, ignoreNotExist(err)
 }
 
-// awaitUnused returns errTimeout if the live database remains in use.
+// awaitUnused waits for etcd to end, and returns errTimeout if the live
+// database remains in use.
 func (inv *inventory) awaitUnused(ctx context.Context) error {
 	err := poll(ctx, unlockTimeout, func() (bool, error) {
 		inUse, err := inv.isInUse()
@@ -169,7 +170,7 @@ func (inv *inventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) 
 		found = fmt.Sprintf("%s belongs to member %s", inv.movedPath(last), status.describe(last))
 	}
 	return fmt.Errorf("member %s is not on this host: %s\nRun the command on the member's host. "+
-		"If this host has more than one etcd, pass --unit or --data-dir.", status.describe(id), found)
+		"If this host has more than one etcd, pass --unit or --data-dir", status.describe(id), found)
 }
 
 // moveAside returns the changes that rename the live data, and the first path

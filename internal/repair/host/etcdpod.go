@@ -139,8 +139,8 @@ func (p *etcdPod) start(changed settings) (change, error) {
 	}
 
 	manifest, err := p.temporaryManifest(changed)
-	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s and lifts the startup probe's time "+
-		"limit. The original stays in %s/.", p.activePath(), changed.formatNames(), config.RepairDir)
+	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
+		"startup probe. The original stays in %s/.", p.activePath(), changed.formatNames(), config.RepairDir)
 	return change{description, func(context.Context) error {
 		original, err := p.sys.Stat(p.heldPath())
 		if err != nil {

@@ -20,6 +20,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -107,7 +108,7 @@ type step struct {
 	next string
 }
 
-const continueRepair = `return to the host where you run "parallax repair next", and continue as it told you.`
+const continueRepair = `return to the host where you run "parallax repair next", and follow its instructions.`
 
 func (s *step) hasSameChanges(other *step) bool {
 	return slices.EqualFunc(s.changes, other.changes, func(a, b change) bool { return a.description == b.description })
@@ -221,19 +222,16 @@ func (h *Host) describe(s *step) {
 	h.print("  Rollback: ", s.rollback)
 }
 
-// print escapes text and writes it after label, wrapped with a hanging indent.
-// A command at the end of the text stays on one line, so that it can be copied.
-func (h *Host) print(label, text string) {
-	text, command, hasCommand := strings.Cut(escape.Text(text), ": parallax ")
-	words := strings.Fields(text)
-	if hasCommand {
-		words = append(strings.Fields(text+":"), "parallax "+command)
-	}
+// wordPattern matches the units of wrapping. A command that is in quotes or at
+// the end of the text stays on one line, so that it can be copied.
+var wordPattern = regexp.MustCompile(`"[^"]*"\S*|parallax repair .*|\S+`)
 
+// print escapes text and writes it after label, wrapped with a hanging indent.
+func (h *Host) print(label, text string) {
 	var b strings.Builder
 	b.WriteString(label)
 	column := len(label)
-	for i, word := range words {
+	for i, word := range wordPattern.FindAllString(escape.Text(text), -1) {
 		width := utf8.RuneCountInString(word)
 		if i > 0 && column+1+width > textColumns {
 			b.WriteString("\n" + strings.Repeat(" ", len(label)))

@@ -33,7 +33,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 	status, err := h.Cluster.Status(ctx)
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("failed to read the member list: %w\nPass the other members with --endpoints.", err)
+		return nil, fmt.Errorf("failed to read the member list: %w\nPass the other members with --endpoints", err)
 	case !status.hasQuorum():
 		// The member list could be out of date.
 		return nil, errors.New(`the cluster has no quorum; run "parallax repair next" for the current step`)
@@ -150,8 +150,9 @@ func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *Cluster
 	if ownName == "NAME" {
 		instructions.WriteString("Replace NAME with the value of etcd's --name.\n")
 	}
-	return nil, fmt.Errorf("%w, because %s. Set these flags or their ETCD_* variables (not both), in place of any "+
-		"present values. They can stay after the repair.\n%sThen run this command again with --keep-config.",
+	return nil, fmt.Errorf("%w, because %s.\nSet these values wherever etcd takes its settings from: flags, ETCD_* "+
+		"variables or a configuration\nfile. Replace any present values. The new ones can stay after the repair.\n"+
+		"%sThen run this command again with --keep-config",
 		errManualSettings, manualReason, &instructions)
 }
 

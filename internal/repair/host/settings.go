@@ -67,7 +67,7 @@ func (s settings) flags() []string {
 }
 
 // formatNames lists the flags in s, without their values.
-func (s settings) formatNames() string { return "--" + strings.Join(s.names(), ", --") }
+func (s settings) formatNames() string { return "--" + strings.Join(s.names(), " and --") }
 
 // memberName returns the name that etcd gives itself.
 func (s settings) memberName() string { return cmp.Or(s["name"], "default") }

@@ -54,11 +54,10 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	}
 
 	s := &step{
-		title: fmt.Sprintf("Start etcd member %s with its existing data", status.describe(id)),
-		risk:  "If the member is far behind, the leader overwrites its data with a snapshot.",
-		rollback: "To stop the member again: " +
-			h.commandLine("stop-member", "--id", id.String()),
-		next: continueRepair,
+		title:    fmt.Sprintf("Start etcd member %s with its existing data", status.describe(id)),
+		risk:     "If the member is far behind, the leader overwrites its data with a snapshot.",
+		rollback: "To stop the member again: " + h.commandLine("stop-member", "--id", id.String()),
+		next:     continueRepair,
 	}
 	var changed settings
 	if o.SkipCorruptCheck && etcd.manualReason != "" {

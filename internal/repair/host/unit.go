@@ -170,7 +170,7 @@ func (u *systemdUnit) isStopped(context.Context) (bool, error) {
 }
 
 func (u *systemdUnit) hold([]string) change {
-	description := fmt.Sprintf("Stop %s, and keep it from starting with %s.", u.name, u.dropInPath())
+	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
 	if u.state == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
 	}
@@ -203,10 +203,10 @@ func (u *systemdUnit) start(changed settings) (change, error) {
 	if len(changed) > 0 {
 		where := u.dropInPath()
 		if u.configFile != "" {
-			where += fmt.Sprintf(" and %s, a copy of %s", u.configCopyPath(), u.configFile)
+			where += fmt.Sprintf(" and %s (a copy of %s)", u.configCopyPath(), u.configFile)
 		}
-		description = fmt.Sprintf("Start %s with %s changed through %s. Undo that once etcd runs, without a restart.",
-			u.name, changed.formatNames(), where)
+		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
+			"without a restart.", where, changed.formatNames(), u.name)
 		configure = func(ctx context.Context) error { return u.override(ctx, changed) }
 	}
 	return change{description, func(ctx context.Context) error {

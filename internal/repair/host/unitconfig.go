@@ -9,7 +9,6 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/coreos/go-systemd/v22/unit"
 	"go.yaml.in/yaml/v4"
 )
 
@@ -161,15 +160,12 @@ func (u *systemdUnit) readExecStart() error {
 		if ignoreNotExist(err) != nil {
 			return err
 		}
-		options, err := unit.DeserializeOptions(bytes.NewReader(content))
-		if err != nil {
-			u.manualReason = fmt.Sprintf("%s cannot be parsed (%v)", path, err)
-			return nil
-		}
-		for _, option := range options {
-			if option.Section == "Service" && option.Name == "ExecStart" {
-				// systemd replaces the backslash of a continued line with a space.
-				u.execStart = strings.TrimSpace(logicalLines(strings.ReplaceAll(option.Value+"\n", "\\\n", " \\\n"))[0])
+		// The parser of go-systemd rejects a comment within a continued line,
+		// which is how operators disable a flag. systemd replaces the backslash
+		// of such a line with a space.
+		for _, line := range logicalLines(strings.ReplaceAll(string(content), "\\\n", " \\\n")) {
+			if name, value, _ := strings.Cut(line, "="); strings.TrimSpace(name) == "ExecStart" {
+				u.execStart = strings.TrimSpace(value)
 			}
 		}
 	}

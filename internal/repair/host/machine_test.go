@@ -1,0 +1,467 @@
+package host
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.yaml.in/yaml/v4"
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+)
+
+const (
+	oldID     quorum.MemberID = 0x21ce5b35182b011e // the member that lives on the machine at first
+	learnerID quorum.MemberID = 0x8211f1d0f64f3269 // its replacement
+	strayID   quorum.MemberID = 0xbad              // the member of a cluster that was bootstrapped by accident
+	clusterID                 = 100
+
+	manifestPath = manifestDir + "/etcd.yaml"
+	unitPath     = "/lib/systemd/system/etcd.service"
+	dropInPath   = "/etc/systemd/system/etcd.service.d/zz-parallax-repair.conf"
+	ownPeerURL   = "https://10.0.0.1:2380"
+)
+
+// A layout is a way of installing etcd.
+type layout struct {
+	name            string
+	isKubeadm       bool
+	dataDir, walDir string
+	files           map[string]string
+}
+
+func (l layout) paths() dataPaths { return dataPaths{l.dataDir + "/member", l.walDir} }
+
+func kubeadm() layout {
+	manifest, err := os.ReadFile("testdata/etcd.yaml")
+	if err != nil {
+		panic(err)
+	}
+	files := map[string]string{manifestPath: string(manifest)}
+	for _, name := range []string{"kube-apiserver", "kube-controller-manager", "kube-scheduler"} {
+		files[manifestDir+"/"+name+".yaml"] = "metadata: {name: " + name + "}\n"
+	}
+	return layout{name: "kubeadm", isKubeadm: true, dataDir: "/var/lib/etcd", files: files}
+}
+
+const debianEnv = `# ETCD_DATA_DIR=/commented/out
+ETCD_DATA_DIR="/var/lib/etcd/default"
+ETCD_INITIAL_ADVERTISE_PEER_URLS=https://10.0.0.1:2380
+ETCD_INITIAL_CLUSTER=cp1=https://10.0.0.1:2380
+ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK=true
+DAEMON_ARGS=--name \
+cp1
+`
+
+func debian() layout {
+	return layout{name: "systemd", dataDir: "/var/lib/etcd/default", files: map[string]string{
+		unitPath: "[Service]\nExecStart=/usr/bin/etcd $DAEMON_ARGS\n", "/etc/default/etcd": debianEnv,
+	}}
+}
+
+// configFile has a WAL on another disk.
+func configFile() layout {
+	return layout{name: "config-file", dataDir: "/data/etcd", walDir: "/wal/etcd", files: map[string]string{
+		unitPath: "[Service]\nExecStart=/usr/bin/etcd --config-file /etc/etcd.yaml\n",
+		"/etc/etcd.yaml": "name: cp1\ndata-dir: /data/etcd\nwal-dir: /wal/etcd/\n" +
+			"experimental-initial-corrupt-check: true\ninitial-advertise-peer-urls: " + ownPeerURL + "\n",
+	}}
+}
+
+func wrapper() layout {
+	l := debian()
+	l.name, l.files["/usr/bin/etcd"] = "wrapper", "#!/bin/sh\n"
+	return l
+}
+
+// A machine is a directory tree with a simulated kubelet or systemd, which runs
+// a simulated etcd. It implements [OS] and [Cluster], and fails the test if data
+// is moved while etcd could start.
+type machine struct {
+	layout
+	t     *testing.T
+	local LocalOS
+	host  Host
+	out   strings.Builder
+
+	// members is the member list, or nil if the cluster is unreachable. The
+	// machine supplies the state of its own member.
+	members []Member
+	// before is called ahead of each operation, which fails if it returns an error.
+	before func(operation string) error
+
+	isBroken      bool // etcd exits at once
+	isDivergent   bool // etcd fails the corruption check
+	isKubeletDown bool
+	loadState     string
+	freeSpace     int64
+
+	runningAs  quorum.MemberID
+	unlock     func()
+	numStarts  int
+	podID      int       // changes whenever the etcd Pod is created
+	pod        string    // the manifest of the existing Pod
+	changedAt  time.Time // when the manifest began to differ from pod
+	dropIn     string    // the drop-in that systemd has loaded
+	isUnitUp   bool      // systemd restarts etcd
+	apiServers int       // the number of restarts of kube-apiserver
+}
+
+// forEach runs test on a new machine of each layout, with a fake clock.
+func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
+	t.Helper()
+	if layouts == nil {
+		layouts = []layout{kubeadm(), debian(), configFile()}
+	}
+	for _, l := range layouts {
+		t.Run(l.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, newMachine(t, l)) })
+		})
+	}
+}
+
+// newMachine returns a machine that runs oldID, in a healthy cluster of three.
+func newMachine(t *testing.T, l layout) *machine {
+	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded", freeSpace: 1 << 30}
+	m.host = Host{OS: m, Cluster: m, Confirm: confirm.Options{Yes: true}, StartTimeout: time.Minute, Out: &m.out}
+	m.members = []Member{{ID: oldID, Name: "cp1", PeerURLs: []string{ownPeerURL}}}
+	for i := 2; i <= 3; i++ {
+		m.members = append(m.members, Member{
+			ID: quorum.MemberID(i), Name: fmt.Sprint("cp", i), Responds: true, InSync: true,
+			PeerURLs:   []string{fmt.Sprintf("https://10.0.0.%d:2380", i)},
+			ClientURLs: []string{fmt.Sprintf("https://10.0.0.%d:2379", i)},
+		})
+	}
+	m.must(os.MkdirAll(m.local.path("/etc/systemd/system"), 0o755))
+	for path, content := range l.files {
+		m.write(path, content)
+	}
+	m.writeData(identity{oldID, clusterID})
+	m.reboot()
+	t.Cleanup(m.kill)
+	return m
+}
+
+// fastTempDir returns a directory in memory if possible, because the tests call
+// fsync many thousands of times.
+func fastTempDir(t *testing.T) string {
+	dir, err := os.MkdirTemp("/dev/shm", "parallax-test-")
+	if err != nil {
+		return t.TempDir()
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	return dir
+}
+
+func (m *machine) must(err error) {
+	m.t.Helper()
+	if err != nil {
+		m.t.Fatalf("%v\noutput:\n%s", err, &m.out)
+	}
+}
+
+// write creates a file with an unusual mode, so that a change of mode shows.
+func (m *machine) write(path, content string) {
+	m.t.Helper()
+	m.must(os.MkdirAll(filepath.Dir(m.local.path(path)), 0o750))
+	m.must(os.WriteFile(m.local.path(path), []byte(content), 0o640))
+}
+
+// read returns the content of a file, or "" if it does not exist.
+func (m *machine) read(path string) string {
+	content, _ := os.ReadFile(m.local.path(path))
+	return string(content)
+}
+
+func walSegment(id identity) string {
+	metadata := protowire.AppendVarint([]byte{0x08}, uint64(id.memberID))
+	metadata = protowire.AppendVarint(append(metadata, 0x10), id.clusterID)
+	record := protowire.AppendBytes([]byte("\x08\x01\x10\x07\x1a"), metadata)
+	segment := []byte("\x04\x00\x00\x00\x00\x00\x00\x84\x08\x04\x10\x00\x00\x00\x00\x00")
+	return string(append(binary.LittleEndian.AppendUint64(segment, uint64(len(record))), record...))
+}
+
+func (m *machine) writeData(id identity) {
+	m.write(m.paths().wal()+"/0-0.wal", walSegment(id))
+	m.write(m.paths().database(), `"peerURLs" of `+id.memberID.String())
+}
+
+// tree returns the mode and content of everything below dir.
+func (m *machine) tree(dir string) map[string]string {
+	files := map[string]string{}
+	m.must(filepath.Walk(m.local.path(dir), func(path string, info fs.FileInfo, err error) error {
+		if err == nil {
+			path = strings.TrimPrefix(path, m.local.RootDir)
+			files[path] = info.Mode().String() + " " + m.read(path)
+		}
+		return err
+	}))
+	return files
+}
+
+// replaceMember does what "repair next" does between stop and rejoin.
+func (m *machine) replaceMember() {
+	m.members[0] = Member{ID: learnerID, PeerURLs: []string{ownPeerURL}, IsLearner: true}
+}
+
+// crash makes etcd exit, and keeps it from starting until isBroken is reset.
+func (m *machine) crash() {
+	m.isBroken = true
+	m.kill()
+}
+
+func (m *machine) kill() {
+	if m.runningAs != 0 {
+		m.unlock()
+		m.runningAs = 0
+	}
+}
+
+func (m *machine) reboot() {
+	m.kill()
+	m.pod, m.dropIn = m.read(manifestPath), m.read(dropInPath)
+	m.podID++
+	m.isUnitUp = !m.isKubeadm && m.loadState == "loaded" && !strings.Contains(m.dropIn, "AssertPathExists=!")
+	m.tick()
+}
+
+// tick does the work of the kubelet, which takes a while to notice a changed
+// manifest, or of systemd. Both restart an etcd that has exited.
+func (m *machine) tick() {
+	if m.isKubeadm && !m.isKubeletDown {
+		if manifest := m.read(manifestPath); manifest == m.pod {
+			m.changedAt = time.Time{}
+		} else if m.changedAt.IsZero() {
+			m.changedAt = time.Now()
+		} else if time.Since(m.changedAt) >= pollInterval {
+			m.kill()
+			m.pod, m.changedAt = manifest, time.Time{}
+			m.podID++
+		}
+	}
+	if m.runningAs == 0 && !m.isBroken && (m.pod != "" || m.isUnitUp) {
+		m.startEtcd()
+	}
+}
+
+// execStart returns the command that systemd has loaded.
+func (m *machine) execStart() string {
+	text := m.read(unitPath) + m.dropIn
+	return strings.Join(strings.Fields(text[strings.LastIndex(text, "ExecStart=")+len("ExecStart="):]), " ")
+}
+
+// directive returns the value of a line in the loaded drop-in.
+func (m *machine) directive(name string) string {
+	_, value, _ := strings.Cut(m.dropIn, "\n"+name+"=")
+	value, _, _ = strings.Cut(value, "\n")
+	return value
+}
+
+// process returns the arguments and the environment that etcd would get.
+func (m *machine) process() (args []string, env map[string]string) {
+	env = map[string]string{}
+	if m.isKubeadm {
+		var pod struct{ Spec podSpec }
+		m.must(yaml.Unmarshal([]byte(m.pod), &pod))
+		for _, variable := range pod.Spec.Containers[0].Env {
+			env[variable.Name] = variable.Value
+		}
+		return pod.Spec.Containers[0].Command, env
+	}
+	for _, line := range append(logicalLines(m.read("/etc/default/etcd")), unquote(m.directive("Environment"))) {
+		name, value, _ := strings.Cut(line, "=")
+		env[name] = unquote(value)
+	}
+	for _, name := range strings.Fields(m.directive("UnsetEnvironment")) {
+		delete(env, name)
+	}
+	return strings.Fields(os.Expand(m.execStart(), func(name string) string { return env[name] })), env
+}
+
+func (m *machine) startEtcd() {
+	args, env := m.process()
+	for name := range parseSettings(args, nil) {
+		if env[variableFor(name)] != "" {
+			m.t.Errorf("etcd would refuse --%s, because its variable is set", name)
+		}
+	}
+	s := parseSettings(args, env)
+	if path := s["config-file"]; path != "" {
+		s = settings{}
+		m.must(yaml.Unmarshal([]byte(m.read(path)), &s))
+	}
+
+	id, err := readIdentity(m.local, m.paths().wal())
+	m.must(err)
+	switch {
+	case id.memberID == oldID && m.isDivergent &&
+		(s["experimental-initial-corrupt-check"] == "true" || s["feature-gates"] == "InitialCorruptCheck=true"):
+		return
+	case id.memberID != 0:
+	case s["initial-cluster-state"] == "existing" && strings.Count(s["initial-cluster"], "=") == len(m.members) &&
+		strings.Contains(s["initial-cluster"], s["name"]+"="+ownPeerURL):
+		id = identity{learnerID, clusterID}
+		m.writeData(id)
+	default:
+		id = identity{strayID, clusterID + 1}
+		m.writeData(id)
+	}
+	if m.unlock, err = tryLock(m.local, m.paths().database(), lockExclusive); !errors.Is(err, errLocked) {
+		m.must(err)
+		m.runningAs = id.memberID
+		m.numStarts++
+	}
+}
+
+func (m *machine) Status(ctx context.Context) (*ClusterStatus, error) {
+	if err := errors.Join(m.begin("status"), ctx.Err()); err != nil {
+		return nil, err
+	}
+	if m.members == nil {
+		return nil, errors.New("connection refused")
+	}
+	members := slices.Clone(m.members)
+	if own := &members[0]; own.ID == m.runningAs {
+		own.Name, own.Responds, own.InSync = "cp1", true, !own.IsLearner
+	}
+	return &ClusterStatus{ID: clusterID, Members: members}, nil
+}
+
+func (m *machine) begin(operation string) error {
+	m.tick()
+	if m.before == nil {
+		return nil
+	}
+	return m.before(operation)
+}
+
+func (m *machine) Run(ctx context.Context, program string, args ...string) (string, error) {
+	command := program + " " + strings.Join(args, " ")
+	if err := errors.Join(m.begin(command), ctx.Err()); err != nil {
+		return "", err
+	}
+	if component, ok := strings.CutPrefix(command,
+		"crictl pods -q --state ready --namespace kube-system --label component="); ok {
+		hasManifest := m.read(manifestDir+"/"+component+".yaml") != ""
+		if component == "etcd" && m.pod != "" || component != "etcd" && hasManifest {
+			return fmt.Sprintf("pod%03d\n", m.podID), nil
+		}
+		return "", nil
+	}
+
+	switch command {
+	case "crictl ps -q --state running --label " + apiServerLabel:
+		return fmt.Sprintln(m.apiServers), nil
+	case fmt.Sprint("crictl stop --timeout 30 ", m.apiServers):
+		m.apiServers++
+	case "systemctl show kubelet.service --property=" + unitProperties:
+		return map[bool]string{false: "ActiveState=active\n", true: "ActiveState=failed\n"}[m.isKubeletDown], nil
+	case "systemctl show etcd.service --property=" + unitProperties:
+		return m.showUnit(), nil
+	case "systemctl daemon-reload":
+		m.dropIn = m.read(dropInPath)
+	case "systemctl stop etcd.service":
+		m.isUnitUp = false
+		m.kill()
+	case "systemctl start --no-block etcd.service":
+		m.isUnitUp = m.directive("AssertPathExists") != "!"+dropInPath || m.read(dropInPath) == ""
+	default:
+		m.t.Fatalf("unexpected command: %s", command)
+	}
+	return "", nil
+}
+
+func (m *machine) showUnit() string {
+	if m.loadState != "loaded" {
+		return "LoadState=" + m.loadState + "\nActiveState=inactive\n"
+	}
+	state := "inactive"
+	if m.isUnitUp {
+		state = "active"
+	}
+	return fmt.Sprintf("LoadState=loaded\nActiveState=%s\nControlGroup=/system.slice/etcd.service\nFragmentPath=%s\n"+
+		"DropInPaths=%s\nExecStart={ path=%s ; argv[]=%s ; ignore_errors=no ; pid=0 }\nEnvironment=%s\n"+
+		"EnvironmentFiles=/etc/default/etcd (ignore_errors=yes)\n",
+		state, unitPath, dropInPath, strings.Fields(m.execStart())[0], m.execStart(), m.directive("Environment"))
+}
+
+func query[T any](m *machine, name, path string, f func(string) (T, error)) (result T, err error) {
+	if err := m.begin(name + " " + path); err != nil {
+		return result, err
+	}
+	return f(path)
+}
+
+func (m *machine) modify(name, path string, f func() error) error {
+	if err := m.begin(name + " " + path); err != nil {
+		return err
+	}
+	return f()
+}
+
+func (m *machine) Stat(path string) (fs.FileInfo, error) { return query(m, "stat", path, m.local.Stat) }
+func (m *machine) Open(path string) (*os.File, error)    { return query(m, "open", path, m.local.Open) }
+
+func (m *machine) ReadDir(path string) ([]fs.DirEntry, error) {
+	return query(m, "readdir", path, m.local.ReadDir)
+}
+
+func (m *machine) FreeSpace(path string) (int64, error) {
+	return m.freeSpace, m.begin("statfs " + path)
+}
+
+// WriteFile leaves a partial file if it fails, as on a full disk.
+func (m *machine) WriteFile(path string, content io.Reader, like fs.FileInfo) error {
+	if filepath.Dir(path) == manifestDir {
+		m.t.Errorf("the kubelet could read a part of %s", path)
+	}
+	if err := m.begin("write " + path); err != nil {
+		return errors.Join(err, m.local.WriteFile(path, io.LimitReader(content, 3), like))
+	}
+	return m.local.WriteFile(path, content, like)
+}
+
+func (m *machine) Mkdir(path string, like fs.FileInfo) error {
+	return m.modify("mkdir", path, func() error { return m.local.Mkdir(path, like) })
+}
+
+func (m *machine) SetModTime(path string, t time.Time) error {
+	return m.modify("chtimes", path, func() error { return m.local.SetModTime(path, t) })
+}
+
+func (m *machine) Rename(from, to string) error {
+	return m.modify("rename", from, func() error {
+		isLive := func(path string) bool { return path == m.paths().member || path == m.walDir }
+		if (isLive(from) || isLive(to)) && (m.pod != "" || m.isUnitUp) {
+			m.t.Errorf("%s was moved to %s while etcd could start", from, to)
+		}
+		if strings.HasPrefix(from, "/wal/") != strings.HasPrefix(to, "/wal/") {
+			return syscall.EXDEV
+		}
+		return m.local.Rename(from, to)
+	})
+}
+
+func (m *machine) Remove(path string) error {
+	return m.modify("remove", path, func() error { return m.local.Remove(path) })
+}
+
+func (m *machine) RemoveAll(path string) error {
+	if !strings.HasSuffix(path, ".part") {
+		m.t.Errorf("%s was deleted", path)
+	}
+	return m.modify("removeall", path, func() error { return m.local.RemoveAll(path) })
+}
