@@ -271,7 +271,7 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 	req := &pb.AuthenticateRequest{Name: s.credentials.User, Password: password}
 	resp, err := pb.NewAuthClient(conn).Authenticate(ctx, req)
 	if isEtcdError(err, rpctypes.ErrGRPCNotSupportedForLearner) {
-		if voter := s.pool.findVoterForLogin(); voter != nil {
+		if voter := s.pool.awaitVoterForLogin(ctx); voter != nil {
 			resp, err = pb.NewAuthClient(voter).Authenticate(ctx, req)
 		}
 	}
@@ -289,6 +289,23 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 		s.loginInterval = min(max(2*s.loginInterval, minLoginInterval), maxLoginInterval)
 	}
 	return nil, err
+}
+
+// awaitVoterForLogin calls findVoterForLogin until it succeeds or ctx ends. All
+// endpoints are first probed at the same time, so a learner can need its token
+// before any voter has responded.
+func (p *connPool) awaitVoterForLogin(ctx context.Context) Conn {
+	const pollInterval = 50 * time.Millisecond
+	for {
+		if voter := p.findVoterForLogin(); voter != nil {
+			return voter
+		}
+		select {
+		case <-time.After(pollInterval):
+		case <-ctx.Done():
+			return nil
+		}
+	}
 }
 
 // findVoterForLogin returns a connection to a responding voter to which the

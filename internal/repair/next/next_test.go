@@ -555,3 +555,16 @@ func TestNext_MovesLeaderAndDisarmsAlarm(t *testing.T) {
 		}
 	})
 }
+
+func TestNext_DoesNotMistakeSlowMemberForStoppedOne(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.advanceTo(report.ActionPromoteLearner)
+		learner := f.Member(f.next("--dry-run").step().MemberID)
+		learner.SetBlackholed(true)
+		time.AfterFunc(3*time.Second, func() { learner.SetBlackholed(false) })
+		if got := f.next("--dry-run").step().Action; got != report.ActionPromoteLearner {
+			t.Errorf("got the step %q, want the promotion", got)
+		}
+	})
+}

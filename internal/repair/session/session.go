@@ -60,6 +60,8 @@ const (
 	// resumedWaitTimeout is the default for --wait once a repair has decided
 	// which members to keep. Some members are then expected to be down.
 	resumedWaitTimeout = time.Second
+	// runningWaitTimeout is the additional wait for a member that is running.
+	runningWaitTimeout = 5 * time.Second
 )
 
 // A Session observes one cluster and plans its repair. It is not safe for
@@ -256,7 +258,31 @@ func (s *Session) connect(ctx context.Context) (err error) {
 		}
 		s.cluster, err = o.Connect(ctx, s.progress)
 	}
+	if err == nil && s.hasDecided() && !o.Flags.Changed("wait") {
+		s.waitForRunningMembers(ctx)
+	}
 	return err
+}
+
+// waitForRunningMembers waits for the members that accept connections but have
+// not reported their status yet. The short resumedWaitTimeout alone would make a
+// member appear to be down if it is busy, or if logging in takes a while.
+func (s *Session) waitForRunningMembers(ctx context.Context) {
+	isPending := func(m *cluster.Member) bool {
+		probe := m.LastProbe()
+		return !probe.Reachable || probe.Status == nil
+	}
+	var running []quorum.MemberID
+	for _, m := range s.cluster.View().Members {
+		if isPending(m) && s.opts.AcceptsConnections(ctx, m.URL) {
+			running = append(running, m.ID)
+		}
+	}
+	etcdclient.PollUntil(ctx, runningWaitTimeout, func() bool {
+		return !slices.ContainsFunc(s.cluster.View().Members, func(m *cluster.Member) bool {
+			return slices.Contains(running, m.ID) && isPending(m)
+		})
+	})
 }
 
 // useEndpointsOf makes later connections start from the client URLs of the

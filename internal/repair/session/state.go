@@ -223,7 +223,7 @@ func (st *Store) Load(id cluster.ID) (*State, error) {
 	}
 	path := st.statePath(id)
 	const startOver = "move the file to another directory to start a new repair, and check that no member is " +
-		"missing from the cluster"
+		`missing from the cluster (see "parallax runbook repair-resume")`
 
 	state := &State{savedContent: content}
 	err = json.Unmarshal(content, state)
