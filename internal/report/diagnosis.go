@@ -306,6 +306,13 @@ const (
 	// ActionRestoreConfig undoes the temporary changes to a member's manifest or
 	// unit.
 	ActionRestoreConfig RepairAction = "restore_config"
+	// ActionCopyDatabase copies the database of a removed member out of its Pod.
+	ActionCopyDatabase RepairAction = "copy_database"
+	// ActionRetainVolume makes the volume of a Pod outlive its claim.
+	ActionRetainVolume RepairAction = "retain_volume"
+	// ActionPrepareStatefulSet temporarily changes a StatefulSet, so that new Pods
+	// join the existing cluster and running Pods are not restarted.
+	ActionPrepareStatefulSet RepairAction = "prepare_statefulset"
 	// ActionRestore restores the whole cluster from a snapshot.
 	ActionRestore RepairAction = "restore_cluster"
 	// ActionDone means that the repair is complete.
