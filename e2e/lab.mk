@@ -39,6 +39,13 @@ repair-trial: ## Damage a cluster for a person to repair, and then check
 ## Example options: CASE=two-of-five DIR=/tmp/trial ETCD=3.7.3
 	cd e2e && $(GO) test ./repair -count=1 -timeout=80m -v -run '^TestTrial$$' -args -trial='$(or $(CASE),one-divergent)' -trial-dir='$(DIR)' -trial-etcd='$(ETCD)'
 
+.PHONY: repair-statefulset
+repair-statefulset: ## Repair etcd in a StatefulSet using only the printed kubectl
+## commands (5 minutes; needs root, and builds Kubernetes).
+## With MANUAL=/absolute/dir, repair one cluster by hand instead.
+## Example option: ONLY=script
+	cd e2e && $(GO) test ./statefulset -count=1 -timeout=90m -v -run '/$(ONLY)' -args $(if $(MANUAL),-manual $(MANUAL),-all)
+
 .PHONY: e2e-patroni
 e2e-patroni: ## Fail over Patroni and PostgreSQL through Parallax, with
 ## mutual TLS and etcd authentication (3 minutes). Needs
