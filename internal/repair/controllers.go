@@ -41,7 +41,7 @@ func (s *ClusterState) updateControllerState() {
 // quorum. It does precede a decision of the operator, which can take hours.
 func (s *ClusterState) stopControllers() *Step {
 	p := &s.Progress
-	if !p.HasKubernetesData || !p.DivergenceSeen {
+	if !p.HasKubernetesData || !p.DivergenceSeen || s.InStatefulSet {
 		return nil
 	}
 	if p.Controllers != "" && p.Controllers != ControllersStopRequested {

@@ -151,6 +151,10 @@ func (s *ClusterState) recordInstruction(step Step) {
 	}
 
 	changesConfig := step.Action == ActionStartLearner || step.SkipCorruptCheck
+	if s.InStatefulSet {
+		// All Pods share one configuration, which is restored only once.
+		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigs) == 0
+	}
 	if changesConfig && !s.HostsRestoreConfig && !slices.Contains(p.ChangedConfigs, step.PeerURL) {
 		p.ChangedConfigs = append(slices.Clone(p.ChangedConfigs), step.PeerURL)
 	}

@@ -97,6 +97,15 @@ const (
 	// ReasonConfigChanged means that an earlier step made temporary changes to
 	// the member's manifest or unit.
 	ReasonConfigChanged Reason = "config_changed"
+	// ReasonVolumeWillDetach means that the member's old data is hard to reach
+	// once its Pod has a new volume.
+	ReasonVolumeWillDetach Reason = "volume_will_detach"
+	// ReasonVolumeMayBeDeleted means that Kubernetes may delete the member's
+	// volume along with its claim.
+	ReasonVolumeMayBeDeleted Reason = "volume_may_be_deleted"
+	// ReasonPodMustJoin means that a Pod with an empty volume would try to
+	// bootstrap a cluster instead of joining as a learner.
+	ReasonPodMustJoin Reason = "pod_must_join"
 	// ReasonAllAgree means that all members are voters and agree.
 	ReasonAllAgree Reason = "all_agree"
 )

@@ -141,6 +141,10 @@ type ClusterState struct {
 	// to undo their temporary changes themselves, as they do with systemd. The
 	// plan then contains no ActionRestoreConfig.
 	HostsRestoreConfig bool
+	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
+	// plan then has steps for their volumes, and none for the Kubernetes
+	// controllers, which belong to the hosting cluster.
+	InStatefulSet bool
 
 	// Divergences lists the disagreements that the current run found.
 	Divergences []Divergence
@@ -375,6 +379,13 @@ const (
 	// ActionRestoreConfig undoes the temporary changes that earlier steps made
 	// to the manifest or unit of a member. It may restart the member.
 	ActionRestoreConfig Action = "restore_config"
+	// ActionCopyDatabase copies the database of a removed member out of its Pod.
+	ActionCopyDatabase Action = "copy_database"
+	// ActionRetainVolume makes the volume of a Pod outlive its claim.
+	ActionRetainVolume Action = "retain_volume"
+	// ActionPrepareStatefulSet temporarily changes a StatefulSet, so that new Pods
+	// join the existing cluster and running Pods are not restarted.
+	ActionPrepareStatefulSet Action = "prepare_statefulset"
 	// ActionRestore restores the cluster from a snapshot file, because quorum
 	// is lost and cannot be regained.
 	ActionRestore Action = "restore_cluster"
@@ -392,7 +403,8 @@ func (a Action) isNumbered() bool {
 // this action has been performed.
 func (a Action) needsConfirmation() bool {
 	switch a {
-	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig:
+	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig,
+		ActionCopyDatabase, ActionRetainVolume, ActionPrepareStatefulSet:
 		return true
 	}
 	return false

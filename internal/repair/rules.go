@@ -53,7 +53,7 @@ var repairRules = []rule{
 func (s *ClusterState) nextStep(rules []rule) Step {
 	for _, r := range rules {
 		if step := r.proposeStep(s); step != nil {
-			return s.withRequirements(s.guardQuorum(*step))
+			return s.withRequirements(s.guardQuorum(s.withStatefulSetSteps(*step)))
 		}
 	}
 
@@ -514,7 +514,7 @@ func (s *ClusterState) promoteLearner() *Step {
 // the repair began are added last.
 func (s *ClusterState) addLearner() *Step {
 	for _, wasLearner := range []bool{false, true} {
-		for _, m := range s.Progress.KnownMembers {
+		for _, m := range s.membersInJoinOrder() {
 			if s.originalMemberAt(m.PeerURL).IsLearner == wasLearner && !s.hasMember(hasPeerURL(m.PeerURL)) {
 				m.ID = 0 // etcd assigns a new ID.
 				return newStep(ActionAddLearner, &m, ReasonMemberMissing)

@@ -53,6 +53,8 @@ import (
 //	    Reports that the cluster holds Kubernetes data.
 //	systemd
 //	    Reports that the hosts undo temporary configuration changes themselves.
+//	statefulset
+//	    Reports that the members are the Pods of a StatefulSet.
 //	wait 7m
 //	    Advances the clock.
 //
@@ -186,6 +188,8 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		state.HasKubernetesData = true
 	case "systemd":
 		state.HostsRestoreConfig = true
+	case "statefulset":
+		state.InStatefulSet = true
 	case "wait":
 		duration, err := time.ParseDuration(d.CmdArgs[0].Key)
 		if err != nil {

@@ -38,6 +38,9 @@ type platform interface {
 }
 
 func platformFor(env Environment) platform {
+	if env.Platform == PlatformStatefulSet {
+		return statefulSetPlatform{}
+	}
 	if v, ok := vendors[env.Platform]; ok {
 		return v
 	}

@@ -138,6 +138,24 @@ var actionTexts = map[repair.Action]actionText{
 		dataLoss:    noDataLoss,
 		rollback:    "Not needed. The configuration returns to what it was before the repair.",
 	},
+	repair.ActionCopyDatabase: {
+		description: "Copy the old database of {member} through a temporary Pod, and list the lost values",
+		risk:        "None. This only reads the volume. The copy contains every secret in the cluster.",
+		dataLoss:    noDataLoss,
+		rollback:    rollbackUnneeded,
+	},
+	repair.ActionRetainVolume: {
+		description: "Make Kubernetes keep the old volume of {member}",
+		risk:        "None. The volume uses storage until you delete it.",
+		dataLoss:    noDataLoss,
+		rollback:    "Remove the label from the claim, and set the reclaim policy back.",
+	},
+	repair.ActionPrepareStatefulSet: {
+		description: "Save the StatefulSet, and temporarily make new Pods join the existing cluster",
+		risk:        "No Pod restarts, unless Helm, Argo CD or an operator resets the StatefulSet.",
+		dataLoss:    noDataLoss,
+		rollback:    "The last step of the repair restores the StatefulSet from the saved file.",
+	},
 	repair.ActionRestore: {
 		description: "Restore the whole cluster from a snapshot",
 		risk:        "All members have to be stopped for the restore.",

@@ -1,0 +1,295 @@
+package repairtext
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/repair"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// statefulSetPlatform is a Kubernetes StatefulSet, which the operator changes
+// with kubectl. The runbook explains the procedure and its limits.
+type statefulSetPlatform struct{}
+
+const statefulSetRunbook = `"parallax runbook statefulset"`
+
+// These are the commands for a StatefulSet. Each can be repeated. In addition to
+// the placeholders of [pod.expand], {db} is the copy of the member's database,
+// and {saved} is the file that holds the original StatefulSet.
+const (
+	// The image is one of the few fields of a Pod that can be changed, and the
+	// StatefulSet controller does not change it back. The kubelet stops etcd,
+	// and then fails to pull the image, because the domain .invalid is reserved.
+	stopPodCommand  = `{kubectl} set image pod/{pod} etcd=stopped.invalid/parallax`
+	stopPodCommands = stopPodCommand + ` &&
+{kubectl} wait pod/{pod} --for=condition=Ready=false --timeout=2m`
+
+	// etcd's image may have no shell, and the data directory is not known. The
+	// copy of the Pod has the same volumes, but no labels, so that it belongs to
+	// neither the StatefulSet nor a Service.
+	copyDatabaseCommands = `{kubectl} debug {pod} --copy-to={pod}-data --same-node --profile=baseline \
+  -c etcd --image=busybox -- sleep 3600
+{kubectl} wait pod/{pod}-data --for=condition=Ready --timeout=5m &&
+(umask 077; {kubectl} exec {pod}-data -- \
+  sh -c 'cat $(find / -path "*/member/snap/db" 2>/dev/null)' >{db})
+{kubectl} delete pod {pod}-data`
+
+	// Unless there is exactly one claim template, the name of the claim is invalid,
+	// and nothing is changed.
+	retainVolumeCommands = `claim=$({kubectl} get sts {set} -o jsonpath='{.spec.volumeClaimTemplates[*].metadata.name}')
+volume=$({kubectl} get pvc "$claim-{pod}" -o jsonpath='{.spec.volumeName}') &&
+kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}' &&
+{kubectl} label pvc "$claim-{pod}" parallax-retained={pod} --overwrite`
+
+	// etcd refuses to start if a setting is given both as a flag and as a variable,
+	// so {script} deletes such flags. Bitnami's start script would
+	// replace the learner with a voter, and its hook would remove the new member
+	// when the original StatefulSet is restored.
+	prepareStatefulSetCommands = `test -s {saved} || {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved} &&
+{kubectl} patch sts {set} -p '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}' &&
+KUBE_EDITOR="sed -i.bak '{script}'" {kubectl} edit sts {set} &&
+{kubectl} set env sts/{set} -c etcd ETCD_INITIAL_CLUSTER_STATE=existing{variables} &&
+if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
+  '{"spec":{"template":{"spec":{"containers":[{"name":"etcd","command":["etcd"],"lifecycle":null}]}}}}'; fi`
+
+	// Only a claim whose volume is retained has the label. A second run therefore
+	// finds no claim, and leaves the new Pod alone.
+	replacePodCommands = `{kubectl} delete pvc -l parallax-retained={pod} --wait=false | grep deleted &&
+{kubectl} delete pod {pod}`
+
+	restoreStatefulSetCommands = `{kubectl} patch sts {set} --type=merge --patch-file {saved} &&
+{kubectl} rollout status sts/{set} --timeout=10m`
+)
+
+// A statefulSetText holds the wording of an action in a StatefulSet. Empty fields
+// keep the general wording. An action has either commands or a task.
+type statefulSetText struct {
+	description, risk, dataLoss, rollback, note string
+
+	commands string
+	// task says what to achieve if no commands are safe for every chart.
+	task string
+}
+
+var statefulSetTexts = map[repair.Action]statefulSetText{
+	repair.ActionStop: {
+		description: "Stop etcd in the Pod {pod} by giving it an image that cannot be pulled",
+		commands:    stopPodCommands,
+	},
+	repair.ActionCopyDatabase: {commands: copyDatabaseCommands},
+	repair.ActionRetainVolume: {commands: retainVolumeCommands},
+	repair.ActionPrepareStatefulSet: {
+		description: "Save the StatefulSet {set}, and temporarily make new Pods join the existing cluster",
+		commands:    prepareStatefulSetCommands,
+	},
+	repair.ActionStartLearner: {
+		description: "Replace the Pod {pod} and its volume, so that it starts as a learner",
+		dataLoss:    "None. Only a claim whose volume has been retained is deleted.",
+		rollback:    `Remove the learner with "etcdctl member remove".`,
+		note:        "Continue when the new Pod is running. Restart any port-forward to it.",
+		commands:    replacePodCommands,
+	},
+	repair.ActionRestoreConfig: {
+		description: "Undo the temporary changes to the StatefulSet {set}",
+		risk:        "Each replaced Pod restarts once. Another failure during that time can lose quorum.",
+		note:        "Restart any port-forward to those Pods afterwards.",
+		commands:    restoreStatefulSetCommands,
+	},
+	repair.ActionInspectDataDir: {
+		risk: "Do not let {pod} start: the leader could overwrite its database, which is the only independent " +
+			"evidence.",
+		task: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). Compare the copy " +
+			`with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
+	},
+	repair.ActionBackUpDataDir: {task: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
+	repair.ActionStart: {
+		task: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
+	},
+}
+
+func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+	m := d.stepMember(step)
+	p, isKnown := findPod(m)
+	if step.Action == repair.ActionRemove && isKnown {
+		warnOfStartScript(d, step, p, out)
+	}
+	text, ok := statefulSetTexts[step.Action]
+	if !ok {
+		return
+	}
+	if !isKnown {
+		out.Instruction = "Parallax cannot tell which Pod runs " + displayName(m) + ". Follow " + statefulSetRunbook + "."
+		return
+	}
+
+	out.Description = cmp.Or(p.expand(text.description), out.Description)
+	out.Risk = cmp.Or(p.expand(text.risk), out.Risk)
+	out.DataLoss = cmp.Or(text.dataLoss, out.DataLoss)
+	out.Rollback = cmp.Or(text.rollback, out.Rollback)
+	if text.note != "" {
+		out.Notes = append(out.Notes, text.note)
+	}
+	if text.task != "" {
+		if step.SkipCorruptCheck {
+			out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
+				"enabled, disable it for this start, and enable it again after the repair."
+		}
+		out.Instruction = p.expand(text.task) + " See " + statefulSetRunbook + "."
+		return
+	}
+
+	out.Instruction = "Run these commands:"
+	if step.Action == repair.ActionStop {
+		out.Instruction = "Check that kubectl uses the right cluster (see also " + statefulSetRunbook + "), and run:"
+	}
+	if p.namespace == "" {
+		out.Instruction = "Set NAMESPACE to the namespace of the StatefulSet. " + out.Instruction
+	}
+	script, variables := "/- --initial-cluster-state=/d", ""
+	if peers := d.initialCluster(m); peers != "" {
+		script += "; /- --initial-cluster=/d"
+		variables = " \\\n  ETCD_INITIAL_CLUSTER=" + peers
+	}
+	out.Command = p.expand(strings.NewReplacer("{db}", databaseCopy(p, m), "{saved}", d.savedStatefulSet(p, step),
+		"{script}", script, "{variables}", variables).Replace(text.commands))
+	addStatefulSetCircumstances(d, step, p, out)
+}
+
+// addStatefulSetCircumstances adds the wording that depends on the state of the
+// cluster to a step that has commands.
+func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *report.RepairStep) {
+	switch step.Action {
+	case repair.ActionStop:
+		out.Risk = strings.Replace(out.Risk, " Open a root shell on both hosts before you begin.", "", 1)
+		if step.CanRollBack {
+			out.Rollback = p.expand("Delete the Pod, but only if {pod} is still a member. Some charts remove it.")
+		}
+	case repair.ActionCopyDatabase:
+		out.Command += "\n" + d.lostKeysInCopy(p, d.stepMember(step))
+		out.DataLoss, out.Rollback = "", "" // Both are implied by the risk, and the step is long.
+	case repair.ActionPrepareStatefulSet:
+		out.DataLoss = ""
+	case repair.ActionRestoreConfig:
+		if step.AllowsQuorumLoss {
+			out.Risk = "Each replaced Pod restarts once. The cluster is too small to keep its quorum, so WRITES " +
+				"FAIL meanwhile."
+		}
+	}
+}
+
+// warnOfStartScript warns before the removal of a voter whose Pod can still
+// restart.
+func warnOfStartScript(d *describer, step repair.Step, p pod, out *report.RepairStep) {
+	m := d.member(step.Member)
+	if m.IsLearner || findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil {
+		return
+	}
+	advice := `First keep the Pod from restarting: "` + stopPodCommand + `"`
+	if m.Reachable {
+		advice = "Take a snapshot of the volume of {pod} first."
+	}
+	out.Warnings = append(out.Warnings,
+		p.expand("Some start scripts, such as Bitnami's, delete the data of a removed member. "+advice))
+}
+
+// plainURL matches URLs that need no quoting, and contain no character that
+// Kubernetes or etcd's list syntax would interpret.
+var plainURL = regexp.MustCompile(`^https?://[A-Za-z0-9._:-]+$`)
+
+// initialCluster returns the value of --initial-cluster with which joining can
+// join. It must match the member list exactly, which the StatefulSet's value
+// does not while other members are missing. The result is "" if only one member
+// is replaced, or if a name or URL is unsafe in a command line. In the latter
+// case, etcd refuses to join and says why.
+func (d *describer) initialCluster(joining repair.Member) string {
+	if !slices.ContainsFunc(d.state.Progress.KnownMembers, func(m repair.Member) bool {
+		isListed := slices.ContainsFunc(d.state.Members, func(listed repair.Member) bool { return listed.ID == m.ID })
+		return m.PeerURL != joining.PeerURL && !isListed
+	}) {
+		return ""
+	}
+	var entries []string
+	for _, m := range append(slices.Clone(d.state.Members), joining) {
+		for peerURL := range strings.SplitSeq(m.PeerURL, ",") {
+			if !plainName.MatchString(m.Name) || !plainURL.MatchString(peerURL) {
+				return ""
+			}
+			entries = append(entries, m.Name+"="+peerURL)
+		}
+	}
+	return strings.Join(entries, ",")
+}
+
+// databaseCopy returns the file to which the database of m is copied.
+func databaseCopy(p pod, m repair.Member) string { return fmt.Sprintf("~/%s.%.6s.db", p.name, m.ID) }
+
+// savedStatefulSet returns the file that holds the original StatefulSet. It is
+// named after the member for which the StatefulSet was first changed. That
+// member has been removed for good, so no other repair uses the same name.
+func (d *describer) savedStatefulSet(p pod, step repair.Step) string {
+	id := step.Member
+	if i := slices.IndexFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
+		return earlier.Action == repair.ActionPrepareStatefulSet
+	}); i >= 0 {
+		id = d.plan.CompletedSteps[i].Member
+	}
+	return fmt.Sprintf("~/%s.%.6s.yaml", p.statefulSet, id)
+}
+
+// lostKeysInCopy returns the command that lists the lost keys in the copy of the
+// database of m.
+func (d *describer) lostKeysInCopy(p pod, m repair.Member) string {
+	args := d.lostKeysFlags(m) + " --file " + databaseCopy(p, m)
+	if d.env.LostKeysCommand == "" {
+		return d.portableCommand(m, "repair lost-keys") + args
+	}
+	return d.env.LostKeysCommand + args
+}
+
+func (statefulSetPlatform) logLocation(m repair.Member) string {
+	p, ok := findPod(m)
+	if !ok {
+		return "read the log of the Pod that runs " + displayName(m)
+	}
+	return p.expand(`run "{kubectl} describe pod {pod}" and "{kubectl} logs {pod}"`)
+}
+
+func (statefulSetPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand {
+	p, ok := findPod(m)
+	wasCopied := slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
+		return step.Action == repair.ActionCopyDatabase && step.Member == m.ID
+	})
+	if !ok || !wasCopied {
+		return report.LostKeysCommand{Instruction: "the commands of the later step that copies its database."}
+	}
+	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysInCopy(p, m)}
+}
+
+func (statefulSetPlatform) leftBehind(d *describer) []string {
+	var items []string
+	for _, step := range d.plan.CompletedSteps {
+		m := d.stepMember(step)
+		p, ok := findPod(m)
+		var item string
+		switch {
+		case !ok:
+			continue
+		case step.Action == repair.ActionCopyDatabase:
+			item = "The copy of the old database of {pod}, in " + databaseCopy(p, m)
+		case step.Action == repair.ActionRetainVolume:
+			item = `The old volume of {pod}, which "kubectl get pv" lists as Released`
+		case step.Action == repair.ActionPrepareStatefulSet:
+			item = "The saved StatefulSet, in " + d.savedStatefulSet(p, step)
+		default:
+			continue
+		}
+		if item = p.expand(item); !slices.Contains(items, item) {
+			items = append(items, item)
+		}
+	}
+	return items
+}
