@@ -305,6 +305,8 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 
 	// This installer runs etcd as a systemd unit.
 	observed.HostsRestoreConfig = state.Installation.Installer == "kubespray"
+	state.Platform = cmp.Or(o.Platform, state.Platform)
+	observed.InStatefulSet = state.Platform.isStatefulSet(slices.Concat(observed.Members, state.Progress.KnownMembers))
 
 	plan, progress, err := repair.NewPlan(observed)
 	if err != nil {

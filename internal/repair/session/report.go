@@ -14,8 +14,11 @@ import (
 // run, and that a printed command therefore does not repeat.
 var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "stopped", "done", "yes", "dry-run"}
 
-// omitFlags returns perRunFlags followed by more.
-func omitFlags(more ...string) []string { return slices.Concat(perRunFlags, more) }
+// omitFlags returns the flags to omit from a command other than repair next,
+// followed by more.
+func omitFlags(more ...string) []string {
+	return slices.Concat(perRunFlags, []string{"platform"}, more)
+}
 
 // nextCommand returns the command line that continues the repair.
 func (o *Options) nextCommand() string { return o.CommandLine("repair next", perRunFlags...) }
@@ -46,7 +49,7 @@ func (s *Session) environment() repairtext.Environment {
 				omitFlags(omitted...)...)
 		},
 		NextCommand:     o.nextCommand(),
-		LostKeysCommand: o.CommandLine("repair lost-keys", perRunFlags...),
+		LostKeysCommand: o.CommandLine("repair lost-keys", omitFlags()...),
 		StateDir:        o.Store.ClusterDir(s.state.ClusterID),
 	}
 	files := []string{o.TLSOptions.CACert, o.TLSOptions.Cert, o.TLSOptions.Key}
@@ -63,7 +66,11 @@ func (s *Session) addPlanToReport(outcome *Outcome) {
 		return
 	}
 	r := outcome.Report
-	r.Diagnosis.Repair = repairtext.Describe(*outcome.Plan, outcome.Cluster, s.environment())
+	env := s.environment()
+	if outcome.Cluster.InStatefulSet {
+		env.Platform = repairtext.PlatformStatefulSet
+	}
+	r.Diagnosis.Repair = repairtext.Describe(*outcome.Plan, outcome.Cluster, env)
 	r.Diagnosis.NextSteps = nil
 	setRepairStatus(r, outcome.Plan.NextStep.Action == repair.ActionDone)
 }

@@ -42,6 +42,8 @@ type Options struct {
 	// ConfirmedStep is the number of the step that the operator confirms to have
 	// performed, or zero.
 	ConfirmedStep int
+	// Platform overrides the detection of a StatefulSet.
+	Platform Platform
 }
 
 // AddFlags adds the flags that diagnose and repair next share to fs.
@@ -49,6 +51,9 @@ func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 	fs.StringSliceVar(&o.KeepMembers, "keep", nil,
 		"names or IDs of the members to keep; members that differ from them or are down are replaced. Use this "+
 			"if no majority agrees, or if a member is permanently lost")
+	fs.Var(&o.Platform, "platform",
+		"how the members are run: statefulset (repair with kubectl), host, or auto (the default, which decides by "+
+			"their peer URLs)")
 	o.Store.AddFlags(fs)
 	o.RedactionFlags.AddFlags(fs)
 	o.Target.AddFlags(fs, system)

@@ -68,6 +68,8 @@ type State struct {
 	// Installation describes how etcd is installed on the local host. It is
 	// saved because it may not be detected once a step has stopped etcd.
 	Installation config.LocalInstallation `json:"installation"`
+	// Platform is the most recent value of --platform, if any.
+	Platform Platform `json:"platform,omitempty"`
 
 	// savedContent is the content of the state file when it was last read or
 	// written, or nil if the repair has not been saved yet.
