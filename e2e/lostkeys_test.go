@@ -94,6 +94,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(nil, m1.Kill())
 	r, code := harness.RunReport(t, append(args, "--file="+m1.DataDir)...)
 	if code != 3 || !r.HasCode(report.CodeWritesOnlyInWAL) {
-		t.Errorf("after a kill: exit %d with %+v, want 3 and %s", code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
+		t.Errorf("after a kill: exit %d with %+v, want 3 and %s",
+			code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
 	}
 }

@@ -1,9 +1,9 @@
 package report
 
 // LostKeys lists the writes that a repair discards, because only the replaced
-// member applied them. The report's status is consistent if nothing is lost, even
-// if the member has diverged in other ways. It is divergent if keys are listed,
-// and inconclusive if the list may be incomplete.
+// member applied them. The report's status is consistent if nothing is lost,
+// even if the member has diverged in other ways. It is divergent if keys are
+// listed, and inconclusive if the list may be incomplete.
 type LostKeys struct {
 	// MemberID identifies the replaced member. It is absent if a file was read
 	// whose member is unknown.
@@ -25,9 +25,9 @@ type LostKeys struct {
 	ValuesFile string `json:"values_file,omitempty"`
 }
 
-// A LostKey is a key to which the replaced member applied writes that are not in
-// the history of the kept members. It describes the latest confirmed one of these
-// writes, or the latest one if none is confirmed.
+// A LostKey is a key to which the replaced member applied writes that are not
+// in the history of the kept members. It describes the latest confirmed one of
+// these writes, or the latest one if none is confirmed.
 type LostKey struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
@@ -39,7 +39,8 @@ type LostKey struct {
 	// Revision is the revision of the write on the replaced member. It is absent
 	// for a deletion that this member has compacted.
 	Revision int64 `json:"revision,omitempty"`
-	// Writes counts the lost writes to this key, whether or not they are confirmed.
+	// Writes counts the lost writes to this key, whether or not they are
+	// confirmed.
 	Writes int64 `json:"writes"`
 }
 
@@ -62,8 +63,8 @@ const (
 
 // These codes are reported by "parallax repair lost-keys".
 const (
-	// CodeHistoryCompacted means that the replaced member has compacted its history,
-	// so values that were overwritten before then cannot be listed.
+	// CodeHistoryCompacted means that the replaced member has compacted its
+	// history, so values that were overwritten before then cannot be listed.
 	CodeHistoryCompacted Code = "history_compacted"
 	// CodeWritesOnlyInWAL means that etcd did not shut down cleanly, and may have
 	// acknowledged writes that are in its write-ahead log but not in its database.
@@ -71,12 +72,13 @@ const (
 	// CodeWALNotChecked means that the member's write-ahead log was not found or
 	// could not be read.
 	CodeWALNotChecked Code = "wal_not_checked"
-	// CodeOtherMemberDiffers means that a member other than the replaced one differs
-	// from the majority.
+	// CodeOtherMemberDiffers means that a member other than the replaced one
+	// differs from the majority.
 	CodeOtherMemberDiffers Code = "other_member_differs"
 	// CodeRepairStateIgnored means that the saved state of the repair is damaged,
 	// outdated or unreadable, and was not used.
 	CodeRepairStateIgnored Code = "repair_state_ignored"
-	// CodeValuesNotSaved means that the file for --save-values could not be written.
+	// CodeValuesNotSaved means that the file for --save-values could not be
+	// written.
 	CodeValuesNotSaved Code = "values_not_saved"
 )

@@ -5,8 +5,8 @@ import "slices"
 // unmatched marks a write that has no counterpart in the result of align.
 const unmatched = -1
 
-// maxAlignmentCells limits the table with which matchOptimally aligns the writes
-// to one key, and thereby its time and memory.
+// maxAlignmentCells limits the table with which matchOptimally aligns the
+// writes to one key, and thereby its time and memory.
 const maxAlignmentCells = 1 << 22
 
 // align pairs the writes to one key on two members, so that the writes of each

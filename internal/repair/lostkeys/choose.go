@@ -130,7 +130,8 @@ func (r *run) useKeepFlag() (others []quorum.MemberID, err error) {
 		}
 	}
 	for _, name := range r.KeepMembers {
-		if !slices.ContainsFunc(members, func(m *cluster.Member) bool { return m.Name == name || m.ID.String() == name }) {
+		hasName := func(m *cluster.Member) bool { return m.Name == name || m.ID.String() == name }
+		if !slices.ContainsFunc(members, hasName) {
 			return nil, cli.UsageErrorf("--keep: the cluster has no member with the name or ID %s", escape.Text(name))
 		}
 	}

@@ -142,7 +142,8 @@ func (c *comparer) compareKey(key uint64, ours []write) {
 	// The reference has compacted none of the writes that follow one that it
 	// retains. completeAfter is its revision of such a common write.
 	var completeAfter int64 = math.MaxInt64
-	// firstRevisions holds the first revision of each content since the last anchor.
+	// firstRevisions holds the first revision of each content since the last
+	// anchor.
 	firstRevisions := map[uint64]int64{}
 	for i, match := range align(ours, theirs) {
 		w := ours[i]
@@ -199,8 +200,8 @@ func (c *comparer) addAnchor(a anchor) {
 	}
 }
 
-// findAbsentKeys sets c.absentKeys, and estimates c.deletionHorizon if no anchor
-// has determined it.
+// findAbsentKeys sets c.absentKeys, and estimates c.deletionHorizon if no
+// anchor has determined it.
 func (c *comparer) findAbsentKeys() {
 	if c.deletionHorizon == math.MaxInt64 {
 		offset := c.lastAnchor.referenceRevision - c.lastAnchor.replacedRevision

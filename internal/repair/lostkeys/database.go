@@ -64,7 +64,8 @@ func (r *run) downloadDatabase(ctx context.Context, m *cluster.Member) (*databas
 	size := m.LastProbe().Status.GetDbSize()
 	file, err := createUnlinkedFile(r.tempDir(), size)
 	if err != nil {
-		return nil, fmt.Errorf("failed to store a temporary snapshot of %s (TMPDIR selects the directory): %w", name, err)
+		return nil, fmt.Errorf("failed to store a temporary snapshot of %s (TMPDIR selects the directory): %w",
+			name, err)
 	}
 	err = collect.DownloadSnapshot(ctx, m, file, r.BytesPerSecond, func(received int64) {
 		r.progress.Update(fmt.Sprintf("reading a snapshot of %s: received %s of %s",

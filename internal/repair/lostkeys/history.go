@@ -74,7 +74,9 @@ func (h *history) finish(revision, compactRevision int64) {
 // caller must not modify them.
 func (h *history) writesTo(key uint64) []write {
 	partition := h.partitions[key%numPartitions]
-	start, _ := slices.BinarySearchFunc(partition, key, func(w write, key uint64) int { return cmp.Compare(w.key, key) })
+	start, _ := slices.BinarySearchFunc(partition, key, func(w write, key uint64) int {
+		return cmp.Compare(w.key, key)
+	})
 	end := start
 	for end < len(partition) && partition[end].key == key {
 		end++

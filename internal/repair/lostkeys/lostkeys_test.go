@@ -39,7 +39,8 @@ type fixture struct {
 }
 
 // newFixture starts a member for each of hashes, which is its HashKV. Members
-// with the hash 1 serve the kept side of the script, and others the replaced one.
+// with the hash 1 serve the kept side of the script, and others the replaced
+// one.
 func newFixture(t *testing.T, script string, hashes ...uint32) *fixture {
 	f := &fixture{t: t, model: newModel(script), root: t.TempDir(), tempDir: t.TempDir()}
 	f.members = membertest.Start(t, len(hashes), 100).Members
@@ -226,7 +227,9 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 		report.CodeMemberUnreachable: func(*fixture) []string { return []string{"--id=99"} },
 		report.CodeMemberNotCompared: func(f *fixture) []string {
 			f.members[2].Update(func(m *membertest.Member) {
-				m.MethodErrors = map[string]error{pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCPermissionDenied}
+				m.MethodErrors = map[string]error{
+					pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCPermissionDenied,
+				}
 			})
 			return nil
 		},
@@ -343,7 +346,8 @@ func TestRun_UsesMembersAndSnapshotOfRepairInProgress(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	statePath, stateDirFlag := filepath.Join(f.root, "state/64/state.json"), "--state-dir="+filepath.Join(f.root, "state")
+	statePath := filepath.Join(f.root, "state/64/state.json")
+	stateDirFlag := "--state-dir=" + filepath.Join(f.root, "state")
 	writeFile(t, statePath, state)
 	f.writeMemberDir("var/lib/etcd/member.9", 9) // This is left from an earlier repair.
 	if got := f.expectReport(1, stateDirFlag).LostKeys; got.MemberID != "2" || len(got.Keys) != 1 {

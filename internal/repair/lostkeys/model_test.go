@@ -72,7 +72,8 @@ func (s *store) retained() []modelRecord {
 		supersedes := func(later modelRecord) bool {
 			return string(later.Key) == string(rec.Key) && later.ModRevision <= s.compactRevision
 		}
-		if rec.ModRevision > s.compactRevision || !rec.IsTombstone && !slices.ContainsFunc(s.records[i+1:], supersedes) {
+		isObsolete := rec.IsTombstone || slices.ContainsFunc(s.records[i+1:], supersedes)
+		if rec.ModRevision > s.compactRevision || !isObsolete {
 			retained = append(retained, rec)
 		}
 	}
@@ -112,7 +113,7 @@ type model struct {
 //	k=        both members delete k
 //	R:k=v     only the replaced member applies the write
 //	K:k=v     only the kept member applies the write
-//	compact   both members compact at the kept member's revision; also with K: or R:
+//	compact   both compact at the kept member's revision; K: and R: also apply
 //	snapshot  the kept member's state becomes the earlier snapshot
 func newModel(script string) *model {
 	m := &model{}
@@ -162,7 +163,8 @@ func drawModel(t *rapid.T, hasUniqueValues bool) *model {
 	var script []string
 	drawSteps := func(sides []string) {
 		for range rapid.IntRange(0, 30).Draw(t, "steps") {
-			side, key := rapid.SampledFrom(sides).Draw(t, "side"), rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
+			side := rapid.SampledFrom(sides).Draw(t, "side")
+			key := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
 			switch kind := rapid.IntRange(0, 11).Draw(t, "kind"); {
 			case kind == 11 && mayCompact:
 				script = append(script, sides[0]+"compact")
@@ -210,7 +212,7 @@ func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
 			switch {
 			case isListed && !l.isConfirmed && m.kept.compactRevision == 0:
 				t.Fatalf("revision %d is unconfirmed without a compaction", rec.ModRevision)
-			case rec.isCommon && l.isConfirmed && !(rec.IsTombstone && m.replaced.has(rec, isOwnDeletion)):
+			case rec.isCommon && l.isConfirmed && (!rec.IsTombstone || !m.replaced.has(rec, isOwnDeletion)):
 				// Deletions are alike, so one may be listed in place of another.
 				t.Fatalf("revision %d is reported as lost, but both members applied it", rec.ModRevision)
 			case rec.isCommon:

@@ -252,7 +252,8 @@ func describeLoss(key report.LostKey) string {
 func formatAdvice(result *report.LostKeys, opts textOptions) []string {
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
-		lines = append(lines, "Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
+		lines = append(lines,
+			"Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
 		if !opts.usedEarlierSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
@@ -273,7 +274,8 @@ func formatAdvice(result *report.LostKeys, opts textOptions) []string {
 	case result.Final:
 		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
 	case result.Path == "":
-		return append(lines, "This result is not final. Run this command on the member's host right after it is stopped.")
+		return append(lines,
+			"This result is not final. Run this command on the member's host right after it is stopped.")
 	}
 	return append(lines, "This result is not final: the member may have acknowledged writes that are not in this file.")
 }

@@ -10,8 +10,8 @@ import (
 )
 
 // A SavedWrite is one line of the file that --save-values writes. The fields up
-// to Lease are encoded as in the output of "etcdctl get -w json", so the key and
-// the value are in base64. The revisions are those of the replaced member.
+// to Lease are encoded as in the output of "etcdctl get -w json", so the key
+// and the value are in base64. The revisions are those of the replaced member.
 type SavedWrite struct {
 	Key            []byte `json:"key"`
 	CreateRevision int64  `json:"create_revision,omitempty"`

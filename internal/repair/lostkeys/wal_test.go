@@ -42,7 +42,8 @@ func putFrame(index uint64, from quorum.MemberID) []byte {
 	data, _ := proto.Marshal(&pb.InternalRaftRequest{
 		Header: &pb.RequestHeader{ID: uint64(from)<<48 | index}, Put: &pb.PutRequest{Key: []byte("k")},
 	})
-	return walFrame(walEntryRecord, slices.Concat(varintField(entryIndexField, index), bytesField(entryDataField, data)))
+	entry := slices.Concat(varintField(entryIndexField, index), bytesField(entryDataField, data))
+	return walFrame(walEntryRecord, entry)
 }
 
 func writeFile(t *testing.T, path string, parts ...[]byte) {
