@@ -2,8 +2,10 @@ package command
 
 import (
 	"context"
+	"errors"
 	"io"
 	"path/filepath"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -45,7 +47,10 @@ Exit codes:
 			c.host.Out = stderr
 		}
 		database, err := c.host.HoldForInspection(ctx, c.id)
-		if err != nil && f.OutputFormat == "json" {
+		exitErr, _ := errors.AsType[cli.ExitError](err)
+		if exitErr.Code == cli.ExitInconclusive && f.OutputFormat == "json" {
+			// The report would list each line of the message as a separate reason.
+			err = errors.New(strings.ReplaceAll(err.Error(), "\n", ". "))
 			return cli.WriteFailureReport(stdout, f.OutputFormat, report.CodeSnapshotUnreadable, err)
 		}
 		if err != nil || c.host.Confirm.DryRun {

@@ -162,15 +162,16 @@ func (inv *inventory) movedPath(id quorum.MemberID) string {
 
 // wrongHostError explains that the member's data is not here, and what is.
 func (inv *inventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) error {
-	found := "there is no etcd data in " + filepath.Dir(inv.live.member)
+	found := fmt.Sprintf("there is no etcd data in %s. If this is the right host, the data has been lost, and the "+
+		"member must be replaced", filepath.Dir(inv.live.member))
 	if owner := inv.owner.memberID; owner != 0 {
 		found = fmt.Sprintf("%s belongs to member %s", inv.live.member, status.describe(owner))
 	} else if len(inv.movedDirs) > 0 {
 		last := inv.movedDirs[len(inv.movedDirs)-1].id
 		found = fmt.Sprintf("%s belongs to member %s", inv.movedPath(last), status.describe(last))
 	}
-	return fmt.Errorf("member %s is not on this host: %s\nRun the command on the member's host. "+
-		"If this host has more than one etcd, pass --unit or --data-dir", status.describe(id), found)
+	return fmt.Errorf("the data of member %s is not on this host: %s\nCheck that this is the member's host. "+
+		"If it has more than one etcd, pass --unit or --data-dir", status.describe(id), found)
 }
 
 // moveAside returns the changes that rename the live data, and the first path

@@ -61,8 +61,8 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
 		if step.CanRollBack {
-			out.Rollback = fmt.Sprintf(`Before step %d only: "parallax repair start-member --id %s" on that host.`,
-				step.Number+1, m.ID)
+			out.Rollback = fmt.Sprintf("Before step %d only, with the start-member command that stop-member prints.",
+				step.Number+1)
 		}
 	case repair.ActionInspectDataDir:
 		option := "systemd.mask=etcd.service (with kubeadm, systemd.mask=kubelet.service)"
