@@ -88,6 +88,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"diagnose", "--duration=1s", "--state-dir=" + dir},
 				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--output=json"},
 				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--keep=3"},
+				{"repair", "next", "--dry-run", "--state-dir=" + dir},
 				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer

@@ -3,7 +3,8 @@ package next
 // These errors are exported for the tests, which are in another package because
 // they import the command.
 var (
-	ErrPlanChanged      = errPlanChanged
-	ErrLearnerDiffers   = errLearnerDiffers
-	ErrPermissionDenied = errPermissionDenied
+	ErrPlanChanged       = errPlanChanged
+	ErrLearnerDiffers    = errLearnerDiffers
+	ErrNoRoomForSnapshot = errNoRoomForSnapshot
+	ErrPermissionDenied  = errPermissionDenied
 )

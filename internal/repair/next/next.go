@@ -43,10 +43,11 @@ type Options struct {
 // These errors are returned wrapped in a [cli.ExitError] with the code
 // [cli.ExitInconclusive].
 var (
-	errPlanChanged      = errors.New("the plan changed before the step could begin, so nothing was changed")
-	errLearnerDiffers   = errors.New("the learner differs from the other members, so it was not promoted")
-	errPermissionDenied = errors.New("a repair requires an etcd user with the root role")
-	errStillWaiting     = errors.New("the repair cannot continue yet")
+	errPlanChanged       = errors.New("the plan changed before the step could begin, so nothing was changed")
+	errLearnerDiffers    = errors.New("the learner differs from the other members, so it was not promoted")
+	errPermissionDenied  = errors.New("a repair requires an etcd user with the root role")
+	errNoRoomForSnapshot = errors.New("the repair has to save a snapshot first")
+	errStillWaiting      = errors.New("the repair cannot continue yet")
 )
 
 const (
@@ -150,6 +151,11 @@ func (r *runner) run(ctx context.Context) error {
 	}
 	if err := r.checkPermission(ctx); err != nil {
 		return err
+	}
+	if step.Action == repair.ActionSaveSnapshot {
+		if err := r.checkSpaceForSnapshot(step.Member); err != nil {
+			return err
+		}
 	}
 	if r.describedPlan().NextStep.Automatic {
 		return r.confirmAndPerform(ctx, step)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -21,10 +22,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair/confirm"
 	"github.com/etcd-parallax/parallax/internal/repair/next"
 	"github.com/etcd-parallax/parallax/internal/repair/session"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/repairtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
@@ -365,6 +369,25 @@ func TestNext_ChecksPermissionBeforeFirstStep(t *testing.T) {
 			t.Error("the repair has begun")
 		}
 	})
+}
+
+func TestNext_ChecksRoomForSnapshotBeforeFirstStep(t *testing.T) {
+	t.Parallel()
+	c, dir := clitest.StartCluster(t, 5), filepath.Join(t.TempDir(), "new", "state")
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) {
+			m.MutateResponse = func(resp any) {
+				if status, ok := resp.(*pb.StatusResponse); ok {
+					status.DbSize = 1 << 60
+				}
+			}
+		})
+	}
+	err := clitest.Execute(t.Context(), command.NewRepairNext(etcdclient.System{}, io.Discard, io.Discard),
+		"--yes", "--endpoints="+c.URLs()[0], "--state-dir="+dir)
+	if _, statErr := os.Stat(dir); !errors.Is(err, next.ErrNoRoomForSnapshot) || statErr == nil {
+		t.Errorf("got %v, want an error before the state directory is created", err)
+	}
 }
 
 func TestNext_PrintsNoStepIfStateCannotBeSaved(t *testing.T) {

@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -64,6 +66,27 @@ func (r *runner) checkPermission(ctx context.Context) error {
 	if err := voters[0].HashKV(ctx, math.MaxInt64).Err; cluster.IsAuthError(err) {
 		return fmt.Errorf("%w, but etcd responded %q; nothing was changed. Pass --user or --cert for such a user",
 			errPermissionDenied, status.Convert(err).Message())
+	}
+	return nil
+}
+
+// checkSpaceForSnapshot returns an error unless the state directory has room for
+// a snapshot of the given member. It runs before anything is saved, so that the
+// operator can choose another directory without leaving a repair behind in this
+// one.
+func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
+	// The directory may not exist yet.
+	dir := r.session.SnapshotDir()
+	for _, err := os.Stat(dir); err != nil && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
+		dir = filepath.Dir(dir)
+	}
+	for _, m := range r.outcome.Cluster.Members {
+		if m.ID != id {
+			continue
+		}
+		if err := collect.CheckFreeSpace(dir, m.DBSize); err != nil {
+			return fmt.Errorf("%w: %w with --state-dir", errNoRoomForSnapshot, err)
+		}
 	}
 	return nil
 }
