@@ -46,7 +46,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer conn.Close()
+	defer func() { _ = conn.Close() }()
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

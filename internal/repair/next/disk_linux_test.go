@@ -42,7 +42,8 @@ func TestNext_LosesNothingIfDiskIsFull(t *testing.T) {
 		defer func() { _ = syscall.Unmount(f.StateDir, syscall.MNT_DETACH) }()
 		filler := filepath.Join(f.StateDir, "filler")
 
-		for _, action := range []report.RepairAction{report.ActionSaveSnapshot, report.ActionStop, report.ActionRemove} {
+		actions := []report.RepairAction{report.ActionSaveSnapshot, report.ActionStop, report.ActionRemove}
+		for _, action := range actions {
 			f.advanceTo(action)
 			saved := f.savedState()
 			if err := os.WriteFile(filler, make([]byte, 1<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {

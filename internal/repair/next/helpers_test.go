@@ -105,9 +105,9 @@ func (f *fixture) next(args ...string) result {
 }
 
 // diagnose runs "diagnose" with JSON output.
-func (f *fixture) diagnose(args ...string) result {
+func (f *fixture) diagnose() result {
 	f.t.Helper()
-	return f.run(command.NewDiagnose, append(args, "--output=json")...)
+	return f.run(command.NewDiagnose, "--output=json")
 }
 
 // advanceTo carries out the repair until the next step has the given action.

@@ -162,7 +162,7 @@ func (r *runner) run(ctx context.Context) error {
 	}
 	text := repairtext.FormatStep(r.describedPlan())
 	if r.Confirm.DryRun {
-		return r.print(text + "Dry run: nothing was saved. Run this command without --dry-run before you do the step.\n")
+		return r.print(text + "Dry run: nothing was saved. Run this again without --dry-run before you do the step.\n")
 	}
 	// Save first, because the operator acts on whatever is printed.
 	if err := r.session.Save(); err != nil {

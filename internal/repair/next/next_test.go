@@ -35,7 +35,8 @@ import (
 
 // replacementChanges lists the requests that replace one member.
 var replacementChanges = []string{
-	pb.Cluster_MemberRemove_FullMethodName, pb.Cluster_MemberAdd_FullMethodName, pb.Cluster_MemberPromote_FullMethodName,
+	pb.Cluster_MemberRemove_FullMethodName, pb.Cluster_MemberAdd_FullMethodName,
+	pb.Cluster_MemberPromote_FullMethodName,
 }
 
 func TestNext_ReplacesDivergentMemberOneStepPerRun(t *testing.T) {

@@ -124,9 +124,8 @@ func (f *fixture) performOnHost(step report.RepairStep) (args []string) {
 			command, numKept = choice.Command, len(choice.Keep)
 		}
 	}
-	return slices.DeleteFunc(strings.Fields(strings.TrimPrefix(command, "parallax repair next")), func(arg string) bool {
-		return strings.HasPrefix(arg, "--endpoints=")
-	})
+	args = strings.Fields(strings.TrimPrefix(command, "parallax repair next"))
+	return slices.DeleteFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "--endpoints=") })
 }
 
 // These repairs run the complete command, so they also test how it determines
