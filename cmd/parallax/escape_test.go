@@ -88,7 +88,6 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"diagnose", "--duration=1s", "--state-dir=" + dir},
 				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--output=json"},
 				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--keep=3"},
-				{"repair", "next", "--dry-run", "--state-dir=" + dir},
 				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
@@ -100,6 +99,19 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				t.Errorf("the text was never printed, so nothing was tested:\n%s", &allOutput)
 			}
 		})
+	}
+}
+
+// This command is tested separately, because in some of the hostileScenarios it
+// would wait for a minute.
+func TestRepairNextEscapesTextFromEtcd(t *testing.T) {
+	t.Parallel()
+	var output testkit.LogBuffer
+	args := []string{"repair", "next", "--yes", "--state-dir=" + t.TempDir()}
+	command.Run(t.Context(), append(args, "--endpoints="+startHostileCluster(t).URLs()[0]), nil, &output, &output)
+	servetest.CheckEscaped(t, "repair next", output.String())
+	if !strings.Contains(output.String(), "INJECTED") {
+		t.Errorf("the text was never printed, so nothing was tested:\n%s", output.String())
 	}
 }
 
