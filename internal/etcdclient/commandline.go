@@ -93,12 +93,6 @@ func (t *Target) etcdctlEnv(url string) []string {
 	return assignments
 }
 
-// EtcdctlCommand returns a shell command that runs etcdctl against the member
-// at url. The caller must quote args for the shell.
-func (t *Target) EtcdctlCommand(url, args string) string {
-	return strings.Join(t.etcdctlEnv(url), " ") + " etcdctl " + args
-}
-
 // RunbookShellSetup returns a shell command that sets the variables described
 // in the runbook's section "shell". It sets ALL to memberURLs and KEEP to
 // keepURL, which is the URL of a member whose data is to be kept. It also

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/spf13/pflag"
@@ -69,7 +70,7 @@ func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 		if got := target.CommandLine("check"); got != tt.check {
 			t.Errorf("%s: got  %s\nwant %s", name, got, tt.check)
 		}
-		got := target.EtcdctlCommand("http://m:1", "get a")
+		got := strings.Join(target.etcdctlEnv("http://m:1"), " ") + " etcdctl get a"
 		if got != tt.etcdctl {
 			t.Errorf("%s: got  %s\nwant %s", name, got, tt.etcdctl)
 		}

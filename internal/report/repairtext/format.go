@@ -85,19 +85,6 @@ func FormatStep(p *report.RepairPlan) string {
 	return w.String()
 }
 
-// FormatContinuation returns the text to print after a step has been performed.
-// p is the plan that was computed afterwards.
-func FormatContinuation(p *report.RepairPlan) string {
-	if p.NextStep.Action == report.ActionDone {
-		return FormatStep(p)
-	}
-	var w writer
-	w.outage(p)
-	w.line("Next: " + p.NextStep.Description + ". To continue, run:")
-	w.command("  ", p.ContinueCommand)
-	return w.String()
-}
-
 // lineWidth is the number of columns at which paragraphs are wrapped. Commands
 // are never wrapped, so that they can be copied.
 const lineWidth = 100

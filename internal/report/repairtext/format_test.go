@@ -87,17 +87,12 @@ func TestFormat_OutageIsTheHeadline(t *testing.T) {
 			p := Describe(plan, c.ClusterState, c.env)
 			headline, _, _ := strings.Cut(FormatStep(p), "\n\n")
 			golden += fmt.Sprintf("# platform %q, %d failed to start\n%s\n\n", platform, len(failed), headline)
-			if !strings.HasPrefix(FormatOverview(p), headline) || !strings.HasPrefix(FormatContinuation(p), headline) {
+			if !strings.HasPrefix(FormatOverview(p), headline) {
 				t.Errorf("platform %q: not every format starts with the outage", platform)
 			}
 		}
 	}
 	checkGolden(t, "outage", golden)
-}
-
-func TestFormatContinuation_MatchesGoldenFile(t *testing.T) {
-	plans := oneOfThree(PlatformSystemd).repair(t)
-	checkGolden(t, "continuation", FormatContinuation(plans[1])+"\n"+FormatContinuation(plans[len(plans)-1]))
 }
 
 // The limits have to hold for realistic names and for many long keys, too.
@@ -175,7 +170,7 @@ func TestFormat_EscapesTextFromEtcd(t *testing.T) {
 			c.Members[i].PeerURL = fmt.Sprintf("http://host%d\u009b\u202e", i)
 		}
 		for _, p := range c.repair(t) {
-			for line := range strings.SplitSeq(FormatOverview(p)+FormatStep(p)+FormatContinuation(p), "\n") {
+			for line := range strings.SplitSeq(FormatOverview(p)+FormatStep(p), "\n") {
 				line = strings.TrimSpace(line)
 				isCommand := strings.HasPrefix(line, "parallax ")
 				if strings.HasPrefix(line, "INJECTED") || isCommand && strings.Contains(line, "$(") ||
