@@ -586,7 +586,7 @@ func TestNext_DoesNotMistakeSlowMemberForStoppedOne(t *testing.T) {
 		f.advanceTo(report.ActionPromoteLearner)
 		learner := f.Member(f.next("--dry-run").step().MemberID)
 		learner.SetBlackholed(true)
-		time.AfterFunc(3*time.Second, func() { learner.SetBlackholed(false) })
+		time.AfterFunc(4500*time.Millisecond, func() { learner.SetBlackholed(false) })
 		if got := f.next("--dry-run").step().Action; got != report.ActionPromoteLearner {
 			t.Errorf("got the step %q, want the promotion", got)
 		}
