@@ -289,7 +289,10 @@ func missingCommands(plan *report.RepairPlan, text string) []string {
 		return nil
 	}
 	step := plan.NextStep
-	commands := []string{step.Command, step.NextCommand, step.LostKeysCommand}
+	commands := []string{step.Command, step.LostKeysCommand}
+	if !step.Automatic {
+		commands = append(commands, step.NextCommand)
+	}
 	if len(plan.LaterSteps) > 0 {
 		commands = append(commands, plan.LaterSteps[0].Command)
 	}
@@ -317,9 +320,7 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 	case report.ActionInspectDataDir:
 		next = op.inspect(step)
 	case report.ActionChooseSurvivors:
-		// The choice is up to the owners of the data. The cases damage the last
-		// member, so the first choice is the right one.
-		next = step.Choices[0].Command
+		next = op.decide(step)
 	default:
 		if !op.runOnHosts(step) {
 			return plan.ContinueCommand
@@ -386,13 +387,23 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 			return choice.Command
 		}
 	}
-
-	// The file does not tell, so it is up to the owners of the data.
-	op.Logf("the file matches no member:\n%s", out.stdout)
 	if !op.testCase.hasNoTiebreaker {
-		op.Fatal("the inspection did not resolve the divergence")
+		op.Fatalf("the file matches no member:\n%s", out.stdout)
 	}
-	return step.Choices[0].Command
+	return op.decide(step)
+}
+
+// decide makes a choice that is up to the owners of the data, and returns its
+// command. In the cases that need one, the first member is correct.
+func (op *operator) decide(step report.RepairStep) (next string) {
+	op.Helper()
+	for _, choice := range step.Choices {
+		if choice.Outcome == report.OutcomeMembersCorrect && slices.Contains(choice.MemberIDs, op.Members[0].HexID()) {
+			return choice.Command
+		}
+	}
+	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.Choices)
+	return ""
 }
 
 // listLostKeys runs op.lostKeysCommands, and records their results.
