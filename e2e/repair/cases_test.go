@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/simhost"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
 // A repairCase is a failure that an operator has to recover from.
@@ -43,9 +44,9 @@ type repairCase struct {
 	// isDownPermanently tells the operator that the member that is down will
 	// never start again.
 	isDownPermanently bool
-	// hasNoTiebreaker means that the database of the member that is down cannot
-	// show which of the others is right.
-	hasNoTiebreaker bool
+	// hasLostDisks tells the operator that a member that cannot be inspected or
+	// started has lost its data.
+	hasLostDisks bool
 	// maxRepetitions, if not zero, replaces the constant of that name.
 	maxRepetitions int
 
@@ -180,9 +181,13 @@ var repairCases = []repairCase{
 		setup: func(env *environment) {
 			env.stopAndWrite(env.hosts[2], 200) // as "parallax runbook replace" advises
 		}},
-	{name: "one diverged, one down, both lose their disks", hasNoTiebreaker: true,
+	{name: "one diverged, one down, both lose their disks", hasLostDisks: true,
 		isFinal: func(r *report.Report) bool {
-			return planOf(r) != nil && planOf(r).NextStep.Action == report.ActionRestore
+			// Parallax cannot tell that the disks are lost, so it may still offer
+			// to start a member as well.
+			plan := planOf(r)
+			return plan != nil && len(plan.Outage) > 0 &&
+				strings.Contains(repairtext.FormatStep(plan), "parallax runbook restore")
 		},
 		setup: func(env *environment) {
 			corruptLastMember(env)

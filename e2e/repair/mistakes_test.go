@@ -3,6 +3,7 @@ package repair
 import (
 	"io"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -31,7 +32,9 @@ var interruptions = []interruption{
 func (env *environment) makeMistakes() {
 	env.hooks.beforeCommand = func(op *operator, host *simhost.Host, command string) {
 		// An interrupted "repair next" may still complete its step, and the
-		// next run performs the following one.
+		// next run performs the following one. A JSON report would be printed
+		// only after the step.
+		command = strings.Replace(command, " -o json", "", 1)
 		for _, i := range interruptions {
 			op.runInterrupted(host, command, i)
 		}

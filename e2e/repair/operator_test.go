@@ -254,7 +254,7 @@ func (op *operator) runNext(command string) (*report.Report, result) {
 	if !op.testCase.readsText {
 		out := op.confirm(op.console, command+" -o json")
 		r := reporttest.Decode(op.T, out.stdout)
-		if plan := planOf(r); plan != nil {
+		if plan := planOf(r); plan != nil && plan.Progress != "" {
 			out.stdout = repairtext.FormatStep(plan)
 			op.Log(out.stdout)
 			op.read(out, maxStepLines)
@@ -323,7 +323,7 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 		next = op.decide(step)
 	default:
 		if !op.runOnHosts(step) {
-			return plan.ContinueCommand
+			return cmp.Or(op.giveUpOnStart(step), plan.ContinueCommand)
 		}
 		next = step.NextCommand
 	}
@@ -335,6 +335,17 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 		op.completeStep(plan.LaterSteps[0])
 	}
 	return cmp.Or(next, plan.ContinueCommand)
+}
+
+// giveUpOnStart returns the command for a member that can never be started, or
+// "" if the operator should try again.
+func (op *operator) giveUpOnStart(step report.RepairStep) (next string) {
+	for _, choice := range step.Choices {
+		if choice.Outcome == report.OutcomeStartFailed && op.testCase.hasLostDisks {
+			return choice.Command
+		}
+	}
+	return ""
 }
 
 // runOnHosts runs the step's command, if it has one, on the host that it names,
@@ -387,7 +398,7 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 			return choice.Command
 		}
 	}
-	if !op.testCase.hasNoTiebreaker {
+	if !op.testCase.hasLostDisks {
 		op.Fatalf("the file matches no member:\n%s", out.stdout)
 	}
 	return op.decide(step)
