@@ -120,8 +120,9 @@ func (env *environment) assertNoDataDeleted() {
 // that one of its members acknowledged. Of the writes that a replaced member
 // acknowledged, the last one of each key must be in that history, or its key
 // must be in lostKeys.
-func (env *environment) assertWritesAccountedFor(memberIDs []uint64, lostKeys map[string][]string) (counts writeCounts) {
+func (env *environment) assertWritesAccountedFor(memberIDs []uint64, lostKeys map[string][]string) writeCounts {
 	env.Helper()
+	var counts writeCounts
 	history := env.readHistory()
 	lastWrites := map[write]write{} // by member and key
 	var lostByKept, unreported []write

@@ -212,15 +212,15 @@ var repairCases = []repairCase{
 		}},
 }
 
-func corruptLastMember(env *environment) { env.corruptValue(env.hosts[len(env.hosts)-1], 3) }
+func corruptLastMember(env *environment) { env.corruptValue(env.hosts[len(env.hosts)-1]) }
 
 func damageTwoOfFive(env *environment) {
-	env.corruptValue(env.hosts[3], 3)
+	env.corruptValue(env.hosts[3])
 	env.dropRevisions(env.hosts[4])
 }
 
 func corruptLeaderAndStopFollower(env *environment) {
-	env.corruptValue(env.hosts[0], 3)
+	env.corruptValue(env.hosts[0])
 	env.makeLeader(env.hosts[0])
 	env.stopAndWrite(env.hosts[1], 200)
 }
@@ -229,7 +229,7 @@ func corruptLeaderAndStopFollower(env *environment) {
 // its periodic corruption check has raised the alarm.
 func raiseCorruptAlarm(env *environment, host *simhost.Host) {
 	env.must(host.SetFlags(cluster.CorruptCheckFlag(host.Member.Version, time.Second)))
-	env.corruptValue(host, 3)
+	env.corruptValue(host)
 	env.makeLeader(host)
 	harness.Eventually(env.T, "the alarm", func() bool {
 		_, err := env.Members[1].Client().Put(env.Context(), "/while", "v")
@@ -255,8 +255,9 @@ func retryAfterIssue18667(env *environment) {
 	}
 
 	env.hooks.afterDiagnose = func(_ *operator, r *report.Report) {
-		if keys := planOf(r).KeysAtRisk; !slices.Contains(keys, soleKey) {
-			env.Errorf("the keys at risk are %v, want %s", keys, soleKey)
+		const want = "configmaps default/sole" // the Kubernetes name of soleKey
+		if keys := planOf(r).KeysAtRisk; !slices.Contains(keys, want) {
+			env.Errorf("the keys at risk are %q, want %q", keys, want)
 		}
 	}
 }

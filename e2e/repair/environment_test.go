@@ -27,6 +27,7 @@ const (
 	numFixedKeys = 60
 	correctValue = "right"
 
+	memberDir      = simhost.DataDir + "/member"
 	separateWALDir = "/var/lib/etcd-wal/wal"
 )
 
@@ -123,7 +124,8 @@ func (env *environment) installCredentials() {
 		// log in.
 		pair = env.CA.Issue("unprivileged")
 		env.must(env.EnableAuth(env.Context()))
-		env.connectionFlags = append(env.connectionFlags, "--user="+cluster.RootUser, "--password-file="+dir+"/password")
+		env.connectionFlags = append(env.connectionFlags,
+			"--user="+cluster.RootUser, "--password-file="+dir+"/password")
 	}
 
 	for _, host := range env.allHosts() {
@@ -165,7 +167,7 @@ func (env *environment) beginIncident(writeInterval time.Duration) {
 // trackDataDirs adds the current data and WAL directories to env.dataDirs.
 func (env *environment) trackDataDirs() {
 	for _, host := range env.hosts {
-		for _, dir := range []string{simhost.DataDir + "/member/snap", simhost.DataDir + "/member/wal", separateWALDir} {
+		for _, dir := range []string{memberDir + "/snap", memberDir + "/wal", separateWALDir} {
 			if file, err := os.Open(host.Path(dir)); err == nil {
 				env.dataDirs[file] = host.Name + ":" + dir
 				env.Cleanup(func() { _ = file.Close() })
@@ -226,10 +228,10 @@ func (env *environment) editDB(host *simhost.Host, edit func(dbPath string) erro
 	env.must(env.WaitReady(env.Context()))
 }
 
-// corruptValue changes the value of the i-th fixed key on the host's member.
-func (env *environment) corruptValue(host *simhost.Host, i int) {
+// corruptValue changes the value of a fixed key on the host's member.
+func (env *environment) corruptValue(host *simhost.Host) {
 	env.Helper()
-	env.editDB(host, func(db string) error { return fault.ChangeValue(db, env.fixedKey(i), "wrong") })
+	env.editDB(host, func(db string) error { return fault.ChangeValue(db, env.fixedKey(3), "wrong") })
 }
 
 // dropRevisions makes the host's member lose some writes, so that its revision
@@ -324,8 +326,8 @@ func (env *environment) restore(host *simhost.Host, snapshotPath string, peers .
 	etcdutl, err := binary.Etcdutl(env.Context())
 	env.must(errors.Join(err, os.RemoveAll(m.DataDir)))
 	out, err := exec.CommandContext(env.Context(), etcdutl, "snapshot", "restore", snapshotPath,
-		"--data-dir="+m.DataDir, "--name="+m.Name,
-		"--initial-cluster="+strings.Join(initialCluster, ","), "--initial-advertise-peer-urls="+m.PeerURL).CombinedOutput()
+		"--data-dir="+m.DataDir, "--name="+m.Name, "--initial-cluster="+strings.Join(initialCluster, ","),
+		"--initial-advertise-peer-urls="+m.PeerURL).CombinedOutput()
 	if err != nil {
 		env.Fatalf("%v\n%s", err, out)
 	}

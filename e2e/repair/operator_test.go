@@ -114,10 +114,9 @@ func (env *environment) start(ctx context.Context, host *simhost.Host, command s
 }
 
 // runReport runs a command with JSON output, and returns its report.
-func (env *environment) runReport(ctx context.Context, host *simhost.Host, command string) (*report.Report, result) {
+func (env *environment) runReport(ctx context.Context, host *simhost.Host, command string) *report.Report {
 	env.Helper()
-	r := env.run(ctx, host, command+" -o json")
-	return reporttest.Decode(env.T, r.stdout), r
+	return reporttest.Decode(env.T, env.run(ctx, host, command+" -o json").stdout)
 }
 
 // confirm runs a command that changes something, with --yes.
@@ -214,7 +213,7 @@ func (op *operator) diagnose() (next string) {
 	for range maxRepetitions {
 		// diagnose changes nothing, so both formats can run at the same time.
 		waitForText := op.start(op.ctx, op.console, command)
-		r, _ := op.runReport(op.ctx, op.console, command)
+		r := op.runReport(op.ctx, op.console, command)
 		out := waitForText()
 		plan := planOf(r)
 		isFinal := op.testCase.isFinal != nil && op.testCase.isFinal(r)
@@ -265,16 +264,16 @@ func (op *operator) runNext(command string) (*report.Report, result) {
 		return r, out
 	}
 
-	r, _ := op.runReport(op.ctx, op.console, command+" --dry-run")
+	r := op.runReport(op.ctx, op.console, command+" --dry-run")
 	out := op.confirm(op.console, command)
 	op.read(out, maxStepLines)
 	if out.exitCode != 0 || len(missingCommands(planOf(r), out.text())) == 0 {
 		return r, out
 	}
 
-	// The cluster may have changed between the two runs. It would not do so
-	// every time.
-	r, _ = op.runReport(op.ctx, op.console, command+" --dry-run")
+	// The cluster may have changed between the two runs, in which case the step
+	// is attempted again. A lasting mismatch exceeds maxRepetitions.
+	r = op.runReport(op.ctx, op.console, command+" --dry-run")
 	if missing := missingCommands(planOf(r), out.text()); len(missing) > 0 {
 		op.Logf("the text does not show %q", missing)
 		return &report.Report{Summary: "the text and the JSON report show different commands"}, result{exitCode: 1}
@@ -432,7 +431,7 @@ func (op *operator) listLostKeys() {
 // keys that it lists.
 func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, command string) []string {
 	env.Helper()
-	r, _ := env.runReport(ctx, host, command)
+	r := env.runReport(ctx, host, command)
 	if r.LostKeys == nil || !r.LostKeys.Final {
 		env.Logf("lost-keys gave no final list: %s", r.Summary)
 	}

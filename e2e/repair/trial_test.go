@@ -158,7 +158,8 @@ func (env *environment) writeTrialFiles(dir string) string {
 	if env.connectionFlags != nil {
 		fmt.Fprintf(&text, "The connection flags for this cluster are:\n  %s\n", strings.Join(env.connectionFlags, " "))
 	}
-	fmt.Fprintf(&text, "\nTo run a command as root on a host, or to get a shell there:\n  %s/on HOST [COMMAND...]\n", dir)
+	fmt.Fprintf(&text, "\nTo run a command as root on a host, or to get a shell there:\n  %s/on HOST [COMMAND...]\n",
+		dir)
 	fmt.Fprintf(&text, "When you have finished (the trial ends after an hour):\n  %s/finish\n", dir)
 
 	// The README comes last, because it shows that the trial is ready.
@@ -173,11 +174,12 @@ func (env *environment) writeTrialFiles(dir string) string {
 // would trigger.
 func (env *environment) firingAlerts() string {
 	env.Helper()
-	r, _ := env.runReport(env.Context(), env.console, "parallax check "+strings.Join(env.connectionFlags, " "))
+	r := env.runReport(env.Context(), env.console, "parallax check "+strings.Join(env.connectionFlags, " "))
 	var text string
 	for _, m := range r.Members {
 		if m.Status == report.MemberDivergent {
-			text += env.formatAlert("ParallaxMemberDivergent", map[string]string{"member_id": m.ID, "member_name": m.Name})
+			text += env.formatAlert("ParallaxMemberDivergent",
+				map[string]string{"member_id": m.ID, "member_name": m.Name})
 		}
 	}
 	if text == "" {

@@ -293,7 +293,8 @@ func (h *Host) writeControlPlaneManifests() error {
 		"--etcd-keyfile="+h.PKIDir()+"/healthcheck-client.key",
 		"--etcd-servers="+h.Member.ClientURL))
 	for _, name := range Controllers {
-		err = errors.Join(err, h.WriteFile(manifestDir+"/"+name+".yaml", formatManifestHeader(name, "--leader-elect=true")))
+		manifest := formatManifestHeader(name, "--leader-elect=true")
+		err = errors.Join(err, h.WriteFile(manifestDir+"/"+name+".yaml", manifest))
 	}
 	return err
 }

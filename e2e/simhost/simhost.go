@@ -249,7 +249,8 @@ func (h *Host) etcdCommand(etcdPath string, defaultFlags []string) ([]string, er
 		}
 	}
 	if h.isBroken {
-		return []string{"sh", "-c", "echo 'listen tcp " + h.Address + ":2380: bind: address already in use'; exit 1"}, nil
+		message := "listen tcp " + h.Address + ":2380: bind: address already in use"
+		return []string{"sh", "-c", "echo " + message + "; exit 1"}, nil
 	}
 	configuredCommand := h.unitCommand
 	if h.platform == Kubeadm {
@@ -271,7 +272,9 @@ func (h *Host) installEtcd(etcdPath string, flags []string) error {
 		os.WriteFile(h.EnterScript(), []byte(strings.Replace(string(script), "'\n", mount, 1)), 0o700),
 	}
 
-	certificates := map[string]string{"--cert-file": "server.crt", "--key-file": "server.key", "--trusted-ca-file": "ca.crt"}
+	certificates := map[string]string{
+		"--cert-file": "server.crt", "--key-file": "server.key", "--trusted-ca-file": "ca.crt",
+	}
 	for _, flag := range flags {
 		name, value, hasValue := strings.Cut(flag, "=")
 		if !hasValue {

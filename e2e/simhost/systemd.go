@@ -52,7 +52,8 @@ func (h *Host) writeUnit() error {
 			continue
 		}
 		name, value, _ := strings.Cut(flag[len("--"):], "=")
-		fmt.Fprintf(&environment, "Environment=ETCD_%s=%s\n", strings.ToUpper(strings.ReplaceAll(name, "-", "_")), value)
+		name = strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
+		fmt.Fprintf(&environment, "Environment=ETCD_%s=%s\n", name, value)
 	}
 	text := fmt.Sprintf(unitTemplate, &environment, strings.Join(flags, " \\\n  "))
 	if err := h.WriteFile(unitPath, text); err != nil {
