@@ -263,10 +263,44 @@ func (s *Session) connect(ctx context.Context) (err error) {
 		}
 		s.cluster, err = o.Connect(ctx, s.progress)
 	}
-	if err == nil && s.hasDecided() && !o.Flags.Changed("wait") {
-		s.waitForRunningMembers(ctx)
+	if err == nil && s.hasDecided() {
+		s.addTunnels(ctx)
+		if !o.Flags.Changed("wait") {
+			s.waitForRunningMembers(ctx)
+		}
 	}
 	return err
+}
+
+// addTunnels connects again, with the operator's other endpoints too, if those
+// may be the only way to reach a member. With "kubectl port-forward", for
+// example, the URLs that the members advertise cannot be resolved, and a replaced
+// member or its successor would otherwise appear to be down.
+func (s *Session) addTunnels(ctx context.Context) {
+	o, view := s.opts, s.cluster.View()
+	tunnels := slices.DeleteFunc(slices.Clone(s.givenSeeds), func(e endpoint.Endpoint) bool {
+		isInUse := slices.ContainsFunc(view.Members, func(m *cluster.Member) bool { return m.URL == e.String() })
+		return isInUse || !o.AcceptsConnections(ctx, e.String())
+	})
+	if len(tunnels) == 0 || !slices.ContainsFunc(view.Members, func(m *cluster.Member) bool {
+		return !m.LastProbe().Reachable && !o.AcceptsConnections(ctx, m.URL)
+	}) {
+		return
+	}
+
+	keptSeeds := o.Seeds
+	o.Seeds = slices.Concat(keptSeeds, tunnels)
+	c, err := o.Connect(ctx, s.progress)
+	o.Seeds = keptSeeds
+	switch {
+	case err != nil:
+		// The existing connections still reach the kept members.
+	case c.View().ClusterID != view.ClusterID:
+		c.Close() // A wiped member responded first.
+	default:
+		s.disconnect()
+		s.cluster = c
+	}
 }
 
 // waitForRunningMembers waits for the members that accept connections but have
