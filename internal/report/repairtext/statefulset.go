@@ -96,7 +96,7 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	repair.ActionRestoreConfig: {
 		description: "Undo the temporary changes to the StatefulSet {set}",
 		risk:        "Each replaced Pod restarts once. Another failure during that time can lose quorum.",
-		note:        "Restart any port-forward to those Pods afterwards.",
+		note:        "Continue when those Pods serve again. Restart any port-forward to them.",
 		commands:    restoreStatefulSetCommands,
 	},
 	repair.ActionInspectDataDir: {
@@ -107,6 +107,8 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	},
 	repair.ActionBackUpDataDir: {task: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
 	repair.ActionStart: {
+		note: "If the Pod is already starting, or only a port-forward to it has ended, wait or restart the " +
+			"forward instead.",
 		task: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
 	},
 }
