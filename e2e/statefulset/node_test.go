@@ -210,11 +210,11 @@ func (n *node) syncPod(ctx context.Context, p pod) error {
 
 	switch {
 	case isRunning && (isDeleted || c.image != spec.Image):
-		var hookErr error
 		if hook := spec.Lifecycle.PreStop.Exec.Command; hook != nil {
-			hookErr = exec.CommandContext(ctx, filepath.Join(n.podDir(name), "run"), hook...).Run()
+			// The kubelet stops a container even if its hook fails.
+			_ = exec.CommandContext(ctx, filepath.Join(n.podDir(name), "run"), hook...).Run()
 		}
-		return errors.Join(hookErr, c.Terminate(gracePeriod))
+		return c.Terminate(gracePeriod)
 	case isDeleted:
 		options := object{"gracePeriodSeconds": 0, "preconditions": object{"uid": p.Metadata.UID}}
 		return n.api.send(ctx, http.MethodDelete, path, options, nil)

@@ -82,6 +82,11 @@ func (f *fixture) perform(step report.RepairStep) {
 		if _, _, err := f.run(step.Command); err == nil || f.podUID(step.MemberName) != uid {
 			f.Fatal("repeating the commands has replaced the learner's Pod")
 		}
+	case report.ActionRestoreConfig:
+		f.mustRun(step.Command)
+		f.mustRun(step.Command)
+		// Without a readiness probe, the rollout ends before etcd serves.
+		f.putOnAllMembers("/restored")
 	default:
 		f.mustRun(step.Command)
 		f.mustRun(step.Command)
