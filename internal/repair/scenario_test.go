@@ -123,6 +123,16 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		return names
 	}
 
+	if flag := map[string]*bool{
+		"alarm":       &state.CorruptAlarm,
+		"kubernetes":  &state.HasKubernetesData,
+		"systemd":     &state.HostsRestoreConfig,
+		"statefulset": &state.InStatefulSet,
+	}[d.Cmd]; flag != nil {
+		*flag = true
+		return
+	}
+
 	switch d.Cmd {
 	case "members":
 		state.Members = nil
@@ -182,14 +192,6 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 				state.Members[i].StartTime = m.StartTime.Add(time.Hour)
 			}
 		}
-	case "alarm":
-		state.CorruptAlarm = true
-	case "kubernetes":
-		state.HasKubernetesData = true
-	case "systemd":
-		state.HostsRestoreConfig = true
-	case "statefulset":
-		state.InStatefulSet = true
 	case "wait":
 		duration, err := time.ParseDuration(d.CmdArgs[0].Key)
 		if err != nil {

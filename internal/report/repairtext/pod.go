@@ -103,5 +103,6 @@ func (p pod) expand(text string) string {
 		// default namespace might contain a different etcd with the same name.
 		namespace = "${NAMESPACE:?}"
 	}
-	return strings.NewReplacer("{kubectl}", "kubectl -n "+namespace, "{pod}", p.name, "{set}", p.statefulSet).Replace(text)
+	replacer := strings.NewReplacer("{kubectl}", "kubectl -n "+namespace, "{pod}", p.name, "{set}", p.statefulSet)
+	return replacer.Replace(text)
 }

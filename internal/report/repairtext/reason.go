@@ -65,8 +65,8 @@ var reasonTexts = map[repair.Reason]string{
 	repair.ReasonLearnerDiverged:   "The data of the learner {member} differs from that of the voters.",
 	repair.ReasonLearnerTimedOut: "The learner {member} did not come up in time, so it is removed and added " +
 		"again. For the cause, {log}.",
-	repair.ReasonVolumeWillDetach:   "A later step gives the Pod a new volume, after which the old one is hard to read.",
-	repair.ReasonVolumeMayBeDeleted: "A later step deletes the Pod's claim, which by default deletes its volume too.",
+	repair.ReasonVolumeWillDetach:   "A later step gives the Pod a new volume, and the old one is then hard to read.",
+	repair.ReasonVolumeMayBeDeleted: "A later step deletes the Pod's claim, and Kubernetes may then erase the volume.",
 	repair.ReasonPodMustJoin:        "Otherwise, a Pod with an empty volume would not start as a learner.",
 	repair.ReasonLearnerRunning:     "{member} is running as a learner. It gets a vote only if all of its keys match.",
 	repair.ReasonOutOfSync: "{member} responds to clients, but it is behind or does not follow the leader. The " +

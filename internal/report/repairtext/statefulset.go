@@ -49,7 +49,8 @@ kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"
 	// so {script} deletes such flags. Bitnami's start script would
 	// replace the learner with a voter, and its hook would remove the new member
 	// when the original StatefulSet is restored.
-	prepareStatefulSetCommands = `test -s {saved} || {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved} &&
+	prepareStatefulSetCommands = `test -s {saved} ||
+  {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved} &&
 {kubectl} patch sts {set} -p '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}' &&
 KUBE_EDITOR="sed -i.bak '{script}'" {kubectl} edit sts {set} &&
 {kubectl} set env sts/{set} -c etcd ETCD_INITIAL_CLUSTER_STATE=existing{variables} &&
@@ -107,8 +108,8 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	},
 	repair.ActionBackUpDataDir: {task: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
 	repair.ActionStart: {
-		note: "If the Pod is already starting, or only a port-forward to it has ended, wait or restart the " +
-			"forward instead.",
+		note: "If the Pod is already starting, or only a port-forward to it has ended, wait or forward " +
+			"again instead.",
 		task: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
 	},
 }
@@ -124,7 +125,8 @@ func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.
 		return
 	}
 	if !isKnown {
-		out.Instruction = "Parallax cannot tell which Pod runs " + displayName(m) + ". Follow " + statefulSetRunbook + "."
+		out.Instruction = "Parallax cannot tell which Pod runs " + displayName(m) + ". Follow " +
+			statefulSetRunbook + "."
 		return
 	}
 
