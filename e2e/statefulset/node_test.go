@@ -162,12 +162,14 @@ func (n *node) provisionVolumes(ctx context.Context) error {
 		if _, err := os.Stat(dir); err == nil {
 			continue
 		}
+		annotations := object{"pv.kubernetes.io/provisioned-by": "example.com/test"}
+		claimRef := object{"namespace": n.namespace, "name": c.Metadata.Name, "uid": c.Metadata.UID}
 		err := n.api.send(ctx, http.MethodPost, "/api/v1/persistentvolumes", object{
-			"metadata": object{"name": name, "annotations": object{"pv.kubernetes.io/provisioned-by": "example.com/test"}},
+			"metadata": object{"name": name, "annotations": annotations},
 			"spec": object{
 				"accessModes":                   []string{"ReadWriteOnce"},
 				"capacity":                      object{"storage": "1Gi"},
-				"claimRef":                      object{"namespace": n.namespace, "name": c.Metadata.Name, "uid": c.Metadata.UID},
+				"claimRef":                      claimRef,
 				"hostPath":                      object{"path": dir},
 				"persistentVolumeReclaimPolicy": "Delete",
 			},
@@ -274,7 +276,8 @@ func (n *node) startContainer(p pod) error {
 	for _, v := range p.Spec.Volumes {
 		for _, m := range spec.VolumeMounts {
 			if m.Name == v.Name {
-				mounts = append(mounts, fmt.Sprintf("bind %q %q", n.volumes[v.PersistentVolumeClaim.ClaimName], m.MountPath))
+				dir := n.volumes[v.PersistentVolumeClaim.ClaimName]
+				mounts = append(mounts, fmt.Sprintf("bind %q %q", dir, m.MountPath))
 			}
 		}
 	}

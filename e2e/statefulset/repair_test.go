@@ -108,7 +108,9 @@ func (f *fixture) checkActions(actions []report.RepairAction) {
 	if i < 0 || actions[i] != report.ActionStop {
 		f.Errorf("more than a snapshot and a leadership transfer preceded the stop: %v", actions)
 	}
-	promotions := slices.DeleteFunc(actions, func(a report.RepairAction) bool { return a != report.ActionPromoteLearner })
+	promotions := slices.DeleteFunc(actions, func(a report.RepairAction) bool {
+		return a != report.ActionPromoteLearner
+	})
 	if len(promotions) != len(f.divergent) {
 		f.Errorf("%d learners were promoted, want %d", len(promotions), len(f.divergent))
 	}

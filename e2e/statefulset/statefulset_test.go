@@ -374,7 +374,7 @@ func TestRepair_Manually(t *testing.T) {
 	shell, finished := filepath.Join(*manualDir, "shell"), filepath.Join(*manualDir, "finished")
 	must(t, errors.Join(os.MkdirAll(*manualDir, 0o700), os.RemoveAll(finished)))
 	copyProgram(t, f.shell, shell)
-	defer os.Remove(shell)
+	t.Cleanup(func() { must(t, os.Remove(shell)) })
 	t.Logf("The cluster is damaged. Its endpoints are %s\n"+
 		"For a shell with parallax and kubectl, run: %s [-c COMMAND]\n"+
 		"To have the result checked, run: touch %s", f.endpoints, shell, finished)
