@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"os"
 	"path/filepath"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // BackUpMember copies the data of a member that is not running, so that
@@ -69,7 +71,14 @@ func (t fileTree) add(sys OS, name, path string) error {
 		if filepath.Ext(entry.Name()) == ".tmp" {
 			continue
 		}
-		if err := t.add(sys, filepath.Join(name, entry.Name()), filepath.Join(path, entry.Name())); err != nil {
+		// A link could expose any file on the host to etcd's user. Operators do use
+		// one to put the WAL on another disk.
+		childName, childPath := filepath.Join(name, entry.Name()), filepath.Join(path, entry.Name())
+		if entry.Type()&fs.ModeSymlink != 0 && childName != "wal" {
+			return fmt.Errorf("%w: %s is a symbolic link. Copy the data yourself, and pass --skip-copy to "+
+				"start-member", errUnsafeSource, escape.Text(childPath))
+		}
+		if err := t.add(sys, childName, childPath); err != nil {
 			return err
 		}
 	}
@@ -156,7 +165,10 @@ func (inv *inventory) backUp(id quorum.MemberID, source dataPaths) (changes []ch
 	}}}, copyDir, nil
 }
 
-var errNoSpace = errors.New("there is not enough disk space for a copy of the data")
+var (
+	errNoSpace      = errors.New("there is not enough disk space for a copy of the data")
+	errUnsafeSource = errors.New("the data cannot be copied safely")
+)
 
 // copyData replaces dir with a copy of the data at source.
 func (inv *inventory) copyData(ctx context.Context, source dataPaths, dir string) error {
@@ -200,6 +212,15 @@ func (inv *inventory) copyFile(source sourceFile, path string) error {
 		return err
 	}
 	defer f.Close()
+	// The copy gets the owner of the file that was listed, so it must not get the
+	// content of another.
+	opened, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	if !os.SameFile(opened, source.FileInfo) || !hasSameOwner(opened, source.FileInfo) {
+		return fmt.Errorf("%w: %s was replaced during the copy", errUnsafeSource, escape.Text(source.path))
+	}
 	if err := inv.sys.WriteFile(path, f, source.FileInfo); err != nil {
 		return err
 	}

@@ -28,7 +28,7 @@ type OS interface {
 	// FreeSpace returns the number of bytes available on the disk of path.
 	FreeSpace(path string) (int64, error)
 
-	// WriteFile creates or truncates a file, with the mode and owner of like.
+	// WriteFile creates or replaces a file, with the mode and owner of like.
 	// If like is nil, the file is readable by all users.
 	WriteFile(path string, content io.Reader, like fs.FileInfo) error
 	// Mkdir creates a directory unless it exists. like is as for WriteFile.
@@ -52,6 +52,33 @@ type LocalOS struct {
 }
 
 func (l LocalOS) path(path string) string { return filepath.Join(l.RootDir, path) }
+
+// openUntrusted opens the outermost directory above path that belongs to another
+// user, and returns path relative to it. If there is none, it opens the parent
+// of path. The caller must close the result.
+//
+// etcd's user owns the data directory, and can replace anything in it with a
+// symbolic link at any time. An [os.Root] keeps such a link from redirecting a
+// write by root to the rest of the host.
+func (l LocalOS) openUntrusted(path string) (root *os.Root, name string, err error) {
+	dir, name := "/", strings.TrimPrefix(filepath.Clean(path), "/")
+	for {
+		first, rest, isDir := strings.Cut(name, "/")
+		if !isDir {
+			break
+		}
+		dir, name = filepath.Join(dir, first), rest
+		info, err := l.Stat(dir)
+		if err != nil {
+			return nil, "", err
+		}
+		if uid := int(info.Sys().(*syscall.Stat_t).Uid); uid != 0 && uid != os.Geteuid() {
+			break
+		}
+	}
+	root, err = os.OpenRoot(l.path(dir))
+	return root, name, err
+}
 
 // Run implements [OS].
 func (LocalOS) Run(ctx context.Context, program string, args ...string) (string, error) {
@@ -91,7 +118,16 @@ func (l LocalOS) FreeSpace(path string) (int64, error) {
 
 // WriteFile implements [OS].
 func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) error {
-	f, err := os.OpenFile(l.path(path), os.O_WRONLY|os.O_CREATE|os.O_TRUNC|syscall.O_NOFOLLOW, 0o600)
+	root, name, err := l.openUntrusted(path)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	// Truncating an existing file would also truncate the target of a link.
+	if err := root.Remove(name); ignoreNotExist(err) != nil {
+		return err
+	}
+	f, err := root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
@@ -104,12 +140,17 @@ func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) err
 
 // Mkdir implements [OS].
 func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
-	if err := os.Mkdir(l.path(path), 0o700); errors.Is(err, fs.ErrExist) {
+	root, name, err := l.openUntrusted(path)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	if err := root.Mkdir(name, 0o700); errors.Is(err, fs.ErrExist) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	dir, err := os.OpenFile(l.path(path), os.O_RDONLY|syscall.O_NOFOLLOW, 0)
+	dir, err := root.OpenFile(name, os.O_RDONLY|syscall.O_DIRECTORY, 0)
 	if err != nil {
 		return err
 	}
@@ -118,7 +159,14 @@ func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
 }
 
 // SetModTime implements [OS].
-func (l LocalOS) SetModTime(path string, t time.Time) error { return os.Chtimes(l.path(path), t, t) }
+func (l LocalOS) SetModTime(path string, t time.Time) error {
+	root, name, err := l.openUntrusted(path)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	return root.Chtimes(name, t, t)
+}
 
 // Rename implements [OS].
 func (l LocalOS) Rename(from, to string) error {
@@ -156,6 +204,10 @@ func setAttributes(f *os.File, like fs.FileInfo, defaultMode fs.FileMode) error 
 	}
 	owner := like.Sys().(*syscall.Stat_t)
 	return errors.Join(f.Chown(int(owner.Uid), int(owner.Gid)), f.Chmod(like.Mode().Perm()))
+}
+
+func hasSameOwner(a, b fs.FileInfo) bool {
+	return a.Sys().(*syscall.Stat_t).Uid == b.Sys().(*syscall.Stat_t).Uid
 }
 
 func ignoreNotExist(err error) error {

@@ -1,0 +1,56 @@
+package host
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+func TestBackUpMember_RefusesSymbolicLink(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.crash()
+		m.write("/root/secret", "secret")
+		m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(m.paths().member+"/snap/link")))
+		m.refuses(backUpOld, errUnsafeSource)
+	}, debian())
+}
+
+func TestBackUpMember_RefusesFileReplacedDuringCopy(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.crash()
+		m.write("/root/secret", "secret")
+		file := m.paths().member + "/snap/file"
+		m.write(file, "data")
+		m.before = func(operation string) error {
+			if operation == "open "+file {
+				m.must(os.Remove(m.local.path(file)))
+				m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(file)))
+			}
+			return nil
+		}
+		m.fails(backUpOld, errUnsafeSource)
+	}, debian())
+}
+
+func TestBackUpMember_WritesOnlyInsideDataDir(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give the data directory to another user")
+	}
+	forEach(t, func(_ *testing.T, m *machine) {
+		const etcdUser = 1234
+		m.crash()
+		m.must(os.Chown(m.local.path(m.dataDir), etcdUser, etcdUser))
+		m.write("/etc/cron.d/job", "")
+		before := m.tree("/etc")
+		snapDir := m.dataDir + "/copy." + oldID.String() + ".part/snap"
+		m.before = func(operation string) error {
+			if strings.HasPrefix(operation, "write "+snapDir) {
+				m.must(os.Remove(m.local.path(snapDir)))
+				m.must(os.Symlink(m.local.path("/etc/cron.d"), m.local.path(snapDir)))
+			}
+			return nil
+		}
+		m.fails(backUpOld, nil)
+		m.hasTree("/etc", before)
+	}, debian())
+}
