@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -50,6 +51,12 @@ type sourceFile struct {
 	path string
 }
 
+// isPreallocated reports whether f is the file that etcd preallocates for its
+// next WAL segment. It holds no data, but a clean shutdown removes it, so it
+// tells lost-keys that the database may lack acknowledged writes. A copy
+// therefore has an empty file of the same name.
+func (f sourceFile) isPreallocated() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
+
 // add adds path and everything below it to t, under the given name.
 func (t fileTree) add(sys OS, name, path string) error {
 	info, err := sys.Stat(path)
@@ -67,8 +74,8 @@ func (t fileTree) add(sys OS, name, path string) error {
 		return err
 	}
 	for _, entry := range entries {
-		// Temporary files, such as the preallocated next WAL segment, hold no data.
-		if filepath.Ext(entry.Name()) == ".tmp" {
+		// Temporary files hold no data. For those of the WAL, see isPreallocated.
+		if filepath.Ext(entry.Name()) == ".tmp" && name != "wal" {
 			continue
 		}
 		// A link could expose any file on the host to etcd's user. Operators do use
@@ -99,7 +106,7 @@ func readTree(sys OS, paths dataPaths) (fileTree, error) {
 
 func (t fileTree) size() (size int64) {
 	for _, file := range t {
-		if !file.IsDir() {
+		if !file.IsDir() && !file.isPreallocated() {
 			size += file.Size()
 		}
 	}
@@ -110,7 +117,8 @@ func (t fileTree) size() (size int64) {
 // modification times.
 func (t fileTree) equal(other fileTree) bool {
 	return maps.EqualFunc(t, other, func(a, b sourceFile) bool {
-		return a.IsDir() && b.IsDir() || a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
+		return a.IsDir() && b.IsDir() || a.isPreallocated() && b.isPreallocated() ||
+			a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
 	})
 }
 
@@ -206,6 +214,9 @@ func (inv *inventory) copyData(ctx context.Context, source dataPaths, dir string
 func (inv *inventory) copyFile(source sourceFile, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
+	}
+	if source.isPreallocated() {
+		return inv.sys.WriteFile(path, strings.NewReader(""), source.FileInfo)
 	}
 	f, err := inv.sys.Open(source.path)
 	if err != nil {

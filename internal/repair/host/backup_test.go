@@ -54,3 +54,16 @@ func TestBackUpMember_WritesOnlyInsideDataDir(t *testing.T) {
 		m.hasTree("/etc", before)
 	}, debian())
 }
+
+func TestBackUpMember_PreservesSignOfUncleanShutdown(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.crash()
+		m.write(m.paths().wal()+"/0.tmp", "preallocated")
+		m.run(backUpOld)
+		info, err := m.local.Stat(m.dataDir + "/copy." + oldID.String() + "/wal/0.tmp")
+		if err != nil || info.Size() != 0 {
+			t.Errorf("Stat() = %v, %v; want an empty file", info, err)
+		}
+		m.changesNothing(func() { m.run(backUpOld) })
+	}, debian(), configFile())
+}
