@@ -75,6 +75,15 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if isRunning && (status.member(id).Responds || len(changed) == 0 || etcd.state == configTemporary) {
 		return h.finishStart(s, etcd, id), nil
 	}
+	if isRunning {
+		// An etcd that fails the corruption check exits. One that keeps running may
+		// merely be unreachable from here, and the quorum may depend on it.
+		if err := etcd.data.awaitUnused(ctx); errors.Is(err, errTimeout) {
+			return h.finishStart(s, etcd, id), nil
+		} else if err != nil {
+			return nil, err
+		}
+	}
 
 	var prepare []change
 	if !o.SkipCopy {

@@ -72,3 +72,10 @@ func TestStartMember_RefusesIncompleteData(t *testing.T) {
 		m.refuses(startOld, nil)
 	})
 }
+
+func TestStartMember_DoesNotRestartUnreachableMemberThatKeepsRunning(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.members = nil
+		m.changesNothing(func() { m.run(rollBack) })
+	})
+}
