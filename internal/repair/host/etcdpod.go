@@ -155,7 +155,7 @@ func (p *etcdPod) start(changed settings) (change, error) {
 // changed.
 func (p *etcdPod) temporaryManifest(changed settings) (string, error) {
 	var pod map[string]any
-	if err := yaml.Unmarshal(p.original, &pod); err != nil {
+	if err := unmarshalYAML11(p.original, &pod); err != nil {
 		return "", err
 	}
 	spec, _ := pod["spec"].(map[string]any)

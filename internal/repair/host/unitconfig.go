@@ -8,8 +8,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-
-	"go.yaml.in/yaml/v4"
 )
 
 var (
@@ -125,7 +123,7 @@ func unquote(s string) string {
 func (u *systemdUnit) readConfigFile(path string) error {
 	content, err := readFile(u.sys, path)
 	if err == nil {
-		err = yaml.Unmarshal(content, &u.configFileValues)
+		err = unmarshalYAML11(content, &u.configFileValues)
 	}
 	if err != nil {
 		return fmt.Errorf("failed to read etcd's configuration file: %w", err)

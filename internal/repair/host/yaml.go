@@ -1,0 +1,31 @@
+package host
+
+import "go.yaml.in/yaml/v4"
+
+// unmarshalYAML11 is like [yaml.Unmarshal], but treats unquoted values such as
+// "yes" and "off" as booleans. etcd and the kubelet follow YAML 1.1 in this, and
+// would reject a copy of their configuration in which these had become strings.
+func unmarshalYAML11(content []byte, out any) error {
+	var document yaml.Node
+	if err := yaml.Unmarshal(content, &document); err != nil || document.IsZero() {
+		return err
+	}
+	normalizeBooleans(&document)
+	return document.Decode(out)
+}
+
+func normalizeBooleans(node *yaml.Node) {
+	if node.Kind == yaml.ScalarNode && node.Style == 0 {
+		switch node.Value {
+		case "y", "Y", "yes", "Yes", "YES", "on", "On", "ON":
+			node.Tag, node.Value = "!!bool", "true"
+		case "n", "N", "no", "No", "NO", "off", "Off", "OFF":
+			node.Tag, node.Value = "!!bool", "false"
+		}
+	}
+	for i, child := range node.Content {
+		if isKey := node.Kind == yaml.MappingNode && i%2 == 0; !isKey {
+			normalizeBooleans(child)
+		}
+	}
+}
