@@ -31,6 +31,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"path/filepath"
 	"runtime/debug"
 	"slices"
@@ -208,8 +209,14 @@ func (r *run) findLostKeys(ctx context.Context) error {
 func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
-		r.report.Warn(report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
-			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err))
+		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
+			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err)
+		// A snapshot has no log, but a log that cannot be read may hold lost writes.
+		if errors.Is(err, fs.ErrNotExist) {
+			r.report.Warn(notice)
+		} else {
+			r.report.MarkInconclusive(notice)
+		}
 		return false, nil
 	}
 	if r.replacedID != 0 && r.replacedID != wal.memberID {

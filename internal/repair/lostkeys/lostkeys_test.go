@@ -377,3 +377,13 @@ func TestRun_PrintsShortRedactedAndEscapedTable(t *testing.T) {
 		t.Errorf("--verbose does not list the last key:\n%s", out)
 	}
 }
+
+func TestRun_DamagedWALIsInconclusive(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, "a=1", 1, 1, 1)
+	dir := f.writeMemberDir("var/lib/etcd/member.9", 9)
+	writeFile(t, filepath.Join(dir, "wal", firstSegment), []byte("not a WAL segment"))
+	if r := f.expectReport(3); !r.HasCode(report.CodeWALNotChecked) {
+		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotChecked)
+	}
+}
