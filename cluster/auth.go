@@ -273,6 +273,9 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 	if isEtcdError(err, rpctypes.ErrGRPCNotSupportedForLearner) {
 		if voter := s.pool.awaitVoterForLogin(ctx); voter != nil {
 			resp, err = pb.NewAuthClient(voter).Authenticate(ctx, req)
+		} else {
+			// The learner's error would count as a rejection of the credentials.
+			err = status.Error(codes.Unavailable, "a learner cannot log users in, and no voter has a leader")
 		}
 	}
 	switch {

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 )
 
@@ -36,5 +37,26 @@ func TestAuth_DoesNotBlameUserForAnonymousRetry(t *testing.T) {
 		if status.Code(err) != codes.Aborted {
 			t.Errorf("interceptUnary() = %v, want code Aborted", err)
 		}
+	}
+}
+
+func TestAuthSession_LearnerWithoutVoterIsNotRejected(t *testing.T) {
+	rejectAsLearner := func(
+		context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption,
+	) error {
+		return rpctypes.ErrGRPCNotSupportedForLearner
+	}
+	conn, err := grpc.NewClient("127.0.0.1:1",
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(rejectAsLearner))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel() // ends the wait for a voter
+	s := &authSession{credentials: &Credentials{User: "parallax"}, pool: &connPool{}, ctx: ctx}
+	s.logIn(conn)
+	if p := s.loginProblem.Load(); p == nil || p.IsPermanent() {
+		t.Errorf("problem = %+v, want one that is not permanent", p)
 	}
 }
