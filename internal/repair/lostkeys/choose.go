@@ -96,9 +96,16 @@ func (r *run) chooseMembers(ctx context.Context) error {
 			"pass the ID of a replaced member with --id", r.replacedID)
 	}
 
+	// A directory that was found without any hint, and whose member has left the
+	// cluster, may be from an earlier repair. The operator then probably means the
+	// member that differs now.
+	notify := r.report.Warn
+	if r.MemberID == 0 && r.File == "" && len(r.repair.ToReplace) == 0 && r.client.View().Member(r.replacedID) == nil {
+		notify = r.report.MarkInconclusive
+	}
 	for _, m := range r.report.Members {
 		if m.Status == report.MemberDivergent && m.ID != r.replacedID.String() && r.replacedID != 0 {
-			r.report.Warn(report.Noticef(report.CodeOtherMemberDiffers, "%s differs from the majority. To list its "+
+			notify(report.Noticef(report.CodeOtherMemberDiffers, "%s differs from the majority. To list its "+
 				"lost keys, pass --id=%s.", m.DisplayName(), m.ID).About(m.ID))
 		}
 	}

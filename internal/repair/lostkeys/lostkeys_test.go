@@ -387,3 +387,13 @@ func TestRun_DamagedWALIsInconclusive(t *testing.T) {
 		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotChecked)
 	}
 }
+
+func TestRun_DirectoryOfEarlierRepairDoesNotHideDivergentMember(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, "a=1", 1, 1, 2)
+	f.writeMemberDir("var/lib/etcd/member.9", 9)
+	if r := f.expectReport(3); !r.HasCode(report.CodeOtherMemberDiffers) {
+		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeOtherMemberDiffers)
+	}
+	f.expectReport(0, "--id=9")
+}
