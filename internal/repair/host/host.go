@@ -88,7 +88,8 @@ type change struct {
 }
 
 // A step holds everything that remains to be done for a command. A step without
-// changes has already been performed, and needs no confirmation.
+// changes has already been performed, and needs no confirmation. Its await still
+// runs, and may remove auxiliary files that an interrupted run has left.
 type step struct {
 	title    string
 	changes  []change

@@ -17,7 +17,8 @@ import (
 )
 
 // OS is the access that a [Host] has to its machine. All paths are absolute.
-// A modification is durable when the method returns.
+// Except for SetModTime and RemoveAll, a modification is durable when the method
+// returns.
 type OS interface {
 	// Run runs a program and returns its standard output.
 	Run(ctx context.Context, program string, args ...string) (string, error)
@@ -53,14 +54,14 @@ type LocalOS struct {
 
 func (l LocalOS) path(path string) string { return filepath.Join(l.RootDir, path) }
 
-// openUntrusted opens the outermost directory above path that belongs to another
+// openConfined opens the outermost directory above path that belongs to another
 // user, and returns path relative to it. If there is none, it opens the parent
 // of path. The caller must close the result.
 //
 // etcd's user owns the data directory, and can replace anything in it with a
 // symbolic link at any time. An [os.Root] keeps such a link from redirecting a
 // write by root to the rest of the host.
-func (l LocalOS) openUntrusted(path string) (root *os.Root, name string, err error) {
+func (l LocalOS) openConfined(path string) (root *os.Root, name string, err error) {
 	dir, name := "/", strings.TrimPrefix(filepath.Clean(path), "/")
 	for {
 		first, rest, isDir := strings.Cut(name, "/")
@@ -118,7 +119,7 @@ func (l LocalOS) FreeSpace(path string) (int64, error) {
 
 // WriteFile implements [OS].
 func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) error {
-	root, name, err := l.openUntrusted(path)
+	root, name, err := l.openConfined(path)
 	if err != nil {
 		return err
 	}
@@ -140,7 +141,7 @@ func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) err
 
 // Mkdir implements [OS].
 func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
-	root, name, err := l.openUntrusted(path)
+	root, name, err := l.openConfined(path)
 	if err != nil {
 		return err
 	}
@@ -160,7 +161,7 @@ func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
 
 // SetModTime implements [OS].
 func (l LocalOS) SetModTime(path string, t time.Time) error {
-	root, name, err := l.openUntrusted(path)
+	root, name, err := l.openConfined(path)
 	if err != nil {
 		return err
 	}

@@ -106,8 +106,9 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 	return err
 }
 
-// sandboxIDs returns the IDs of the component's Pod sandboxes. Until they are
-// gone, the kubelet may restart the container.
+// sandboxIDs returns the IDs of the component's Pod sandboxes, one per line.
+// Until they are gone, the kubelet may restart the container. They are found by
+// the label "component", which kubeadm sets.
 func (p *staticPod) sandboxIDs(ctx context.Context) (string, error) {
 	ids, err := p.sys.Run(ctx, "crictl", "pods", "-q", "--state", "ready", "--namespace", "kube-system",
 		"--label", "component="+p.component)
