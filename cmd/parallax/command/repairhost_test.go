@@ -40,8 +40,9 @@ func TestInspectMember_HoldsEtcdAndReportsMatchingMembers(t *testing.T) {
 
 	root := t.TempDir()
 	for path, content := range map[string]string{
-		"/bin/crictl":                         "#!/bin/sh\n",
-		"/etc/kubernetes/manifests/etcd.yaml": "spec: {containers: [{name: etcd, command: [etcd]}]}",
+		"/bin/crictl": "#!/bin/sh\n",
+		"/etc/kubernetes/manifests/etcd.yaml": "metadata: {labels: {component: etcd}}\n" +
+			"spec: {containers: [{name: etcd, command: [etcd]}]}",
 		"/var/lib/etcd/member.a1/snap/db":     string(database),
 		"/var/lib/etcd/member.a1/wal/0-0.wal": "",
 	} {

@@ -27,3 +27,10 @@ func TestStartControllers_DoesNotOverwriteNewManifest(t *testing.T) {
 		m.refuses(startCtrls, errConflictingManifest)
 	}, kubeadm())
 }
+
+func TestStopControllers_RefusesPodThatCannotBeObserved(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.write(manifestDir+"/kube-scheduler.yaml", "metadata: {name: kube-scheduler}\n")
+		m.refuses(stopCtrls, nil)
+	}, kubeadm())
+}

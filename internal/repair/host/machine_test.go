@@ -52,7 +52,7 @@ func kubeadm() layout {
 	}
 	files := map[string]string{manifestPath: string(manifest)}
 	for _, name := range []string{"kube-apiserver", "kube-controller-manager", "kube-scheduler"} {
-		files[manifestDir+"/"+name+".yaml"] = "metadata: {name: " + name + "}\n"
+		files[manifestDir+"/"+name+".yaml"] = fmt.Sprintf("metadata: {name: %s, labels: {component: %[1]s}}\n", name)
 	}
 	return layout{name: "kubeadm", isKubeadm: true, dataDir: "/var/lib/etcd", files: files}
 }

@@ -102,6 +102,15 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 				errConflictingManifest, p.component, path, manifestDir)
 		}
 	}
+
+	// Without the label, the Pod would appear to have stopped while it still runs.
+	var manifest struct {
+		Metadata struct{ Labels map[string]string }
+	}
+	if yaml.Unmarshal(p.original, &manifest) != nil || manifest.Metadata.Labels["component"] != p.component {
+		return fmt.Errorf("the manifest of %s lacks the label \"component: %[1]s\", which Parallax needs to see "+
+			"whether the Pod has stopped. Add the label, which restarts the Pod, or stop it yourself", p.component)
+	}
 	_, err = p.sandboxIDs(ctx)
 	return err
 }

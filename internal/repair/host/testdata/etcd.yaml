@@ -2,6 +2,8 @@
 apiVersion: v1
 kind: Pod
 metadata:
+  labels:
+    component: etcd
   creationTimestamp: null
   name: etcd
   namespace: kube-system
