@@ -51,7 +51,7 @@ func TestAuthSession_LearnerWithoutVoterIsNotRejected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer conn.Close()
+	t.Cleanup(func() { _ = conn.Close() })
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel() // ends the wait for a voter
 	s := &authSession{credentials: &Credentials{User: "parallax"}, pool: &connPool{}, ctx: ctx}
