@@ -3,6 +3,7 @@ package repair
 import (
 	"fmt"
 	"slices"
+	"time"
 )
 
 // A ConfirmError reports that the number given with --done is neither a
@@ -145,7 +146,11 @@ func (s *ClusterState) recordInstruction(step Step) {
 		p.StartRequested = unionIDs(p.StartRequested, step.Member)
 	case ActionStartLearner:
 		if step.Member != p.JoiningLearner {
-			p.JoiningLearner = step.Member
+			p.JoiningLearner, p.JoinRequestedAt = step.Member, time.Time{}
+		}
+		// A member has no name in the member list until it has run.
+		hasRun := s.hasMember(func(m Member) bool { return m.ID == step.Member && m.Name != "" })
+		if hasRun && p.JoinRequestedAt.IsZero() {
 			p.JoinRequestedAt = s.Now
 		}
 	}
@@ -155,7 +160,7 @@ func (s *ClusterState) recordInstruction(step Step) {
 		// All Pods share one configuration, which is restored only once.
 		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigs) == 0
 	}
-	if changesConfig && !s.HostsRestoreConfig && !slices.Contains(p.ChangedConfigs, step.PeerURL) {
+	if changesConfig && !slices.Contains(p.ChangedConfigs, step.PeerURL) {
 		p.ChangedConfigs = append(slices.Clone(p.ChangedConfigs), step.PeerURL)
 	}
 }

@@ -139,7 +139,8 @@ type ClusterState struct {
 	HasKubernetesData bool
 	// HostsRestoreConfig is true if the commands that start a member are known
 	// to undo their temporary changes themselves, as they do with systemd. The
-	// plan then contains no ActionRestoreConfig.
+	// plan then contains no ActionRestoreConfig. The changes are still recorded
+	// in [Progress], because a later run may know better.
 	HostsRestoreConfig bool
 	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
 	// plan then has steps for their volumes, and none for the Kubernetes
@@ -267,7 +268,7 @@ type Progress struct {
 	// start.
 	JoiningLearner ID `json:"joining_learner,omitempty"`
 	// JoinRequestedAt is when the operator was first instructed to start
-	// JoiningLearner.
+	// JoiningLearner again after it had run. It is zero until then.
 	JoinRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`

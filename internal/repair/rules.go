@@ -471,8 +471,10 @@ func (s *ClusterState) learnerStartTimeout() time.Duration {
 }
 
 // startOrRemoveLearner starts a learner that is in the member list but is not
-// reachable. A learner that has diverged or did not come up in time is removed
-// instead, which is safe because it has no vote.
+// reachable. A learner that has diverged or did not come back in time is
+// removed instead, which is safe because it has no vote. A learner that has
+// never run may only be waiting for the operator, so it has no time limit, and
+// is removed only if the operator gives up on it with --stopped.
 func (s *ClusterState) startOrRemoveLearner() *Step {
 	m := s.findMember(func(m Member) bool {
 		return m.IsLearner && (!m.Reachable || s.isMarkedForReplacement(m.ID))
@@ -484,7 +486,9 @@ func (s *ClusterState) startOrRemoveLearner() *Step {
 		return newStep(ActionRemove, m, ReasonLearnerDiverged)
 	}
 	alreadyRequested := s.Progress.JoiningLearner == m.ID
-	if alreadyRequested && s.Now.Sub(s.Progress.JoinRequestedAt) > s.learnerStartTimeout() {
+	since := s.Progress.JoinRequestedAt
+	hasTimedOut := alreadyRequested && !since.IsZero() && s.Now.Sub(since) > s.learnerStartTimeout()
+	if hasTimedOut || slices.Contains(s.Progress.Stopped, m.ID) {
 		return newStep(ActionRemove, m, ReasonLearnerTimedOut)
 	}
 
@@ -529,6 +533,9 @@ func (s *ClusterState) addLearner() *Step {
 // guardQuorum waits until they are in sync. The restart then interrupts writes
 // only in a cluster of fewer than three members, where that is unavoidable.
 func (s *ClusterState) restoreConfig() *Step {
+	if s.HostsRestoreConfig {
+		return nil
+	}
 	for _, peerURL := range s.Progress.ChangedConfigs {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
 			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)

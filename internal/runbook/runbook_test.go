@@ -186,3 +186,13 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 		t.Errorf("18667: %v\n%.300s", err, text)
 	}
 }
+
+// Diagnose names this topic whenever keys differ at equal revisions, which etcd
+// issue 18667 causes too.
+func TestRunbook_StorageTopicCoversTransactionBug(t *testing.T) {
+	s, _ := findSection(string(diagnosis.CauseStorage))
+	meaning, rest, _ := strings.Cut(s.body, "**Impact:**")
+	if !strings.Contains(meaning, "18667") || !strings.Contains(rest, "(#lost-keys)") {
+		t.Errorf("the section does not give issue 18667 as a cause, or does not lead to the lost writes:\n%s", s.body)
+	}
+}

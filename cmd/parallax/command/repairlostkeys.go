@@ -60,10 +60,10 @@ Exit codes:
 		"names or IDs of the members whose data is kept; use this only if no majority agrees")
 	flags.StringVar(&opts.EarlierSnapshot, "snapshot", "",
 		"earlier snapshot of a kept member, which supplies history that has since been compacted (default: the "+
-			"snapshot of the repair in progress, if it is on this host)")
+			"snapshot of the current or most recent repair, if it is on this host)")
 	flags.StringVar(&opts.ValuesFile, "save-values", "",
-		"new file, readable only by its owner, that receives each lost write as a line of JSON; keys and values "+
-			"are in base64 and are not redacted")
+		"new file, readable only by its owner, that receives each lost write as a line of JSON, with the value "+
+			"that the cluster kept; keys and values are in base64 and are not redacted")
 	flags.Var(config.ByteSizeValue(&opts.BytesPerSecond, 0), "rate",
 		"maximum amount of data to read from a member per second, or 0 for no limit")
 	flags.BoolVarP(&opts.Verbose, "verbose", "v", false, "list all keys instead of the first 20")

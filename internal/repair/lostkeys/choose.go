@@ -23,11 +23,14 @@ import (
 // loadRepair sets r.repair. The command also works without the state of the
 // repair, so one that cannot be used is only a warning.
 func (r *run) loadRepair() {
-	state, err := r.Store.Load(cluster.ID(r.client.View().ClusterID))
-	if err != nil {
+	id := cluster.ID(r.client.View().ClusterID)
+	switch state, err := r.Store.Load(id); {
+	case err != nil:
 		r.report.Warn(report.Noticef(report.CodeRepairStateIgnored, "The repair in progress was ignored: %v.", err))
-	} else if state != nil {
+	case state != nil:
 		r.repair = state.Progress
+	default:
+		r.repair.SnapshotDir = r.Store.LastFinishedSnapshot(id)
 	}
 }
 

@@ -70,7 +70,7 @@ type Options struct {
 	// chosen to keep. If it is empty, the reference is a member of the majority.
 	KeepMembers []string
 	// EarlierSnapshot is a snapshot of a kept member. If it is empty, the snapshot
-	// of the repair in progress is used, if there is one.
+	// of the current or most recent repair is used, if there is one.
 	EarlierSnapshot string
 	// ValuesFile is the new file that receives the lost writes, or empty.
 	ValuesFile string
@@ -92,7 +92,8 @@ type run struct {
 	values *valuesFile
 	report *report.Report
 
-	// repair is the zero value if this host knows of no repair in progress.
+	// repair is the repair in progress. If this host knows of none, only the
+	// snapshot of the last finished repair may be set.
 	repair repair.Progress
 	// replacedID is zero until the member is known, which it may never be for a
 	// file. path is its database file, or empty to read the running member.
@@ -306,6 +307,12 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 // writes, and passes these to r.values.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
 	list := keyList{redactor: r.redactor, values: r.values, byKey: map[string]*listedKey{}}
+	if r.values != nil {
+		var err error
+		if list.kept, err = readKeptValues(ctx, c, current); err != nil {
+			return nil, fmt.Errorf("%s %w", current.name, err)
+		}
+	}
 	if len(c.absentKeys) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
 			if rec.CreateRevision <= c.deletionHorizon && c.absentKeys[fingerprint(rec)] {
@@ -331,11 +338,32 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 	return list.sorted(), nil
 }
 
+// readKeptValues returns the values that current has for the keys that c may
+// list. A key that current has deleted or never had is omitted.
+func readKeptValues(ctx context.Context, c comparison, current *database) (map[string]*KeptValue, error) {
+	wanted := map[write]bool{}
+	for w := range c.losses {
+		if writes := current.history.writesTo(w.key); len(writes) > 0 {
+			wanted[writes[len(writes)-1]] = true
+		}
+	}
+	kept := map[string]*KeptValue{}
+	err := current.Scan(ctx, func(rec snapshot.Record) {
+		w := fingerprint(rec)
+		if !rec.IsTombstone && (wanted[w] || c.absentKeys[w] && rec.CreateRevision <= c.deletionHorizon) {
+			kept[string(rec.Key)] = &KeptValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
+		}
+	})
+	return kept, err
+}
+
 // A keyList summarizes lost writes by key.
 type keyList struct {
 	redactor *redact.Redactor
 	values   *valuesFile
 	byKey    map[string]*listedKey
+	// kept holds the current values of the keys. It is set only if values is.
+	kept map[string]*KeptValue
 }
 
 type listedKey struct {
@@ -360,6 +388,7 @@ func (l *keyList) add(rec snapshot.Record, lost loss, createRevision int64) {
 		l.values.add(SavedWrite{
 			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
 			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, Confirmed: lost.isConfirmed,
+			Kept: l.kept[string(rec.Key)],
 		})
 	}
 }

@@ -88,6 +88,8 @@ func (f *fixture) run(ctx context.Context, args ...string) (exitCode int, output
 		out.WriteString(err.Error())
 	}
 	expectFileCount(f.t, f.tempDir, 0)
+	// No outcome may lead the operator to restore the replaced member's data.
+	reporttest.ExpectNoRestoreCommand(f.t, out.String())
 	return clitest.ExitCode(err), strings.ReplaceAll(out.String(), f.root, "")
 }
 
@@ -277,15 +279,17 @@ func TestRun_LeavesNoFilesWhenInterrupted(t *testing.T) {
 
 func TestRun_SavesEveryLostWriteForOwnerOnly(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "a=1 R:a=2 a=3 R:a=", 1, 1, 2)
+	f := newFixture(t, "a=1 R:a=2 a=3 R:a= R:b=1 K:b=2 K:b=", 1, 1, 2)
 	path := filepath.Join(f.root, "values")
 	f.expectReport(1, "--save-values="+path)
 	if code, out := f.run(t.Context(), "--save-values="+path); code != 2 {
 		t.Errorf("with an existing file: exit code %d, want 2; output:\n%s", code, out)
 	}
 
-	want := `{"key":"YQ==","create_revision":2,"mod_revision":3,"version":2,"value":"Mg==","confirmed":true}
-{"key":"YQ==","mod_revision":5,"deleted":true,"confirmed":true}
+	want := `{"key":"YQ==","create_revision":2,"mod_revision":3,"version":2,"value":"Mg==","confirmed":true,` +
+		`"kept":{"mod_revision":3,"value":"Mw=="}}
+{"key":"YQ==","mod_revision":5,"deleted":true,"confirmed":true,"kept":{"mod_revision":3,"value":"Mw=="}}
+{"key":"Yg==","create_revision":6,"mod_revision":6,"version":1,"value":"MQ==","confirmed":true,"kept":null}
 `
 	if got, err := os.ReadFile(path); string(got) != want {
 		t.Errorf("the file contains %s (error: %v), want %s", got, err, want)
@@ -333,7 +337,7 @@ func TestRun_FindsMovedDataDirectory(t *testing.T) {
 	}
 }
 
-func TestRun_UsesMembersAndSnapshotOfRepairInProgress(t *testing.T) {
+func TestRun_UsesMembersAndSnapshotOfRepair(t *testing.T) {
 	t.Parallel()
 	// The repair keeps only A, which is not a majority, and replaces B.
 	f := newFixture(t, "a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", 1, 2)
@@ -357,6 +361,16 @@ func TestRun_UsesMembersAndSnapshotOfRepairInProgress(t *testing.T) {
 	writeFile(t, statePath, state[:10])
 	if r := f.expectReport(1, stateDirFlag, "--id=2", "--keep=A"); !r.HasCode(report.CodeRepairStateIgnored) {
 		t.Errorf("warnings = %v, want %s", r.Warnings, report.CodeRepairStateIgnored)
+	}
+
+	// The snapshot of the most recent repair remains in use after it has finished.
+	if err := os.Remove(statePath); err != nil {
+		t.Fatal(err)
+	}
+	writeFile(t, filepath.Join(f.root, "state/64/finished-20250101-000000.json"), []byte("{}"))
+	writeFile(t, filepath.Join(f.root, "state/64/finished-20260101-000000.json"), state)
+	if got := f.expectReport(1, stateDirFlag, "--id=2", "--keep=A").LostKeys; len(got.Keys) != 1 {
+		t.Errorf("after the repair: result = %+v, want one key", got)
 	}
 }
 

@@ -24,6 +24,15 @@ type SavedWrite struct {
 	// Confirmed is false if a compaction has removed the history that would show
 	// whether the write is lost.
 	Confirmed bool `json:"confirmed"`
+	// Kept is what the kept members had for the key at the time of the
+	// comparison, or nil if they did not have the key.
+	Kept *KeptValue `json:"kept"`
+}
+
+// A KeptValue is the current value of a key on the kept members.
+type KeptValue struct {
+	ModRevision int64  `json:"mod_revision"`
+	Value       []byte `json:"value,omitempty"`
 }
 
 // A valuesFile writes to a temporary file with mode 0600, which receives its

@@ -30,6 +30,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/repairtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
 
@@ -590,5 +591,82 @@ func TestNext_DoesNotMistakeSlowMemberForStoppedOne(t *testing.T) {
 		if got := f.next("--dry-run").step().Action; got != report.ActionPromoteLearner {
 			t.Errorf("got the step %q, want the promotion", got)
 		}
+	})
+}
+
+func TestNext_RestoresConfigOnlyIfMemberMayBeStaticPod(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		key, platform string
+		want          bool
+	}{
+		{"/other", "auto", false},
+		{"/other", "kubeadm", true},
+		{kubernetesKey, "auto", true},
+		{kubernetesKey, "systemd", false},
+	} {
+		withDivergentMember(t, func(t *testing.T, f *fixture) {
+			f.put(tt.key)
+			f.advanceTo(report.ActionStartLearner)
+			// The flag takes effect even after the learner's command was printed.
+			f.expect(f.next(), 0, nil)
+			f.expect(f.next("--platform="+tt.platform), 0, nil)
+			got := slices.ContainsFunc(f.diagnose().plan().LaterSteps, func(step report.RepairStep) bool {
+				return step.Action == report.ActionRestoreConfig
+			})
+			if got != tt.want {
+				t.Errorf("%+v: the plan restores the configuration: %t", tt, got)
+			}
+		})
+	}
+}
+
+func TestNext_ContinuesFromCopyOfState(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.advanceTo(report.ActionAddLearner)
+		path := f.statePath()
+		for _, damage := range []func(string) error{os.Remove, func(p string) error { return os.Truncate(p, 9) }} {
+			if err := damage(path); err != nil {
+				t.Fatal(err)
+			}
+			if status := f.diagnose().report.Status; status != report.StatusInconclusive {
+				t.Errorf("diagnose reports %q although a member is missing", status)
+			}
+			if err := f.next("--yes").err; err == nil || !strings.Contains(err.Error(), path+".bak") {
+				t.Fatalf("got %v, want an error that names the copy", err)
+			}
+			content, err := os.ReadFile(path + ".bak")
+			if err := errors.Join(err, os.WriteFile(path, content, 0o600)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		f.finishRepair()
+		if got := f.Changes(); !slices.Equal(got, replacementChanges) {
+			t.Errorf("got the changes %v, want %v", got, replacementChanges)
+		}
+	})
+}
+
+// A command that restores the cluster from the divergent member's data would
+// spread its corruption to all members.
+func TestOutput_NeverOffersToRestoreFromDivergentMember(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		var args []string
+		for range 20 {
+			step := f.next(append(args, "--dry-run")...).step()
+			for _, res := range []result{
+				f.run(command.NewDiagnose, "--verbose"), f.diagnose(), f.next(append(args, "--dry-run")...),
+				f.run(command.NewRepairNext, append(args, "--yes")...),
+			} {
+				reporttest.ExpectNoRestoreCommand(t, res.stdout+res.stderr)
+			}
+			if f.savedState() == nil {
+				return
+			}
+			args = f.performOnHost(step)
+		}
+		t.Error("the repair did not finish")
 	})
 }

@@ -242,7 +242,7 @@ func (s *Session) advanceRaftIndex(state *State, members []diagnosis.Member) err
 		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < state.RaftIndex {
 			return fmt.Errorf("%w: the leader's raft index (%d) is lower than earlier in this repair (%d); run this "+
 				"command again, and if this message persists, the cluster was rebuilt with the same IDs and you "+
-				"should move %s to another directory",
+				"should move %s and its .bak copy to another directory",
 				ErrStateForeign, m.CommitIndex, state.RaftIndex, s.opts.Store.statePath(state.ClusterID))
 		}
 	}
@@ -303,10 +303,9 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 		state.Installation = s.cluster.LocalInstallation()
 	}
 
-	// This installer runs etcd as a systemd unit.
-	observed.HostsRestoreConfig = state.Installation.Installer == "kubespray"
 	state.Platform = cmp.Or(o.Platform, state.Platform)
 	observed.InStatefulSet = state.Platform.isStatefulSet(slices.Concat(observed.Members, state.Progress.KnownMembers))
+	observed.HostsRestoreConfig = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
 
 	plan, progress, err := repair.NewPlan(observed)
 	if err != nil {

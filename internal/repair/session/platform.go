@@ -15,6 +15,8 @@ type Platform string
 const (
 	PlatformAuto        Platform = "auto"
 	PlatformHost        Platform = "host"
+	PlatformSystemd     Platform = "systemd"
+	PlatformKubeadm     Platform = "kubeadm"
 	PlatformStatefulSet Platform = "statefulset"
 )
 
@@ -27,15 +29,43 @@ func (*Platform) Type() string { return "string" }
 // Set implements pflag.Value.
 func (p *Platform) Set(value string) error {
 	switch Platform(value) {
-	case PlatformAuto, PlatformHost, PlatformStatefulSet:
+	case PlatformAuto, PlatformHost, PlatformSystemd, PlatformKubeadm, PlatformStatefulSet:
 		*p = Platform(value)
 		return nil
 	}
-	return errors.New("must be auto, host or statefulset")
+	return errors.New("must be auto, systemd, kubeadm, host or statefulset")
 }
 
 // isStatefulSet reports whether members are to be repaired as the Pods of a
 // StatefulSet.
 func (p *Platform) isStatefulSet(members []repair.Member) bool {
-	return *p == PlatformStatefulSet || *p != PlatformHost && repairtext.IsStatefulSet(members)
+	if *p == "" || *p == PlatformAuto {
+		return repairtext.IsStatefulSet(members)
+	}
+	return *p == PlatformStatefulSet
+}
+
+// hostPlatform returns how etcd is run on the members' hosts, according to
+// --platform or else to the installation on this host.
+func (s *State) hostPlatform() repairtext.Platform {
+	switch s.Platform {
+	case PlatformSystemd:
+		return repairtext.PlatformSystemd
+	case PlatformKubeadm:
+		return repairtext.PlatformKubeadm
+	}
+	return repairtext.Platform(s.Installation.Installer)
+}
+
+// usesSystemd reports whether the members' hosts run etcd as a systemd unit. If
+// neither --platform nor an installation on this host says so, it assumes that
+// only the etcd of a Kubernetes cluster can be a static Pod.
+func (s *State) usesSystemd(hasKubernetesData bool) bool {
+	switch s.hostPlatform() {
+	case "kubespray":
+		return true
+	case repairtext.PlatformSystemd: // This also stands for an unknown platform.
+		return s.Platform == PlatformSystemd || !hasKubernetesData && !s.Progress.HasKubernetesData
+	}
+	return false
 }

@@ -36,7 +36,7 @@ func TestPlatform_OverridesDetectionForRestOfRepair(t *testing.T) {
 
 func TestPlatform_RejectsUnknownValue(t *testing.T) {
 	var p Platform
-	if err := p.Set("kubeadm"); err == nil {
+	if err := p.Set("docker"); err == nil {
 		t.Error("an unknown platform was accepted")
 	}
 }

@@ -39,7 +39,7 @@ func (o *Options) suggestedCommands() diagnosis.SuggestedCommands {
 func (s *Session) environment() repairtext.Environment {
 	o := s.opts
 	env := repairtext.Environment{
-		Platform: repairtext.Platform(s.state.Installation.Installer),
+		Platform: s.state.hostPlatform(),
 		PortableCommand: func(urls []string, subcommand string) string {
 			omitted := []string{"state-dir", "wait"}
 			if !strings.HasPrefix(subcommand, "repair lost-keys") { // Only that command prints keys.

@@ -42,7 +42,7 @@ type Options struct {
 	// ConfirmedStep is the number of the step that the operator confirms to have
 	// performed, or zero.
 	ConfirmedStep int
-	// Platform overrides the detection of a StatefulSet.
+	// Platform overrides the detection of how the members are run.
 	Platform Platform
 }
 
@@ -52,8 +52,8 @@ func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 		"names or IDs of the members to keep; members that differ from them or are down are replaced. Use this "+
 			"if no majority agrees, or if a member is permanently lost")
 	fs.Var(&o.Platform, "platform",
-		"how the members are run: statefulset (repair with kubectl), host, or auto (the default, which decides by "+
-			"their peer URLs)")
+		"how the members are run: systemd, kubeadm (static Pods), host (either of those), statefulset (repair "+
+			"with kubectl), or auto (the default); a repair remembers the value")
 	o.Store.AddFlags(fs)
 	o.RedactionFlags.AddFlags(fs)
 	o.Target.AddFlags(fs, system)

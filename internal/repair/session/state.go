@@ -30,6 +30,10 @@ const (
 	stateFileName = "state.json"
 	stateSchema   = "parallax.repair/v2"
 
+	// backupSuffix turns the name of the state file into that of its copy. Once a
+	// member has been removed, only these files show that it is missing.
+	backupSuffix = ".bak"
+
 	// These time layouts turn the start time of a repair into the name of its
 	// snapshot directory, and into the name of its state file once it has ended.
 	snapshotDirLayout  = "snapshot-20060102-150405"
@@ -45,6 +49,7 @@ const (
 // updated. They are returned wrapped, with the path and with advice.
 var (
 	ErrStateDamaged    = errors.New("the state of the repair is damaged or was written by another version of Parallax")
+	ErrStateMissing    = errors.New("the state of an unfinished repair is missing")
 	ErrStateForeign    = errors.New("the state of the repair belongs to another cluster")
 	ErrStateOutdated   = errors.New("the state of the repair has not been updated for over a day")
 	ErrStateUnreadable = errors.New("the state of a repair could not be read")
@@ -148,7 +153,7 @@ func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
 		// A container may have no home directory, but can still run diagnose.
 		st.Dir = dirOfRoot
 	}
-	if _, err := os.Lstat(dirOfRoot); !errors.Is(err, fs.ErrNotExist) && st.Dir != dirOfRoot {
+	if mayExist(dirOfRoot) && st.Dir != dirOfRoot {
 		st.hiddenDir = dirOfRoot
 	}
 	return nil
@@ -183,11 +188,17 @@ func (st *Store) clusterIDs() ([]cluster.ID, error) {
 		if id.UnmarshalText([]byte(entry.Name())) != nil {
 			continue
 		}
-		if _, err := os.Lstat(st.statePath(id)); !errors.Is(err, fs.ErrNotExist) {
+		if path := st.statePath(id); mayExist(path) || mayExist(path+backupSuffix) {
 			ids = append(ids, id)
 		}
 	}
 	return ids, nil
+}
+
+// mayExist reports false only if it is certain that nothing exists at path.
+func mayExist(path string) bool {
+	_, err := os.Lstat(path)
+	return !errors.Is(err, fs.ErrNotExist)
 }
 
 func unreadableError(path string, err error) error {
@@ -201,50 +212,103 @@ func unreadableError(path string, err error) error {
 	return fmt.Errorf("%w: %s: %w", ErrStateUnreadable, path, err)
 }
 
-// readStateFile returns the content of a cluster's state file and the time of
-// its last update. The content is nil if there is no such file.
-func (st *Store) readStateFile(id cluster.ID) (content []byte, updatedAt time.Time, err error) {
+// readStateFile returns the content of a state file and the time of its last
+// update. The content is nil if there is no such file.
+func readStateFile(path string) (content []byte, updatedAt time.Time, err error) {
 	const maxSize = 16 << 20
-	content, info, err := smallfile.Read(st.statePath(id), maxSize)
+	content, info, err := smallfile.Read(path, maxSize)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, time.Time{}, nil
 	case err != nil:
-		return nil, time.Time{}, unreadableError(st.statePath(id), err)
+		return nil, time.Time{}, unreadableError(path, err)
 	}
 	return content, info.ModTime(), nil
+}
+
+func parseState(content []byte) (*State, error) {
+	state := &State{savedContent: content}
+	if err := json.Unmarshal(content, state); err != nil {
+		return nil, err
+	}
+	if state.Schema != stateSchema {
+		return nil, fmt.Errorf("unknown schema %q", state.Schema)
+	}
+	if err := state.Progress.Validate(); err != nil {
+		return nil, err
+	}
+	return state, nil
+}
+
+// readIfValid returns the state in the file at path, or nil if that is not a
+// valid state of the given cluster.
+func readIfValid(path string, id cluster.ID) *State {
+	content, _, _ := readStateFile(path) // Without content, parsing fails.
+	state, err := parseState(content)
+	if err != nil || state.ClusterID != id {
+		return nil
+	}
+	return state
+}
+
+const adviceStartOver = "to start a new repair, move the files " + stateFileName + " and " + stateFileName +
+	backupSuffix + ` to another directory, and check that no member is missing from the cluster ` +
+	`(see "parallax runbook repair-resume")`
+
+// recoveryAdvice says how to continue without a usable state file.
+func (st *Store) recoveryAdvice(id cluster.ID) string {
+	path := st.statePath(id)
+	if readIfValid(path+backupSuffix, id) == nil {
+		return adviceStartOver
+	}
+	return fmt.Sprintf("to continue the repair from the intact copy of that file, run: cp -p %s %s",
+		cli.ShellQuote(path+backupSuffix), cli.ShellQuote(path))
 }
 
 // Load returns the repair that is in progress for a cluster, or nil if there is
 // none. It changes nothing. If the error is [ErrStateOutdated], the state is
 // returned too.
 func (st *Store) Load(id cluster.ID) (*State, error) {
-	content, updatedAt, err := st.readStateFile(id)
-	if content == nil {
-		return nil, err
-	}
 	path := st.statePath(id)
-	const startOver = "move the file to another directory to start a new repair, and check that no member is " +
-		`missing from the cluster (see "parallax runbook repair-resume")`
-
-	state := &State{savedContent: content}
-	err = json.Unmarshal(content, state)
-	if err == nil && state.Schema != stateSchema {
-		err = fmt.Errorf("unknown schema %q", state.Schema)
-	}
-	if err == nil {
-		err = state.Progress.Validate()
-	}
+	content, updatedAt, err := readStateFile(path)
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("%w: %s: %w; %s", ErrStateDamaged, path, err, startOver)
+		return nil, err
+	case content == nil && mayExist(path+backupSuffix):
+		return nil, fmt.Errorf("%w: %s; %s", ErrStateMissing, path, st.recoveryAdvice(id))
+	case content == nil:
+		return nil, nil
+	}
+
+	state, err := parseState(content)
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("%w: %s: %w; %s", ErrStateDamaged, path, err, st.recoveryAdvice(id))
 	case state.ClusterID != id:
-		return nil, fmt.Errorf("%w: %s is for cluster %s; %s", ErrStateForeign, path, state.ClusterID, startOver)
+		return nil, fmt.Errorf("%w: %s is for cluster %s; %s",
+			ErrStateForeign, path, state.ClusterID, st.recoveryAdvice(id))
 	case time.Since(updatedAt) > maxStateAge:
-		return state, fmt.Errorf(`%w: to resume the repair that started on %s, run "touch %s"; otherwise, %s`,
-			ErrStateOutdated, state.StartedAt.Format(time.DateOnly), cli.ShellQuote(path), startOver)
+		return state, fmt.Errorf(`%w: to resume the repair that started on %s, run "touch %s"; %s`,
+			ErrStateOutdated, state.StartedAt.Format(time.DateOnly), cli.ShellQuote(path), adviceStartOver)
 	}
 	return state, nil
+}
+
+// LastFinishedSnapshot returns the path of the snapshot that the most recent
+// finished repair of a cluster saved, or "" if there is none or it was deleted.
+func (st *Store) LastFinishedSnapshot(id cluster.ID) string {
+	entries, _ := os.ReadDir(st.ClusterDir(id)) // The names sort by time.
+	for _, entry := range slices.Backward(entries) {
+		if _, err := time.Parse(finishedFileLayout, entry.Name()); err != nil {
+			continue
+		}
+		state := readIfValid(filepath.Join(st.ClusterDir(id), entry.Name()), id)
+		if state == nil || !mayExist(state.Progress.SnapshotDir) {
+			return ""
+		}
+		return state.Progress.SnapshotDir
+	}
+	return ""
 }
 
 // lock creates the subdirectory of the cluster, and locks it until unlock is
@@ -286,7 +350,7 @@ func (st *Store) lockOpenDir(dir *os.File, state *State) error {
 	if errors.Is(syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
 		return fmt.Errorf("%w; wait for it to finish, and run this command again", ErrConcurrentRun)
 	}
-	content, _, err := st.readStateFile(state.ClusterID)
+	content, _, err := readStateFile(st.statePath(state.ClusterID))
 	if err != nil {
 		return err
 	}
@@ -303,7 +367,8 @@ func (st *Store) unlock() {
 	}
 }
 
-// save replaces the state file atomically, so a failure leaves it unchanged.
+// save replaces the state file and then its copy, each atomically. No step is
+// performed or printed unless both succeed, so the copy is always safe to use.
 func (st *Store) save(state *State) error {
 	if err := st.lock(state); err != nil {
 		return err
@@ -317,6 +382,9 @@ func (st *Store) save(state *State) error {
 		return st.writeError(err)
 	}
 	state.savedContent = content
+	if err := smallfile.WriteAtomic(st.statePath(state.ClusterID)+backupSuffix, content); err != nil {
+		return st.writeError(err)
+	}
 	return nil
 }
 
@@ -325,6 +393,10 @@ func (st *Store) save(state *State) error {
 func (st *Store) finish(state *State) error {
 	if err := st.save(state); err != nil {
 		return err
+	}
+	// Remove the copy first, because on its own it means that the state was lost.
+	if err := os.Remove(st.statePath(state.ClusterID) + backupSuffix); err != nil {
+		return st.writeError(err)
 	}
 	finishedPath := filepath.Join(st.ClusterDir(state.ClusterID), state.StartedAt.Format(finishedFileLayout))
 	if err := os.Rename(st.statePath(state.ClusterID), finishedPath); err != nil {

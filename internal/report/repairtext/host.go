@@ -64,6 +64,11 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 			out.Rollback = fmt.Sprintf("Before step %d only, with the start-member command that stop-member prints.",
 				step.Number+1)
 		}
+	case repair.ActionRestoreConfig:
+		if !p.isKubeadm {
+			out.Notes = append(out.Notes, "This step applies only if etcd runs as a kubeadm static Pod. If it is a "+
+				"systemd unit, skip the command and confirm the step.")
+		}
 	case repair.ActionInspectDataDir:
 		option := "systemd.mask=etcd.service (with kubeadm, systemd.mask=kubelet.service)"
 		if p.isKubeadm {

@@ -118,7 +118,8 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 			`"parallax check" shows it again.`)
 	case repair.WarningAlreadyRequested:
 		warn("If you have already done this, do not repeat it: {member} may still be receiving its data. If it " +
-			"stays down, {log}.")
+			"stays down, {log}. To give up on this learner and add a new one, pass --stopped " +
+			step.Member.String() + ".")
 	case repair.WarningWasLearner:
 		warn("{member} was a learner before the repair. To keep it one, do not perform this step. If other " +
 			"members still have to rejoin, remove {member} with etcdctl and continue: the plan adds it again " +

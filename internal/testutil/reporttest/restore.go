@@ -1,0 +1,19 @@
+package reporttest
+
+import (
+	"regexp"
+	"testing"
+)
+
+// restoreCommand matches the commands that rebuild a cluster from one database,
+// and check-snapshot with an argument, which prints such commands for that file.
+var restoreCommand = regexp.MustCompile(`snapshot\s+restore|force-new-cluster|check-snapshot\s|runbook\s+restore`)
+
+// ExpectNoRestoreCommand fails the test if output offers a command that restores
+// the cluster from a database, or one that leads to such a command.
+func ExpectNoRestoreCommand(t testing.TB, output string) {
+	t.Helper()
+	if match := restoreCommand.FindString(output); match != "" {
+		t.Errorf("the output offers %q:\n%s", match, output)
+	}
+}
