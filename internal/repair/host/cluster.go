@@ -141,8 +141,11 @@ func assessStop(
 			problem += "; down or out of sync: " + strings.Join(unavailable, ", ")
 		}
 	}
+	if allowQuorumLoss && isOwnCluster {
+		return "WRITE OUTAGE, because " + problem + ".", nil
+	}
 	if allowQuorumLoss {
-		return "The cluster may stop accepting writes, because " + problem + ".", nil
+		return "Possible WRITE OUTAGE, because " + problem + ".", nil
 	}
 	return "", fmt.Errorf("%w, because %s\nRun \"parallax repair next\" for the current step. To accept an outage, "+
 		"pass --allow-quorum-loss", errQuorumAtRisk, problem)

@@ -23,10 +23,13 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 	s := &step{
 		title:      fmt.Sprintf("Stop etcd member %s and move its data aside", status.describe(id)),
 		memberName: cmp.Or(status.member(id).Name, etcd.settings["name"], id.String()),
-		rollback: "Until the member is removed from the cluster: " +
+		rollback: "Until the member is removed: " +
 			h.commandLine("start-member", "--id", id.String(), "--skip-corrupt-check"),
 		result: "etcd is stopped, and stays stopped after a reboot.",
-		next:   continueRepair,
+		next:   "if the step lists a lost-keys command, run it here now. Then " + continueRepair,
+	}
+	if allowQuorumLoss {
+		s.next = "if a start-member step was printed with this one, do it now to end the outage. Then " + continueRepair
 	}
 
 	var moves []change
@@ -55,6 +58,9 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 		s.risk = "None for the quorum, because etcd is already stopped."
 	} else if s.risk, err = assessStop(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
 		return nil, err
+	}
+	if _, isKubeadm := etcd.service.(*etcdPod); isKubeadm {
+		s.risk += " This node's kube-apiserver is unavailable until etcd runs here as a voter again."
 	}
 	if etcd.manualReason != "" {
 		s.warnings = append(s.warnings, fmt.Sprintf("Parallax cannot change etcd's settings, because %s. Before the "+
