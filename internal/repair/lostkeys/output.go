@@ -121,13 +121,14 @@ func summarize(r *report.Report) {
 	numConfirmed := int64(len(result.Keys)) - numUnconfirmed
 	switch {
 	case numConfirmed > 0:
-		r.Summary = fmt.Sprintf("only %s applied writes to %s", name, report.Plural(numConfirmed, "key"))
+		r.Summary = fmt.Sprintf("%s has data that the kept members lack, for %s", name,
+			report.Plural(numConfirmed, "key"))
 		if numUnconfirmed > 0 {
-			r.Summary += fmt.Sprintf(", and possibly to %s more", report.FormatCount(numUnconfirmed))
+			r.Summary += fmt.Sprintf(", and possibly for %s more", report.FormatCount(numUnconfirmed))
 		}
 	case numUnconfirmed > 0:
-		r.Summary = fmt.Sprintf("writes to %s may have been applied only by %s",
-			report.Plural(numUnconfirmed, "key"), name)
+		r.Summary = fmt.Sprintf("%s may have data that the kept members lack, for %s",
+			name, report.Plural(numUnconfirmed, "key"))
 	case r.Status == report.StatusInconclusive:
 		r.Summary = "the result is incomplete, so keys may have been lost"
 		return
@@ -172,7 +173,7 @@ func formatText(r *report.Report, opts textOptions) string {
 	}
 	verdict := "INCONCLUSIVE"
 	if result := r.LostKeys; result != nil {
-		heading, table, advice = formatHeading(r, opts), formatKeys(result, opts), formatAdvice(result, opts)
+		heading, table, advice = formatHeading(r, opts), formatKeys(r, opts), formatAdvice(result, opts)
 		switch {
 		case r.Status == report.StatusDivergent && !result.Keys[0].Confirmed:
 			verdict = "POSSIBLY LOST KEYS"
@@ -212,7 +213,9 @@ func formatHeading(r *report.Report, opts textOptions) []string {
 	return lines
 }
 
-func formatKeys(result *report.LostKeys, opts textOptions) []string {
+func formatKeys(r *report.Report, opts textOptions) []string {
+	result := r.LostKeys
+	replaced, kept := replacedName(result), r.MemberNames([]string{result.ReferenceMemberID})[0]
 	listed := result.Keys
 	if !opts.verbose {
 		listed = listed[:min(len(listed), maxListedKeys)]
@@ -220,7 +223,8 @@ func formatKeys(result *report.LostKeys, opts textOptions) []string {
 	var rows [][]string
 	for _, key := range listed {
 		rows = append(rows, []string{
-			escape.Text(report.QuoteIfLikeVerdict(key.Key)), report.FormatCount(key.Writes), describeLoss(key),
+			escape.Text(report.QuoteIfLikeVerdict(key.Key)), report.FormatCount(key.Writes),
+			escape.Text(describeLoss(key, replaced, kept)),
 		})
 	}
 	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
@@ -231,17 +235,17 @@ func formatKeys(result *report.LostKeys, opts textOptions) []string {
 	return lines
 }
 
-func describeLoss(key report.LostKey) string {
+func describeLoss(key report.LostKey, replaced, kept string) string {
 	var text string
 	switch key.Type {
 	case report.LossExtraKey:
-		text = "the key; the kept members do not have it"
+		text = fmt.Sprintf("the key, which %s has and %s does not", replaced, kept)
 	case report.LossDifferentValue:
-		text = "its value; the kept members have another"
+		text = fmt.Sprintf("the value on %s; %s has a different value", replaced, kept)
 	case report.LossOverwrittenValue:
-		text = "an earlier value, since overwritten or deleted"
+		text = fmt.Sprintf("an earlier value on %s, since overwritten or deleted", replaced)
 	case report.LossDeletion:
-		text = "its deletion"
+		text = "the deletion of the key on " + replaced
 	}
 	if !key.Confirmed {
 		return "unconfirmed: " + text
@@ -260,7 +264,8 @@ func formatAdvice(result *report.LostKeys, opts textOptions) []string {
 	}
 	if len(result.Keys) > 0 {
 		lines = append(lines,
-			"Clients may have been told that these writes succeeded, so the lost data can be the correct data.",
+			"Each entry is either a client's write that only this member applied, which can be the correct data,",
+			"or a record that was corrupted on this member. Parallax cannot tell which.",
 			"Parallax writes nothing back: clients may since have acted on the kept values, and only the owner",
 			"of the data can decide whether restoring a value is safe.")
 	}
@@ -275,7 +280,7 @@ func formatAdvice(result *report.LostKeys, opts textOptions) []string {
 		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
 	case result.Path == "":
 		return append(lines,
-			"This result is not final. Run this command on the member's host right after it is stopped.")
+			"This result is not final, because the member is running. The repair plan says when to repeat it.")
 	}
 	return append(lines, "This result is not final: the member may have acknowledged writes that are not in this file.")
 }
