@@ -160,8 +160,8 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 		if len(members.matching) > 1 && len(members.conflicting) == 0 {
 			res.addDetailf("The file contains none of the divergent data, so it does not show which member is correct.")
 		}
-		res.advice = append(res.advice, "Do not start or restore any member yet. The repair plan from "+
-			"\"parallax diagnose\" explains what to do with this result.")
+		res.advice = append(res.advice, "Do not start or restore any member yet. Continue with the choice that "+
+			"\"parallax repair next\" lists for this result.")
 		return false
 	}
 	return restorable

@@ -61,6 +61,9 @@ type Options struct {
 	// PrintRestoreCommands requests the commands that restore the snapshot. It is
 	// meant for RunSnapshots with a single file.
 	PrintRestoreCommands bool
+	// IsInspection means that the single file is the database of a stopped member
+	// that is to break a tie. The text then ends with the choice that it supports.
+	IsInspection bool
 }
 
 // A KeySelection restricts a comparison to part of the key space. The zero
@@ -222,6 +225,7 @@ func (o *Options) checkCluster(
 	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
+		res.tiebreak = backup.tiebreak(client.View(), membersDiverged)
 	}
 	o.suggestNextCommand(res, file, membersDiverged)
 	return o.print(res, stdout)

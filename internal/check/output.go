@@ -18,9 +18,12 @@ import (
 func (o *Options) print(r *reportBuilder, w io.Writer) error {
 	r.finish()
 	var err error
-	if o.OutputFormat == "json" {
+	switch {
+	case o.OutputFormat == "json":
 		err = r.WriteJSON(w)
-	} else {
+	case o.IsInspection:
+		_, err = io.WriteString(w, r.formatInspection(o.Verbose))
+	default:
 		_, err = io.WriteString(w, r.formatText(o.Verbose))
 	}
 	return cli.ExitErrorFor(r.Report, err)

@@ -51,6 +51,9 @@ type reportBuilder struct {
 	// heading, details and advice appear only in the text output.
 	heading         string
 	details, advice []string
+
+	// tiebreak says which running members a single file supports.
+	tiebreak tiebreak
 }
 
 func newReportBuilder(diffs *diffSet) *reportBuilder {

@@ -56,9 +56,7 @@ Exit codes:
 		if err != nil || c.host.Confirm.DryRun {
 			return err
 		}
-		err = check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
-		_, _ = io.WriteString(c.host.Out, "Next: return to the host where you run \"parallax repair next\", and run "+
-			"the command that it printed\n      for this result. Do not start this member yet.\n")
-		return err
+		f.IsInspection = true
+		return check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
 	})
 }

@@ -1,0 +1,70 @@
+package check
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A tiebreak is the result of comparing a stopped member's database with the
+// running members. The zero value means that they could not be compared.
+type tiebreak struct {
+	// matching and conflicting hold member names.
+	matching, conflicting []string
+	membersDiverged       bool
+	revision              int64
+}
+
+func (b *backupComparison) tiebreak(view *cluster.View, membersDiverged bool) tiebreak {
+	if b.fileErr != nil {
+		return tiebreak{}
+	}
+	members := b.classifyMembers(view)
+	return tiebreak{
+		matching:        etcdclient.MemberNames(view, members.matching),
+		conflicting:     etcdclient.MemberNames(view, members.conflicting),
+		membersDiverged: membersDiverged,
+		revision:        b.file.Revision,
+	}
+}
+
+// conclusion returns the finding, and the choice of the repair plan that it
+// supports.
+func (t tiebreak) conclusion() (finding, choice string) {
+	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
+	matching, conflicting := report.JoinWords(t.matching), report.JoinWords(t.conflicting)
+	switch {
+	case matching == "" && conflicting == "":
+		return "This member's database could not be compared, so it supports no side.",
+			"unless you can fix the problem above, " + noSide
+	case matching == "":
+		return "This member's database differs from " + conflicting + ", so it supports no side.", noSide
+	case conflicting != "":
+		return fmt.Sprintf("On the disputed data that it has (up to revision %d), this member agrees with %s, "+
+				"not with %s.", t.revision, matching, conflicting),
+			fmt.Sprintf(`run the command for a database that "agrees with %s".`, matching)
+	case t.membersDiverged:
+		return "This member's database has none of the disputed data, so it supports no side.", noSide
+	}
+	return "No difference was found between this member's database and " + matching + ".",
+		"run that command again to see the current step."
+}
+
+// formatInspection returns the text of the report, followed by the conclusion.
+// It omits the general advice, which the repair plan supersedes.
+func (r *reportBuilder) formatInspection(verbose bool) string {
+	r.advice, r.NextCommand = nil, ""
+	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
+	text := r.formatText(verbose) + "\n"
+	finding, choice := r.tiebreak.conclusion()
+	if len(r.tiebreak.matching) > 0 && len(r.Snapshots) > 0 && r.Snapshots[0].Status == report.SnapshotUnverified {
+		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
+	}
+	return text + "CONCLUSION: " + escape.Text(finding) + "\n" +
+		"  Do not start this member yet. Return to the output of \"parallax repair next\", and\n" +
+		"  " + escape.Text(choice) + "\n"
+}
