@@ -255,7 +255,7 @@ func retryAfterIssue18667(env *environment) {
 	}
 
 	env.hooks.afterDiagnose = func(_ *operator, r *report.Report) {
-		const want = "configmaps default/sole" // the Kubernetes name of soleKey
+		const want = `"` + soleKey + `"`
 		if keys := planOf(r).KeysAtRisk; !slices.Contains(keys, want) {
 			env.Errorf("the keys at risk are %q, want %q", keys, want)
 		}

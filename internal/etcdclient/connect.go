@@ -108,7 +108,10 @@ func (t *Target) TryConnect(ctx context.Context, endpoints ...endpoint.Endpoint)
 // startTracker returns a Cluster that connects to the members in the
 // background. It keeps running until it is closed, even if ctx is canceled.
 func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Cluster, error) {
-	for _, note := range t.detectionNotes {
+	for i, note := range t.detectionNotes {
+		if i == 0 {
+			note += " (for another cluster, pass --endpoints)"
+		}
 		progress.PrintOnce(note)
 	}
 	tlsFiles, err := tlsreload.NewClient(t.TLSOptions)

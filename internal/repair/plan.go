@@ -38,10 +38,6 @@ type Plan struct {
 	// written back, because resurrecting an object such as a Kubernetes Pod or
 	// Lease does harm.
 	LostKeys []string `json:"lost_keys,omitempty"`
-	// NumPreviouslyLostKeys is the number of LostKeys that earlier runs
-	// reported while the replaced members were running. It is set only if
-	// LostKeys is empty.
-	NumPreviouslyLostKeys int `json:"num_previously_lost_keys,omitempty"`
 
 	// Overwritten lists members that were the only one to keep and then
 	// received a snapshot from a replaced member. Data that only they had
@@ -157,8 +153,12 @@ func (s *ClusterState) outage() *Outage {
 // addOperatorGuidance adds the warnings, choices and requirements that are
 // shown only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
+	isUnverified := s.QuorumCaveat != "" && s.replacedMayHaveUniqueData()
+	s.Progress.MajorityUnverified = s.Progress.MajorityUnverified || isUnverified
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
-	if precedesDataLoss && s.QuorumCaveat != "" && s.replacedMayHaveUniqueData() {
+	removesVoter := next.Action == ActionRemove &&
+		s.hasMember(func(m Member) bool { return m.ID == next.Member && !m.IsLearner })
+	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityUnverified {
 		next.warn(WarningMajorityUnverified)
 	}
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
@@ -211,10 +211,6 @@ func (s *ClusterState) reportDataLoss(plan *Plan) {
 		if s.losesValue(d) {
 			plan.LostKeys = append(plan.LostKeys, d.Subject)
 		}
-	}
-	s.Progress.NumLostKeys = max(s.Progress.NumLostKeys, len(plan.LostKeys))
-	if len(plan.LostKeys) == 0 {
-		plan.NumPreviouslyLostKeys = s.Progress.NumLostKeys
 	}
 	plan.Overwritten = s.Progress.Overwritten
 }

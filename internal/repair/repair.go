@@ -272,9 +272,9 @@ type Progress struct {
 	JoinRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// NumLostKeys is the largest number of [Plan.LostKeys] reported so far. The
-	// key names are not persisted.
-	NumLostKeys int `json:"num_lost_keys,omitempty"`
+	// MajorityUnverified is true if a run had a [ClusterState.QuorumCaveat]. It
+	// still applies to the removal, when the divergence is no longer visible.
+	MajorityUnverified bool `json:"majority_unverified,omitempty"`
 }
 
 // Validate returns an error if p refers to members that it does not describe.

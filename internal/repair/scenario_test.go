@@ -289,9 +289,6 @@ func formatPlan(plan Plan) string {
 	if len(plan.LostKeys) > 0 {
 		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.LostKeys, ", "))
 	}
-	if plan.NumPreviouslyLostKeys > 0 {
-		fmt.Fprintf(&b, "previously lost keys: %d\n", plan.NumPreviouslyLostKeys)
-	}
 	if len(plan.Overwritten) > 0 {
 		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.Overwritten...))
 	}

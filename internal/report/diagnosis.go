@@ -121,7 +121,8 @@ type RepairPlan struct {
 	// ReplaceMemberIDs lists the current members that are to be replaced.
 	ReplaceMemberIDs List[string] `json:"replace_member_ids"`
 	// KeysAtRisk lists the keys found so far for which a member to be replaced has
-	// a value that no kept member has. The repair does not preserve those values.
+	// a value that no kept member has, which may merely be outdated. It is an early
+	// finding; "parallax repair lost-keys" lists what is lost.
 	KeysAtRisk List[string] `json:"keys_at_risk"`
 	// DataAtRisk describes the data that the repair discards.
 	DataAtRisk string `json:"data_at_risk,omitempty"`

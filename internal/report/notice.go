@@ -158,6 +158,9 @@ func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
 	if len(memberIDs) == 0 {
 		return Noticef(CodeAlarmActive, "The etcd alarm %s is active.%s", alarm, effect)
 	}
+	if alarm == "CORRUPT" {
+		effect += " The alarm can name a healthy member, because etcd's leader compares the others with itself."
+	}
 	return Noticef(CodeAlarmActive, "The etcd alarm %s is active for %s.%s",
 		alarm, JoinWords(r.MemberNames(memberIDs)), effect).About(memberIDs...)
 }

@@ -28,9 +28,26 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 		err = r.WriteJSON(stdout)
 	} else {
 		opts := report.TextOptions{Verbose: o.Verbose, Brief: planText != "", Color: cli.UseColor()}
+		if opts.Brief && !opts.Verbose {
+			deferTransferCaveat(r)
+		}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
 	return cli.ExitErrorFor(r, err)
+}
+
+// deferTransferCaveat shortens the warning about raft snapshots to a reference to
+// the removal step, which explains the check. It must not delay the stop.
+func deferTransferCaveat(r *report.Report) {
+	steps := r.Diagnosis.Repair.LaterSteps
+	i := slices.IndexFunc(steps, func(step report.RepairStep) bool { return step.Action == report.ActionRemove })
+	for j, warning := range r.Warnings {
+		if i >= 0 && warning.Code == report.CodeMajorityUnverified {
+			r.Warnings[j].Message = fmt.Sprintf("The majority is usually correct, but one of its members may have "+
+				"copied another. Stop the divergent member first. Check this before the removal (step %d), which "+
+				"explains how.", steps[i].Number)
+		}
+	}
 }
 
 // formatReport formats r for a terminal. planText, which must already be escaped,
@@ -78,7 +95,11 @@ func moveClientsAdvice(r *report.Report) []string {
 			return nil
 		}
 	}
-	return r.MoveClientsAdvice()
+	advice := r.MoveClientsAdvice()
+	if len(advice) > 0 {
+		advice[0] += " The repair does not move clients: change their endpoints or their load balancer."
+	}
+	return advice
 }
 
 // bulleted returns items as a list under title, or nil if there are none.

@@ -46,8 +46,8 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 }
 
 // transferAdvice ends the caveat with what the operator can do about it.
-const transferAdvice = ". The majority is usually correct, but search the etcd logs for such a transfer before you " +
-	`replace a member, as described in "parallax runbook sides"`
+const transferAdvice = ". The majority is usually correct, so do not delay stopping the divergent member. Check " +
+	`this afterwards, before you remove it, as described in "parallax runbook sides"`
 
 // formatTransferQuestion returns the part of the caveat that starts with
 // "whether".

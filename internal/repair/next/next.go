@@ -162,7 +162,8 @@ func (r *runner) run(ctx context.Context) error {
 	}
 	text := repairtext.FormatStep(r.describedPlan())
 	if r.Confirm.DryRun {
-		return r.print(text + "Dry run: nothing was saved. Run this again without --dry-run before you do the step.\n")
+		return r.print(text + "Dry run: nothing was saved. Before you do this step, run \"parallax repair next\" " +
+			"without --dry-run.\n")
 	}
 	// Save first, because the operator acts on whatever is printed.
 	if err := r.session.Save(); err != nil {

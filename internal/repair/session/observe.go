@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -210,7 +208,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		if observed.Rule == verify.RuleMembership {
 			continue
 		}
-		d := repair.Divergence{Subject: cmp.Or(repairSubject(observed), "revisions")}
+		d := repair.Divergence{Subject: cmp.Or(observed.Key, observed.Subject, "revisions")}
 		d.ValueHashes = map[repair.ID]string{}
 		for _, group := range observed.Groups {
 			d.Groups = append(d.Groups, slices.Clone(group.Members))
@@ -252,28 +250,4 @@ func newRepairMember(listed *pb.Member, obs *diagnosis.Observations) repair.Memb
 	m.IsLeader = m.ID == obs.Leader()
 	m.OutOfSync = m.Reachable && !obs.IsInSync(m.ID)
 	return m
-}
-
-// repairSubject returns the name by which a repair plan refers to a divergence.
-func repairSubject(d diagnosis.Divergence) string {
-	return cmp.Or(kubernetesObjectName(d.Key), d.Subject)
-}
-
-// kubernetesObjectName returns the resource and name of the Kubernetes object
-// that is stored at a key, such as "configmaps prod/limits". It returns ""
-// unless the key is printable and under /registry/.
-func kubernetesObjectName(quotedKey string) string {
-	key, err := strconv.Unquote(quotedKey)
-	if err != nil || !escape.IsPrintable(key) {
-		return ""
-	}
-	path, ok := strings.CutPrefix(key, "/registry/")
-	if !ok {
-		return ""
-	}
-	resource, name, ok := strings.Cut(path, "/")
-	if !ok {
-		return ""
-	}
-	return resource + " " + name
 }

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io"
 	"slices"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -115,27 +114,6 @@ func TestSetRepairStatus_UnfinishedRepairIsDivergent(t *testing.T) {
 		r := &report.Report{Status: tt.observed}
 		if setRepairStatus(r, tt.isComplete); r.Status != tt.want {
 			t.Errorf("%+v: got %s", tt, r.Status)
-		}
-	}
-}
-
-func TestRepairSubject_NamesKubernetesObjects(t *testing.T) {
-	for subject, want := range map[string]string{
-		`"/registry/configmaps/prod/limits" (present)`: "configmaps prod/limits",
-		`"/registry/secrets/prod/<redacted, created at revision 3>" (value)`: "secrets " +
-			"prod/<redacted, created at revision 3>",
-		`"/registry/configmaps/a\nb" (value)`: `"/registry/configmaps/a\nb" (value)`,
-
-		`"/app/a" (value)`: `"/app/a" (value)`,
-		"ffff":             "ffff", // a lease ID
-		"":                 "",
-	} {
-		d := diagnosis.Divergence{Subject: subject}
-		if end := strings.LastIndex(subject, " ("); end >= 0 {
-			d.Key = subject[:end]
-		}
-		if got := repairSubject(d); got != want {
-			t.Errorf("repairSubject(%s) = %s, want %s", subject, got, want)
 		}
 	}
 }

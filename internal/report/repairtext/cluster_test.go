@@ -60,6 +60,9 @@ func memberIDs(numbers ...int) []repair.ID {
 type testCluster struct {
 	repair.ClusterState
 	env Environment
+	// printsStepsTwice makes repair return each learner step a second time, as it
+	// is printed while the learner has not come up.
+	printsStepsTwice bool
 }
 
 // newTestCluster returns a cluster of the members cp1 to cpN, which cp2 leads.
@@ -114,6 +117,10 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 		plans = append(plans, described)
 		if plan.NextStep.Action == repair.ActionDone {
 			return plans
+		}
+		if c.printsStepsTwice && plan.NextStep.Action == repair.ActionStartLearner {
+			plan.NextStep.Warnings = []repair.Warning{repair.WarningAlreadyRequested}
+			plans = append(plans, Describe(plan, c.ClusterState, c.env))
 		}
 		c.perform(plan.NextStep)
 		if start := plan.PairedStart(); start != nil {

@@ -51,29 +51,36 @@ func (d *describer) isWiped(m repair.Member) bool {
 }
 
 // discardedValues describes the values that only the given replaced members
-// have. The numbers are lower bounds, because a scan may have been partial, and
-// a running member accepts further writes.
+// have. The planner's keys are no measure of the loss: a scan may have been
+// partial, a running member accepts further writes, and a value may merely be
+// outdated. They are therefore shown only until lost-keys has a final result.
 func (d *describer) discardedValues(members []repair.Member) string {
-	holders, exists, mayHave := joinNames(members), "exists", "may have"
-	consequence := "The repair discards such values"
+	holders := anyOf(members)
 	if d.plan.NextStep.Action == repair.ActionDone {
-		exists, mayHave = "existed", "may have had"
-		consequence = "The cluster no longer has such values"
+		return "The cluster no longer has any value that only " + holders + " had. Such values can be the right " +
+			"ones (etcd #18667), and are recoverable from the old data."
 	}
+	if len(d.plan.LostKeys) == 0 || slices.ContainsFunc(members, d.wasStopped) {
+		return "Any value that only " + holders + " has. " + minorityMayBeRight
+	}
+	return fmt.Sprintf("Early finding, not the size of the loss: %s has a value that no kept member has, perhaps "+
+		"just an outdated one, for %s (%s). %s", holders, report.Plural(int64(len(d.plan.LostKeys)), "key"),
+		listSubjects(d.plan.LostKeys), minorityMayBeRight)
+}
 
-	finding := fmt.Sprintf("%s %s values that no other member has", holders, mayHave)
-	if n := max(len(d.plan.LostKeys), d.plan.NumPreviouslyLostKeys); n > 0 {
-		finding = fmt.Sprintf("For at least %s, a value %s only on %s", report.Plural(int64(n), "key"), exists, holders)
+const minorityMayBeRight = "A minority can be right (etcd #18667), but continue: its values stay recoverable."
+
+// anyOf returns the names of members as alternatives, such as "cp1 or cp2".
+func anyOf(members []repair.Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, displayName(m))
 	}
-	if len(d.plan.LostKeys) > 0 {
-		finding += ": " + listSubjects(d.plan.LostKeys)
-	}
-	return finding + ". " + consequence + ". A minority can hold the right data, as after etcd #18667."
+	return strings.Join(names, " or ")
 }
 
 // stepDataLoss describes the data that the cluster loses with the member of step.
 func (d *describer) stepDataLoss(step repair.Step) string {
-	// The keys at risk are known only for all replaced members together.
 	members := slices.DeleteFunc(d.replacedMembers(), d.isWiped)
 	m := d.member(step.Member)
 	switch {
@@ -83,8 +90,10 @@ func (d *describer) stepDataLoss(step repair.Step) string {
 		return "None. The member has already lost its data."
 	case m.IsLearner || len(members) == 0:
 		return "None. A learner has no data of its own."
+	case step.Action == repair.ActionRemove && d.wasStopped(m):
+		return "Any value that only " + displayName(m) + " has."
 	}
-	return d.discardedValues(members)
+	return "Any value that only " + displayName(m) + " has. " + minorityMayBeRight
 }
 
 // overwrittenWarnings reports kept members whose data a replaced member has
@@ -102,7 +111,7 @@ func (d *describer) overwrittenWarnings() []string {
 
 // listSubjects names as many keys as fit on part of a line, and counts the rest.
 func listSubjects(subjects []string) string {
-	const maxWidth = 60
+	const maxWidth = 50
 	first := []rune(subjects[0])
 	if len(first) > maxWidth {
 		first = append(first[:maxWidth:maxWidth], []rune("...")...)
@@ -129,9 +138,9 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 		return d.isWiped(m) && !d.wasStopped(m)
 	})
 	for _, m := range members {
-		keys := "the keys"
+		keys := "the lost keys"
 		if len(members) > 1 {
-			keys = "the keys of " + displayName(m)
+			keys = "the lost keys of " + displayName(m)
 		}
 		var command report.LostKeysCommand
 		switch {
@@ -143,6 +152,7 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 			}
 		case d.wasMovedAside(m):
 			command = d.platform.lostKeysCommand(d, m)
+			keys += " (add --save-values FILE to save their values)"
 		default:
 			continue
 		}
@@ -183,5 +193,9 @@ func (d *describer) leftBehind() []string {
 	if path := d.state.Progress.SnapshotDir; path != "" {
 		items = append(items, "On this host: the snapshot, in "+path)
 	}
-	return append(items, d.platform.leftBehind(d)...)
+	items = append(items, d.platform.leftBehind(d)...)
+	if len(d.lostKeysCommands()) > 0 {
+		items = append(items, "Any file that you saved with lost-keys --save-values")
+	}
+	return items
 }

@@ -128,17 +128,25 @@ func (d *describer) progress() string {
 }
 
 func (d *describer) clusterStatus() string {
-	numUp := 0
+	var numVoters, numUp int
+	var learners string
 	leader := "no leader"
 	for _, m := range d.state.Members {
-		if m.Reachable || m.AwaitingLeader {
-			numUp++
+		switch isUp := m.Reachable || m.AwaitingLeader; {
+		case m.IsLearner && isUp:
+			learners += ", learner up"
+		case m.IsLearner:
+			learners += ", learner down"
+		case isUp:
+			numVoters, numUp = numVoters+1, numUp+1
+		default:
+			numVoters++
 		}
 		if m.IsLeader {
 			leader = "leader " + displayName(m)
 		}
 	}
-	status := fmt.Sprintf("%d/%d members up, %s", numUp, len(d.state.Members), leader)
+	status := fmt.Sprintf("%d/%d voters up%s, %s", numUp, numVoters, learners, leader)
 	if d.state.CorruptAlarm {
 		status += ", CORRUPT alarm blocks writes"
 	}
@@ -189,6 +197,16 @@ func findStep(steps []repair.Step, action repair.Action, peerURL string) *repair
 		}
 	}
 	return nil
+}
+
+// removalDeadline returns a clause such as "cp1 is removed (step 4)" for the
+// member of step. Until then, a stopped member can start again with its data.
+func (d *describer) removalDeadline(step repair.Step) string {
+	name := displayName(d.stepMember(step))
+	if removal := findStep(d.plan.LaterSteps, repair.ActionRemove, step.PeerURL); removal != nil {
+		return fmt.Sprintf("%s is removed (step %d)", name, removal.Number)
+	}
+	return name + " is removed"
 }
 
 // member returns the current or former member with the given ID. If there is

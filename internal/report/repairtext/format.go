@@ -197,7 +197,7 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	w.paragraph("", step.Instruction)
 	w.command("  ", step.Command)
 	if step.LostKeysCommand != "" {
-		w.line("Right afterwards, on the same host, list the lost keys. Exit code 1 means that it found some.")
+		w.line("Then list the lost keys there (exit code 1: some found). Add --save-values FILE to save the values.")
 		w.command("  ", step.LostKeysCommand)
 	}
 	if step.ProcedureURL != "" {

@@ -10,7 +10,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-var testKeys = []string{"configmaps prod/limits", "leases kube-node-lease/worker-007", "pods default/web-1"}
+var testKeys = []string{
+	`"/registry/configmaps/prod/limits"`, `"/registry/leases/kube-node-lease/worker-007"`,
+	`"/registry/pods/default/web-1"`,
+}
 
 func oneOfThree(platform Platform) *testCluster {
 	c := newTestCluster(3, platform)
@@ -106,8 +109,9 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 		maxOverviewLines = 22
 	)
 	for _, platform := range []Platform{PlatformSystemd, PlatformKubeadm} {
-		for _, isLeader := range []bool{false, true} {
-			c := oneOfThree(platform)
+		for _, tt := range []struct{ isLeader, hasAlarm bool }{{false, false}, {true, false}, {true, true}} {
+			c, isLeader := oneOfThree(platform), tt.isLeader
+			c.CorruptAlarm = tt.hasAlarm
 			for i := range c.Members {
 				c.Members[i].Name = fmt.Sprint("control-plane-", i+1)
 			}
@@ -117,6 +121,7 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 				c.diverge([]string{fmt.Sprint("pods default/", strings.Repeat("x", 80), i)},
 					memberIDs(1), memberIDs(2, 3))
 			}
+			c.printsStepsTwice = true
 			plans := c.repair(t)
 			if text := FormatOverview(plans[0]); strings.Count(text, "\n") > maxOverviewLines {
 				t.Errorf("the overview has more than %d lines:\n%s", maxOverviewLines, text)

@@ -29,7 +29,7 @@ var hostSubcommands = map[repair.Action]string{
 
 func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.RepairStep) {
 	if step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers {
-		p.instructControllers(step, out)
+		p.instructControllers(d, step, out)
 		return
 	}
 	subcommand, ok := hostSubcommands[step.Action]
@@ -61,8 +61,10 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
 		if step.CanRollBack {
-			out.Rollback = fmt.Sprintf("Before step %d only, with the start-member command that stop-member prints.",
-				step.Number+1)
+			out.Rollback = "Until " + d.removalDeadline(step) + ": the command that stop-member prints."
+		}
+		if p.isKubeadm && step.Reason != repair.ReasonRebootstrapped {
+			out.Risk += " The kube-apiserver on " + displayName(m) + " is unavailable until the promotion."
 		}
 	case repair.ActionRestoreConfig:
 		if !p.isKubeadm {
@@ -77,22 +79,27 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 		out.Notes = append(out.Notes, "If the host is powered off, boot it with the kernel option "+option+
 			", so that etcd does not start. After the command, reboot without that option.")
 	}
-	if step.Action == repair.ActionStartLearner || step.SkipCorruptCheck {
+	if step.SkipCorruptCheck {
 		out.Notes = append(out.Notes, "The command lists its temporary changes to etcd's configuration first.")
 	}
-	if note := diskSpace("This needs about %s of free space on etcd's disk.", step); note != "" {
+	note := diskSpace("This needs about %s of free space on etcd's disk.", step)
+	if note != "" && !step.HasWarning(repair.WarningAlreadyRequested) {
 		out.Notes = append(out.Notes, note)
 	}
 }
 
-func (p hostPlatform) instructControllers(step repair.Step, out *report.RepairStep) {
+func (p hostPlatform) instructControllers(d *describer, step repair.Step, out *report.RepairStep) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
 	if step.Action == repair.ActionStartControllers {
 		command = "parallax repair start-controllers"
-		instruction = "On every control plane node, one node at a time, as root:"
+		instruction = "On every control plane node, one at a time, as root:"
+		if names := d.replacedNames(); names != "" {
+			instruction = "On every control plane node, one at a time and beginning with " + names + ", as root:"
+		}
 	}
 	if !p.isKubeadm {
-		out.Instruction = fmt.Sprintf("%s With kubeadm, run %q as root on each node.",
+		out.Instruction = fmt.Sprintf("%s With kubeadm, run %q as root on each node. If no Kubernetes control "+
+			"plane uses this etcd cluster, do nothing, and only confirm the step.",
 			controllersTask(step.Action), command)
 		return
 	}
@@ -100,7 +107,11 @@ func (p hostPlatform) instructControllers(step repair.Step, out *report.RepairSt
 	if step.Action == repair.ActionStopControllers {
 		out.Rollback = `Run "parallax repair start-controllers" on the same nodes.`
 		out.Prerequisite = "Each node needs this parallax binary. Use scp to copy it to those that lack it."
+		return
 	}
+	out.Description = "On each control plane node in turn, restart kube-apiserver and start the controllers"
+	out.Notes = slices.Insert(out.Notes, 0, "The command does both. That is safe, because the controllers use "+
+		"the kube-apiserver of their own node.")
 }
 
 // prerequisite says what to copy to the host of step, or returns "" if an earlier

@@ -31,7 +31,7 @@ type platform interface {
 	// logLocation returns a clause such as `run "journalctl -u etcd" on cp1`.
 	logLocation(m repair.Member) string
 	// lostKeysCommand returns the command that reads the data of m after m has
-	// been stopped. Its Instruction continues the words "To list the keys, run".
+	// been stopped. Its Instruction continues the words "To list the lost keys, run".
 	lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand
 	// leftBehind lists the data directories that remain after the repair.
 	leftBehind(d *describer) []string
@@ -54,6 +54,6 @@ func controllersTask(action repair.Action) string {
 		return "On every control plane node, stop kube-controller-manager and kube-scheduler so that they do not " +
 			`restart on their own. See "parallax runbook kubernetes".`
 	}
-	return "Restart kube-apiserver on one control plane node at a time. Then start kube-controller-manager and " +
-		"kube-scheduler on every node where you stopped them."
+	return "First restart kube-apiserver on one control plane node at a time. Only then start " +
+		"kube-controller-manager and kube-scheduler on every node where you stopped them."
 }

@@ -57,8 +57,7 @@ var reasonTexts = map[repair.Reason]string{
 	repair.ReasonKeptMemberDown: "{member} is kept. It is safe to start once no divergent member is running.",
 	repair.ReasonAlarmActive: "The alarm blocks all writes. No divergent member is running any more that would " +
 		"raise it again.",
-	repair.ReasonReplacedStopped: "{member} is down. It has to leave the member list before it can rejoin with " +
-		"an empty data directory.",
+	repair.ReasonReplacedStopped: "{member} is down, and has to be removed before it can rejoin without its data.",
 	repair.ReasonMemberMissing: "{member} rejoins as a learner, which has no vote until its " +
 		"data has been verified.",
 	repair.ReasonLearnerNotRunning: "{member} receives a fresh copy of the data from the leader.",
@@ -96,11 +95,15 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 	case repair.WarningMinimalQuorum:
 		out.Risk = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
-		// The stop step carries this warning too, but always follows the
-		// snapshot, and already says that the minority can be correct.
-		if step.Action == repair.ActionSaveSnapshot {
-			warn("The majority might agree only because one member copied another. To check, see " +
-				`"parallax runbook sides", or run "parallax check-snapshot" on an older backup.`)
+		// The stop step carries this warning too, but nothing may delay it.
+		switch step.Action {
+		case repair.ActionSaveSnapshot:
+			warn("Stop the divergent member before you investigate. Whether the majority agrees only because one " +
+				"member copied another matters only at " + d.firstRemoval() + ".")
+		case repair.ActionRemove:
+			warn(`First search the kept members' logs for "received and saved database snapshot". If one ` +
+				`copied another, they count as one vote: see "parallax runbook sides". If none did, or the logs ` +
+				"begin after the divergence, continue: the old data stays on disk.")
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +
@@ -122,11 +125,21 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 			step.Member.String() + ".")
 	case repair.WarningWasLearner:
 		warn("{member} was a learner before the repair. To keep it one, do not perform this step. If other " +
-			"members still have to rejoin, remove {member} with etcdctl and continue: the plan adds it again " +
-			"last, and you can end the repair before its promotion.")
+			"members still have to rejoin, install etcdctl, remove {member} with it, and continue: the plan " +
+			"adds it again last, and you can end the repair before its promotion.")
 	default:
 		warn(string(w))
 	}
+}
+
+// firstRemoval names the step that removes the first of the replaced members.
+func (d *describer) firstRemoval() string {
+	for _, step := range d.plan.LaterSteps {
+		if step.Action == repair.ActionRemove {
+			return fmt.Sprintf("the removal (step %d)", step.Number)
+		}
+	}
+	return "the removal"
 }
 
 // DescribeError explains an error from [repair.NewPlan] for the given state. The

@@ -90,7 +90,7 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	repair.ActionStartLearner: {
 		description: "Replace the Pod {pod} and its volume, so that it starts as a learner",
 		dataLoss:    "None. Only a claim whose volume has been retained is deleted.",
-		rollback:    `Remove the learner with "etcdctl member remove".`,
+		rollback:    learnerRollback,
 		note:        "Continue when the new Pod is running. Restart any port-forward to it.",
 		commands:    replacePodCommands,
 	},

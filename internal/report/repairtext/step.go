@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -24,6 +25,7 @@ type actionText struct {
 const (
 	noDataLoss       = "None."
 	rollbackUnneeded = "Not needed."
+	learnerRollback  = "Not needed. If the learner does not start or its data differs, the plan removes it."
 )
 
 var actionTexts = map[repair.Action]actionText{
@@ -69,7 +71,7 @@ var actionTexts = map[repair.Action]actionText{
 		description: "Transfer leadership to {member}",
 		risk:        "Requests can fail for a moment during the transfer.",
 		dataLoss:    noDataLoss,
-		rollback:    `Not needed. To transfer leadership back, use "etcdctl move-leader".`,
+		rollback:    "Not needed. Any kept member can be the leader.",
 		isAutomatic: true,
 	},
 	repair.ActionStop: {
@@ -100,7 +102,7 @@ var actionTexts = map[repair.Action]actionText{
 		description: "Add {member} to the member list as a learner",
 		risk:        "None. A learner does not count toward quorum.",
 		dataLoss:    noDataLoss,
-		rollback:    `Remove the learner with "etcdctl member remove".`,
+		rollback:    learnerRollback,
 		isAutomatic: true,
 	},
 	repair.ActionStartLearner: {
@@ -108,13 +110,13 @@ var actionTexts = map[repair.Action]actionText{
 		risk: `Until {member} is promoted, requests sent to it can fail with "rpc not supported for learner". ` +
 			"Continue without delay.",
 		dataLoss: "None. Any old data on the host is moved aside, not deleted.",
-		rollback: `Stop etcd there, and remove the learner with "etcdctl member remove".`,
+		rollback: learnerRollback,
 	},
 	repair.ActionPromoteLearner: {
 		description: "Compare all keys of {member}, and promote it to a voter if they match",
 		risk:        "If any key differs, the learner is not promoted, and the next step removes it.",
 		dataLoss:    noDataLoss,
-		rollback:    "None, and none is needed, because {member} has the same data as the other members.",
+		rollback:    "None. A voter cannot become a learner again, which is why the comparison comes first.",
 		isAutomatic: true,
 	},
 	repair.ActionStopControllers: {
@@ -126,7 +128,7 @@ var actionTexts = map[repair.Action]actionText{
 	},
 	repair.ActionStartControllers: {
 		description: "Restart every kube-apiserver, then start the Kubernetes controllers",
-		risk:        "The Kubernetes API is unavailable if all kube-apiserver instances restart at the same time.",
+		risk:        "The Kubernetes API is unavailable if all kube-apiserver instances restart at once.",
 		dataLoss:    noDataLoss,
 		rollback:    rollbackUnneeded,
 		note: "Also restart any operator or custom controller that has stopped reacting to changes. See " +
@@ -134,7 +136,7 @@ var actionTexts = map[repair.Action]actionText{
 	},
 	repair.ActionRestoreConfig: {
 		description: "Undo the temporary changes to the etcd configuration of {member}",
-		risk:        "With kubeadm, etcd restarts on {member}. Another failure during that time can lose quorum.",
+		risk:        "With kubeadm, etcd restarts on {member}.",
 		dataLoss:    noDataLoss,
 		rollback:    "Not needed. The configuration returns to what it was before the repair.",
 	},
@@ -243,10 +245,14 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 			out.Risk = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
 				"Open a root shell on both hosts before you begin.", step.Number+1)
 		} else if step.AllowsQuorumLoss {
-			out.Risk = "The other members are not known to be a quorum, so the cluster may be unable to accept " +
-				"writes until a later step restores quorum."
+			out.Risk = "WRITE OUTAGE until a later step restores quorum, unless the other members are a quorum, " +
+				"which Parallax cannot confirm."
 		}
 	case repair.ActionStart:
+		if findStep(d.plan.CompletedSteps, repair.ActionBackUpDataDir, step.PeerURL) != nil ||
+			findStep(d.remainingSteps(), repair.ActionBackUpDataDir, step.PeerURL) != nil {
+			out.Description = d.expand("Start etcd on {member} with its existing data", step)
+		}
 		if step.SkipCorruptCheck {
 			out.Risk = d.expand("etcd's startup corruption check is disabled for now, because it would keep "+
 				"{member} from starting while members differ.", step)
@@ -259,10 +265,7 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 		out.DataLoss = d.stepDataLoss(step)
 		out.Risk = d.removalRisk(step)
 	case repair.ActionRestoreConfig:
-		if step.AllowsQuorumLoss {
-			out.Risk = d.expand("With kubeadm, etcd restarts on {member}. The cluster is too small to keep its "+
-				"quorum meanwhile, so WRITES FAIL until {member} is back.", step)
-		}
+		out.Risk += " " + d.restartRisk(step)
 	case repair.ActionRestore:
 		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore".`
 		if path := d.state.Progress.SnapshotDir; path != "" {
@@ -304,6 +307,18 @@ func (d *describer) minimalQuorumRisk(step repair.Step) string {
 			promotion.Number, strings.Join(active, " or "))
 	}
 	return fmt.Sprintf("The cluster loses quorum if any one of %s fails after this step.", report.JoinWords(active))
+}
+
+// restartRisk says what a restart of the member of step means for the quorum.
+func (d *describer) restartRisk(step repair.Step) string {
+	others, active := d.remainingVoters(step)
+	switch {
+	case step.AllowsQuorumLoss:
+		return "The cluster is too small to keep its quorum meanwhile, so this is a brief WRITE OUTAGE."
+	case quorum.IsMajority(len(active)-1, others+1):
+		return "The other voters keep a quorum, even if one of them fails."
+	}
+	return "Another failure during that time can lose quorum."
 }
 
 func (d *describer) removalRisk(step repair.Step) string {

@@ -89,7 +89,7 @@ func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep)
 		v.name, nameAndHost(m), task)
 	switch {
 	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
-		out.Rollback = fmt.Sprintf("Before step %d only: move the directory back, and start etcd.", step.Number+1)
+		out.Rollback = "Until " + d.removalDeadline(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
 		out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
 			"enabled, disable it for this start."
@@ -97,7 +97,7 @@ func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep)
 		out.Warnings = append(out.Warnings, `The "server" option of this node must name another server. `+
 			"Otherwise, the node starts a new, empty cluster.")
 	case step.Action == repair.ActionRestoreConfig:
-		out.Risk = "If etcd has to restart, another failure during that time can lose quorum."
+		out.Risk = "etcd may have to restart. " + d.restartRisk(step)
 		out.ProcedureURL = ""
 	}
 }
