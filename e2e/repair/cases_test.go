@@ -76,7 +76,7 @@ var repairCases = []repairCase{
 	{name: "kubeadm, revision gap", readsText: true, trialName: "one-divergent", platform: simhost.Kubeadm,
 		isOneOfThree: true, discardsWrites: true,
 		setup: func(env *environment) { env.dropRevisions(env.hosts[0]) }},
-	{name: "no Kubernetes data, leader has a revision gap", hasNoKubernetesData: true,
+	{name: "no Kubernetes data, leader has a revision gap", runsByDefault: true, hasNoKubernetesData: true,
 		isOneOfThree: true, discardsWrites: true,
 		setup: func(env *environment) {
 			env.dropRevisions(env.hosts[2])
@@ -101,7 +101,7 @@ var repairCases = []repairCase{
 		setup:        func(env *environment) { raiseCorruptAlarm(env, env.hosts[0]) }},
 	{name: "two of five diverged", trialName: "two-of-five", size: 5, hasHealthyMajority: true, discardsWrites: true,
 		setup: damageTwoOfFive},
-	{name: "two of five diverged, leader changes on join", runsByDefault: true, size: 5,
+	{name: "two of five diverged, leader changes on join", size: 5,
 		hasHealthyMajority: true, discardsWrites: true,
 		setup: func(env *environment) {
 			damageTwoOfFive(env)
