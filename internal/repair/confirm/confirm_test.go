@@ -44,7 +44,7 @@ func TestAskForName_AcceptsOnlyTheName(t *testing.T) {
 
 func TestAsk_DeclinesWhenInterrupted(t *testing.T) {
 	input, writer := io.Pipe()
-	defer writer.Close()
+	defer func() { _ = writer.Close() }()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	opts := Options{Input: input}

@@ -311,6 +311,38 @@ func TestNext_IgnoresStateOfOtherCluster(t *testing.T) {
 	})
 }
 
+// A single member with a new cluster ID is what a wiped member looks like.
+func TestNext_DoesNotMistakeWipedMemberForRepairedCluster(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.advanceTo(report.ActionStop)
+		f.Restore(f.Backup(), simulation.RestoreOptions{NewIDs: true})
+		for _, m := range slices.Clone(f.Members()[1:]) {
+			time.Sleep(5 * time.Second) // simulated time
+			if !f.Remove(m) {
+				t.Fatalf("failed to remove %s", m.Name)
+			}
+			f.Destroy(m)
+		}
+		time.Sleep(5 * time.Second)
+		f.expect(f.next("--yes"), 3, session.ErrStateForeign)
+	})
+}
+
+// The state names the endpoints that receive the operator's credentials.
+func TestDiagnose_RejectsStateThatOthersCanWrite(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.advanceTo(report.ActionStop)
+		if err := os.Chmod(f.statePath(), 0o666); err != nil {
+			t.Fatal(err)
+		}
+		if r := f.diagnose().report; !r.HasCode(report.CodeRepairBlocked) {
+			t.Error("diagnose used a state file that any user can write")
+		}
+	})
+}
+
 func TestNext_FinishedRepairDoesNotAffectLaterOne(t *testing.T) {
 	t.Parallel()
 	withDivergentMember(t, func(t *testing.T, f *fixture) {

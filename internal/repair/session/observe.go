@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -83,7 +84,11 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, e
 		// The cluster responded too slowly for findState, or is not the one that
 		// it expected.
 		s.opts.Store.unlock()
-		s.setLoaded(s.opts.Store.Load(id))
+		if err := s.checkNotWipedMember(c.View()); err != nil {
+			s.setLoaded(nil, err)
+		} else {
+			s.setLoaded(s.opts.Store.Load(id))
+		}
 	}
 
 	// This read comes first, so that the diagnosis notices if it crashes a member.
@@ -109,6 +114,21 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, e
 	addConnectionProblems(c, &observations)
 	result := diagnosis.NewResult(observations, startedAt, time.Since(startedAt))
 	return s.plan(ctx, &result, isKubernetes)
+}
+
+// checkNotWipedMember is called if view shows another cluster than that of the
+// repair in progress. It returns an error if that cluster is a single member at
+// one of the repair's peer URLs. Such a member may have lost its data and
+// bootstrapped a new cluster, whose health says nothing about the repair.
+func (s *Session) checkNotWipedMember(view *cluster.View) error {
+	if s.state == nil || len(view.MemberList()) != 1 || !sharesPeerURL(view, s.state) {
+		return nil
+	}
+	name := etcdclient.MemberName(view, quorum.MemberID(view.MemberList()[0].GetID()))
+	return fmt.Errorf("%w: %s now forms the single-member cluster %s, but the repair in %s is for cluster %s. "+
+		"If that member lost its data, stop it and start the other members. If you restored it on purpose, move "+
+		"that directory away", ErrStateForeign, name,
+		cluster.ID(view.ClusterID), s.opts.Store.ClusterDir(s.state.ClusterID), s.state.ClusterID)
 }
 
 // isSufficient reports whether a plan can be based on obs, so that monitoring

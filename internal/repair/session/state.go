@@ -222,8 +222,19 @@ func readStateFile(path string) (content []byte, updatedAt time.Time, err error)
 		return nil, time.Time{}, nil
 	case err != nil:
 		return nil, time.Time{}, unreadableError(path, err)
+	case !isPrivate(info):
+		return nil, time.Time{}, fmt.Errorf("%w: %s belongs to another user or is writable by other users; run this "+
+			"command as the user that began the repair", ErrStateUnreadable, path)
 	}
 	return content, info.ModTime(), nil
+}
+
+// isPrivate reports whether only the current user can write to a file. The state
+// decides which members are removed and which endpoints receive credentials, so
+// no other user may have had a chance to write it.
+func isPrivate(info fs.FileInfo) bool {
+	stat, ok := info.Sys().(*syscall.Stat_t)
+	return (!ok || int(stat.Uid) == os.Geteuid()) && info.Mode().Perm()&0o022 == 0
 }
 
 func parseState(content []byte) (*State, error) {
@@ -335,13 +346,11 @@ func (st *Store) lock(state *State) error {
 }
 
 func (st *Store) lockOpenDir(dir *os.File, state *State) error {
-	// The state decides which members are removed, so no other user may have
-	// had a chance to write it.
 	info, err := dir.Stat()
 	if err != nil {
 		return st.writeError(err)
 	}
-	if stat, ok := info.Sys().(*syscall.Stat_t); ok && int(stat.Uid) != os.Geteuid() || info.Mode().Perm()&0o022 != 0 {
+	if !isPrivate(info) {
 		return fmt.Errorf("%s belongs to another user or is writable by other users; run this command as its owner "+
 			"after making it private with chmod 700, or pass another --state-dir", dir.Name())
 	}
