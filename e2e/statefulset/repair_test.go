@@ -34,6 +34,7 @@ func TestRepair_StatefulSet(t *testing.T) {
 func (f *fixture) repair() {
 	const maxRuns = 40
 	var actions []report.RepairAction
+	var performed []string
 	command := "parallax repair next --endpoints=" + f.endpoints
 	for range maxRuns {
 		stdout, stderr, err := f.run(command + " --yes -o json")
@@ -44,10 +45,12 @@ func (f *fixture) repair() {
 		f.Logf("Step %d: %s", step.Number, step.Description)
 		if step.Action == report.ActionDone {
 			f.checkActions(actions)
+			f.pasteAgain(performed)
 			return
 		}
 		if !step.Automatic {
 			f.perform(step)
+			performed = append(performed, step.Command)
 		}
 		actions = append(actions, step.Action)
 		command = step.NextCommand
@@ -55,7 +58,22 @@ func (f *fixture) repair() {
 	f.Fatalf("the repair is not complete after %d runs", maxRuns)
 }
 
-// perform runs the commands of step twice, to show that they can be repeated.
+// pasteAgain checks that the commands of earlier steps fail after the repair.
+// assertRepaired then shows that they have done no harm.
+func (f *fixture) pasteAgain(commands []string) {
+	for _, command := range commands {
+		stdout, stderr, err := f.run(command)
+		if err == nil || !strings.Contains(stderr, "(already-") && !strings.Contains(command, "delete pvc") {
+			f.Errorf("%s\nwas not refused: %v\n%s%s", command, err, stdout, stderr)
+		}
+		if strings.Contains(command, "lost-keys") && !strings.Contains(stdout, phantomKey) {
+			f.Errorf("the copy of the old database was overwritten:\n%s%s", stdout, stderr)
+		}
+	}
+}
+
+// perform runs the commands of step, in most cases twice, to show that they can
+// be repeated.
 func (f *fixture) perform(step report.RepairStep) {
 	if !strings.Contains(step.Command, "kubectl") {
 		f.Fatalf("the step has no kubectl command: %+v", step)
@@ -67,7 +85,8 @@ func (f *fixture) perform(step report.RepairStep) {
 		for range 2 {
 			stdout, stderr, err := f.run(step.Command)
 			if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != 1 ||
-				!strings.Contains(stdout, phantomKey) || !strings.Contains(stdout, changedKey) {
+				!strings.Contains(stdout, phantomKey) || !strings.Contains(stdout, changedKey) ||
+				!strings.Contains(stdout, "This result is final") {
 				f.Fatalf("the lost keys were not listed: %v\n%s%s", err, stdout, stderr)
 			}
 		}
@@ -83,7 +102,6 @@ func (f *fixture) perform(step report.RepairStep) {
 			f.Fatal("repeating the commands has replaced the learner's Pod")
 		}
 	case report.ActionRestoreConfig:
-		f.mustRun(step.Command)
 		f.mustRun(step.Command)
 		// Without a readiness probe, the rollout ends before etcd serves.
 		f.putOnAllMembers("/restored")

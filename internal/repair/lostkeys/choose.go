@@ -16,8 +16,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
 // loadRepair sets r.repair. The command also works without the state of the
@@ -41,6 +43,9 @@ func (r *run) chooseFile(ctx context.Context) error {
 		r.path = snapshot.ResolveDataDir(r.File)
 		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.path), "..", "wal"))
 		return nil
+	}
+	if r.Overrides == (host.Overrides{}) && r.inStatefulSet() {
+		return nil // The data of a Pod is never moved aside.
 	}
 	moved, err := host.FindMovedData(ctx, r.RootDir, r.replacedID, r.Overrides)
 	if err != nil {
@@ -66,6 +71,15 @@ func (r *run) chooseFile(ctx context.Context) error {
 		r.replacedID, r.path, r.walDir = moved[0].MemberID, moved[0].Database, moved[0].WALDir
 	}
 	return nil
+}
+
+// inStatefulSet reports whether the members appear to be Pods of a StatefulSet.
+func (r *run) inStatefulSet() bool {
+	var members []repair.Member
+	for _, m := range r.client.View().MemberList() {
+		members = append(members, repair.Member{Name: m.GetName(), PeerURL: strings.Join(m.GetPeerURLs(), ",")})
+	}
+	return repairtext.IsStatefulSet(members)
 }
 
 // chooseMembers sets r.keptIDs and, unless a file is read, r.replacedID. The

@@ -15,55 +15,70 @@ import (
 // with kubectl. The runbook explains the procedure and its limits.
 type statefulSetPlatform struct{}
 
-const statefulSetRunbook = `"parallax runbook statefulset"`
-
-// These are the commands for a StatefulSet. Each can be repeated. In addition to
-// the placeholders of [pod.expand], {db} is the copy of the member's database,
-// and {saved} is the file that holds the original StatefulSet.
 const (
+	statefulSetRunbook = `"parallax runbook statefulset"`
+	runCommands        = "Run these commands:"
+)
+
+// These are the commands for a StatefulSet. In addition to the placeholders of
+// [pod.expand], {id} is the short ID of the member that is being replaced, {db}
+// is the copy of its data, and {saved} is the file that holds the original
+// StatefulSet.
+const (
+	// A member's successor has the same Pod and claim names, so commands that are
+	// pasted again later would act on it. replacePodCommands therefore label the
+	// StatefulSet, after which this command fails, because it lacks --overwrite.
+	unlessReplaced = `{kubectl} label sts {set} parallax-{id}=check --dry-run=client >/dev/null &&`
+
 	// The image is one of the few fields of a Pod that can be changed, and the
 	// StatefulSet controller does not change it back. The kubelet stops etcd,
 	// and then fails to pull the image, because the domain .invalid is reserved.
 	stopPodCommand  = `{kubectl} set image pod/{pod} etcd=stopped.invalid/parallax`
-	stopPodCommands = stopPodCommand + ` &&
+	stopPodCommands = unlessReplaced + "\n" + stopPodCommand + ` &&
 {kubectl} wait pod/{pod} --for=condition=Ready=false --timeout=2m`
 
 	// etcd's image may have no shell, and the data directory is not known. The
 	// copy of the Pod has the same volumes, but no labels, so that it belongs to
 	// neither the StatefulSet nor a Service.
-	copyDatabaseCommands = `{kubectl} debug {pod} --copy-to={pod}-data --same-node --profile=baseline \
-  -c etcd --image=busybox -- sleep 3600
-{kubectl} wait pod/{pod}-data --for=condition=Ready --timeout=5m &&
-(umask 077; {kubectl} exec {pod}-data -- \
-  sh -c 'cat $(find / -path "*/member/snap/db" 2>/dev/null)' >{db})
+	copyDatabaseCommands = unlessReplaced + `
+{kubectl} debug {pod} --copy-to={pod}-data --same-node --profile=baseline -c etcd --image=busybox \
+  -- sleep 3600 && {kubectl} wait pod/{pod}-data --for=condition=Ready --timeout=5m &&
+mkdir -p -m 700 {db} && {kubectl} exec {pod}-data -- \
+  sh -c 'tar -cC "$(find / -type d -name member 2>/dev/null)" snap wal' | tar -xC {db}
 {kubectl} delete pod {pod}-data`
 
 	// Unless there is exactly one claim template, the name of the claim is invalid,
 	// and nothing is changed.
-	retainVolumeCommands = `claim=$({kubectl} get sts {set} -o jsonpath='{.spec.volumeClaimTemplates[*].metadata.name}')
+	retainVolumeCommands = unlessReplaced + `
+claim=$({kubectl} get sts {set} -o jsonpath='{.spec.volumeClaimTemplates[*].metadata.name}') &&
 volume=$({kubectl} get pvc "$claim-{pod}" -o jsonpath='{.spec.volumeName}') &&
 kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}' &&
-{kubectl} label pvc "$claim-{pod}" parallax-retained={pod} --overwrite`
+{kubectl} label pvc "$claim-{pod}" parallax-retained={id} --overwrite`
 
 	// etcd refuses to start if a setting is given both as a flag and as a variable,
 	// so {script} deletes such flags. Bitnami's start script would
 	// replace the learner with a voter, and its hook would remove the new member
 	// when the original StatefulSet is restored.
-	prepareStatefulSetCommands = `test -s {saved} ||
-  {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved} &&
+	prepareStatefulSetCommands = unlessReplaced + `
+(test -s {saved} || {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved}) &&
 {kubectl} patch sts {set} -p '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}' &&
-KUBE_EDITOR="sed -i.bak '{script}'" {kubectl} edit sts {set} &&
+{kubectl} get sts {set} -o yaml | sed '{script}' | {kubectl} replace -f - &&
 {kubectl} set env sts/{set} -c etcd ETCD_INITIAL_CLUSTER_STATE=existing{variables} &&
 if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
   '{"spec":{"template":{"spec":{"containers":[{"name":"etcd","command":["etcd"],"lifecycle":null}]}}}}'; fi`
 
 	// Only a claim whose volume is retained has the label. A second run therefore
 	// finds no claim, and leaves the new Pod alone.
-	replacePodCommands = `{kubectl} delete pvc -l parallax-retained={pod} --wait=false | grep deleted &&
+	replacePodCommands = `{kubectl} label sts {set} {replaced} --overwrite &&
+{kubectl} delete pvc -l parallax-retained={id} --wait=false | grep deleted &&
 {kubectl} delete pod {pod}`
 
-	restoreStatefulSetCommands = `{kubectl} patch sts {set} --type=merge --patch-file {saved} &&
-{kubectl} rollout status sts/{set} --timeout=10m`
+	// Once it has succeeded, this refuses to run, because it would also undo later
+	// changes, such as an upgrade or an increase in the number of replicas.
+	restoreStatefulSetCommands = `{kubectl} label sts {set} parallax-{id}-spec=check --dry-run=client >/dev/null &&
+{kubectl} patch sts {set} --type=merge --patch-file {saved} &&
+{kubectl} rollout status sts/{set} --timeout=10m &&
+{kubectl} label sts {set} parallax-{id}-spec=already-restored`
 )
 
 // A statefulSetText holds the wording of an action in a StatefulSet. Empty fields
@@ -96,8 +111,7 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	},
 	repair.ActionRestoreConfig: {
 		description: "Undo the temporary changes to the StatefulSet {set}",
-		risk:        "Each replaced Pod restarts once. Another failure during that time can lose quorum.",
-		note:        "Continue when those Pods serve again. Restart any port-forward to them.",
+		note:        "Continue when all members serve again. Restart any port-forward that has ended.",
 		commands:    restoreStatefulSetCommands,
 	},
 	repair.ActionInspectDataDir: {
@@ -146,20 +160,33 @@ func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.
 		return
 	}
 
-	out.Instruction = "Run these commands:"
+	out.Instruction = runCommands
 	if step.Action == repair.ActionStop {
 		out.Instruction = "Check that kubectl uses the right cluster (see also " + statefulSetRunbook + "), and run:"
 	}
 	if p.namespace == "" {
 		out.Instruction = "Set NAMESPACE to the namespace of the StatefulSet. " + out.Instruction
 	}
-	script, variables := "/- --initial-cluster-state=/d", ""
+	script, variables := "/resourceVersion:/d; /- --initial-cluster-state=/d", ""
 	if peers := d.initialCluster(m); peers != "" {
 		script += "; /- --initial-cluster=/d"
 		variables = " \\\n  ETCD_INITIAL_CLUSTER=" + peers
 	}
-	out.Command = p.expand(strings.NewReplacer("{db}", databaseCopy(p, m), "{saved}", d.savedStatefulSet(p, step),
-		"{script}", script, "{variables}", variables).Replace(text.commands))
+	id, labels := m.ID, []string(nil)
+	for _, earlier := range d.plan.CompletedSteps {
+		switch {
+		case step.Action == repair.ActionStartLearner && earlier.Action == repair.ActionRetainVolume &&
+			earlier.PeerURL == step.PeerURL:
+			// There are several predecessors if an earlier learner was removed.
+			id = earlier.Member
+			labels = append(labels, "parallax-"+shortID(id)+"=already-replaced")
+		case step.Action == repair.ActionRestoreConfig && earlier.Action == repair.ActionPrepareStatefulSet:
+			id = earlier.Member
+		}
+	}
+	out.Command = p.expand(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
+		"{db}", databaseCopy(p, m), "{saved}", d.savedStatefulSet(p, step), "{script}", script,
+		"{variables}", variables).Replace(text.commands))
 	addStatefulSetCircumstances(d, step, p, out)
 }
 
@@ -175,12 +202,22 @@ func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *rep
 	case repair.ActionCopyDatabase:
 		out.Command += "\n" + d.lostKeysInCopy(p, d.stepMember(step))
 		out.DataLoss, out.Rollback = "", "" // Both are implied by the risk, and the step is long.
+		if d.wasStopped(d.stepMember(step)) &&
+			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
+			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
+				p.expand("{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
+		}
 	case repair.ActionPrepareStatefulSet:
 		out.DataLoss = ""
+		out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
+			"Run these. The last turns off Bitnami's start script and stop hook, which change the member list:"
 	case repair.ActionRestoreConfig:
-		if step.AllowsQuorumLoss {
-			out.Risk = "Each replaced Pod restarts once. The cluster is too small to keep its quorum, so WRITES " +
-				"FAIL meanwhile."
+		out.Risk = "Kubernetes restarts " + cmp.Or(d.replacedNames(), p.name) + " once. "
+		if step.AllowsQuorumLoss || len(d.replacedMembers()) == 1 {
+			out.Risk += d.restartRisk(step)
+		} else {
+			// Without a readiness probe, the restarts can overlap.
+			out.Risk += "Another failure during that time can lose quorum."
 		}
 	}
 }
@@ -192,7 +229,8 @@ func warnOfStartScript(d *describer, step repair.Step, p pod, out *report.Repair
 	if m.IsLearner || findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil {
 		return
 	}
-	advice := `First keep the Pod from restarting: "` + stopPodCommand + `"`
+	advice := `First keep the Pod from restarting: "` + strings.ReplaceAll(unlessReplaced, "{id}", shortID(m.ID)) +
+		" " + stopPodCommand + `"`
 	if m.Reachable {
 		advice = "Take a snapshot of the volume of {pod} first."
 	}
@@ -228,8 +266,12 @@ func (d *describer) initialCluster(joining repair.Member) string {
 	return strings.Join(entries, ",")
 }
 
-// databaseCopy returns the file to which the database of m is copied.
-func databaseCopy(p pod, m repair.Member) string { return fmt.Sprintf("~/%s.%.6s.db", p.name, m.ID) }
+// shortID abbreviates id for use in the names of files and labels.
+func shortID(id repair.ID) string { return fmt.Sprintf("%.6s", id) }
+
+// databaseCopy returns the directory to which the database and the write-ahead
+// log of m are copied.
+func databaseCopy(p pod, m repair.Member) string { return "~/" + p.name + "." + shortID(m.ID) }
 
 // savedStatefulSet returns the file that holds the original StatefulSet. It is
 // named after the member for which the StatefulSet was first changed. That
@@ -241,7 +283,7 @@ func (d *describer) savedStatefulSet(p pod, step repair.Step) string {
 	}); i >= 0 {
 		id = d.plan.CompletedSteps[i].Member
 	}
-	return fmt.Sprintf("~/%s.%.6s.yaml", p.statefulSet, id)
+	return "~/" + p.statefulSet + "." + shortID(id) + ".yaml"
 }
 
 // lostKeysInCopy returns the command that lists the lost keys in the copy of the

@@ -70,3 +70,15 @@ func TestStatefulSet_WarnsBeforeRemovingRestartingPod(t *testing.T) {
 	_, p := c.plan(t)
 	checkGolden(t, "restarting-pod-statefulset", FormatStep(p))
 }
+
+// A preStop hook can remove the member, which makes the planned removal vanish.
+func TestStatefulSet_ExplainsOmittedRemoval(t *testing.T) {
+	c := inStatefulSet(oneOfThree(PlatformStatefulSet), apisixDomain)
+	for range 2 { // The snapshot and the stop.
+		plan, _ := c.plan(t)
+		c.perform(plan.NextStep)
+	}
+	c.Members = c.Members[1:]
+	_, p := c.plan(t)
+	checkGolden(t, "removed-by-hook-statefulset", FormatStep(p))
+}
