@@ -177,6 +177,10 @@ func (op *operator) repair() {
 		}
 
 		step := plan.NextStep
+		if step.Automatic && strings.Contains(next, " --done") {
+			next = plan.ContinueCommand // this run only recorded the previous step
+			continue
+		}
 		op.Logf("step %d: %s %s", step.Number, step.Action, step.MemberName)
 		if op.hooks.beforeStep != nil {
 			op.hooks.beforeStep(op, plan, out.text())

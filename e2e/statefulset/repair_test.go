@@ -41,7 +41,12 @@ func (f *fixture) repair() {
 		if err != nil {
 			f.Fatalf("%s: %v\n%s%s", command, err, stdout, stderr)
 		}
-		step := reporttest.Decode(f.T, []byte(stdout)).Diagnosis.Repair.NextStep
+		plan := reporttest.Decode(f.T, []byte(stdout)).Diagnosis.Repair
+		step := plan.NextStep
+		if step.Automatic && strings.Contains(command, " --done") {
+			command = plan.ContinueCommand // this run only recorded the previous step
+			continue
+		}
 		f.Logf("Step %d: %s", step.Number, step.Description)
 		if step.Action == report.ActionDone {
 			f.checkActions(actions)

@@ -45,7 +45,8 @@ Exit codes:
 	}
 	o.Confirm.AddFlags(cmd.Flags())
 	cmd.Flags().IntVar(&o.ConfirmedStep, "done", 0,
-		"`number` of the step that you have performed, if Parallax cannot observe its effect")
+		"`number` of the step that you have performed, if Parallax cannot observe its effect; with this flag, "+
+			"the command never changes the cluster")
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
 		"IDs of members that you have confirmed are stopped and will not restart automatically")
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")

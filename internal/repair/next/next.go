@@ -149,6 +149,9 @@ func (r *runner) run(ctx context.Context) error {
 	if step.Action == repair.ActionDone {
 		return r.finish()
 	}
+	if r.ConfirmedStep != 0 && r.describedPlan().NextStep.Automatic {
+		return r.endAfterConfirmation()
+	}
 	if err := r.checkPermission(ctx); err != nil {
 		return err
 	}
@@ -297,6 +300,20 @@ func (r *runner) stillWaitingError(reason string) error {
 	}
 	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
 	return errors.Join(err, r.print(repairtext.FormatStep(r.describedPlan())))
+}
+
+// endAfterConfirmation records --done without going on to a step that changes
+// the cluster. An operator who passes --done and --yes means the step that is
+// over, and has not seen the warnings of the next one.
+func (r *runner) endAfterConfirmation() error {
+	if r.Confirm.DryRun {
+		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.ConfirmedStep))
+	}
+	if err := r.session.Save(); err != nil {
+		return err
+	}
+	return r.print(fmt.Sprintf("Step %d is recorded as complete. To continue, run: %s\n",
+		r.ConfirmedStep, escape.Text(r.describedPlan().ContinueCommand)))
 }
 
 // endWithoutPlan handles a cluster that needs no repair, or none that this

@@ -653,6 +653,21 @@ func TestNext_RestoresConfigOnlyIfMemberMayBeStaticPod(t *testing.T) {
 	}
 }
 
+func TestNext_PerformsNoStepWhenConfirmingPreviousOne(t *testing.T) {
+	t.Parallel()
+	withDivergentMember(t, func(t *testing.T, f *fixture) {
+		f.put(kubernetesKey)
+		f.advanceTo(report.ActionStopControllers)
+		f.expect(f.next("--yes", fmt.Sprint("--done=", f.next().step().Number)), 0, nil)
+		if changes := f.Changes(); len(changes) != 0 {
+			t.Errorf("--done changed the cluster: %v", changes)
+		}
+		if step := f.next("--dry-run").step(); step.Action != report.ActionRemove {
+			t.Errorf("after --done, the next step is %q, want %q", step.Action, report.ActionRemove)
+		}
+	})
+}
+
 func TestNext_ContinuesFromCopyOfState(t *testing.T) {
 	t.Parallel()
 	withDivergentMember(t, func(t *testing.T, f *fixture) {
