@@ -44,8 +44,8 @@ func (t tiebreak) conclusion() (finding, choice string) {
 	case matching == "":
 		return "This member's database differs from " + conflicting + ", so it supports no side.", noSide
 	case conflicting != "":
-		return fmt.Sprintf("On the disputed data that it has (up to revision %d), this member agrees with %s, "+
-				"not with %s.", t.revision, matching, conflicting),
+		return fmt.Sprintf("This member has disputed data (its database ends at revision %d), and on that data it "+
+				"agrees with %s, not with %s.", t.revision, matching, conflicting),
 			fmt.Sprintf(`run the command for a database that "agrees with %s".`, matching)
 	case t.membersDiverged:
 		return "This member's database has none of the disputed data, so it supports no side.", noSide

@@ -36,16 +36,14 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	return cli.ExitErrorFor(r, err)
 }
 
-// deferTransferCaveat shortens the warning about raft snapshots to a reference to
-// the removal step, which explains the check. It must not delay the stop.
+// deferTransferCaveat rewords the warning about raft snapshots if the plan removes
+// a member, so that checking it does not delay the stop.
 func deferTransferCaveat(r *report.Report) {
-	steps := r.Diagnosis.Repair.LaterSteps
-	i := slices.IndexFunc(steps, func(step report.RepairStep) bool { return step.Action == report.ActionRemove })
-	for j, warning := range r.Warnings {
-		if i >= 0 && warning.Code == report.CodeMajorityUnverified {
-			r.Warnings[j].Message = fmt.Sprintf("The majority is usually correct, but one of its members may have "+
-				"copied another. Stop the divergent member first. Check this before the removal (step %d), which "+
-				"explains how.", steps[i].Number)
+	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
+	for i, warning := range r.Warnings {
+		if warning.Code == report.CodeMajorityUnverified && slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval) {
+			r.Warnings[i].Message = "The majority is usually correct, but one of its members may have copied " +
+				`another. Start the repair now, and read "parallax runbook sides" once the divergent member is stopped.`
 		}
 	}
 }
@@ -83,11 +81,11 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 }
 
 // moveClientsAdvice returns the advice to move clients off the divergent members,
-// unless the plan has its own warning about them, or the operator has chosen to
-// keep one of them.
+// unless the plan is about to stop them or has its own warning about them, or
+// the operator has chosen to keep one of them.
 func moveClientsAdvice(r *report.Report) []string {
 	plan := r.Diagnosis.Repair
-	if plan != nil && plan.Warning != "" {
+	if plan != nil && (plan.Warning != "" || hasStopStep(plan)) {
 		return nil
 	}
 	for _, m := range r.Members {
@@ -100,6 +98,11 @@ func moveClientsAdvice(r *report.Report) []string {
 		advice[0] += " The repair does not move clients: change their endpoints or their load balancer."
 	}
 	return advice
+}
+
+func hasStopStep(plan *report.RepairPlan) bool {
+	isStop := func(step report.RepairStep) bool { return step.Action == report.ActionStop }
+	return isStop(plan.NextStep) || slices.ContainsFunc(plan.LaterSteps, isStop)
 }
 
 // bulleted returns items as a list under title, or nil if there are none.

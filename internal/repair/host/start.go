@@ -164,8 +164,8 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 	case svc.config().state != configTemporary:
 		return result, svc.removeLeftovers(ctx)
 	case svc.restoreRestartsEtcd():
-		return result + " Its manifest is temporary, until you run restore-config here at the end of the repair. " +
-			`If the plan lacks that step, pass --platform=kubeadm to "parallax repair next".`, nil
+		return result + " Its manifest is temporary, and a later step undoes the changes. If the plan has no " +
+			`"Undo" step, pass --platform=kubeadm to "parallax repair next".`, nil
 	}
 	return result + " Its unit is as it was before.", svc.restore().apply(ctx)
 }

@@ -63,12 +63,12 @@ func (d *describer) discardedValues(members []repair.Member) string {
 	if len(d.plan.LostKeys) == 0 || slices.ContainsFunc(members, d.wasStopped) {
 		return "Any value that only " + holders + " has. " + minorityMayBeRight
 	}
-	return fmt.Sprintf("Early finding, not the size of the loss: %s has a value that no kept member has, perhaps "+
-		"just an outdated one, for %s (%s). %s", holders, report.Plural(int64(len(d.plan.LostKeys)), "key"),
+	return fmt.Sprintf("So far, %s has a value that no kept member has for %s (%s). The final list can be longer "+
+		"or shorter. %s", holders, report.Plural(int64(len(d.plan.LostKeys)), "key"),
 		listSubjects(d.plan.LostKeys), minorityMayBeRight)
 }
 
-const minorityMayBeRight = "A minority can be right (etcd #18667), but continue: its values stay recoverable."
+const minorityMayBeRight = "Continue even if such a value may be right (etcd #18667): it stays on disk."
 
 // anyOf returns the names of members as alternatives, such as "cp1 or cp2".
 func anyOf(members []repair.Member) string {

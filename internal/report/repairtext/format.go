@@ -197,7 +197,7 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	w.paragraph("", step.Instruction)
 	w.command("  ", step.Command)
 	if step.LostKeysCommand != "" {
-		w.line("Then list the lost keys there (exit code 1: some found). Add --save-values FILE to save the values.")
+		w.line("Then list the lost keys there, before etcd compacts. Add --save-values FILE to save their values.")
 		w.command("  ", step.LostKeysCommand)
 	}
 	if step.ProcedureURL != "" {

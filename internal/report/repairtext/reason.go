@@ -95,15 +95,11 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 	case repair.WarningMinimalQuorum:
 		out.Risk = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
-		// The stop step carries this warning too, but nothing may delay it.
-		switch step.Action {
-		case repair.ActionSaveSnapshot:
-			warn("Stop the divergent member before you investigate. Whether the majority agrees only because one " +
-				"member copied another matters only at " + d.firstRemoval() + ".")
-		case repair.ActionRemove:
-			warn(`First search the kept members' logs for "received and saved database snapshot". If one ` +
-				`copied another, they count as one vote: see "parallax runbook sides". If none did, or the logs ` +
-				"begin after the divergence, continue: the old data stays on disk.")
+		// The snapshot and the stop carry this warning too, but nothing may delay
+		// them.
+		if step.Action == repair.ActionRemove {
+			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
+				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a match means.`)
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +
@@ -115,7 +111,7 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 			return
 		}
 		out.DataLoss = d.expand("If {member} is far behind, the leader overwrites its database. Whatever only "+
-			"{member} had then survives only in the copy that this step makes.", step)
+			"{member} had then survives only in the copy of its data directory.", step)
 	case repair.WarningScanFailed:
 		warn("The previous attempt to compare all keys failed too. Fix the problem that it reported first. " +
 			`"parallax check" shows it again.`)
@@ -130,16 +126,6 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 	default:
 		warn(string(w))
 	}
-}
-
-// firstRemoval names the step that removes the first of the replaced members.
-func (d *describer) firstRemoval() string {
-	for _, step := range d.plan.LaterSteps {
-		if step.Action == repair.ActionRemove {
-			return fmt.Sprintf("the removal (step %d)", step.Number)
-		}
-	}
-	return "the removal"
 }
 
 // DescribeError explains an error from [repair.NewPlan] for the given state. The

@@ -197,7 +197,7 @@ func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *rep
 	case repair.ActionStop:
 		out.Risk = strings.Replace(out.Risk, " Open a root shell on both hosts before you begin.", "", 1)
 		if step.CanRollBack {
-			out.Rollback = p.expand("Delete the Pod, but only if {pod} is still a member. Some charts remove it.")
+			out.Rollback = p.expand("Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
 		}
 	case repair.ActionCopyDatabase:
 		out.Command += "\n" + d.lostKeysInCopy(p, d.stepMember(step))

@@ -83,8 +83,8 @@ var actionTexts = map[repair.Action]actionText{
 		description: "Copy the data directory of {member}, then start etcd with its existing data",
 		risk:        "None for the other members.",
 		dataLoss:    noDataLoss,
-		rollback: "None. Never start {member} from the copy: it would forget the votes and writes that it has " +
-			"acknowledged since.",
+		rollback: "You can stop {member} again, but never start it from the copy: it would forget the votes and " +
+			"writes that it has acknowledged since.",
 	},
 	repair.ActionDisarmAlarm: {
 		description: "Disarm etcd's CORRUPT alarm",
