@@ -40,8 +40,9 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 // a member, so that checking it does not delay the stop.
 func deferTransferCaveat(r *report.Report) {
 	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
+	removesMember := slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval)
 	for i, warning := range r.Warnings {
-		if warning.Code == report.CodeMajorityUnverified && slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval) {
+		if removesMember && warning.Code == report.CodeMajorityUnverified {
 			r.Warnings[i].Message = "The majority is usually correct, but one of its members may have copied " +
 				`another. Start the repair now, and read "parallax runbook sides" once the divergent member is stopped.`
 		}

@@ -90,7 +90,8 @@ func (f *fixture) run(newCommand clitest.Constructor[etcdclient.System], args ..
 	if f.input != nil {
 		cmd.SetIn(f.input)
 	}
-	err := clitest.Execute(f.ctx, cmd, append(args, "--endpoints="+strings.Join(f.URLs()[:min(2, len(f.Members()))], ","))...)
+	endpoints := f.URLs()[:min(2, len(f.Members()))]
+	err := clitest.Execute(f.ctx, cmd, append(args, "--endpoints="+strings.Join(endpoints, ","))...)
 	res := result{stdout: stdout.String(), stderr: stderr.String(), err: err}
 	if strings.HasPrefix(res.stdout, "{") {
 		res.report = reporttest.Decode(f.t, res.stdout)

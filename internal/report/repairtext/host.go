@@ -69,7 +69,8 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 	case repair.ActionRestoreConfig:
 		if !p.isKubeadm {
 			out.Reason = d.expand("If etcd is a kubeadm static Pod on {member}, an earlier step changed its "+
-				"manifest. If it is a systemd unit, there is nothing to undo: skip the command and confirm the step.", step)
+				"manifest. If it is a systemd unit, there is nothing to undo: skip the command and confirm the "+
+				"step.", step)
 		}
 	case repair.ActionInspectDataDir:
 		option := "systemd.mask=etcd.service (with kubeadm, systemd.mask=kubelet.service)"

@@ -99,7 +99,8 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 		// them.
 		if step.Action == repair.ActionRemove {
 			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
-				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a match means.`)
+				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a ` +
+				"match means.")
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +

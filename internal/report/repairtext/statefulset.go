@@ -197,7 +197,8 @@ func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *rep
 	case repair.ActionStop:
 		out.Risk = strings.Replace(out.Risk, " Open a root shell on both hosts before you begin.", "", 1)
 		if step.CanRollBack {
-			out.Rollback = p.expand("Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
+			out.Rollback = p.expand(
+				"Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
 		}
 	case repair.ActionCopyDatabase:
 		out.Command += "\n" + d.lostKeysInCopy(p, d.stepMember(step))
