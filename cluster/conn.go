@@ -466,11 +466,11 @@ func (m *monitoredConn) recordError(err error) {
 	if err == nil {
 		return
 	}
-	m.owner.endEpoch(m.netConn)
-	if !m.receivedHTTP2.Load() || errors.Is(err, net.ErrClosed) {
-		return
-	}
-	if m.countedBroken.CompareAndSwap(false, true) {
+	// Count the break first. Otherwise, a read that starts after the epoch has
+	// ended could see the count change, and be blamed for the break.
+	isBroken := m.receivedHTTP2.Load() && !errors.Is(err, net.ErrClosed)
+	if isBroken && m.countedBroken.CompareAndSwap(false, true) {
 		m.owner.numBroken.Add(1)
 	}
+	m.owner.endEpoch(m.netConn)
 }
