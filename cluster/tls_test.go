@@ -158,7 +158,9 @@ func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 		if resp.ConnLost {
 			t.Fatalf("a rejected handshake was reported as ConnLost: %v", resp.Err)
 		}
-		maxRejectedEpoch = max(maxRejectedEpoch, resp.Epoch)
+		// The connection of resp.Epoch may not have loaded its certificate yet, and
+		// could still be accepted. All earlier ones have been rejected.
+		maxRejectedEpoch = max(maxRejectedEpoch, resp.Epoch-1)
 	}
 
 	// The clients' certificates may still be valid, so the member stays reachable.
