@@ -43,8 +43,8 @@ const (
 	copyDatabaseCommands = unlessReplaced + `
 {kubectl} debug {pod} --copy-to={pod}-data --same-node --profile=baseline -c etcd --image=busybox \
   -- sleep 3600 && {kubectl} wait pod/{pod}-data --for=condition=Ready --timeout=5m &&
-mkdir -p -m 700 {db} && {kubectl} exec {pod}-data -- \
-  sh -c 'tar -cC "$(find / -type d -name member 2>/dev/null)" snap wal' | tar -xC {db}
+mkdir -p -m 700 {db} && for d in snap wal; do {kubectl} exec {pod}-data -- \
+  sh -c 'tar -cC "$(find / -type d -name $0 2>/dev/null)/.." $0' $d | tar -xC {db}; done
 {kubectl} delete pod {pod}-data`
 
 	// Unless there is exactly one claim template, the name of the claim is invalid,
