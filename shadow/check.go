@@ -84,6 +84,17 @@ func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 	if res.Verdict == verify.Consistent {
 		c.markTaskVerified(task, view, res)
 	}
+	if verifiesWrite(task, view, res) {
+		c.sampler.RecordVerifiedWrite(task)
+	}
+}
+
+// verifiesWrite reports whether res shows that every member of view has the
+// same data at the task's own revision. A check that had to move to a newer
+// revision does not qualify, because the write may have been overwritten.
+func verifiesWrite(task *sampler.Task, view *cluster.View, res kvcheck.Result) bool {
+	return res.Verdict == verify.Consistent && res.Range.Revision == task.Revision &&
+		len(kvcheck.SuccessfulResponses(res.Responses)) == len(view.Members)
 }
 
 // A deferredTask is a task that is kept so that it can be repeated if the

@@ -2,6 +2,7 @@ package sampler
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 )
@@ -14,6 +15,10 @@ type Metrics struct {
 	// proxy's forwarding path.
 	callCounters map[Trigger]map[DropReason]prometheus.Counter
 	drops, skips *prometheus.CounterVec
+
+	noopWrites, verifiedWrites prometheus.Counter
+	verificationDelay          prometheus.Histogram
+	recentWrites               writeWindow
 
 	// Sampled is the number of calls that were selected for capture.
 	Sampled atomic.Int64
@@ -68,7 +73,20 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		skips: counter("parallax_shadow_samples_skipped_total",
 			"Total number of sampled client requests from which no key to check could be determined, by reason.",
 			"reason"),
+		noopWrites: counter("parallax_shadow_noop_writes_total",
+			"Total number of sampled write requests that changed no key, such as read-only transactions.",
+		).WithLabelValues(),
+		verifiedWrites: counter("parallax_shadow_verified_writes_total",
+			"Total number of write requests for which all members were compared and agreed on every written key.",
+		).WithLabelValues(),
+		verificationDelay: prometheus.NewHistogram(prometheus.HistogramOpts{
+			Name:    "parallax_shadow_write_verification_delay_seconds",
+			Help:    "Time from the response to a write request until all members had agreed on every written key.",
+			Buckets: []float64{.05, .1, .2, .5, 1, 2, 5, 10, 60},
+		}),
+		recentWrites: writeWindow{startedAt: time.Now()},
 	}
+	r.MustRegister(m.verificationDelay)
 	for _, trigger := range []Trigger{TriggerRead, TriggerWrite, TriggerWatch} {
 		counters := map[DropReason]prometheus.Counter{"": calls.WithLabelValues(string(trigger), "sampled")}
 		for _, reason := range []DropReason{DropSampledOut, DropRateLimited, DropPaused} {
@@ -90,12 +108,28 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 // reason is empty if the call was selected.
 func (m *Metrics) recordSamplingDecision(trigger Trigger, reason DropReason) {
 	m.callCounters[trigger][reason].Inc()
+	if trigger == TriggerWrite {
+		m.recentWrites.add(time.Now(), writeCounts{offered: 1})
+	}
 	switch reason {
 	case "":
 		m.Sampled.Add(1)
 	case DropRateLimited:
 		m.Missed.Add(1)
 	}
+}
+
+// recordNoopWrite counts a captured write request that changed no key.
+func (m *Metrics) recordNoopWrite(observedAt time.Time) {
+	m.noopWrites.Inc()
+	m.recentWrites.add(observedAt, writeCounts{noop: 1})
+}
+
+// recordVerifiedWrite counts a write request whose last key has been verified.
+func (m *Metrics) recordVerifiedWrite(observedAt time.Time) {
+	m.verifiedWrites.Inc()
+	m.verificationDelay.Observe(time.Since(observedAt).Seconds())
+	m.recentWrites.add(observedAt, writeCounts{verified: 1})
 }
 
 // recordSkip counts a captured call that produced no task.

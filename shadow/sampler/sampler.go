@@ -207,6 +207,9 @@ func (s *Sampler) processCalls(ctx context.Context, calls <-chan Call, delay tim
 // keys were recently verified.
 func (s *Sampler) processCall(call Call) {
 	tasks, skipReason := tasksForCall(call, rand.IntN)
+	if isNoopWrite(call, tasks) {
+		s.cfg.Metrics.recordNoopWrite(call.observedAt)
+	}
 	if skipReason != "" {
 		s.cfg.Metrics.recordSkip(skipReason)
 		return

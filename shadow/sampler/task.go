@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"hash/maphash"
 	"math"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -96,6 +97,10 @@ type Task struct {
 	// hasUnknownVersion is true if the call did not reveal the mod revision of
 	// one of the keys.
 	hasUnknownVersion bool
+	// numUnverified is shared by the tasks for the keys that one request wrote,
+	// and counts those that have not been verified. It is nil for other tasks, and
+	// if the request may have written a key that has no task.
+	numUnverified *atomic.Int32
 }
 
 // A keyVersion identifies one version of a key. It is a hash of the key and its

@@ -47,6 +47,9 @@ type keyCollector struct {
 	// read holds the keys that were compared or read, and the keys of deletions
 	// that found nothing to delete.
 	read []kvcheck.Range
+	// mayOmitWrites is true if the request may have modified a key that is not in
+	// written, because a message was truncated or a limit was reached.
+	mayOmitWrites bool
 
 	// randIntN selects one key from the response to a range operation.
 	randIntN func(n int) int
@@ -89,12 +92,28 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask.delays = untakenBranchDelays
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
+	if !keys.mayOmitWrites && len(tasks) == len(keys.written) {
+		linkWriteTasks(tasks)
+	}
 	tasks = appendTasks(tasks, keys.unwritten, untakenBranchTask, untakenBranchRevision, randIntN)
 	tasks = appendTasks(tasks, keys.read, readTask, 0, randIntN)
 	if len(tasks) == 0 {
 		return nil, skipNoKeys
 	}
 	return tasks, ""
+}
+
+// isNoopWrite reports whether call is a Put, DeleteRange or Txn that succeeded
+// and is known to have changed no key. tasks are the tasks for the call. A call
+// that failed does not qualify, because it may have been applied nevertheless.
+func isNoopWrite(call Call, tasks []*Task) bool {
+	isWrite := func(t *Task) bool { return t.Trigger == TriggerWrite }
+	if triggerForMethod(call.Method) != TriggerWrite || call.Code != 0 || slices.ContainsFunc(tasks, isWrite) {
+		return false
+	}
+	keys := keyCollector{randIntN: func(int) int { return 0 }}
+	header, err := keys.addSuccessfulCall(call)
+	return err == nil && header.GetRevision() > 0 && len(keys.written) == 0 && !keys.mayOmitWrites
 }
 
 // appendTasks appends a copy of template for each range that has no task yet.
@@ -141,6 +160,9 @@ func (c *keyCollector) addSuccessfulCall(call Call) (*pb.ResponseHeader, error) 
 		resp := &pb.TxnResponse{}
 		err = proto.Unmarshal(response, resp)
 		c.addTxn(call.Request, resp, 0)
+		if len(call.Request) >= txnCaptureBytes {
+			c.mayOmitWrites = true
+		}
 	}
 	return header, err
 }
@@ -161,6 +183,7 @@ func (c *keyCollector) addTxn(request []byte, resp *pb.TxnResponse, depth int) {
 	opResponses := resp.GetResponses()
 	for field := range bytesFields(request) {
 		if len(c.read)+len(c.unwritten)+len(c.written) >= maxTxnKeys {
+			c.mayOmitWrites = true
 			return
 		}
 		switch field.number {
@@ -197,8 +220,14 @@ func (c *keyCollector) addTxnOp(op []byte, wasExecuted bool, resp *pb.ResponseOp
 		case putOpField:
 			c.addPut(field.value, wasExecuted)
 		case deleteOpField:
+			if wasExecuted && resp.GetResponseDeleteRange() == nil {
+				c.mayOmitWrites = true
+			}
 			c.addDeleteRange(field.value, wasExecuted, resp.GetResponseDeleteRange().GetDeleted())
 		case txnOpField:
+			if wasExecuted && (resp.GetResponseTxn() == nil || depth >= maxTxnDepth) {
+				c.mayOmitWrites = true
+			}
 			if depth < maxTxnDepth {
 				c.addTxn(field.value, resp.GetResponseTxn(), depth+1)
 			}
@@ -222,6 +251,9 @@ func (c *keyCollector) addDeleteRange(request []byte, wasExecuted bool, numDelet
 	isOpenEnded := bytes.Equal(r.End, []byte{0})
 	if len(r.End) > 0 && (numDeleted == 0 || numDeleted > MaxKeysPerTask || isOpenEnded) {
 		// Reading this range could make etcd walk a large part of its index.
+		if numDeleted > 0 {
+			c.mayOmitWrites = true
+		}
 		return
 	}
 	switch {

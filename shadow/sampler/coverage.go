@@ -1,0 +1,135 @@
+package sampler
+
+// This file measures the share of observed writes that were verified.
+//
+// The unit is the client request: one Put, DeleteRange or Txn call. It is the
+// only unit that is known for a call that is not captured. Every such call
+// counts as an observed write, unless it is captured and its response shows that
+// it changed nothing. It counts as verified once all members have agreed on
+// every key that it wrote. Whatever is unknown therefore lowers the share. Watch
+// events are not counted, so a write is counted once however many clients watch
+// it.
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// coverageWindowSeconds is the length of the period that a [WriteCoverage]
+	// describes.
+	coverageWindowSeconds = 5 * 60
+	// coverageDelaySeconds is the number of whole seconds between the end of that
+	// period and the current second. More recent writes are left out because
+	// their checks are usually still in progress.
+	coverageDelaySeconds = 2
+)
+
+// WriteCoverage holds the number of recent write requests, and how many of them
+// were verified.
+type WriteCoverage struct {
+	// Window is the length of the period in which the requests were observed.
+	Window time.Duration
+	// Observed is the number of Put, DeleteRange and Txn requests, except those
+	// that are known to have changed nothing.
+	Observed int64
+	// Verified is the number of those requests for which all members agreed on
+	// every written key. It never exceeds Observed.
+	Verified int64
+}
+
+// writeCounts holds the number of write requests that were offered for capture,
+// that turned out to change nothing, and that were verified.
+type writeCounts struct{ offered, noop, verified int64 }
+
+func (c *writeCounts) add(other writeCounts) {
+	c.offered += other.offered
+	c.noop += other.noop
+	c.verified += other.verified
+}
+
+// A writeWindow counts recent write requests by the second in which they were
+// observed. It is safe for concurrent use.
+type writeWindow struct {
+	// startedAt is the beginning of second 0. Counting from it uses the monotonic
+	// clock.
+	startedAt time.Time
+
+	mu      sync.Mutex
+	buckets [coverageWindowSeconds + coverageDelaySeconds + 1]writeBucket
+}
+
+// A writeBucket holds the counts of one second.
+type writeBucket struct {
+	second int
+	writeCounts
+}
+
+func (w *writeWindow) secondOf(t time.Time) int { return int(max(0, t.Sub(w.startedAt)) / time.Second) }
+
+// add adds counts to the second that contains observedAt, unless that second has
+// left the window.
+func (w *writeWindow) add(observedAt time.Time, counts writeCounts) {
+	second := w.secondOf(observedAt)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	bucket := &w.buckets[second%len(w.buckets)]
+	if bucket.second < second {
+		*bucket = writeBucket{second: second}
+	}
+	if bucket.second == second {
+		bucket.add(counts)
+	}
+}
+
+// coverage returns the totals of the window that ends shortly before now.
+func (w *writeWindow) coverage(now time.Time) WriteCoverage {
+	end := w.secondOf(now) - coverageDelaySeconds
+	var sum writeCounts
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, bucket := range &w.buckets {
+		if end-coverageWindowSeconds <= bucket.second && bucket.second < end {
+			sum.add(bucket.writeCounts)
+		}
+	}
+	// A request is offered when it starts, but its outcome is attributed to the
+	// time of its response, so the window may contain only the outcome.
+	observed := max(0, sum.offered-sum.noop)
+	return WriteCoverage{
+		Window:   coverageWindowSeconds * time.Second,
+		Observed: observed,
+		Verified: min(sum.verified, observed),
+	}
+}
+
+// linkWriteTasks makes the tasks for the written keys of one request share a
+// counter, so that the request counts as verified when the last of them is.
+func linkWriteTasks(tasks []*Task) {
+	numUnverified := new(atomic.Int32)
+	for _, task := range tasks {
+		numUnverified.Add(1)
+		task.numUnverified = numUnverified
+	}
+}
+
+// RecordVerifiedWrite records that every member was read at the task's revision,
+// and that all of them agreed. Once that is true of all keys that a request
+// wrote, the request counts as verified, with the time since it was observed.
+//
+// It does nothing if the task is not for a write or was recorded before. It must
+// not be called concurrently for the same task.
+func (s *Sampler) RecordVerifiedWrite(task *Task) {
+	numUnverified := task.numUnverified
+	task.numUnverified = nil
+	if numUnverified != nil && numUnverified.Add(-1) == 0 {
+		s.cfg.Metrics.recordVerifiedWrite(task.ObservedAt)
+	}
+}
+
+// WriteCoverage returns the number of write requests that were observed and
+// verified in the last five minutes.
+func (s *Sampler) WriteCoverage() WriteCoverage {
+	return s.cfg.Metrics.recentWrites.coverage(time.Now())
+}
