@@ -106,7 +106,7 @@ linters:
           msg: wait for an event or a timer, and stop when the context ends
         - pattern: ^recover$
           msg: only the tap and the shadow recover from panics
-        # Update this pattern when Member.PinnedRange or PinnedRangeKeysOnly is renamed.
+        # Update this pattern when Member.PinnedRange, PinnedRangeKeysOnly or PinnedBatch is renamed.
         - pattern: \.Pinned
           msg: read keys through shadow/kvcheck, which enforces the rate limits
     gocyclo:

@@ -60,7 +60,7 @@ type authSession struct {
 	// wouldDowngradeTLS is set if this endpoint is http while others are https.
 	// The password is not sent in that case.
 	wouldDowngradeTLS  bool
-	onPermissionDenied func() // called when a Range request is denied
+	onPermissionDenied func() // called when a read of keys is denied
 	runWithRecover     func(func())
 	// pool provides the connections to the other members; see findVoterForLogin.
 	pool *connPool
@@ -128,7 +128,7 @@ func (s *authSession) interceptUnary(
 		}
 	}
 
-	if _, isRange := req.(*pb.RangeRequest); isRange {
+	if method == pb.KV_Range_FullMethodName || method == pb.KV_Txn_FullMethodName {
 		switch status.Code(err) {
 		case codes.PermissionDenied:
 			s.onPermissionDenied()

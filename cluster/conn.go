@@ -70,6 +70,9 @@ type endpointConn struct {
 	statusHandler *atomic.Pointer[statusHandler] // points into the connPool
 	numBroken     atomic.Uint64                  // counts established connections that broke
 	endedEpoch    atomic.Uint64                  // the latest epoch whose connection has ended
+	// batchEpoch is the epoch in which a Status response last showed that the
+	// member can be sent transactions, or zero. See Member.CanBatch.
+	batchEpoch atomic.Uint64
 
 	mu          sync.Mutex     // guards maxProgress and the start of an epoch
 	maxProgress memberProgress // the highest values in any response of this epoch
@@ -278,6 +281,9 @@ func (p memberProgress) isBehind(other memberProgress) bool {
 // The epochs of all other endpoints are replaced too. The whole cluster may
 // have been restored, and a member that did not respond during that time would
 // show no sign of it.
+//
+// Because it can attribute responses to epochs, it also records whether the
+// process of the current epoch can be sent transactions.
 type restartDetectingConn struct {
 	Conn
 	owner *endpointConn
@@ -297,6 +303,11 @@ func (d restartDetectingConn) Invoke(
 	c.mu.Unlock()
 
 	if err := d.Conn.Invoke(ctx, method, args, reply, opts...); err != nil {
+		if status.Code(err) == codes.Unavailable {
+			// The member may be restarting with another version behind an
+			// intermediary, so batches have to wait for the next Status response.
+			c.batchEpoch.Store(0)
+		}
 		return err
 	}
 
@@ -322,6 +333,9 @@ func (d restartDetectingConn) Invoke(
 			revision:     max(c.maxProgress.revision, reported.revision),
 			commitIndex:  max(c.maxProgress.commitIndex, reported.commitIndex),
 			appliedIndex: max(c.maxProgress.appliedIndex, reported.appliedIndex),
+		}
+		if resp, ok := reply.(*pb.StatusResponse); ok {
+			c.recordBatchSupport(resp, epoch)
 		}
 	}
 	return nil

@@ -16,7 +16,7 @@ import (
 type readOnlyConn struct{ conn Conn }
 
 func (c readOnlyConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	if err := checkReadOnly(method); err != nil {
+	if err := checkReadOnly(method, args); err != nil {
 		return err
 	}
 	return c.conn.Invoke(ctx, method, args, reply, opts...)
@@ -25,7 +25,7 @@ func (c readOnlyConn) Invoke(ctx context.Context, method string, args, reply any
 func (c readOnlyConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if err := checkReadOnly(method); err != nil {
+	if err := checkReadOnly(method, nil); err != nil {
 		return nil, err
 	}
 	return c.conn.NewStream(ctx, desc, method, opts...)
@@ -34,11 +34,16 @@ func (c readOnlyConn) NewStream(
 func (c readOnlyConn) Close() error { return c.conn.Close() }
 
 // checkReadOnly returns an error unless method is one of the reads that
-// Parallax uses. Txn and Alarm are not among them, because they can either read
-// or write, depending on the request. Authenticate appends an entry to the raft
-// log, but changes no data.
-func checkReadOnly(method string) error {
+// Parallax uses. Txn and Alarm can either read or write, depending on the
+// request: Txn is allowed only for a batch of reads, and Alarm never is.
+// Authenticate appends an entry to the raft log, but changes no data. req is
+// nil for a stream.
+func checkReadOnly(method string, req any) error {
 	switch method {
+	case pb.KV_Txn_FullMethodName:
+		if txn, ok := req.(*pb.TxnRequest); ok && isReadBatch(txn) {
+			return nil
+		}
 	case grpc_health_v1.Health_Check_FullMethodName,
 		pb.Auth_Authenticate_FullMethodName,
 		pb.KV_Range_FullMethodName,
@@ -50,4 +55,22 @@ func checkReadOnly(method string) error {
 		return nil
 	}
 	return status.Errorf(codes.FailedPrecondition, "refusing to call %s on a read-only connection", method)
+}
+
+// isReadBatch reports whether txn has no compares and no failure branch, and
+// consists of one or more serializable reads of a single key at an explicit
+// revision. etcd serves such a transaction from the member's own store. One
+// that also contained a write would go through the raft log, where a read at a
+// compacted revision can make the members diverge (etcd #18667).
+func isReadBatch(txn *pb.TxnRequest) bool {
+	if len(txn.GetCompare()) > 0 || len(txn.GetFailure()) > 0 || len(txn.GetSuccess()) == 0 {
+		return false
+	}
+	for _, op := range txn.GetSuccess() {
+		read := op.GetRequestRange() // nil for any other operation
+		if !read.GetSerializable() || read.GetRevision() <= 0 || len(read.GetKey()) == 0 || len(read.GetRangeEnd()) > 0 {
+			return false
+		}
+	}
+	return true
 }
