@@ -7,6 +7,7 @@
 package membertest
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
@@ -62,8 +63,10 @@ type Member struct {
 
 	// StatusErr, if non-nil, is the error for all Status requests.
 	StatusErr error
-	// ReadErr, if non-nil, is the error for all Range requests.
+	// ReadErr, if non-nil, is the error for all Range and Txn requests.
 	ReadErr error
+	// MaxTxnOps is etcd's --max-txn-ops. If zero, the limit is 128.
+	MaxTxnOps int
 	// MethodErrors maps full gRPC method names to errors. They take precedence
 	// over any other behavior, including authentication.
 	MethodErrors map[string]error
@@ -106,14 +109,15 @@ type Member struct {
 	AuthRevision int
 
 	// RangeFunc serves reads at a revision. If nil, the store is empty. Unless
-	// the response has a header, its header and count are filled in.
+	// the response has a header, its header and count are filled in. It is also
+	// called for each read in a transaction.
 	RangeFunc func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error)
 	// MutateResponse, if non-nil, can modify each successful response before it
 	// is sent.
 	MutateResponse func(resp any)
 
 	// These fields record the requests that the member has received.
-	NumReads          int             // the number of Range requests
+	NumReads          int             // the number of Range and Txn requests
 	CallCounts        map[string]int  // by full gRPC method name
 	LastStatusAt      time.Time       // when the member last responded to Status
 	ClientCommonNames map[string]bool // from the TLS client certificates
@@ -438,7 +442,7 @@ func (m *Member) MemberList(_ context.Context, req *pb.MemberListRequest) (*pb.M
 }
 
 // kvServer implements the KV service for a Member. It accepts only the kinds of
-// Range requests that Parallax is expected to send.
+// requests that Parallax is expected to send.
 type kvServer struct {
 	*Member
 	pb.UnimplementedKVServer
@@ -460,6 +464,50 @@ func (s kvServer) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeRes
 		}
 		return &pb.RangeResponse{Header: header}, nil
 	}
+	return servePinnedRead(ctx, req, header, rangeFunc)
+}
+
+// Txn serves a batch of reads. As in etcd, all revisions are checked before any
+// key is read, and the whole transaction fails if one of its reads does.
+func (s kvServer) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
+	s.Lock()
+	s.NumReads++
+	header, rangeFunc, readErr := s.responseHeaderLocked(), s.RangeFunc, s.ReadErr
+	isLearner, maxOps := s.IsLearner, cmp.Or(s.MaxTxnOps, 128)
+	s.Unlock()
+	switch {
+	case isLearner:
+		return nil, rpctypes.ErrGRPCNotSupportedForLearner
+	case len(req.GetSuccess()) > maxOps:
+		return nil, rpctypes.ErrGRPCTooManyOps
+	case readErr != nil:
+		return nil, readErr
+	}
+	for _, op := range req.GetSuccess() {
+		if op.GetRequestRange().GetRevision() > header.GetRevision() {
+			return nil, ErrFutureRev
+		}
+	}
+
+	resp := &pb.TxnResponse{Header: header, Succeeded: true}
+	for _, op := range req.GetSuccess() {
+		// etcd sets only the revision in the headers of the nested responses.
+		result, err := servePinnedRead(ctx, op.GetRequestRange(), &pb.ResponseHeader{Revision: header.Revision}, rangeFunc)
+		if err != nil {
+			return nil, err
+		}
+		resp.Responses = append(resp.Responses,
+			&pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: result}})
+	}
+	return resp, nil
+}
+
+// servePinnedRead serves a serializable read at a revision with rangeFunc, which
+// may be nil. header holds the member's current revision.
+func servePinnedRead(
+	ctx context.Context, req *pb.RangeRequest, header *pb.ResponseHeader,
+	rangeFunc func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error),
+) (*pb.RangeResponse, error) {
 	if !req.GetSerializable() || req.GetRevision() == 0 || req.GetLimit() != 0 && len(req.GetRangeEnd()) == 0 {
 		return nil, status.Error(codes.Internal, "a shadow read must be serializable and have a revision")
 	}

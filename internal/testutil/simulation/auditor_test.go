@@ -91,7 +91,7 @@ const (
 
 	// maxTrackedRanges exceeds the number of ranges that Parallax reads
 	// concurrently.
-	maxTrackedRanges = 200
+	maxTrackedRanges = 1000
 
 	leasesSubject = "leases"
 )

@@ -47,6 +47,14 @@ type Cluster struct {
 	// BehindServiceMesh simulates an intermediate proxy that keeps client
 	// connections open while the members behind it restart.
 	BehindServiceMesh bool
+	// MaxTxnOps is the members' --max-txn-ops. Set it before the first RPC.
+	MaxTxnOps int
+	// MaxResponseBytes is the size of the largest response to a read of keys that
+	// Parallax accepts. Set it before the first RPC.
+	MaxResponseBytes int
+	// OnUnsafeTxn is called when Parallax sends a transaction that it must never
+	// send. By default, it panics. Set it before the first RPC.
+	OnUnsafeTxn func(error)
 
 	// mu guards the cluster and all of its members, connections and stores.
 	// Unexported methods require it to be held unless they acquire it
@@ -98,7 +106,14 @@ const minRetainedEntries = 5000
 // New returns a running cluster of n members. The seed determines the cluster's
 // random behavior, such as delays and the outcome of elections.
 func New(seed uint64, n int) *Cluster {
-	c := &Cluster{Version: "3.6.16", rng: rand.New(rand.NewPCG(seed, 1)), clusterID: 0xc1}
+	c := &Cluster{
+		Version:          "3.6.16",
+		MaxTxnOps:        defaultMaxTxnOps,
+		MaxResponseBytes: 8 << 20,
+		OnUnsafeTxn:      func(err error) { panic(err) },
+		rng:              rand.New(rand.NewPCG(seed, 1)),
+		clusterID:        0xc1,
+	}
 	var memberList []*pb.Member
 	for range n {
 		m := c.newMember()

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -22,8 +23,8 @@ type Conn struct {
 	onOpen func()
 	// onLost is called whenever the connection breaks.
 	onLost func()
-	// ignoresBlackhole is true for connections of clients other than Parallax.
-	ignoresBlackhole bool
+	// isClient is true for connections of clients other than Parallax.
+	isClient bool
 
 	// member is the member that the connection was last established to.
 	member *Member
@@ -53,7 +54,7 @@ func (c *Cluster) Connect(url string, onOpen, onLost func()) *Conn {
 func (c *Cluster) ConnectClient(url string) *Conn {
 	noop := func() {}
 	conn := c.Connect(url, noop, noop)
-	conn.ignoresBlackhole = true
+	conn.isClient = true
 	return conn
 }
 
@@ -145,7 +146,7 @@ type rpc struct {
 
 // Invoke performs a unary RPC. Simulated time passes while the request and the
 // response are in transit, during which the member may fail.
-func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
+func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if err := ctx.Err(); err != nil {
 		return status.FromContextError(err).Err()
 	}
@@ -165,6 +166,14 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 	bytesPerSecond := c.member.bytesPerSecond
 	c.cluster.mu.Unlock()
 
+	// Like gRPC, consult per-call credentials once the connection is chosen.
+	for _, opt := range opts {
+		if perCall, ok := opt.(grpc.PerRPCCredsCallOption); ok {
+			if _, err := perCall.Creds.GetRequestMetadata(ctx); err != nil {
+				return status.Error(codes.Internal, err.Error())
+			}
+		}
+	}
 	if err := r.sleepAndAwaitMember(requestDelay); err != nil {
 		return err
 	}
@@ -174,7 +183,22 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 	if bytesPerSecond > 0 {
 		responseDelay += time.Duration(proto.Size(reply.(proto.Message))) * time.Second / time.Duration(bytesPerSecond)
 	}
-	return r.sleepAndAwaitMember(responseDelay)
+	if err := r.sleepAndAwaitMember(responseDelay); err != nil {
+		return err
+	}
+	return c.checkResponseSize(method, reply)
+}
+
+// checkResponseSize returns gRPC's error for a response to one of Parallax's
+// reads that exceeds Cluster.MaxResponseBytes.
+func (c *Conn) checkResponseSize(method string, reply any) error {
+	if c.isClient || method != pb.KV_Range_FullMethodName && method != pb.KV_Txn_FullMethodName {
+		return nil
+	}
+	if size, limit := proto.Size(reply.(proto.Message)), c.cluster.MaxResponseBytes; size > limit {
+		return status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, limit)
+	}
+	return nil
 }
 
 // randomTransitTime returns the one-way network delay of a message to or from
@@ -206,7 +230,7 @@ func (r *rpc) sleepAndAwaitMember(d time.Duration) error {
 			m.advanceTo(now)
 		}
 		pauseEnded := m.pauseEnded
-		isUnresponsive := !m.isServing || m.isBlackholed && !r.conn.ignoresBlackhole
+		isUnresponsive := !m.isServing || m.isBlackholed && !r.conn.isClient
 		isDisconnected := m.exited != r.processExited || !m.isUp || r.conn.numBreaks != r.numBreaks
 		m.cluster.mu.Unlock()
 

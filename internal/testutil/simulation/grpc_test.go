@@ -234,11 +234,20 @@ func (c *tcpLikeClientConn) Close() error {
 }
 
 // beforeFirstReadOf arranges for f to be called once, just before the named
-// member handles a Range request that starts at key.
+// member handles a Range request that starts at key, or a batch that contains it.
 func (n *grpcNetwork) beforeFirstReadOf(memberName, key string, f func()) {
 	var once sync.Once
 	hook := func(m *Member, request any) {
-		if req, ok := request.(*pb.RangeRequest); ok && m.Name == memberName && string(req.GetKey()) == key {
+		var readsKey bool
+		switch req := request.(type) {
+		case *pb.RangeRequest:
+			readsKey = string(req.GetKey()) == key
+		case *pb.TxnRequest:
+			readsKey = slices.ContainsFunc(req.GetSuccess(), func(op *pb.RequestOp) bool {
+				return string(op.GetRequestRange().GetKey()) == key
+			})
+		}
+		if readsKey && m.Name == memberName {
 			once.Do(f)
 		}
 	}

@@ -119,6 +119,7 @@ func simulate(t *testing.T, seed uint64, numMembers int, run func(h *harness), c
 	synctest.Test(t, func(*testing.T) {
 		start := time.Now()
 		h := newHarness(seed, numMembers)
+		h.cluster.OnUnsafeTxn = func(err error) { t.Errorf("seed %d: %v", seed, err) }
 		for _, f := range configure {
 			f(h)
 		}

@@ -42,8 +42,11 @@ type Member struct {
 	bytesPerSecond int
 	// replicationLag is how long after its commit an entry reaches the member.
 	replicationLag time.Duration
-	// readErr, if not nil, is returned for every Range request.
+	// readErr, if not nil, is returned for every Range request and for every
+	// transaction from Parallax.
 	readErr error
+	// forbiddenKeys lists the keys that Parallax has no permission to read.
+	forbiddenKeys [][]byte
 	// servesStaleReads is true if linearizable reads do not wait for the member
 	// to catch up (etcd issue 20418).
 	servesStaleReads bool
@@ -446,8 +449,8 @@ func (m *Member) SetReplicationLag(d time.Duration) {
 	m.withCurrentState(func(time.Time) { m.replicationLag = d })
 }
 
-// FailReads makes every Range request to the member fail with err. A nil err
-// restores normal behavior.
+// FailReads makes every Range request to the member, and every transaction from
+// Parallax, fail with err. A nil err restores normal behavior.
 func (m *Member) FailReads(err error) {
 	m.withCurrentState(func(time.Time) { m.readErr = err })
 }

@@ -108,11 +108,33 @@ func (c *recordingConn) Invoke(ctx context.Context, method string, args, reply a
 		call.origin = after
 	}
 
-	c.auditor.observe(call)
+	for _, part := range call.splitBatch() {
+		c.auditor.observe(part)
+	}
 	c.recorder.mu.Lock()
 	defer c.recorder.mu.Unlock()
 	c.recorder.rpcs = append(c.recorder.rpcs, call)
 	return call.err
+}
+
+// splitBatch returns the Range RPCs that are equivalent to a successful
+// transaction. It returns any other RPC unchanged.
+func (r recordedRPC) splitBatch() []recordedRPC {
+	txn, ok := r.request.(*pb.TxnRequest)
+	if !ok || r.err != nil {
+		return []recordedRPC{r}
+	}
+	var parts []recordedRPC
+	resp := r.response.(*pb.TxnResponse)
+	for i, op := range resp.GetResponses() {
+		result := op.GetResponseRange()
+		part := r
+		part.method = pb.KV_Range_FullMethodName
+		part.request = txn.GetSuccess()[i].GetRequestRange()
+		part.response = &pb.RangeResponse{Header: resp.GetHeader(), Kvs: result.GetKvs(), Count: result.GetCount()}
+		parts = append(parts, part)
+	}
+	return parts
 }
 
 // countCalls returns the number of recorded RPCs with the given method.
@@ -191,6 +213,8 @@ func newMessages(method string) (request, response proto.Message) {
 		return &grpc_health_v1.HealthCheckRequest{}, &grpc_health_v1.HealthCheckResponse{}
 	case pb.KV_Range_FullMethodName:
 		return &pb.RangeRequest{}, &pb.RangeResponse{}
+	case pb.KV_Txn_FullMethodName:
+		return &pb.TxnRequest{}, &pb.TxnResponse{}
 	case pb.Maintenance_Status_FullMethodName:
 		return &pb.StatusRequest{}, &pb.StatusResponse{}
 	case pb.Cluster_MemberList_FullMethodName:

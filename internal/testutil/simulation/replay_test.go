@@ -74,7 +74,11 @@ func replay(rpcs []recordedRPC) []string {
 	// The checks need epochs that are unique across all URLs.
 	uniqueEpochs := map[string]uint64{}
 	rangesByRevision := map[int64][]recordedRPC{}
+	var unbatched []recordedRPC
 	for _, call := range rpcs {
+		unbatched = append(unbatched, call.splitBatch()...)
+	}
+	for _, call := range unbatched {
 		if call.err != nil || call.epoch == 0 {
 			continue
 		}

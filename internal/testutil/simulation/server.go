@@ -36,7 +36,13 @@ func (m *Member) appliedTerm() uint64 {
 
 // serve handles the request args and fills in reply.
 func (r *rpc) serve(method string, args, reply any) error {
-	if err := validateRequest(args); err != nil {
+	if txn, ok := args.(*pb.TxnRequest); ok && !r.conn.isClient {
+		if err := r.member.checkTxnIsSafe(txn); err != nil {
+			r.member.cluster.OnUnsafeTxn(err)
+			return status.Error(codes.Internal, err.Error())
+		}
+	}
+	if err := validateRequest(args, r.member.cluster.MaxTxnOps); err != nil {
 		return err
 	}
 
@@ -63,6 +69,9 @@ func (r *rpc) serve(method string, args, reply any) error {
 	case *pb.MemberListRequest:
 		return r.serveMemberList(req, reply.(*pb.MemberListResponse))
 	case *pb.TxnRequest:
+		if !r.conn.isClient {
+			return r.serveBatch(req, reply.(*pb.TxnResponse))
+		}
 		if isReadOnlyTxn(req) {
 			return r.serveReadOnlyTxn(req, reply.(*pb.TxnResponse))
 		}
@@ -166,8 +175,11 @@ func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 		err     error
 	)
 	m.withCurrentState(func(time.Time) {
-		crashes = len(m.crashKeys) > 0 &&
-			slices.ContainsFunc(m.store.keysInRange(req.GetKey(), req.GetRangeEnd()), m.isCrashKey)
+		if !r.conn.isClient && m.isForbidden(req) {
+			err = rpctypes.ErrGRPCPermissionDenied
+			return
+		}
+		crashes = m.crashesOn(req)
 		if crashes {
 			return
 		}
@@ -185,6 +197,11 @@ func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 		m.Kill()
 	}
 	return err
+}
+
+// crashesOn reports whether serving req makes the member exit.
+func (m *Member) crashesOn(req *pb.RangeRequest) bool {
+	return len(m.crashKeys) > 0 && slices.ContainsFunc(m.store.keysInRange(req.GetKey(), req.GetRangeEnd()), m.isCrashKey)
 }
 
 // isCrashKey reports whether reading k makes the member exit.

@@ -8,13 +8,13 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// maxTxnOps is etcd's default limit on the number of operations in one branch
-// of a transaction.
-const maxTxnOps = 128
+// defaultMaxTxnOps is etcd's default limit on the number of operations in one
+// branch of a transaction.
+const defaultMaxTxnOps = 128
 
 // validateRequest performs the checks that etcd makes before it processes a
 // request. A request that fails them never reaches the log.
-func validateRequest(request any) error {
+func validateRequest(request any, maxTxnOps int) error {
 	switch r := request.(type) {
 	case *pb.RangeRequest:
 		if len(r.GetKey()) == 0 {
@@ -62,11 +62,11 @@ func validateTxn(r *pb.TxnRequest, opLimit int) error {
 		var err error
 		switch {
 		case op.GetRequestRange() != nil:
-			err = validateRequest(op.GetRequestRange())
+			err = validateRequest(op.GetRequestRange(), opLimit)
 		case op.GetRequestPut() != nil:
-			err = validateRequest(op.GetRequestPut())
+			err = validateRequest(op.GetRequestPut(), opLimit)
 		case op.GetRequestDeleteRange() != nil:
-			err = validateRequest(op.GetRequestDeleteRange())
+			err = validateRequest(op.GetRequestDeleteRange(), opLimit)
 		case op.GetRequestTxn() != nil:
 			err = validateTxn(op.GetRequestTxn(), opLimit-n)
 		default:
