@@ -9,6 +9,9 @@ type Monitoring struct {
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScan `json:"full_scan,omitempty"`
+	// RecentWrites says how many recent client writes were verified. It is absent
+	// if the consistency checks are disabled.
+	RecentWrites *RecentWrites `json:"recent_writes,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic Traffic `json:"traffic"`
 	// DivergenceLog says in a sentence where the divergence log is stored.
@@ -41,6 +44,23 @@ type FullScan struct {
 	VerifiedSince Time `json:"verified_since,omitzero"`
 	// SkippedRanges lists up to 100 key ranges that could not be compared.
 	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
+}
+
+// RecentWrites counts the gRPC write requests that an instance relayed recently.
+// A request counts once, however many keys it writes. The last few seconds are
+// left out, because those requests are usually still being checked.
+type RecentWrites struct {
+	// WindowSeconds is the length of the period that the counts cover.
+	WindowSeconds int64 `json:"window_seconds"`
+	// Observed is the number of Put, DeleteRange and Txn requests, except those
+	// that were sampled and found to have changed nothing. It is 0 on an observer.
+	Observed int64 `json:"observed"`
+	// Verified is the number of those requests for which all members were compared
+	// and agreed on every written key. It never exceeds the number observed.
+	Verified int64 `json:"verified"`
+	// Message states in a sentence which share of the writes was verified, or why
+	// there is no such share.
+	Message string `json:"message"`
 }
 
 // Traffic counts client requests, and the comparisons that they triggered.

@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -46,6 +47,8 @@ type Checks struct {
 	// QuarantinedRanges describes each key range that is not read because reading
 	// it may crash a member.
 	QuarantinedRanges []string
+	// Writes counts the recent client writes, and those that were verified.
+	Writes sampler.WriteCoverage
 
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
@@ -69,6 +72,7 @@ func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, 
 		Alarms:            d.Alarms(),
 		Coverage:          d.RuleCoverage(),
 		QuarantinedRanges: d.Quarantine().Describe(quoteRange),
+		Writes:            d.Sampler().WriteCoverage(),
 		ScanInterval:      scanInterval,
 		Scan:              d.ScrubStatus(),
 	}
@@ -102,6 +106,7 @@ func Complete(r *report.Report, obs Observation) {
 		addAlarms(r, obs.Checks.Alarms)
 		addCheckProblems(r, obs.Checks)
 		addFullScan(r, obs.Checks)
+		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Checks.Writes)
 	}
 
 	switch r.Status {

@@ -28,6 +28,9 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 		if m.FullScan != nil {
 			opts.Details = append(opts.Details, describeFullScan(m.FullScan))
 		}
+		if m.RecentWrites != nil {
+			opts.Details = append(opts.Details, m.RecentWrites.Message)
+		}
 		if verbose {
 			opts.Details = append(opts.Details, describeConfiguration(m)...)
 		}

@@ -116,6 +116,7 @@ function describeLastScan(scan, now) {
 function renderMonitoring({ monitoring, time: now }) {
   const { full_scan: scan, traffic } = monitoring;
   setText(byId('last-scan'), describeLastScan(scan, now));
+  setText(byId('recent-writes'), monitoring.recent_writes?.message ?? '');
 
   setChildren(byId('coverage'), monitoring.coverage.map((line) => element('li', {}, line)));
 
