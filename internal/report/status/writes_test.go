@@ -26,7 +26,8 @@ func TestWriteText_StatesShareOfVerifiedWrites(t *testing.T) {
 		f.Mode = tt.mode
 		f.Checks.Writes = sampler.WriteCoverage{Window: 5 * time.Minute, Observed: tt.observed, Verified: tt.verified}
 		r := f.complete(t)
-		if w := r.Monitoring.RecentWrites; w.Observed != tt.observed || w.Verified != tt.verified || w.WindowSeconds != 300 {
+		w := r.Monitoring.RecentWrites
+		if w.Observed != tt.observed || w.Verified != tt.verified || w.WindowSeconds != 300 {
 			t.Errorf("RecentWrites = %+v, want %d of %d in 300 seconds", w, tt.verified, tt.observed)
 		}
 		var text strings.Builder
