@@ -10,9 +10,16 @@ help-lab:
 ##@ With real etcd members
 
 .PHONY: bench
-bench: ## Measure the overhead of Parallax and of other proxies (10
-## minutes). For more options: cd e2e && go run ./bench -h
-	cd e2e && $(GO) build -o bin/bench ./bench && exec bin/bench -rounds 4 -measured 4s -rows relay,gateway,grpc-proxy,parallax-off,parallax -workloads get,put,list-500
+bench: ## Measure the overhead of Parallax and of other proxies, and
+## how many writes Parallax verifies (10 minutes). BEFORE adds an
+## older binary. SECTIONS selects among overhead, throughput,
+## coverage and quiet. More options: cd e2e && go run ./bench -h
+## Example options: BEFORE=/tmp/parallax SECTIONS=quiet ROUNDS=10
+	-$(if $(findstring overhead,$(or $(SECTIONS),overhead)),command -v haproxy || e2e/bench/unpack-haproxy e2e/bin/haproxy)
+	cd e2e && $(GO) build -o bin/bench ./bench && PATH="$$PATH:$$PWD/bin/haproxy" exec bin/bench \
+		-rounds $(or $(ROUNDS),4) -measured $(or $(MEASURED),1s) -sections '$(SECTIONS)' -before '$(abspath $(BEFORE))' \
+		-baseline gateway -rows relay,gateway,haproxy,grpc-proxy,parallax-off,parallax-paused,parallax \
+		-workloads get,put,list-500,watch-1000
 
 .PHONY: track-record
 track-record: ## Reproduce real etcd bugs, and check that Parallax detects

@@ -30,23 +30,22 @@ type benchmark struct {
 	rounds          int
 	measureDuration time.Duration // the base duration of one measurement; some workloads use a multiple
 	quick           bool          // minimize the work, because the run is only a smoke test
-	proxies         []proxyConfig
-	workloads       []workload
+	sections        []*section
 
 	parallaxPath  string // the path of the Parallax binary
 	etcdPath      string // the path of the etcd binary
+	haproxyPath   string // the path of the HAProxy binary
 	tempDir       string
 	cluster       *cluster.Cluster
 	leaderAddress string // the host:port of the etcd leader, to which all proxies forward
 	proxyIP       string // the loopback address on which the proxies listen
 	lastProxyPort int    // the port that nextListenAddress returned last
 
-	results resultTable
-	out     io.Writer                        // receives the results table
-	logf    func(format string, args ...any) // receives progress messages
+	out  io.Writer                        // receives the results tables
+	logf func(format string, args ...any) // receives progress messages
 }
 
-// run starts a cluster, measures all rounds, prints the results and cleans up.
+// run starts a cluster, measures and prints each section, and cleans up.
 func (b *benchmark) run(ctx context.Context) (err error) {
 	b.etcdPath, err = binary.Etcd(ctx, binary.Etcd36)
 	if err != nil {
@@ -78,14 +77,34 @@ func (b *benchmark) run(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, b.cluster.Close()) }()
 
+	if err := b.printEnvironment(); err != nil {
+		return err
+	}
+	for _, s := range b.sections {
+		if err := b.runSection(ctx, s); err != nil {
+			return errors.Join(context.Cause(ctx), fmt.Errorf("section %s: %w", s, err))
+		}
+	}
+	return nil
+}
+
+// runSection measures all rounds of a section and prints its table.
+func (b *benchmark) runSection(ctx context.Context, s *section) error {
+	if s.prepare != nil {
+		if err := s.prepare(b, ctx); err != nil {
+			return err
+		}
+	}
+	results := make(resultTable)
 	for round := range b.rounds {
 		start := time.Now()
-		if err := b.runRound(ctx); err != nil {
-			return errors.Join(context.Cause(ctx), err)
+		if err := b.runRound(ctx, s, results); err != nil {
+			return err
 		}
-		b.logf("round %d of %d took %v", round+1, b.rounds, time.Since(start).Round(time.Second))
+		b.logf("%s: round %d of %d took %v", s, round+1, b.rounds, time.Since(start).Round(time.Second))
 	}
-	return b.printResults()
+	_, err := io.WriteString(b.out, results.format(s))
+	return err
 }
 
 // nextListenAddress returns a host:port for a proxy to listen on. Every call
@@ -120,7 +139,7 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 	if err != nil {
 		return errors.Join(err, b.cluster.Close())
 	}
-	for _, keys := range []load.KeySet{getPutKeys, listKeys, b.bulkKeys()} {
+	for _, keys := range []load.KeySet{divergentKeys, getPutKeys, listKeys, b.bulkKeys()} {
 		if err := keys.Populate(ctx, b.cluster.Client()); err != nil {
 			return errors.Join(err, b.cluster.Close())
 		}
@@ -132,7 +151,7 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 // runRound measures each workload once on each proxy. The proxies are measured
 // back to back and in random order, so that background activity on the host
 // affects all of them equally.
-func (b *benchmark) runRound(ctx context.Context) error {
+func (b *benchmark) runRound(ctx context.Context, s *section, results resultTable) error {
 	// Compact away the history of the previous round, and wait for that to
 	// finish. A compaction during a measurement would slow the members down.
 	client := b.cluster.Client()
@@ -144,23 +163,29 @@ func (b *benchmark) runRound(ctx context.Context) error {
 		return err
 	}
 
-	for _, w := range b.workloads {
-		for _, i := range rand.Perm(len(b.proxies)) {
-			if err := b.measure(ctx, b.proxies[i], w); err != nil {
-				return fmt.Errorf("%s, %s: %w", b.proxies[i], w, err)
+	for _, w := range s.workloads {
+		for _, i := range rand.Perm(len(s.proxies)) {
+			cfg := s.proxies[i]
+			values, err := b.measure(ctx, cfg, w)
+			if err != nil {
+				return fmt.Errorf("%s, %s: %w", cfg, w, err)
+			}
+			for figure, value := range values {
+				cell := tableCell{proxy: cfg.name, figure: figure}
+				results[cell] = append(results[cell], value)
 			}
 		}
 	}
 	return nil
 }
 
-// measure runs one workload on one proxy and records the result. It starts a
+// measure runs one workload on one proxy and returns the results. It starts a
 // new proxy process every time, because comparisons that Parallax queued during
 // one workload would otherwise be charged to the next.
-func (b *benchmark) measure(ctx context.Context, cfg proxyConfig, w workload) (err error) {
+func (b *benchmark) measure(ctx context.Context, cfg proxyConfig, w workload) (_ figures, err error) {
 	p, err := b.startProxy(ctx, cfg)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer func() { err = errors.Join(err, p.clients.Close(), p.stop()) }()
 	if cfg.name == backgroundReadersName {
@@ -168,10 +193,8 @@ func (b *benchmark) measure(ctx context.Context, cfg proxyConfig, w workload) (e
 		defer stopReaders()
 	}
 
-	value, err := w.measure(ctx, b, p)
-	cell := tableCell{proxy: cfg.name, workload: w.name}
-	b.results[cell] = append(b.results[cell], value)
-	return errors.Join(err, p.checkRunning())
+	values, err := w.measure(ctx, b, p)
+	return values, errors.Join(err, p.checkRunning())
 }
 
 // startBackgroundReaders starts ordinary etcd clients that read 4 MiB per

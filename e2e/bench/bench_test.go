@@ -24,6 +24,7 @@ func TestMain(m *testing.M) {
 // This smoke test runs each workload once on each proxy, to check that the
 // benchmark still works. It does not check the measured values.
 func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
+	t.Setenv("CI", "") // CI does not install HAProxy, so allow that row to be skipped
 	b, err := parseFlags([]string{"-quick", "-rounds=1"})
 	if err != nil {
 		t.Fatal(err)
@@ -35,9 +36,20 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, cfg := range b.proxies {
-		if strings.Count(output.String(), "\n| "+cfg.title+" |") != 1 {
-			t.Errorf("the table does not have exactly one row for %s:\n%s", cfg.name, &output)
+	tables := strings.Split(output.String(), "\nSection ")[1:]
+	if len(tables) != len(b.sections) {
+		t.Fatalf("got %d tables, want %d:\n%s", len(tables), len(b.sections), &output)
+	}
+	for i, s := range b.sections {
+		for _, cfg := range s.proxies {
+			if strings.Count(tables[i], "\n| "+cfg.title+" |") != 1 {
+				t.Errorf("the table does not have exactly one row for %s:\n%s", cfg.name, tables[i])
+			}
+		}
+		// A figure is absent if, for example, a metric has been renamed.
+		_, row, _ := strings.Cut(tables[i], "\n| "+s.proxies[s.proxyIndex(parallaxName)].title+" |")
+		if row, _, _ = strings.Cut(row, "\n"); strings.Contains(row, "n/a") {
+			t.Errorf("a figure for Parallax is absent:\n%s", tables[i])
 		}
 	}
 	if _, err := os.Stat(b.tempDir); err == nil {
@@ -48,8 +60,8 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 // The ratio to the baseline is computed within each round, so it is not
 // affected by a host that gets slower from one round to the next.
 func TestResultTable_ComputesRatiosPerRound(t *testing.T) {
-	baselineCell := tableCell{proxy: baselineName, workload: "get"}
-	parallaxCell := tableCell{proxy: "parallax", workload: "get"}
+	baselineCell := tableCell{proxy: relayName, figure: "get"}
+	parallaxCell := tableCell{proxy: "parallax", figure: "get"}
 	results := make(resultTable)
 	for round := range 15 {
 		slowdown := float64(round + 1)
@@ -57,7 +69,39 @@ func TestResultTable_ComputesRatiosPerRound(t *testing.T) {
 		results[parallaxCell] = append(results[parallaxCell], 11.8*slowdown)
 	}
 
-	if got, want := results.formatCell(parallaxCell), "94 (1.18)"; got != want {
+	if got, want := results.formatCell(parallaxName, relayName, column{figure: "get"}), "94.4 (1.18)"; got != want {
 		t.Errorf("formatCell() = %q, want %q", got, want)
+	}
+}
+
+func TestResultTable_SubtractsRunWithoutShadow(t *testing.T) {
+	results := resultTable{
+		{proxy: shadowOffName, figure: membersCPU}:              {100, 200, 300},
+		{proxy: parallaxName, figure: membersCPU}:               {110, 210, 310},
+		{proxy: parallaxName + olderSuffix, figure: membersCPU}: {140, 240, 340},
+	}
+	got := results.formatCell(parallaxName, parallaxName+olderSuffix, column{figure: membersCPU, isExtra: true})
+	if want := "10.0 (0.25)"; got != want {
+		t.Errorf("formatCell() = %q, want %q", got, want)
+	}
+}
+
+func TestParseFlags_SkipsMissingHAProxyExceptInCI(t *testing.T) {
+	args := []string{"-haproxy=/nonexistent", "-sections=overhead"}
+	t.Setenv("CI", "")
+	b, err := parseFlags(args)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if s := b.sections[0]; s.proxyIndex(haproxyName) >= 0 || s.note == "" {
+		t.Errorf("got rows %v and note %q, want a note instead of the row", s.proxies, s.note)
+	}
+
+	t.Setenv("CI", "true")
+	if _, err := parseFlags(args); err == nil {
+		t.Error("parseFlags() succeeded in CI, although the selected row cannot run")
+	}
+	if _, err := parseFlags(append(args, "-rows=gateway")); err != nil {
+		t.Errorf("parseFlags() without the row: %v", err)
 	}
 }

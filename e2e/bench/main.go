@@ -1,11 +1,10 @@
-// Command bench measures the overhead of Parallax, and compares it in the same
-// run with that of a plain TCP relay and of etcd's own proxies. "make bench"
-// runs it.
+// Command bench measures the overhead of Parallax and how many writes it
+// verifies. In the same run, it compares Parallax with other proxies and,
+// optionally, with an older Parallax binary. "make bench" runs it.
 //
-// It prints a Markdown table to stdout, with one row per proxy configuration
-// and one column per workload, and its progress to stderr. A round measures
-// every cell once, and the table shows the median of all rounds. The plain TCP
-// relay is the baseline for the ratios in the table.
+// It prints one Markdown table per section to stdout, with one row per proxy
+// configuration, and its progress to stderr. A round measures every cell of a
+// table once, and the table shows the median of all rounds.
 //
 // The exit status only indicates whether the benchmark ran. No thresholds are
 // applied to the results.
@@ -41,17 +40,24 @@ func main() {
 // parseFlags returns a benchmark that is configured by the command-line
 // arguments.
 func parseFlags(args []string) (*benchmark, error) {
-	b := &benchmark{results: make(resultTable), out: os.Stdout, logf: command.Logf}
+	b := &benchmark{out: os.Stdout, logf: command.Logf}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.IntVar(&b.rounds, "rounds", 15, "number of times to repeat each measurement")
 	flags.DurationVar(&b.measureDuration, "measured", 500*time.Millisecond,
 		"duration of one measurement of the get and put workloads; the others use a multiple")
 	flags.BoolVar(&b.quick, "quick", false, "take minimal measurements, only to check that the benchmark works")
-	olderParallaxPath := flags.String("before", "", "`path` of another Parallax binary to measure in an extra row")
+	olderParallaxPath := flags.String("before", "", "`path` of another Parallax binary to measure in extra rows")
+	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
+	sectionFilter := flags.String("sections", "",
+		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " "))
+	baseline := flags.String("baseline", relayName,
+		"`name` of the proxy that the overhead section compares the others with")
 	proxyFilter := flags.String("rows", "",
-		"measure only the proxies with these `names`: "+strings.Join(namesOf(allProxyConfigs), " "))
+		"in the overhead section, measure only the proxies with these `names`: "+
+			strings.Join(namesOf(allProxyConfigs), " "))
 	workloadFilter := flags.String("workloads", "",
-		"run only the workloads with these `names`: "+strings.Join(namesOf(allWorkloads), " "))
+		"in the overhead section, run only the workloads with these `names`: "+
+			strings.Join(namesOf(allWorkloads), " "))
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
@@ -62,24 +68,27 @@ func parseFlags(args []string) (*benchmark, error) {
 		b.measureDuration = 10 * time.Millisecond
 	}
 
-	var proxiesErr, workloadsErr error
-	b.proxies, proxiesErr = selectByName(allProxyConfigs, *proxyFilter)
-	b.workloads, workloadsErr = selectByName(allWorkloads, *workloadFilter)
-	if *olderParallaxPath != "" {
-		b.proxies = append(b.proxies, proxyConfig{
-			name:  "parallax-before",
-			title: "**Parallax** before, as it comes",
-			command: func(b *benchmark, p *runningProxy) (string, []string) {
-				_, args := parallaxCommand(disableScrubFlag)(b, p)
-				return *olderParallaxPath, args
-			},
-		})
+	proxies, proxiesErr := selectByName(allProxyConfigs, *proxyFilter)
+	_, baselineErr := selectByName(allProxyConfigs, *baseline)
+	workloads, workloadsErr := selectByName(allWorkloads, *workloadFilter)
+	sections, sectionsErr := selectByName(newSections(proxies, workloads, *baseline), *sectionFilter)
+	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr); err != nil {
+		return nil, err
 	}
-	return b, errors.Join(proxiesErr, workloadsErr)
+	for _, s := range sections {
+		if err := s.skipHAProxyIfMissing(b.haproxyPath); err != nil {
+			return nil, err
+		}
+		if *olderParallaxPath != "" {
+			s.addOlderParallax(*olderParallaxPath)
+		}
+	}
+	b.sections = sections
+	return b, nil
 }
 
-// namesOf returns the names by which flags refer to the given proxies or
-// workloads.
+// namesOf returns the names by which flags refer to the given sections, proxies
+// or workloads.
 func namesOf[T fmt.Stringer](items []T) []string {
 	var names []string
 	for _, item := range items {

@@ -32,9 +32,18 @@ type proxyConfig struct {
 func (c proxyConfig) String() string { return c.name }
 
 const (
-	// baselineName is the name of the plain TCP relay that the other proxies
-	// are compared with. It does only the work that every proxy has to do.
-	baselineName = "relay"
+	// relayName is the name of the plain TCP relay, which does only the work
+	// that every proxy has to do.
+	relayName = "relay"
+
+	haproxyName   = "haproxy"
+	parallaxName  = "parallax"
+	shadowOffName = "parallax-off"
+	pausedName    = "parallax-paused"
+
+	// olderSuffix is appended to the name of a row to form the name of the same
+	// row for the binary in the -before flag.
+	olderSuffix = "-before"
 
 	// backgroundReadersName is the name of the control for the "parallax-scrub"
 	// row. Parallax's background scan is off, and ordinary clients read from
@@ -53,15 +62,23 @@ const (
 	connectionsPerProxy = 4
 )
 
-// allProxyConfigs lists the proxies in the order in which the results table
-// shows them.
+var (
+	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
+
+	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax** as it comes", parallaxCommand(disableScrubFlag)}
+)
+
+// allProxyConfigs lists the proxies of the overhead section in the order in
+// which its table shows them.
 var allProxyConfigs = []proxyConfig{
-	{baselineName, "blind Go relay (`io.Copy`)", tcpRelayCommand},
+	{relayName, "blind Go relay (`io.Copy`)", tcpRelayCommand},
 	{"relay-again", "the same once more: the noise", tcpRelayCommand},
 	{"gateway", "`etcd gateway`", etcdGatewayCommand},
+	{haproxyName, "HAProxy in TCP mode", haproxyCommand},
 	{"grpc-proxy", "`etcd grpc-proxy`", etcdGRPCProxyCommand},
-	{"parallax-off", "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")},
-	{"parallax", "**Parallax** as it comes", parallaxCommand(disableScrubFlag)},
+	shadowOffConfig,
+	{pausedName, "**Parallax**, reads paused, tap on", pausedParallaxCommand},
+	defaultParallaxConfig,
 	{"parallax-scrub", "**Parallax**, scrub at its full rate", parallaxCommand("--scrub-interval=1s")},
 	{
 		backgroundReadersName,
@@ -92,18 +109,42 @@ func etcdGRPCProxyCommand(b *benchmark, p *runningProxy) (string, []string) {
 	}
 }
 
+// haproxyCommand runs HAProxy in the foreground. HAProxy reads its
+// configuration only from files, so a shell passes it on standard input and
+// then replaces itself with HAProxy.
+func haproxyCommand(b *benchmark, p *runningProxy) (string, []string) {
+	const script = `exec "$0" -db -f /dev/stdin <<EOF
+global
+  maxconn 100
+listen etcd
+  mode tcp
+  timeout connect 5s
+  timeout client 1h
+  timeout server 1h
+  bind $1
+  server leader $2
+EOF`
+	return "/bin/sh", []string{"-c", script, b.haproxyPath, p.listenAddress, b.leaderAddress}
+}
+
+// pausedParallaxCommand runs Parallax with the shadow's reads paused. Any
+// existing file serves as the pause file.
+func pausedParallaxCommand(b *benchmark, p *runningProxy) (string, []string) {
+	return parallaxCommand(disableScrubFlag, "--shadow-pause-file="+p.logPath())(b, p)
+}
+
 // parallaxCommand returns a function that builds the command line of
-// "parallax serve" with one additional flag.
-func parallaxCommand(extraFlag string) func(*benchmark, *runningProxy) (string, []string) {
+// "parallax serve" with additional flags.
+func parallaxCommand(extraFlags ...string) func(*benchmark, *runningProxy) (string, []string) {
 	return func(b *benchmark, p *runningProxy) (string, []string) {
-		return b.parallaxPath, []string{
+		p.adminURL = "http://" + b.nextListenAddress()
+		return b.parallaxPath, append([]string{
 			"serve",
 			"--listen-client-urls=http://" + p.listenAddress,
 			"--endpoints=http://" + b.leaderAddress,
-			"--listen-admin-urls=http://" + b.nextListenAddress(),
+			"--listen-admin-urls=" + p.adminURL,
 			"--log-level=warn",
-			extraFlag,
-		}
+		}, extraFlags...)
 	}
 }
 
@@ -111,6 +152,8 @@ func parallaxCommand(extraFlag string) func(*benchmark, *runningProxy) (string, 
 type runningProxy struct {
 	*process.Process
 	listenAddress string
+	adminURL      string // empty unless the proxy is Parallax
+	isOlderBinary bool   // the proxy is the binary in the -before flag
 	dir           string // contains the proxy's log and any data files
 	clients       load.Clients
 }

@@ -13,18 +13,33 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/load"
 )
 
-// A workload is a request pattern to measure. It forms one column of the
-// results table.
+// A workload is a request pattern to measure.
 type workload struct {
 	name    string // identifies the workload in the -workloads flag
-	title   string // the column heading in the results table
-	measure measureFunc
+	columns []column
+	measure func(context.Context, *benchmark, *runningProxy) (figures, error)
 }
 
+// figures holds the results of running a workload once, by the names that
+// columns refer to. A figure that does not apply to the proxy is absent.
+type figures map[string]float64
+
 // A measureFunc runs a workload through a proxy and returns the measured value.
-// Unless the workload's title names another unit, that is the proxy's CPU time
+// Unless the column's title names another unit, that is the proxy's CPU time
 // per request in microseconds.
 type measureFunc func(context.Context, *benchmark, *runningProxy) (float64, error)
+
+// singleColumnWorkload returns a workload that yields one figure.
+func singleColumnWorkload(name, title string, measure measureFunc) workload {
+	return workload{
+		name:    name,
+		columns: []column{{figure: name, title: title}},
+		measure: func(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+			value, err := measure(ctx, b, p)
+			return figures{name: value}, err
+		},
+	}
+}
 
 // String returns the name that identifies the workload in flags and error
 // messages.
@@ -49,13 +64,14 @@ func (b *benchmark) bulkKeys() load.KeySet {
 	return load.KeySet{Prefix: "/bench/large/", Count: 10_000, ValueSize: 10 << 10}
 }
 
-// allWorkloads lists the workloads in the order in which the results table
-// shows them.
+// allWorkloads lists the workloads of the overhead section in the order in
+// which its table shows them.
 var allWorkloads = []workload{
-	{"get", "get 1 KiB", measureCPUPerRequest(32, 1, randomGetOp)},
-	{"put", "put 1 KiB", measureCPUPerRequest(32, 1, randomPutOp)},
-	{"list-500", "list 500 × 1 KiB", measureCPUPerRequest(8, 1.5, listAllOp)},
-	{"p99", "txn p99, ms", measureP99UpdateLatency},
+	singleColumnWorkload("get", "get 1 KiB", measureCPUPerRequest(32, 1, randomGetOp)),
+	singleColumnWorkload("put", "put 1 KiB", measureCPUPerRequest(32, 1, randomPutOp)),
+	singleColumnWorkload("list-500", "list 500 × 1 KiB", measureCPUPerRequest(8, 1.5, listAllOp)),
+	singleColumnWorkload("watch-1000", "1,000 watches, per event of 1 KiB", measureCPUPerWatchEvent),
+	singleColumnWorkload("p99", "txn p99, ms", measureP99UpdateLatency),
 }
 
 func randomGetOp(int) clientv3.Op { return clientv3.OpGet(getPutKeys.RandomKey()) }
@@ -124,6 +140,51 @@ func (p *runningProxy) runClosedLoop(
 	}
 	err := group.Wait()
 	return int(completed.Load()), err
+}
+
+// measureCPUPerWatchEvent returns the proxy's CPU time per delivered event, in
+// microseconds, while 1,000 watches follow one key. The key is written again as
+// soon as every watch has received the previous event, for the duration in the
+// -measured flag.
+func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy) (float64, error) {
+	ctx, cancel := context.WithTimeout(ctx, b.measureDuration+load.RequestTimeout)
+	defer cancel()
+	watches := make([]clientv3.WatchChan, 1000)
+	if b.quick {
+		watches = watches[:10]
+	}
+	receiveFromAll := func() error {
+		for _, watch := range watches {
+			if resp, ok := <-watch; !ok || resp.Err() != nil {
+				return errors.Join(errors.New("a watch ended"), resp.Err(), ctx.Err())
+			}
+		}
+		return nil
+	}
+
+	key := getPutKeys.Key(0)
+	for i := range watches {
+		watches[i] = p.clients[i%len(p.clients)].Watch(ctx, key, clientv3.WithCreatedNotify())
+	}
+	if err := receiveFromAll(); err != nil {
+		return 0, err
+	}
+
+	cpuBefore, err := osstat.CPU(p.PID())
+	if err != nil {
+		return 0, err
+	}
+	numPuts := 0
+	for end := time.Now().Add(b.measureDuration); numPuts == 0 || time.Now().Before(end); numPuts++ {
+		if _, err := p.clients[0].Put(ctx, key, getPutKeys.Value(numPuts)); err != nil {
+			return 0, err
+		}
+		if err := receiveFromAll(); err != nil {
+			return 0, err
+		}
+	}
+	cpuAfter, err := osstat.CPU(p.PID())
+	return float64((cpuAfter - cpuBefore).Microseconds()) / float64(numPuts*len(watches)), err
 }
 
 // measureP99UpdateLatency returns the 99th percentile latency of update
