@@ -73,7 +73,13 @@ func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 		// The reads were canceled, so their errors are not the members' fault.
 		return
 	}
+	c.recordTaskResult(task, view, res, startedAt)
+}
 
+// recordTaskResult reports the result of a check that started at startedAt to
+// the metrics and the incident tracker.
+func (c *sampledChecker) recordTaskResult(task *sampler.Task, view *cluster.View, res kvcheck.Result,
+	startedAt time.Time) {
 	c.metrics.observeCheck(task.Trigger, res, time.Since(task.ObservedAt))
 	if res.Verdict != verify.Divergent && shouldDefer(task, res) {
 		c.deferredTasks.Add(string(task.Key), &deferredTask{Task: task})
@@ -280,6 +286,15 @@ func (t *lagTracker) selectAwaited(members []*cluster.Member, retryInterval time
 	}
 	t.lastAwaitedAt = updated
 	return ids
+}
+
+// isLagging reports whether the member exceeded the lag timeout in the latest
+// check that waited for it.
+func (t *lagTracker) isLagging(id quorum.MemberID) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	_, isLagging := t.lastAwaitedAt[id]
+	return isLagging
 }
 
 // recordOutcome records which of the members that a check waited for were still

@@ -6,7 +6,8 @@
 //
 //   - The sampled checks compare the keys that clients use. Package sampler
 //     turns client calls into tasks, each of which is a key range to compare.
-//     Running one task to its verdict is called a check.
+//     Running one task to its verdict is called a check. Tasks for single
+//     keys are first compared in batches, with one request to each member.
 //   - The scrubber (package scrub) repeatedly scans all keys.
 //   - The monitor (package monitor) polls revisions, leases and member lists.
 //

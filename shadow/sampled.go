@@ -124,6 +124,7 @@ func (c *sampledChecker) run(ctx context.Context) error {
 		interval := cmp.Or(c.recheckInterval, defaultRecheckInterval)
 		runPeriodically(ctx, c.guard, interval, func() { c.recheckDivergentKeys(ctx) })
 	})
+	wg.Go(func() { c.runBatches(ctx) })
 
 	for {
 		// Acquire the slot first, so that the task is as recent as possible when

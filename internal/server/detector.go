@@ -21,8 +21,8 @@ func (s *server) newDetector() *shadow.Detector {
 }
 
 // meanBytesPerRead is the average response size that the byte rate limit of the
-// sampled checks allows for: 1 MiB per 50 reads.
-const meanBytesPerRead = (1 << 20) / 50.0
+// sampled checks allows for: 2 MiB per 50 reads.
+const meanBytesPerRead = (2 << 20) / 50.0
 
 // detectorLimits returns the read rate limits that cfg specifies.
 func detectorLimits(cfg *config.Config) shadow.Limits {

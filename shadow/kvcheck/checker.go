@@ -71,7 +71,7 @@ type Metrics interface {
 	// ObserveRequest is called with the outcome of every RPC that was sent.
 	ObserveRequest(memberID quorum.MemberID, status ReadStatus)
 	// ObserveResponse is called with the size of every response to a Range
-	// request.
+	// request or a batch.
 	ObserveResponse(memberID quorum.MemberID, bytes int)
 }
 
@@ -262,27 +262,18 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		req.Limit = 0
 	}
 
-	resp.Status = c.sendWhenAllowed(ctx, m, &req.Range, req.IgnoreBackoff, func(ctx context.Context) ReadStatus {
+	resp.Status = c.sendWhenAllowed(ctx, m, keySet{req.Range}, req.IgnoreBackoff, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange
 		if req.KeysOnly {
 			read = m.PinnedRangeKeysOnly
 		}
 		raw := read(ctx, req.Key, req.End, req.Revision, req.Limit)
 		status := classifyResponse(raw)
-
-		if status == ResourceExhausted {
-			// The number of bytes received is unknown, so assume the maximum.
-			raw.Bytes = cluster.MaxResponseBytes
-		}
-		c.throttleFor(m.ID).chargeBytes(raw.Bytes)
-		if c.Metrics != nil {
-			c.Metrics.ObserveResponse(m.ID, raw.Bytes)
-		}
+		resp.Bytes = c.chargeResponse(m, status, raw.Bytes)
 		if raw.ConnLost {
 			c.Quarantine.recordInterruption(m, req.Range)
 		}
 		resp.Epoch = raw.Epoch
-		resp.Bytes = raw.Bytes
 
 		switch {
 		case status != OK:
@@ -292,9 +283,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		case atIndex.Revision > 0 && atIndex.Epoch != raw.Epoch:
 			return EpochChanged
 		}
-		records := raw.Body.GetKvs()
-		resp.KVs, resp.AmbiguousKeys = normalizeKVs(req.Range, KVsFromProto(records))
-		resp.Count = raw.Body.GetCount() - int64(len(records)-len(resp.KVs))
+		resp.setRecords(raw.Body, req.Range)
 		return OK
 	})
 
@@ -308,12 +297,26 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	return resp
 }
 
+// chargeResponse counts a response of the given size toward m's byte limit and
+// the metrics, and returns the number of bytes that it counted.
+func (c *Checker) chargeResponse(m *cluster.Member, status ReadStatus, bytes int) int {
+	if status == ResourceExhausted {
+		// The number of bytes received is unknown, so assume the maximum.
+		bytes = cluster.MaxResponseBytes
+	}
+	c.throttleFor(m.ID).chargeBytes(bytes)
+	if c.Metrics != nil {
+		c.Metrics.ObserveResponse(m.ID, bytes)
+	}
+	return bytes
+}
+
 // refusalReason returns OK if a request may be sent to a member now, and
 // otherwise the reason why it may not. keys is nil if the request reads no
 // keys.
-func (c *Checker) refusalReason(t *throttle, keys *Range, ignoreBackoff bool) ReadStatus {
+func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) ReadStatus {
 	if keys != nil {
-		if status := c.Quarantine.refusalReason(*keys); status != OK {
+		if status := c.Quarantine.refusalReason(keys...); status != OK {
 			return status
 		}
 	}
@@ -330,7 +333,7 @@ func (c *Checker) refusalReason(t *throttle, keys *Range, ignoreBackoff bool) Re
 // allows it, no other member is reading any of keys, and no other request to m
 // is in flight. keys is nil if the request reads no keys. Waiting takes time,
 // so the request has to be admitted both before and after.
-func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys *Range, ignoreBackoff bool,
+func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
@@ -343,7 +346,7 @@ func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys *
 
 	if keys != nil {
 		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.reserve(reserveCtx, m.ID, *keys)
+		releaseKeys, err := c.Quarantine.reserve(reserveCtx, m.ID, keys...)
 		cancelReserve()
 		if err != nil {
 			return BackingOff

@@ -23,17 +23,22 @@ const (
 	// healthy before a range that was quarantined only once is forgotten. With the
 	// default limits, the scrub reads the range again well within this time.
 	probationTime = time.Hour
-	// maxInterruptions limits the number of ranges that a Quarantine stores.
+	// maxInterruptions limits the number of interruptions that a Quarantine
+	// stores. A batch counts as one.
 	maxInterruptions = 1000
 )
 
 // Interruption records that the connection to a member broke while the member
 // was reading a range.
 type Interruption struct {
-	// Range is the entire range that was requested, regardless of any limit.
-	Range      Range
-	MemberID   quorum.MemberID
-	MemberName string
+	// Range is the entire range that was requested, regardless of any limit. For a
+	// batch, it is the lowest key.
+	Range Range
+	// NumOtherKeys is the number of further reads in the batch, whose keys are
+	// quarantined too. It is 0 if the request was not a batch.
+	NumOtherKeys int
+	MemberID     quorum.MemberID
+	MemberName   string
 	// Repeated is true if an overlapping range had caused an interruption before.
 	// The range then stays quarantined until [Quarantine.ReleaseAll] is called.
 	Repeated bool
@@ -47,6 +52,9 @@ func (in Interruption) Describe(formatRange func(key, end []byte) (from, to stri
 	keys := fmt.Sprintf("the keys from %s to %s", from, cmp.Or(to, "the end of the key space"))
 	if len(in.Range.End) == 0 {
 		keys = "the key " + from
+	}
+	if in.NumOtherKeys > 0 {
+		keys = fmt.Sprintf("a batch of %d keys that starts with %s", in.NumOtherKeys+1, from)
 	}
 	name := cmp.Or(in.MemberName, in.MemberID.String())
 	return fmt.Sprintf("%s disconnected while reading %s, and may have crashed", name, keys)
@@ -78,6 +86,7 @@ type Quarantine struct {
 
 type quarantineEntry struct {
 	Interruption
+	keys                 keySet
 	interruptedAt        time.Time
 	votersAtInterruption int
 
@@ -93,7 +102,7 @@ type quarantineEntry struct {
 // A reservation registers a read of a range on one member. Later reads of
 // overlapping ranges on other members wait until it is released.
 type reservation struct {
-	keys     Range
+	keys     keySet
 	memberID quorum.MemberID
 	released chan struct{}
 }
@@ -131,8 +140,9 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 // reserve waits until all earlier reads of overlapping ranges on other members
 // have finished. The caller must record an interruption before it calls
 // release, so that the next reader sees it.
-func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID, r Range) (release func(), err error) {
-	own := &reservation{keys: r, memberID: memberID, released: make(chan struct{})}
+func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
+	keys ...Range) (release func(), err error) {
+	own := &reservation{keys: keys, memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
 	earlier := slices.Clone(q.reads)
 	q.reads = append(q.reads, own)
@@ -145,7 +155,7 @@ func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID, r Ra
 		close(own.released)
 	}
 	for _, other := range earlier {
-		if other.memberID == memberID || !other.keys.Overlaps(r) {
+		if other.memberID == memberID || !other.keys.overlaps(keys) {
 			continue
 		}
 		select {
@@ -158,11 +168,13 @@ func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID, r Ra
 	return release, nil
 }
 
-// recordInterruption quarantines r after the connection to m broke while m was
-// reading it.
-func (q *Quarantine) recordInterruption(m *cluster.Member, r Range) {
+// recordInterruption quarantines keys, which form a keySet, after the
+// connection to m broke while m was reading them.
+func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
+	r := keys[0]
 	entry := &quarantineEntry{
-		Interruption:  Interruption{Range: r, MemberID: m.ID, MemberName: m.Name},
+		Interruption:  Interruption{Range: r, NumOtherKeys: len(keys) - 1, MemberID: m.ID, MemberName: m.Name},
+		keys:          slices.Clone(keys),
 		interruptedAt: time.Now(),
 	}
 	if q.members != nil {
@@ -170,8 +182,10 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, r Range) {
 	}
 
 	q.mu.Lock()
-	entry.Repeated = slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return e.Range.Overlaps(r) })
-	q.entries = slices.DeleteFunc(q.entries, func(e *quarantineEntry) bool { return r.containsRange(e.Range) })
+	entry.Repeated = slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return e.keys.overlaps(keys) })
+	q.entries = slices.DeleteFunc(q.entries, func(e *quarantineEntry) bool {
+		return r.containsRange(e.keys[0]) && r.containsRange(e.keys[len(e.keys)-1])
+	})
 	if len(q.entries) >= maxInterruptions {
 		// Evict the oldest single interruption, or the oldest interruption if all are
 		// repeated.
@@ -184,7 +198,7 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, r Range) {
 	if q.logger != nil {
 		q.logger.Warn("quarantined a key range because a member disconnected while reading it",
 			"member", m.Name, "member_id", m.ID.String(), "endpoint", m.URL, "first_key", q.describeKey(r.Key),
-			"revision", r.Revision, "repeated", entry.Repeated,
+			"other_keys", entry.NumOtherKeys, "revision", r.Revision, "repeated", entry.Repeated,
 			"hint", "check the member's etcd log for a crash, and see 'parallax runbook member-lost'")
 	}
 }
@@ -267,16 +281,39 @@ func healthyFor(m *cluster.Member) time.Duration {
 	return connectedFor
 }
 
-// refusalReason returns OK if r may be read now, and otherwise Quarantined or
-// ReadsSuspended.
-func (q *Quarantine) refusalReason(r Range) ReadStatus {
+// refusalReason returns OK if keys may be read now, and otherwise Quarantined
+// or ReadsSuspended.
+func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	switch {
-	case q.Overlaps(r):
+	case slices.ContainsFunc(q.blockedKeys(), keySet(keys).overlaps):
 		return Quarantined
 	case q.IsSuspended():
 		return ReadsSuspended
 	}
 	return OK
+}
+
+// blockedKeys returns the keys of each interruption that is quarantined now.
+func (q *Quarantine) blockedKeys() []keySet {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.refresh()
+	var blocked []keySet
+	for _, e := range q.entries {
+		if !e.isReadable {
+			blocked = append(blocked, e.keys)
+		}
+	}
+	return blocked
+}
+
+// WasInterrupted reports whether r overlaps an interruption that has not been
+// forgotten yet, even if r may be read again. Another interruption of a read of
+// r would count as repeated.
+func (q *Quarantine) WasInterrupted(r Range) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return e.keys.overlaps(keySet{r}) })
 }
 
 // IsSuspended reports whether all key reads are suspended because of an
@@ -313,7 +350,8 @@ func (q *Quarantine) Describe(formatRange func(key, end []byte) (from, to string
 	return descriptions
 }
 
-// Len returns the number of ranges that are quarantined now.
+// Len returns the number of ranges that are quarantined now. The keys of one
+// batch count as one range.
 func (q *Quarantine) Len() int { return len(q.Interruptions()) }
 
 // Overlaps reports whether r overlaps a quarantined range.
@@ -326,9 +364,9 @@ func (q *Quarantine) Overlaps(r Range) bool {
 // so that a scan can read around it. to is nil if the range extends to the end
 // of the key space.
 func (q *Quarantine) FirstOverlap(r Range) (from, to []byte, found bool) {
-	for _, interruption := range q.Interruptions() {
-		if interruption.Range.Overlaps(r) && (!found || slices.Compare(interruption.Range.Key, from) < 0) {
-			from, to, found = interruption.Range.Key, interruption.Range.ExclusiveEnd(), true
+	for _, keys := range q.blockedKeys() {
+		if overlap, ok := keys.firstOverlap(r); ok && (!found || slices.Compare(overlap.Key, from) < 0) {
+			from, to, found = overlap.Key, overlap.ExclusiveEnd(), true
 		}
 	}
 	return from, to, found

@@ -14,7 +14,7 @@ import (
 
 const (
 	// maxRecentRanges and maxRecentBytes limit the size of a recentResponses.
-	maxRecentRanges = 256
+	maxRecentRanges = 2048
 	maxRecentBytes  = 2 << 20
 	// recentKVOverheadBytes estimates the memory that a retained record uses in
 	// addition to its key.

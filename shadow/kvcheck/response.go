@@ -115,8 +115,15 @@ type Response struct {
 	// Count is the number of keys in the whole range, excluding ambiguous ones.
 	// It exceeds len(KVs) if the response was truncated by a limit.
 	Count int64
-	// Bytes is the size of the response.
+	// Bytes is the size of the response. It is 0 for a key in a batch.
 	Bytes int
+}
+
+// setRecords stores the contents of body, which is a valid response for r.
+func (resp *Response) setRecords(body *pb.RangeResponse, r Range) {
+	records := body.GetKvs()
+	resp.KVs, resp.AmbiguousKeys = normalizeKVs(r, KVsFromProto(records))
+	resp.Count = body.GetCount() - int64(len(records)-len(resp.KVs))
 }
 
 // classifyResponse returns the ReadStatus for the outcome of an RPC.

@@ -3,7 +3,9 @@ package sampler
 import (
 	"math/rand/v2"
 	"slices"
+	"sort"
 	"sync"
+	"time"
 )
 
 // maxQueueBytes limits the memory used by queued tasks.
@@ -21,7 +23,7 @@ const (
 // lists for failed writes, successful writes and all other tasks, and serves
 // them in weighted round-robin order so that none of them starves.
 //
-// Within a list, it returns a random task from among the newest. Under
+// Within a list, pop returns a random task from among the newest. Under
 // overload, the checks therefore cover recent calls without favoring any of
 // them, while older tasks remain queued until the load drops.
 type taskQueue struct {
@@ -38,6 +40,9 @@ type taskQueue struct {
 	// numPopped counts the tasks returned so far, and selects the list that is
 	// served next.
 	numPopped int
+	// minLenToSignal is the number of tasks below which taskAdded is not
+	// signaled.
+	minLenToSignal int
 }
 
 func newTaskQueue(capacity int) *taskQueue {
@@ -81,11 +86,42 @@ func (q *taskQueue) push(task *Task) (evicted []*Task) {
 	q.lists[list] = append(q.lists[list], task)
 	q.numTasks++
 	q.totalBytes += task.memoryBytes()
+	q.signal()
+	return evicted
+}
+
+// signal wakes the consumer if there are enough tasks. q.mu must be held.
+func (q *taskQueue) signal() {
+	if q.numTasks < q.minLenToSignal {
+		return
+	}
 	select {
 	case q.taskAdded <- struct{}{}:
 	default:
 	}
-	return evicted
+}
+
+// signalAtLen makes q signal taskAdded only while it holds at least n tasks,
+// which may be the case already. It returns the current number of tasks.
+func (q *taskQueue) signalAtLen(n int) int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.minLenToSignal = n
+	q.signal()
+	return q.numTasks
+}
+
+// oldestObservedAt returns the earliest time at which the first task of a list
+// was observed. found is false if the queue is empty.
+func (q *taskQueue) oldestObservedAt() (oldest time.Time, found bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, tasks := range q.lists {
+		if len(tasks) > 0 && (!found || tasks[0].ObservedAt.Before(oldest)) {
+			oldest, found = tasks[0].ObservedAt, true
+		}
+	}
+	return oldest, found
 }
 
 // remove deletes and returns task i of the given list. q.mu must be held.
@@ -103,14 +139,41 @@ func (q *taskQueue) remove(list, i int) *Task {
 func (q *taskQueue) pop(window int) *Task {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	if q.numTasks == 0 {
+		return nil
+	}
+	list := q.nextList()
+	n := len(q.lists[list])
+	return q.remove(list, n-1-rand.IntN(min(max(window, 1), n)))
+}
+
+// popBatch removes and returns up to maxTasks tasks, and stops early once their
+// expected size reaches maxBatchBytes. From each list, it takes the tasks that
+// were observed after cutoff in order of arrival, and then the others, newest
+// first.
+func (q *taskQueue) popBatch(maxTasks int, cutoff time.Time) []*Task {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	batch := make([]*Task, 0, min(maxTasks, q.numTasks))
+	for size := 0; len(batch) < cap(batch) && size < maxBatchBytes; {
+		list := q.nextList()
+		tasks := q.lists[list]
+		task := q.remove(list, sort.Search(len(tasks)-1, func(i int) bool { return tasks[i].ObservedAt.After(cutoff) }))
+		batch = append(batch, task)
+		size += task.expectedBytes
+	}
+	return batch
+}
+
+// nextList returns the index of the list whose turn it is or, if that list is
+// empty, of the first list that is not. q.mu must be held, and the queue must
+// not be empty.
+func (q *taskQueue) nextList() int {
 	rotation := [...]int{failedWriteList, writeList, writeList, otherTriggersList}
 	preferred := rotation[q.numPopped%len(rotation)]
-	for _, list := range []int{preferred, failedWriteList, writeList, otherTriggersList} {
-		if n := len(q.lists[list]); n > 0 {
-			q.numPopped++
-			numCandidates := min(max(window, 1), n)
-			return q.remove(list, n-1-rand.IntN(numCandidates))
-		}
+	q.numPopped++
+	if len(q.lists[preferred]) > 0 {
+		return preferred
 	}
-	return nil
+	return slices.IndexFunc(q.lists[:], func(tasks []*Task) bool { return len(tasks) > 0 })
 }

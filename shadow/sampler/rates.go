@@ -31,6 +31,9 @@ const (
 	// events, which are sent to every watcher and mostly repeat writes that were
 	// already observed.
 	capturesPerRead = 10
+	// batchedWriteFactor multiplies capturesPerRead for writes that are checked
+	// in batches. At the default limit, 1,500 of them are captured per second.
+	batchedWriteFactor = 3
 	// bytesPerCaptureToken is the number of captured bytes that cost as many
 	// rate limiter tokens as one additional call.
 	bytesPerCaptureToken = 8 << 10
@@ -68,7 +71,7 @@ func (s *Sampler) SetRates(r Rates) {
 		Rates: r,
 		byTrigger: map[Trigger]*rate.Limiter{
 			TriggerRead:  perSecond(capturesPerRead * r.ReadsPerSecond),
-			TriggerWrite: perSecond(capturesPerRead * r.ReadsPerSecond),
+			TriggerWrite: perSecond(batchedWriteFactor * capturesPerRead * r.ReadsPerSecond),
 			TriggerWatch: perSecond(r.ReadsPerSecond),
 		},
 	})
@@ -88,6 +91,14 @@ func (l *captureLimiters) captureProbability(trigger Trigger) float64 {
 func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 	if limiter := l.byTrigger[trigger]; limiter != nil {
 		limiter.ReserveN(time.Now(), min(tokens, limiter.Burst()))
+	}
+}
+
+// chargeUnbatched takes the additional tokens for a call that has no task in a
+// batch. Such writes would otherwise be captured faster than is useful.
+func (l *captureLimiters) chargeUnbatched(trigger Trigger) {
+	if trigger == TriggerWrite {
+		l.charge(trigger, batchedWriteFactor-1)
 	}
 }
 
@@ -111,7 +122,7 @@ func (s *Sampler) shouldCapture(trigger Trigger) bool {
 // the call.
 func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 	l := s.limiters.Load()
-	hasBacklog := float64(s.queue.len()) >= l.ReadsPerSecond
+	hasBacklog := float64(s.queue.len()) >= l.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
 	switch {
 	case s.isPausedOrDisabled():
 		return DropPaused
@@ -143,6 +154,11 @@ func (s *Sampler) RequestCaptureLimit(method string) int {
 			return 0
 		}
 	}
+	return requestCaptureBytes(method)
+}
+
+// requestCaptureBytes returns the capture limit for a request to method.
+func requestCaptureBytes(method string) int {
 	if method == methodTxn {
 		return txnCaptureBytes
 	}

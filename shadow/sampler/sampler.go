@@ -14,13 +14,15 @@
 //  2. The captured call is decoded into tasks. It may have been truncated.
 //  3. Tasks whose keys were recently compared are dropped.
 //  4. The remaining tasks wait in a bounded queue, which serves the newest
-//     tasks first and evicts the oldest.
+//     tasks first and evicts the oldest. Tasks for single keys wait in a second
+//     queue, from which they are taken in batches.
 package sampler
 
 import (
 	"cmp"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -92,7 +94,7 @@ type Config struct {
 	OnTask func(*Task)
 
 	// queueSize, if not zero, overrides defaultQueueSize, which is the capacity
-	// of the task queue and of each call channel. Tests set it.
+	// of each task queue and of each call channel. Tests set it.
 	queueSize int
 	// verifiedCacheSize, if not zero, overrides defaultVerifiedCacheSize, which
 	// is the number of key versions that are remembered. Tests set it.
@@ -103,8 +105,8 @@ type Config struct {
 //
 // The proxy calls RequestCaptureLimit, ResponseCaptureLimit and
 // ShouldSampleEvent to decide what to capture, and passes the captured calls to
-// Observe. The consumer receives the resulting tasks from NextTask. All methods
-// are safe for concurrent use.
+// Observe. The consumer receives the resulting tasks from NextTask and
+// NextBatch. All methods are safe for concurrent use.
 type Sampler struct {
 	cfg      Config
 	limiters atomic.Pointer[captureLimiters]
@@ -116,7 +118,9 @@ type Sampler struct {
 	// bufferedBytes is the total size of the calls in readCalls and writeCalls.
 	bufferedBytes atomic.Int64
 
-	queue *taskQueue
+	// queue holds the tasks that are checked individually, and batchQueue those
+	// that are checked in batches.
+	queue, batchQueue *taskQueue
 	// numDelayed is the number of tasks that a timer will add to the queue.
 	numDelayed atomic.Int64
 	// verified holds the key versions that were recently compared, or are queued
@@ -144,6 +148,7 @@ func New(cfg Config) *Sampler {
 		readCalls:  make(chan Call, queueSize),
 		writeCalls: make(chan Call, queueSize),
 		queue:      newTaskQueue(queueSize),
+		batchQueue: newTaskQueue(queueSize),
 		verified:   verified,
 	}
 	s.SetRates(cfg.Rates)
@@ -192,10 +197,14 @@ func (s *Sampler) processCalls(ctx context.Context, calls <-chan Call, delay tim
 		case <-ctx.Done():
 			return
 		case call := <-calls:
-			select {
-			case <-ctx.Done():
-				return
-			case <-time.After(time.Until(call.observedAt.Add(delay))):
+			// Sleeping for the whole delay makes all calls that are buffered by now
+			// due as well, so that a busy cluster does not cost a timer per call.
+			if time.Since(call.observedAt) < delay {
+				select {
+				case <-ctx.Done():
+					return
+				case <-time.After(delay):
+				}
 			}
 			s.cfg.Guard.RunWithRecover(func() { s.processCall(call) })
 			s.bufferedBytes.Add(-int64(call.capturedBytes()))
@@ -215,6 +224,10 @@ func (s *Sampler) processCall(call Call) {
 		return
 	}
 	servingMember := s.cfg.Members.View().MemberAt(call.Endpoint)
+	canBatch := call.isComplete() && s.canBatch()
+	if !canBatch || !slices.ContainsFunc(tasks, (*Task).isBatchable) {
+		s.limiters.Load().chargeUnbatched(triggerForMethod(call.Method))
+	}
 	for _, task := range tasks {
 		task.ObservedAt = call.observedAt
 		if servingMember != nil {
@@ -231,7 +244,11 @@ func (s *Sampler) processCall(call Call) {
 			}
 			s.MarkVerified(task, dedupWindow, s.MaxEpoch())
 		}
-		if len(task.delays) == 0 {
+		switch {
+		case canBatch && task.isBatchable():
+			task.expectedBytes = call.capturedBytes() / len(tasks)
+			s.enqueueTo(s.batchQueue, task)
+		case len(task.delays) == 0:
 			s.enqueue(task)
 		}
 		for _, delay := range task.delays {
@@ -259,9 +276,12 @@ func (s *Sampler) enqueueAfter(delay time.Duration, task Task) {
 	})
 }
 
-// enqueue adds a task to the queue and accounts for the tasks that it evicts.
-func (s *Sampler) enqueue(task *Task) {
-	for _, evicted := range s.queue.push(task) {
+// enqueue queues a task for an individual check.
+func (s *Sampler) enqueue(task *Task) { s.enqueueTo(s.queue, task) }
+
+// enqueueTo adds a task to q and accounts for the tasks that it evicts.
+func (s *Sampler) enqueueTo(q *taskQueue, task *Task) {
+	for _, evicted := range q.push(task) {
 		// The evicted keys were never compared, so they must not suppress later
 		// tasks.
 		for _, version := range evicted.keyVersions {

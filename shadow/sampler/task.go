@@ -97,6 +97,12 @@ type Task struct {
 	// hasUnknownVersion is true if the call did not reveal the mod revision of
 	// one of the keys.
 	hasUnknownVersion bool
+	// callHasValue is true if the call contained the value that the key has at
+	// the task's revision, or showed that it has none.
+	callHasValue bool
+	// expectedBytes estimates the size of the key's record. It is set only for
+	// tasks that are batched.
+	expectedBytes int
 	// numUnverified is shared by the tasks for the keys that one request wrote,
 	// and counts those that have not been verified. It is nil for other tasks, and
 	// if the request may have written a key that has no task.
@@ -236,6 +242,7 @@ func tasksForRange(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(header.GetMemberId()),
 	}
+	task.callHasValue = !req.GetKeysOnly() && !req.GetCountOnly() && !mayOmitKeys(&req)
 	if !isSingleKey {
 		task.End = kvcheck.NextKey(kvs[len(kvs)-1].Key)
 	}
@@ -324,6 +331,8 @@ func tasksForWatch(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Trigger:  TriggerWatch,
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(resp.GetHeader().GetMemberId()),
+
+		callHasValue: true,
 	}
 	task.addKeyVersion(kv.GetKey(), kv.GetModRevision())
 	return []*Task{task}, ""

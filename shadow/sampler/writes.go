@@ -90,6 +90,7 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask := readTask
 	untakenBranchTask.Revision = 0
 	untakenBranchTask.delays = untakenBranchDelays
+	writeTask.callHasValue = true
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
 	if !keys.mayOmitWrites && len(tasks) == len(keys.written) {

@@ -271,7 +271,8 @@ var connectionScenarios = []struct {
 				killAndStart(m3)
 				time.Sleep(300 * time.Millisecond)
 			})
-			c.get(key)
+			// A keys-only read is not batched, so its first read starts the first round.
+			c.sendRange(c.firstMember(), &pb.RangeRequest{Key: []byte(key), KeysOnly: true})
 			if err := n.expectNoFindingsFor(2 * time.Second); err != nil {
 				return fmt.Errorf("responses from two different processes were compared: %w", err)
 			}

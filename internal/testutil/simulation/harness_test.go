@@ -108,7 +108,7 @@ type harness struct {
 
 // defaultLimits are the default rate limits of Parallax's configuration.
 var defaultLimits = shadow.Limits{
-	Sampled:             sampler.Rates{ReadsPerSecond: 50, BytesPerSecond: 1 << 20},
+	Sampled:             sampler.Rates{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
 	ScrubBytesPerSecond: 1 << 20,
 }
 
@@ -428,13 +428,16 @@ func (h *harness) expectIncidentClosedAfter(d time.Duration) error {
 	return nil
 }
 
+// batchWindow is how long a key waits for its batch to fill.
+const batchWindow = 200 * time.Millisecond
+
 // killDuringRead kills members while the detector is reading k1 from them.
 func (h *harness) killDuringRead(c *client, members ...*Member) {
 	for _, m := range members {
-		m.SetLatency(200 * time.Millisecond)
+		m.SetLatency(300 * time.Millisecond)
 	}
 	c.putRandomValue("k1")
-	time.Sleep(60 * time.Millisecond)
+	time.Sleep(batchWindow + 50*time.Millisecond)
 	for _, m := range members {
 		m.Kill()
 		m.SetLatency(0)

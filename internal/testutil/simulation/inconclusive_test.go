@@ -92,7 +92,7 @@ var inconclusiveScenarios = []struct {
 	}},
 	{kvcheck.ReadsSuspended.Reason(), func(h *harness, c *client, m3 *Member) {
 		h.killDuringRead(c, m3)
-		c.put("k2", "v")
+		c.put(string(c.randomUnusedKey()), "v")
 		time.Sleep(time.Second)
 	}},
 	{kvcheck.RateLimited.Reason(), func(h *harness, c *client, _ *Member) {
@@ -105,10 +105,8 @@ var inconclusiveScenarios = []struct {
 	}},
 	{kvcheck.Paused.Reason(), func(h *harness, c *client, m3 *Member) {
 		m3.SetLatency(100 * time.Millisecond)
-		for range 5 {
-			c.putRandomKey()
-		}
-		time.Sleep(50 * time.Millisecond)
+		c.putRandomKey()
+		time.Sleep(batchWindow + 50*time.Millisecond)
 		h.detector.SetPaused(true)
 		time.Sleep(time.Second)
 		h.detector.SetPaused(false)

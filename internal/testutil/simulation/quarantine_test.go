@@ -174,7 +174,7 @@ func TestQuarantine_RemovalIsNotACrash(t *testing.T) {
 		removed := members[4]
 		removed.SetLatency(900 * time.Millisecond)
 		c.putThrough(members[0], "k1")
-		time.Sleep(100 * time.Millisecond)
+		time.Sleep(batchWindow + 100*time.Millisecond)
 		h.cluster.Remove(removed)
 		removed.Kill()
 

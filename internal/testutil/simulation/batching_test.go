@@ -1,0 +1,150 @@
+package simulation
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+)
+
+// burstSize is the number of keys that putBurst writes.
+const burstSize = 600
+
+func burstKey(i int) string { return fmt.Sprintf("/burst/%04d", i) }
+
+// putBurst writes burstSize keys through the first member, at 1,200 keys per
+// second, and then waits for the checks.
+func (h *harness) putBurst() {
+	var wg sync.WaitGroup
+	for i := range burstSize {
+		c := h.newClient(i)
+		wg.Go(func() { c.put(burstKey(i), "v") })
+		time.Sleep(time.Second / 1200)
+	}
+	wg.Wait()
+	time.Sleep(4 * time.Second)
+}
+
+// countPlainReads returns the number of Range requests at a revision that
+// Parallax has sent to all members.
+func (h *harness) countPlainReads() (n int) {
+	h.recorder.mu.Lock()
+	defer h.recorder.mu.Unlock()
+	for _, call := range h.recorder.rpcs {
+		if req, ok := call.request.(*pb.RangeRequest); ok && req.GetRevision() > 0 {
+			n++
+		}
+	}
+	return n
+}
+
+func TestBatch_VerifiesBurstWithFewRequests(t *testing.T) {
+	for name, tc := range map[string]struct {
+		configure             func(c *Cluster)
+		wantVerified, maxTxns int
+	}{
+		"healthy":        {func(*Cluster) {}, burstSize, 24},
+		"few operations": {func(c *Cluster) { c.MaxTxnOps = 20 }, burstSize, 130},
+		"forbidden key": {func(c *Cluster) { c.Members()[1].ForbidReads([]byte(burstKey(200))) },
+			burstSize - 1, 120},
+		"lagging member": {func(c *Cluster) { c.Members()[2].SetReplicationLag(300 * time.Millisecond) },
+			burstSize, 40},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, 1, 3, func(h *harness) {
+				time.Sleep(5 * time.Second)
+				h.putBurst()
+				if got := h.detector.Sampler().WriteCoverage().Verified; got != int64(tc.wantVerified) {
+					t.Errorf("%d writes were verified, want %d", got, tc.wantVerified)
+				}
+				if got := h.recorder.countCalls(pb.KV_Txn_FullMethodName); got > tc.maxTxns {
+					t.Errorf("%d transactions were sent, want at most %d", got, tc.maxTxns)
+				}
+				if got := h.countPlainReads(); got > burstSize/10 {
+					t.Errorf("%d keys were read individually", got)
+				}
+			}, withoutScrub, func(h *harness) { tc.configure(h.cluster) })
+		})
+	}
+}
+
+func TestBatch_UnavailableMemberDoesNotCauseIndividualReads(t *testing.T) {
+	for name, impair := range map[string]func(*Member){
+		"killed":      (*Member).Kill,
+		"slow":        func(m *Member) { m.SetLatency(3 * time.Second) },
+		"partitioned": func(m *Member) { m.SetPartitioned(true) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, 1, 3, func(h *harness) {
+				time.Sleep(5 * time.Second)
+				impair(h.cluster.Members()[2])
+				time.Sleep(5 * time.Second)
+				h.putBurst()
+				time.Sleep(time.Minute)
+				if got := h.countPlainReads(); got > burstSize/2 {
+					t.Errorf("%d keys were read individually", got)
+				}
+				if got := h.detector.Sampler().WriteCoverage().Verified; got != 0 {
+					t.Errorf("%d writes count as verified without the third member", got)
+				}
+			}, withoutScrub)
+		})
+	}
+}
+
+// A learner receives no transactions, and individual checks cover only 50 keys
+// per second. That must not limit the comparison of the voters.
+func TestBatch_FindsDivergentKeyInBurst(t *testing.T) {
+	for _, hasLearner := range []bool{false, true} {
+		simulate(t, 1, 3, func(h *harness) {
+			time.Sleep(5 * time.Second)
+			if hasLearner {
+				h.cluster.AddLearner(nil).Start()
+				time.Sleep(20 * time.Second)
+			}
+			h.mustInject(faultWrongWrite, h.cluster.Members()[2])
+			h.putBurst()
+			if keys := h.divergentKeys(); len(keys) != 1 {
+				t.Errorf("with learner %v: the divergent keys are %v, want one", hasLearner, keys)
+			}
+		}, withoutScrub)
+	}
+}
+
+func TestBatch_FatalKeyCrashesTwoMembersAtMost(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		members, quarantine := h.cluster.Members(), h.detector.Quarantine()
+		time.Sleep(5 * time.Second)
+		for _, m := range members {
+			m.CrashOnRead([]byte(burstKey(200)))
+		}
+		h.putBurst()
+		h.expectDown(t, "after the first batch", "m1")
+		if got := quarantine.Interruptions(); len(got) != 1 || got[0].NumOtherKeys == 0 {
+			t.Fatalf("the interruptions are %+v, want one batch", got)
+		}
+		restartAfterCrash(members[0])
+		time.Sleep(30 * time.Second)
+		h.putBurst()
+		h.expectDown(t, "during the quarantine")
+
+		// The keys of the batch are now read individually, so only the fatal one
+		// stays quarantined.
+		time.Sleep(6 * time.Minute)
+		h.putBurst()
+		h.expectDown(t, "after the keys were retried", "m2")
+		restartAfterCrash(members[1])
+		time.Sleep(6 * time.Minute)
+		h.putBurst()
+		h.expectDown(t, "after the second interruption")
+		for i := range burstSize {
+			if got := quarantine.Overlaps(kvcheck.Range{Key: []byte(burstKey(i))}); got != (i == 200) {
+				t.Errorf("key %d is quarantined: %v", i, got)
+			}
+		}
+	}, withoutScrub)
+}

@@ -1,0 +1,227 @@
+package shadow
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/sampler"
+)
+
+const (
+	// maxFollowUpsPerBatch limits the tasks of one batch that are checked
+	// individually ahead of the next batch because they differ, or that are
+	// queued for an individual check because a member is lagging.
+	maxFollowUpsPerBatch = maxConcurrentChecks
+	// maxBatchLagRetries limits how often a batch is repeated on lagging members.
+	// The delays add up to 0.8 s.
+	maxBatchLagRetries = 4
+	// batchSizeHoldTime is how long the batch size stays reduced after a member
+	// has rejected a batch as too large.
+	batchSizeHoldTime = time.Minute
+)
+
+// A batchSizer finds a number of keys per batch that the members accept.
+type batchSizer struct {
+	size int
+	// growsAt is the earliest time at which size may increase.
+	growsAt time.Time
+}
+
+// recordRejection halves the size after a batch of numKeys was rejected. A
+// forbidden key implies nothing about later batches, so the size may then grow
+// again as soon as that key has been isolated.
+func (s *batchSizer) recordRejection(numKeys int, status kvcheck.ReadStatus) {
+	s.size = numKeys / 2
+	if status != kvcheck.PermissionDenied {
+		s.growsAt = time.Now().Add(batchSizeHoldTime)
+	}
+}
+
+// recordSuccess doubles the size, unless it was reduced recently.
+func (s *batchSizer) recordSuccess() {
+	if !time.Now().Before(s.growsAt) {
+		s.size = min(2*s.size, sampler.MaxBatchSize)
+	}
+}
+
+// runBatches checks one batch of tasks after another until ctx is canceled.
+//
+// A batch is a filter in front of checkTask. It records the keys on which the
+// members agree, and leaves the others to checkTask, which is the only source
+// of divergent verdicts.
+func (c *sampledChecker) runBatches(ctx context.Context) {
+	sizer := &batchSizer{size: sampler.MaxBatchSize}
+	for ctx.Err() == nil {
+		c.guard.RunWithRecover(func() {
+			tasks := c.requeueInterrupted(c.sampler.NextBatch(ctx, sizer.size))
+			slices.SortFunc(tasks, compareTasks)
+			for len(tasks) > 0 && ctx.Err() == nil {
+				n := min(len(tasks), sizer.size)
+				if c.checkBatch(ctx, tasks[:n], sizer) {
+					tasks = tasks[n:]
+				}
+			}
+		})
+	}
+}
+
+// compareTasks orders tasks by key and then by revision.
+func compareTasks(a, b *sampler.Task) int {
+	return cmp.Or(bytes.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
+}
+
+// requeueInterrupted queues the tasks whose keys were being read when a member
+// disconnected for an individual check, and returns the others. A second
+// interruption blocks its keys until an operator releases them, so it must not
+// affect a whole batch.
+func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) []*sampler.Task {
+	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
+		wasInterrupted := c.checker.Quarantine.WasInterrupted(task.Range)
+		if wasInterrupted {
+			c.sampler.Requeue(task)
+		}
+		return wasInterrupted
+	})
+}
+
+// checkBatch compares the keys of tasks, which must be sorted, and records or
+// passes on every task. If a member rejects the batch, it instead reduces the
+// size in sizer and returns false.
+func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, sizer *batchSizer) bool {
+	// Several tasks can refer to the same version, such as a write and its watch
+	// events. They share one read.
+	var keys []kvcheck.Range
+	keyIndexes := make([]int, len(tasks))
+	for i, task := range tasks {
+		if i == 0 || compareTasks(tasks[i-1], task) != 0 {
+			keys = append(keys, task.Range)
+		}
+		keyIndexes[i] = len(keys) - 1
+	}
+
+	view := c.members.View()
+	needsPlainReads := func(m *cluster.Member) bool { return m.ConnectedFor() > 0 && !m.CanBatch() }
+	members := slices.DeleteFunc(slices.Clone(view.Members), needsPlainReads)
+	startedAt := time.Now()
+	results, rejection := c.compareBatchWithRetries(ctx, members, keys, len(tasks) > maxFollowUpsPerBatch)
+	if rejection != kvcheck.OK {
+		sizer.recordRejection(len(keys), rejection)
+		return false
+	}
+	if ctx.Err() != nil {
+		// The reads were canceled, so their errors are not the members' fault.
+		return true
+	}
+	if !kvcheck.AnyHasStatus(results[0].Responses, kvcheck.PermissionDenied) {
+		sizer.recordSuccess()
+	}
+
+	// Individual checks decide whether a member is lagging or stuck. Once that
+	// is known, one check per batch is enough to notice a change.
+	numLagChecks := 1
+	if c.hasUnexpectedLag(results[0]) {
+		numLagChecks = maxFollowUpsPerBatch
+	}
+	var mismatched []*sampler.Task
+	for i, task := range tasks {
+		res := results[keyIndexes[i]]
+		switch {
+		case res.Reason == kvcheck.NotConfirmed:
+			mismatched = append(mismatched, task)
+		case len(members) < len(view.Members) || needsIndividualCheck(res):
+			c.sampler.Requeue(task)
+		case numLagChecks > 0 && kvcheck.AnyHasStatus(res.Responses, kvcheck.FutureRevision):
+			numLagChecks--
+			c.sampler.Requeue(task)
+		default:
+			c.recordTaskResult(task, view, res, startedAt)
+		}
+	}
+	c.confirmMismatches(ctx, mismatched)
+	return true
+}
+
+// needsIndividualCheck reports whether checkTask may get further with a key
+// than its batch did. A batch fails as a whole, even if only one of its keys or
+// revisions is the cause.
+func needsIndividualCheck(res kvcheck.Result) bool {
+	return slices.ContainsFunc(res.Responses, func(resp kvcheck.Response) bool {
+		switch resp.Status {
+		case kvcheck.ServerError, kvcheck.ResourceExhausted, kvcheck.Quarantined:
+			return true
+		case kvcheck.FutureRevision, kvcheck.Compacted:
+			return len(kvcheck.SuccessfulResponses(res.Responses)) < 2
+		}
+		return false
+	})
+}
+
+// confirmMismatches checks the first few tasks individually and waits for the
+// results, so that the next batch does not use up the rate limit before they
+// are confirmed. It queues the others, of which there can be thousands if the
+// members' revisions are skewed.
+func (c *sampledChecker) confirmMismatches(ctx context.Context, tasks []*sampler.Task) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for i, task := range tasks {
+		if i >= maxFollowUpsPerBatch {
+			c.sampler.Requeue(task)
+			continue
+		}
+		wg.Go(func() {
+			defer c.acquireWorkerSlot()()
+			c.guard.RunWithRecover(func() { c.checkTask(ctx, task) })
+		})
+	}
+}
+
+// compareBatchWithRetries calls [kvcheck.Checker.CompareBatch] and repeats it,
+// as long as no key differs, in two cases. If a revision has been compacted, it
+// raises the revisions in keys to the highest one that all members have
+// reached. If awaitLag is true, it waits briefly for lagging members.
+func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []*cluster.Member,
+	keys []kvcheck.Range, awaitLag bool) (results []kvcheck.Result, rejection kvcheck.ReadStatus) {
+	isMismatch := func(res kvcheck.Result) bool { return res.Reason == kvcheck.NotConfirmed }
+	backoff := initialLagBackoff
+	for compactionRetries, lagRetries := 0, 0; ; {
+		c.checker.WaitForConfirmations(ctx)
+		results, rejection = c.checker.CompareBatch(ctx, members, keys, results)
+		if rejection != kvcheck.OK || ctx.Err() != nil || slices.ContainsFunc(results, isMismatch) {
+			return results, rejection
+		}
+
+		// A transaction fails as a whole, so the first key represents all.
+		switch {
+		case compactionRetries < maxCompactionRetries && needsNewerRevision(results[0], compactionRetries > 0):
+			compactionRetries++
+			revision := c.checker.CommonRevision(ctx, members)
+			for i := range keys {
+				keys[i].Revision = max(keys[i].Revision, revision)
+			}
+			results = nil
+		case awaitLag && lagRetries < maxBatchLagRetries && c.hasUnexpectedLag(results[0]):
+			lagRetries++
+			select {
+			case <-ctx.Done():
+			case <-time.After(backoff):
+			}
+			backoff *= lagBackoffFactor
+		default:
+			return results, kvcheck.OK
+		}
+	}
+}
+
+// hasUnexpectedLag reports whether a member had not applied the revision of
+// res, and is not already known to exceed the lag timeout.
+func (c *sampledChecker) hasUnexpectedLag(res kvcheck.Result) bool {
+	return slices.ContainsFunc(res.Responses, func(resp kvcheck.Response) bool {
+		return resp.Status == kvcheck.FutureRevision && !c.lagTracker.isLagging(resp.MemberID)
+	})
+}

@@ -1,0 +1,117 @@
+package kvcheck
+
+import (
+	"context"
+	"errors"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+)
+
+// CompareBatch reads several single keys, each at its own revision, with one
+// transaction per member, and returns one result for each. keys must be sorted
+// by key and not empty. A member that does not support batches counts as
+// unreachable.
+//
+// CompareBatch performs only the first round of reads, so no verdict is
+// divergent. A key that differs has the reason [NotConfirmed], and the caller
+// must compare it again with [Checker.Compare] or [Checker.CompareAwaiting].
+//
+// previous is nil, or holds the results of an earlier call with the same
+// members and keys. Only the members that were lagging are then read again.
+//
+// rejection is OK unless a member rejected a batch of several keys for a reason
+// that may not apply to a smaller batch. There are no results in that case.
+func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, keys []Range,
+	previous []Result) (results []Result, rejection ReadStatus) {
+	responses := make([][]Response, len(keys))
+	for k := range keys {
+		responses[k] = make([]Response, len(members))
+		if previous != nil {
+			copy(responses[k], previous[k].Responses)
+		}
+	}
+
+	for _, i := range c.readOrder(members) {
+		if previous != nil && responses[0][i].Status != FutureRevision {
+			continue
+		}
+		batch, body := c.readBatch(ctx, members[i], keys)
+		if len(keys) > 1 && mayDependOnBatch(batch.Status) {
+			return nil, batch.Status
+		}
+		for k, r := range keys {
+			resp := batch
+			if batch.Status == OK {
+				resp.setRecords(body.GetResponses()[k].GetResponseRange(), r)
+			}
+			responses[k][i] = resp
+			if c.Sink != nil && resp.Status == OK && resp.Epoch != 0 {
+				c.notifyIfMismatched(members[i], rangeRequest{Range: r}, SuccessfulResponses(responses[k])[0], resp)
+			}
+		}
+	}
+
+	results = make([]Result, len(keys))
+	for k, r := range keys {
+		results[k] = rangeRequest{}.buildResult(r, responses[k], nil)
+	}
+	return results, OK
+}
+
+// mayDependOnBatch reports whether a batch may have failed with status because
+// of its size or because of one of its keys. A transaction that exceeds etcd's
+// --max-txn-ops or --max-request-bytes has the status ServerError.
+func mayDependOnBatch(status ReadStatus) bool {
+	return status == ServerError || status == ResourceExhausted || status == PermissionDenied
+}
+
+// readBatch sends one transaction to m, subject to the rate limit and the
+// quarantine. The response has no records. If its status is OK, body has a
+// valid range response for each of keys.
+func (c *Checker) readBatch(ctx context.Context, m *cluster.Member, keys []Range) (resp Response, body *pb.TxnResponse) {
+	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
+	if !m.CanBatch() {
+		return resp, nil
+	}
+	reads := make([]cluster.KeyAtRevision, len(keys))
+	for k, r := range keys {
+		reads[k] = cluster.KeyAtRevision{Key: r.Key, Revision: r.Revision}
+	}
+
+	resp.Status = c.sendWhenAllowed(ctx, m, keys, false, func(ctx context.Context) ReadStatus {
+		raw := m.PinnedBatch(ctx, reads)
+		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
+			// The connection was replaced while the request was waiting.
+			return EpochChanged
+		}
+		status := classifyResponse(raw)
+		c.chargeResponse(m, status, raw.Bytes)
+		if raw.ConnLost {
+			c.Quarantine.recordInterruption(m, keys...)
+		}
+		resp.Epoch, body = raw.Epoch, raw.Body
+		if status == OK && !isValidBatchResponse(body, keys) {
+			return InvalidResponse
+		}
+		return status
+	})
+	return resp, body
+}
+
+// isValidBatchResponse is like isValidResponse, for the response to a batch.
+func isValidBatchResponse(body *pb.TxnResponse, keys []Range) bool {
+	if len(body.GetResponses()) != len(keys) {
+		return false
+	}
+	for k, op := range body.GetResponses() {
+		// Only the header of the transaction is complete.
+		resp := op.GetResponseRange()
+		withHeader := &pb.RangeResponse{Header: body.GetHeader(), Kvs: resp.GetKvs(), Count: resp.GetCount()}
+		if resp == nil || !isValidResponse(withHeader, keys[k], 0) {
+			return false
+		}
+	}
+	return true
+}
