@@ -122,19 +122,25 @@ func (s *Sampler) shouldCapture(trigger Trigger) bool {
 // the call.
 func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 	l := s.limiters.Load()
-	hasBacklog := float64(s.queue.len()) >= l.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
 	switch {
 	case s.isPausedOrDisabled():
 		return DropPaused
-	case hasBacklog && trigger == TriggerRead && rand.Float64() >= backloggedReadFraction:
+	case trigger == TriggerRead && s.hasBacklog(l.Rates) && rand.Float64() >= backloggedReadFraction:
 		return DropSampledOut
-	case hasBacklog && trigger == TriggerWatch:
+	case trigger == TriggerWatch && s.hasBacklog(l.Rates):
 		return DropRateLimited
 	case rand.Float64() >= l.captureProbability(trigger):
 		return DropRateLimited
 	}
 	l.charge(trigger, 1)
 	return ""
+}
+
+// hasBacklog reports whether so many tasks are queued that fewer reads and
+// watch events should be captured. It locks the queues, so the forwarding path
+// calls it only if the result matters.
+func (s *Sampler) hasBacklog(r Rates) bool {
+	return float64(s.queue.len()) >= r.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
 }
 
 // RequestCaptureLimit decides whether to capture a call to the given gRPC
