@@ -113,8 +113,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("shadow-key", stringValue(&c.ShadowKey, "file"),
 		"private key for the client certificate in --shadow-cert")
 	s.add("shadow-max-reads-per-second", floatValue(&c.ShadowMaxReadsPerSecond, 1_000_000),
-		"maximum number of reads per second that Parallax sends to each member to check the keys that clients "+
-			"use; responses are limited to 2 MiB per 50 reads, and 0 turns these checks off")
+		"maximum number of read requests per second that Parallax sends to each member to check the keys that "+
+			"clients use; a request can read many keys, responses are limited to 2 MiB per 50 requests, "+
+			"and 0 turns these checks off")
 	s.add("scrub-interval", durationValue(&c.ScrubInterval, 0, 366*24*time.Hour),
 		"time within which the background full scan compares every key; small clusters are scanned more often. "+
 			"With 0, Parallax scans only to confirm that an incident is resolved")
