@@ -70,7 +70,8 @@ func mayDependOnBatch(status ReadStatus) bool {
 // readBatch sends one transaction to m, subject to the rate limit and the
 // quarantine. The response has no records. If its status is OK, body has a
 // valid range response for each of keys.
-func (c *Checker) readBatch(ctx context.Context, m *cluster.Member, keys []Range) (resp Response, body *pb.TxnResponse) {
+func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
+	keys []Range) (resp Response, body *pb.TxnResponse) {
 	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
 	if !m.CanBatch() {
 		return resp, nil
