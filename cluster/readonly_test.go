@@ -11,10 +11,13 @@ import (
 	"github.com/google/go-cmp/cmp"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
 // The test calls every method of etcd's API, both as a unary call and as a
@@ -77,5 +80,51 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	}
 	if diff := cmp.Diff(want, slices.Compact(received)); diff != "" {
 		t.Errorf("methods that reached the server (-want +got):\n%s", diff)
+	}
+}
+
+func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
+	fake := membertest.Start(t, 1, 7).Members[0]
+	conn, err := cluster.NewTracker(cluster.Config{}).NewConnForTest(fake.Endpoint(), time.Minute)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = conn.Close() }()
+	kv := pb.NewKVClient(conn)
+
+	key := []byte("a")
+	rangeOp := func(req *pb.RangeRequest) *pb.RequestOp {
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: req}}
+	}
+	valid := []*pb.RequestOp{rangeOp(&pb.RangeRequest{Key: key, Revision: 7, Serializable: true})}
+	refused := map[string]*pb.TxnRequest{
+		"no operations":  {},
+		"compare":        {Success: valid, Compare: []*pb.Compare{{Key: key}}},
+		"failure branch": {Success: valid, Failure: valid},
+	}
+	for name, op := range map[string]*pb.RequestOp{
+		"put":               {Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key}}},
+		"delete":            {Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{}}},
+		"nested":            {Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: valid}}},
+		"empty operation":   {},
+		"linearizable":      rangeOp(&pb.RangeRequest{Key: key, Revision: 7}),
+		"no revision":       rangeOp(&pb.RangeRequest{Key: key, Serializable: true}),
+		"negative revision": rangeOp(&pb.RangeRequest{Key: key, Revision: -1, Serializable: true}),
+		"no key":            rangeOp(&pb.RangeRequest{Revision: 7, Serializable: true}),
+		"range of keys":     rangeOp(&pb.RangeRequest{Key: key, RangeEnd: []byte("b"), Revision: 7, Serializable: true}),
+	} {
+		refused[name] = &pb.TxnRequest{Success: []*pb.RequestOp{valid[0], op}}
+	}
+	for name, req := range refused {
+		if _, err := kv.Txn(t.Context(), req); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("%s: error = %v, want code FailedPrecondition", name, err)
+		}
+	}
+
+	if _, err := kv.Txn(t.Context(), &pb.TxnRequest{Success: valid}); err != nil {
+		t.Errorf("a batch of reads failed: %v", err)
+	}
+	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 1 {
+		t.Errorf("the member received %d transactions, want only the batch of reads", n)
 	}
 }

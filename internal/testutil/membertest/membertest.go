@@ -306,6 +306,15 @@ func (m *Member) Stop() {
 	server.Stop()
 }
 
+// StopGracefully closes the listener, sends GOAWAY on all connections, and waits
+// until the requests in progress have ended.
+func (m *Member) StopGracefully() {
+	m.Lock()
+	server := m.server
+	m.Unlock()
+	server.GracefulStop()
+}
+
 // Update calls f with the member locked, so that f can read and modify its
 // fields while it is serving.
 func (m *Member) Update(f func(*Member)) {

@@ -1,0 +1,193 @@
+package cluster_test
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+)
+
+var testBatch = []cluster.KeyAtRevision{{Key: []byte("a"), Revision: 7}, {Key: []byte("b"), Revision: 6}}
+
+// startBatchMember starts a fake member that supports batches and has the key
+// "b", and a tracker for it. The member requires cfg.Credentials, if any.
+func startBatchMember(t *testing.T, cfg cluster.Config) (*membertest.Member, *cluster.Member) {
+	t.Helper()
+	c := membertest.Start(t, 1, 7)
+	c.Members[0].Update(func(m *membertest.Member) {
+		m.Version = "3.5.7"
+		m.RangeFunc = membertest.ServeKVs(&mvccpb.KeyValue{Key: []byte("b")})
+		if cfg.Credentials != nil {
+			m.User, m.Password = cfg.Credentials.User, cfg.Credentials.Password
+		}
+	})
+	cfg.Endpoints = c.Endpoints()
+	tracker, _ := startTracker(t, cfg)
+	waitForMembers(t, tracker, 1)
+	member := tracker.View().Members[0]
+	waitFor(t, "batches to be allowed", member.CanBatch)
+	return c.Members[0], member
+}
+
+func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
+	fake, member := startBatchMember(t, cluster.Config{})
+	check := func(version string, isLearner, wantSent bool) {
+		t.Helper()
+		fake.Update(func(m *membertest.Member) { m.Version, m.IsLearner = version, isLearner })
+		waitFor(t, "a probe to report version "+version, func() bool {
+			reported := member.LastProbe().Status
+			return reported.GetVersion() == version && reported.GetIsLearner() == isLearner
+		})
+		if got := member.CanBatch(); got != wantSent {
+			t.Errorf("version %q, learner %t: CanBatch() = %t, want %t", version, isLearner, got, wantSent)
+		}
+
+		before := numCalls(fake, pb.KV_Txn_FullMethodName)
+		resp := member.PinnedBatch(t.Context(), testBatch)
+		wasSent := numCalls(fake, pb.KV_Txn_FullMethodName) > before
+		wantErr := cluster.ErrBatchUnsupported
+		if wantSent {
+			wantErr = nil
+		}
+		if wasSent != wantSent || !errors.Is(resp.Err, wantErr) {
+			t.Errorf("version %q, learner %t: sent = %t with error %v, want %t with error %v",
+				version, isLearner, wasSent, resp.Err, wantSent, wantErr)
+		}
+	}
+
+	for _, version := range []string{"3.4.23", "3.4.45", "3.5.7", "3.5.35", "3.6.0", "3.7.3", "3.10.0"} {
+		check(version, false, true)
+	}
+	for _, version := range []string{
+		"2.3.8", "3.3.27", "3.4.3", "3.4.22", "3.5.0", "3.5.6", "3.6.0-alpha.0", "3.7.0-rc.1", "4.0.0", "3.6", "", "unknown",
+	} {
+		check(version, false, false)
+	}
+	check("3.7.3", true, false)
+}
+
+// A waitSignalingContext closes waiting when its Done method is first called,
+// which shows that a call has entered gRPC.
+type waitSignalingContext struct {
+	context.Context
+	once    sync.Once
+	waiting chan struct{}
+}
+
+func (c *waitSignalingContext) Done() <-chan struct{} {
+	c.once.Do(func() { close(c.waiting) })
+	return c.Context.Done()
+}
+
+// A member that is shutting down sends GOAWAY but keeps the connection open, so
+// its epoch lasts while gRPC already holds new calls for the next connection.
+func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
+	var holdDials atomic.Bool
+	dialStarted, allowDial := make(chan struct{}), make(chan struct{})
+	cfg := cluster.Config{DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+		if holdDials.Swap(false) {
+			close(dialStarted)
+			select {
+			case <-allowDial:
+			case <-ctx.Done():
+			}
+		}
+		return (&net.Dialer{}).DialContext(ctx, network, address)
+	}}
+	// No probe or dial may time out.
+	cfg.SetTimeUnit(time.Minute)
+	cfg.DialTimeout = time.Minute
+	fake, member := startBatchMember(t, cfg)
+
+	// Keep the old connection open with a read that does not end.
+	readCtx, cancelRead := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer cancelRead()
+	readStarted := make(chan struct{})
+	fake.Update(func(m *membertest.Member) {
+		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
+			fake.Update(func(m *membertest.Member) { m.RangeFunc = nil })
+			close(readStarted)
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+	})
+	wg.Go(func() { readTestKey(readCtx, member) })
+	<-readStarted
+	holdDials.Store(true)
+	wg.Go(fake.StopGracefully)
+	<-dialStarted
+	if !member.CanBatch() {
+		t.Fatal("CanBatch() = false before the new connection, so the test would not reach the race")
+	}
+
+	ctx := &waitSignalingContext{Context: t.Context(), waiting: make(chan struct{})}
+	result := make(chan error, 1)
+	wg.Go(func() { result <- member.PinnedBatch(ctx, testBatch).Err })
+	<-ctx.waiting
+	fake.Update(func(m *membertest.Member) { m.Version = "3.5.5" })
+	fake.Listen(t, fake.Addr())
+	close(allowDial)
+
+	if err := <-result; !errors.Is(err, cluster.ErrBatchUnsupported) {
+		t.Errorf("error = %v, want ErrBatchUnsupported", err)
+	}
+	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 0 {
+		t.Errorf("the downgraded member received %d transactions, want none", n)
+	}
+}
+
+// A service mesh keeps the connection open while the member restarts, and fails
+// the requests with code Unavailable.
+func TestCanBatch_RequiresStatusAfterMemberWasUnavailable(t *testing.T) {
+	fake, member := startBatchMember(t, cluster.Config{})
+	fake.Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
+	waitFor(t, "a probe to fail", func() bool { return !member.LastProbe().Reachable })
+	if member.CanBatch() {
+		t.Error("CanBatch() = true while the member is unavailable")
+	}
+	fake.Update(func(m *membertest.Member) { m.StatusErr = nil })
+	waitFor(t, "batches to be allowed again", member.CanBatch)
+}
+
+func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
+	fake, member := startBatchMember(t, cluster.Config{Credentials: &cluster.Credentials{User: "u", Password: "p"}})
+	// Keep the probes from renewing the token, so that the batch has to.
+	fake.Update(func(m *membertest.Member) {
+		unimplemented := status.Error(codes.Unimplemented, "disabled by the test")
+		m.MethodErrors = map[string]error{
+			pb.Maintenance_Status_FullMethodName: unimplemented,
+			pb.Cluster_MemberList_FullMethodName: unimplemented,
+			pb.KV_Range_FullMethodName:           unimplemented,
+		}
+	})
+	fake.ExpireTokens()
+
+	var resp cluster.Response[*pb.TxnResponse]
+	waitFor(t, "a batch to succeed despite the rate limit on logins", func() bool {
+		resp = member.PinnedBatch(t.Context(), testBatch)
+		return resp.Err == nil
+	})
+	results := resp.Body.GetResponses()
+	if len(results) != 2 || results[0].GetResponseRange().GetCount() != 0 || results[1].GetResponseRange().GetCount() != 1 {
+		t.Errorf("responses = %v, want none for the first key and one for the second", results)
+	}
+
+	fake.Update(func(m *membertest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
+	if err := member.PinnedBatch(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
+		t.Errorf("error for a forbidden key = %v, want code PermissionDenied", err)
+	}
+}
