@@ -103,9 +103,12 @@ var etcd3Release = regexp.MustCompile(`^3\.(\d{1,4})\.(\d{1,4})$`)
 // isReadOnlyTxnSafe reports whether the given version of etcd survives a
 // read-only transaction that fails or is canceled while it is being executed.
 //
-// Older versions panic, either on the error itself (etcd #14110) or when they
-// log the incomplete response (etcd #14891). Both are fixed in 3.4.23, 3.5.7
-// and 3.6.0. Pre-releases and unrecognized versions are presumed to be affected.
+// etcd 3.5 panicked on the error itself (etcd #14110), and later when it logged
+// the incomplete response of a slow request (etcd #14891). Both are fixed in
+// 3.5.7 and 3.6.0. etcd 3.4.23 has only the second fix, but a read cannot fail
+// there once its revision has been checked: 3.4 ignores the cancellation, and
+// holds a lock that keeps a compaction from starting. Pre-releases and
+// unrecognized versions are presumed to be affected.
 func isReadOnlyTxnSafe(version string) bool {
 	match := etcd3Release.FindStringSubmatch(version)
 	if match == nil {
