@@ -71,7 +71,8 @@ func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
 		check(version, false, true)
 	}
 	for _, version := range []string{
-		"2.3.8", "3.3.27", "3.4.3", "3.4.22", "3.5.0", "3.5.6", "3.6.0-alpha.0", "3.7.0-rc.1", "4.0.0", "3.6", "", "unknown",
+		"2.3.8", "3.3.27", "3.4.3", "3.4.22", "3.5.0", "3.5.6",
+		"3.6.0-alpha.0", "3.7.0-rc.1", "4.0.0", "3.6", "", "unknown",
 	} {
 		check(version, false, false)
 	}
@@ -182,7 +183,8 @@ func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
 		return resp.Err == nil
 	})
 	results := resp.Body.GetResponses()
-	if len(results) != 2 || results[0].GetResponseRange().GetCount() != 0 || results[1].GetResponseRange().GetCount() != 1 {
+	if len(results) != 2 || results[0].GetResponseRange().GetCount() != 0 ||
+		results[1].GetResponseRange().GetCount() != 1 {
 		t.Errorf("responses = %v, want none for the first key and one for the second", results)
 	}
 

@@ -68,7 +68,8 @@ func isReadBatch(txn *pb.TxnRequest) bool {
 	}
 	for _, op := range txn.GetSuccess() {
 		read := op.GetRequestRange() // nil for any other operation
-		if !read.GetSerializable() || read.GetRevision() <= 0 || len(read.GetKey()) == 0 || len(read.GetRangeEnd()) > 0 {
+		isSingleKey := len(read.GetKey()) > 0 && len(read.GetRangeEnd()) == 0
+		if !isSingleKey || !read.GetSerializable() || read.GetRevision() <= 0 {
 			return false
 		}
 	}

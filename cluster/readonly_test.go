@@ -111,7 +111,7 @@ func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
 		"no revision":       rangeOp(&pb.RangeRequest{Key: key, Serializable: true}),
 		"negative revision": rangeOp(&pb.RangeRequest{Key: key, Revision: -1, Serializable: true}),
 		"no key":            rangeOp(&pb.RangeRequest{Revision: 7, Serializable: true}),
-		"range of keys":     rangeOp(&pb.RangeRequest{Key: key, RangeEnd: []byte("b"), Revision: 7, Serializable: true}),
+		"range of keys":     rangeOp(&pb.RangeRequest{Key: key, RangeEnd: key, Revision: 7, Serializable: true}),
 	} {
 		refused[name] = &pb.TxnRequest{Success: []*pb.RequestOp{valid[0], op}}
 	}

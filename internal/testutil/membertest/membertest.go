@@ -501,7 +501,8 @@ func (s kvServer) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse,
 	resp := &pb.TxnResponse{Header: header, Succeeded: true}
 	for _, op := range req.GetSuccess() {
 		// etcd sets only the revision in the headers of the nested responses.
-		result, err := servePinnedRead(ctx, op.GetRequestRange(), &pb.ResponseHeader{Revision: header.Revision}, rangeFunc)
+		nestedHeader := &pb.ResponseHeader{Revision: header.Revision}
+		result, err := servePinnedRead(ctx, op.GetRequestRange(), nestedHeader, rangeFunc)
 		if err != nil {
 			return nil, err
 		}

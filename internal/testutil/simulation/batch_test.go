@@ -18,21 +18,37 @@ func TestServeBatch_FailsAsAWhole(t *testing.T) {
 		wantCode   codes.Code
 		wantUnsafe bool
 	}{
-		"valid":              {prepare: func(*Member, *pb.RangeRequest) {}},
-		"future revision":    {func(_ *Member, r *pb.RangeRequest) { r.Revision = 9 }, codes.OutOfRange, false},
-		"compacted revision": {func(_ *Member, r *pb.RangeRequest) { r.Revision = 1 }, codes.OutOfRange, false},
-		"too many reads":     {func(m *Member, _ *pb.RangeRequest) { m.cluster.MaxTxnOps = 1 }, codes.InvalidArgument, false},
-		"forbidden key":      {func(m *Member, _ *pb.RangeRequest) { m.ForbidReads(key) }, codes.PermissionDenied, false},
-		"crash":              {func(m *Member, _ *pb.RangeRequest) { m.CrashOnRead(key) }, codes.Unavailable, false},
+		"valid": {prepare: func(*Member, *pb.RangeRequest) {}},
+		"future revision": {
+			func(_ *Member, r *pb.RangeRequest) { r.Revision = 9 }, codes.OutOfRange, false,
+		},
+		"compacted revision": {
+			func(_ *Member, r *pb.RangeRequest) { r.Revision = 1 }, codes.OutOfRange, false,
+		},
+		"too many reads": {
+			func(m *Member, _ *pb.RangeRequest) { m.cluster.MaxTxnOps = 1 }, codes.InvalidArgument, false,
+		},
+		"forbidden key": {
+			func(m *Member, _ *pb.RangeRequest) { m.ForbidReads(key) }, codes.PermissionDenied, false,
+		},
+		"crash": {
+			func(m *Member, _ *pb.RangeRequest) { m.CrashOnRead(key) }, codes.Unavailable, false,
+		},
 		"oversized response": {
 			func(m *Member, _ *pb.RangeRequest) { m.cluster.MaxResponseBytes = 10 }, codes.ResourceExhausted, false,
 		},
 		"injected error": {
 			func(m *Member, _ *pb.RangeRequest) { m.FailReads(rpctypes.ErrGRPCCorrupt) }, codes.DataLoss, false,
 		},
-		"affected version":  {func(m *Member, _ *pb.RangeRequest) { m.cluster.Version = "3.5.6" }, codes.Internal, true},
-		"pre-release":       {func(m *Member, _ *pb.RangeRequest) { m.cluster.Version = etcd36Alpha }, codes.Internal, true},
-		"linearizable read": {func(_ *Member, r *pb.RangeRequest) { r.Serializable = false }, codes.Internal, true},
+		"affected version": {
+			func(m *Member, _ *pb.RangeRequest) { m.cluster.Version = "3.5.6" }, codes.Internal, true,
+		},
+		"pre-release": {
+			func(m *Member, _ *pb.RangeRequest) { m.cluster.Version = etcd36Alpha }, codes.Internal, true,
+		},
+		"linearizable read": {
+			func(_ *Member, r *pb.RangeRequest) { r.Serializable = false }, codes.Internal, true,
+		},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -59,7 +75,8 @@ func TestServeBatch_FailsAsAWhole(t *testing.T) {
 				conn := c.Connect(m.URL, func() {}, func() {})
 				_, err := pb.NewKVClient(conn).Txn(t.Context(), req)
 				if status.Code(err) != tt.wantCode || isUnsafe != tt.wantUnsafe {
-					t.Errorf("error = %v, reported as unsafe = %t; want code %v, %t", err, isUnsafe, tt.wantCode, tt.wantUnsafe)
+					t.Errorf("error = %v, reported as unsafe = %t; want code %v, %t",
+						err, isUnsafe, tt.wantCode, tt.wantUnsafe)
 				}
 			})
 		})

@@ -201,7 +201,8 @@ func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 
 // crashesOn reports whether serving req makes the member exit.
 func (m *Member) crashesOn(req *pb.RangeRequest) bool {
-	return len(m.crashKeys) > 0 && slices.ContainsFunc(m.store.keysInRange(req.GetKey(), req.GetRangeEnd()), m.isCrashKey)
+	return len(m.crashKeys) > 0 &&
+		slices.ContainsFunc(m.store.keysInRange(req.GetKey(), req.GetRangeEnd()), m.isCrashKey)
 }
 
 // isCrashKey reports whether reading k makes the member exit.
