@@ -75,7 +75,7 @@ var mutants = []mutant{
 		file:     "shadow/kvcheck/verdict.go",
 		original: `confirmedResponses(successful, second, key)`,
 		mutated:  `successful, Reason("")`,
-		caughtBy: falsePositiveInRandomRun,
+		caughtBy: falsePositiveInScenario,
 	},
 
 	{

@@ -255,6 +255,23 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
+		// m1 and m2 respond before the restore, and m3 responds after it, when the
+		// same revision holds a different value.
+		name:       "cluster is restored while a check waits for a lagging member",
+		numMembers: 3,
+		run: func(h *harness, c *client, m3 *Member) error {
+			time.Sleep(5 * time.Second)
+			backup := h.cluster.Backup()
+			m3.SetReplicationLag(time.Minute)
+			c.put("restored", "before")
+			time.Sleep(batchWindow + 900*time.Millisecond)
+			m3.SetReplicationLag(0)
+			h.cluster.Restore(backup, RestoreOptions{})
+			c.put("restored", "after")
+			return h.expectNoFindingsFor(time.Minute)
+		},
+	},
+	{
 		name:       "incident closes after a restore with a new cluster token",
 		numMembers: 3,
 		run: func(h *harness, c *client, m3 *Member) error {
