@@ -71,13 +71,19 @@ func requireBatchesOnlyOnUnaffectedMembers(t *testing.T, c *cluster.Cluster) {
 		}
 		want := numStartedRPCs(t, c, m, method) + numMore
 		harness.Eventually(t, m.Name+" to receive "+method+" requests", func() bool {
+			requireNoBatchOnAffectedMember(t, c, m)
 			return numStartedRPCs(t, c, m, method) >= want
 		})
 	}
 	for _, m := range c.Members {
-		if n := numStartedRPCs(t, c, m, "Txn"); n > 0 && m.Version != binary.Etcd35 {
-			t.Fatalf("%s runs etcd %s and received %v transactions, want none", m.Name, m.Version, n)
-		}
+		requireNoBatchOnAffectedMember(t, c, m)
+	}
+}
+
+func requireNoBatchOnAffectedMember(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
+	t.Helper()
+	if n := numStartedRPCs(t, c, m, "Txn"); n > 0 && m.Version != binary.Etcd35 {
+		t.Fatalf("%s runs etcd %s and received %v transactions, want none", m.Name, m.Version, n)
 	}
 }
 
