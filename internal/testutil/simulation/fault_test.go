@@ -356,15 +356,26 @@ func (ft *faultTrial) wereInSameMinority(names []string) bool {
 
 // keyReallyDiverges reports whether the two stores disagree on key at its
 // reported revision. It assumes so if that revision has been compacted.
+//
+// A key has no revision once every member is below the one at which it was
+// confirmed, which happens when members that were ahead are repaired. The stores
+// must then disagree on the key at some revision.
 func (ft *faultTrial) keyReallyDiverges(key divergentKey) bool {
 	ft.h.cluster.mu.Lock()
 	defer ft.h.cluster.mu.Unlock()
 	if key.Revision < ft.correctStore.latestState().compactRevision {
 		return true
 	}
-	correct := ft.correctStore.recordAt(key.Key, key.Revision)
-	faulty := ft.faultyStore.recordAt(key.Key, key.Revision)
-	return !recordsEqual(correct, faulty)
+	first, last := key.Revision, key.Revision
+	if key.Revision == 0 {
+		last = max(ft.correctStore.latestState().revision, ft.faultyStore.latestState().revision)
+	}
+	for revision := first; revision <= last; revision++ {
+		if !recordsEqual(ft.correctStore.recordAt(key.Key, revision), ft.faultyStore.recordAt(key.Key, revision)) {
+			return true
+		}
+	}
+	return false
 }
 
 // recordAt returns the record of the named key at revision, or nil.
