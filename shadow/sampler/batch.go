@@ -10,8 +10,10 @@ const (
 	// default of etcd's --max-txn-ops.
 	MaxBatchSize = 128
 	// batchWindow is how long after its call a task waits for other tasks to
-	// fill its batch.
-	batchWindow = 200 * time.Millisecond
+	// fill its batch. On a quiet cluster, the cost of the checks is proportional
+	// to the number of batches. This value still lets Parallax confirm and report
+	// a divergent key within a second of its write.
+	batchWindow = 400 * time.Millisecond
 	// maxBatchBytes is the expected response size at which a batch is full.
 	maxBatchBytes = 512 << 10
 	// maxBatchedKeyBytes is the length of the longest key that is batched. It
@@ -52,7 +54,7 @@ func (t *Task) isBatchable() bool {
 
 // NextBatch blocks until tasks for single keys are available, and returns at
 // most maxTasks of them. Unless the batch is full, it first waits until one of
-// the tasks is 200 ms old. Like [Sampler.NextTask], it returns nil once ctx is
+// the tasks is 400 ms old. Like [Sampler.NextTask], it returns nil once ctx is
 // canceled, and discards tasks while sampling is paused or disabled. It must
 // not be called concurrently.
 func (s *Sampler) NextBatch(ctx context.Context, maxTasks int) []*Task {

@@ -429,7 +429,7 @@ func (h *harness) expectIncidentClosedAfter(d time.Duration) error {
 }
 
 // batchWindow is how long a key waits for its batch to fill.
-const batchWindow = 200 * time.Millisecond
+const batchWindow = 400 * time.Millisecond
 
 // killDuringRead kills members while the detector is reading k1 from them.
 func (h *harness) killDuringRead(c *client, members ...*Member) {
