@@ -48,7 +48,7 @@ type Checks struct {
 	// it may crash a member.
 	QuarantinedRanges []string
 	// Writes counts the recent client writes, and those that were verified.
-	Writes sampler.WriteCoverage
+	Writes sampler.RecentWrites
 
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
@@ -72,7 +72,7 @@ func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, 
 		Alarms:            d.Alarms(),
 		Coverage:          d.RuleCoverage(),
 		QuarantinedRanges: d.Quarantine().Describe(quoteRange),
-		Writes:            d.Sampler().WriteCoverage(),
+		Writes:            d.Sampler().RecentWrites(),
 		ScanInterval:      scanInterval,
 		Scan:              d.ScrubStatus(),
 	}

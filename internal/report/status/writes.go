@@ -9,7 +9,7 @@ import (
 )
 
 // recentWrites converts the sampler's counts for display.
-func recentWrites(mode report.Mode, c sampler.WriteCoverage) *report.RecentWrites {
+func recentWrites(mode report.Mode, c sampler.RecentWrites) *report.RecentWrites {
 	writes := &report.RecentWrites{
 		WindowSeconds: int64(c.Window / time.Second),
 		Observed:      c.Observed,

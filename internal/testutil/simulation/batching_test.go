@@ -58,7 +58,7 @@ func TestBatch_VerifiesBurstWithFewRequests(t *testing.T) {
 			simulate(t, 1, 3, func(h *harness) {
 				time.Sleep(5 * time.Second)
 				h.putBurst()
-				if got := h.detector.Sampler().WriteCoverage().Verified; got != int64(tc.wantVerified) {
+				if got := h.detector.Sampler().RecentWrites().Verified; got != int64(tc.wantVerified) {
 					t.Errorf("%d writes were verified, want %d", got, tc.wantVerified)
 				}
 				if got := h.recorder.countCalls(pb.KV_Txn_FullMethodName); got > tc.maxTxns {
@@ -88,7 +88,7 @@ func TestBatch_UnavailableMemberDoesNotCauseIndividualReads(t *testing.T) {
 				if got := h.countPlainReads(); got > burstSize/2 {
 					t.Errorf("%d keys were read individually", got)
 				}
-				if got := h.detector.Sampler().WriteCoverage().Verified; got != 0 {
+				if got := h.detector.Sampler().RecentWrites().Verified; got != 0 {
 					t.Errorf("%d writes count as verified without the third member", got)
 				}
 			}, withoutScrub)

@@ -17,18 +17,18 @@ import (
 )
 
 const (
-	// coverageWindowSeconds is the length of the period that a [WriteCoverage]
+	// recentWindowSeconds is the length of the period that a [RecentWrites]
 	// describes.
-	coverageWindowSeconds = 5 * 60
-	// coverageDelaySeconds is the number of whole seconds between the end of that
+	recentWindowSeconds = 5 * 60
+	// recentDelaySeconds is the number of whole seconds between the end of that
 	// period and the current second. More recent writes are left out because
 	// their checks are usually still in progress.
-	coverageDelaySeconds = 2
+	recentDelaySeconds = 2
 )
 
-// WriteCoverage holds the number of recent write requests, and how many of them
+// RecentWrites holds the number of recent write requests, and how many of them
 // were verified.
-type WriteCoverage struct {
+type RecentWrites struct {
 	// Window is the length of the period in which the requests were observed.
 	Window time.Duration
 	// Observed is the number of Put, DeleteRange and Txn requests, except those
@@ -57,7 +57,7 @@ type writeWindow struct {
 	startedAt time.Time
 
 	mu      sync.Mutex
-	buckets [coverageWindowSeconds + coverageDelaySeconds + 1]writeBucket
+	buckets [recentWindowSeconds + recentDelaySeconds + 1]writeBucket
 }
 
 // A writeBucket holds the counts of one second.
@@ -83,22 +83,22 @@ func (w *writeWindow) add(observedAt time.Time, counts writeCounts) {
 	}
 }
 
-// coverage returns the totals of the window that ends shortly before now.
-func (w *writeWindow) coverage(now time.Time) WriteCoverage {
-	end := w.secondOf(now) - coverageDelaySeconds
+// totals returns the counts of the window that ends shortly before now.
+func (w *writeWindow) totals(now time.Time) RecentWrites {
+	end := w.secondOf(now) - recentDelaySeconds
 	var sum writeCounts
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, bucket := range &w.buckets {
-		if end-coverageWindowSeconds <= bucket.second && bucket.second < end {
+		if end-recentWindowSeconds <= bucket.second && bucket.second < end {
 			sum.add(bucket.writeCounts)
 		}
 	}
 	// A request is offered when it starts, but its outcome is attributed to the
 	// time of its response, so the window may contain only the outcome.
 	observed := max(0, sum.offered-sum.noop)
-	return WriteCoverage{
-		Window:   coverageWindowSeconds * time.Second,
+	return RecentWrites{
+		Window:   recentWindowSeconds * time.Second,
 		Observed: observed,
 		Verified: min(sum.verified, observed),
 	}
@@ -128,8 +128,8 @@ func (s *Sampler) RecordVerifiedWrite(task *Task) {
 	}
 }
 
-// WriteCoverage returns the number of write requests that were observed and
+// RecentWrites returns the number of write requests that were observed and
 // verified in the last five minutes.
-func (s *Sampler) WriteCoverage() WriteCoverage {
-	return s.cfg.Metrics.recentWrites.coverage(time.Now())
+func (s *Sampler) RecentWrites() RecentWrites {
+	return s.cfg.Metrics.recentWrites.totals(time.Now())
 }

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// coverageDelay is long enough for a write to enter the window.
-const coverageDelay = (coverageDelaySeconds + 1) * time.Second
+// recentDelay is long enough for a write to enter the window.
+const recentDelay = (recentDelaySeconds + 1) * time.Second
 
 // successfulTxnCall returns a transaction that puts numKeys keys, and then
 // executes the extra operations.
@@ -38,14 +38,14 @@ func offerAndCollect(s *Sampler, call Call) (tasks []*Task) {
 	return tasks
 }
 
-func checkCoverage(t *testing.T, s *Sampler, verified, observed int64) {
+func checkRecentWrites(t *testing.T, s *Sampler, verified, observed int64) {
 	t.Helper()
-	if got := s.WriteCoverage(); got.Verified != verified || got.Observed != observed {
+	if got := s.RecentWrites(); got.Verified != verified || got.Observed != observed {
 		t.Errorf("%d of %d writes are verified, want %d of %d", got.Verified, got.Observed, verified, observed)
 	}
 }
 
-func TestWriteCoverage_CountsRequests(t *testing.T) {
+func TestRecentWrites_CountsRequests(t *testing.T) {
 	header := &pb.ResponseHeader{Revision: 7}
 	key := []byte("key")
 	deleteCall := func(end string, numDeleted int64) Call {
@@ -89,8 +89,8 @@ func TestWriteCoverage_CountsRequests(t *testing.T) {
 				for _, task := range offerAndCollect(s, tc.call) {
 					s.RecordVerifiedWrite(task)
 				}
-				time.Sleep(coverageDelay)
-				checkCoverage(t, s, tc.verified, tc.observed)
+				time.Sleep(recentDelay)
+				checkRecentWrites(t, s, tc.verified, tc.observed)
 				if got := testutil.ToFloat64(s.cfg.Metrics.verifiedWrites); got != float64(tc.verified) {
 					t.Errorf("the counter of verified writes is %v, want %d", got, tc.verified)
 				}
@@ -99,12 +99,12 @@ func TestWriteCoverage_CountsRequests(t *testing.T) {
 	}
 }
 
-func TestWriteCoverage_CountsUncapturedRequestsAsWrites(t *testing.T) {
+func TestRecentWrites_CountsUncapturedRequestsAsWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTestSampler(Rates{})
 		offerAndCollect(s, successfulTxnCall(0))
-		time.Sleep(coverageDelay)
-		checkCoverage(t, s, 0, 1)
+		time.Sleep(recentDelay)
+		checkRecentWrites(t, s, 0, 1)
 	})
 }
 
@@ -112,41 +112,41 @@ func TestRecordVerifiedWrite_RequiresEveryWrittenKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTestSampler(unlimitedRates)
 		tasks := offerAndCollect(s, successfulTxnCall(2))
-		time.Sleep(coverageDelay)
+		time.Sleep(recentDelay)
 		s.RecordVerifiedWrite(tasks[0])
 		s.RecordVerifiedWrite(tasks[0])
-		checkCoverage(t, s, 0, 1)
+		checkRecentWrites(t, s, 0, 1)
 		s.RecordVerifiedWrite(tasks[1])
-		checkCoverage(t, s, 1, 1)
+		checkRecentWrites(t, s, 1, 1)
 	})
 }
 
-func TestWriteCoverage_CoversOnlyRecentWrites(t *testing.T) {
+func TestRecentWrites_CoversOnlyRecentWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTestSampler(unlimitedRates)
 		old := offerAndCollect(s, successfulTxnCall(1))
-		checkCoverage(t, s, 0, 0) // The check may still be in progress.
-		time.Sleep(coverageWindowSeconds * time.Second)
-		checkCoverage(t, s, 0, 1)
-		time.Sleep(coverageDelay)
-		checkCoverage(t, s, 0, 0)
+		checkRecentWrites(t, s, 0, 0) // The check may still be in progress.
+		time.Sleep(recentWindowSeconds * time.Second)
+		checkRecentWrites(t, s, 0, 1)
+		time.Sleep(recentDelay)
+		checkRecentWrites(t, s, 0, 0)
 
 		// The new write reuses the bucket of the old one, whose late verification
 		// must not be attributed to it.
 		offerAndCollect(s, successfulTxnCall(1))
 		s.RecordVerifiedWrite(old[0])
-		time.Sleep(coverageDelay)
-		checkCoverage(t, s, 0, 1)
+		time.Sleep(recentDelay)
+		checkRecentWrites(t, s, 0, 1)
 	})
 }
 
-func TestWriteCoverage_NeverExceedsObservedWrites(t *testing.T) {
+func TestRecentWrites_NeverExceedsObservedWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		// The window contains the responses to two requests, but not their starts.
 		s := newTestSampler(unlimitedRates)
 		s.cfg.Metrics.recordVerifiedWrite(time.Now())
 		s.cfg.Metrics.recordNoopWrite(time.Now())
-		time.Sleep(coverageDelay)
-		checkCoverage(t, s, 0, 0)
+		time.Sleep(recentDelay)
+		checkRecentWrites(t, s, 0, 0)
 	})
 }
