@@ -108,6 +108,22 @@ func partialFieldValue(message []byte, number protowire.Number) []byte {
 	return nil
 }
 
+// hasField reports whether message contains a field with the given number, of
+// any wire type.
+func hasField(message []byte, number protowire.Number) bool {
+	for len(message) > 0 {
+		if found, _, _ := protowire.ConsumeTag(message); found == number {
+			return true
+		}
+		_, n := consumeField(message)
+		if n < 0 {
+			return false
+		}
+		message = message[n:]
+	}
+	return false
+}
+
 // trimTruncatedField returns the longest prefix of message that consists of
 // complete, well-formed fields.
 func trimTruncatedField(message []byte) []byte {

@@ -50,6 +50,9 @@ type keyCollector struct {
 	// mayOmitWrites is true if the request may have modified a key that is not in
 	// written, because a message was truncated or a limit was reached.
 	mayOmitWrites bool
+	// keepsValue is true if an executed put has ignore_value set. The request
+	// then does not reveal the size of that key's value.
+	keepsValue bool
 
 	// randIntN selects one key from the response to a range operation.
 	randIntN func(n int) int
@@ -90,7 +93,7 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask := readTask
 	untakenBranchTask.Revision = 0
 	untakenBranchTask.delays = untakenBranchDelays
-	writeTask.callHasValue = true
+	writeTask.callHasValue = !keys.keepsValue
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
 	if !keys.mayOmitWrites && len(tasks) == len(keys.written) {
@@ -238,9 +241,11 @@ func (c *keyCollector) addTxnOp(op []byte, wasExecuted bool, resp *pb.ResponseOp
 
 // addPut collects the key of an encoded PutRequest.
 func (c *keyCollector) addPut(request []byte, wasExecuted bool) {
+	const ignoreValueField = 5 // PutRequest.ignore_value, which is omitted if false
 	r := kvcheck.Range{Key: fieldValue(request, keyField)}
 	if wasExecuted {
 		c.written = append(c.written, r)
+		c.keepsValue = c.keepsValue || hasField(request, ignoreValueField)
 	} else {
 		c.unwritten = append(c.unwritten, r)
 	}

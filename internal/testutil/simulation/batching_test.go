@@ -148,3 +148,36 @@ func TestBatch_FatalKeyCrashesTwoMembersAtMost(t *testing.T) {
 		}
 	}, withoutScrub)
 }
+
+// batchesSentTo returns the transactions that Parallax has sent to m.
+func (h *harness) batchesSentTo(m *Member) (batches []recordedRPC) {
+	h.recorder.mu.Lock()
+	defer h.recorder.mu.Unlock()
+	for _, call := range h.recorder.rpcs {
+		if call.url == m.URL && call.method == pb.KV_Txn_FullMethodName {
+			batches = append(batches, call)
+		}
+	}
+	return batches
+}
+
+// A put with ignore_value does not reveal how large the value is.
+func TestBatch_ExcludesPutThatKeepsValue(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		c, m := h.newClient(0), h.cluster.Members()[0]
+		if err := putDirectly(h.ctx, h.connectDirectly(m), "k", "v"); err != nil {
+			t.Fatal(err)
+		}
+		put := &pb.PutRequest{Key: []byte("k"), IgnoreValue: true}
+		c.sendPut(m, put)
+		c.sendTxn(m, &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})
+		time.Sleep(4 * time.Second)
+		if got := len(h.batchesSentTo(m)); got != 0 {
+			t.Errorf("%d batches were sent, want none", got)
+		}
+		if got := h.detector.Sampler().RecentWrites().Verified; got != 2 {
+			t.Errorf("%d writes were verified, want 2", got)
+		}
+	}, withoutScrub)
+}
