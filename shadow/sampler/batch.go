@@ -52,6 +52,17 @@ func (t *Task) isBatchable() bool {
 	return t.callHasValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
 }
 
+// countBatchable returns the number of tasks that are batchable.
+func countBatchable(tasks []*Task) int {
+	n := 0
+	for _, task := range tasks {
+		if task.isBatchable() {
+			n++
+		}
+	}
+	return n
+}
+
 // NextBatch blocks until tasks for single keys are available, and returns at
 // most maxTasks of them. Unless the batch is full, it first waits until one of
 // the tasks is 400 ms old. Like [Sampler.NextTask], it returns nil once ctx is

@@ -22,7 +22,6 @@ import (
 	"cmp"
 	"context"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -224,8 +223,9 @@ func (s *Sampler) processCall(call Call) {
 		return
 	}
 	servingMember := s.cfg.Members.View().MemberAt(call.Endpoint)
-	canBatch := call.isComplete() && s.canBatch()
-	if !canBatch || !slices.ContainsFunc(tasks, (*Task).isBatchable) {
+	numBatchable := countBatchable(tasks)
+	canBatch := numBatchable > 0 && call.isComplete() && s.canBatch()
+	if !canBatch {
 		s.limiters.Load().chargeUnbatched(triggerForMethod(call.Method))
 	}
 	for _, task := range tasks {
@@ -246,7 +246,7 @@ func (s *Sampler) processCall(call Call) {
 		}
 		switch {
 		case canBatch && task.isBatchable():
-			task.expectedBytes = call.capturedBytes() / len(tasks)
+			task.expectedBytes = call.capturedBytes() / numBatchable
 			s.enqueueTo(s.batchQueue, task)
 		case len(task.delays) == 0:
 			s.enqueue(task)

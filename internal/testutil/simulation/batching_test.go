@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -178,6 +179,33 @@ func TestBatch_ExcludesPutThatKeepsValue(t *testing.T) {
 		}
 		if got := h.detector.Sampler().RecentWrites().Verified; got != 2 {
 			t.Errorf("%d writes were verified, want 2", got)
+		}
+	}, withoutScrub)
+}
+
+func TestBatch_ComparedKeysDoNotLowerSizeEstimate(t *testing.T) {
+	// A batch is full once it reaches 512 KiB, which one value may overshoot.
+	const numTxns, valueBytes, maxResponseBytes = 30, 60 << 10, 600 << 10
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		m := h.cluster.Members()[0]
+		for i := range numTxns {
+			put := &pb.PutRequest{Key: []byte(burstKey(i)), Value: make([]byte, valueBytes)}
+			txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
+			for j := range 7 {
+				txn.Compare = append(txn.Compare, &pb.Compare{Key: fmt.Append(nil, "absent", j)})
+			}
+			c := h.newClient(i)
+			h.wg.Go(func() { c.sendTxn(m, txn) })
+		}
+		time.Sleep(10 * time.Second)
+		for _, batch := range h.batchesSentTo(m) {
+			if got := proto.Size(batch.response); got > maxResponseBytes {
+				t.Errorf("a response has %d bytes, want at most %d", got, maxResponseBytes)
+			}
+		}
+		if got := h.detector.Sampler().RecentWrites().Verified; got != numTxns {
+			t.Errorf("%d writes were verified, want %d", got, numTxns)
 		}
 	}, withoutScrub)
 }
