@@ -46,10 +46,13 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 			if batch.Status == OK {
 				resp.setRecords(body.GetResponses()[k].GetResponseRange(), r)
 			}
-			responses[k][i] = resp
 			if c.Sink != nil && resp.Status == OK && resp.Epoch != 0 {
-				c.notifyIfMismatched(members[i], rangeRequest{Range: r}, SuccessfulResponses(responses[k])[0], resp)
+				// responses[k] does not contain resp yet, so first is another
+				// member's response if any of them has been successful.
+				first := append(SuccessfulResponses(responses[k]), resp)[0]
+				c.notifyIfMismatched(members[i], rangeRequest{Range: r}, first, resp)
 			}
+			responses[k][i] = resp
 		}
 	}
 

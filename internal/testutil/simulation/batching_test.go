@@ -9,6 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -208,4 +210,37 @@ func TestBatch_ComparedKeysDoNotLowerSizeEstimate(t *testing.T) {
 			t.Errorf("%d writes were verified, want %d", got, numTxns)
 		}
 	}, withoutScrub)
+}
+
+// A mismatchCounter is a [kvcheck.Sink] that counts its calls.
+type mismatchCounter int
+
+func (n *mismatchCounter) RecordMismatch([]byte, int64, []quorum.MemberID, time.Time) { *n++ }
+
+// The checker retains only 2,048 recent responses. A mismatch must be reported
+// even if other reads have evicted the first member's response.
+func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
+	const numKeys = 3000
+	simulate(t, 1, 2, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		h.mustInject(faultWrongWrite, h.cluster.Members()[1])
+		if err := putDirectly(h.ctx, h.connectDirectly(h.cluster.Members()[0]), burstKey(0), "v"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		var keys []kvcheck.Range
+		for i := range numKeys {
+			keys = append(keys, kvcheck.Range{Key: []byte(burstKey(i)), Revision: 2})
+		}
+		m := h.tracker.View().Members
+		for _, members := range [][]*cluster.Member{{m[0], m[1]}, {m[1], m[0]}} {
+			var numMismatches mismatchCounter
+			checker := kvcheck.NewChecker(kvcheck.RateLimit(defaultLimits.Sampled), h.detector.Quarantine())
+			checker.Sink = &numMismatches
+			_, _ = checker.CompareBatch(h.ctx, members, keys, nil)
+			if numMismatches != 1 {
+				t.Errorf("with %s listed first, %d mismatches were reported, want 1", members[0].Name, numMismatches)
+			}
+		}
+	}, withoutScrub, func(h *harness) { h.cluster.MaxTxnOps = numKeys })
 }
