@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -14,10 +15,18 @@ import (
 )
 
 const (
-	// maxFollowUpsPerBatch limits the tasks of one batch that are checked
-	// individually ahead of the next batch because they differ, or that are
-	// queued for an individual check because a member is lagging.
-	maxFollowUpsPerBatch = maxConcurrentChecks
+	// maxConfirmationsPerBatch limits the differing keys that are checked
+	// individually before the next batch starts. They can all be checked at once,
+	// so the next batch waits for about the duration of one check.
+	maxConfirmationsPerBatch = maxConcurrentChecks
+	// maxLagChecksPerBatch limits the tasks of one batch that are queued for an
+	// individual check because a member is lagging. A few are enough to find out
+	// whether it exceeds the lag timeout, and each may read it six times.
+	maxLagChecksPerBatch = 4
+	// minTasksToAwaitLag is the size of the smallest batch that is repeated on
+	// lagging members. All tasks of a smaller batch get an individual check, which
+	// waits for the member without delaying the next batch.
+	minTasksToAwaitLag = maxLagChecksPerBatch + 1
 	// maxBatchLagRetries limits how often a batch is repeated on lagging members.
 	// The delays add up to 0.8 s.
 	maxBatchLagRetries = 4
@@ -36,9 +45,9 @@ type batchSizer struct {
 // recordRejection halves the size after a batch of numKeys was rejected. A
 // forbidden key implies nothing about later batches, so the size may then grow
 // again as soon as that key has been isolated.
-func (s *batchSizer) recordRejection(numKeys int, status kvcheck.ReadStatus) {
+func (s *batchSizer) recordRejection(numKeys int, err error) {
 	s.size = numKeys / 2
-	if status != kvcheck.PermissionDenied {
+	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
 		s.growsAt = time.Now().Add(batchSizeHoldTime)
 	}
 }
@@ -63,9 +72,12 @@ func (c *sampledChecker) runBatches(ctx context.Context) {
 			slices.SortFunc(tasks, compareTasks)
 			for len(tasks) > 0 && ctx.Err() == nil {
 				n := min(len(tasks), sizer.size)
-				if c.checkBatch(ctx, tasks[:n], sizer) {
-					tasks = tasks[n:]
+				if wasRejected := c.checkBatch(ctx, tasks[:n], sizer); wasRejected {
+					// Retry with the reduced size. The loop ends because every
+					// rejection halves the size, and a single key is never rejected.
+					continue
 				}
+				tasks = tasks[n:]
 			}
 		})
 	}
@@ -91,9 +103,9 @@ func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) []*sampler.Ta
 }
 
 // checkBatch compares the keys of tasks, which must be sorted, and records or
-// passes on every task. If a member rejects the batch, it instead reduces the
-// size in sizer and returns false.
-func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, sizer *batchSizer) bool {
+// passes on every task. If the batch has to be split, it instead reduces the
+// size in sizer and reports that the batch was rejected.
+func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, sizer *batchSizer) (wasRejected bool) {
 	// Several tasks can refer to the same version, such as a write and its watch
 	// events. They share one read.
 	var keys []kvcheck.Range
@@ -109,14 +121,14 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 	needsPlainReads := func(m *cluster.Member) bool { return m.ConnectedFor() > 0 && !m.CanBatch() }
 	members := slices.DeleteFunc(slices.Clone(view.Members), needsPlainReads)
 	startedAt := time.Now()
-	results, rejection := c.compareBatchWithRetries(ctx, members, keys, len(tasks) > maxFollowUpsPerBatch)
-	if rejection != kvcheck.OK {
-		sizer.recordRejection(len(keys), rejection)
-		return false
+	results, err := c.compareBatchWithRetries(ctx, members, keys, len(tasks) >= minTasksToAwaitLag)
+	if err != nil {
+		sizer.recordRejection(len(keys), err)
+		return true
 	}
 	if ctx.Err() != nil {
 		// The reads were canceled, so their errors are not the members' fault.
-		return true
+		return false
 	}
 	if !kvcheck.AnyHasStatus(results[0].Responses, kvcheck.PermissionDenied) {
 		sizer.recordSuccess()
@@ -126,7 +138,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 	// is known, one check per batch is enough to notice a change.
 	numLagChecks := 1
 	if c.hasUnexpectedLag(results[0]) {
-		numLagChecks = maxFollowUpsPerBatch
+		numLagChecks = maxLagChecksPerBatch
 	}
 	var mismatched []*sampler.Task
 	for i, task := range tasks {
@@ -144,7 +156,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 		}
 	}
 	c.confirmMismatches(ctx, mismatched)
-	return true
+	return false
 }
 
 // needsIndividualCheck reports whether checkTask may get further with a key
@@ -170,7 +182,7 @@ func (c *sampledChecker) confirmMismatches(ctx context.Context, tasks []*sampler
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	for i, task := range tasks {
-		if i >= maxFollowUpsPerBatch {
+		if i >= maxConfirmationsPerBatch {
 			c.sampler.Requeue(task)
 			continue
 		}
@@ -186,14 +198,14 @@ func (c *sampledChecker) confirmMismatches(ctx context.Context, tasks []*sampler
 // raises the revisions in keys to the highest one that all members have
 // reached. If awaitLag is true, it waits briefly for lagging members.
 func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []*cluster.Member,
-	keys []kvcheck.Range, awaitLag bool) (results []kvcheck.Result, rejection kvcheck.ReadStatus) {
+	keys []kvcheck.Range, awaitLag bool) (results []kvcheck.Result, err error) {
 	isMismatch := func(res kvcheck.Result) bool { return res.Reason == kvcheck.NotConfirmed }
 	backoff := initialLagBackoff
 	for compactionRetries, lagRetries := 0, 0; ; {
 		c.checker.WaitForConfirmations(ctx)
-		results, rejection = c.checker.CompareBatch(ctx, members, keys, results)
-		if rejection != kvcheck.OK || ctx.Err() != nil || slices.ContainsFunc(results, isMismatch) {
-			return results, rejection
+		results, err = c.checker.CompareBatch(ctx, members, keys, results)
+		if err != nil || ctx.Err() != nil || slices.ContainsFunc(results, isMismatch) {
+			return results, err
 		}
 
 		// A transaction fails as a whole, so the first key represents all.
@@ -213,7 +225,7 @@ func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []
 			}
 			backoff *= lagBackoffFactor
 		default:
-			return results, kvcheck.OK
+			return results, nil
 		}
 	}
 }

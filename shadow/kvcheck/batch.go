@@ -9,6 +9,14 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 )
 
+// These errors mean that a smaller batch may succeed.
+var (
+	// ErrBatchTooLarge means that a batch or its response exceeded a limit.
+	ErrBatchTooLarge = errors.New("the batch is too large")
+	// ErrBatchForbidden means that the etcd user may not read one of the keys.
+	ErrBatchForbidden = errors.New("the batch contains a forbidden key")
+)
+
 // CompareBatch reads several single keys, each at its own revision, with one
 // transaction per member, and returns one result for each. keys must be sorted
 // by key and not empty. A member that does not support batches counts as
@@ -21,10 +29,11 @@ import (
 // previous is nil, or holds the results of an earlier call with the same
 // members and keys. Only the members that were lagging are then read again.
 //
-// rejection is OK unless a member rejected a batch of several keys for a reason
-// that may not apply to a smaller batch. There are no results in that case.
+// If the caller should split the batch, CompareBatch returns no results and
+// [ErrBatchTooLarge] or [ErrBatchForbidden]. It never does so for a single key.
+// All other failures are reported in the responses of the results.
 func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, keys []Range,
-	previous []Result) (results []Result, rejection ReadStatus) {
+	previous []Result) ([]Result, error) {
 	responses := make([][]Response, len(keys))
 	for k := range keys {
 		responses[k] = make([]Response, len(members))
@@ -39,7 +48,10 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 		}
 		batch, body := c.readBatch(ctx, members[i], keys)
 		if len(keys) > 1 && mayDependOnBatch(batch.Status) {
-			return nil, batch.Status
+			if batch.Status == PermissionDenied {
+				return nil, ErrBatchForbidden
+			}
+			return nil, ErrBatchTooLarge
 		}
 		for k, r := range keys {
 			resp := batch
@@ -56,11 +68,11 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 		}
 	}
 
-	results = make([]Result, len(keys))
+	results := make([]Result, len(keys))
 	for k, r := range keys {
 		results[k] = rangeRequest{}.buildResult(r, responses[k], nil)
 	}
-	return results, OK
+	return results, nil
 }
 
 // mayDependOnBatch reports whether a batch may have failed with status because
