@@ -130,7 +130,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 		// The reads were canceled, so their errors are not the members' fault.
 		return false
 	}
-	if !kvcheck.AnyHasStatus(results[0].Responses, kvcheck.PermissionDenied) {
+	if len(kvcheck.SuccessfulResponses(results[0].Responses)) >= 2 {
 		sizer.recordSuccess()
 	}
 
@@ -165,7 +165,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 func needsIndividualCheck(res kvcheck.Result) bool {
 	return slices.ContainsFunc(res.Responses, func(resp kvcheck.Response) bool {
 		switch resp.Status {
-		case kvcheck.ServerError, kvcheck.ResourceExhausted, kvcheck.Quarantined:
+		case kvcheck.ServerError, kvcheck.PermissionDenied, kvcheck.ResourceExhausted, kvcheck.Quarantined:
 			return true
 		case kvcheck.FutureRevision, kvcheck.Compacted:
 			return len(kvcheck.SuccessfulResponses(res.Responses)) < 2

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/cluster"
 )
@@ -46,11 +47,8 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 		if previous != nil && responses[0][i].Status != FutureRevision {
 			continue
 		}
-		batch, body := c.readBatch(ctx, members[i], keys)
-		if len(keys) > 1 && mayDependOnBatch(batch.Status) {
-			if batch.Status == PermissionDenied {
-				return nil, ErrBatchForbidden
-			}
+		batch, body, isTooLarge := c.readBatch(ctx, members[i], keys)
+		if len(keys) > 1 && isTooLarge {
 			return nil, ErrBatchTooLarge
 		}
 		for k, r := range keys {
@@ -67,6 +65,9 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 			responses[k][i] = resp
 		}
 	}
+	if len(keys) > 1 && isDeniedByCluster(responses[0]) {
+		return nil, ErrBatchForbidden
+	}
 
 	results := make([]Result, len(keys))
 	for k, r := range keys {
@@ -75,21 +76,35 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 	return results, nil
 }
 
-// mayDependOnBatch reports whether a batch may have failed with status because
-// of its size or because of one of its keys. A transaction that exceeds etcd's
-// --max-txn-ops or --max-request-bytes has the status ServerError.
-func mayDependOnBatch(status ReadStatus) bool {
-	return status == ServerError || status == ResourceExhausted || status == PermissionDenied
+// isDeniedByCluster reports whether so many members denied permission that
+// fewer than two are left to compare. Permissions are replicated, so all
+// members deny a forbidden key. If only one does, the cause is probably that
+// member, and splitting the batch would only slow the comparison of the others.
+func isDeniedByCluster(responses []Response) bool {
+	numDenied := 0
+	for _, resp := range responses {
+		if resp.Status == PermissionDenied {
+			numDenied++
+		}
+	}
+	return numDenied > 0 && len(responses)-numDenied < 2
+}
+
+// exceedsRequestLimit reports whether err means that a transaction exceeded
+// etcd's --max-txn-ops or --max-request-bytes.
+func exceedsRequestLimit(err error) bool {
+	return errors.Is(err, rpctypes.ErrGRPCTooManyOps) || errors.Is(err, rpctypes.ErrGRPCRequestTooLarge)
 }
 
 // readBatch sends one transaction to m, subject to the rate limit and the
 // quarantine. The response has no records. If its status is OK, body has a
-// valid range response for each of keys.
+// valid range response for each of keys. isTooLarge is true if the request or
+// the response exceeded a size limit.
 func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
-	keys []Range) (resp Response, body *pb.TxnResponse) {
+	keys []Range) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
 	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
 	if !m.CanBatch() {
-		return resp, nil
+		return resp, nil, false
 	}
 	reads := make([]cluster.KeyAtRevision, len(keys))
 	for k, r := range keys {
@@ -103,6 +118,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 			return EpochChanged
 		}
 		status := classifyResponse(raw)
+		isTooLarge = status == ResourceExhausted || exceedsRequestLimit(raw.Err)
 		c.chargeResponse(m, status, raw.Bytes)
 		if raw.ConnLost {
 			c.Quarantine.recordInterruption(m, keys...)
@@ -113,7 +129,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		}
 		return status
 	})
-	return resp, body
+	return resp, body, isTooLarge
 }
 
 // isValidBatchResponse is like isValidResponse, for the response to a batch.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -52,8 +53,11 @@ func TestBatch_VerifiesBurstWithFewRequests(t *testing.T) {
 	}{
 		"healthy":        {func(*Cluster) {}, burstSize, 24},
 		"few operations": {func(c *Cluster) { c.MaxTxnOps = 20 }, burstSize, 130},
-		"forbidden key": {func(c *Cluster) { c.Members()[1].ForbidReads([]byte(burstKey(200))) },
-			burstSize - 1, 120},
+		"forbidden key": {func(c *Cluster) {
+			for _, m := range c.Members() {
+				m.ForbidReads([]byte(burstKey(200)))
+			}
+		}, burstSize - 1, 120},
 		"lagging member": {func(c *Cluster) { c.Members()[2].SetReplicationLag(300 * time.Millisecond) },
 			burstSize, 40},
 	} {
@@ -243,4 +247,64 @@ func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
 			}
 		}
 	}, withoutScrub, func(h *harness) { h.cluster.MaxTxnOps = numKeys })
+}
+
+// countBatchedKeys returns the total number of reads in batches.
+func countBatchedKeys(batches ...recordedRPC) (n int) {
+	for _, batch := range batches {
+		n += len(batch.request.(*pb.TxnRequest).GetSuccess())
+	}
+	return n
+}
+
+func TestBatch_FailingMemberDoesNotShrinkBatches(t *testing.T) {
+	for name, err := range map[string]error{
+		"server error":      rpctypes.ErrGRPCCorrupt,
+		"permission denied": rpctypes.ErrGRPCPermissionDenied,
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, 1, 3, func(h *harness) {
+				time.Sleep(5 * time.Second)
+				members := h.cluster.Members()
+				members[1].FailReads(err)
+				h.putBurst()
+				for _, m := range []*Member{members[0], members[2]} {
+					batches := h.batchesSentTo(m)
+					if n := countBatchedKeys(batches...); n != burstSize || len(batches) > 8 {
+						t.Errorf("%s read %d keys in %d batches, want %d in at most 8",
+							m.Name, n, len(batches), burstSize)
+					}
+				}
+			}, withoutScrub)
+		})
+	}
+}
+
+func TestBatch_TransientErrorDoesNotShrinkBatches(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		c, m := h.newClient(0), h.cluster.Members()[1]
+		m.FailReads(rpctypes.ErrGRPCCorrupt)
+		c.put("a", "v")
+		c.put("b", "v")
+		time.Sleep(time.Second)
+		m.FailReads(nil)
+		h.putBurst()
+		if got := h.detector.Sampler().RecentWrites().Verified; got != burstSize {
+			t.Errorf("%d writes were verified, want %d", got, burstSize)
+		}
+	}, withoutScrub)
+}
+
+// The other keys of the batch are checked individually, because the member may
+// still serve them.
+func TestBatch_KeyForbiddenOnOneMemberDoesNotAffectOtherKeys(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		h.cluster.Members()[1].ForbidReads([]byte(burstKey(200)))
+		h.putBurst()
+		if got := h.detector.Sampler().RecentWrites().Verified; got != burstSize-1 {
+			t.Errorf("%d writes were verified, want %d", got, burstSize-1)
+		}
+	}, withoutScrub)
 }
