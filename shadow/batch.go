@@ -52,8 +52,14 @@ func (s *batchSizer) recordRejection(numKeys int, err error) {
 	}
 }
 
-// recordSuccess doubles the size, unless it was reduced recently.
-func (s *batchSizer) recordSuccess() {
+// recordResponses doubles the size if at least two members served a batch and
+// none timed out, unless the size was reduced recently. A timeout does not
+// reduce the size, because one slow member would then limit the comparison of
+// the others.
+func (s *batchSizer) recordResponses(responses []kvcheck.Response) {
+	if len(kvcheck.SuccessfulResponses(responses)) < 2 || kvcheck.AnyHasStatus(responses, kvcheck.Timeout) {
+		return
+	}
 	if !time.Now().Before(s.growsAt) {
 		s.size = min(2*s.size, sampler.MaxBatchSize)
 	}
@@ -130,9 +136,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 		// The reads were canceled, so their errors are not the members' fault.
 		return false
 	}
-	if len(kvcheck.SuccessfulResponses(results[0].Responses)) >= 2 {
-		sizer.recordSuccess()
-	}
+	sizer.recordResponses(results[0].Responses)
 
 	// Individual checks decide whether a member is lagging or stuck. Once that
 	// is known, one check per batch is enough to notice a change.

@@ -308,3 +308,22 @@ func TestBatch_KeyForbiddenOnOneMemberDoesNotAffectOtherKeys(t *testing.T) {
 		}
 	}, withoutScrub)
 }
+
+func TestBatch_DoesNotGrowAfterTimeout(t *testing.T) {
+	const maxTxnOps = 20
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		members := h.cluster.Members()
+		h.putBurst()
+		time.Sleep(2 * time.Minute) // The reduced size may now grow again.
+
+		numEarlier := len(h.batchesSentTo(members[0]))
+		members[2].SetLatency(3 * time.Second)
+		h.putBurst()
+		// The first of these batches timed out on the slow member.
+		batches := h.batchesSentTo(members[0])[numEarlier:]
+		if first, second := countBatchedKeys(batches[0]), countBatchedKeys(batches[1]); second > first {
+			t.Errorf("a batch of %d keys timed out, and the next one had %d", first, second)
+		}
+	}, withoutScrub, func(h *harness) { h.cluster.MaxTxnOps = maxTxnOps })
+}
