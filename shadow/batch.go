@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -178,14 +179,29 @@ func needsIndividualCheck(res kvcheck.Result) bool {
 	})
 }
 
-// confirmMismatches checks the first few tasks individually and waits for the
+// confirmMismatches checks a few of the tasks individually and waits for the
 // results, so that the next batch does not use up the rate limit before they
 // are confirmed. It queues the others, of which there can be thousands if the
-// members' revisions are skewed.
+// members' revisions are skewed. tasks must be sorted.
+//
+// Every key has the same chance of being chosen, so that a frequently written
+// key that has already been reported cannot starve the others.
 func (c *sampledChecker) confirmMismatches(ctx context.Context, tasks []*sampler.Task) {
+	var newestPerKey []*sampler.Task
+	for i, task := range tasks {
+		if i+1 < len(tasks) && bytes.Equal(task.Key, tasks[i+1].Key) {
+			c.sampler.Requeue(task)
+		} else {
+			newestPerKey = append(newestPerKey, task)
+		}
+	}
+	rand.Shuffle(len(newestPerKey), func(i, j int) {
+		newestPerKey[i], newestPerKey[j] = newestPerKey[j], newestPerKey[i]
+	})
+
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	for i, task := range tasks {
+	for i, task := range newestPerKey {
 		if i >= maxConfirmationsPerBatch {
 			c.sampler.Requeue(task)
 			continue

@@ -327,3 +327,35 @@ func TestBatch_DoesNotGrowAfterTimeout(t *testing.T) {
 		}
 	}, withoutScrub, func(h *harness) { h.cluster.MaxTxnOps = maxTxnOps })
 }
+
+// corruptAllWrites makes m store a wrong value for every later put.
+func (h *harness) corruptAllWrites(m *Member) {
+	var fault applyFault
+	fault = func(s *store, request any) bool {
+		s.pendingFault = fault
+		return applyPutWithWrongValue(s, request)
+	}
+	h.mustInject(faultWrongWrite, m)
+	h.setPendingFault(m, fault)
+}
+
+func TestBatch_HotDivergentKeyDoesNotStarveOtherKeys(t *testing.T) {
+	const writesPerSecond, numColdKeys = 200, 5
+	simulate(t, 1, 3, func(h *harness) {
+		// The test runs between two rechecks, which would also confirm the keys.
+		time.Sleep(11 * time.Second)
+		h.corruptAllWrites(h.cluster.Members()[2])
+		for i := range (numColdKeys + 3) * writesPerSecond {
+			key := "/a/hot"
+			if i%writesPerSecond == writesPerSecond/2 && i < numColdKeys*writesPerSecond {
+				key = burstKey(i)
+			}
+			c := h.newClient(i)
+			h.wg.Go(func() { c.put(key, "v") })
+			time.Sleep(time.Second / writesPerSecond)
+		}
+		if keys := h.divergentKeys(); len(keys) != numColdKeys+1 {
+			t.Errorf("the divergent keys are %v, want %d", keys, numColdKeys+1)
+		}
+	}, withoutScrub)
+}
