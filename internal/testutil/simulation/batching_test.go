@@ -359,3 +359,62 @@ func TestBatch_HotDivergentKeyDoesNotStarveOtherKeys(t *testing.T) {
 		}
 	}, withoutScrub)
 }
+
+func TestBatch_SplitsOversizedResponse(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		h.putBurst()
+		// Each oversized response uses up four seconds of the byte limit.
+		time.Sleep(30 * time.Second)
+		if got := h.detector.Sampler().RecentWrites().Verified; got != burstSize {
+			t.Errorf("%d writes were verified, want %d", got, burstSize)
+		}
+		numRejected := 0
+		for _, m := range h.cluster.Members() {
+			for _, batch := range h.batchesSentTo(m) {
+				if batch.err != nil {
+					numRejected++
+				}
+			}
+		}
+		if numRejected < 1 || numRejected > 3 {
+			t.Errorf("%d batches were rejected, want 1 to 3", numRejected)
+		}
+		if got := h.countPlainReads(); got > 0 {
+			t.Errorf("%d keys were read individually", got)
+		}
+	}, withoutScrub, func(h *harness) { h.cluster.MaxResponseBytes = 2 << 10 })
+}
+
+// Confirming every key takes minutes. That must neither delay the first report,
+// nor stop the batches, nor exceed the rate limit.
+func TestBatch_HandlesThousandsOfDifferingKeys(t *testing.T) {
+	const numKeys, writesPerSecond = 3000, 1000
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(5 * time.Second)
+		startedAt := time.Now()
+		faulty := h.cluster.Members()[2]
+		h.corruptAllWrites(faulty)
+		for i := range numKeys {
+			c := h.newClient(i)
+			h.wg.Go(func() { c.put(burstKey(i), "v") })
+			time.Sleep(time.Second / writesPerSecond)
+			if i == writesPerSecond && len(h.divergentKeys()) == 0 {
+				t.Error("no divergent key was reported within a second")
+			}
+		}
+		time.Sleep(30 * time.Second)
+
+		batches := h.batchesSentTo(faulty)
+		if got := countBatchedKeys(batches...); got != numKeys {
+			t.Errorf("%d keys were read in batches, want %d", got, numKeys)
+		}
+		if got := h.incidentStatus().blamedMembers(); got != faulty.Name {
+			t.Errorf("the divergence is attributed to %q, want %s", got, faulty.Name)
+		}
+		numRequests := h.countPlainReads() + h.recorder.countCalls(pb.KV_Txn_FullMethodName)
+		if limit := int(3 * h.readsPerSecond * time.Since(startedAt).Seconds()); numRequests > limit {
+			t.Errorf("%d requests were sent, want at most %d", numRequests, limit)
+		}
+	}, withoutScrub)
+}
