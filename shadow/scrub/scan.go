@@ -205,8 +205,8 @@ func (s *scan) targetRevision(numReached int) (revision int64, asOf time.Time) {
 }
 
 // startReads starts a task for each member that may be read now, and calls run
-// for it in a new goroutine, without s.mu. expedited is true if the member has
-// segments that were last compared before the latest trigger.
+// for it in a new goroutine, without s.mu. expedited is the result of
+// [table.isExpedited] for the latest trigger.
 //
 // Segments whose revision dates from before staleBefore are eligible for a new
 // pass, at the revision that targetRevision returns for numReached. startReads
@@ -233,7 +233,7 @@ func (s *scan) startReads(
 		if ms.isReading || ms.skipReason != "" || !ms.isReachable() {
 			continue
 		}
-		expedited := s.table.comparedSince(ms.id).Before(s.triggeredAt)
+		expedited := s.table.isExpedited(ms.id, s.triggeredAt)
 		readyAt := later(ms.readyAt(expedited), s.nextTurnAt(ms))
 		if now.Before(readyAt) {
 			wait = min(wait, readyAt.Sub(now))
