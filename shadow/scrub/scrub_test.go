@@ -531,9 +531,14 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		waitForSummary(`100% of keys have been compared since Parallax started; ` +
 			`m3 was not compared: the member is unreachable`)
 
-		h.injectFault(t, faultChangedRecord, h.thirdMember)
+		// The member has no fault yet, because the scan could find it with the first
+		// read, and would then never show its progress.
 		h.thirdMember.Start()
 		waitForSummary(`\d+% of keys have been compared since m3 reconnected`)
+
+		h.killMember(h.thirdMember)
+		h.injectFault(t, faultChangedRecord, h.thirdMember)
+		h.thirdMember.Start()
 		waitForSummary("the full scan found divergent keys")
 
 		h.repairMember(h.thirdMember)
