@@ -25,15 +25,18 @@ const (
 	// while at least one second's worth of tasks is queued. Writes are not
 	// affected.
 	backloggedReadFraction = 0.1
-	// capturesPerRead is how many reads, and how many writes, may be captured
-	// for each RPC that the rate limit allows. It exceeds 1 because many calls
-	// refer to keys that were recently verified. It does not apply to watch
-	// events, which are sent to every watcher and mostly repeat writes that were
-	// already observed.
+	// capturesPerRead is how many client reads may be captured for each RPC that
+	// the rate limit allows. It exceeds 1 because many calls refer to keys that
+	// were recently verified. It does not apply to watch events, which are sent to
+	// every watcher and mostly repeat writes that were already observed.
 	capturesPerRead = 10
-	// batchedWriteFactor multiplies capturesPerRead for writes that are checked
-	// in batches. At the default limit, 1,500 of them are captured per second.
-	batchedWriteFactor = 3
+	// writeCapturesPerRead is how many writes may be captured for each RPC that
+	// the rate limit allows. Checking that many keys of 1 KiB in batches costs
+	// about as much CPU as checking one key individually.
+	writeCapturesPerRead = 22
+	// unbatchedWritePenaltyTokens is the additional cost of a write that cannot be
+	// batched.
+	unbatchedWritePenaltyTokens = 1
 	// bytesPerCaptureToken is the number of captured bytes that cost as many
 	// rate limiter tokens as one additional call.
 	bytesPerCaptureToken = 8 << 10
@@ -71,7 +74,7 @@ func (s *Sampler) SetRates(r Rates) {
 		Rates: r,
 		byTrigger: map[Trigger]*rate.Limiter{
 			TriggerRead:  perSecond(capturesPerRead * r.ReadsPerSecond),
-			TriggerWrite: perSecond(batchedWriteFactor * capturesPerRead * r.ReadsPerSecond),
+			TriggerWrite: perSecond(writeCapturesPerRead * r.ReadsPerSecond),
 			TriggerWatch: perSecond(r.ReadsPerSecond),
 		},
 	})
@@ -98,7 +101,7 @@ func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 // batch. Such writes would otherwise be captured faster than is useful.
 func (l *captureLimiters) chargeUnbatched(trigger Trigger) {
 	if trigger == TriggerWrite {
-		l.charge(trigger, batchedWriteFactor-1)
+		l.charge(trigger, unbatchedWritePenaltyTokens)
 	}
 }
 
