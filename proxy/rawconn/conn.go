@@ -11,7 +11,8 @@
 //     are reported differently, and each can be reproduced on another connection.
 //
 // In this package, "peer" means the remote end of a connection. The package
-// supports only Linux.
+// supports only Linux. It compiles on macOS for the sake of the commands that
+// do not use it.
 package rawconn
 
 import (
@@ -146,7 +147,7 @@ func (c *Conn) Write(b []byte) (int, error) {
 // that are not TCP.
 func (c *Conn) Cork() {
 	if c.raw != nil {
-		_ = c.raw.Control(func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_CORK, 1) })
+		_ = c.raw.Control(func(fd uintptr) { cork(int(fd)) })
 	}
 }
 

@@ -1,6 +1,7 @@
 package rawconn
 
 import (
+	"errors"
 	"io"
 	"net"
 	"os"
@@ -111,6 +112,14 @@ func (r *socketReader) tryRead(fd uintptr) bool {
 		}
 		return true
 	}
+}
+
+// schedulerAwareRead is like rawRead, but notifies the Go scheduler of the
+// system call.
+func schedulerAwareRead(fd uintptr, b []byte) (int, syscall.Errno) {
+	n, err := syscall.Read(int(fd), b)
+	errno, _ := errors.AsType[syscall.Errno](err)
+	return n, errno
 }
 
 // fillWithoutFD implements fill for connections without a file descriptor, such

@@ -1,7 +1,6 @@
 package rawconn
 
 import (
-	"errors"
 	"net"
 	"syscall"
 	"unsafe"
@@ -28,14 +27,6 @@ func rawWrite(fd uintptr, b []byte) (int, syscall.Errno) {
 	n, _, errno := syscall.RawSyscall(syscall.SYS_WRITE, fd,
 		uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
 	return int(n), errno
-}
-
-// schedulerAwareRead is like rawRead, but notifies the Go scheduler of the
-// system call.
-func schedulerAwareRead(fd uintptr, b []byte) (int, syscall.Errno) {
-	n, err := syscall.Read(int(fd), b)
-	errno, _ := errors.AsType[syscall.Errno](err)
-	return n, errno
 }
 
 // wasResetBeforeFIN reports whether a TCP connection was reset before the
@@ -72,3 +63,6 @@ func HasReceivedData(c net.Conn) bool {
 	})
 	return received
 }
+
+// cork sets TCP_CORK on a TCP socket. It does nothing for other sockets.
+func cork(fd int) { _ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_CORK, 1) }

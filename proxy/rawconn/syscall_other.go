@@ -1,0 +1,22 @@
+//go:build !linux
+
+package rawconn
+
+import (
+	"net"
+	"syscall"
+)
+
+// These stubs let the parallax command compile on systems other than Linux,
+// where the proxy is not supported. See syscall_linux.go for the documentation.
+
+func rawRead(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS }
+
+func rawWrite(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS }
+
+func wasResetBeforeFIN(int, uint64) bool { return false }
+
+func cork(int) {}
+
+// HasReceivedData always returns false on systems other than Linux.
+func HasReceivedData(net.Conn) bool { return false }
