@@ -1,0 +1,68 @@
+{{/*
+parallax.validate rejects values that have the right types but cannot work.
+These rules are not in values.schema.json, because a schema error cannot explain
+how to correct the mistake.
+*/}}
+{{- define "parallax.validate" -}}
+{{- $etcd := .Values.etcd -}}
+{{- $proxy := .Values.proxy -}}
+
+{{- if not .Values.endpoints -}}
+  {{- fail (print "endpoints is required; set it to the client URLs of etcd, for example with "
+    "--set 'endpoints={http://etcd.my-namespace.svc:2379}'") -}}
+{{- end -}}
+{{- range .Values.endpoints -}}
+  {{- if contains "@" . -}}
+    {{- fail "endpoints must not contain credentials; set etcd.auth.user and etcd.auth.passwordSecretName instead" -}}
+  {{- end -}}
+  {{- if not (regexMatch `^https?://([\w.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]+/?$` .) -}}
+    {{- fail (printf "endpoint %q is not valid; use one http://HOST:PORT or https://HOST:PORT per list item" .) -}}
+  {{- end -}}
+  {{- if and (hasPrefix "http://" .) (or $etcd.ca.secretName $etcd.clientCertificate.secretName) -}}
+    {{- fail (print "endpoint " . " uses plain HTTP, but etcd.ca or etcd.clientCertificate is set; "
+      "use https://, or remove the certificates") -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if contains ":" $etcd.auth.user -}}
+  {{- fail "etcd.auth.user must not contain a password; put it in a Secret, and set etcd.auth.passwordSecretName" -}}
+{{- end -}}
+{{- if and $etcd.auth.user (not $etcd.auth.passwordSecretName) -}}
+  {{- fail "etcd.auth.user is set without a password; set etcd.auth.passwordSecretName to a Secret that contains it" -}}
+{{- end -}}
+{{- if and $etcd.auth.passwordSecretName (not $etcd.auth.user) -}}
+  {{- fail "etcd.auth.passwordSecretName is set without a user; set etcd.auth.user, for example to root" -}}
+{{- end -}}
+{{- range .Values.extraArgs -}}
+  {{- if regexMatch `^--(password|user)(=|$)` . -}}
+    {{- fail (print "extraArgs must not contain --user or --password, because arguments are visible in the Pod; "
+      "set etcd.auth.user and etcd.auth.passwordSecretName instead") -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if eq .Values.mode "proxy" -}}
+  {{- if and $proxy.tls.clientCA.secretName (not $proxy.tls.secretName) -}}
+    {{- fail "proxy.tls.clientCA requires TLS; set proxy.tls.secretName to a Secret with the proxy's certificate" -}}
+  {{- end -}}
+  {{- $isAllowed := or $proxy.tls.clientCA.secretName $proxy.allowUnauthenticatedClients -}}
+  {{- if and $etcd.clientCertificate.secretName (not $isAllowed) -}}
+    {{- fail (print "every Pod that can reach the proxy would have the etcd permissions of etcd.clientCertificate; "
+      "set proxy.tls.secretName and proxy.tls.clientCA.secretName to verify clients, "
+      "or set proxy.allowUnauthenticatedClients=true to accept this risk") -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if and (eq .Values.mode "cronjob") (or .Values.podMonitor.enabled .Values.prometheusRule.enabled) -}}
+  {{- fail (print "a CronJob exports no metrics; disable podMonitor and prometheusRule and alert on failed Jobs, "
+    "or set mode=observer") -}}
+{{- end -}}
+{{- if and .Values.prometheusRule.enabled (not .Values.podMonitor.enabled) -}}
+  {{- fail "the alerts select the metrics that the release's PodMonitor collects; set podMonitor.enabled=true" -}}
+{{- end -}}
+
+{{- $name := include "parallax.fullname" . -}}
+{{- if not (regexMatch `^[a-z]([a-z0-9-]*[a-z0-9])?$` $name) -}}
+  {{- fail (print "the object name " $name " must start with a letter and contain only lowercase letters, digits "
+    "and hyphens; change the release name or fullnameOverride") -}}
+{{- end -}}
+{{- end -}}
