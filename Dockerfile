@@ -1,6 +1,6 @@
-# Builds an image that contains only the parallax binary. It has no shell, runs
-# as any user, and works with a read-only root file system. "make release" builds
-# the same image without Docker.
+# Builds an image that contains only the parallax binary and its license. It has
+# no shell, runs as any user, and works with a read-only root file system. "make
+# release" builds the same image without Docker.
 #
 #   docker build -t parallax .
 #   docker buildx build --platform linux/amd64,linux/arm64 -t parallax .
@@ -22,6 +22,16 @@ ARG TARGETARCH
 RUN make bin/parallax-linux-$TARGETARCH && mv bin/parallax-linux-$TARGETARCH /parallax
 
 FROM $BASE_IMAGE
+# These arguments set only the labels. Pass the Git tag and the commit hash.
+ARG VERSION=v0.0.0-dev
+ARG REVISION=
+LABEL org.opencontainers.image.title="Parallax" \
+      org.opencontainers.image.description="Detects data inconsistency between the members of an etcd cluster" \
+      org.opencontainers.image.source="https://github.com/etcd-parallax/parallax" \
+      org.opencontainers.image.licenses="Apache-2.0" \
+      org.opencontainers.image.version="$VERSION" \
+      org.opencontainers.image.revision="$REVISION"
+COPY LICENSE /LICENSE
 COPY --from=build /parallax /usr/local/bin/parallax
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/parallax"]

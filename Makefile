@@ -64,20 +64,36 @@ build: ## Build a static binary, bin/parallax.
 # Releases are reproducible: the same commit and tags produce the same bytes on
 # every host. That requires exactly the Go toolchain that go.mod names.
 PIN_TOOLCHAIN := GOTOOLCHAIN=$$(sed -n 's/^toolchain //p' go.mod)
-RELEASE_BINARIES := bin/parallax-linux-amd64 bin/parallax-linux-arm64
-# The image name and tag that the Kubernetes manifests use.
-IMAGE := $$(sed -n 's/^ *image: //p' deploy/kubernetes/check/cronjob.yaml)
+RELEASE_PLATFORMS ?= linux-amd64 linux-arm64 darwin-amd64 darwin-arm64
+RELEASE_BINARIES := $(RELEASE_PLATFORMS:%=bin/parallax-%)
+LINUX_PLATFORM = linux-$(shell $(GO) env GOHOSTARCH)
 
+# The version is the highest tag of the current commit. Without a tag, or with
+# uncommitted changes, it is the version that the files in deploy refer to.
+RELEASE_TAG = $(shell test -z "$$(git status --porcelain 2>&1)" && \
+	git -c versionsort.suffix=- tag --points-at HEAD --sort=-version:refname 'v[0-9]*' | head -n 1)
+VERSION  = $(or $(RELEASE_TAG),v0.0.0-dev)
+REVISION = $(shell git rev-parse --verify --quiet HEAD 2>/dev/null)
+
+# Helm copies modification times into the package, so it packages a copy of the
+# chart in which they are fixed.
 .PHONY: release
-release: $(RELEASE_BINARIES) ## Build amd64 and arm64 binaries, their SBOMs, an OCI image
-## and checksums in bin. Does not need Docker.
+release: $(RELEASE_BINARIES) $(filter $(BUILT_HELM),$(HELM)) ## Build Linux and macOS binaries, their SBOMs, an OCI image, the
+## chart, the manifests and checksums in bin. Does not need
+## Docker. RELEASE_PLATFORMS=linux-amd64 builds one platform.
 	$(PIN_TOOLCHAIN) $(GO) build -C tools/release -o $(CURDIR)/bin/release .
-	bin/release $(IMAGE) bin/parallax-image.tar $(RELEASE_BINARIES)
-	cd bin && sha256sum parallax-image.tar $(notdir $(RELEASE_BINARIES) $(RELEASE_BINARIES:=.cdx.json)) | tee SHA256SUMS
+	bin/release '$(VERSION)' '$(REVISION)' $(RELEASE_BINARIES)
+	rm -rf bin/chart && cp -RL $(CHART) bin/chart && cp LICENSE bin/chart/
+	TZ=UTC find bin/chart -exec touch -t 200001010000 {} +
+	$(HELM) package bin/chart --destination bin --version $(VERSION:v%=%) --app-version $(VERSION)
+	rm -r bin/chart
+	cd bin && sha256sum parallax-image.tar parallax-manifests.tar.gz parallax-$(VERSION:v%=%).tgz \
+		$(notdir $(RELEASE_BINARIES) $(RELEASE_BINARIES:=.cdx.json)) >SHA256SUMS
+	@cat bin/SHA256SUMS
 
 .PHONY: $(RELEASE_BINARIES)
-$(RELEASE_BINARIES): bin/parallax-linux-%:
-	$(PIN_TOOLCHAIN) GOOS=linux GOARCH=$* $(BUILD) -o $@ ./cmd/parallax
+$(RELEASE_BINARIES): bin/parallax-%:
+	$(PIN_TOOLCHAIN) GOOS=$(word 1,$(subst -, ,$*)) GOARCH=$(word 2,$(subst -, ,$*)) $(BUILD) -o $@ ./cmd/parallax
 
 .PHONY: demo
 demo: ## Reproduce a real etcd inconsistency on three members and
@@ -130,9 +146,10 @@ fuzz: ## Run every fuzz test for DURATION (default 10s), one per
 	@GO="$(GO)" .ci/fuzz $(or $(DURATION),10s) $(ONLY)
 
 .PHONY: e2e-kube
-e2e-kube: release ## Test the manifests in deploy, then run a real Kubernetes
+e2e-kube: ## Test the manifests in deploy, then run a real Kubernetes
 ## control plane through Parallax (the first run spends five
 ## minutes building Kubernetes).
+	$(MAKE) release RELEASE_PLATFORMS=$(LINUX_PLATFORM)
 	cd e2e && $(GO) build -o bin/deploy ./deploy && bin/deploy
 	cd e2e && $(GO) build -o bin/kube ./kube && exec bin/kube
 
@@ -161,7 +178,13 @@ chart-check: $(filter $(BUILT_HELM),$(HELM)) ## Lint the Helm chart, and test wh
 .PHONY: image-check
 image-check: ## Check that the Dockerfile's image matches the released one
 ## and runs. Needs root and buildah.
-	.ci/image
+	$(MAKE) release RELEASE_PLATFORMS='$(filter linux-%,$(RELEASE_PLATFORMS))'
+	.ci/image '$(VERSION)' '$(REVISION)' $(patsubst linux-%,%,$(filter linux-%,$(RELEASE_PLATFORMS)))
+
+.PHONY: release-check
+release-check: $(filter $(BUILT_HELM),$(HELM)) ## Check that two releases of a tag are identical and have its
+## version. COLD=1 builds the second with an empty Go cache.
+	HELM=$(HELM) .ci/release $(if $(COLD),--cold)
 
 ##@ Lint
 
@@ -219,7 +242,7 @@ pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 prebuild: ## Build what other targets build on first use: every etcd
 ## version, Kubernetes, the linter and the release (15 minutes).
 	cd e2e && $(GO) run ./cmd/build -all
-	$(MAKE) lint release
+	$(MAKE) lint release RELEASE_PLATFORMS=$(LINUX_PLATFORM)
 
 # INSTALL installs a Debian package unless a program of that name exists. It is
 # for optional test dependencies that the Go module proxy cannot provide.

@@ -140,15 +140,13 @@ func TestManifests_DropPrivilegesAndHaveNoLivenessProbe(t *testing.T) {
 	}
 }
 
-// "make release" takes the image name from the CronJob in kubernetes/check. The
-// other manifests must use the same name, or they would not find the image after
-// it has been imported on a node.
-func TestManifests_UseSameImage(t *testing.T) {
-	containers := readParallaxContainers(t)
-	want := containers["check"].Image
-	for dir, c := range containers {
-		if c.Image != want || !strings.HasPrefix(want, "ghcr.io/etcd-parallax/parallax:v") {
-			t.Errorf("%s uses image %s and check uses %s, want the same released image", dir, c.Image, want)
+// "make release" replaces exactly this image name with that of the release, and
+// gives it to the image that it builds from an untagged checkout.
+func TestManifests_UseDevelopmentImage(t *testing.T) {
+	const want = "ghcr.io/etcd-parallax/parallax:v0.0.0-dev"
+	for dir, c := range readParallaxContainers(t) {
+		if c.Image != want {
+			t.Errorf("%s uses image %s, want %s", dir, c.Image, want)
 		}
 	}
 }

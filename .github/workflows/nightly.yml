@@ -23,6 +23,7 @@ jobs:
           - simulate-mutants
           - e2e-kube
           - alerts-check image-check
+          - release-check COLD=1
           - fuzz DURATION=2m
     env:
       # TestThrottleWrites_DelaysFsync throttles a disk with cgroup v1, which these runners do not have.

@@ -1,5 +1,5 @@
 # Tests a tag such as v1.2.3, then publishes the output of "make release". The
-# manifests in deploy/ must already name that version.
+# version of every file is derived from the tag.
 name: Release
 on:
   push:
@@ -12,12 +12,12 @@ jobs:
   release:
     needs: test
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 45
     permissions:
       contents: write # to create the release
       packages: write # to push the image
     env:
-      IMAGE: ghcr.io/${{ github.repository }}:${{ github.ref_name }}
+      IMAGE: ghcr.io/etcd-parallax/parallax:${{ github.ref_name }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,8 +27,11 @@ jobs:
         with:
           go-version-file: go.mod
           cache: false # publish nothing that another job has built
-      - run: grep -Fw "$IMAGE" deploy/kubernetes/check/cronjob.yaml
-      - run: make release
+      - run: make release VERSION="$GITHUB_REF_NAME"
+      # Go records a different version if the tag is not valid for the module,
+      # such as v2.0.0 without /v2 in the module path.
+      - name: Check that the binary has the version of the tag
+        run: go version -m bin/parallax-linux-amd64 | awk '$1 == "mod" {print $3}' | grep -Fx "$GITHUB_REF_NAME"
       - name: Publish
         working-directory: bin
         env:
@@ -36,4 +39,6 @@ jobs:
         run: |
           skopeo copy --all --dest-creds "$GITHUB_ACTOR:$GH_TOKEN" oci-archive:parallax-image.tar "docker://$IMAGE"
           mapfile -t files < <(cut -c67- SHA256SUMS)
-          gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes SHA256SUMS "${files[@]}"
+          flags=(--verify-tag --generate-notes)
+          if [[ $GITHUB_REF_NAME == *-* ]]; then flags+=(--prerelease); fi
+          gh release create "$GITHUB_REF_NAME" "${flags[@]}" SHA256SUMS "${files[@]}"

@@ -1,11 +1,16 @@
 // Command release packages the binaries that "make release" has built. It needs
 // neither a container engine nor a registry.
 //
-//	release NAME:TAG ARCHIVE BINARY...
+//	release VERSION REVISION BINARY...
 //
-// It writes a multi-platform container image to ARCHIVE, as a tar file in the
-// OCI image layout. For each binary, it also writes a CycloneDX software bill of
-// materials (SBOM) to BINARY.cdx.json.
+// It runs in the root of the repository, and writes these files:
+//
+//   - bin/parallax-image.tar, a container image for the platforms of the Linux
+//     binaries, as a tar file in the OCI image layout.
+//   - bin/parallax-manifests.tar.gz, a copy of deploy/kubernetes that refers to
+//     that image.
+//   - BINARY.cdx.json, a CycloneDX software bill of materials (SBOM) for each
+//     binary.
 //
 // The output is reproducible: the same binaries produce the same bytes. "make
 // image-check" verifies that the image matches the image built from the
@@ -15,13 +20,16 @@ package main
 import (
 	"archive/tar"
 	"bytes"
+	"compress/gzip"
 	"debug/buildinfo"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"net/url"
 	"os"
-	"path/filepath"
+	"path"
+	"regexp"
 	"strings"
 	"time"
 
@@ -34,12 +42,24 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/types"
 )
 
-// binaryPathInImage is the path of the binary, relative to the image's root.
-const binaryPathInImage = "usr/local/bin/parallax"
+const (
+	imageRepository = "ghcr.io/etcd-parallax/parallax"
+
+	// developmentImage is the image that the manifests in the repository use.
+	developmentImage = imageRepository + ":v0.0.0-dev"
+
+	// These paths are relative to the image's root.
+	binaryPathInImage  = "usr/local/bin/parallax"
+	licensePathInImage = "LICENSE"
+)
+
+// versionPattern matches the semantic versions that are also valid image tags,
+// which excludes those with build metadata.
+var versionPattern = regexp.MustCompile(`^v\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?$`)
 
 func main() {
 	if len(os.Args) < 4 {
-		fmt.Fprintln(os.Stderr, "usage: release NAME:TAG ARCHIVE BINARY...")
+		fmt.Fprintln(os.Stderr, "usage: release VERSION REVISION BINARY...")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2], os.Args[3:]); err != nil {
@@ -48,27 +68,93 @@ func main() {
 	}
 }
 
-func run(imageName, archivePath string, binaryPaths []string) error {
+func run(version, revision string, binaryPaths []string) error {
+	if !versionPattern.MatchString(version) {
+		return fmt.Errorf("invalid version %q: use a tag such as v1.2.3 or v1.2.3-rc.1", version)
+	}
+	license, err := os.ReadFile("LICENSE")
+	if err != nil {
+		return err
+	}
+
 	var images []mutate.IndexAddendum
-	for _, path := range binaryPaths {
-		binary, err := os.ReadFile(path)
+	for _, binaryPath := range binaryPaths {
+		binary, err := os.ReadFile(binaryPath)
 		if err != nil {
 			return err
 		}
 		info, err := buildinfo.Read(bytes.NewReader(binary))
 		if err != nil {
-			return fmt.Errorf("read build information from %s: %w", path, err)
+			return fmt.Errorf("read build information from %s: %w", binaryPath, err)
 		}
-		if err := writeSBOM(path+".cdx.json", info); err != nil {
+		if err := writeSBOM(binaryPath+".cdx.json", info); err != nil {
 			return err
 		}
-		image, platform, err := buildImage(binary, info)
+		if buildSetting(info, "GOOS") != "linux" {
+			continue
+		}
+		image, platform, err := buildImage(binary, license, info, imageLabels(version, revision))
 		if err != nil {
-			return fmt.Errorf("build image for %s: %w", path, err)
+			return fmt.Errorf("build image for %s: %w", binaryPath, err)
 		}
 		images = append(images, mutate.IndexAddendum{Add: image, Descriptor: v1.Descriptor{Platform: platform}})
 	}
+	if len(images) == 0 {
+		return errors.New("the image needs a Linux binary: add linux-amd64 or linux-arm64 to RELEASE_PLATFORMS")
+	}
 
+	imageName := imageRepository + ":" + version
+	if err := writeImageArchive("bin/parallax-image.tar", imageName, images); err != nil {
+		return err
+	}
+	return writeManifestArchive("bin/parallax-manifests.tar.gz", imageName)
+}
+
+// imageLabels returns the image's labels. The Dockerfile sets the same ones.
+func imageLabels(version, revision string) map[string]string {
+	return map[string]string{
+		"org.opencontainers.image.title":       "Parallax",
+		"org.opencontainers.image.description": "Detects data inconsistency between the members of an etcd cluster",
+		"org.opencontainers.image.source":      "https://github.com/etcd-parallax/parallax",
+		"org.opencontainers.image.licenses":    "Apache-2.0",
+		"org.opencontainers.image.version":     version,
+		"org.opencontainers.image.revision":    revision,
+	}
+}
+
+// buildSetting returns the value of a build setting, or "" if it is not set.
+func buildSetting(info *buildinfo.BuildInfo, key string) string {
+	for _, setting := range info.Settings {
+		if setting.Key == key {
+			return setting.Value
+		}
+	}
+	return ""
+}
+
+// writeManifestArchive writes deploy/kubernetes to a compressed tar archive,
+// and replaces the development image with imageName. The paths are the same as
+// in the repository, so the documented commands work with both.
+func writeManifestArchive(archivePath, imageName string) error {
+	archive, err := archiveDir("deploy/kubernetes", "deploy/kubernetes", func(content []byte) []byte {
+		return bytes.ReplaceAll(content, []byte(developmentImage), []byte(imageName))
+	})
+	if err != nil {
+		return err
+	}
+	var buf bytes.Buffer
+	w := gzip.NewWriter(&buf)
+	if _, err := w.Write(archive); err != nil {
+		return err
+	}
+	if err := w.Close(); err != nil {
+		return err
+	}
+	return os.WriteFile(archivePath, buf.Bytes(), 0o644)
+}
+
+// writeImageArchive writes a multi-platform image in the OCI image layout.
+func writeImageArchive(archivePath, imageName string, images []mutate.IndexAddendum) error {
 	dir, err := os.MkdirTemp("", "parallax-release-")
 	if err != nil {
 		return err
@@ -89,7 +175,11 @@ func run(imageName, archivePath string, binaryPaths []string) error {
 	if err := ociLayout.AppendIndex(index, layout.WithAnnotations(annotations)); err != nil {
 		return err
 	}
-	return archiveDir(dir, archivePath)
+	archive, err := archiveDir(dir, "", nil)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(archivePath, archive, 0o644)
 }
 
 // writeSBOM writes a CycloneDX document to path that lists the Go version and
@@ -122,21 +212,20 @@ func writeSBOM(path string, info *buildinfo.BuildInfo) error {
 	return os.WriteFile(path, buf.Bytes(), 0o644)
 }
 
-// buildImage returns a container image whose only file is the given binary. The
-// platform and the timestamps come from the binary's build information.
-func buildImage(binary []byte, info *buildinfo.BuildInfo) (v1.Image, *v1.Platform, error) {
-	settings := map[string]string{}
-	for _, setting := range info.Settings {
-		settings[setting.Key] = setting.Value
-	}
-	platform := &v1.Platform{OS: settings["GOOS"], Architecture: settings["GOARCH"]}
-	committedAt, err := time.Parse(time.RFC3339, settings["vcs.time"])
+// buildImage returns a container image whose only files are the binary and the
+// license. The platform and the timestamps come from the binary's build
+// information.
+func buildImage(
+	binary, license []byte, info *buildinfo.BuildInfo, labels map[string]string,
+) (v1.Image, *v1.Platform, error) {
+	platform := &v1.Platform{OS: buildSetting(info, "GOOS"), Architecture: buildSetting(info, "GOARCH")}
+	committedAt, err := time.Parse(time.RFC3339, buildSetting(info, "vcs.time"))
 	if err != nil {
 		// The binary was built without version control information.
 		committedAt = time.Unix(0, 0).UTC()
 	}
 
-	layer, err := buildLayer(binary, committedAt)
+	layer, err := buildLayer(binary, license, committedAt)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -146,7 +235,7 @@ func buildImage(binary []byte, info *buildinfo.BuildInfo) (v1.Image, *v1.Platfor
 		Architecture: platform.Architecture,
 		Created:      v1.Time{Time: committedAt},
 		RootFS:       v1.RootFS{Type: "layers"},
-		Config:       v1.Config{User: "65532:65532", Entrypoint: []string{"/" + binaryPathInImage}},
+		Config:       v1.Config{User: "65532:65532", Entrypoint: []string{"/" + binaryPathInImage}, Labels: labels},
 	})
 	if err != nil {
 		return nil, nil, err
@@ -158,10 +247,13 @@ func buildImage(binary []byte, info *buildinfo.BuildInfo) (v1.Image, *v1.Platfor
 	return image, platform, err
 }
 
-// buildLayer returns an image layer that contains binary at binaryPathInImage.
-func buildLayer(binary []byte, modifiedAt time.Time) (v1.Layer, error) {
+// buildLayer returns an image layer that contains the binary and the license.
+func buildLayer(binary, license []byte, modifiedAt time.Time) (v1.Layer, error) {
 	var buf bytes.Buffer
 	w := tar.NewWriter(&buf)
+	if err := writeTarEntry(w, licensePathInImage, 0o644, modifiedAt, license); err != nil {
+		return nil, err
+	}
 	if err := writeTarEntry(w, binaryPathInImage, 0o755, modifiedAt, binary); err != nil {
 		return nil, err
 	}
@@ -174,37 +266,38 @@ func buildLayer(binary []byte, modifiedAt time.Time) (v1.Layer, error) {
 	return tarball.LayerFromOpener(open, tarball.WithMediaType(types.OCILayer), tarball.WithCompressedCaching)
 }
 
-// archiveDir writes the files in dir to a tar archive. Owners, modes and
-// timestamps are fixed, so that the archive does not depend on the build host.
-func archiveDir(dir, archivePath string) error {
-	out, err := os.Create(archivePath)
-	if err != nil {
-		return err
-	}
-	defer out.Close()
-
-	w := tar.NewWriter(out)
-	err = filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+// archiveDir returns a tar archive that contains the files in dir under the
+// directory prefix. If edit is not nil, it is applied to the content of each
+// file. Owners, modes and timestamps are normalized, so that the archive does
+// not depend on the build host.
+func archiveDir(dir, prefix string, edit func([]byte) []byte) ([]byte, error) {
+	var buf bytes.Buffer
+	w := tar.NewWriter(&buf)
+	files := os.DirFS(dir)
+	err := fs.WalkDir(files, ".", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil || entry.IsDir() {
 			return err
 		}
-		content, err := os.ReadFile(path)
+		content, err := fs.ReadFile(files, name)
 		if err != nil {
 			return err
 		}
-		name, err := filepath.Rel(dir, path)
-		if err != nil {
-			return err
+		if edit != nil {
+			content = edit(content)
 		}
-		return writeTarEntry(w, filepath.ToSlash(name), 0o644, time.Unix(0, 0), content)
+		mode := int64(0o644)
+		if bytes.HasPrefix(content, []byte("#!")) {
+			mode = 0o755
+		}
+		return writeTarEntry(w, path.Join(prefix, name), mode, time.Unix(0, 0), content)
 	})
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if err := w.Close(); err != nil {
-		return err
+		return nil, err
 	}
-	return out.Close()
+	return buf.Bytes(), nil
 }
 
 func writeTarEntry(w *tar.Writer, name string, mode int64, modifiedAt time.Time, content []byte) error {

@@ -34,7 +34,7 @@ spec:
           tolerations: [{operator: Exists}]
           containers:
             - name: parallax
-              image: ghcr.io/etcd-parallax/parallax:v0.1.0
+              image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
               # --wait gives a restarting member time to come back.
               args: [check, --wait=10m]
               envFrom:

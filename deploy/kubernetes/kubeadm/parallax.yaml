@@ -17,7 +17,7 @@ spec:
   priority: 2000001000
   containers:
     - name: parallax
-      image: ghcr.io/etcd-parallax/parallax:v0.1.0
+      image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
       args:
         - serve
         # Clients must present a certificate signed by etcd's CA, as

@@ -33,7 +33,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: parallax
-          image: ghcr.io/etcd-parallax/parallax:v0.1.0
+          image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
           args:
             - serve
             - --listen-metrics-urls=http://0.0.0.0:23794

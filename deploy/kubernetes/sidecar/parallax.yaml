@@ -12,7 +12,7 @@ spec:
     spec:
       initContainers:
         - name: parallax
-          image: ghcr.io/etcd-parallax/parallax:v0.1.0
+          image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
           restartPolicy: Always
           args:
             - serve
