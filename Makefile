@@ -155,25 +155,28 @@ e2e-kube: ## Test the manifests in deploy, then run a real Kubernetes
 
 # promtool is built without service discovery, which rule tests do not need.
 # That leaves a third of the modules and saves minutes.
-PROMTOOL := $(CURDIR)/bin/promtool
+BUILT_PROMTOOL := $(CURDIR)/bin/promtool
+PROMTOOL := $(BUILT_PROMTOOL)
+
+.PHONY: $(BUILT_PROMTOOL)
+$(BUILT_PROMTOOL):
+	$(GO) build -C tools/prometheus -tags remove_all_sd -o $@ github.com/prometheus/prometheus/cmd/promtool
 
 .PHONY: alerts-check
-alerts-check: ## Check the alerting rules, the dashboard and the exported
+alerts-check: $(filter $(BUILT_PROMTOOL),$(PROMTOOL)) ## Check the alerting rules, the dashboard and the exported
 ## metrics with promtool. The first run builds it, unless you
 ## pass PROMTOOL=/path/to/promtool.
-ifeq ($(origin PROMTOOL),file)
-	$(GO) build -C tools/prometheus -tags remove_all_sd -o $(PROMTOOL) github.com/prometheus/prometheus/cmd/promtool
-endif
 	$(PROMTOOL) check rules deploy/prometheus/parallax.rules.yaml
 	$(PROMTOOL) test rules deploy/prometheus/*_test.yaml
-	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy
+	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -skip='^TestChart_'
 	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./cmd/parallax -run='^TestServe_ExportsDocumentedMetrics$$'
 
 .PHONY: chart-check
-chart-check: $(filter $(BUILT_HELM),$(HELM)) ## Lint the Helm chart, and test what it renders and rejects.
-## The first run builds Helm, unless you pass HELM=/path/to/helm.
+chart-check: $(filter $(BUILT_HELM),$(HELM)) $(filter $(BUILT_PROMTOOL),$(PROMTOOL)) ## Lint the Helm chart, and test what it renders and rejects.
+## The first run builds Helm and promtool, unless you pass
+## HELM=/path/to/helm and PROMTOOL=/path/to/promtool.
 	for values in $(CHART)/ci/*-values.yaml; do $(HELM) lint --strict $(CHART) --values $$values || exit 1; done
-	HELM=$(HELM) $(GO) test -count=1 ./deploy/helm
+	HELM=$(HELM) PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run='^TestChart_'
 
 .PHONY: image-check
 image-check: ## Check that the Dockerfile's image matches the released one

@@ -1,5 +1,5 @@
 // Package deploy contains no code. Its subdirectories hold Prometheus rules, a
-// Grafana dashboard, Kubernetes manifests and systemd units.
+// Grafana dashboard, a Helm chart, Kubernetes manifests and systemd units.
 //
 // The package's tests check those files against the flags of "parallax serve",
 // the sections of docs/runbook.md, and the metrics in docs/reference/metrics.md.

@@ -22,7 +22,7 @@ jobs:
           - simulate-week
           - simulate-mutants
           - e2e-kube
-          - alerts-check image-check
+          - alerts-check chart-check image-check
           - release-check COLD=1
           - fuzz DURATION=2m
     env:
