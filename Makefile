@@ -168,7 +168,7 @@ alerts-check: $(filter $(BUILT_PROMTOOL),$(PROMTOOL)) ## Check the alerting rule
 ## pass PROMTOOL=/path/to/promtool.
 	$(PROMTOOL) check rules deploy/prometheus/parallax.rules.yaml
 	$(PROMTOOL) test rules deploy/prometheus/*_test.yaml
-	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -skip='^TestChart_'
+	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -skip=Chart_
 	PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./cmd/parallax -run='^TestServe_ExportsDocumentedMetrics$$'
 
 .PHONY: chart-check
@@ -176,7 +176,7 @@ chart-check: $(filter $(BUILT_HELM),$(HELM)) $(filter $(BUILT_PROMTOOL),$(PROMTO
 ## The first run builds Helm and promtool, unless you pass
 ## HELM=/path/to/helm and PROMTOOL=/path/to/promtool.
 	for values in $(CHART)/ci/*-values.yaml; do $(HELM) lint --strict $(CHART) --values $$values || exit 1; done
-	HELM=$(HELM) PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run='^TestChart_'
+	HELM=$(HELM) PROMTOOL=$(PROMTOOL) $(GO) test -count=1 ./deploy -run=Chart_
 
 .PHONY: image-check
 image-check: ## Check that the Dockerfile's image matches the released one

@@ -137,7 +137,7 @@ func TestChart_RejectsMistakes(t *testing.T) {
 		t.Run(tt.set, func(t *testing.T) {
 			out, err := helmTemplate(t, "a", tt.example, "--set="+tt.set)
 			if err == nil || !strings.Contains(out, tt.want) {
-				t.Errorf("got error %v, want one that contains %q:\n%.400s", err, tt.want, out)
+				t.Errorf("got error %v, want a message with %q:\n%.400s", err, tt.want, out)
 			}
 		})
 	}
