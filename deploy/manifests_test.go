@@ -21,7 +21,8 @@ import (
 type container struct {
 	Image           string
 	Args            []string
-	LivenessProbe   any `yaml:"livenessProbe"`
+	VolumeMounts    []volumeMount `yaml:"volumeMounts"`
+	LivenessProbe   any           `yaml:"livenessProbe"`
 	SecurityContext struct {
 		AllowPrivilegeEscalation bool `yaml:"allowPrivilegeEscalation"`
 		ReadOnlyRootFilesystem   bool `yaml:"readOnlyRootFilesystem"`
@@ -34,7 +35,7 @@ type podSpec struct {
 	InitContainers []container `yaml:"initContainers"`
 
 	Affinity, Tolerations any
-	Volumes               []any
+	Volumes               []volume
 }
 
 type podTemplate struct{ Spec podSpec }
@@ -152,13 +153,13 @@ func TestManifests_UseDevelopmentImage(t *testing.T) {
 }
 
 // The CronJob and the observer must run on the same nodes and mount the same
-// host directories, so that if the CronJob can reach etcd, the observer can too.
+// certificates, so that if the CronJob can reach etcd, the observer can too.
 func TestManifests_CronJobAndObserverShareNodesAndVolumes(t *testing.T) {
 	pods := readPodSpecs(t)
 	check, observer := pods["check"], pods["observer"]
 	if !reflect.DeepEqual(check.Affinity, observer.Affinity) ||
 		!reflect.DeepEqual(check.Tolerations, observer.Tolerations) ||
-		!reflect.DeepEqual(check.Volumes, observer.Volumes[:2]) {
+		!reflect.DeepEqual(check.Volumes, observer.Volumes[:3]) {
 		t.Errorf("check and observer differ in affinity, tolerations or volumes:\n%+v\n%+v", check, observer)
 	}
 }

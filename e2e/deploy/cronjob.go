@@ -31,14 +31,14 @@ type podSpec struct {
 	}
 	Volumes []struct {
 		Name     string
-		HostPath struct{ Path string }
+		HostPath struct{ Path, Type string }
 	}
 }
 
 // testCronJob creates a Job from the "parallax check" CronJob, and checks that
-// its command finds etcd. The node has no Job controller or container runtime,
-// so the test runs the command itself, in a chroot that contains only the
-// release image and the Pod's volumes.
+// its command reaches etcd. The node has no Job controller or container
+// runtime, so the test runs the command itself, in a chroot that contains only
+// the release image and the Pod's volumes.
 func (r runner) testCronJob(ctx context.Context) error {
 	if err := r.runDocumented(ctx, "kubectl apply", "/check"); err != nil {
 		return err
@@ -75,26 +75,33 @@ func (r runner) testCronJob(ctx context.Context) error {
 	if err := testkit.CheckNoCrash(out); err != nil {
 		return err
 	}
-	if !bytes.Contains(out, []byte("detected etcd settings from kubeadm: --endpoints=https://127.0.0.1:2379 ")) ||
-		!bytes.Contains(out, []byte("the cluster has only one member")) {
+	if !bytes.Contains(out, []byte("the cluster has only one member")) {
 		return errors.Join(runErr, fmt.Errorf("unexpected output from the CronJob's command:\n%s", out))
 	}
-	command.Logf("the CronJob's command found etcd and its certificates")
+	command.Logf("the CronJob's command reached etcd with the mounted certificates")
 	return r.runDocumented(ctx, "kubectl -n kube-system delete job", "parallax-check-now")
 }
 
 // mountVolumes bind-mounts the hostPath volumes of the Pod's first container
-// under root.
+// under root, which must not contain these mounts already.
 func mountVolumes(pod podSpec, root string) error {
-	hostPaths := map[string]string{}
+	hostPaths := map[string]struct{ Path, Type string }{}
 	for _, volume := range pod.Volumes {
-		hostPaths[volume.Name] = volume.HostPath.Path
+		hostPaths[volume.Name] = volume.HostPath
 	}
 	for _, mount := range pod.Containers[0].VolumeMounts {
-		source := hostPaths[mount.Name]
+		source := hostPaths[mount.Name].Path
 		target := filepath.Join(root, mount.MountPath)
-		// Create the source, as the kubelet does for DirectoryOrCreate volumes.
-		if err := errors.Join(os.MkdirAll(source, 0o755), os.MkdirAll(target, 0o755)); err != nil {
+		var err error
+		switch volumeType := hostPaths[mount.Name].Type; volumeType {
+		case "File":
+			err = errors.Join(os.MkdirAll(filepath.Dir(target), 0o755), os.WriteFile(target, nil, 0o600))
+		case "DirectoryOrCreate":
+			err = errors.Join(os.MkdirAll(source, 0o755), os.MkdirAll(target, 0o755))
+		default:
+			err = fmt.Errorf("volume %s has the unsupported hostPath type %q", mount.Name, volumeType)
+		}
+		if err != nil {
 			return err
 		}
 		if err := syscall.Mount(source, target, "", syscall.MS_BIND|syscall.MS_REC, ""); err != nil {

@@ -131,6 +131,13 @@ func (k *fakeKubelet) startPod(ctx context.Context, manifest []byte, hash string
 		return pod, nil
 	}
 
+	if container.Name == "parallax" {
+		container.Args, err = mountPodFiles(podJSON)
+		if err != nil {
+			return nil, err
+		}
+	}
+
 	// The local binary replaces the first word of the command, if there is one.
 	commandArgs := container.Command[min(1, len(container.Command)):]
 	args := slices.Concat([]string{binaryPath}, commandArgs, container.Args)
@@ -145,6 +152,25 @@ func (k *fakeKubelet) startPod(ctx context.Context, manifest []byte, hash string
 	defer log.Close()
 	pod.process, err = process.Start(process.Spec{Path: args[0], Args: args[1:], Stdout: log, Stderr: log})
 	return pod, err
+}
+
+// mountPodFiles mounts the volumes of a Pod in a new directory, and returns the
+// container's arguments with every path moved into that directory. As in a real
+// container, the process can then open only the files that the Pod mounts, and
+// does not see a file that replaces one of them on the node.
+func mountPodFiles(podJSON []byte) (args []string, err error) {
+	var pod struct{ Spec podSpec }
+	if err := json.Unmarshal(podJSON, &pod); err != nil {
+		return nil, err
+	}
+	root, err := os.MkdirTemp("/var/lib", "pod")
+	if err != nil {
+		return nil, err
+	}
+	for _, arg := range pod.Spec.Containers[0].Args {
+		args = append(args, strings.Replace(arg, "=/", "="+root+"/", 1))
+	}
+	return args, mountVolumes(pod.Spec, root)
 }
 
 // recreateMirrorPod replaces the mirror Pod of pod and marks it as ready.

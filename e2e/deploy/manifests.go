@@ -85,6 +85,9 @@ func (r runner) createManifestPrerequisites(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := r.run(ctx, "kubectl", "create", "namespace", "openshift-etcd"); err != nil {
+		return err
+	}
 	return r.run(ctx, "kubectl", "create", "serviceaccount", "default", "--namespace=kube-system")
 }
 

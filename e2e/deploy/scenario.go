@@ -129,11 +129,6 @@ func installParallaxPod() error {
 	if err != nil {
 		return err
 	}
-	// A real kubelet creates this hostPath volume, whose type is
-	// DirectoryOrCreate.
-	if err := os.MkdirAll("/var/lib/parallax", 0o755); err != nil {
-		return err
-	}
 	return os.WriteFile(filepath.Join(staticPodDir, "parallax.yaml"), manifest, 0o600)
 }
 

@@ -12,6 +12,9 @@ spec:
       # Do not retry a failed check. Exit code 1 means that the members have
       # diverged, and 3 means that the check was inconclusive.
       backoffLimit: 0
+      # Fail after 23 hours, so that a Pod that cannot mount its certificates
+      # triggers an alert and does not block the next run.
+      activeDeadlineSeconds: 82800
       template:
         spec:
           restartPolicy: Never
@@ -35,10 +38,16 @@ spec:
           containers:
             - name: parallax
               image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
-              # --wait gives a restarting member time to come back.
-              args: [check, --wait=10m]
+              args:
+                - check
+                - --endpoints=https://127.0.0.1:2379
+                - --cacert=/etc/parallax/ca.crt
+                - --cert=/etc/parallax/client.crt
+                - --key=/etc/parallax/client.key
+                # Give a restarting member time to come back.
+                - --wait=10m
               envFrom:
-                # Set options here as variables, such as PARALLAX_ENDPOINTS.
+                # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
                 - configMapRef: {name: parallax, optional: true}
               resources:
                 requests: {cpu: 100m, memory: 64Mi}
@@ -53,12 +62,16 @@ spec:
                 seccompProfile: {type: RuntimeDefault}
                 seLinuxOptions: {type: spc_t}
               volumeMounts:
-                - {name: kubernetes, mountPath: /etc/kubernetes, readOnly: true}
-                - {name: rancher, mountPath: /var/lib/rancher, readOnly: true}
-          # Each distribution stores etcd's certificates in one of these
-          # directories. The kubelet creates any directory that does not exist.
+                - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
+                - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
+                - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
+          # The files are mounted individually, because their directory also
+          # contains the key of etcd's CA. With the type File, the Pod does not
+          # start if a file is missing, and nothing is created in its place.
           volumes:
-            - name: kubernetes
-              hostPath: {path: /etc/kubernetes, type: DirectoryOrCreate}
-            - name: rancher
-              hostPath: {path: /var/lib/rancher, type: DirectoryOrCreate}
+            - name: ca
+              hostPath: {path: /etc/kubernetes/pki/etcd/ca.crt, type: File}
+            - name: client-cert
+              hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.crt, type: File}
+            - name: client-key
+              hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.key, type: File}

@@ -1,7 +1,5 @@
 # Runs Parallax as a proxy on a kubeadm control plane node. Copy this file to
 # /etc/kubernetes/manifests/. kubeadm never modifies it.
-#
-# ../rke2 patches the arguments and volumes by index, so keep their order.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -23,16 +21,16 @@ spec:
         # Clients must present a certificate signed by etcd's CA, as
         # kube-apiserver already does.
         - --listen-client-urls=https://127.0.0.1:23790
-        - --cert-file=/etc/kubernetes/pki/etcd/server.crt
-        - --key-file=/etc/kubernetes/pki/etcd/server.key
-        - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
+        - --cert-file=/etc/parallax/server.crt
+        - --key-file=/etc/parallax/server.key
+        - --trusted-ca-file=/etc/parallax/ca.crt
         # Append the addresses of all etcd members, for example
         # https://10.0.0.1:2379,https://10.0.0.2:2379. Parallax prefers the
         # member on this node.
         - --endpoints=https://127.0.0.1:2379
-        - --cacert=/etc/kubernetes/pki/etcd/ca.crt
-        - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
-        - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
+        - --cacert=/etc/parallax/ca.crt
+        - --cert=/etc/parallax/client.crt
+        - --key=/etc/parallax/client.key
         - --listen-metrics-urls=http://0.0.0.0:23794
         - --data-dir=/var/lib/parallax
         - --log-format=json
@@ -56,10 +54,25 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         seLinuxOptions: {type: spc_t}
       volumeMounts:
-        - {name: etcd-certs, mountPath: /etc/kubernetes/pki/etcd, readOnly: true}
+        - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
+        - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
+        - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
+        - {name: server-cert, mountPath: /etc/parallax/server.crt, readOnly: true}
+        - {name: server-key, mountPath: /etc/parallax/server.key, readOnly: true}
         - {name: data, mountPath: /var/lib/parallax}
+  # The files are mounted individually, because their directory also
+  # contains the key of etcd's CA. With the type File, the Pod does not
+  # start if a file is missing, and nothing is created in its place.
   volumes:
-    - name: etcd-certs
-      hostPath: {path: /etc/kubernetes/pki/etcd, type: DirectoryOrCreate}
+    - name: ca
+      hostPath: {path: /etc/kubernetes/pki/etcd/ca.crt, type: File}
+    - name: client-cert
+      hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.crt, type: File}
+    - name: client-key
+      hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.key, type: File}
+    - name: server-cert
+      hostPath: {path: /etc/kubernetes/pki/etcd/server.crt, type: File}
+    - name: server-key
+      hostPath: {path: /etc/kubernetes/pki/etcd/server.key, type: File}
     - name: data
       hostPath: {path: /var/lib/parallax, type: DirectoryOrCreate}

@@ -36,6 +36,10 @@ spec:
           image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
           args:
             - serve
+            - --endpoints=https://127.0.0.1:2379
+            - --cacert=/etc/parallax/ca.crt
+            - --cert=/etc/parallax/client.crt
+            - --key=/etc/parallax/client.key
             - --listen-metrics-urls=http://0.0.0.0:23794
             - --data-dir=/var/lib/parallax
             - --log-format=json
@@ -59,15 +63,19 @@ spec:
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t}
           volumeMounts:
-            - {name: kubernetes, mountPath: /etc/kubernetes, readOnly: true}
-            - {name: rancher, mountPath: /var/lib/rancher, readOnly: true}
+            - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
+            - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
+            - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
             - {name: data, mountPath: /var/lib/parallax}
-      # Each distribution stores etcd's certificates in one of these
-      # directories. The kubelet creates any directory that does not exist.
+      # The files are mounted individually, because their directory also
+      # contains the key of etcd's CA. With the type File, the Pod does not
+      # start if a file is missing, and nothing is created in its place.
       volumes:
-        - name: kubernetes
-          hostPath: {path: /etc/kubernetes, type: DirectoryOrCreate}
-        - name: rancher
-          hostPath: {path: /var/lib/rancher, type: DirectoryOrCreate}
+        - name: ca
+          hostPath: {path: /etc/kubernetes/pki/etcd/ca.crt, type: File}
+        - name: client-cert
+          hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.crt, type: File}
+        - name: client-key
+          hostPath: {path: /etc/kubernetes/pki/etcd/healthcheck-client.key, type: File}
         - name: data
           hostPath: {path: /var/lib/parallax, type: DirectoryOrCreate}

@@ -1,6 +1,7 @@
-# Runs "parallax serve" as an observer on a control plane node of kubeadm, RKE2,
-# k3s or OpenShift. It compares the etcd members continuously, and handles no
-# client traffic.
+# Runs "parallax serve" as an observer on a kubeadm control plane node. It
+# compares the etcd members continuously, and handles no client traffic. For
+# other distributions, use ../observer-rke2, ../observer-k3s or
+# ../observer-openshift.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

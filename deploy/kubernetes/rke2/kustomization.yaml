@@ -8,13 +8,19 @@ kind: Kustomization
 resources:
   - ../kubeadm
 patches:
-  - target: {kind: Pod, name: parallax}
-    patch: |
-      - {op: replace, path: /spec/containers/0/args/2, value: --cert-file=/var/lib/rancher/rke2/server/tls/etcd/server-client.crt}
-      - {op: replace, path: /spec/containers/0/args/3, value: --key-file=/var/lib/rancher/rke2/server/tls/etcd/server-client.key}
-      - {op: replace, path: /spec/containers/0/args/4, value: --trusted-ca-file=/var/lib/rancher/rke2/server/tls/etcd/server-ca.crt}
-      - {op: replace, path: /spec/containers/0/args/6, value: --cacert=/var/lib/rancher/rke2/server/tls/etcd/server-ca.crt}
-      - {op: replace, path: /spec/containers/0/args/7, value: --cert=/var/lib/rancher/rke2/server/tls/etcd/client.crt}
-      - {op: replace, path: /spec/containers/0/args/8, value: --key=/var/lib/rancher/rke2/server/tls/etcd/client.key}
-      - {op: replace, path: /spec/containers/0/volumeMounts/0/mountPath, value: /var/lib/rancher/rke2/server/tls/etcd}
-      - {op: replace, path: /spec/volumes/0/hostPath/path, value: /var/lib/rancher/rke2/server/tls/etcd}
+  - patch: |
+      apiVersion: v1
+      kind: Pod
+      metadata: {name: parallax, namespace: kube-system}
+      spec:
+        volumes:
+          - name: ca
+            hostPath: {path: /var/lib/rancher/rke2/server/tls/etcd/server-ca.crt, type: File}
+          - name: client-cert
+            hostPath: {path: /var/lib/rancher/rke2/server/tls/etcd/client.crt, type: File}
+          - name: client-key
+            hostPath: {path: /var/lib/rancher/rke2/server/tls/etcd/client.key, type: File}
+          - name: server-cert
+            hostPath: {path: /var/lib/rancher/rke2/server/tls/etcd/server-client.crt, type: File}
+          - name: server-key
+            hostPath: {path: /var/lib/rancher/rke2/server/tls/etcd/server-client.key, type: File}

@@ -4,6 +4,8 @@
 #
 #   internal/app/machined/pkg/controllers/etcd/pki.go
 #   pkg/machinery/constants/constants.go
+#
+# The kubelet must be able to see these files. See docs/kubernetes.md#talos.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -20,18 +22,11 @@ patches:
               spec:
                 containers:
                   - name: parallax
-                    args:
-                      - check
-                      - --endpoints=https://127.0.0.1:2379
-                      - --cacert=/system/secrets/etcd/ca.crt
-                      - --cert=/system/secrets/etcd/admin.crt
-                      - --key=/system/secrets/etcd/admin.key
                     securityContext: {runAsUser: 60, runAsGroup: 60}
-                    volumeMounts:
-                      - {mountPath: /etc/kubernetes, $patch: delete}
-                      - {mountPath: /var/lib/rancher, $patch: delete}
-                      - {mountPath: /system/secrets/etcd, name: etcd, readOnly: true}
                 volumes:
-                  - {name: kubernetes, $patch: delete}
-                  - {name: rancher, $patch: delete}
-                  - {name: etcd, hostPath: {path: /system/secrets/etcd}}
+                  - name: ca
+                    hostPath: {path: /system/secrets/etcd/ca.crt, type: File}
+                  - name: client-cert
+                    hostPath: {path: /system/secrets/etcd/admin.crt, type: File}
+                  - name: client-key
+                    hostPath: {path: /system/secrets/etcd/admin.key, type: File}
