@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 func TestBackUpMember_RefusesSymbolicLink(t *testing.T) {
@@ -34,7 +36,7 @@ func TestBackUpMember_RefusesFileReplacedDuringCopy(t *testing.T) {
 
 func TestBackUpMember_WritesOnlyInsideDataDir(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("only root can give the data directory to another user")
+		testkit.MissingPrerequisite(t, "only root can give the data directory to another user")
 	}
 	forEach(t, func(_ *testing.T, m *machine) {
 		const etcdUser = 1234

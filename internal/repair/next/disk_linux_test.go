@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The test runs itself again in a mount namespace, where it can put the state
@@ -27,7 +28,7 @@ func TestNext_LosesNothingIfDiskIsFull(t *testing.T) {
 		}
 		out, err := cmd.CombinedOutput()
 		if cmd.ProcessState == nil || bytes.Contains(out, []byte("--- SKIP")) {
-			t.Skipf("user namespaces are not available: %v\n%s", err, out)
+			testkit.MissingPrerequisite(t, "user namespaces are not available: %v\n%s", err, out)
 		}
 		if err != nil {
 			t.Errorf("%v\n%s", err, out)
@@ -37,7 +38,7 @@ func TestNext_LosesNothingIfDiskIsFull(t *testing.T) {
 
 	withDivergentMember(t, func(t *testing.T, f *fixture) {
 		if err := syscall.Mount("tmpfs", f.StateDir, "tmpfs", 0, "size=256k"); err != nil {
-			t.Skip(err)
+			testkit.MissingPrerequisite(t, "failed to mount a tmpfs: %v", err)
 		}
 		defer func() { _ = syscall.Unmount(f.StateDir, syscall.MNT_DETACH) }()
 		filler := filepath.Join(f.StateDir, "filler")
