@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 func TestRead_LimitsSizeAndTimeForAnyFileType(t *testing.T) {
@@ -144,5 +146,28 @@ func TestWriteAtomic_RemovesStaleTempFilesInDirWithGlobCharacters(t *testing.T) 
 	}
 	if _, err := os.Stat(stale); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("stale temporary file was not removed: %v", err)
+	}
+}
+
+func TestOpen_IsNonBlockingOnlyIfPolled(t *testing.T) {
+	// Linux polls a named pipe but not a regular file. macOS polls neither.
+	regular, pipe := filepath.Join(t.TempDir(), "regular"), filepath.Join(t.TempDir(), "pipe")
+	if err := errors.Join(os.WriteFile(regular, nil, 0o600), syscall.Mkfifo(pipe, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	for _, path := range []string{regular, pipe} {
+		f, err := Open(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer f.Close()
+		isPolled := f.SetReadDeadline(time.Time{}) == nil
+		flags, err := unix.FcntlInt(f.Fd(), unix.F_GETFL, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if isNonBlocking := flags&unix.O_NONBLOCK != 0; isNonBlocking != isPolled {
+			t.Errorf("%s: O_NONBLOCK is %t, want %t", filepath.Base(path), isNonBlocking, isPolled)
+		}
 	}
 }

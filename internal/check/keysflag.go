@@ -10,8 +10,8 @@ import (
 	"io"
 	"os"
 	"slices"
-	"syscall"
 
+	"github.com/etcd-parallax/parallax/config/smallfile"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -65,8 +65,8 @@ func readKeysFileContent(ctx context.Context, path string) ([]byte, error) {
 	const maxSize = 256 << 20
 	file := os.Stdin
 	if path != "-" {
-		// With O_NONBLOCK, a named pipe that has no writer reads as empty.
-		opened, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
+		// A named pipe that has no writer reads as empty.
+		opened, err := smallfile.Open(path)
 		if err != nil {
 			return nil, cli.UsageErrorf("--keys: %w", err)
 		}
