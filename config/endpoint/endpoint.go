@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"unicode"
 	"unicode/utf8"
 )
@@ -208,8 +209,9 @@ func parse(kind Kind, s string, quote func(string) string) (Endpoint, error) {
 // resolve the URL to the same file. quoted is the URL for use in error
 // messages.
 func parseSocketPath(path, quoted string) (Endpoint, error) {
-	// On Linux, sockaddr_un holds 108 bytes including the terminating NUL.
-	const maxPathLen = 107
+	// sockaddr_un holds 108 bytes on Linux and 104 on macOS, including the
+	// terminating NUL.
+	const maxPathLen = len(syscall.RawSockaddrUnix{}.Path) - 1
 	clean := filepath.Clean(path)
 	switch {
 	case strings.ContainsAny(path, "?#%"):
