@@ -222,6 +222,7 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 		authorityErr x509.UnknownAuthorityError
 		invalidErr   x509.CertificateInvalidError
 		hostnameErr  x509.HostnameError
+		verifyErr    *tls.CertificateVerificationError
 		recordErr    tls.RecordHeaderError
 		dnsErr       *net.DNSError
 		errno        syscall.Errno
@@ -242,6 +243,11 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 	case errors.As(p.Err, &hostnameErr):
 		setCertificateProblem("the server certificate is valid for " + formatCertHosts(hostnameErr.Certificate) +
 			", but not for " + hostnameErr.Host)
+	case errors.As(p.Err, &verifyErr):
+		// Without --cacert, macOS verifies the certificate itself, and most of
+		// its errors have none of the types above.
+		setCertificateProblem("the server certificate could not be verified (" + verifyErr.Err.Error() +
+			"); check the certificate, and pass its CA certificate with --cacert")
 	case TLSAlert(p.Err) == "no application protocol", errors.Is(p.Err, errHTTP1Response):
 		setProtocolProblem("the endpoint is not an etcd client port (it may be a peer port)")
 	case TLSAlert(p.Err) != "":

@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"crypto/tls"
+	"errors"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -17,5 +19,15 @@ func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
 	}
 	if log.Count("level=WARN") != 1 || log.Count("level=INFO") != 1 || log.Count("member=m2 member_id=1a") != 2 {
 		t.Errorf("want one warning and one recovery that name the member, got:\n%s", log.String())
+	}
+}
+
+// The certificate verifier of macOS returns errors like this one.
+func TestClassifyConnectError_RecognizesUntypedVerificationError(t *testing.T) {
+	var err error = &tls.CertificateVerificationError{Err: errors.New("x509: certificate is not standards compliant")}
+	var c endpointConn
+	c.connectErr.Store(&err)
+	if p := c.classifyConnectError(errors.New("unavailable")); p.Kind != ProblemCertificate {
+		t.Errorf("got kind %v (%s), want %v", p.Kind, p.Message, ProblemCertificate)
 	}
 }
