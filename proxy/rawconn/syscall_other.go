@@ -8,7 +8,8 @@ import (
 )
 
 // These stubs let the parallax command compile on systems other than Linux,
-// where the proxy is not supported. See syscall_linux.go for the documentation.
+// where "parallax serve" exits with an error before it could call them. See
+// syscall_linux.go for the documentation.
 
 func rawRead(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS }
 

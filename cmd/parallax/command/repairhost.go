@@ -68,6 +68,9 @@ func (c *hostCommand) addAllowQuorumLossFlag() *bool {
 // build returns the command, which validates its flags and then calls run.
 func (c *hostCommand) build(run func(context.Context) error) *cobra.Command {
 	c.cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if err := requireLinux(cmd, "run it on the host that the repair step names"); err != nil {
+			return err
+		}
 		if c.idFlag != nil && *c.idFlag == "" {
 			return cli.UsageErrorf(`--id is required; run "parallax repair next" to get the complete command`)
 		}

@@ -60,6 +60,9 @@ Exit codes:
 	addOutputFlag(cmd, &format, "same as --log-format", "text", "json")
 	addServeFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if err := requireLinux(cmd, `run it on a Linux host or in a container, or use "parallax check"`); err != nil {
+			return err
+		}
 		if cmd.Flags().Changed("output") {
 			_ = cmd.Flags().Set("log-format", format) // this only records the value
 		}
