@@ -196,6 +196,12 @@ lint: ## Check go.mod and run golangci-lint (including go vet) in
 ## both modules.
 	@for m in $(MODULES); do echo "lint $$m"; (cd $$m && $(GO) mod tidy -diff && $(LINTER) run --config $(CURDIR)/.golangci.yml ./...) || exit 1; done
 
+# GOARCH and -trimpath match the release build, so that both use the same
+# compiled packages in the build cache.
+.PHONY: vet-darwin
+vet-darwin: ## Run go vet for macOS on the root module and its tests.
+	GOOS=darwin GOARCH=arm64 $(GO) vet -trimpath ./...
+
 ACTIONLINT_VERSION := 1.7.12
 ACTIONLINT ?= $(GO) run github.com/rhysd/actionlint/cmd/actionlint@v$(ACTIONLINT_VERSION)
 
@@ -245,7 +251,7 @@ pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 prebuild: ## Build what other targets build on first use: every etcd
 ## version, Kubernetes, the linter and the release (15 minutes).
 	cd e2e && $(GO) run ./cmd/build -all
-	$(MAKE) lint release RELEASE_PLATFORMS=$(LINUX_PLATFORM)
+	$(MAKE) lint release vet-darwin RELEASE_PLATFORMS=$(LINUX_PLATFORM)
 
 # INSTALL installs a Debian package unless a program of that name exists. It is
 # for optional test dependencies that the Go module proxy cannot provide.
