@@ -74,6 +74,7 @@ func (r runner) runScenario(ctx context.Context) (err error) {
 		r.testCertificateRenewal,
 		r.testRollback,
 		r.testManifests,
+		r.testChart,
 		r.testCronJob,
 	} {
 		if err := test(ctx); err != nil {
