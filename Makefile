@@ -135,10 +135,10 @@ else
 endif
 
 .PHONY: test-e2e
-test-e2e: ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
+test-e2e: $(filter $(BUILT_HELM),$(HELM)) ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
 ## race detector in Parallax. E2E_ETCD=ends selects 3.5 and 3.7.
 	$(if $(RACE),,$(NO_RACE))
-	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
+	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) HELM=$(HELM) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
 
 .PHONY: fuzz
 fuzz: ## Run every fuzz test for DURATION (default 10s), one per
@@ -150,7 +150,7 @@ e2e-kube: ## Test the manifests in deploy, then run a real Kubernetes
 ## control plane through Parallax (the first run spends five
 ## minutes building Kubernetes).
 	$(MAKE) release RELEASE_PLATFORMS=$(LINUX_PLATFORM)
-	cd e2e && $(GO) build -o bin/deploy ./deploy && bin/deploy
+	cd e2e && $(GO) build -o bin/deploy ./deploy && HELM=$(HELM) bin/deploy
 	cd e2e && $(GO) build -o bin/kube ./kube && exec bin/kube
 
 # promtool is built without service discovery, which rule tests do not need.
