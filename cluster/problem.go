@@ -267,7 +267,8 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 		// A URL from --listen-client-http-urls closes gRPC connections too.
 		p.Message = suggestHTTPS + "; " + httpOnlyAdvice
 	case errors.As(p.Err, &dnsErr):
-		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + ")"
+		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + "); " +
+			"if the member has another address, such as a forwarded port, add that address to --endpoints"
 	case errors.As(p.Err, &errno):
 		p.Message = "the endpoint is unreachable (" + errno.Error() + ")"
 	case errors.Is(p.Err, os.ErrDeadlineExceeded), status.Code(rpcErr) == codes.DeadlineExceeded:

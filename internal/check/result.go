@@ -258,8 +258,8 @@ func (r *reportBuilder) markMemberSkipped(member *report.Member, reason string) 
 func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
 	hasUsableMajority := quorum.IsMajority(numUsable, numVoters)
 	if !hasUsableMajority && !quorum.IsMajority(numReachable, numVoters) {
-		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded, so the cluster may have "+
-			"lost quorum. See \"parallax runbook member-lost\".", numReachable, numVoters)
+		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
+			"the cluster has lost quorum. See \"parallax runbook member-lost\".", numReachable, numVoters)
 		return
 	}
 	if !hasUsableMajority {

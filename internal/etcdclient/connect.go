@@ -284,7 +284,7 @@ func (c *Cluster) UnreachableNonMembers() []cluster.Problem {
 	for _, e := range c.Endpoints() {
 		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
 			problem.Message += "; this endpoint is not in the member list, so its member may have been removed " +
-				"or may not have rejoined yet"
+				"or may not have rejoined yet, or it may be a port forward that has stopped"
 			problems = append(problems, problem)
 		}
 	}
