@@ -70,6 +70,7 @@ func (r runner) runScenario(ctx context.Context) (err error) {
 		return err
 	}
 	for _, test := range []func(context.Context) error{
+		r.testKubectlRun,
 		r.testRollout,
 		r.testCertificateRenewal,
 		r.testRollback,

@@ -81,7 +81,7 @@ var continuedLine = regexp.MustCompile(`[\\|]\s*$`)
 // splitCommands divides the lines of a code block into commands, and drops
 // blank lines and comment lines.
 func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) {
-	continued := false
+	continued, inQuotes := false, false
 	for i := range lines.Len() {
 		segment := lines.At(i)
 		line := string(segment.Value(source))
@@ -94,7 +94,9 @@ func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) 
 			lineNumber := 1 + strings.Count(string(source[:segment.Start]), "\n")
 			commands = append(commands, docCommand{line: lineNumber, text: line})
 		}
-		continued = continuedLine.MatchString(line)
+		// A single-quoted string can also span several lines.
+		isQuoteOpen := strings.HasSuffix(line, "='\n") || inQuotes && !strings.Contains(line, "'")
+		continued, inQuotes = continuedLine.MatchString(line) || isQuoteOpen, isQuoteOpen
 	}
 	return commands
 }

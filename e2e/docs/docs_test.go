@@ -42,6 +42,7 @@ var skippedCommands = map[string]string{
 // covers them.
 var testedElsewhere = map[string]string{
 	"docs/kubernetes.md": "make e2e-kube (e2e/deploy)",
+	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make e2e-kube (e2e/deploy)",
 }
 
 // TestDocumentedCommands_Succeed runs the commands of each document in order.
