@@ -126,6 +126,12 @@ func TestChart_RejectsMistakes(t *testing.T) {
 		{"observer", "etcd.auth.user=", "without a user"},
 		{"observer", "etcd.auth.user=root:x", "must not contain a password"},
 		{"observer", "extraArgs={--password=x}", "must not contain --user or --password"},
+		{"observer", "extraArgs={--listen-client-urls=http://0.0.0.0:2379}", "set mode=proxy instead"},
+		{"observer", "extraArgs={--cert,/tls.crt}", "set etcd.clientCertificate instead"},
+		{"proxy", "extraArgs={--trusted-ca-file=}", "set proxy.tls.clientCA instead"},
+		{"proxy", "extraArgs={--allow-unauthenticated-clients}", "set proxy.allowUnauthenticatedClients instead"},
+		{"observer", "image.repository=registry:5000/parallax:v1", "set image.tag or image.digest"},
+		{"observer", "persistence.size=1GB", "such as 1Gi"},
 		{"observer", "podMonitor.enabled=false", "set podMonitor.enabled=true"},
 		{"observer", "fullnameOverride=1st", "must start with a letter"},
 		{"cronjob", "podMonitor.enabled=true", "exports no metrics"},
@@ -150,6 +156,7 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		wantFiles    int
 	}{
 		{"observer", "extraArgs={--scrub-interval=12h}", 1},
+		{"observer", "image.repository=registry:5000/parallax,persistence.size=0.5G", 1},
 		{"proxy", "clusterName=a: b", 6},
 		{"proxy", waiver, 3},
 	} {
@@ -232,6 +239,19 @@ func TestChart_ReleasesShareNamespace(t *testing.T) {
 		}
 		if _, ok := decodeSpec[chartStatefulSet](t, objects["StatefulSet"]).Template.Metadata.Labels["parallax"]; ok {
 			t.Error("the PodMonitor in kubernetes/monitoring would scrape the Pods a second time")
+		}
+	}
+}
+
+// Kubernetes reads YAML 1.1, in which an unquoted "on" is a boolean.
+func TestChart_QuotesNames(t *testing.T) {
+	for _, example := range []string{"cronjob", "proxy"} {
+		out, err := helmTemplate(t, "a", example, "--set=fullnameOverride=on")
+		if err != nil {
+			t.Fatalf("helm template: %v\n%s", err, out)
+		}
+		if strings.Contains(out, ": on\n") {
+			t.Errorf("the %s example contains an unquoted name", example)
 		}
 	}
 }

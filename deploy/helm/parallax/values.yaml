@@ -93,7 +93,9 @@ prometheusRule:
   labels: {}
 
 # Additional flags for "parallax serve", or for "parallax check" in cronjob
-# mode, such as --scrub-interval=12h.
+# mode, such as --scrub-interval=12h. Flags that would override the endpoints,
+# the user, the client certificate or the verification of clients are
+# rejected.
 extraArgs: []
 
 resources:

@@ -33,7 +33,22 @@ how to correct the mistake.
 {{- if and $etcd.auth.passwordSecretName (not $etcd.auth.user) -}}
   {{- fail "etcd.auth.passwordSecretName is set without a user; set etcd.auth.user, for example to root" -}}
 {{- end -}}
+
+{{- /*
+The last occurrence of a flag takes effect, so these flags in extraArgs would
+bypass the checks in this file. Each maps to the value that replaces it.
+*/ -}}
+{{- $valueByFlag := dict
+  "--allow-unauthenticated-clients" "proxy.allowUnauthenticatedClients"
+  "--cert" "etcd.clientCertificate"
+  "--endpoints" "endpoints"
+  "--listen-client-urls" "mode=proxy"
+  "--trusted-ca-file" "proxy.tls.clientCA" -}}
 {{- range .Values.extraArgs -}}
+  {{- $flag := splitList "=" . | first -}}
+  {{- with get $valueByFlag $flag -}}
+    {{- fail (print "extraArgs must not contain " $flag ", which the chart manages; set " . " instead") -}}
+  {{- end -}}
   {{- if regexMatch `^--(password|user)(=|$)` . -}}
     {{- fail (print "extraArgs must not contain --user or --password, because arguments are visible in the Pod; "
       "set etcd.auth.user and etcd.auth.passwordSecretName instead") -}}
@@ -58,6 +73,13 @@ how to correct the mistake.
 {{- end -}}
 {{- if and .Values.prometheusRule.enabled (not .Values.podMonitor.enabled) -}}
   {{- fail "the alerts select the metrics that the release's PodMonitor collects; set podMonitor.enabled=true" -}}
+{{- end -}}
+
+{{- if regexMatch `[:@][^/]*$` .Values.image.repository -}}
+  {{- fail "image.repository must not contain a tag or a digest; set image.tag or image.digest instead" -}}
+{{- end -}}
+{{- if not (regexMatch `^[0-9]+(\.[0-9]+)?([KMGTPE]i|[kMGTPE])?$` .Values.persistence.size) -}}
+  {{- fail (printf "persistence.size %q is not valid; use a quantity such as 1Gi" .Values.persistence.size) -}}
 {{- end -}}
 
 {{- $name := include "parallax.fullname" . -}}

@@ -2,7 +2,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ include "parallax.fullname" . }}
+  name: {{ include "parallax.fullname" . | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "parallax.labelsWith" (list . .Values.podMonitor.labels) | nindent 4 }}

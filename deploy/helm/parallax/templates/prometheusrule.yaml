@@ -14,7 +14,7 @@ alerts of all others. If a metric already has matchers, the two lists are joined
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ include "parallax.fullname" . }}
+  name: {{ include "parallax.fullname" . | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "parallax.labelsWith" (list . .Values.prometheusRule.labels) | nindent 4 }}

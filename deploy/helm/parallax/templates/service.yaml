@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "parallax.fullname" . }}
+  name: {{ include "parallax.fullname" . | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "parallax.labels" . | nindent 4 }}

@@ -2,12 +2,12 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "parallax.fullname" . }}
+  name: {{ include "parallax.fullname" . | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "parallax.labels" . | nindent 4 }}
 spec:
-  serviceName: {{ include "parallax.fullname" . }}
+  serviceName: {{ include "parallax.fullname" . | quote }}
   {{- if eq .Values.mode "proxy" }}
   replicas: {{ .Values.proxy.replicas }}
   {{- /* Let clients reconnect before a rollout stops the next replica. */}}
