@@ -34,4 +34,4 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
-      - run: make lint lint-ci vet-darwin
+      - run: make lint lint-ci vet-darwin chart-check
