@@ -122,7 +122,8 @@ func TestChart_DetectsDivergenceInEveryMode(t *testing.T) {
 // addresses, and the test replaces /etc/hosts.
 func rerunInNamespaces(t *testing.T, s setup) {
 	t.Helper()
-	if out, err := exec.CommandContext(t.Context(), "unshare", "--net", "--mount", "true").CombinedOutput(); err != nil {
+	unshare := exec.CommandContext(t.Context(), "unshare", "--net", "--mount", "true")
+	if out, err := unshare.CombinedOutput(); err != nil {
 		testkit.MissingPrerequisite(t, "creating namespaces requires root: %v: %s", err, out)
 	}
 	// Modules cannot be downloaded from inside the network namespace.
@@ -352,7 +353,7 @@ func dial(t *testing.T, address string, tlsConfig *tls.Config) *grpc.ClientConn 
 	}
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(transport), grpc.WithNoProxy())
 	must(t, err)
-	t.Cleanup(func() { conn.Close() })
+	t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
 

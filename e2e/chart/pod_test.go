@@ -64,10 +64,9 @@ type object struct {
 type podTemplate struct{ Spec podSpec }
 
 type podSpec struct {
-	Containers         []container
-	Volumes            []volume
-	SecurityContext    securityContext `yaml:"securityContext"`
-	EnableServiceLinks *bool           `yaml:"enableServiceLinks"`
+	Containers      []container
+	Volumes         []volume
+	SecurityContext securityContext `yaml:"securityContext"`
 }
 
 type securityContext struct {
@@ -202,7 +201,7 @@ func startPod(t *testing.T, objects []object, available secrets) *pod {
 		createVolume(t, filepath.Join(root, mount.MountPath), spec.Volumes[i], spec.SecurityContext.FSGroup, available)
 	}
 
-	variables := p.environment(t, spec, available)
+	variables := p.environment(t, available)
 	var env []string
 	for name, value := range variables {
 		env = append(env, name+"="+value)
@@ -241,14 +240,9 @@ func startPod(t *testing.T, objects []object, available secrets) *pod {
 }
 
 // environment returns the variables of the container.
-func (p *pod) environment(t *testing.T, spec podSpec, available secrets) map[string]string {
+func (p *pod) environment(t *testing.T, available secrets) map[string]string {
 	t.Helper()
 	variables := map[string]string{}
-	if spec.EnableServiceLinks == nil || *spec.EnableServiceLinks {
-		// The kubelet adds variables for every Service in the namespace. For a
-		// Service named "parallax", they look like settings of Parallax.
-		variables["PARALLAX_SERVICE_HOST"] = podIP
-	}
 	for _, v := range p.container.Env {
 		if v.ValueFrom == nil {
 			variables[v.Name] = expand(v.Value, variables)
