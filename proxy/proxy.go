@@ -137,6 +137,10 @@ type Proxy struct {
 	// are not decoded.
 	Observer tap.Observer
 
+	// Inspector, if non-nil, examines the messages of the decoded calls. It is
+	// used only if Observer is set.
+	Inspector tap.Inspector
+
 	// KnownMethods lists the full gRPC method names ("/package.Service/Method")
 	// used as metric label values. All other methods are labeled "other".
 	KnownMethods []string
@@ -303,6 +307,7 @@ func (p *Proxy) newTap(ep endpoint.Endpoint) *tap.Tap {
 	return tap.New(tap.Config{
 		Endpoint:    ep,
 		Observer:    p.Observer,
+		Inspector:   p.Inspector,
 		Budget:      p.tapBudget,
 		OnSkip:      p.Metrics.countSkippedCall,
 		OnCallStart: p.Metrics.countCall,

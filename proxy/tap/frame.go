@@ -75,11 +75,11 @@ func (t *Tap) parse(dir Direction, b []byte) (reason FailureReason) {
 
 // skipUncapturedData returns the length of the complete DATA frames at the
 // start of b that can be ignored, because they have no flags and no call is
-// being captured. It is only a fast path: the general parser gives the same
-// result. Events for a hundred watchers, or a large Range response, consist of
-// thousands of such frames.
+// being captured or inspected. It is only a fast path: the general parser gives
+// the same result. Events for a hundred watchers, or a large Range response,
+// consist of thousands of such frames.
 func (t *Tap) skipUncapturedData(p *frameParser, b []byte) (n int) {
-	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 || t.numCaptures > 0 {
+	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 || t.numCaptures+t.numInspections > 0 {
 		return 0
 	}
 	for len(b)-n >= frameHeaderLen {

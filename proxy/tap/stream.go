@@ -14,6 +14,8 @@ type stream struct {
 	requestEnded  bool     // the client has sent END_STREAM
 	responseEnded bool     // the member has sent END_STREAM
 
+	inspection inspection
+
 	requestEndedAt time.Time           // set only if the call's latency is measured
 	observeLatency func(time.Duration) // returned by Config.OnCallStart; may be nil
 }
@@ -45,6 +47,7 @@ func (t *Tap) onRequestHeaders(id uint32, h *headerDecoder) FailureReason {
 		s.observeLatency = t.cfg.OnCallStart(h.path)
 	}
 	t.startCapture(s, h)
+	t.startInspection(s, h.path)
 	if h.endStream {
 		t.endRequest(id, s)
 	}
@@ -69,18 +72,26 @@ func (t *Tap) onResponseHeaders(id uint32, h *headerDecoder) FailureReason {
 
 func (t *Tap) onRequestData(id uint32, data []byte) FailureReason {
 	s, reason := t.lookupStream(id)
-	if s != nil && s.capture != nil && !s.requestEnded {
+	if s == nil || s.requestEnded {
+		return reason
+	}
+	if s.capture != nil {
 		t.captureRequest(s, data)
 	}
-	return reason
+	t.inspectData(s, ClientToServer, data)
+	return ""
 }
 
 func (t *Tap) onResponseData(id uint32, data []byte) FailureReason {
 	s, reason := t.lookupStream(id)
-	if s != nil && s.capture != nil && !s.responseEnded {
+	if s == nil || s.responseEnded {
+		return reason
+	}
+	if s.capture != nil {
 		t.captureResponse(s, data)
 	}
-	return reason
+	t.inspectData(s, ServerToClient, data)
+	return ""
 }
 
 // onEndStream handles an END_STREAM flag that was sent in direction dir.
@@ -138,6 +149,7 @@ func (t *Tap) endResponse(id uint32, s *stream) {
 		return
 	}
 	s.responseEnded = true
+	t.endInspection(s, s.inspection.hasPartialMessage())
 	t.deliverIfComplete(s)
 	if s.requestEnded {
 		if s.observeLatency != nil && isTimed(id) {
@@ -180,6 +192,7 @@ func (t *Tap) onGoAway(lastStreamID uint32) {
 // abortStream removes a stream that ended abnormally. A captured call is
 // delivered if its request message is complete, and skipped otherwise.
 func (t *Tap) abortStream(id uint32, s *stream) {
+	t.endInspection(s, s.inspection.hasPartialMessage())
 	if s.capture != nil {
 		if s.capture.requestComplete {
 			t.deliver(s)

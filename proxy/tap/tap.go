@@ -4,7 +4,8 @@
 // A [Tap] is fed a copy of the bytes that travel in each direction of one
 // connection. It parses the HTTP/2 frames, HPACK header blocks and gRPC
 // messages in them. An [Observer] chooses which calls to capture, meaning that
-// their messages are copied, and receives each captured call as a [Call]. The
+// their messages are copied, and receives each captured call as a [Call]. An
+// [Inspector] instead examines messages in place, as their bytes pass. The
 // package does no I/O or logging, starts no goroutines, and reads the time only
 // through [Config.Clock].
 //
@@ -113,6 +114,10 @@ type Config struct {
 	// Observer selects and receives calls. It is required.
 	Observer Observer
 
+	// Inspector, if non-nil, examines the messages of the calls that it selects,
+	// whether or not they are captured.
+	Inspector Inspector
+
 	// Budget limits the captured bytes of all taps that share it. If nil, the tap
 	// has its own budget of [DefaultMemoryBudget] bytes.
 	Budget *MemoryBudget
@@ -172,8 +177,8 @@ const (
 	// exceeded the tap's limits.
 	ReasonMemory FailureReason = "memory"
 
-	// ReasonPanic means that the tap or its Observer panicked. See
-	// [Tap.PanicStack].
+	// ReasonPanic means that the tap, its Observer or its Inspector panicked.
+	// See [Tap.PanicStack].
 	ReasonPanic FailureReason = "panic"
 )
 
@@ -194,6 +199,7 @@ type Tap struct {
 	highestStreamID uint32 // highest stream ID that the client has opened
 	goAwayStreamID  uint32 // last stream ID in the member's GOAWAY; maxStreamID if none was sent
 	numCaptures     int    // number of streams that are being captured
+	numInspections  int    // number of streams that are being inspected
 	reservedBytes   int64  // bytes acquired from cfg.Budget
 	closed          bool
 	panicStack      []byte
@@ -291,6 +297,7 @@ func (t *Tap) fail(reason FailureReason) {
 // connections may stay open for months after their taps have failed. t.mu must
 // be held.
 func (t *Tap) releaseAll() {
+	t.endAllInspections()
 	t.cfg.Budget.release(t.reservedBytes)
 	t.reservedBytes = 0
 	t.numCaptures = 0
