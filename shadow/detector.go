@@ -16,7 +16,10 @@
 // divergences that are currently known.
 //
 // A client's call only selects the keys to compare. What the client sent or
-// received is never used as evidence.
+// received is never used as evidence of a divergence.
+//
+// The Detector also runs package guarantee, which checks responses against
+// etcd's API guarantees. Its results never reach package incident.
 package shadow
 
 import (
@@ -29,6 +32,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -89,6 +93,8 @@ type Detector struct {
 	scrubber      *scrub.Scrubber
 	// scrubConfig holds the scrubber's dependencies.
 	scrubConfig scrub.Config
+
+	guarantees *guarantee.Checker
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -127,6 +133,12 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.sampled = d.newSampledChecker(cfg.Limits.Sampled)
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
+	d.guarantees = guarantee.New(guarantee.Config{
+		Members:    tracker,
+		Guard:      d.guard,
+		Registerer: cfg.Registerer,
+		Logger:     cfg.Logger,
+	})
 	return d
 }
 
@@ -145,7 +157,9 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 		d.incident.SetHashKey(hashKey)
 	}
 
-	tasks := []func(context.Context) error{d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run}
+	tasks := []func(context.Context) error{
+		d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run, d.guarantees.Run,
+	}
 	var wg sync.WaitGroup
 	for _, task := range tasks {
 		wg.Go(func() { _ = d.guard.Supervise(ctx, task) })
@@ -191,6 +205,9 @@ func (d *Detector) Sampler() *sampler.Sampler { return d.sampled.sampler }
 // Incident returns the incident tracker, so that the caller can query it or
 // restore the state of a previous process.
 func (d *Detector) Incident() *incident.Tracker { return d.incident }
+
+// Guarantees returns the checker of etcd's API guarantees.
+func (d *Detector) Guarantees() *guarantee.Checker { return d.guarantees }
 
 // Quarantine returns the quarantine that blocks reads that may crash a member.
 func (d *Detector) Quarantine() *kvcheck.Quarantine { return d.quarantine }

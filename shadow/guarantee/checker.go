@@ -1,0 +1,106 @@
+// Package guarantee checks that the responses of an etcd cluster satisfy etcd's
+// API guarantees. The rules and their proofs are described in
+// docs/design/api-guarantees.md.
+//
+// A response that contradicts a guarantee is called a violation. Unlike a
+// divergence, a violation is only reported. It never opens an incident, drains
+// a member or contributes to a repair, because clients can provoke real
+// violations, and because replacing a member would not fix them.
+//
+// An observation that is dropped may hide a violation, but never causes one to
+// be reported.
+package guarantee
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/shadow/guard"
+)
+
+// Config configures a [Checker].
+type Config struct {
+	// Members tracks the members of the cluster. It is required by
+	// [Checker.Run].
+	Members *cluster.Tracker
+
+	// Guard recovers from panics, and reports whether the shadow is paused. It
+	// may be nil.
+	Guard *guard.Guard
+
+	// Registerer receives the metrics. It is required.
+	Registerer prometheus.Registerer
+
+	// Logger receives operational problems, but not violations. If nil, nothing
+	// is logged.
+	Logger *slog.Logger
+}
+
+// A Checker applies the rules to client calls and to its own observations, and
+// reports the violations. Its methods are safe for concurrent use.
+type Checker struct {
+	cfg        Config
+	metrics    *metrics
+	violations *violationLog
+}
+
+// New returns a Checker. It does no I/O, and panics if the metrics cannot be
+// registered.
+func New(cfg Config) *Checker {
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	c := &Checker{
+		cfg:        cfg,
+		metrics:    newMetrics(cfg.Registerer),
+		violations: newViolationLog(),
+	}
+	return c
+}
+
+// A CallInspector receives the messages of one gRPC call. Its methods are never
+// called concurrently. They run on the goroutines that relay client traffic, so
+// they must not block.
+//
+// In RequestData and ResponseData, data is the next part of the body of a
+// message, and is valid only until the method returns. size is the length of
+// the whole body, and isLast is true for its last part. Returning false ends
+// the inspection.
+type CallInspector interface {
+	RequestData(data []byte, size int, isLast bool) bool
+	ResponseData(data []byte, size int, isLast bool) bool
+
+	// End is called exactly once, even if the inspection has ended early.
+	// wasInterrupted is true if the tap failed, or encountered a compressed or
+	// partial message.
+	End(wasInterrupted bool)
+}
+
+// StartCall returns the inspector for a client's call of a gRPC method that is
+// relayed to ep, or nil if no rule applies to the method.
+func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
+	switch method {
+	default:
+		return nil
+	}
+}
+
+// Run runs the rules that send their own requests until ctx is canceled, and
+// waits for them to finish. A rule that panics or returns early is restarted.
+// Run always returns nil.
+func (c *Checker) Run(ctx context.Context) error {
+	var tasks []func(context.Context) error
+
+	var wg sync.WaitGroup
+	for _, task := range tasks {
+		wg.Go(func() { _ = c.cfg.Guard.Supervise(ctx, task) })
+	}
+	<-ctx.Done()
+	wg.Wait()
+	return nil
+}

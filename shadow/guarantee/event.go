@@ -1,0 +1,131 @@
+package guarantee
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+	"time"
+)
+
+// EventInterval is the minimum time between two events with the same guarantee
+// and reason. Each combination is limited separately, so a client that provokes
+// one kind of violation cannot suppress the events for another.
+const EventInterval = time.Minute
+
+// An Event reports a violation. The caller must not modify its key.
+type Event struct {
+	Violation
+
+	// Time is when the violation was detected.
+	Time time.Time
+
+	// Count is the number of violations with this guarantee and reason since the
+	// Checker was created, including those that did not produce an event.
+	Count int64
+}
+
+// report counts a violation, and publishes it unless that would exceed the rate
+// limit. It never waits for the consumer of events, and does not retain v.Key.
+func (c *Checker) report(v Violation) {
+	now := time.Now()
+	c.metrics.recordViolation(v, now)
+	c.violations.add(v, now)
+}
+
+// EmitEvents calls write with each event. Once ctx is canceled, it writes the
+// events that are still pending and returns nil. It may be called again if it
+// panics.
+func (c *Checker) EmitEvents(ctx context.Context, write func(Event)) error {
+	for {
+		select {
+		case <-c.violations.wakeup:
+		case <-ctx.Done():
+		}
+		isCanceled := ctx.Err() != nil
+		for _, event := range c.violations.takePending() {
+			write(event)
+		}
+		if isCanceled {
+			return nil
+		}
+	}
+}
+
+// LatestEvents returns the latest event for each combination of guarantee and
+// reason, in the order in which the combinations first occurred. Their counts
+// include the violations that have occurred since.
+func (c *Checker) LatestEvents() []Event { return c.violations.latest() }
+
+// A violationLog holds the latest event for each combination of guarantee and
+// reason. Both are constants, so its size is bounded.
+type violationLog struct {
+	wakeup chan struct{} // signals that an event is pending
+
+	mu      sync.Mutex
+	entries []logEntry
+}
+
+type logEntry struct {
+	event     Event
+	count     int64 // includes the violations that followed event
+	isPending bool  // event has not been emitted
+}
+
+func newViolationLog() *violationLog { return &violationLog{wakeup: make(chan struct{}, 1)} }
+
+// add counts v, and makes it the pending event for its guarantee and reason if
+// the previous one is at least [EventInterval] old.
+func (l *violationLog) add(v Violation, now time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	i := slices.IndexFunc(l.entries, func(e logEntry) bool {
+		return e.event.Guarantee == v.Guarantee && e.event.Reason == v.Reason
+	})
+	if i < 0 {
+		i = len(l.entries)
+		l.entries = append(l.entries, logEntry{})
+	}
+	entry := &l.entries[i]
+	entry.count++
+	if entry.count > 1 && now.Sub(entry.event.Time) < EventInterval {
+		return
+	}
+
+	v.Key = bytes.Clone(v.Key)
+	entry.event = Event{Violation: v, Time: now, Count: entry.count}
+	entry.isPending = true
+	select {
+	case l.wakeup <- struct{}{}:
+	default:
+	}
+}
+
+// takePending returns the events that it has not returned before.
+func (l *violationLog) takePending() []Event {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	var events []Event
+	for i := range l.entries {
+		if entry := &l.entries[i]; entry.isPending {
+			entry.isPending = false
+			events = append(events, entry.event)
+		}
+	}
+	return events
+}
+
+// latest implements [Checker.LatestEvents].
+func (l *violationLog) latest() []Event {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	var events []Event
+	for _, entry := range l.entries {
+		entry.event.Count = entry.count
+		events = append(events, entry.event)
+	}
+	return events
+}

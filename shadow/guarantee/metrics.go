@@ -1,0 +1,58 @@
+package guarantee
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// metrics holds the Prometheus metrics that all rules share.
+type metrics struct {
+	checks          map[Name]prometheus.Counter // not modified after creation
+	skipped         *prometheus.CounterVec
+	violations      *prometheus.CounterVec
+	lastViolationAt *prometheus.GaugeVec
+}
+
+func newMetrics(r prometheus.Registerer) *metrics {
+	checks := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "parallax_guarantee_checks_total",
+		Help: "Total number of observations that were checked against one of etcd's API guarantees.",
+	}, []string{"guarantee"})
+	m := &metrics{
+		checks: map[Name]prometheus.Counter{},
+		skipped: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "parallax_guarantee_skipped_total",
+			Help: "Total number of times that one of etcd's API guarantees could not be checked, by reason.",
+		}, []string{"guarantee", "reason"}),
+		violations: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "parallax_guarantee_violations_total",
+			Help: "Total number of violations of etcd's API guarantees, including those that were not logged.",
+		}, []string{"guarantee", "reason"}),
+		// Alerts use this gauge, because increase() misses a violation that
+		// precedes the first scrape of the counter.
+		lastViolationAt: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "parallax_guarantee_last_violation_timestamp_seconds",
+			Help: "Unix time of the latest violation of one of etcd's API guarantees. Absent until there is one.",
+		}, []string{"guarantee", "reason"}),
+	}
+	for _, name := range Names {
+		m.checks[name] = checks.WithLabelValues(string(name))
+	}
+	r.MustRegister(checks, m.skipped, m.violations, m.lastViolationAt)
+	return m
+}
+
+func (m *metrics) recordViolation(v Violation, now time.Time) {
+	m.violations.WithLabelValues(string(v.Guarantee), string(v.Reason)).Inc()
+	m.lastViolationAt.WithLabelValues(string(v.Guarantee), string(v.Reason)).Set(float64(now.Unix()))
+}
+
+// recordChecked counts n observations that were checked against a guarantee. It
+// does not allocate.
+func (c *Checker) recordChecked(name Name, n int) { c.metrics.checks[name].Add(float64(n)) }
+
+// recordSkipped counts a call, a watch or a poll that could not be checked.
+func (c *Checker) recordSkipped(name Name, reason SkipReason) {
+	c.metrics.skipped.WithLabelValues(string(name), string(reason)).Inc()
+}

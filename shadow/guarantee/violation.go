@@ -1,0 +1,67 @@
+package guarantee
+
+import (
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A Name identifies one of etcd's API guarantees in metrics and events.
+type Name string
+
+// These are the guarantees that a [Checker] checks.
+const (
+	Durability        Name = "durability"
+	LinearizableRead  Name = "linearizable_read"
+	WatchOrder        Name = "watch_order"
+	WatchCompleteness Name = "watch_completeness"
+)
+
+// Names lists all guarantees. The caller must not modify it.
+var Names = []Name{Durability, LinearizableRead, WatchOrder, WatchCompleteness}
+
+// A Reason describes how a guarantee was violated. It is used as a metric
+// label, so it must be one of the constants in this file.
+type Reason string
+
+// ReasonEarlyProgressNotification means that a watch received a progress
+// notification before events that the notification covers, in the pattern that
+// a known race in current etcd versions produces. It applies to both watch
+// guarantees, and fires no alert.
+const ReasonEarlyProgressNotification Reason = "early_progress_notification"
+
+// A SkipReason describes why a call or a watch was not checked. It is used as a
+// metric label, so it must be a constant.
+type SkipReason string
+
+// These are the skip reasons that several rules share.
+const (
+	// SkipMalformed means that a message was invalid, or that members might
+	// decode it differently than Parallax does.
+	SkipMalformed SkipReason = "malformed"
+
+	// SkipOversized means that a message or a stream exceeded a memory limit.
+	SkipOversized SkipReason = "oversized"
+
+	// SkipInterrupted means that the tap could not deliver all of a call.
+	SkipInterrupted SkipReason = "interrupted"
+)
+
+// A Violation describes a response that contradicts one of etcd's API
+// guarantees. Its key is not redacted, so it must not be logged as it is.
+type Violation struct {
+	Guarantee Name
+	Reason    Reason
+
+	// Endpoint is the endpoint that served the client. It is zero for
+	// [Durability], which concerns the whole cluster.
+	Endpoint endpoint.Endpoint
+	// MemberID is taken from the response header. It is 0 if it is unknown.
+	MemberID quorum.MemberID
+
+	// Revision is the revision that was served, or that of the missing event.
+	Revision int64
+	// ExpectedRevision is the lowest revision that the guarantee allowed.
+	ExpectedRevision int64
+	// Key is the key of the event or record, if there is one.
+	Key []byte
+}
