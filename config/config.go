@@ -80,6 +80,7 @@ type Config struct {
 	ShadowMaxReadsPerSecond float64 // per member
 	ScrubInterval           time.Duration
 	ScrubMaxBytesPerSecond  int64 // per member
+	CheckWatchCompleteness  bool
 
 	// Warnings is not an option. It holds messages for the operator, such as
 	// which options have no effect and which etcd was detected on this host.

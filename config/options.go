@@ -121,6 +121,10 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 			"With 0, Parallax scans only to confirm that an incident is resolved")
 	s.add("scrub-max-bytes-per-second", ByteSizeValue(&c.ScrubMaxBytesPerSecond, 1),
 		"maximum amount of data per second that the background full scan reads from each member")
+	s.add("check-watch-completeness", boolValue(&c.CheckWatchCompleteness),
+		"watch all keys on one member, to detect events that are missing from clients' watches and to check "+
+			"writes that bypass the proxy; the member sends Parallax every written value, regardless of the read "+
+			"limits")
 
 	s = newSection("Status page and metrics flags")
 	sections = append(sections, s.FlagSet)

@@ -49,6 +49,9 @@ type Config struct {
 	// key. If zero, it scans only while an open incident needs a scan in order to
 	// close.
 	ScrubInterval time.Duration
+	// CheckWatchCompleteness enables the reference watch, which receives every
+	// write from one member.
+	CheckWatchCompleteness bool
 
 	// Redactor formats keys for logs. It is required.
 	Redactor Redactor

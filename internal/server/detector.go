@@ -15,6 +15,8 @@ func (s *server) newDetector() *shadow.Detector {
 		Redactor:      s.redactor,
 		Registerer:    s.registerer,
 		Logger:        s.log,
+
+		CheckWatchCompleteness: s.cfg.CheckWatchCompleteness,
 	}, s.members)
 	s.registerer.MustRegister(incidentCollector{snapshot: detector.Incident().Status})
 	return detector
