@@ -12,6 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/proxy/listen"
 	"github.com/etcd-parallax/parallax/proxy/tap"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
@@ -47,6 +48,7 @@ func (s *server) initProxy(ctx context.Context) error {
 	}
 	if s.cfg.Shadow {
 		s.proxy.Observer = tapObserver{s.detector.Sampler()}
+		s.proxy.Inspector = tapInspector{s.detector.Guarantees()}
 	}
 	return nil
 }
@@ -130,6 +132,14 @@ func (o tapObserver) Observe(call tap.Call) {
 		Truncated: call.Truncated,
 		Code:      call.StatusCode,
 	})
+}
+
+// tapInspector passes the messages of client calls to the checker of etcd's API
+// guarantees. It implements [tap.Inspector].
+type tapInspector struct{ checker *guarantee.Checker }
+
+func (i tapInspector) StartCall(method string, ep endpoint.Endpoint) tap.CallInspector {
+	return i.checker.StartCall(method, ep)
 }
 
 // etcdGRPCMethods returns the full names of the gRPC methods that etcd serves.
