@@ -97,9 +97,7 @@ func InconclusiveByReason(samples map[string]float64) map[string]int {
 	counts := make(map[string]int)
 	for series, value := range samples {
 		if labels, ok := strings.CutPrefix(series, "parallax_shadow_checks_total{"); ok && value > 0 {
-			_, reason, _ := strings.Cut(labels, `reason="`)
-			reason, _, _ = strings.Cut(reason, `"`)
-			counts[reason] += int(value)
+			counts[labelValue(labels, "reason")] += int(value)
 		}
 	}
 	delete(counts, "") // conclusive checks have no reason

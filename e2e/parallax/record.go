@@ -24,7 +24,8 @@ type Record struct {
 }
 
 // Records returns all records that have been received so far. It omits verified
-// events, so it is empty for a cluster that has never been reported as divergent.
+// and violation events, so it is empty for a cluster that has never been
+// reported as divergent.
 func (p *Process) Records() []Record {
 	records, _ := p.records.recordsFrom(0)
 	return records
@@ -64,6 +65,7 @@ type recordCollector struct {
 	mu          sync.Mutex
 	partialLine []byte // data received after the last newline
 	records     []Record
+	violations  []Record
 	parseErrs   []error
 	appended    chan struct{} // closed and replaced whenever a record is appended
 }
@@ -96,6 +98,10 @@ func (c *recordCollector) Write(b []byte) (int, error) {
 		}
 
 		record.event = IncidentEvent{*event}
+		if event.Event == "violation" {
+			c.violations = append(c.violations, record)
+			continue
+		}
 		c.records = append(c.records, record)
 		close(c.appended)
 		c.appended = make(chan struct{})
