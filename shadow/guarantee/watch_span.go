@@ -1,0 +1,91 @@
+package guarantee
+
+import (
+	"hash/maphash"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A watchSpan states that a watch received exactly the listed events for the
+// revisions in (from, to]. It does not depend on the watch's other spans, so it
+// may be dropped.
+type watchSpan struct {
+	// selector is shared by all spans of a watch, and must not be modified.
+	selector *watchSelector
+	from, to int64
+	// events is ordered by revision. Its memory is reused once
+	// [spanSink.submitSpan] has returned.
+	events []watchEvent
+
+	// createdRevision is the member's revision when it created the watch. Events
+	// up to that revision are history that the client requested, so their age
+	// does not indicate lag.
+	createdRevision int64
+	// streamStartedAt is when the client opened the watch stream. A stream does
+	// not survive a restart of its member, and therefore not a restore either.
+	streamStartedAt time.Time
+
+	endpoint  endpoint.Endpoint
+	clusterID uint64
+	memberID  quorum.MemberID
+}
+
+// A spanSink receives the spans of all client watches.
+type spanSink interface {
+	// submitSpan is called concurrently, by the goroutines that relay client
+	// traffic, right after the response was written to the client. It must not
+	// block.
+	submitSpan(watchSpan)
+}
+
+// A watchEvent identifies an event without holding its key or value.
+type watchEvent struct {
+	revision int64
+	keyHash  uint64 // the result of hashKey
+	isDelete bool
+}
+
+// A watchSelector describes the events that a watch has requested.
+type watchSelector struct {
+	// key and rangeEnd have the same meaning as in a WatchCreateRequest, except
+	// that key is never empty.
+	key, rangeEnd string
+
+	omitsPuts, omitsDeletes bool
+}
+
+// matches reports whether the watch must receive an event for key.
+func (s *watchSelector) matches(key string, isDelete bool) bool {
+	if (isDelete && s.omitsDeletes) || (!isDelete && s.omitsPuts) {
+		return false
+	}
+	switch s.rangeEnd {
+	case "":
+		return key == s.key
+	case "\x00":
+		return key >= s.key
+	default:
+		return key >= s.key && key < s.rangeEnd
+	}
+}
+
+// maxScannedKeySize is the number of bytes of an event's key that are examined.
+// A longer key is hashed by its prefix and length, and is omitted from
+// violations.
+const maxScannedKeySize = 512
+
+var keyHashSeed = maphash.MakeSeed()
+
+// hashKey returns the hash by which a [watchEvent] identifies key. A collision
+// can hide a missing event, but cannot make a delivered one appear missing.
+func hashKey(key []byte) uint64 {
+	return hashKeyPrefix(key[:min(len(key), maxScannedKeySize)], len(key))
+}
+
+// hashKeyPrefix is like [hashKey] for a key of the given size, of which prefix
+// holds the first [maxScannedKeySize] bytes.
+func hashKeyPrefix(prefix []byte, size int) uint64 {
+	return maphash.Bytes(keyHashSeed, prefix) + uint64(size)
+}
