@@ -18,6 +18,9 @@
 //   - Only one process at a time holds the lock on the data directory. Any
 //     other serves its lines from memory until it acquires the lock.
 //   - Recent lines are kept in memory, so readers never wait for the disk.
+//
+// Transient lines are the exception to all of this. They do not describe the
+// writer's state, and are only copied to the output. See [Log.AppendTransient].
 package eventlog
 
 import (
@@ -65,6 +68,10 @@ const (
 	// kept in memory.
 	defaultMaxBufferedBytes = 4 << 20
 
+	// maxTransientLines limits the number of transient lines that wait for the
+	// output.
+	maxTransientLines = 256
+
 	// syncTimeout is how long Append waits for the disk before it publishes a
 	// line as not synced.
 	syncTimeout = time.Second
@@ -92,13 +99,14 @@ type Log struct {
 	mu            sync.Mutex
 	entries       []entry       // recent lines, in order of sequence number
 	bufferedBytes int           // total size of the lines in entries
+	transient     []entry       // transient lines that StreamTo has not taken yet
 	lastSeq       int64         // highest sequence number that has been assigned
 	publishedSeq  int64         // highest sequence number that readers may see
 	syncedSeq     int64         // sequence number of the line on disk
 	recoveredSeq  int64         // sequence number of the line that was recovered from disk
 	saveErr       error         // why the newest line could not be persisted, or nil
 	nextSaveDone  chan struct{} // closed when the next save attempt has finished
-	published     chan struct{} // closed and replaced when publishedSeq advances
+	published     chan struct{} // closed and replaced when there is a new line to read
 }
 
 // An entry is one line of the log together with its sequence number.
@@ -181,6 +189,28 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 	return seq
 }
 
+// AppendTransient adds a line that only [Log.StreamTo] receives, in order with
+// the other lines. It is neither saved nor served over HTTP, and has a separate
+// buffer, so it never displaces a line that was passed to [Log.Append]. If the
+// output falls far behind, the oldest transient lines are dropped.
+//
+// encode is called once, with synced set to true. Because the sequence number
+// is not saved, a later process can reuse it if the clock is set back.
+func (l *Log) AppendTransient(encode func(seq int64, synced bool) []byte) {
+	l.appendMu.Lock()
+	defer l.appendMu.Unlock()
+	l.requestSaveAndWait() // waits for the saved line to be recovered, as in Append
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lastSeq = max(l.lastSeq+1, time.Now().UnixMilli())
+	if len(l.transient) == maxTransientLines {
+		l.transient = slices.Delete(l.transient, 0, 1)
+	}
+	l.transient = append(l.transient, entry{seq: l.lastSeq, line: encode(l.lastSeq, true)})
+	l.wakeReaders()
+}
+
 // requestSaveAndWait wakes up Run to save the newest line, and waits for that
 // attempt. So that a bad disk cannot delay events, it waits for at most
 // syncTimeout, and not at all while saves are failing.
@@ -213,9 +243,14 @@ func (l *Log) requestSaveAndWait() {
 func (l *Log) publish(seq int64) {
 	if seq > l.publishedSeq {
 		l.publishedSeq = seq
-		close(l.published)
-		l.published = make(chan struct{})
+		l.wakeReaders()
 	}
+}
+
+// wakeReaders signals that there is a new line. The caller must hold l.mu.
+func (l *Log) wakeReaders() {
+	close(l.published)
+	l.published = make(chan struct{})
 }
 
 // evictOldEntries drops the oldest entries until the rest fit into the buffer.
@@ -235,25 +270,35 @@ func (l *Log) evictOldEntries() {
 func (l *Log) Since(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.sinceLocked(seq)
+	entries, lastSeq := l.entriesSince(seq)
+	return visibleLines(entries), lastSeq, l.published
 }
 
-func (l *Log) sinceLocked(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
+// entriesSince returns the entries of the lines that [Log.Since] returns, and
+// the value of seq for the next call. The caller must hold l.mu for as long as
+// it uses the entries.
+func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
 	end := l.indexAfter(l.publishedSeq)
 	start := min(l.indexAfter(seq), end)
 	if seq < 0 {
 		start = max(0, end-1)
 	}
+	if start < end {
+		seq = l.entries[end-1].seq
+	}
+	return l.entries[start:end], max(seq, 0)
+}
 
-	for _, e := range l.entries[start:end] {
+// visibleLines returns the variant of each entry's line that readers see.
+func visibleLines(entries []entry) (lines [][]byte) {
+	for _, e := range entries {
 		if e.unsyncedLine != nil {
 			lines = append(lines, e.unsyncedLine)
 		} else {
 			lines = append(lines, e.line)
 		}
-		seq = e.seq
 	}
-	return lines, max(seq, 0), l.published
+	return lines
 }
 
 // indexAfter returns the index of the first entry whose sequence number is

@@ -1,9 +1,11 @@
 package eventlog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 )
 
@@ -33,11 +35,7 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	out := &retryingWriter{ctx: ctx, w: w, reopenCh: l.reopenCh, onError: onError}
 	var lastWrittenSeq int64
 	for {
-		// Skip the recovered line, which belongs to the previous process.
-		l.mu.Lock()
-		lines, lastSeq, more := l.sinceLocked(max(lastWrittenSeq, l.recoveredSeq))
-		l.mu.Unlock()
-
+		lines, lastSeq, more := l.takeOutput(lastWrittenSeq)
 		for _, line := range lines {
 			if err := out.writeWithRetry(line); err != nil {
 				return err
@@ -60,6 +58,20 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 			}
 		}
 	}
+}
+
+// takeOutput is like [Log.Since], but also removes the transient lines from
+// their buffer and merges them into the result. It skips the recovered line,
+// which belongs to the previous process.
+func (l *Log) takeOutput(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	entries, lastSeq := l.entriesSince(max(seq, l.recoveredSeq))
+	entries = slices.Concat(entries, l.transient)
+	l.transient = nil
+	slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.seq, b.seq) })
+	return visibleLines(entries), lastSeq, l.published
 }
 
 // ReopenOutput makes [Log.StreamTo] close and reopen its [OutputFile] without
