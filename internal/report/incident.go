@@ -14,6 +14,10 @@ const (
 	// EventVerified means that the first full scan after startup found all
 	// members consistent, and no incident was open.
 	EventVerified Event = "verified"
+	// EventViolation means that a response violated one of etcd's API guarantees.
+	// Unlike the other events, it does not describe the state of the incident, and
+	// its status is always inconclusive.
+	EventViolation Event = "violation"
 )
 
 // An Incident is a period during which the members of a cluster are divergent. A

@@ -14,6 +14,9 @@ type Monitoring struct {
 	RecentWrites *RecentWrites `json:"recent_writes,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic Traffic `json:"traffic"`
+	// Violations lists the latest logged violation of each guarantee and reason
+	// since the instance started. Violations do not affect the status.
+	Violations List[Violation] `json:"violations"`
 	// DivergenceLog says in a sentence where the divergence log is stored.
 	DivergenceLog string `json:"divergence_log,omitempty"`
 }

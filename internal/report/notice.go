@@ -140,9 +140,26 @@ const (
 	CodeMembersOmitted Code = "members_omitted"
 )
 
-// isUrgent reports whether the condition affects the availability of the cluster,
-// and is therefore printed before everything else.
-func (c Code) isUrgent() bool { return c == CodeAlarmActive || c == CodeNoQuorum }
+// These codes report violations of etcd's API guarantees.
+const (
+	// CodeDurabilityViolated means that the cluster has lost committed writes, for
+	// example because it was restored from a backup.
+	CodeDurabilityViolated Code = "durability_violated"
+	// CodeLinearizableReadViolated means that a linearizable read returned stale
+	// data.
+	CodeLinearizableReadViolated Code = "linearizable_read_violated"
+	// CodeWatchOrderViolated means that a watch received events or progress
+	// notifications out of order.
+	CodeWatchOrderViolated Code = "watch_order_violated"
+	// CodeWatchCompletenessViolated means that a watch missed an event.
+	CodeWatchCompletenessViolated Code = "watch_completeness_violated"
+)
+
+// isUrgent reports whether the condition affects the whole cluster even if its
+// members are consistent, and is therefore printed before everything else.
+func (c Code) isUrgent() bool {
+	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated
+}
 
 // AlarmNotice returns the warning for an active etcd alarm, such as "NOSPACE",
 // which says what the alarm blocks. The alarm was raised for the members with the

@@ -68,6 +68,9 @@ type Report struct {
 	// Incident describes the incident that "parallax serve" has open or, in a
 	// resolved event, has just closed.
 	Incident *Incident `json:"incident,omitempty"`
+	// Violation describes the violation that a violation event reports. Other
+	// reports do not have it.
+	Violation *Violation `json:"violation,omitempty"`
 	// Scan describes the comparison of keys by a command that runs once.
 	Scan *Scan `json:"scan,omitempty"`
 	// Snapshots lists the snapshot files that were checked or saved.

@@ -93,6 +93,7 @@ func (s *server) statusReport() *report.Report {
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
 		r = s.recorder.incidentStatus(members)
 		status.Complete(r, obs)
+		s.recorder.renderer.AddViolations(r, s.detector.Guarantees().LatestEvents())
 
 		traffic := &r.Monitoring.Traffic
 		traffic.Sampled, traffic.Compared, traffic.Dropped = s.detector.TrafficCounts()

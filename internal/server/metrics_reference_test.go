@@ -23,6 +23,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -62,6 +63,8 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	monitor.NewMetrics(w)
 	w.printf("\n## Checks of client traffic\n")
 	shadow.NewMetrics(w)
+	w.printf("\n## Checks of etcd's API guarantees\n")
+	guarantee.New(guarantee.Config{Registerer: w})
 	w.printf("\n## Full scans\n")
 	scrub.NewMetrics(w)
 	w.printf("\n## Proxy\n")

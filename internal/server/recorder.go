@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"log/slog"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -22,11 +23,13 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/eventlog"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
-// A recorder writes the events of the detector's incident to the divergence
-// log. It repeats the most important events in the operational log.
+// A recorder writes the events of the detector's incident, and the violations of
+// etcd's API guarantees, to the divergence log. It repeats the most important
+// events in the operational log.
 type recorder struct {
 	eventLog *eventlog.Log
 	renderer incidentlog.Renderer
@@ -159,6 +162,9 @@ func diagnoseTLSFlags(cfg *config.Config) []string {
 func (r *recorder) start(ctx context.Context) {
 	ctx = context.WithoutCancel(ctx)
 	r.startTask(ctx, func(ctx context.Context) error { return r.server.detector.EmitEvents(ctx, r.writeEvent) })
+	r.startTask(ctx, func(ctx context.Context) error {
+		return r.server.detector.Guarantees().EmitEvents(ctx, r.writeViolation)
+	})
 
 	r.eventLog.ReopenOutput()
 	r.startTask(ctx, func(ctx context.Context) error { return r.eventLog.StreamTo(ctx, r.output, r.logOutputResult) })
@@ -229,6 +235,24 @@ func (r *recorder) writeEvent(event incident.Event) {
 	}
 	r.eventLog.Append(incidentlog.Encoder(rendered), state)
 	r.logEvent(rendered)
+}
+
+// writeViolation appends a violation to the divergence log, and repeats it in
+// the operational log. The line is transient, because clients can provoke
+// violations, and must not be able to displace the record of an incident.
+func (r *recorder) writeViolation(event guarantee.Event) {
+	members := r.server.members
+	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
+	r.eventLog.AppendTransient(incidentlog.Encoder(rendered))
+
+	level := slog.LevelError
+	if event.Reason == guarantee.ReasonEarlyProgressNotification {
+		level = slog.LevelInfo
+	}
+	r.server.log.Log(context.Background(), level, "etcd violated an API guarantee",
+		"cluster", cmp.Or(rendered.Cluster.Name, rendered.Cluster.ID),
+		"guarantee", string(event.Guarantee), "reason", string(event.Reason), "count", event.Count,
+		"summary", rendered.Violation.Message, "next_command", rendered.NextCommand)
 }
 
 // logEvent repeats the important parts of an event in the operational log.

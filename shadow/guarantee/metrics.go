@@ -33,7 +33,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		// precedes the first scrape of the counter.
 		lastViolationAt: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "parallax_guarantee_last_violation_timestamp_seconds",
-			Help: "Unix time of the latest violation of one of etcd's API guarantees. Absent until there is one.",
+			Help: "Unix time of the latest violation of one of etcd's API guarantees; absent until there is one.",
 		}, []string{"guarantee", "reason"}),
 	}
 	for _, name := range Names {

@@ -1,5 +1,6 @@
-// Package incidentlog renders the typed events of package incident as reports,
-// which are the lines of the divergence log. It redacts sensitive key names.
+// Package incidentlog renders the typed events of packages incident and
+// guarantee as reports, which are the lines of the divergence log. It redacts
+// sensitive key names.
 package incidentlog
 
 import (

@@ -155,3 +155,19 @@ inconclusive reads:
   no_revision: There was no revision at which the keys could be compared.
   changed_on_reread: A member returned different data when the same revision was read again.
   not_confirmed: The responses differed, but a member did not respond to the second read that would confirm it.
+
+guarantee:
+  durability: A committed write is never lost.
+  linearizable_read: A linearizable read reflects every write that completed before it started.
+  watch_order: A watch receives events in order, once each, and before any progress notification that covers them.
+  watch_completeness: A watch does not skip any event. It is checked only with `--check-watch-completeness`.
+parallax_guarantee_violations_total reason:
+  early_progress_notification: A new watch received a progress notification before its events. This is a known race in current etcd versions, and fires no alert.
+  "": Another way in which the guarantee was violated.
+parallax_guarantee_last_violation_timestamp_seconds reason:
+  "": The same values as for `parallax_guarantee_violations_total`.
+parallax_guarantee_skipped_total reason:
+  malformed: A message was invalid, or members might decode it differently than Parallax does.
+  oversized: A message or a stream exceeded a memory limit.
+  interrupted: Parallax could not observe the whole call, for example because a message was compressed.
+  "": Another condition under which the [rule](../design/api-guarantees.md) does not apply.

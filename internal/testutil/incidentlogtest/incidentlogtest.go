@@ -68,8 +68,10 @@ func checkEventFields(e *report.Report) error {
 		return errors.New("event has no sequence number or no type")
 	case isOpen != (e.Status == report.StatusDivergent):
 		return fmt.Errorf("%s event has the status %s", e.Event, e.Status)
-	case (e.Incident == nil) != (e.Event == report.EventVerified):
-		return errors.New("every event except verified must have an incident")
+	case (e.Violation != nil) != (e.Event == report.EventViolation):
+		return errors.New("violation events, and no others, must have a violation")
+	case (e.Incident == nil) != (e.Event == report.EventVerified || e.Event == report.EventViolation):
+		return errors.New("every event except verified and violation must have an incident")
 	case e.Incident == nil:
 		return nil
 	case isOpen != (e.Incident.Resolution == ""):

@@ -1,0 +1,132 @@
+package incidentlog
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+)
+
+// violationWarningPeriod is how long a violation remains a warning in status
+// reports.
+const violationWarningPeriod = 24 * time.Hour
+
+// maxEndpointLen limits the length of the endpoint of a violation, in bytes.
+const maxEndpointLen = 300
+
+// guaranteeTexts holds, for each guarantee, the summary of a violation, the code
+// of its warning, and its topic in the runbook.
+var guaranteeTexts = map[guarantee.Name]struct {
+	summary      string
+	code         report.Code
+	runbookTopic string
+}{
+	guarantee.Durability: {
+		"the cluster has lost committed writes", report.CodeDurabilityViolated, "rollback",
+	},
+	guarantee.LinearizableRead: {
+		"a linearizable read returned stale data", report.CodeLinearizableReadViolated, "stale-read",
+	},
+	guarantee.WatchOrder: {
+		"a watch received responses out of order", report.CodeWatchOrderViolated, "watch-order",
+	},
+	guarantee.WatchCompleteness: {
+		"a watch missed an event", report.CodeWatchCompletenessViolated, "missed-event",
+	},
+}
+
+// ViolationEvent returns the line of the divergence log for a violation. It is
+// small enough to be passed to [Encoder]. clusterID is 0 if it is unknown, and
+// members is used only to look up the name of the member that was involved.
+//
+// The report contains nothing about the incident. It is inconclusive, so that a
+// reader that looks only at the status mistakes it neither for a divergence nor
+// for the end of one.
+func (r Renderer) ViolationEvent(e guarantee.Event, clusterID uint64, members []report.Member) *report.Report {
+	texts := guaranteeTexts[e.Guarantee]
+	violation := r.convertViolation(e, members)
+
+	out := report.New(e.Time)
+	out.Event = report.EventViolation
+	out.Cluster.Name = truncate(r.ClusterName, maxNameLen)
+	if clusterID != 0 {
+		out.Cluster.ID = formatID(clusterID)
+	}
+	out.Summary = texts.summary
+	out.Violation = &violation
+	out.NextCommand = "parallax runbook " + texts.runbookTopic
+	out.MarkInconclusive(report.Noticef(texts.code,
+		"This event reports a violation of an etcd API guarantee, and is not a comparison of the members."))
+	return out
+}
+
+// AddViolations lists events in a status report, and adds a warning for each
+// recent one that needs attention. It does not change the status.
+func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event) {
+	for _, e := range events {
+		violation := r.convertViolation(e, status.Members)
+		status.Monitoring.Violations = append(status.Monitoring.Violations, violation)
+		if e.Reason == guarantee.ReasonEarlyProgressNotification || status.Time.Sub(e.Time) > violationWarningPeriod {
+			continue
+		}
+
+		texts := guaranteeTexts[e.Guarantee]
+		warning := report.Noticef(texts.code,
+			`At %s UTC, Parallax detected that %s (%s since startup). %s For the next steps, run "parallax runbook %s".`,
+			e.Time.UTC().Format(time.DateTime), texts.summary, report.Plural(e.Count, "violation"),
+			violation.Message, texts.runbookTopic)
+		if violation.MemberID != "" {
+			warning = warning.About(violation.MemberID)
+		}
+		status.Warn(warning)
+	}
+}
+
+func (r Renderer) convertViolation(e guarantee.Event, members []report.Member) report.Violation {
+	out := report.Violation{
+		Guarantee:        report.Guarantee(e.Guarantee),
+		Reason:           string(e.Reason),
+		Time:             report.Time{Time: e.Time},
+		Count:            e.Count,
+		Revision:         e.Revision,
+		ExpectedRevision: e.ExpectedRevision,
+	}
+
+	servedBy := "an unknown member"
+	if e.Endpoint != (endpoint.Endpoint{}) {
+		out.Endpoint = truncate(e.Endpoint.String(), maxEndpointLen)
+		servedBy = out.Endpoint
+	}
+	if e.MemberID != 0 {
+		out.MemberID = e.MemberID.String()
+		names := (&report.Report{Members: members}).MemberNames([]string{out.MemberID})
+		servedBy = "member " + truncate(names[0], maxNameLen)
+	}
+
+	out.Message = escape.Text(describeViolation(e.Violation, servedBy))
+	if len(e.Key) > 0 {
+		key := string(e.Key)
+		if r.RedactKey != nil {
+			key = r.RedactKey(key, 0)
+		}
+		key = formatKey(key)
+		out.Key = truncate(key, maxKeyLen)
+		out.Message += " The affected key is " + truncate(key, maxExampleKeyLen) + "."
+	}
+	return out
+}
+
+// describeViolation returns the sentences that explain v, without its key.
+// servedBy names the member that sent the response.
+func describeViolation(v guarantee.Violation, servedBy string) string {
+	switch v.Reason {
+	case guarantee.ReasonEarlyProgressNotification:
+		return fmt.Sprintf("A new watch on %s received a progress notification before the event at revision %d, "+
+			"which the notification covers. This is a known race in current etcd versions.", servedBy, v.Revision)
+	}
+	return fmt.Sprintf("A response from %s at revision %d violates the %s guarantee (%s).",
+		servedBy, v.Revision, v.Guarantee, v.Reason)
+}
