@@ -70,6 +70,12 @@ linters:
             - github.com/etcd-parallax/parallax/cluster/quorum
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: verify imports only cluster/quorum}
+        # Clients can provoke violations, so a violation must never reach the incident.
+        guarantee:
+          list-mode: lax
+          files: ["${base-path}/shadow/guarantee/**", "!$test"]
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/shadow/incident, desc: a violation never opens an incident}
         # Commands are defined in cmd/parallax/command. The packages that implement
         # them, such as internal/check and internal/runbook, have a plain API.
         commands:
