@@ -6,6 +6,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
+// Reasons lists the ways in which each guarantee can be violated. The caller
+// must not modify it.
+var Reasons = map[Name][]Reason{
+	WatchOrder: {ReasonEarlyProgressNotification},
+}
+
 // metrics holds the Prometheus metrics that all rules share.
 type metrics struct {
 	checks          map[Name]prometheus.Counter // not modified after creation
@@ -33,11 +39,17 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		// precedes the first scrape of the counter.
 		lastViolationAt: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "parallax_guarantee_last_violation_timestamp_seconds",
-			Help: "Unix time of the latest violation of one of etcd's API guarantees; absent until there is one.",
+			Help: "Unix time of the latest violation of one of etcd's API guarantees, or 0 if there has been none.",
 		}, []string{"guarantee", "reason"}),
 	}
+	// Series start at zero, so that graphs show their first increment.
 	for _, name := range Names {
 		m.checks[name] = checks.WithLabelValues(string(name))
+		m.skipped.WithLabelValues(string(name), string(SkipMalformed))
+		for _, reason := range Reasons[name] {
+			m.violations.WithLabelValues(string(name), string(reason))
+			m.lastViolationAt.WithLabelValues(string(name), string(reason))
+		}
 	}
 	r.MustRegister(checks, m.skipped, m.violations, m.lastViolationAt)
 	return m
