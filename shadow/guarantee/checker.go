@@ -17,6 +17,7 @@ import (
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -47,6 +48,7 @@ type Checker struct {
 	cfg        Config
 	metrics    *metrics
 	violations *violationLog
+	watches    watchStreams
 }
 
 // New returns a Checker. It does no I/O, and panics if the metrics cannot be
@@ -85,6 +87,8 @@ type CallInspector interface {
 // relayed to ep, or nil if no rule applies to the method.
 func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 	switch method {
+	case pb.Watch_Watch_FullMethodName:
+		return c.startWatchStream(ep)
 	default:
 		return nil
 	}

@@ -25,9 +25,28 @@ type Reason string
 
 // ReasonEarlyProgressNotification means that a watch received a progress
 // notification before events that the notification covers, in the pattern that
-// a known race in current etcd versions produces. It applies to both watch
-// guarantees, and fires no alert.
+// a known race in current etcd versions produces. It is reported under
+// [WatchOrder], and fires no alert.
 const ReasonEarlyProgressNotification Reason = "early_progress_notification"
+
+// These are the other reasons for a violation of [WatchOrder].
+const (
+	// ReasonEventBeforeStartRevision means that a watch received an event with a
+	// revision below its start revision.
+	ReasonEventBeforeStartRevision Reason = "event_before_start_revision"
+
+	// ReasonEventOutOfOrder means that a watch received an event after a later
+	// event, or after a response that had completed the event's revision.
+	ReasonEventOutOfOrder Reason = "event_out_of_order"
+
+	// ReasonEventAfterProgressNotification means that a watch received an event
+	// after a progress notification that covered the event's revision.
+	ReasonEventAfterProgressNotification Reason = "event_after_progress_notification"
+
+	// ReasonStaleProgressNotification means that a watch received a progress
+	// notification for a revision below the one that it had already reached.
+	ReasonStaleProgressNotification Reason = "stale_progress_notification"
+)
 
 // A SkipReason describes why a call or a watch was not checked. It is used as a
 // metric label, so it must be a constant.
@@ -45,6 +64,11 @@ const (
 	// SkipInterrupted means that the tap could not deliver all of a call.
 	SkipInterrupted SkipReason = "interrupted"
 )
+
+// SkipUnsupportedWatch means that a watch has a negative start revision, or an
+// ID that is negative or may have belonged to a canceled watch. The other
+// watches of its stream are still checked.
+const SkipUnsupportedWatch SkipReason = "unsupported_watch"
 
 // A Violation describes a response that contradicts one of etcd's API
 // guarantees. Its key is not redacted, so it must not be logged as it is.

@@ -1,0 +1,91 @@
+package guarantee
+
+import (
+	"sync/atomic"
+	"unsafe"
+)
+
+// These constants bound the memory that is used to follow watch streams.
+const (
+	// maxWatchBytes limits the memory of all streams together.
+	maxWatchBytes = 64 << 20
+	// maxStreamBytes limits the memory of one stream.
+	maxStreamBytes = 8 << 20
+	// maxWatchRequestSize limits a request, and thereby the keys of one watch.
+	maxWatchRequestSize = 16 << 10
+	// maxSpanEvents limits the events of a response, including all of its
+	// fragments, for which a span is produced.
+	maxSpanEvents = 4096
+	// maxIdleEvents limits the capacity that an eventBuffer retains between
+	// responses.
+	maxIdleEvents = 8
+
+	// streamOverhead covers a watchStream, its smallest map, and the two key
+	// buffers of its scanner.
+	streamOverhead = 3 << 10
+	// watchOverhead covers a watch, its list element and its selector, except
+	// for the keys.
+	watchOverhead = 256
+	// mapEntryOverhead covers an entry of watchStream.watches. A map does not
+	// shrink, so this memory stays reserved until the stream ends.
+	mapEntryOverhead = 64
+
+	watchEventSize = int(unsafe.Sizeof(watchEvent{}))
+)
+
+// A streamBudget accounts for the memory of one stream.
+type streamBudget struct {
+	totalBytes  *atomic.Int64 // shared by all streams
+	streamBytes int
+}
+
+// reserve accounts for n more bytes. It returns false, and reserves nothing, if
+// that would exceed the limit of the stream or that of all streams.
+func (b *streamBudget) reserve(n int) bool {
+	if b.streamBytes+n > maxStreamBytes {
+		return false
+	}
+	if b.totalBytes.Add(int64(n)) > maxWatchBytes {
+		b.totalBytes.Add(-int64(n))
+		return false
+	}
+	b.streamBytes += n
+	return true
+}
+
+func (b *streamBudget) release(n int) {
+	b.streamBytes -= n
+	b.totalBytes.Add(-int64(n))
+}
+
+// An eventBuffer collects the events of one response and its fragments.
+type eventBuffer struct {
+	budget *streamBudget
+	events []watchEvent
+	// hasOverflowed is true if an event was dropped because of a memory limit.
+	hasOverflowed bool
+}
+
+func (b *eventBuffer) add(event watchEvent) {
+	if b.hasOverflowed {
+		return
+	}
+	if size := len(b.events); size == cap(b.events) {
+		growth := max(size, 1)
+		if size+growth > maxSpanEvents || !b.budget.reserve(growth*watchEventSize) {
+			b.hasOverflowed = true
+			return
+		}
+		b.events = append(make([]watchEvent, 0, size+growth), b.events...)
+	}
+	b.events = append(b.events, event)
+}
+
+// reset empties the buffer, and releases its memory unless that is small.
+func (b *eventBuffer) reset() {
+	b.events, b.hasOverflowed = b.events[:0], false
+	if cap(b.events) > maxIdleEvents {
+		b.budget.release(cap(b.events) * watchEventSize)
+		b.events = nil
+	}
+}

@@ -1,0 +1,412 @@
+package guarantee
+
+import (
+	"container/list"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// streamWideID is the watch ID of a progress notification that applies to all
+// watches of a stream.
+const streamWideID = -1
+
+// maxWatchesPerNotification limits the work for a stream-wide progress
+// notification. It is applied immediately to this many watches, in rotation.
+// The other watches receive the latest notification before their next response.
+const maxWatchesPerNotification = 64
+
+// watchStreams holds the state that all watch streams share.
+type watchStreams struct {
+	// spans, if not nil, receives the spans of every watch. It must be set before
+	// the first stream starts.
+	spans spanSink
+	// usedBytes is the memory that all streams have reserved.
+	usedBytes atomic.Int64
+}
+
+// A watch is the state of one watch of a client.
+type watch struct {
+	position watchPosition
+	// createdRevision is the revision in the header of the create response.
+	createdRevision int64
+
+	// precedingRequests is the number of progress requests that the client sent
+	// on the stream before this watch's create request.
+	precedingRequests int64
+	// seenNotifications is the value of watchStream.notificationCount when a
+	// stream-wide notification was last applied, or when the watch was created.
+	seenNotifications int64
+	// hasResponse is true once an event or a progress notification with the
+	// watch's own ID has arrived.
+	hasResponse bool
+
+	// selector is nil unless spans are produced. spanEnd is the revision after
+	// which the next span starts.
+	selector *watchSelector
+	spanEnd  int64
+
+	element *list.Element // in watchStream.rotation
+}
+
+// reservedBytes returns the memory that is reserved for w.
+func (w *watch) reservedBytes() int {
+	if w.selector == nil {
+		return watchOverhead
+	}
+	return watchOverhead + len(w.selector.key) + len(w.selector.rangeEnd)
+}
+
+// A watchStream follows the requests and responses of one Watch call. It
+// implements [CallInspector].
+type watchStream struct {
+	checker   *Checker
+	endpoint  endpoint.Endpoint
+	startedAt time.Time // zero unless spans are produced
+	budget    streamBudget
+	isStopped bool
+
+	// request holds the parts of an incomplete request.
+	request []byte
+	scanner watchScanner
+	events  eventBuffer
+
+	// pending holds the watches whose create requests have no response yet. A
+	// member responds to each create request once, and in order.
+	pending list.List
+	// watches holds the watches that are being checked, by ID. rotation holds the
+	// same watches, and the next stream-wide notification starts at its front.
+	watches  map[int64]*watch
+	rotation list.List
+	// maxWatchCount is the highest number of entries that watches has had.
+	maxWatchCount int
+	// highestCanceledID is the highest ID in a cancel request, and at least -1.
+	highestCanceledID int64
+
+	// progressRequests counts the client's progress requests. notificationCount
+	// counts the stream-wide notifications, and notifiedRevision is the revision
+	// of the latest one.
+	progressRequests  int64
+	notificationCount int64
+	notifiedRevision  int64
+
+	// isInFragments is true if the previous response was a fragment for the watch
+	// with the ID fragmentedID.
+	isInFragments bool
+	fragmentedID  int64
+}
+
+// startWatchStream returns the inspector for a Watch call, or nil if the memory
+// for watch streams is exhausted.
+func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
+	budget := streamBudget{totalBytes: &c.watches.usedBytes}
+	if !budget.reserve(streamOverhead) {
+		c.recordWatchSkipped(SkipOversized)
+		return nil
+	}
+	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
+	s.events.budget = &s.budget
+	if c.watches.spans != nil {
+		s.startedAt = time.Now()
+		s.scanner.events = &s.events
+	}
+	return s
+}
+
+// recordWatchSkipped counts a watch or stream that is not checked against
+// either of the watch guarantees.
+func (c *Checker) recordWatchSkipped(reason SkipReason) {
+	c.recordSkipped(WatchOrder, reason)
+	if c.watches.spans != nil {
+		c.recordSkipped(WatchCompleteness, reason)
+	}
+}
+
+// stop ends the checking of the stream. It always returns false.
+func (s *watchStream) stop(reason SkipReason) bool {
+	s.isStopped = true
+	s.checker.recordWatchSkipped(reason)
+	return false
+}
+
+// End implements [CallInspector].
+func (s *watchStream) End(wasInterrupted bool) {
+	if wasInterrupted && !s.isStopped {
+		s.stop(SkipInterrupted)
+	}
+	s.budget.release(s.budget.streamBytes)
+	// The caller may retain the inspector until the client closes the stream.
+	*s = watchStream{isStopped: true}
+}
+
+// RequestData implements [CallInspector].
+func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
+	if size > maxWatchRequestSize {
+		return s.stop(SkipOversized)
+	}
+	if s.request == nil && isLast {
+		return s.handleRequest(data)
+	}
+	if s.request == nil {
+		if !s.budget.reserve(size) {
+			return s.stop(SkipOversized)
+		}
+		s.request = make([]byte, 0, size)
+	}
+	s.request = append(s.request, data...)
+	if !isLast {
+		return true
+	}
+	message := s.request
+	s.request = nil
+	s.budget.release(size)
+	return s.handleRequest(message)
+}
+
+func (s *watchStream) handleRequest(message []byte) bool {
+	req, ok := decodeWatchRequest(message)
+	if !ok {
+		return s.stop(SkipMalformed)
+	}
+	switch union := req.RequestUnion.(type) {
+	case *pb.WatchRequest_CreateRequest:
+		return s.handleCreateRequest(union.CreateRequest)
+	case *pb.WatchRequest_CancelRequest:
+		// The watch ends at the request, because a stream-wide notification that
+		// no longer covers it can overtake the response.
+		id := union.CancelRequest.WatchId
+		s.highestCanceledID = max(s.highestCanceledID, id)
+		s.remove(id)
+	case *pb.WatchRequest_ProgressRequest:
+		s.progressRequests++
+	}
+	return true
+}
+
+func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
+	if req.WatchId == streamWideID {
+		// etcd accepts this ID, and the watch's own progress notifications would
+		// be indistinguishable from stream-wide ones.
+		return s.stop(SkipMalformed)
+	}
+	w := &watch{position: watchPosition{startRevision: req.StartRevision}, precedingRequests: s.progressRequests}
+	if s.checker.watches.spans != nil {
+		w.selector = newWatchSelector(req)
+	}
+	if !s.budget.reserve(w.reservedBytes()) {
+		return s.stop(SkipOversized)
+	}
+	s.pending.PushBack(w)
+	return true
+}
+
+// remove stops checking the watch with the given ID, if there is one.
+func (s *watchStream) remove(id int64) {
+	if w := s.watches[id]; w != nil {
+		delete(s.watches, id)
+		s.rotation.Remove(w.element)
+		s.budget.release(w.reservedBytes())
+	}
+}
+
+// ResponseData implements [CallInspector].
+func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
+	if !s.scanner.scan(data, size, isLast) {
+		return s.stop(SkipMalformed)
+	}
+	if !isLast {
+		return true
+	}
+	r := &s.scanner.response
+	if !s.isPlausible(r) {
+		return s.stop(SkipMalformed)
+	}
+	s.isInFragments, s.fragmentedID = r.isFragment, r.watchID
+
+	switch {
+	case r.isCreated:
+		return s.handleCreated(r)
+	case r.isCanceled:
+		s.remove(r.watchID)
+	case r.eventCount > 0:
+		s.handleEvents(r)
+	case r.watchID == streamWideID:
+		s.handleStreamWideProgress(r.revision)
+	default:
+		if w := s.activate(r.watchID); w != nil {
+			s.applyProgress(w, r.revision, false)
+		}
+	}
+	return true
+}
+
+// isPlausible reports whether r has the form of a response from etcd. A member
+// sends the fragments of a response consecutively.
+func (s *watchStream) isPlausible(r *watchResponse) bool {
+	switch {
+	case r.eventCount > 0:
+		continuesFragments := !s.isInFragments || r.watchID == s.fragmentedID
+		return continuesFragments && r.lowestRevision > 0 && !r.isCreated && !r.isCanceled
+	case r.isFragment || s.isInFragments:
+		return false
+	case r.isCreated:
+		return s.pending.Len() > 0 && (r.isCanceled || (r.revision > 0 && s.watches[r.watchID] == nil))
+	default:
+		return r.isCanceled || r.revision > 0
+	}
+}
+
+func (s *watchStream) handleCreated(r *watchResponse) bool {
+	w := s.pending.Remove(s.pending.Front()).(*watch)
+	if r.isCanceled {
+		// The member rejected the request. The response may have the ID of an
+		// existing watch, which continues.
+		s.budget.release(w.reservedBytes())
+		return true
+	}
+	// A watch that reuses the ID of a canceled watch can receive the responses
+	// that were still queued for that watch. Only a cancel request frees an ID,
+	// and such a request may also have been sent for this watch already.
+	if r.watchID <= s.highestCanceledID || w.position.startRevision < 0 {
+		s.budget.release(w.reservedBytes())
+		s.checker.recordWatchSkipped(SkipUnsupportedWatch)
+		return true
+	}
+	if len(s.watches) == s.maxWatchCount {
+		if !s.budget.reserve(mapEntryOverhead) {
+			return s.stop(SkipOversized)
+		}
+		s.maxWatchCount++
+	}
+
+	w.createdRevision = r.revision
+	w.seenNotifications = s.notificationCount
+	w.spanEnd = w.position.startRevision - 1
+	if w.position.startRevision == 0 {
+		// The member may read the header's revision after it has registered the
+		// watch. Events up to that revision are therefore allowed, but only later
+		// ones are required.
+		w.spanEnd = r.revision
+	}
+	w.element = s.rotation.PushBack(w)
+	s.watches[r.watchID] = w
+	return true
+}
+
+// activate prepares the watch with the given ID for a response of its own, and
+// returns it. It returns nil if the watch is not being checked.
+func (s *watchStream) activate(id int64) *watch {
+	w := s.watches[id]
+	if w != nil {
+		s.applyStreamWideProgress(w)
+		w.hasResponse = true
+	}
+	return w
+}
+
+func (s *watchStream) handleEvents(r *watchResponse) {
+	if w := s.activate(r.watchID); w != nil {
+		var v orderViolation
+		w.position, v = w.position.afterEvents(r)
+		s.checker.recordChecked(WatchOrder, r.eventCount)
+		if v.reason != "" {
+			var key []byte
+			if v.revision == r.lowestRevision && len(s.scanner.lowestKey) > 0 {
+				key = s.scanner.lowestKey
+			}
+			s.report(v, key)
+		}
+		switch {
+		case r.isFragment || w.selector == nil:
+		case s.events.hasOverflowed:
+			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
+			w.spanEnd = max(w.spanEnd, r.lastRevision)
+		case v.reason != "" && v.reason != ReasonEarlyProgressNotification:
+			// The events of a span must be in order.
+			w.spanEnd = max(w.spanEnd, w.position.delivered)
+		default:
+			s.submitSpan(w, r.lastRevision, s.events.events)
+		}
+	}
+	if !r.isFragment {
+		s.events.reset()
+	}
+}
+
+func (s *watchStream) handleStreamWideProgress(revision int64) {
+	s.notificationCount++
+	s.notifiedRevision = revision
+	for range min(s.rotation.Len(), maxWatchesPerNotification) {
+		front := s.rotation.Front()
+		s.rotation.MoveToBack(front)
+		s.applyStreamWideProgress(front.Value.(*watch))
+	}
+}
+
+// applyStreamWideProgress applies the latest stream-wide notification to w,
+// unless it has been applied already or precedes the watch's creation.
+func (s *watchStream) applyStreamWideProgress(w *watch) {
+	if w.seenNotifications == s.notificationCount {
+		return
+	}
+	w.seenNotifications = s.notificationCount
+	// A create response can overtake a notification that the member queued for
+	// an earlier progress request. Such a notification precedes the watch's own
+	// responses, and its revision is not above that of the create response.
+	mayBeEarly := s.notificationCount <= w.precedingRequests && !w.hasResponse &&
+		s.notifiedRevision <= w.createdRevision
+	s.applyProgress(w, s.notifiedRevision, mayBeEarly)
+}
+
+func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
+	var v orderViolation
+	w.position, v = w.position.afterProgress(revision, mayBeEarly)
+	s.checker.recordChecked(WatchOrder, 1)
+	if v.reason != "" {
+		s.report(v, nil)
+	}
+	// A notification that may be early produces no span. The next event or
+	// notification covers the same revisions.
+	if w.selector != nil && !mayBeEarly {
+		s.submitSpan(w, revision, nil)
+	}
+}
+
+// submitSpan submits the span of w that ends at the given revision, unless it
+// is empty. events are those that w has received since its previous span.
+func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) {
+	if revision <= w.spanEnd {
+		return
+	}
+	for len(events) > 0 && events[0].revision <= w.spanEnd {
+		events = events[1:]
+	}
+	s.checker.watches.spans.submitSpan(watchSpan{
+		selector:        w.selector,
+		from:            w.spanEnd,
+		to:              revision,
+		events:          events,
+		createdRevision: w.createdRevision,
+		streamStartedAt: s.startedAt,
+		endpoint:        s.endpoint,
+		clusterID:       s.scanner.response.clusterID,
+		memberID:        quorum.MemberID(s.scanner.response.memberID),
+	})
+	w.spanEnd = revision
+}
+
+func (s *watchStream) report(v orderViolation, key []byte) {
+	s.checker.report(Violation{
+		Guarantee:        WatchOrder,
+		Reason:           v.reason,
+		Endpoint:         s.endpoint,
+		MemberID:         quorum.MemberID(s.scanner.response.memberID),
+		Revision:         v.revision,
+		ExpectedRevision: v.expected,
+		Key:              key,
+	})
+}
