@@ -138,6 +138,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.scrubber = scrub.New(d.scrubConfig)
 	d.guarantees = guarantee.New(guarantee.Config{
 		Members:    tracker,
+		Revisions:  revisionComparer{Monitor: d.monitor, sink: d.sink},
 		Guard:      d.guard,
 		Registerer: cfg.Registerer,
 		Logger:     cfg.Logger,

@@ -73,3 +73,11 @@ func (s sink) transfersIf(needed bool) *quorum.TransferHistory {
 func (s sink) hasRevisionSkew() bool {
 	return len(s.OpenDivergences(verify.RuleRevision)) > 0
 }
+
+// revisionComparer implements [guarantee.RevisionComparer].
+type revisionComparer struct {
+	*monitor.Monitor
+	sink sink
+}
+
+func (c revisionComparer) HasRevisionSkew() bool { return c.sink.hasRevisionSkew() }

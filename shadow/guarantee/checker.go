@@ -30,6 +30,10 @@ type Config struct {
 	// [Checker.Run].
 	Members *cluster.Tracker
 
+	// Revisions confirms that the members involved in a stale read have not
+	// diverged. It is required by [Checker.Run].
+	Revisions RevisionComparer
+
 	// Guard recovers from panics, and reports whether the shadow is paused. It
 	// may be nil.
 	Guard *guard.Guard
@@ -49,6 +53,7 @@ type Checker struct {
 	metrics    *metrics
 	violations *violationLog
 	watches    watchStreams
+	reads      *readState
 }
 
 // New returns a Checker. It does no I/O, and panics if the metrics cannot be
@@ -61,6 +66,7 @@ func New(cfg Config) *Checker {
 		cfg:        cfg,
 		metrics:    newMetrics(cfg.Registerer),
 		violations: newViolationLog(),
+		reads:      newReadState(),
 	}
 	return c
 }
@@ -89,6 +95,12 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 	switch method {
 	case pb.Watch_Watch_FullMethodName:
 		return c.startWatchStream(ep)
+	case pb.KV_Range_FullMethodName:
+		return c.startKVCall(kvRange, ep)
+	case pb.KV_RangeStream_FullMethodName:
+		return c.startKVCall(kvRangeStream, ep)
+	case pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName:
+		return c.startKVCall(kvWrite, ep)
 	default:
 		return nil
 	}
@@ -98,7 +110,7 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 // waits for them to finish. A rule that panics or returns early is restarted.
 // Run always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
-	var tasks []func(context.Context) error
+	tasks := []func(context.Context) error{c.runReadRule}
 
 	var wg sync.WaitGroup
 	for _, task := range tasks {

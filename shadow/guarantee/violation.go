@@ -48,6 +48,11 @@ const (
 	ReasonStaleProgressNotification Reason = "stale_progress_notification"
 )
 
+// ReasonStaleRevision means that a linearizable read returned a lower revision
+// than another member had returned before the read was sent. It applies to
+// [LinearizableRead].
+const ReasonStaleRevision Reason = "stale_revision"
+
 // A SkipReason describes why a call or a watch was not checked. It is used as a
 // metric label, so it must be a constant.
 type SkipReason string
@@ -69,6 +74,25 @@ const (
 // ID that is negative or may have belonged to a canceled watch. The other
 // watches of its stream are still checked.
 const SkipUnsupportedWatch SkipReason = "unsupported_watch"
+
+// These are the skip reasons of [LinearizableRead].
+const (
+	// SkipUnknownMember means that Parallax had no earlier revision from the
+	// member that served the read, or was not connected to that member.
+	SkipUnknownMember SkipReason = "unknown_member"
+
+	// SkipMemberChanged means that a member may have been restarted, restored or
+	// replaced by a copy.
+	SkipMemberChanged SkipReason = "member_changed"
+
+	// SkipRevisionSkew means that the members' revisions have diverged, which is
+	// reported as an incident.
+	SkipRevisionSkew SkipReason = "revision_skew"
+
+	// SkipUnconfirmedRead means that a read appeared to be stale, but that the
+	// members could not be compared in time, or too many such reads were waiting.
+	SkipUnconfirmedRead SkipReason = "unconfirmed_read"
+)
 
 // A Violation describes a response that contradicts one of etcd's API
 // guarantees. Its key is not redacted, so it must not be logged as it is.

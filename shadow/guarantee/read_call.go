@@ -1,0 +1,191 @@
+package guarantee
+
+import (
+	"sync"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A kvCallKind identifies how the messages of a KV method are interpreted.
+type kvCallKind uint8
+
+const (
+	kvWrite       kvCallKind = iota // Put, DeleteRange or Txn
+	kvRange                         // Range
+	kvRangeStream                   // RangeStream
+)
+
+// A kvCall is the [CallInspector] for one call of the KV service. It raises the
+// serving member's watermark, and checks the call if it is a linearizable read.
+// Instances are reused, so that a call causes no allocation.
+type kvCall struct {
+	checker  *Checker
+	kind     kvCallKind
+	endpoint endpoint.Endpoint
+
+	// watermarks holds the watermarks that existed when the call started. For a
+	// read, revisionsAtStart holds the values that they had at that time.
+	watermarks       []*watermark
+	revisionsAtStart []int64
+
+	request           rangeRequestScanner
+	isRequestComplete bool
+
+	// prefix[:prefixLen] collects the start of a response message that arrives in
+	// several parts. isPrefixParsed is true for the rest of that message.
+	prefix         [maxHeaderPrefixLen]byte
+	prefixLen      int
+	isPrefixParsed bool
+}
+
+// startKVCall returns the inspector for a call that the member has not yet
+// received.
+func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
+	call := c.reads.freeCalls.Get().(*kvCall)
+	call.checker, call.kind, call.endpoint = c, kind, ep
+	call.watermarks = *c.reads.watermarks.Load()
+	if kind != kvWrite {
+		for _, mark := range call.watermarks {
+			call.revisionsAtStart = append(call.revisionsAtStart, mark.revision.Load())
+		}
+	}
+	return call
+}
+
+// RequestData implements [CallInspector]. It ends the inspection of a
+// serializable read, which may be stale, and which may not raise a watermark
+// because etcd grpc-proxy can serve it from a cache that predates a restore.
+func (call *kvCall) RequestData(data []byte, _ int, isLast bool) bool {
+	if call.kind == kvWrite {
+		return true
+	}
+	if call.isRequestComplete || !call.request.scan(data) || isLast && !call.request.isAtFieldBoundary() {
+		return call.skip(SkipMalformed)
+	}
+	call.isRequestComplete = isLast
+	return !call.request.isSerializable
+}
+
+// ResponseData implements [CallInspector]. It ends the inspection as soon as it
+// has seen the response header.
+func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) bool {
+	if call.kind != kvWrite && !call.isRequestComplete {
+		return call.skip(SkipMalformed)
+	}
+	if call.isPrefixParsed {
+		call.isPrefixParsed = !isLast
+		return true
+	}
+	if call.prefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
+		call.prefixLen += copy(call.prefix[call.prefixLen:], data)
+		if !isLast && call.prefixLen < maxHeaderPrefixLen {
+			return true
+		}
+		data = call.prefix[:call.prefixLen]
+	}
+	data = data[:min(len(data), maxHeaderPrefixLen)]
+
+	if call.kind == kvRangeStream {
+		var hasHeader bool
+		data, hasHeader = unwrapRangeStreamResponse(data)
+		if !hasHeader {
+			// Only the last message of the stream has a header.
+			call.prefixLen, call.isPrefixParsed = 0, !isLast
+			return true
+		}
+	}
+	header, ok := parseLeadingHeader(data)
+	if !ok {
+		return call.skip(SkipMalformed)
+	}
+	call.observeHeader(header)
+	return false
+}
+
+// End implements [CallInspector].
+func (call *kvCall) End(wasInterrupted bool) {
+	if wasInterrupted {
+		call.skip(SkipInterrupted)
+	}
+	freeCalls := &call.checker.reads.freeCalls
+	*call = kvCall{revisionsAtStart: call.revisionsAtStart[:0]}
+	freeCalls.Put(call)
+}
+
+// skip counts the call as skipped, and returns false to end the inspection.
+func (call *kvCall) skip(reason SkipReason) bool {
+	call.checker.recordSkipped(LinearizableRead, reason)
+	return false
+}
+
+// observeHeader handles the response header of a write or a linearizable read.
+func (call *kvCall) observeHeader(header kvHeader) {
+	c := call.checker
+	server := indexOfWatermark(call.watermarks, header.clusterID, header.memberID)
+	if server >= 0 {
+		call.watermarks[server].raise(header.revision)
+	}
+	if call.kind == kvWrite {
+		c.reads.acknowledged.record(header)
+		return
+	}
+
+	source, skipReason := judgeRead(call.revisionsAtStart, server, header.revision)
+	if skipReason != "" {
+		call.skip(skipReason)
+		return
+	}
+	c.recordChecked(LinearizableRead, 1)
+	if source < 0 {
+		return
+	}
+
+	sourceMark, serverMark := call.watermarks[source], call.watermarks[server]
+	select {
+	case c.reads.suspects <- suspectedRead{
+		endpoint: call.endpoint,
+		source:   servedRevision{sourceMark.memberID, sourceMark.epoch, call.revisionsAtStart[source]},
+		server:   servedRevision{serverMark.memberID, serverMark.epoch, header.revision},
+	}:
+	default:
+		call.skip(SkipUnconfirmedRead)
+	}
+}
+
+// An AcknowledgedRevision is the header revision of a response to a client's
+// Put, DeleteRange or Txn request. The cluster has committed that revision,
+// unless the member's revision has diverged.
+type AcknowledgedRevision struct {
+	ClusterID uint64
+	MemberID  quorum.MemberID
+	Revision  int64
+}
+
+// acknowledgedWrites holds the highest acknowledged revision that has not been
+// taken. Unlike a watermark, it outlasts the member's connection epoch, because
+// the writes just before a crash are the ones that are most likely to be lost.
+type acknowledgedWrites struct {
+	mu      sync.Mutex // held only to access highest, so it never delays a client
+	highest AcknowledgedRevision
+}
+
+func (a *acknowledgedWrites) record(header kvHeader) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if header.revision > a.highest.Revision || header.clusterID != a.highest.ClusterID {
+		a.highest = AcknowledgedRevision{header.clusterID, header.memberID, header.revision}
+	}
+}
+
+// takeAcknowledged returns the highest revision that was acknowledged since the
+// previous call, and false if there is none. If several clusters have responded,
+// the result belongs to the one that responded last.
+func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
+	a := &c.reads.acknowledged
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	highest := a.highest
+	a.highest = AcknowledgedRevision{}
+	return highest, highest.Revision > 0
+}

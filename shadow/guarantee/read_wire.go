@@ -1,0 +1,153 @@
+package guarantee
+
+import (
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+const (
+	// firstFieldTag is the tag of a length-delimited field with the number 1. That
+	// field is the header in each KV response, and the RangeResponse in a
+	// RangeStreamResponse.
+	firstFieldTag = 1<<3 | byte(protowire.BytesType)
+
+	// maxHeaderPrefixLen is the number of bytes at the start of a response message
+	// that contain its header. The header has four fields of at most 11 bytes, and
+	// is preceded by at most 8 bytes of tags and lengths.
+	maxHeaderPrefixLen = 64
+)
+
+// A kvHeader holds the fields of a ResponseHeader that the rules use.
+type kvHeader struct {
+	clusterID uint64
+	memberID  quorum.MemberID
+	revision  int64
+}
+
+// parseLeadingHeader parses the ResponseHeader at the start of a KV response,
+// which is where etcd encodes it. It returns false if there is none, or if the
+// header has no revision.
+func parseLeadingHeader(message []byte) (header kvHeader, ok bool) {
+	if len(message) == 0 || message[0] != firstFieldTag {
+		return kvHeader{}, false
+	}
+	fields, n := protowire.ConsumeBytes(message[1:])
+	if n < 0 {
+		return kvHeader{}, false
+	}
+	for len(fields) > 0 {
+		tag := fields[0]
+		value, n := protowire.ConsumeVarint(fields[1:])
+		if n < 0 || tag >= 0x80 || protowire.Type(tag&7) != protowire.VarintType {
+			return kvHeader{}, false
+		}
+		fields = fields[1+n:]
+		switch tag >> 3 {
+		case 1:
+			header.clusterID = value
+		case 2:
+			header.memberID = quorum.MemberID(value)
+		case 3:
+			header.revision = int64(value)
+		}
+	}
+	return header, header.revision > 0
+}
+
+// unwrapRangeStreamResponse returns the start of the RangeResponse within the
+// start of a RangeStreamResponse, and reports whether it begins with a header.
+func unwrapRangeStreamResponse(message []byte) (rangeResponse []byte, hasHeader bool) {
+	if len(message) == 0 || message[0] != firstFieldTag {
+		return nil, false
+	}
+	size, n := protowire.ConsumeVarint(message[1:])
+	if n < 0 {
+		return nil, false
+	}
+	rangeResponse = message[1+n:]
+	rangeResponse = rangeResponse[:min(size, uint64(len(rangeResponse)))]
+	return rangeResponse, len(rangeResponse) > 0 && rangeResponse[0] == firstFieldTag
+}
+
+// These are field numbers of RangeRequest. The fields up to range_end are
+// length-delimited, and all others are varints.
+const (
+	rangeEndField          = 2
+	rangeSerializableField = 7
+	lastRangeRequestField  = 13
+)
+
+// A rangeRequestScanner determines whether a RangeRequest is serializable,
+// from parts of any size and without buffering them.
+//
+// A client must not be able to make a member serve a serializable read that the
+// scanner takes to be linearizable. The scanner therefore accepts only known
+// fields with one-byte tags. For example, gogo/protobuf truncates field numbers
+// to 32 bits, so it reads the field 1<<32 + 7 as serializable.
+type rangeRequestScanner struct {
+	// isSerializable is true if any occurrence of the field is nonzero, even though
+	// members use only the last.
+	isSerializable bool
+
+	field       byte   // the field whose varint is being read, or 0
+	varint      uint64 // the bits of that varint so far
+	shift       uint8  // the position of its next bits
+	bytesToSkip uint64 // the unread bytes of a key
+}
+
+// scan consumes the next part of the request. It returns false if the encoding
+// is invalid or ambiguous.
+func (s *rangeRequestScanner) scan(data []byte) bool {
+	for len(data) > 0 {
+		if s.bytesToSkip > 0 {
+			n := min(s.bytesToSkip, uint64(len(data)))
+			s.bytesToSkip -= n
+			data = data[n:]
+			continue
+		}
+
+		b := data[0]
+		data = data[1:]
+		if s.field == 0 {
+			if !isRangeRequestTag(b) {
+				return false
+			}
+			s.field, s.varint, s.shift = b>>3, 0, 0
+			continue
+		}
+
+		if s.shift == 63 && b > 1 {
+			return false // decoders disagree about a varint that overflows
+		}
+		s.varint |= uint64(b&0x7f) << s.shift
+		s.shift += 7
+		if b >= 0x80 {
+			continue
+		}
+		if s.field <= rangeEndField {
+			s.bytesToSkip = s.varint
+		}
+		if s.field == rangeSerializableField && s.varint != 0 {
+			s.isSerializable = true
+		}
+		s.field = 0
+	}
+	return true
+}
+
+// isAtFieldBoundary reports whether the request may end at this position.
+func (s *rangeRequestScanner) isAtFieldBoundary() bool { return s.field == 0 && s.bytesToSkip == 0 }
+
+// isRangeRequestTag reports whether b is the complete tag of a field of
+// RangeRequest, with the wire type of that field.
+func isRangeRequestTag(b byte) bool {
+	field, wireType := b>>3, protowire.Type(b&7)
+	if field == 0 || field > lastRangeRequestField {
+		return false
+	}
+	if field <= rangeEndField {
+		return wireType == protowire.BytesType
+	}
+	return wireType == protowire.VarintType
+}
