@@ -51,7 +51,8 @@ func checkReadOnly(method string, req any) error {
 		pb.Cluster_MemberList_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
 		pb.Maintenance_HashKV_FullMethodName,
-		pb.Maintenance_Snapshot_FullMethodName:
+		pb.Maintenance_Snapshot_FullMethodName,
+		pb.Watch_Watch_FullMethodName:
 		return nil
 	}
 	return status.Errorf(codes.FailedPrecondition, "refusing to call %s on a read-only connection", method)

@@ -77,6 +77,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 		pb.Maintenance_HashKV_FullMethodName,
 		pb.Maintenance_Snapshot_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
+		pb.Watch_Watch_FullMethodName,
 	}
 	if diff := cmp.Diff(want, slices.Compact(received)); diff != "" {
 		t.Errorf("methods that reached the server (-want +got):\n%s", diff)

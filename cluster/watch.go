@@ -1,0 +1,120 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+var (
+	// ErrWatchDenied means that a member refused a watch because Parallax's user
+	// is not permitted to read all keys, or because Parallax has no user.
+	ErrWatchDenied = errors.New("permission to watch all keys was denied")
+	// ErrWatchCompacted means that a watch fell behind, and that the member
+	// compacted events that it had not sent yet.
+	ErrWatchCompacted = errors.New("the watch fell behind a compaction")
+
+	errWatchSourceChanged = errors.New("a different member or process may be serving the watch")
+)
+
+// A Watch is a watch of all keys on one member. It is not safe for concurrent
+// use.
+type Watch struct {
+	// Epoch is the connection epoch to which all events belong.
+	Epoch uint64
+	// CreatedRevision is the member's revision when it confirmed the watch.
+	CreatedRevision int64
+
+	member *Member
+	stream pb.Watch_WatchClient
+}
+
+// Watch starts watching all keys on the member, and waits for its confirmation.
+// The watch ends when the member has had no leader for a few election timeouts.
+// The caller must cancel ctx to release it, even if Watch returns an error.
+//
+// The member sends every written value, so a watch is not subject to the read
+// limits and does not take the request slot. It always starts at the member's
+// current revision. To serve an older one, etcd would repeatedly load all later
+// records into memory while it blocks writes.
+//
+// etcd checks the auth token only when a watch is created, so an established
+// watch is not affected when the token expires.
+func (m *Member) Watch(ctx context.Context) (*Watch, error) {
+	w := &Watch{Epoch: m.Epoch(), member: m}
+	ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
+	var err error
+	w.stream, err = pb.NewWatchClient(m.conn.client).Watch(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	// Fragments are not requested, because the time that etcd needs to split a
+	// response is quadratic in its number of events. A response that exceeds
+	// MaxResponseBytes ends the watch instead.
+	create := &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	err = w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+	if err != nil && !errors.Is(err, io.EOF) { // after EOF, receive returns the cause
+		return nil, err
+	}
+	resp, err := w.receive()
+	if err != nil {
+		return nil, err
+	}
+	if !resp.GetCreated() {
+		return nil, errors.New("the member did not confirm the watch")
+	}
+	w.CreatedRevision = resp.GetHeader().GetRevision()
+	return w, nil
+}
+
+// Next waits for the next response and returns its events. After an error, the
+// watch must not be used again.
+func (w *Watch) Next() ([]*mvccpb.Event, error) {
+	resp, err := w.receive()
+	return resp.GetEvents(), err
+}
+
+// receive returns the next response, or an error if it cancels the watch or
+// cannot be attributed to the member and the epoch of w.
+func (w *Watch) receive() (*pb.WatchResponse, error) {
+	resp, err := w.stream.Recv()
+	if err != nil {
+		return nil, err
+	}
+	header := resp.GetHeader()
+	isSameMember := header.GetClusterId() == w.member.clusterID && quorum.MemberID(header.GetMemberId()) == w.member.ID
+	switch {
+	case !isSameMember || w.Epoch == 0 || w.member.Epoch() != w.Epoch:
+		return nil, errWatchSourceChanged
+	case resp.GetCompactRevision() != 0:
+		return nil, ErrWatchCompacted
+	case resp.GetCanceled():
+		return nil, w.cancellationError(resp.GetCancelReason())
+	}
+	return resp, nil
+}
+
+// cancellationError converts the reason for which a member canceled a watch to
+// an error. Depending on its version, etcd may prefix it with a gRPC code.
+func (w *Watch) cancellationError(reason string) error {
+	isDenied := strings.HasSuffix(reason, rpctypes.ErrPermissionDenied.Error()) ||
+		strings.HasSuffix(reason, rpctypes.ErrUserEmpty.Error())
+	if !isDenied {
+		return fmt.Errorf("the member canceled the watch: %q", reason)
+	}
+	if problem := w.member.conn.auth.loginProblem.Load(); problem != nil {
+		// The request was not made as the configured user.
+		return errors.New(problem.Message)
+	}
+	return ErrWatchDenied
+}
