@@ -76,6 +76,8 @@ func (s *Sampler) SetRates(r Rates) {
 			TriggerRead:  perSecond(capturesPerRead * r.ReadsPerSecond),
 			TriggerWrite: perSecond(writeCapturesPerRead * r.ReadsPerSecond),
 			TriggerWatch: perSecond(r.ReadsPerSecond),
+
+			TriggerReferenceWatch: perSecond(writeCapturesPerRead * r.ReadsPerSecond),
 		},
 	})
 }

@@ -114,8 +114,13 @@ type Sampler struct {
 	// They are separate so that reads do not wait for writeDelay. Watch events
 	// count as writes.
 	readCalls, writeCalls chan Call
-	// bufferedBytes is the total size of the calls in readCalls and writeCalls.
+	// referenceTasks buffers the tasks from the reference watch, with one element
+	// for each revision.
+	referenceTasks chan []*Task
+	// bufferedBytes is the total size of the contents of these three channels.
 	bufferedBytes atomic.Int64
+	// proxied holds the revisions that need no task from the reference watch.
+	proxied proxiedRevisions
 
 	// queue holds the tasks that are checked individually, and batchQueue those
 	// that are checked in batches.
@@ -149,6 +154,8 @@ func New(cfg Config) *Sampler {
 		queue:      newTaskQueue(queueSize),
 		batchQueue: newTaskQueue(queueSize),
 		verified:   verified,
+
+		referenceTasks: make(chan []*Task, queueSize),
 	}
 	s.SetRates(cfg.Rates)
 	return s
@@ -184,6 +191,7 @@ func (s *Sampler) Observe(call Call) {
 func (s *Sampler) Run(ctx context.Context) {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.processCalls(ctx, s.readCalls, 0) })
+	wg.Go(func() { s.processReferenceTasks(ctx) })
 	s.processCalls(ctx, s.writeCalls, writeDelay)
 	wg.Wait()
 }
@@ -235,6 +243,9 @@ func (s *Sampler) processCall(call Call) {
 			task.ServedBy = cmp.Or(task.ServedBy, servingMember.ID)
 		}
 		s.cfg.OnTask(task)
+		if task.numUnverified != nil {
+			s.proxied.add(task.Revision)
+		}
 
 		// Every write creates a new key version, so it is never a duplicate.
 		if task.Trigger != TriggerWrite {

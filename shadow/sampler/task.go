@@ -55,6 +55,9 @@ const (
 	TriggerFailedWrite Trigger = "failed_write"
 	// TriggerWatch is for a key in a watch event.
 	TriggerWatch Trigger = "watch"
+	// TriggerReferenceWatch is for a key in an event of Parallax's own watch,
+	// whose write was not captured by the proxy.
+	TriggerReferenceWatch Trigger = "reference_watch"
 	// TriggerRecheck is for keys that are compared again because of a known
 	// divergence, rather than because of a client call.
 	TriggerRecheck Trigger = "recheck"
