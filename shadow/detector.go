@@ -142,6 +142,10 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		Guard:      d.guard,
 		Registerer: cfg.Registerer,
 		Logger:     cfg.Logger,
+
+		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
+		ReferenceObserver:      d.sampled.sampler,
+		HistoriesDiffer:        d.sink.historiesDiffer,
 	})
 	return d
 }

@@ -81,3 +81,11 @@ type revisionComparer struct {
 }
 
 func (c revisionComparer) HasRevisionSkew() bool { return c.sink.hasRevisionSkew() }
+
+// historiesDiffer reports whether the members' revisions are skewed, or a key is
+// known or suspected to differ. A revision may then identify different writes
+// on different members.
+func (s sink) historiesDiffer() bool {
+	allKeys := kvcheck.Range{Key: []byte{0}, End: []byte{0}}
+	return s.HasMismatch() && (s.hasRevisionSkew() || s.HasMismatchIn(allKeys))
+}

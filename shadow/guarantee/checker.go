@@ -44,6 +44,17 @@ type Config struct {
 	// Logger receives operational problems, but not violations. If nil, nothing
 	// is logged.
 	Logger *slog.Logger
+
+	// CheckWatchCompleteness enables the reference watch and the rule for
+	// [WatchCompleteness]. [Checker.Run] then requires the next two fields.
+	CheckWatchCompleteness bool
+
+	// ReferenceObserver receives the events of the reference watch.
+	ReferenceObserver ReferenceObserver
+
+	// HistoriesDiffer reports whether the members are known or suspected to have
+	// different keys or revisions. It must not do I/O.
+	HistoriesDiffer func() bool
 }
 
 // A Checker applies the rules to client calls and to its own observations, and
@@ -54,6 +65,8 @@ type Checker struct {
 	violations *violationLog
 	watches    watchStreams
 	reads      *readState
+
+	completeness *completenessRule // nil unless it is enabled
 }
 
 // New returns a Checker. It does no I/O, and panics if the metrics cannot be
@@ -67,6 +80,11 @@ func New(cfg Config) *Checker {
 		metrics:    newMetrics(cfg.Registerer),
 		violations: newViolationLog(),
 		reads:      newReadState(),
+	}
+	referenceMetrics := newReferenceMetrics(cfg.Registerer)
+	if cfg.CheckWatchCompleteness {
+		c.completeness = newCompletenessRule(c, referenceMetrics)
+		c.watches.spans = c.completeness
 	}
 	return c
 }
@@ -111,6 +129,9 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 // Run always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
 	tasks := []func(context.Context) error{c.runReadRule}
+	if c.completeness != nil {
+		tasks = append(tasks, c.completeness.runReferenceWatch, c.completeness.runChecks)
+	}
 
 	var wg sync.WaitGroup
 	for _, task := range tasks {

@@ -53,6 +53,11 @@ const (
 // [LinearizableRead].
 const ReasonStaleRevision Reason = "stale_revision"
 
+// ReasonMissingEvent means that a watch advanced past a revision without
+// receiving one of its events. It is the only reason for a violation of
+// [WatchCompleteness].
+const ReasonMissingEvent Reason = "missing_event"
+
 // A SkipReason describes why a call or a watch was not checked. It is used as a
 // metric label, so it must be a constant.
 type SkipReason string

@@ -83,6 +83,7 @@ parallax_shadow_checks_total trigger:
   write: A client wrote the keys.
   failed_write: A member rejected a transaction that would have written the keys.
   watch: The key appeared in a watch event.
+  reference_watch: The key appeared in the reference watch (`--check-watch-completeness`), and the proxy had not captured the write.
   recheck: Parallax compared a known divergent key again.
 parallax_scrub_verdict verdict:
   consistent: Every key was the same on all members when it was last compared.
@@ -169,5 +170,8 @@ parallax_guarantee_last_violation_timestamp_seconds reason:
 parallax_guarantee_skipped_total reason:
   malformed: A message was invalid, or members might decode it differently than Parallax does.
   oversized: A message or a stream exceeded a memory limit.
+  not_covered: The reference watch did not receive some of the revisions that a client's watch advanced over, or no longer keeps them.
+  unknown_history: The client's member may have a different history than the reference watch, because of a possible restore or a divergence.
+  overloaded: Watch responses arrived faster than they could be compared with the reference watch.
   interrupted: Parallax could not observe the whole call, for example because a message was compressed.
   "": Another condition under which the [rule](../design/api-guarantees.md) does not apply.

@@ -1,0 +1,290 @@
+package guarantee
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+)
+
+// These are the reasons for which a span is not checked, or not completely.
+const (
+	// skipNotCovered means that the reference watch has no events for some of the
+	// span's revisions.
+	skipNotCovered SkipReason = "not_covered"
+	// skipUnknownHistory means that the member that served the span may have
+	// another history than the one that served the reference watch.
+	skipUnknownHistory SkipReason = "unknown_history"
+	// skipOverloaded means that spans arrived faster than they may be checked.
+	skipOverloaded SkipReason = "overloaded"
+)
+
+const (
+	// completenessInterval is how often the queued spans are checked.
+	completenessInterval = 100 * time.Millisecond
+	// maxSpanWait is how long a span waits for the reference watch to reach its
+	// end, and for a restarted member to join the lineage.
+	maxSpanWait = 3 * time.Second
+	// maxQueuedSpanBytes limits the memory of the spans that are waiting.
+	maxQueuedSpanBytes = 16 << 20
+	// queuedSpanOverhead covers a queuedSpan and the spare capacity of the queue.
+	queuedSpanOverhead = 384
+	// maxComparisonsPerSecond limits the ring entries that are compared with
+	// spans, because a client can open many watches that each span the whole ring.
+	maxComparisonsPerSecond = 10_000_000
+
+	// suspectHoldTime is how long a missing event is withheld at least, so that
+	// the other checks can find that the members' histories differ.
+	suspectHoldTime = 2 * time.Second
+	// maxSuspectAge is how long a missing event waits for the probes that confirm
+	// the lineage.
+	maxSuspectAge = 30 * time.Second
+	// maxSuspects limits the missing events that are withheld.
+	maxSuspects = 1024
+)
+
+// A spanVerdict is the result of comparing a span with the ring.
+type spanVerdict struct {
+	// missing is the oldest event that the watch should have received but did
+	// not, or nil.
+	missing *ringEntry
+	// numCovered is the number of the span's revisions that the ring covers.
+	numCovered int64
+	// hasConflict is true if the watch received an event that the reference watch
+	// did not receive for the same revision. The two histories may then differ,
+	// so the other fields are zero.
+	hasConflict bool
+}
+
+// judgeSpan implements the watch_completeness rule. reference holds the ring's
+// entries for the revisions of span. Events are identified by revision and key,
+// because the ring keeps only the last event of a key in each revision.
+func judgeSpan(span *watchSpan, reference []ringEntry) spanVerdict {
+	var verdict spanVerdict
+	received := span.events
+	for len(reference) > 0 {
+		revision := reference[0].revision
+		verdict.numCovered++
+
+		// isExpected has an element for each key that the watch received.
+		isExpected := map[uint64]bool{}
+		for ; len(received) > 0 && received[0].revision <= revision; received = received[1:] {
+			if received[0].revision == revision {
+				isExpected[received[0].keyHash] = false
+			}
+		}
+		numUnexpected := len(isExpected)
+		for ; len(reference) > 0 && reference[0].revision == revision; reference = reference[1:] {
+			entry := &reference[0]
+			wasCounted, wasReceived := isExpected[entry.keyHash]
+			switch {
+			case wasReceived && !wasCounted:
+				isExpected[entry.keyHash] = true
+				numUnexpected--
+			case !wasReceived && verdict.missing == nil && span.selector.matches(entry.key, entry.isDelete):
+				verdict.missing = entry
+			}
+		}
+		if numUnexpected > 0 {
+			return spanVerdict{hasConflict: true}
+		}
+	}
+	return verdict
+}
+
+// A queuedSpan is a span that is waiting to be checked. It owns its events.
+type queuedSpan struct {
+	watchSpan
+	observedAt time.Time
+}
+
+func spanBytes(span *watchSpan) int {
+	return queuedSpanOverhead + len(span.events)*watchEventSize + len(span.selector.key) + len(span.selector.rangeEnd)
+}
+
+// A suspect is a violation that is withheld until the lineage is confirmed.
+type suspect struct {
+	Violation
+	foundAt time.Time
+}
+
+// A completenessRule checks the spans of client watches against the reference
+// watch.
+type completenessRule struct {
+	checker     *Checker
+	metrics     *referenceMetrics
+	comparisons *rate.Limiter
+
+	// queueMu is separate from mu, because the relay goroutines must not wait
+	// while spans are being checked.
+	queueMu     sync.Mutex
+	queue       []queuedSpan
+	queuedBytes int // includes the spans in waiting
+
+	mu       sync.Mutex
+	lineage  lineage
+	ring     eventRing    // holds only events from processes of lineage
+	waiting  []queuedSpan // were taken from queue, but cannot be checked yet
+	suspects []suspect
+}
+
+func newCompletenessRule(c *Checker, metrics *referenceMetrics) *completenessRule {
+	return &completenessRule{
+		checker:     c,
+		metrics:     metrics,
+		comparisons: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
+		ring:        eventRing{maxBytes: maxRingBytes},
+	}
+}
+
+// submitSpan implements [spanSink].
+func (r *completenessRule) submitSpan(span watchSpan) {
+	if r.checker.cfg.Guard.IsPaused() {
+		return
+	}
+	size := spanBytes(&span)
+	r.queueMu.Lock()
+	defer r.queueMu.Unlock()
+	if r.queuedBytes+size > maxQueuedSpanBytes {
+		r.checker.recordSkipped(WatchCompleteness, skipOverloaded)
+		return
+	}
+	r.queuedBytes += size
+	span.events = slices.Clone(span.events)
+	r.queue = append(r.queue, queuedSpan{watchSpan: span, observedAt: time.Now()})
+}
+
+// runChecks checks the queued spans until ctx is canceled. It sends no
+// requests, and always returns nil.
+func (r *completenessRule) runChecks(ctx context.Context) error {
+	cfg := &r.checker.cfg
+	ticker := time.NewTicker(completenessInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-ticker.C:
+		}
+		r.checkSpans(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
+	}
+}
+
+// checkSpans updates the lineage, checks the spans that are ready, and reports
+// the missing events that have been confirmed.
+func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if isContinuous := r.lineage.update(sample); !isContinuous || historiesDiffer {
+		r.ring.discard()
+		for range r.suspects {
+			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+		}
+		r.suspects = nil
+	}
+
+	r.queueMu.Lock()
+	queued := r.queue
+	r.queue = nil
+	r.queueMu.Unlock()
+
+	var stillWaiting []queuedSpan
+	freedBytes := 0
+	for _, spans := range [][]queuedSpan{r.waiting, queued} {
+		for i := range spans {
+			span := &spans[i]
+			_, isMemberKnown := r.lineage.processes[span.memberID]
+			isReady := isMemberKnown && span.to <= r.ring.latestRevision
+			if !isReady && now.Sub(span.observedAt) < maxSpanWait {
+				stillWaiting = append(stillWaiting, *span)
+				continue
+			}
+			freedBytes += spanBytes(&span.watchSpan)
+			if historiesDiffer || !sample.isServedByMember(&span.watchSpan) {
+				r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+			} else if reason := r.checkSpan(span, now); reason != "" {
+				r.checker.recordSkipped(WatchCompleteness, reason)
+			}
+		}
+	}
+	r.waiting = stillWaiting
+
+	r.queueMu.Lock()
+	r.queuedBytes -= freedBytes
+	r.queueMu.Unlock()
+
+	r.reportSuspects(sample, now)
+}
+
+// checkSpan compares a span with the ring. It returns the reason if it could
+// not check all of the span's revisions. r.mu must be held.
+func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason {
+	if !r.lineage.includesStream(span.memberID, span.streamStartedAt) {
+		return skipUnknownHistory
+	}
+	reference := r.ring.between(span.from, span.to)
+	if !r.comparisons.AllowN(now, len(reference)) {
+		return skipOverloaded
+	}
+	verdict := judgeSpan(&span.watchSpan, reference)
+	if verdict.hasConflict {
+		return skipUnknownHistory
+	}
+	if verdict.numCovered > 0 {
+		r.checker.recordChecked(WatchCompleteness, 1)
+		r.observeLag(span)
+	}
+
+	if missing := verdict.missing; missing != nil {
+		if len(r.suspects) == maxSuspects {
+			return skipOverloaded
+		}
+		v := Violation{
+			Guarantee: WatchCompleteness,
+			Reason:    ReasonMissingEvent,
+			Endpoint:  span.endpoint,
+			MemberID:  span.memberID,
+			Revision:  missing.revision,
+		}
+		if len(missing.key) <= maxScannedKeySize {
+			v.Key = []byte(missing.key)
+		}
+		r.suspects = append(r.suspects, suspect{Violation: v, foundAt: now})
+	}
+	// Revision 1 is the empty store, which has no event.
+	if verdict.numCovered < span.to-max(span.from, 1) {
+		return skipNotCovered
+	}
+	return ""
+}
+
+// observeLag records how long after the reference watch the client received
+// the span's oldest event that it did not request as history. r.mu must be held.
+func (r *completenessRule) observeLag(span *queuedSpan) {
+	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.createdRevision })
+	if i < 0 {
+		return
+	}
+	revision := span.events[i].revision
+	if entries := r.ring.between(revision-1, revision); len(entries) > 0 {
+		r.metrics.lag.Observe(max(0, span.observedAt.Sub(entries[0].receivedAt)).Seconds())
+	}
+}
+
+// reportSuspects reports the suspects for which the lineage has been confirmed,
+// and drops those that have waited too long. r.mu must be held.
+func (r *completenessRule) reportSuspects(sample clusterSample, now time.Time) {
+	r.suspects = slices.DeleteFunc(r.suspects, func(s suspect) bool {
+		switch {
+		case r.lineage.isConfirmedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
+			r.checker.report(s.Violation)
+		case now.Sub(s.foundAt) > maxSuspectAge:
+			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+		default:
+			return false
+		}
+		return true
+	})
+}

@@ -1,0 +1,241 @@
+package guarantee
+
+// This file maintains the reference watch, which is Parallax's own watch of all
+// keys on one member. It always starts at that member's current revision, so an
+// interruption leaves a gap in the ring instead of making a member replay its
+// history.
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+const (
+	// referenceStallTimeout is how long the reference watch may take to reach a
+	// revision that a majority of the voters has reached.
+	referenceStallTimeout = 3 * time.Second
+	// minReferenceBackoff and maxReferenceBackoff bound the delay before the watch
+	// is created again. Each attempt can cost the member a login.
+	minReferenceBackoff = 100 * time.Millisecond
+	maxReferenceBackoff = 10 * time.Second
+)
+
+var (
+	errReferencePaused  = errors.New("the checks are paused")
+	errSourceLost       = errors.New("the connection to the member or to a majority of the voters was lost")
+	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
+)
+
+// A ReferenceObserver receives the events of the reference watch.
+type ReferenceObserver interface {
+	// ObserveReferenceEvents must not block, modify events or retain them.
+	ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event)
+}
+
+// referenceMetrics holds the metrics of the reference watch. They stay at zero
+// if it is disabled.
+type referenceMetrics struct {
+	isUp, revision prometheus.Gauge
+	lag            prometheus.Histogram
+}
+
+func newReferenceMetrics(r prometheus.Registerer) *referenceMetrics {
+	m := &referenceMetrics{
+		isUp: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "parallax_reference_watch_up",
+			Help: "Whether the reference watch of --check-watch-completeness is established (1) or not (0).",
+		}),
+		revision: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "parallax_reference_watch_revision",
+			Help: "Revision that the reference watch of --check-watch-completeness has reached.",
+		}),
+		lag: prometheus.NewHistogram(prometheus.HistogramOpts{
+			Name: "parallax_watch_lag_seconds",
+			Help: "Time by which the oldest new event of a watch response reached the client later than the " +
+				"reference watch of --check-watch-completeness.",
+			Buckets: []float64{.001, .005, .025, .1, .25, 1, 2.5, 10, 60},
+		}),
+	}
+	r.MustRegister(m.isUp, m.revision, m.lag)
+	return m
+}
+
+// runReferenceWatch keeps the reference watch established until ctx is
+// canceled. It always returns nil.
+func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
+	cfg := &r.checker.cfg
+	var failedID quorum.MemberID
+	var wasDenied bool
+	backoff := minReferenceBackoff
+	for delay := backoff; ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(delay):
+		}
+		view := cfg.Members.View()
+		source := view.Member(r.chooseSource(sampleCluster(view), failedID))
+		if source == nil || cfg.Guard.IsPaused() {
+			delay = minReferenceBackoff
+			continue
+		}
+
+		startedAt := time.Now()
+		err := r.follow(ctx, source)
+		if ctx.Err() != nil || errors.Is(err, errReferencePaused) {
+			continue
+		}
+		isDenied := errors.Is(err, cluster.ErrWatchDenied)
+		switch {
+		case !isDenied:
+			cfg.Logger.Info("the reference watch ended and will be created again", "member", source.Name, "error", err)
+		case !wasDenied:
+			cfg.Logger.Warn("etcd denied permission to watch all keys, so --check-watch-completeness has no effect",
+				"hint", "set --user if etcd requires authentication, and grant that user's role read permission on "+
+					`all keys: etcdctl role grant-permission ROLE read "" --prefix`)
+		}
+		failedID, wasDenied = source.ID, isDenied
+
+		if time.Since(startedAt) > maxReferenceBackoff {
+			backoff = minReferenceBackoff
+		}
+		delay = backoff
+		backoff = min(2*backoff, maxReferenceBackoff)
+	}
+}
+
+// chooseSource returns the ID of the member to watch, or 0 if there is none. It
+// prefers the leader, which usually applies a write first, and chooses failedID
+// only if there is no alternative.
+func (r *completenessRule) chooseSource(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var chosen quorum.MemberID
+	for _, m := range sample.members {
+		if !m.isVoter || m.leadership.leaderID == 0 || !r.lineage.contains(m.id, m.epoch) {
+			continue
+		}
+		if chosen == 0 || chosen == failedID || m.id == m.leadership.leaderID && m.id != failedID {
+			chosen = m.id
+		}
+	}
+	return chosen
+}
+
+// follow watches source until the watch fails or has to be given up, and
+// returns the cause.
+func (r *completenessRule) follow(ctx context.Context, source *cluster.Member) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+
+	var position atomic.Int64
+	wg.Go(func() {
+		defer cancel(nil) // in case of a panic
+		r.checker.cfg.Guard.RunWithRecover(func() { cancel(r.receiveEvents(ctx, source, &position)) })
+	})
+
+	ticker := time.NewTicker(completenessInterval)
+	defer ticker.Stop()
+	var stall stallDetector
+	for {
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-ticker.C:
+		}
+		sample := sampleCluster(r.checker.cfg.Members.View())
+		switch {
+		case r.checker.cfg.Guard.IsPaused():
+			return errReferencePaused
+		case !r.canWatch(source):
+			// This also keeps the stream from delaying a member's shutdown.
+			return errSourceLost
+		case stall.isStalled(position.Load(), sample, time.Now()):
+			return errReferenceStalled
+		}
+	}
+}
+
+// canWatch reports whether source is responding and belongs to the lineage.
+func (r *completenessRule) canWatch(source *cluster.Member) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return source.LastProbe().Reachable && r.lineage.contains(source.ID, source.Epoch())
+}
+
+// receiveEvents creates a watch on source, and passes its events to the ring and
+// the observer until it fails. It stores the revision reached in position.
+func (r *completenessRule) receiveEvents(ctx context.Context, source *cluster.Member, position *atomic.Int64) error {
+	watch, err := source.Watch(ctx)
+	if err != nil {
+		return err
+	}
+	advanceTo := func(revision int64) {
+		position.Store(max(position.Load(), revision))
+		r.metrics.revision.Set(float64(position.Load()))
+	}
+	advanceTo(watch.CreatedRevision)
+	r.metrics.isUp.Set(1)
+	defer r.metrics.isUp.Set(0)
+
+	for {
+		events, err := watch.Next()
+		if err != nil {
+			return err
+		}
+		if len(events) == 0 {
+			continue
+		}
+		if !r.addEvents(source.ID, watch.Epoch, events, time.Now()) {
+			return errSourceLost
+		}
+		r.checker.cfg.ReferenceObserver.ObserveReferenceEvents(source.ID, events)
+		advanceTo(events[len(events)-1].GetKv().GetModRevision())
+	}
+}
+
+// addEvents adds events to the ring. It returns false, and adds nothing, if the
+// process that sent them is not in the lineage.
+func (r *completenessRule) addEvents(id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.lineage.contains(id, epoch) {
+		return false
+	}
+	r.ring.add(events, now)
+	return true
+}
+
+// A stallDetector notices a watch that stays open but does not keep up, for
+// example because its member hangs or has dropped events.
+type stallDetector struct {
+	// target is the revision that a majority had reached at targetSetAt.
+	target      int64
+	targetSetAt time.Time
+}
+
+// isStalled reports whether a watch that has reached position has been behind
+// the same target for longer than referenceStallTimeout.
+func (d *stallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
+	if position < d.target {
+		return now.Sub(d.targetSetAt) > referenceStallTimeout
+	}
+	d.target, d.targetSetAt = 0, now
+	for _, m := range sample.members {
+		if sample.hasMajority(func(other memberSample) bool { return other.revision >= m.revision }) {
+			d.target = max(d.target, m.revision)
+		}
+	}
+	return false
+}

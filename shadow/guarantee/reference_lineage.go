@@ -1,0 +1,144 @@
+package guarantee
+
+import (
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// A lineage is a set of etcd processes that are known to share one history, so
+// that a revision identifies the same write on all of them. A restore keeps the
+// cluster and member IDs but reuses revisions, so a process is identified by
+// its connection epoch.
+//
+// A lineage lasts as long as its processes include a majority of the voters,
+// because a restored cluster needs a majority of new processes.
+type lineage struct {
+	processes map[quorum.MemberID]lineageProcess
+	// startedAt is the time by which its first processes had all been connected.
+	startedAt time.Time
+}
+
+// A lineageProcess identifies the process of one member in a lineage.
+type lineageProcess struct {
+	epoch       uint64
+	connectedAt time.Time
+}
+
+// A leadership identifies a leader's term in office.
+type leadership struct {
+	leaderID quorum.MemberID
+	term     uint64
+}
+
+// A memberSample is the state of a connected member at one time.
+type memberSample struct {
+	id      quorum.MemberID
+	epoch   uint64
+	isVoter bool
+
+	// The remaining fields are zero unless the member responded to the last
+	// probe, and has returned a status in this epoch.
+	connectedAt, probedAt time.Time
+	leadership            leadership
+	revision              int64
+}
+
+// A clusterSample is the state of the cluster at one time.
+type clusterSample struct {
+	view      *cluster.View
+	members   []memberSample
+	numVoters int // includes the voters that are not connected
+}
+
+// sampleCluster returns the cached state of the members. It does no I/O.
+func sampleCluster(view *cluster.View) clusterSample {
+	sample := clusterSample{view: view}
+	for _, listed := range view.MemberList() {
+		if !listed.GetIsLearner() {
+			sample.numVoters++
+		}
+	}
+	for _, m := range view.Members {
+		s := memberSample{id: m.ID, epoch: m.Epoch(), isVoter: !m.IsLearner}
+		probe, age := m.LastProbe(), m.ConnectedFor()
+		connectedAt := time.Now().Add(-age)
+		if age > 0 && probe.Status != nil && probe.RequestedAt.After(connectedAt) {
+			s.connectedAt, s.probedAt = connectedAt, probe.RequestedAt
+			s.leadership = leadership{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
+			s.revision = probe.Status.GetHeader().GetRevision()
+		}
+		if s.epoch != 0 && s.epoch == m.Epoch() {
+			sample.members = append(sample.members, s)
+		}
+	}
+	return sample
+}
+
+// hasMajority reports whether a majority of the voters satisfies f.
+func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
+	n := 0
+	for _, m := range s.members {
+		if m.isVoter && f(m) {
+			n++
+		}
+	}
+	return quorum.IsMajority(n, s.numVoters)
+}
+
+// isServedByMember reports whether the span came directly from a member of this
+// cluster. An intermediary can mix the responses of several processes.
+func (s clusterSample) isServedByMember(span *watchSpan) bool {
+	m := s.view.MemberAt(span.endpoint)
+	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
+}
+
+// contains reports whether the process with the given epoch is in the lineage.
+func (l *lineage) contains(id quorum.MemberID, epoch uint64) bool {
+	return epoch != 0 && l.processes[id].epoch == epoch
+}
+
+// update removes the processes that are no longer connected, and adds those
+// that follow the same leader as a majority that is already in the lineage. If
+// too few processes remain, it starts a new lineage and returns false.
+func (l *lineage) update(sample clusterSample) (isContinuous bool) {
+	isKnown := func(m memberSample) bool { return l.contains(m.id, m.epoch) }
+	isContinuous = sample.hasMajority(isKnown)
+
+	next := map[quorum.MemberID]lineageProcess{}
+	for _, m := range sample.members {
+		isVouchedFor := m.leadership.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
+			return other.leadership == m.leadership && (isKnown(other) || !isContinuous)
+		})
+		switch {
+		case isContinuous && isKnown(m):
+			next[m.id] = l.processes[m.id]
+		case isVouchedFor:
+			next[m.id] = lineageProcess{epoch: m.epoch, connectedAt: m.connectedAt}
+			if !isContinuous && m.connectedAt.After(l.startedAt) {
+				l.startedAt = m.connectedAt
+			}
+		}
+	}
+	l.processes = next
+	return isContinuous
+}
+
+// includesStream reports whether a client's stream to a member, which was
+// opened at startedAt, is served by a process of the lineage. An older stream
+// can still deliver buffered responses of a process from before a restore.
+func (l *lineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
+	process, found := l.processes[id]
+	return found && (startedAt.After(process.connectedAt) || startedAt.After(l.startedAt))
+}
+
+// isConfirmedAfter reports whether the given member and a majority of the
+// voters have responded, as processes of the lineage, to a probe that was sent
+// after t. Until then, their connections may have ended unnoticed.
+func (l *lineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
+	hasResponded := func(m memberSample) bool { return l.contains(m.id, m.epoch) && m.probedAt.After(t) }
+	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
+	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)
+}

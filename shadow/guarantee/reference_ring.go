@@ -1,0 +1,99 @@
+package guarantee
+
+import (
+	"slices"
+	"sort"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+const (
+	// maxRingBytes limits the memory of the events that are kept for comparison.
+	maxRingBytes = 32 << 20
+	// ringEntryOverhead covers a ringEntry, the spare capacity of the slice that
+	// holds it, and the rounding of its key's allocation.
+	ringEntryOverhead = 128
+)
+
+// A ringEntry is an event that the reference watch has received.
+type ringEntry struct {
+	watchEvent
+	key        string
+	receivedAt time.Time
+}
+
+// An eventRing holds the latest events of the reference watch, without their
+// values. It is not safe for concurrent use.
+//
+// etcd creates a revision only if a key changes. The ring therefore covers a
+// revision exactly if it holds an event for it, and needs no separate record of
+// the gaps that interruptions and etcd's own bugs leave.
+type eventRing struct {
+	maxBytes int
+
+	entries  []ringEntry // ordered by revision
+	numBytes int
+	// latestRevision is the highest revision that was added, or 0.
+	latestRevision int64
+}
+
+// add appends the events of one response, and evicts the oldest revisions to
+// stay within r.maxBytes. It ignores revisions that are not above all earlier
+// ones, which a lagging member or etcd issue 15271 can deliver.
+func (r *eventRing) add(events []*mvccpb.Event, now time.Time) {
+	for len(events) > 0 {
+		revision := events[0].GetKv().GetModRevision()
+		n := 1
+		for n < len(events) && events[n].GetKv().GetModRevision() == revision {
+			n++
+		}
+		if revision > r.latestRevision {
+			r.addRevision(revision, events[:n], now)
+		}
+		events = events[n:]
+	}
+}
+
+// addRevision appends the last event of each key. A transaction can change a
+// key twice, and a compaction at its revision legitimately removes the earlier
+// change.
+func (r *eventRing) addRevision(revision int64, events []*mvccpb.Event, now time.Time) {
+	r.latestRevision = revision
+	seen := map[string]bool{}
+	for _, event := range slices.Backward(events) {
+		key := string(event.GetKv().GetKey())
+		if seen[key] {
+			continue
+		}
+		seen[key] = true
+		id := watchEvent{
+			revision: revision,
+			keyHash:  hashKey(event.GetKv().GetKey()),
+			isDelete: event.GetType() == mvccpb.Event_DELETE,
+		}
+		r.entries = append(r.entries, ringEntry{watchEvent: id, key: key, receivedAt: now})
+		r.numBytes += ringEntryOverhead + len(key)
+	}
+
+	for r.numBytes > r.maxBytes {
+		oldest := r.between(0, r.entries[0].revision)
+		for _, entry := range oldest {
+			r.numBytes -= ringEntryOverhead + len(entry.key)
+		}
+		clear(oldest)
+		r.entries = r.entries[len(oldest):]
+	}
+}
+
+// between returns the entries with revisions in (from, to]. They are valid
+// until r is modified.
+func (r *eventRing) between(from, to int64) []ringEntry {
+	firstAbove := func(revision int64) int {
+		return sort.Search(len(r.entries), func(i int) bool { return r.entries[i].revision > revision })
+	}
+	return r.entries[firstAbove(from):firstAbove(max(from, to))]
+}
+
+// discard removes all entries.
+func (r *eventRing) discard() { *r = eventRing{maxBytes: r.maxBytes} }
