@@ -238,6 +238,7 @@ reference: ## Generate docs/reference from the code.
 	$(GO) test ./cmd/parallax/command -count=1 -run='^TestReferenceDocsAreUpToDate$$' -update
 	$(GO) test ./internal/server -count=1 -run='^TestMetricsReference_IsUpToDate$$' -update
 	$(GO) test ./internal/report -count=1 -run=TestReferenceDocIsUpToDate -update
+	$(GO) test ./internal/etcdbugs -count=1 -run='^TestGeneratedDocs_AreUpToDate$$' -update
 
 .PHONY: pictures
 pictures: ## Take the status page screenshots in docs/images. Needs Chromium.

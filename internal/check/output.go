@@ -10,6 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -61,6 +62,7 @@ func (r *reportBuilder) finish() {
 		r.SnapshotCheck.UnconfirmedDifferences = r.unconfirmed.differences()
 	}
 	r.Summary = r.summarize()
+	etcdbugs.AddToReport(r.Report)
 }
 
 // revisionOffsetOf returns the revision of a member minus that of the majority,
@@ -268,6 +270,13 @@ func (r *reportBuilder) formatText(verbose bool) string {
 	if verbose && r.Scan.BytesRead > 0 {
 		duration := time.Duration(r.Scan.DurationSeconds * float64(time.Second)).Round(time.Millisecond)
 		details = append(details, fmt.Sprintf("The check read %s in %s.", cli.FormatSize(r.Scan.BytesRead), duration))
+	}
+	if verbose && r.KnownBugs != nil {
+		if len(details) > 0 {
+			details = append(details, "")
+		}
+		title := "Known bugs in etcd " + etcdbugs.Versions(r.Report) + " (listed by version, not found by this check):"
+		details = slices.Concat(details, etcdbugs.Describe(r.Report, title, r.KnownBugs.Bugs), r.KnownBugs.Caveats)
 	}
 
 	// Writing to a strings.Builder never fails.

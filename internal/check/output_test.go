@@ -157,3 +157,21 @@ func TestFinish_CountsAllDivergentKeysDespiteLimit(t *testing.T) {
 		}
 	}
 }
+
+func TestFormatText_ListsKnownBugsOnlyIfVerbose(t *testing.T) {
+	res := buildReport(0)
+	for i := range res.Members {
+		res.Members[i].Version = "3.6.16"
+	}
+	res.finish()
+
+	if text := res.formatText(false); strings.Contains(text, "bug") {
+		t.Errorf("the plain report mentions bugs:\n%s", text)
+	}
+	text := res.formatText(true)
+	lines := strings.Split(strings.TrimSpace(text), "\n")
+	if !strings.Contains(text, "/18667 (fixed in 3.7.0)") || !strings.Contains(text, "/22376 (no known fix)") ||
+		!strings.HasPrefix(lines[len(lines)-1], "CONSISTENT") {
+		t.Errorf("the verbose report does not list the known bugs before the verdict:\n%s", text)
+	}
+}

@@ -11,9 +11,6 @@ type Diagnosis struct {
 	// Evidence lists the observations that point to the cause, as sentences. It
 	// does not repeat the differences.
 	Evidence List[string] `json:"evidence"`
-	// KnownBugs lists the known etcd bugs that affect the members' versions and
-	// can make members diverge.
-	KnownBugs List[KnownBug] `json:"known_bugs"`
 	// Members holds the raft and database state of each member that responded.
 	Members List[MemberDetails] `json:"members"`
 	// NextSteps lists recommended actions in words. It is empty if there is a
@@ -47,21 +44,6 @@ const (
 	// CauseRestore means that the members started from different data.
 	CauseRestore Cause = "restore"
 )
-
-// A KnownBug is an etcd bug that can make members diverge.
-type KnownBug struct {
-	// Issue is the issue number in github.com/etcd-io/etcd.
-	Issue int `json:"issue"`
-	// Description explains what triggers the bug and what it does.
-	Description string `json:"description"`
-	// UpgradeTo names the etcd versions that fix the bug.
-	UpgradeTo string `json:"upgrade_to"`
-	// MemberIDs lists the members that run an affected version.
-	MemberIDs List[string] `json:"member_ids"`
-	// MatchesSymptoms is true if the bug can cause the kind of divergence that was
-	// found. That does not prove that it did.
-	MatchesSymptoms bool `json:"matches_symptoms"`
-}
 
 // MemberDetails holds the raft and database state of one member.
 type MemberDetails struct {

@@ -81,6 +81,9 @@ type Report struct {
 	// Monitoring describes the state of a running "parallax serve". Only status
 	// reports have it.
 	Monitoring *Monitoring `json:"monitoring,omitempty"`
+	// KnownBugs describes the known etcd bugs that affect the members' versions.
+	// Only commands that compare live members once report it.
+	KnownBugs *KnownBugs `json:"known_bugs,omitempty"`
 	// Diagnosis is the analysis and repair plan of "parallax diagnose".
 	Diagnosis *Diagnosis `json:"diagnosis,omitempty"`
 	// Bundle describes the directory that "parallax collect" has written.

@@ -53,7 +53,7 @@ func TestRunbook_ExplainsEveryCauseAndAlert(t *testing.T) {
 		string(diagnosis.CauseReplication),
 		string(diagnosis.CauseMembership),
 		string(diagnosis.CauseLease),
-		string(diagnosis.CauseAuth),
+		"auth",
 		string(diagnosis.CauseMemberLost),
 		string(diagnosis.CauseAlarm),
 		string(diagnosis.CauseRestore),
@@ -181,7 +181,7 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 	}
 
 	apply, _ := findSection("apply")
-	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "Issue 18667 ") ||
+	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "Issue 18667: ") ||
 		!strings.Contains(text, "\n\n"+apply.title+"\n") {
 		t.Errorf("18667: %v\n%.300s", err, text)
 	}

@@ -108,7 +108,7 @@ func (f *checkFlags) addTo(cmd *cobra.Command, system etcdclient.System) {
 		"maximum amount of data to read from each member per second; 0 means no limit")
 	addOutputFlag(cmd, &f.OutputFormat, "output format", "text", "json")
 	flags.BoolVarP(&f.Verbose, "verbose", "v", false,
-		"list all differences, and show what each member or snapshot stores")
+		"list all differences, what each member or snapshot stores, and the known bugs of the members' etcd versions")
 	flags.IntVar(&f.MaxListed, "limit", check.DefaultMaxListed,
 		"maximum number of divergent keys to list with --verbose or -o json; 0 means no limit")
 	f.RedactionFlags.AddFlags(flags)

@@ -60,7 +60,7 @@ Exit codes:
 			"and requires the root role if authentication is enabled")
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&o.Verbose, "verbose", "v", false,
-		"also show each member's raft state, more differences, and all known bugs of the members' etcd versions")
+		"also show each member's raft state, more differences, and a description of each known etcd bug")
 	o.AddFlags(cmd.Flags(), system)
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

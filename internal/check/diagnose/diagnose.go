@@ -32,8 +32,9 @@ type Options struct {
 	RequestHashes bool
 	// OutputFormat is "text" or "json".
 	OutputFormat string
-	// Verbose adds raft details, all listed differences and all known bugs to the
-	// text output, and prints each phase of the observation on a line of its own.
+	// Verbose adds raft details, all listed differences and descriptions of all
+	// known bugs to the text output, and prints each phase of the observation on a
+	// line of its own.
 	Verbose bool
 }
 

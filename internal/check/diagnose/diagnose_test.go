@@ -280,3 +280,17 @@ func TestDiagnose_RepeatsKeepFlagInNextCommand(t *testing.T) {
 		t.Error(out)
 	}
 }
+
+func TestFormatReport_KnownBugsTakeOneLineNextToPlan(t *testing.T) {
+	countLines := func(version string) int {
+		obs := exampleObservations(false)
+		for i := range obs.Members {
+			obs.Members[i].Version = version
+		}
+		result := diagnosis.NewResult(obs, time.Time{}, time.Second)
+		return strings.Count(formatReport(result.Report(), "Repair plan", report.TextOptions{}), "\n")
+	}
+	if old, current := countLines("3.5.0"), countLines("3.7.3"); old != current {
+		t.Errorf("the report has %d lines for etcd 3.5.0, and %d for etcd 3.7.3", old, current)
+	}
+}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
@@ -52,13 +53,15 @@ func deferTransferCaveat(r *report.Report) {
 // formatReport formats r for a terminal. planText, which must already be escaped,
 // is inserted unchanged before the verdict.
 func formatReport(r *report.Report, planText string, opts report.TextOptions) string {
-	sections := [][]string{causeLines(r), bulleted("Evidence:", r.Diagnosis.Evidence), knownBugLines(r, true)}
-	if planText != "" && !opts.Verbose {
+	sections := [][]string{causeLines(r), bulleted("Evidence:", r.Diagnosis.Evidence)}
+	switch {
+	case opts.Verbose:
+		sections = append(sections, knownBugLines(r, true), raftTable(r))
+	case planText != "":
 		// The plan needs the room, and upgrading has to wait until after the repair.
-		sections[0], sections[2] = append(sections[0], knownBugSummary(r)...), nil
-	}
-	if opts.Verbose {
-		sections = append(sections, knownBugLines(r, false), raftTable(r))
+		sections[0] = append(sections[0], knownBugSummary(r)...)
+	default:
+		sections = append(sections, knownBugLines(r, false))
 	}
 	for _, lines := range append(sections, hashTable(r)) {
 		if len(lines) > 0 && len(opts.Details) > 0 {
@@ -136,47 +139,43 @@ func causeLines(r *report.Report) []string {
 	return lines
 }
 
-// knownBugSummary names the known bugs that match the symptoms in one line, or
-// returns nil if there are none.
+// knownBugSummary names the known bugs and their fixed versions in one line, or
+// returns nil if there are none. Bugs that do not match the symptoms are only
+// counted if there are many.
 func knownBugSummary(r *report.Report) []string {
-	var issues []string
-	for _, bug := range r.Diagnosis.KnownBugs {
-		if bug.MatchesSymptoms {
-			issues = append(issues, fmt.Sprint("#", bug.Issue))
-		}
+	const maxOthers = 3
+	matching, others := etcdbugs.Partition(r)
+	var sentences []string
+	if len(matching) > 0 {
+		sentences = append(sentences, "Known etcd bugs that could explain this: "+etcdbugs.Summarize(matching)+".")
 	}
-	if issues == nil {
+	if len(others) > maxOthers {
+		sentences = append(sentences, fmt.Sprintf("Use --verbose to list %d other known etcd bugs.", len(others)))
+	} else if len(others) > 0 {
+		sentences = append(sentences, "Other known etcd bugs: "+etcdbugs.Summarize(others)+".")
+	}
+	if sentences == nil {
 		return nil
 	}
-	return []string{"Known etcd bugs that could explain this: " + strings.Join(issues, ", ") +
-		" (use --verbose to see which version fixes them)."}
+	return []string{strings.Join(sentences, " ")}
 }
 
-// knownBugLines lists either the known bugs that match the symptoms, or the
-// remaining ones.
-func knownBugLines(r *report.Report, matching bool) []string {
-	var items []string
-	for _, bug := range r.Diagnosis.KnownBugs {
-		if bug.MatchesSymptoms != matching {
-			continue
-		}
-		affected := "all members"
-		if len(bug.MemberIDs) < len(r.Members) {
-			affected = report.JoinWords(r.MemberNames(bug.MemberIDs))
-		}
-		var versions []string
-		for _, m := range r.Members {
-			if slices.Contains(bug.MemberIDs, m.ID) && !slices.Contains(versions, m.Version) {
-				versions = append(versions, m.Version)
-			}
-		}
-		items = append(items, fmt.Sprintf("https://github.com/etcd-io/etcd/issues/%d: %s Upgrade %s from %s to %s.",
-			bug.Issue, bug.Description, affected, report.JoinWords(versions), bug.UpgradeTo))
+// knownBugLines describes the known bugs that match the symptoms, followed by the
+// remaining ones, which share one line unless verbose is set.
+func knownBugLines(r *report.Report, verbose bool) []string {
+	if r.KnownBugs == nil {
+		return nil
 	}
-	if matching {
-		return bulleted("Known etcd bugs that could explain this (repair the data before you upgrade):", items)
+	matching, others := etcdbugs.Partition(r)
+	lines := etcdbugs.Describe(r, "Known etcd bugs that could explain this (repair the data before you upgrade):",
+		matching)
+	title := "Known bugs in etcd " + etcdbugs.Versions(r) + " that do not match any finding:"
+	if verbose {
+		lines = append(lines, etcdbugs.Describe(r, title, others)...)
+	} else if len(others) > 0 {
+		lines = append(lines, title+" "+etcdbugs.Summarize(others)+".")
 	}
-	return bulleted("Known etcd bugs that affect this version, but do not match any finding:", items)
+	return append(lines, r.KnownBugs.Caveats...)
 }
 
 // raftTable lists the raft and database state of each member that responded.

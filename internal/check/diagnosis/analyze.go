@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -30,9 +31,6 @@ const (
 	CauseMembership Cause = "membership"
 	// CauseLease means that a lease exists on only some members.
 	CauseLease Cause = "lease"
-	// CauseAuth means that users or roles differ. Only known issues have this
-	// cause, because a diagnosis does not compare users or roles.
-	CauseAuth Cause = "auth"
 	// CauseMemberLost means that a member disconnected while it served a read.
 	CauseMemberLost Cause = "member-lost"
 	// CauseAlarm means that etcd has raised a CORRUPT alarm, but no divergence
@@ -111,7 +109,7 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		if !confirmed {
 			continue
 		}
-		if cause == CauseStorage && o.isAffectedBy(issueDivergentTxn) {
+		if cause == CauseStorage && o.hasDivergentTxnBug() {
 			summary = storageOrTxnSummary
 		}
 
@@ -428,4 +426,13 @@ func formatMemberList(members []monitor.MemberInfo) string {
 	}
 	slices.Sort(entries)
 	return strings.Join(entries, ", ")
+}
+
+// hasDivergentTxnBug reports whether any member runs a version in which only the
+// member that serves a transaction can reject it (etcd #18667).
+func (o *Observations) hasDivergentTxnBug() bool {
+	const issue = 18667
+	return slices.ContainsFunc(etcdbugs.All(), func(bug etcdbugs.Bug) bool {
+		return bug.Issue == issue && slices.ContainsFunc(o.Members, func(m Member) bool { return bug.Affects(m.Version) })
+	})
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/docs"
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -144,7 +145,7 @@ var analyzeTests = []struct {
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{3},
 		wantType:      report.RevisionOffset,
-		wantIssues:    []int{12535, 13766, 14685, 17780, 18667, 18799},
+		wantIssues:    []int{12535, 13514, 13766, 13922, 14009, 14685, 17780, 18667},
 	},
 	{
 		name:    "etcd 14685: the leader applied entries twice",
@@ -155,7 +156,7 @@ var analyzeTests = []struct {
 		wantVerdict:   verify.Divergent,
 		wantCause:     CauseApply,
 		wantDivergent: memberIDs{1},
-		wantIssues:    []int{14571, 14685, 17780, 18667, 18799},
+		wantIssues:    []int{14009, 14571, 14685, 17780, 18667, 18799},
 	},
 	{
 		name:    "each member was restored from a different snapshot",
@@ -232,7 +233,7 @@ var analyzeTests = []struct {
 		},
 		wantVerdict: verify.Divergent,
 		wantCause:   CauseApply,
-		wantIssues:  []int{17780, 18667, 18799},
+		wantIssues:  []int{14009, 17780, 18667, 18799},
 	},
 	{
 		name:    "etcd 11651: voters are unknown before 3.5",
@@ -246,7 +247,7 @@ var analyzeTests = []struct {
 		},
 		wantVerdict: verify.Divergent,
 		wantCause:   CauseApply,
-		wantIssues:  []int{11651, 12535, 17780, 18667},
+		wantIssues:  []int{11651, 12535, 14009, 17780, 18667},
 	},
 	{
 		name:    "etcd 11651 with equal revisions but different keys",
@@ -264,7 +265,7 @@ var analyzeTests = []struct {
 		wantCause:     CauseStorage,
 		wantDivergent: memberIDs{3},
 		wantType:      report.MissingKey,
-		wantIssues:    []int{11651, 12535, 17780, 18667},
+		wantIssues:    []int{11651, 12535, 14009, 17780, 18667, 20271},
 	},
 	{
 		name:    "etcd 12535: one member lost a lease",
@@ -544,6 +545,7 @@ var analyzeTests = []struct {
 		version:      "3.7.3",
 		modify:       func(obs *Observations) { obs.KeyScan.Interruptions = []string{"m2 was lost"} },
 		wantVerdict:  verify.Inconclusive,
+		wantIssues:   []int{22376},
 		wantCause:    CauseMemberLost,
 		wantEvidence: "m2",
 		wantNextStep: "parallax runbook member-lost",
@@ -655,11 +657,10 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 				t.Errorf("next steps = %q, want a step that contains %q", got.NextSteps, tc.wantNextStep)
 			}
 
+			matching, _ := etcdbugs.Partition(r)
 			var matchingIssues []int
-			for _, issue := range findKnownIssues(obs.Members, got) {
-				if issue.MatchesSymptoms {
-					matchingIssues = append(matchingIssues, issue.Number)
-				}
+			for _, bug := range matching {
+				matchingIssues = append(matchingIssues, bug.Issue)
 			}
 			if !slices.Equal(matchingIssues, tc.wantIssues) {
 				t.Errorf("issues that match the symptoms = %v, want %v", matchingIssues, tc.wantIssues)
@@ -712,6 +713,19 @@ func TestAnalyze_HandlesEveryRule(t *testing.T) {
 		}
 		if !strings.Contains(docs.Runbook, `<a id="`+info.RunbookSection+`">`) {
 			t.Errorf("docs/runbook.md has no section %q for %s", info.RunbookSection, info.Rule)
+		}
+	}
+}
+
+func TestAnalyze_DoesNotBlameStorageAloneOnVersionWithTxnBug(t *testing.T) {
+	for version, want := range map[string]bool{"3.5.35": true, "3.6.16": true, "3.7.3": false} {
+		c := Analyze(Observations{
+			Members:     []Member{{ID: 1, Version: version}, {ID: 2, Version: version}},
+			Divergences: []Divergence{{Rule: verify.RuleKey, Groups: make([]Group, 2)}},
+			Commands:    SuggestedCommands{RunbookVariables: func([]string, string) string { return "" }},
+		})
+		if got := c.Explanation == storageOrTxnSummary; got != want || c.Cause != CauseStorage {
+			t.Errorf("etcd %s: got the cause %q: %s", version, c.Cause, c.Explanation)
 		}
 	}
 }

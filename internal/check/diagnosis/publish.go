@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -40,12 +41,6 @@ func (res *Result) Report() *report.Report {
 	for _, d := range obs.Divergences {
 		obs.addDifference(r, d)
 	}
-	for _, issue := range res.KnownIssues {
-		r.Diagnosis.KnownBugs = append(r.Diagnosis.KnownBugs, report.KnownBug{
-			Issue: issue.Number, Description: issue.Description, UpgradeTo: issue.UpgradeTo,
-			MemberIDs: FormatIDs(issue.AffectedMembers), MatchesSymptoms: issue.MatchesSymptoms,
-		})
-	}
 
 	for _, alarm := range slices.Sorted(maps.Keys(obs.Alarms)) {
 		// etcd 3.5 raises the CORRUPT alarm for member ID 0, which is no member.
@@ -60,6 +55,7 @@ func (res *Result) Report() *report.Report {
 	if c.Verdict == verify.Inconclusive && obs.ranOutOfTime(c) {
 		r.NextCommand = obs.Commands.Check
 	}
+	etcdbugs.AddToReport(r)
 	return r
 }
 

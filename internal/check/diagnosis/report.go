@@ -13,23 +13,19 @@ import (
 
 // A Result is the complete outcome of one diagnosis.
 type Result struct {
-	StartedAt  time.Time
-	Duration   time.Duration
-	Conclusion Conclusion
-	// KnownIssues lists the etcd bugs that affect the members' versions.
-	KnownIssues  []KnownIssue
+	StartedAt    time.Time
+	Duration     time.Duration
+	Conclusion   Conclusion
 	Observations Observations
 }
 
 // NewResult analyzes obs, and returns the result of a diagnosis with the given
 // start time and duration.
 func NewResult(obs Observations, startedAt time.Time, duration time.Duration) Result {
-	conclusion := Analyze(obs)
 	return Result{
 		StartedAt:    startedAt.UTC(),
 		Duration:     duration,
-		Conclusion:   conclusion,
-		KnownIssues:  findKnownIssues(obs.Members, conclusion),
+		Conclusion:   Analyze(obs),
 		Observations: obs,
 	}
 }

@@ -1,0 +1,135 @@
+// Package etcdbugs holds the table of known correctness bugs in released
+// versions of etcd, and reports which of them affect the members of a cluster.
+//
+// The page docs/reference/etcd-bugs.md is generated from the table.
+package etcdbugs
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// The rules that can detect a bug. The first four compare the members with each
+// other, and the others check an API guarantee.
+const (
+	ruleKey               = "key"
+	ruleRevision          = "revision"
+	ruleLease             = "lease"
+	ruleMembership        = "membership"
+	ruleDurability        = "durability"
+	ruleWatchOrder        = "watch_order"
+	ruleWatchCompleteness = "watch_completeness"
+	ruleLinearizableRead  = "linearizable_read"
+)
+
+// A Bug is a defect of the etcd server that leaves incorrect state or returns an
+// incorrect response.
+type Bug struct {
+	// Issue is the number of an issue or pull request in
+	// github.com/etcd-io/etcd. One issue can describe several bugs.
+	Issue int
+	// Description explains what triggers the bug and what it does.
+	Description string
+	// IntroducedIn lists the first affected release of each release branch, in
+	// ascending order. A branch that is not listed is affected from its start,
+	// unless it is older than all listed ones. If the list is empty, the origin
+	// is unknown and every release before the fix is assumed to be affected.
+	IntroducedIn []string
+	// FixedIn lists the first fixed release of each release branch, in ascending
+	// order. A branch that is newer than all listed ones has inherited the fix,
+	// and any other branch never received it. It is empty if there is no fix.
+	FixedIn []string
+	// Detection is whether Parallax detects the bug. It is "shown" exactly if
+	// e2e/trackrecord has a test case for the issue.
+	Detection report.Detection
+	// Rules lists the rules that detect the bug.
+	Rules []string
+	// Causes lists the diagnoses that the bug can lead to.
+	Causes []report.Cause
+	// Note documents versions that do not follow from etcd's changelogs alone.
+	Note string
+}
+
+// Affects reports whether the given etcd version has the bug. It returns false
+// if the version cannot be parsed. A pre-release is assumed to have the bugs
+// that its release introduced, but not the fixes.
+func (b *Bug) Affects(etcdVersion string) bool {
+	v, ok := parseVersion(etcdVersion)
+	return ok && b.isIntroducedBy(v) && !b.isFixedBy(v)
+}
+
+func (b *Bug) isIntroducedBy(v version) bool {
+	if first, ok := releaseOnBranch(b.IntroducedIn, v); ok {
+		return v.patch >= first.patch
+	}
+	return len(b.IntroducedIn) == 0 || v.isOnNewerBranchThan(b.IntroducedIn[0])
+}
+
+func (b *Bug) isFixedBy(v version) bool {
+	if fix, ok := releaseOnBranch(b.FixedIn, v); ok {
+		return v.patch > fix.patch || v.patch == fix.patch && !v.isPrerelease
+	}
+	return len(b.FixedIn) > 0 && v.isOnNewerBranchThan(b.FixedIn[len(b.FixedIn)-1])
+}
+
+// firstFixFor returns the oldest fixed release that an affected version can be
+// upgraded to, or "" if there is none. The release is on a newer branch if the
+// branch of the version never received the fix.
+func (b *Bug) firstFixFor(etcdVersion string) string {
+	v, _ := parseVersion(etcdVersion)
+	for _, fix := range b.FixedIn {
+		if !v.isOnNewerBranchThan(fix) {
+			return fix
+		}
+	}
+	return ""
+}
+
+// canExplain reports whether the bug can lead to the diagnosis in r.
+func (b *Bug) canExplain(r *report.Report) bool {
+	if r.Diagnosis == nil {
+		return false
+	}
+	cause := r.Diagnosis.Cause
+	if r.Status != report.StatusDivergent && cause != report.CauseMemberLost {
+		return false
+	}
+	// Incorrectly applied entries look like storage corruption once the members'
+	// revisions are equal again, which can happen with etcd #11651.
+	return slices.Contains(b.Causes, cause) ||
+		cause == report.CauseStorage && slices.Contains(b.Causes, report.CauseApply)
+}
+
+// A version is a parsed version of etcd 3 or later.
+type version struct {
+	major, minor, patch int
+	isPrerelease        bool
+}
+
+var prereleasePattern = regexp.MustCompile(`^[0-9.]+-(alpha|beta|rc|pre)`)
+
+// parseVersion parses MAJOR.MINOR.PATCH. It ignores any suffix that does not
+// mark a pre-release, because distributions append their own build numbers.
+func parseVersion(s string) (version, bool) {
+	v := version{isPrerelease: prereleasePattern.MatchString(s)}
+	_, err := fmt.Sscanf(s, "%d.%d.%d", &v.major, &v.minor, &v.patch)
+	return v, err == nil && v.major >= 3
+}
+
+func (v version) isOnNewerBranchThan(release string) bool {
+	other, _ := parseVersion(release)
+	return v.major > other.major || v.major == other.major && v.minor > other.minor
+}
+
+// releaseOnBranch returns the release that is on the same branch as v.
+func releaseOnBranch(releases []string, v version) (version, bool) {
+	for _, release := range releases {
+		if other, _ := parseVersion(release); other.major == v.major && other.minor == v.minor {
+			return other, true
+		}
+	}
+	return version{}, false
+}

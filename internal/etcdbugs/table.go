@@ -1,0 +1,304 @@
+package etcdbugs
+
+import "github.com/etcd-parallax/parallax/internal/report"
+
+// newestBranch is the newest release branch of etcd that the table covers.
+const newestBranch = "3.7.0"
+
+// All returns the known bugs, ordered by issue number. The versions come from
+// etcd's changelogs, unless the Note of a bug names another source.
+//
+// After changing the table, run "make reference", which also updates the counts
+// in the README.
+func All() []Bug {
+	return []Bug{{
+		Issue: 11613,
+		Description: "If a member is killed during defragmentation, deleted users, leases and members can reappear" +
+			" on it.",
+		FixedIn:   []string{"3.2.29", "3.3.19", "3.4.4"},
+		Detection: report.DetectionShown,
+		Rules:     []string{ruleLease, ruleMembership},
+		Causes:    []report.Cause{report.CauseLease, report.CauseMembership},
+	}, {
+		Issue: 11651,
+		Description: "After a restart, a member's auth revision can be ahead of the others, so it rejects writes " +
+			"that they apply.",
+		FixedIn:   []string{"3.3.21", "3.4.8"},
+		Detection: report.DetectionShown,
+		Rules:     []string{ruleKey, ruleRevision},
+		Causes:    []report.Cause{report.CauseApply},
+	}, {
+		Issue: 11689,
+		Description: "During an upgrade to 3.3 with authentication enabled, the keys of an expired lease can " +
+			"remain on the upgraded members.",
+		IntroducedIn: []string{"3.2.0"},
+		FixedIn:      []string{"3.2.31"},
+		Detection:    report.DetectionShown,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseLease, report.CauseApply},
+	}, {
+		Issue:       12535,
+		Description: "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
+		FixedIn:     []string{"3.4.20", "3.5.3"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleLease, ruleKey, ruleRevision},
+		Causes:      []report.Cause{report.CauseLease, report.CauseApply},
+		Note:        "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+	}, {
+		Issue:        13196,
+		Description:  "Removed members can reappear in the member list, and then cannot be removed again.",
+		IntroducedIn: []string{"3.5.0"},
+		FixedIn:      []string{"3.5.1"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleMembership},
+		Causes:       []report.Cause{report.CauseMembership},
+	}, {
+		Issue: 13508,
+		Description: "A leader change resets the remaining time of a lease even if lease checkpoints are enabled. " +
+			"The fix takes effect only if checkpoints are also persisted.",
+		FixedIn:   []string{"3.4.20", "3.5.2"},
+		Detection: report.DetectionUndetected,
+	}, {
+		Issue:        13514,
+		Description:  "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
+		IntroducedIn: []string{"3.5.0"},
+		FixedIn:      []string{"3.5.3"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+		Note:         "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+	}, {
+		Issue: 13766,
+		Description: "If a member is killed under load, it can skip raft log entries, which leaves its revision " +
+			"lower than the others.",
+		IntroducedIn: []string{"3.5.0"},
+		FixedIn:      []string{"3.5.3"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+	}, {
+		Issue: 13922,
+		Description: "After a member installs a raft snapshot, it can record an outdated applied index, which " +
+			"makes its next restart unsafe.",
+		IntroducedIn: []string{"3.5.0"},
+		FixedIn:      []string{"3.5.3"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+	}, {
+		Issue: 13932,
+		Description: "A renewal that arrives while a lease is still being granted can report that the lease does " +
+			"not exist.",
+		FixedIn:   []string{"3.4.20", "3.5.3"},
+		Detection: report.DetectionUndetected,
+	}, {
+		Issue: 14009,
+		Description: "After a crash, --force-new-cluster can discard log entries that the member has already " +
+			"applied, so members that join later have different data.",
+		FixedIn:   []string{"3.5.22", "3.6.1"},
+		Detection: report.DetectionShown,
+		Rules:     []string{ruleKey, ruleRevision},
+		Causes:    []report.Cause{report.CauseApply},
+		Note: "The fix is attributed from its commit, because the changelog does not name this issue. The " +
+			"bug was reported for 3.5; 3.4 discards entries in the same way.",
+	}, {
+		Issue: 14355,
+		Description: "A member does not load its users' permissions when it restarts, and then rejects writes from" +
+			" every user except root.",
+		IntroducedIn: []string{"3.4.20"},
+		FixedIn:      []string{"3.4.21"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+		Note:         "No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.",
+	}, {
+		Issue: 14370,
+		Description: "A cluster with one member can acknowledge a write before it is on disk, and lose it in a " +
+			"crash.",
+		FixedIn:   []string{"3.4.21", "3.5.5"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleDurability},
+	}, {
+		Issue: 14571,
+		Description: "A member does not reload its users' permissions after it installs a raft snapshot, so it can" +
+			" reject writes that the others apply.",
+		IntroducedIn: []string{"3.4.20", "3.5.5"},
+		FixedIn:      []string{"3.4.22", "3.5.6"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+	}, {
+		Issue: 14685,
+		Description: "If a member is killed during defragmentation, it can apply raft log entries twice, which " +
+			"leaves its revision higher than the others.",
+		IntroducedIn: []string{"3.5.0"},
+		FixedIn:      []string{"3.5.6"},
+		Detection:    report.DetectionShown,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+	}, {
+		Issue:        15220,
+		Description:  "A requested progress notification can overtake events that the watch has not received yet.",
+		IntroducedIn: []string{"3.3.14"},
+		FixedIn:      []string{"3.4.25", "3.5.8"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleWatchOrder},
+		Note:         "Progress requests were added in 3.3.14.",
+	}, {
+		Issue: 15247,
+		Description: "A former leader that was blocked on its disk can revoke leases that clients are still " +
+			"renewing.",
+		FixedIn:   []string{"3.4.31", "3.5.13"},
+		Detection: report.DetectionUndetected,
+	}, {
+		Issue:       15271,
+		Description: "After a member installs a raft snapshot, its watches can deliver old events again.",
+		FixedIn:     []string{"3.4.25", "3.5.8"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleWatchOrder},
+	}, {
+		Issue: 17158,
+		Description: "Deleted metadata, such as a user or a role, can remain readable until the next database " +
+			"commit.",
+		FixedIn:   []string{"3.4.30", "3.5.12"},
+		Detection: report.DetectionUndetected,
+		Note:      "The changelog does not list the fix in 3.4.30, but that release contains the commit.",
+	}, {
+		Issue:        17507,
+		Description:  "A progress request can remain unanswered until the watch receives an event.",
+		IntroducedIn: []string{"3.4.25", "3.5.8"},
+		FixedIn:      []string{"3.4.31", "3.5.13"},
+		Detection:    report.DetectionUndetected,
+	}, {
+		Issue:       17529,
+		Description: "A slow watch that falls behind a compaction can skip events instead of being canceled.",
+		FixedIn:     []string{"3.4.31", "3.5.13"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleWatchCompleteness},
+	}, {
+		Issue:       17780,
+		Description: "If a member is killed during compaction, it can restart with a lower revision.",
+		FixedIn:     []string{"3.4.32", "3.5.14"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleKey, ruleRevision},
+		Causes:      []report.Cause{report.CauseApply},
+	}, {
+		Issue: 18089,
+		Description: "If the store is compacted at the revision of a deletion, a watch from that revision misses " +
+			"the delete event.",
+		FixedIn:   []string{"3.4.34", "3.5.16"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleWatchCompleteness},
+	}, {
+		Issue: 18667,
+		Description: "If a write transaction also reads at a compacted or future revision, the member that serves " +
+			"it rejects the transaction, but the other members apply it.",
+		FixedIn:   []string{"3.7.0"},
+		Detection: report.DetectionShown,
+		Rules:     []string{ruleKey, ruleRevision},
+		Causes:    []report.Cause{report.CauseApply},
+	}, {
+		Issue: 18799,
+		Description: "If an operation in a write transaction fails, a member can persist the earlier operations " +
+			"before it exits.",
+		IntroducedIn: []string{"3.5.5"},
+		FixedIn:      []string{"3.5.17"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleKey, ruleRevision},
+		Causes:       []report.Cause{report.CauseApply},
+		Note:         "The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.",
+	}, {
+		Issue: 19179,
+		Description: "If a member is killed while it compacts at the revision of a deletion, a watch from that " +
+			"revision can miss the delete event.",
+		FixedIn:   []string{"3.4.36", "3.5.18"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleWatchCompleteness},
+	}, {
+		Issue: 19557,
+		Description: "Promoted members can turn back into learners during the upgrade to 3.6. Upgrade to 3.5.26 or" +
+			" later first.",
+		IntroducedIn: []string{"3.5.1"},
+		FixedIn:      []string{"3.5.20"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleMembership},
+		Causes:       []report.Cause{report.CauseMembership},
+		Note:         "3.5.24 contains a further fix for promotions that an earlier version did not persist.",
+	}, {
+		Issue: 20221,
+		Description: "A watch that starts at a future revision can receive a progress notification for an earlier " +
+			"revision.",
+		FixedIn:   []string{"3.4.38", "3.5.22", "3.6.2"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleWatchOrder},
+	}, {
+		Issue: 20221,
+		Description: "After a member installs a raft snapshot, a watch that starts at a future revision can " +
+			"receive earlier events.",
+		FixedIn:   []string{"3.4.38", "3.5.22", "3.6.2"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleWatchOrder},
+	}, {
+		Issue: 20271,
+		Description: "Defragmenting a member while it installs a raft snapshot can corrupt its database, which " +
+			"usually makes it panic.",
+		FixedIn:   []string{"3.4.38", "3.5.23", "3.6.5"},
+		Detection: report.DetectionInferred,
+		Rules:     []string{ruleKey},
+		Causes:    []report.Cause{report.CauseStorage},
+	}, {
+		Issue:        20418,
+		Description:  "A leader whose process was paused can serve a stale value to a linearizable read.",
+		IntroducedIn: []string{"3.4.20", "3.5.0"},
+		FixedIn:      []string{"3.4.42", "3.5.28", "3.6.9"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleLinearizableRead},
+	}, {
+		Issue:       20590,
+		Description: "A renewal can succeed for a lease that has just been revoked.",
+		FixedIn:     []string{"3.4.38", "3.5.23", "3.6.5"},
+		Detection:   report.DetectionUndetected,
+	}, {
+		Issue:       20693,
+		Description: "A watch from revision -1 can make the watches of other clients miss events.",
+		FixedIn:     []string{"3.4.38", "3.5.24", "3.6.6"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleWatchCompleteness},
+		Note:        "The changelogs do not list the fix, but these releases contain the commit.",
+	}, {
+		Issue:        20967,
+		Description:  "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",
+		IntroducedIn: []string{"3.4.0"},
+		FixedIn:      []string{"3.5.26"},
+		Detection:    report.DetectionInferred,
+		Rules:        []string{ruleMembership},
+		Causes:       []report.Cause{report.CauseMembership},
+	}, {
+		Issue:       21375,
+		Description: "A linearizable read that coincides with a leader change can return a stale value.",
+		FixedIn:     []string{"3.4.42", "3.5.28", "3.6.9"},
+		Detection:   report.DetectionInferred,
+		Rules:       []string{ruleLinearizableRead},
+	}, {
+		Issue:        21694,
+		Description:  "Updating the peer URLs of a learner also promotes it to a voter.",
+		IntroducedIn: []string{"3.4.0"},
+		FixedIn:      []string{"3.5.31", "3.6.12"},
+		Detection:    report.DetectionUndetected,
+		Note:         "The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.",
+	}, {
+		Issue:        22209,
+		Description:  "A range request with keys_only omits the lease of each key.",
+		IntroducedIn: []string{"3.7.0"},
+		Detection:    report.DetectionUndetected,
+	}, {
+		Issue: 22376,
+		Description: "If a transaction deletes and recreates a key and the store is compacted at that revision, " +
+			"the value is lost, and any member that reads the key exits.",
+		IntroducedIn: []string{"3.4.34", "3.5.16", "3.6.0"},
+		Detection:    report.DetectionUndetected,
+		Causes:       []report.Cause{report.CauseMemberLost},
+		Note: "The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not " +
+			"been reproduced.",
+	}}
+}

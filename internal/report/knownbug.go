@@ -1,0 +1,47 @@
+package report
+
+// KnownBugs is the result of looking up the members' versions in the table of
+// known etcd bugs. It does not affect the status of a report.
+type KnownBugs struct {
+	// Bugs lists the bugs that affect the version of at least one member.
+	Bugs List[KnownBug] `json:"bugs"`
+	// Caveats has a sentence for each reason why the list can be incomplete or
+	// inaccurate, such as a member whose version is unknown.
+	Caveats List[string] `json:"caveats"`
+}
+
+// A KnownBug is a correctness bug of etcd that affects the version of a member.
+// It does not imply that the bug has been triggered.
+type KnownBug struct {
+	// Issue is the number of an issue or pull request in github.com/etcd-io/etcd.
+	// Several bugs can have the same number.
+	Issue int `json:"issue"`
+	// Description explains what triggers the bug and what it does.
+	Description string `json:"description"`
+	// FixedIn lists the oldest fixed release that each affected member can be
+	// upgraded to, without duplicates. It is empty if no fix is known.
+	FixedIn List[string] `json:"fixed_in"`
+	// MemberIDs lists the members that run an affected version.
+	MemberIDs List[string] `json:"member_ids"`
+	// Detection is whether Parallax detects the effects of the bug.
+	Detection Detection `json:"detection"`
+	// Rules lists the rules that detect the bug.
+	Rules List[string] `json:"rules"`
+	// MatchesSymptoms is true if the bug can cause the kind of failure that was
+	// diagnosed. That does not prove that it did. It is always false in a report
+	// without a diagnosis.
+	MatchesSymptoms bool `json:"matches_symptoms"`
+}
+
+// A Detection describes whether Parallax detects the effects of an etcd bug.
+type Detection string
+
+const (
+	// DetectionShown means that a test reproduces the bug, and Parallax detects it.
+	DetectionShown Detection = "shown"
+	// DetectionInferred means that detection follows from the rules, but no test
+	// reproduces the bug.
+	DetectionInferred Detection = "inferred"
+	// DetectionUndetected means that no rule detects the bug.
+	DetectionUndetected Detection = "undetected"
+)
