@@ -1,7 +1,9 @@
 package guarantee
 
 import (
+	"cmp"
 	"container/list"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -325,8 +327,8 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		case s.events.hasOverflowed:
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
 			w.spanEnd = max(w.spanEnd, r.lastRevision)
-		case v.reason != "" && v.reason != ReasonEarlyProgressNotification:
-			// The events of a span must be in order.
+		case !slices.IsSortedFunc(s.events.events, compareRevisions):
+			// This violates watch_order, and cannot be described by a span.
 			w.spanEnd = max(w.spanEnd, w.position.delivered)
 		default:
 			s.submitSpan(w, r.lastRevision, s.events.events)
@@ -336,6 +338,8 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		s.events.reset()
 	}
 }
+
+func compareRevisions(a, b watchEvent) int { return cmp.Compare(a.revision, b.revision) }
 
 func (s *watchStream) handleStreamWideProgress(revision int64) {
 	s.notificationCount++
