@@ -36,29 +36,42 @@ const (
 	messageKindCount
 )
 
-// These are the protobuf tags that the scanner interprets. Like any protobuf
-// decoder, it skips a field that has a known number but another wire type.
+// These are the tags of the length-delimited fields that the scanner reads.
+// Like any protobuf decoder, it skips a field that has a known number but
+// another wire type.
 const (
-	varintType = uint64(protowire.VarintType)
-	bytesType  = uint64(protowire.BytesType)
-
-	responseHeaderTag   = 1<<3 | bytesType
-	responseWatchIDTag  = 2<<3 | varintType
-	responseCreatedTag  = 3<<3 | varintType
-	responseCanceledTag = 4<<3 | varintType
-	responseFragmentTag = 7<<3 | varintType
-	responseEventTag    = 11<<3 | bytesType
-
-	headerClusterIDTag = 1<<3 | varintType
-	headerMemberIDTag  = 2<<3 | varintType
-	headerRevisionTag  = 3<<3 | varintType
-
-	eventTypeTag     = 1<<3 | varintType
-	eventKeyValueTag = 2<<3 | bytesType
-
-	keyValueKeyTag         = 1<<3 | bytesType
-	keyValueModRevisionTag = 3<<3 | varintType
+	responseHeaderTag = 1<<3 | uint64(protowire.BytesType)
+	responseEventTag  = 11<<3 | uint64(protowire.BytesType)
+	eventKeyValueTag  = 2<<3 | uint64(protowire.BytesType)
+	keyValueKeyTag    = 1<<3 | uint64(protowire.BytesType)
 )
+
+// These are the indexes of the varint fields in watchScanner.varints.
+const (
+	ignoredVarint = iota
+	watchIDVarint
+	createdVarint
+	canceledVarint
+	fragmentVarint
+	clusterIDVarint
+	memberIDVarint
+	revisionVarint
+	eventTypeVarint
+	modRevisionVarint
+	varintCount
+)
+
+// varintIndexes maps a message and a field number to one of these indexes.
+var varintIndexes = [messageKindCount][8]uint8{
+	inResponse: {2: watchIDVarint, 3: createdVarint, 4: canceledVarint, 7: fragmentVarint},
+	inHeader:   {1: clusterIDVarint, 2: memberIDVarint, 3: revisionVarint},
+	inEvent:    {1: eventTypeVarint},
+	inKeyValue: {3: modRevisionVarint},
+}
+
+// unusualTagBits are the bits of a tag's first byte that are set if the tag is
+// longer than that, or if its wire type is neither varint nor length-delimited.
+const unusualTagBits = 0x80 | (7 &^ uint64(protowire.BytesType))
 
 // maxFieldPrefixSize is the maximum size of a tag and the varint that follows
 // it, which is either the field's value or its length.
@@ -92,100 +105,101 @@ type watchScanner struct {
 	partialPrefix     [maxFieldPrefixSize]byte
 	partialPrefixSize int
 
-	// These fields describe the current event. key holds at most
-	// maxScannedKeySize bytes, and keySize is the size of the whole key.
-	key         []byte
-	keySize     int
-	modRevision int64
-	isDelete    bool
+	// varints holds the varint fields of the response and of its current event.
+	varints [varintCount]uint64
+	// key holds at most maxScannedKeySize bytes of the current event's key, and
+	// keySize is the size of the whole key.
+	key     []byte
+	keySize int
 }
 
 // scan consumes the next part of a message of the given size. It returns false
 // if the message is malformed, after which the scanner must not be used.
 func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 	if s.offset == 0 {
-		s.response = watchResponse{}
+		s.response, s.varints = watchResponse{}, [varintCount]uint64{}
 		s.ends[inResponse] = size
 	}
-	for len(data) > 0 {
-		var n int
-		if s.remaining > 0 {
-			n = s.consumeContents(data)
-		} else {
-			n = s.consumePrefix(data)
-		}
-		if n < 0 {
+	// Complete a divided prefix one byte at a time, so that nothing which follows
+	// it is copied.
+	for ; s.partialPrefixSize > 0 && len(data) > 0; data = data[1:] {
+		prefix := append(s.partialPrefix[:s.partialPrefixSize], data[0])
+		s.partialPrefixSize = 0
+		if !s.consumeFields(prefix) {
 			return false
 		}
-		data = data[n:]
-		for s.kind != inResponse && s.offset == s.ends[s.kind] {
-			s.closeMessage()
-		}
+	}
+	if s.remaining > 0 {
+		data = s.consumeContents(data)
+		s.closeMessages()
+	}
+	if !s.consumeFields(data) {
+		return false
 	}
 	if !isLast {
 		return true
 	}
+
+	r, v := &s.response, &s.varints
+	r.clusterID, r.memberID, r.revision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
+	r.watchID = int64(v[watchIDVarint])
+	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
 	isComplete := s.offset == size && s.partialPrefixSize == 0
 	s.offset = 0
 	return isComplete
 }
 
-// consumeContents consumes the part of the current key or skipped field that is
-// in data, and returns its size.
-func (s *watchScanner) consumeContents(data []byte) int {
-	n := min(len(data), s.remaining)
-	if s.isInKey {
-		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
-	}
-	s.remaining -= n
-	s.offset += n
-	return n
-}
+// consumeFields consumes data, which starts with a field and may end anywhere.
+// It returns false if a field is malformed.
+func (s *watchScanner) consumeFields(data []byte) bool {
+	for len(data) > 0 {
+		// Nearly every field has a one-byte tag and is a varint or length-delimited.
+		// Handling those here avoids a call for each of them.
+		tag, value, n := uint64(data[0]), uint64(0), 0
+		if len(data) > 1 && tag >= 1<<3 && tag&unusualTagBits == 0 {
+			value, n = uint64(data[1]), 1
+			if value >= 0x80 {
+				value, n = protowire.ConsumeVarint(data[1:])
+			}
+			n++
+		}
+		if n <= 0 {
+			tag, value, n = parseFieldPrefix(data)
+			if n <= 0 {
+				s.partialPrefixSize = copy(s.partialPrefix[:], data)
+				return n == 0 && len(data) < maxFieldPrefixSize
+			}
+		}
 
-// consumePrefix consumes the prefix of the next field, or as much of it as is
-// in data. It returns the number of bytes consumed, or -1 if the field is
-// malformed.
-func (s *watchScanner) consumePrefix(data []byte) int {
-	buffered := s.partialPrefixSize
-	if buffered > 0 {
-		data = s.partialPrefix[:buffered+copy(s.partialPrefix[buffered:], data)]
-		s.partialPrefixSize = 0
+		data = data[n:]
+		s.offset += n
+		available := s.ends[s.kind] - s.offset
+		switch {
+		case available < 0:
+			return false
+		case protowire.Type(tag&7) == protowire.VarintType:
+			if number := tag >> 3; number < uint64(len(varintIndexes[0])) {
+				s.varints[varintIndexes[s.kind][number]] = value
+			}
+		case value > uint64(available):
+			return false
+		default:
+			data = s.openField(tag, int(value), data)
+		}
+		if s.offset == s.ends[s.kind] {
+			s.closeMessages()
+		}
 	}
-	tag, value, n := parseFieldPrefix(data)
-	switch {
-	case n < 0 || (n == 0 && len(data) >= maxFieldPrefixSize):
-		return -1
-	case n == 0:
-		s.partialPrefixSize = copy(s.partialPrefix[:], data)
-		return len(data) - buffered
-	}
-
-	s.offset += n
-	available := s.ends[s.kind] - s.offset
-	switch {
-	case available < 0:
-		return -1
-	case tag&7 == varintType:
-		s.setVarint(tag, value)
-	case value > uint64(available):
-		return -1
-	default:
-		s.openField(tag, int(value))
-	}
-	return n - buffered
+	return true
 }
 
 // parseFieldPrefix parses a tag, and returns it with the value of a varint
 // field or the length of any other field. n is the number of bytes parsed, 0 if
 // data is too short, and negative if it is malformed.
 func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
-	// Most fields have a one-byte tag and a one-byte value or length.
-	tag, n = uint64(data[0]), 1
-	if tag >= 0x80 {
-		tag, n = binary.Uvarint(data)
-		if n <= 0 {
-			return 0, 0, n
-		}
+	tag, n = binary.Uvarint(data)
+	if n <= 0 {
+		return 0, 0, n
 	}
 	if number := tag >> 3; number == 0 || number > uint64(protowire.MaxValidNumber) {
 		return 0, 0, -1
@@ -207,48 +221,16 @@ func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
 	}
 }
 
-// setVarint records a varint field of the innermost open message.
-func (s *watchScanner) setVarint(tag, value uint64) {
-	switch s.kind {
-	case inResponse:
-		switch tag {
-		case responseWatchIDTag:
-			s.response.watchID = int64(value)
-		case responseCreatedTag:
-			s.response.isCreated = value != 0
-		case responseCanceledTag:
-			s.response.isCanceled = value != 0
-		case responseFragmentTag:
-			s.response.isFragment = value != 0
-		}
-	case inHeader:
-		switch tag {
-		case headerClusterIDTag:
-			s.response.clusterID = value
-		case headerMemberIDTag:
-			s.response.memberID = value
-		case headerRevisionTag:
-			s.response.revision = int64(value)
-		}
-	case inEvent:
-		if tag == eventTypeTag {
-			s.isDelete = int32(value) != 0
-		}
-	default:
-		if tag == keyValueModRevisionTag {
-			s.modRevision = int64(value)
-		}
-	}
-}
-
-// openField starts a field of the given size that is not a varint.
-func (s *watchScanner) openField(tag uint64, size int) {
+// openField starts a field of the given size that is not a varint. data follows
+// the field's prefix, and the part of it that is not consumed is returned.
+func (s *watchScanner) openField(tag uint64, size int, data []byte) []byte {
 	switch {
 	case s.kind == inResponse && tag == responseHeaderTag:
 		s.kind = inHeader
 	case s.kind == inResponse && tag == responseEventTag:
 		s.kind = inEvent
-		s.key, s.keySize, s.modRevision, s.isDelete = s.key[:0], 0, 0, false
+		s.key, s.keySize = s.key[:0], 0
+		s.varints[eventTypeVarint], s.varints[modRevisionVarint] = 0, 0
 	case s.kind == inEvent && tag == eventKeyValueTag:
 		s.kind = inKeyValue
 	default:
@@ -257,40 +239,57 @@ func (s *watchScanner) openField(tag uint64, size int) {
 		if s.isInKey {
 			s.key, s.keySize = s.key[:0], size
 		}
-		return
+		return s.consumeContents(data)
 	}
 	s.ends[s.kind] = s.offset + size
+	return data
 }
 
-// closeMessage ends the innermost open message.
-func (s *watchScanner) closeMessage() {
-	switch s.kind {
-	case inKeyValue:
-		s.kind = inEvent
-	case inEvent:
-		s.kind = inResponse
-		s.addEvent()
-	default:
-		s.kind = inResponse
+// consumeContents consumes the part of the current key or skipped field that is
+// in data, and returns the rest of data.
+func (s *watchScanner) consumeContents(data []byte) []byte {
+	n := min(len(data), s.remaining)
+	if s.isInKey {
+		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
+	}
+	s.remaining -= n
+	s.offset += n
+	return data[n:]
+}
+
+// closeMessages closes the nested messages that end at the current offset.
+func (s *watchScanner) closeMessages() {
+	for s.kind != inResponse && s.offset == s.ends[s.kind] {
+		switch s.kind {
+		case inKeyValue:
+			s.kind = inEvent
+		case inEvent:
+			s.kind = inResponse
+			s.addEvent()
+		default:
+			s.kind = inResponse
+		}
 	}
 }
 
 // addEvent adds the current event to the summary.
 func (s *watchScanner) addEvent() {
+	revision := int64(s.varints[modRevisionVarint])
 	if s.events != nil {
-		s.events.add(watchEvent{s.modRevision, hashKeyPrefix(s.key, s.keySize), s.isDelete})
+		isDelete := int32(s.varints[eventTypeVarint]) != 0
+		s.events.add(watchEvent{revision, hashKeyPrefix(s.key, s.keySize), isDelete})
 	}
 	r := &s.response
-	if r.eventCount > 0 && s.modRevision < r.lastRevision && r.decreasedFrom == 0 {
-		r.decreasedFrom, r.decreasedTo = r.lastRevision, s.modRevision
+	if r.eventCount > 0 && revision < r.lastRevision && r.decreasedFrom == 0 {
+		r.decreasedFrom, r.decreasedTo = r.lastRevision, revision
 	}
-	if r.eventCount == 0 || s.modRevision < r.lowestRevision {
-		r.lowestRevision = s.modRevision
+	if r.eventCount == 0 || revision < r.lowestRevision {
+		r.lowestRevision = revision
 		s.lowestKey, s.key = s.key, s.lowestKey
 		if s.keySize > maxScannedKeySize {
 			s.lowestKey = s.lowestKey[:0]
 		}
 	}
-	r.lastRevision = s.modRevision
+	r.lastRevision = revision
 	r.eventCount++
 }

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -71,6 +72,9 @@ type watchStream struct {
 	startedAt time.Time // zero unless spans are produced
 	budget    streamBudget
 	isStopped bool
+	// checks counts the observations for watch_order. Using it directly avoids a
+	// map lookup for each response.
+	checks prometheus.Counter
 
 	// request holds the parts of an incomplete request.
 	request []byte
@@ -111,6 +115,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 		return nil
 	}
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
+	s.checks = c.metrics.checks[WatchOrder]
 	s.events.budget = &s.budget
 	if c.watches.spans != nil {
 		s.startedAt = time.Now()
@@ -314,7 +319,7 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 	if w := s.activate(r.watchID); w != nil {
 		var v orderViolation
 		w.position, v = w.position.afterEvents(r)
-		s.checker.recordChecked(WatchOrder, r.eventCount)
+		s.checks.Add(float64(r.eventCount))
 		if v.reason != "" {
 			var key []byte
 			if v.revision == r.lowestRevision && len(s.scanner.lowestKey) > 0 {
@@ -369,7 +374,7 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 	var v orderViolation
 	w.position, v = w.position.afterProgress(revision, mayBeEarly)
-	s.checker.recordChecked(WatchOrder, 1)
+	s.checks.Inc()
 	if v.reason != "" {
 		s.report(v, nil)
 	}
