@@ -208,41 +208,54 @@ func (m *watchModel) sendData(resp *pb.WatchResponse) {
 	m.sent = append(m.sent, resp)
 }
 
-// FuzzWatchStream_CorrectMember verifies that a correct member causes no
-// violation other than an early progress notification, and that every span
-// lists exactly the events that the history has for it.
-func FuzzWatchStream_CorrectMember(f *testing.F) {
-	for seed := range byte(200) {
-		input := make([]byte, 600)
-		_, _ = rand.NewChaCha8([32]byte{seed}).Read(input)
-		f.Add(input)
-	}
-	f.Fuzz(func(t *testing.T, input []byte) {
-		m := &watchModel{
-			fixture:   newWatchFixture(t),
-			input:     input[:min(len(input), 4<<10)],
-			history:   make([][]*mvccpb.Event, 2),
-			watchers:  map[int64]*modelWatcher{},
-			announced: map[int64]bool{},
-			held:      map[int64][]*pb.WatchResponse{},
-		}
-		for len(m.input) > 0 {
-			m.step()
-		}
-		m.fixture.end()
+// randomModelInput returns a reproducible input for a watchModel.
+func randomModelInput(seed byte) []byte {
+	input := make([]byte, 600)
+	_, _ = rand.NewChaCha8([32]byte{seed}).Read(input)
+	return input
+}
 
-		for _, event := range m.fixture.checker.LatestEvents() {
-			if event.Reason != ReasonEarlyProgressNotification {
-				t.Errorf("got violation %+v", event.Violation)
-			}
+func TestWatchStream_AcceptsCorrectMember(t *testing.T) {
+	for seed := range byte(255) {
+		runWatchModel(t, randomModelInput(seed))
+	}
+}
+
+func FuzzWatchStream_CorrectMember(f *testing.F) {
+	for seed := range byte(4) {
+		f.Add(randomModelInput(seed))
+	}
+	f.Fuzz(runWatchModel)
+}
+
+// runWatchModel verifies that a correct member causes no violation other than
+// an early progress notification, and that every span lists exactly the events
+// that the history has for it.
+func runWatchModel(t *testing.T, input []byte) {
+	m := &watchModel{
+		fixture:   newWatchFixture(t),
+		input:     input[:min(len(input), 4<<10)],
+		history:   make([][]*mvccpb.Event, 2),
+		watchers:  map[int64]*modelWatcher{},
+		announced: map[int64]bool{},
+		held:      map[int64][]*pb.WatchResponse{},
+	}
+	for len(m.input) > 0 {
+		m.step()
+	}
+	m.fixture.end()
+
+	for _, event := range m.fixture.checker.LatestEvents() {
+		if event.Reason != ReasonEarlyProgressNotification {
+			t.Errorf("got violation %+v", event.Violation)
 		}
-		for _, span := range m.fixture.spans {
-			want := summarizeResponse(&pb.WatchResponse{Events: m.eventsBetween(span.selector, span.from, span.to)})
-			if !slices.Equal(span.events, want.events) {
-				t.Errorf("got events %v in (%d, %d], want %v", span.events, span.from, span.to, want.events)
-			}
+	}
+	for _, span := range m.fixture.spans {
+		want := summarizeResponse(&pb.WatchResponse{Events: m.eventsBetween(span.selector, span.from, span.to)})
+		if !slices.Equal(span.events, want.events) {
+			t.Errorf("got events %v in (%d, %d], want %v", span.events, span.from, span.to, want.events)
 		}
-	})
+	}
 }
 
 // FuzzWatchStream_ArbitraryMessages verifies that no sequence of messages causes
