@@ -1,12 +1,15 @@
 package tap
 
 import (
+	"bytes"
 	"io"
 	"net"
 	"strings"
 	"testing"
 
 	"golang.org/x/net/http2"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 // A discardingObserver retains nothing, so that benchmarks measure only the
@@ -18,6 +21,14 @@ func (o discardingObserver) ResponseCaptureOptions(string, []byte) CaptureOption
 	return CaptureOptions{MaxBytes: o.responseLimit}
 }
 func (o discardingObserver) Observe(Call) {}
+
+// A discardingInspector inspects every message, and does nothing with it.
+type discardingInspector struct{}
+
+func (i discardingInspector) StartCall(string, endpoint.Endpoint) CallInspector { return i }
+func (discardingInspector) RequestData([]byte, int, bool) bool                  { return true }
+func (discardingInspector) ResponseData([]byte, int, bool) bool                 { return true }
+func (discardingInspector) End(bool)                                            {}
 
 // unaryCallChunks returns the traffic of n unary calls with responses of the
 // given size. They share one connection, as the calls of a real client do, so
@@ -35,13 +46,13 @@ func unaryCallChunks(firstID uint32, n int, size int) []chunk {
 
 // benchmarkFeed repeatedly feeds 1,000 calls to a new tap. One operation is one
 // call.
-func benchmarkFeed(b *testing.B, o Observer, size int) {
+func benchmarkFeed(b *testing.B, o Observer, inspector Inspector, size int) {
 	const calls = 1000
 	chunks := unaryCallChunks(1, calls, size)
 	budget := NewMemoryBudget(0)
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += calls {
-		tap := New(Config{Observer: o, Budget: budget})
+		tap := New(Config{Observer: o, Inspector: inspector, Budget: budget})
 		for _, c := range chunks {
 			tap.Feed(c.dir, c.data)
 		}
@@ -53,15 +64,39 @@ func benchmarkFeed(b *testing.B, o Observer, size int) {
 }
 
 // BenchmarkFeed_IgnoredCall measures calls that the observer does not select.
-func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, discardingObserver{0, 0}, 1024) }
+func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, discardingObserver{0, 0}, nil, 1024) }
+
+// BenchmarkFeed_InspectedCall measures calls that only the inspector selects.
+func BenchmarkFeed_InspectedCall(b *testing.B) {
+	benchmarkFeed(b, discardingObserver{0, 0}, discardingInspector{}, 1024)
+}
+
+// BenchmarkFeed_InspectedStream measures a message of 1 KiB on a long-lived
+// stream, such as a watch event, when one read returns 16 of them.
+func BenchmarkFeed_InspectedStream(b *testing.B) {
+	const messagesPerRead = 16
+	tap := New(Config{Observer: discardingObserver{}, Inspector: discardingInspector{}})
+	sc := newScript()
+	sc.openStream(1, rangeMethod)
+	sc.startResponse(1)
+	sc.feedTo(tap)
+	sc.writeData(ServerToClient, 1, false, grpcMessage(strings.Repeat("v", 1024)))
+	frames := bytes.Repeat(sc.chunks[len(sc.chunks)-1].data, messagesPerRead)
+	b.ReportAllocs()
+	for n := 0; n < b.N; n += messagesPerRead {
+		tap.Feed(ServerToClient, frames)
+	}
+}
 
 // BenchmarkFeed_RequestOnly measures calls that the observer declines after it
 // has seen the request.
-func BenchmarkFeed_RequestOnly(b *testing.B) { benchmarkFeed(b, discardingObserver{4096, 0}, 1024) }
+func BenchmarkFeed_RequestOnly(b *testing.B) {
+	benchmarkFeed(b, discardingObserver{4096, 0}, nil, 1024)
+}
 
 // BenchmarkFeed_CapturedCall measures calls that are captured completely.
 func BenchmarkFeed_CapturedCall(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{4096, 1 << 16}, 1024)
+	benchmarkFeed(b, discardingObserver{4096, 1 << 16}, nil, 1024)
 }
 
 // BenchmarkRelayWithoutTap measures the minimum cost of relaying the same call
@@ -117,7 +152,7 @@ func TestFeed_DataDoesNotAllocate(t *testing.T) {
 		"request only": discardingObserver{4096, 0},
 		"captured":     discardingObserver{4096, 1 << 20},
 	} {
-		tap := New(Config{Observer: o})
+		tap := New(Config{Observer: o, Inspector: discardingInspector{}})
 		tap.propagatePanics = true
 		sc := newScript()
 		sc.openStream(1, rangeMethod)
@@ -128,9 +163,8 @@ func TestFeed_DataDoesNotAllocate(t *testing.T) {
 		// The header of a 16 KiB frame.
 		tap.Feed(ServerToClient, []byte{0, 0x40, 0, byte(http2.FrameData), 0, 0, 0, 0, 1})
 
-		allocs := testing.AllocsPerRun(100, func() {
-			tap.Feed(ServerToClient, []byte("part of that frame"))
-		})
+		part := []byte("part of that frame")
+		allocs := testing.AllocsPerRun(100, func() { tap.Feed(ServerToClient, part) })
 		if allocs != 0 {
 			t.Errorf("%s: %v allocations per chunk of DATA", name, allocs)
 		}

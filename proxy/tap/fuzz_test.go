@@ -19,8 +19,11 @@ import (
 func (t *Tap) checkInvariants() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	numCaptures, reserved := 0, int64(0)
+	numCaptures, numInspections, reserved := 0, 0, int64(0)
 	for id, s := range t.streams {
+		if s.inspection.inspector != nil {
+			numInspections++
+		}
 		if s.capture != nil {
 			numCaptures++
 			reserved += int64(s.capture.reservedBytes)
@@ -31,6 +34,9 @@ func (t *Tap) checkInvariants() error {
 	}
 	if numCaptures != t.numCaptures {
 		return fmt.Errorf("numCaptures = %d, but %d streams are being captured", t.numCaptures, numCaptures)
+	}
+	if numInspections != t.numInspections {
+		return fmt.Errorf("numInspections = %d, but %d streams are being inspected", t.numInspections, numInspections)
 	}
 	if reserved != t.reservedBytes || reserved > MaxBytesPerConn {
 		return fmt.Errorf("reservedBytes = %d, captures hold %d, limit is %d",
@@ -85,15 +91,16 @@ func FuzzFeed(f *testing.F) {
 }
 
 // feedWithSeed feeds chunks to a tap whose capture options and memory budget
-// are derived from seed. It returns the observer's summary and the tap's
-// failure reason.
+// are derived from seed. It returns the summaries of the observer and the
+// inspector, and the tap's failure reason.
 func feedWithSeed(t *testing.T, chunks []chunk, seed uint64) ([]string, FailureReason) {
 	budget := NewMemoryBudget([]int64{0, 3000, 100000}[seed/4%3])
 	obs := &recordingObserver{options: func(_ string, request []byte) CaptureOptions {
 		n := uint64(len(request)) + seed
 		return CaptureOptions{MaxBytes: []int{1 << 30, 10, 3000, 0}[n%4], PerMessage: n%5 == 0}
 	}}
-	tap := New(Config{Observer: obs, Budget: budget,
+	inspector := &recordingInspector{maxMessages: int(seed % 7)}
+	tap := New(Config{Observer: obs, Inspector: inspector, Budget: budget,
 		OnSkip: func(reason string) { obs.skipped = append(obs.skipped, reason) }})
 	tap.propagatePanics = true
 
@@ -117,7 +124,10 @@ func feedWithSeed(t *testing.T, chunks []chunk, seed uint64) ([]string, FailureR
 	if used := budget.UsedBytes(); used != 0 {
 		t.Fatalf("%d bytes reserved after Close", used)
 	}
-	return obs.summary(), failure
+	if slices.ContainsFunc(inspector.calls, func(c *recordedCall) bool { return !c.hasEnded }) {
+		t.Fatalf("an inspection has not ended after Close: %q", inspector.summary())
+	}
+	return append(obs.summary(), inspector.summary()...), failure
 }
 
 // FuzzHeaderBlock checks that a headerDecoder agrees with a plain HPACK
@@ -171,8 +181,9 @@ func FuzzHeaderBlock(f *testing.F) {
 	})
 }
 
-// FuzzMessages checks that, for any response DATA, the tap captures the same
-// messages as splitMessages, which sees all the data together.
+// FuzzMessages checks that, for any response DATA, the tap captures and
+// inspects the same messages as splitMessages, which sees all the data
+// together.
 func FuzzMessages(f *testing.F) {
 	f.Add(append(grpcMessage("one"), grpcMessage("two")...), uint16(4), uint8(3))
 	f.Add(append(grpcMessage(string(bytes.Repeat([]byte("v"), 1000))), grpcMessage("")...), uint16(999), uint8(100))
@@ -182,7 +193,8 @@ func FuzzMessages(f *testing.F) {
 		obs := &recordingObserver{options: func(string, []byte) CaptureOptions {
 			return CaptureOptions{MaxBytes: 1 + int(maxBytes)}
 		}}
-		tap := obs.newTap()
+		tap, inspector := obs.newTap(), new(recordingInspector)
+		tap.cfg.Inspector = inspector
 		sc := newScript()
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.startResponse(1)
@@ -193,6 +205,15 @@ func FuzzMessages(f *testing.F) {
 		sc.feedTo(tap)
 		if err := tap.checkInvariants(); err != nil {
 			t.Fatal(err)
+		}
+
+		all, _, reason := splitMessages(b, len(b))
+		call := inspector.calls[0]
+		isEqual := slices.EqualFunc(all, call.messages[ServerToClient], func(a []byte, b string) bool {
+			return string(a) == b
+		})
+		if !call.hasEnded || call.wasInterrupted != (reason != "") || reason == "" && !isEqual {
+			t.Fatalf("%q, want the responses %q or the problem %q", inspector.summary(), all, reason)
 		}
 
 		want, truncated, reason := splitMessages(b, 1+int(maxBytes))

@@ -27,8 +27,8 @@ func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
 			}
 			chunks := parseRecording(b)
 			want := decodeChunks(t, chunks)
-			if len(want) < 5 {
-				t.Fatalf("decoded only %d calls, want at least 5", len(want))
+			if len(want) < 7 {
+				t.Fatalf("captured and inspected only %d calls, want at least 7", len(want))
 			}
 			rapid.Check(t, func(t *rapid.T) {
 				maxSize := rapid.SampledFrom([]int{1, 3, 20, 1000, 100000}).Draw(t, "maximum size")
@@ -42,20 +42,22 @@ func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
 	}
 }
 
-// decodeChunks feeds chunks to a new tap and returns the observer's summary.
+// decodeChunks feeds chunks to a new tap and returns the summaries of the
+// observer and the inspector.
 func decodeChunks(t rapid.TB, chunks []chunk) []string {
 	obs := &recordingObserver{options: func(method string, _ []byte) CaptureOptions {
 		perMessage := strings.Contains(method, "Duplex") || strings.Contains(method, "Watch")
 		return CaptureOptions{MaxBytes: 1000, PerMessage: perMessage}
 	}}
-	tap := obs.newTap()
+	tap, inspector := obs.newTap(), new(recordingInspector)
+	tap.cfg.Inspector = inspector
 	for _, c := range chunks {
 		tap.Feed(c.dir, c.data)
 	}
 	if reason, failed := tap.Failed(); failed {
 		t.Fatalf("tap failed with %q", reason)
 	}
-	return obs.summary()
+	return append(obs.summary(), inspector.summary()...)
 }
 
 // Randomly generated calls are decoded correctly, however the frames of their
@@ -77,7 +79,8 @@ func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 			writes = append(writes, randomDataFrames(t, sc, ServerToClient, id, false, responses...)...)
 			writes = append(writes, func() { sc.sendTrailers(id, code, "") })
 			streams = append(streams, writes)
-			want = append(want, expectedSummary(request, responses, options.MaxBytes, code))
+			want = append(want, expectedSummary(request, responses, options.MaxBytes, code),
+				inspectionSummary(rangeMethod, []string{request}, responses, "ended"))
 		}
 
 		for len(streams) > 0 {
@@ -90,9 +93,10 @@ func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 		}
 
 		obs := &recordingObserver{options: func(string, []byte) CaptureOptions { return options }}
-		tap := obs.newTap()
+		tap, inspector := obs.newTap(), new(recordingInspector)
+		tap.cfg.Inspector = inspector
 		sc.feedTo(tap)
-		got := obs.summary()
+		got := append(obs.summary(), inspector.summary()...)
 		slices.Sort(want)
 		slices.Sort(got)
 		if diff := cmp.Diff(want, got); diff != "" {

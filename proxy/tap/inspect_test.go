@@ -1,0 +1,186 @@
+package tap
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// A recordingInspector is an Inspector that reassembles the messages of every
+// call. It panics if the tap breaks the contract of CallInspector.
+type recordingInspector struct {
+	maxMessages int  // if positive, an inspection ends after that many messages
+	panicInEnd  bool // End panics after it has recorded the call
+	calls       []*recordedCall
+}
+
+type recordedCall struct {
+	inspector      *recordingInspector
+	method         string
+	messages       [2][]string // the complete messages, indexed by Direction
+	partial        [2][]byte
+	hasDeclined    bool
+	hasEnded       bool
+	wasInterrupted bool
+}
+
+func (r *recordingInspector) StartCall(method string, _ endpoint.Endpoint) CallInspector {
+	call := &recordedCall{inspector: r, method: method}
+	r.calls = append(r.calls, call)
+	return call
+}
+
+func (c *recordedCall) RequestData(data []byte, size int, isLast bool) bool {
+	return c.record(ClientToServer, data, size, isLast)
+}
+
+func (c *recordedCall) ResponseData(data []byte, size int, isLast bool) bool {
+	return c.record(ServerToClient, data, size, isLast)
+}
+
+func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool) bool {
+	if c.hasEnded || c.hasDeclined {
+		panic("data after the end of the inspection")
+	}
+	c.partial[dir] = append(c.partial[dir], data...)
+	if n := len(c.partial[dir]); n > size || isLast != (n == size) || len(data) == 0 && size > 0 {
+		panic(fmt.Sprintf("part of %d bytes ends at byte %d of %d, and isLast is %v", len(data), n, size, isLast))
+	}
+	if isLast {
+		c.messages[dir] = append(c.messages[dir], string(c.partial[dir]))
+		c.partial[dir] = nil
+		c.hasDeclined = len(c.messages[ClientToServer])+len(c.messages[ServerToClient]) == c.inspector.maxMessages
+	}
+	return !c.hasDeclined
+}
+
+func (c *recordedCall) End(wasInterrupted bool) {
+	if c.hasEnded {
+		panic("End was called twice")
+	}
+	if !wasInterrupted && !c.hasDeclined && len(c.partial[ClientToServer])+len(c.partial[ServerToClient]) > 0 {
+		panic("a partial message was not reported as an interruption")
+	}
+	c.hasEnded, c.wasInterrupted = true, wasInterrupted
+	if c.inspector.panicInEnd {
+		panic("bug in the inspector")
+	}
+}
+
+// summary returns one line for each call, in the order in which they started.
+func (r *recordingInspector) summary() (lines []string) {
+	for _, c := range r.calls {
+		state := "open"
+		if c.wasInterrupted {
+			state = "interrupted"
+		} else if c.hasEnded {
+			state = "ended"
+		}
+		lines = append(lines, inspectionSummary(c.method, c.messages[ClientToServer], c.messages[ServerToClient], state))
+	}
+	return lines
+}
+
+func inspectionSummary(method string, requests, responses []string, state string) string {
+	return fmt.Sprintf("inspected %s %q → %q %s", method, requests, responses, state)
+}
+
+func TestTap_InspectsMessages(t *testing.T) {
+	for name, tc := range map[string]struct {
+		write               func(*script) // continues a call whose first request is "a"
+		maxMessages         int
+		requests, responses []string
+		state               string
+	}{
+		"messages in both directions": {
+			write: func(sc *script) {
+				sc.writeData(ClientToServer, 1, true, slices.Concat(grpcMessage(""), grpcMessage("b")))
+				sc.sendResponse(1, "x", "", "y")
+			},
+			requests: []string{"a", "", "b"}, responses: []string{"x", "", "y"}, state: "ended",
+		},
+		"request after the end of the response": {
+			write: func(sc *script) {
+				sc.sendTrailers(1, "7", "")
+				sc.writeData(ClientToServer, 1, true, grpcMessage("b"))
+			},
+			requests: []string{"a"}, state: "ended",
+		},
+		"inspector declines": {
+			write:       func(sc *script) { sc.sendResponse(1, "x", "y") },
+			maxMessages: 2, requests: []string{"a"}, responses: []string{"x"}, state: "ended",
+		},
+		"reset between messages": {
+			write:    func(sc *script) { sc.resetStream(ClientToServer, 1) },
+			requests: []string{"a"}, state: "ended",
+		},
+		"reset within a length prefix": {
+			write: func(sc *script) {
+				sc.writeData(ServerToClient, 1, false, []byte{0, 0})
+				sc.resetStream(ServerToClient, 1)
+			},
+			requests: []string{"a"}, state: "interrupted",
+		},
+		"compressed message": {
+			write:    func(sc *script) { sc.writeData(ClientToServer, 1, false, grpcMessageWithFlag(1, "b")) },
+			requests: []string{"a"}, state: "interrupted",
+		},
+		"message of 2 GiB": {
+			write:    func(sc *script) { sc.writeData(ClientToServer, 1, false, []byte{0, 0x80, 0, 0, 0}) },
+			requests: []string{"a"}, state: "interrupted",
+		},
+		"tap fails": {
+			write:    func(sc *script) { sc.writeData(ServerToClient, 99, false, []byte{0}) },
+			requests: []string{"a"}, state: "interrupted",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			sc := newScript()
+			sc.openStream(1, rangeMethod)
+			sc.writeData(ClientToServer, 1, false, grpcMessage("a"))
+			tc.write(sc)
+			want := []string{inspectionSummary(rangeMethod, tc.requests, tc.responses, tc.state)}
+			for _, size := range []int{1, 1 << 20} {
+				inspector := &recordingInspector{maxMessages: tc.maxMessages}
+				tap := New(Config{Observer: discardingObserver{}, Inspector: inspector})
+				tap.propagatePanics = true
+				for _, c := range rechunk(sc.chunks, func() int { return size }) {
+					tap.Feed(c.dir, c.data)
+				}
+				if diff := cmp.Diff(want, inspector.summary()); diff != "" {
+					t.Errorf("in chunks of %d bytes (-want +got):\n%s", size, diff)
+				}
+			}
+		})
+	}
+}
+
+// A panic in End escapes from neither Feed nor Close, and the other inspections
+// still end.
+func TestTap_RecoversFromPanicInInspector(t *testing.T) {
+	for _, isResponseSent := range []bool{true, false} {
+		sc := newScript()
+		for _, id := range []uint32{1, 3, 5} {
+			sc.sendRequest(id, rangeMethod, "a")
+		}
+		if isResponseSent {
+			sc.sendResponse(1, "x")
+		}
+		inspector := &recordingInspector{panicInEnd: true}
+		tap := New(Config{Observer: discardingObserver{}, Inspector: inspector})
+		sc.feedTo(tap)
+		tap.Close()
+
+		if reason, _ := tap.Failed(); (reason == ReasonPanic) != isResponseSent || tap.PanicStack() == nil {
+			t.Errorf("failure reason = %q, stack = %q", reason, tap.PanicStack())
+		}
+		if got := inspector.summary(); strings.Contains(fmt.Sprint(got), "open") {
+			t.Errorf("not all inspections have ended: %q", got)
+		}
+	}
+}
