@@ -1,0 +1,275 @@
+package guarantee
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+// kvClusterID is the ID of the fake clusters of package membertest.
+const kvClusterID = 100
+
+var (
+	kvEndpoint          = endpoint.Endpoint{Address: "127.0.0.1:2379"}
+	kvRecords           = []*mvccpb.KeyValue{{Key: []byte("/registry/pods/default/a"), Value: make([]byte, 1024)}}
+	linearizableRequest = encodeKVMessage(&pb.RangeRequest{Key: kvRecords[0].Key})
+	serializableRequest = encodeKVMessage(&pb.RangeRequest{Key: kvRecords[0].Key, Serializable: true})
+)
+
+func encodeKVMessage(m proto.Message) []byte {
+	b, err := proto.Marshal(m)
+	if err != nil {
+		panic(err)
+	}
+	return b
+}
+
+// kvResponses returns the response messages of a member at the given revision.
+func kvResponses(method string, memberID quorum.MemberID, revision int64) [][]byte {
+	header := &pb.ResponseHeader{ClusterId: kvClusterID, MemberId: uint64(memberID), Revision: revision, RaftTerm: 2}
+	switch method {
+	case pb.KV_Range_FullMethodName:
+		return [][]byte{encodeKVMessage(&pb.RangeResponse{Header: header, Kvs: kvRecords})}
+	case pb.KV_RangeStream_FullMethodName:
+		return [][]byte{
+			encodeKVMessage(&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Kvs: kvRecords}}),
+			encodeKVMessage(&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{}}),
+			encodeKVMessage(&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Header: header, Kvs: kvRecords}}),
+		}
+	case pb.KV_DeleteRange_FullMethodName:
+		return [][]byte{encodeKVMessage(&pb.DeleteRangeResponse{Header: header, PrevKvs: kvRecords})}
+	case pb.KV_Txn_FullMethodName:
+		return [][]byte{encodeKVMessage(&pb.TxnResponse{Header: header, Succeeded: true})}
+	default:
+		return [][]byte{encodeKVMessage(&pb.PutResponse{Header: header})}
+	}
+}
+
+// finishKVCall passes the messages of a call to its inspector as the tap would,
+// in parts of at most partSize bytes.
+func finishKVCall(call CallInspector, partSize int, request []byte, responses [][]byte) {
+	defer call.End(false)
+	for i := range 1 + len(responses) {
+		message, isRequest := request, i == 0
+		if !isRequest {
+			message = responses[i-1]
+		}
+		for offset, isLast := 0, false; !isLast; offset += partSize {
+			part := message[offset:min(offset+partSize, len(message))]
+			isLast = offset+partSize >= len(message)
+			if isRequest && !call.RequestData(part, len(message), isLast) ||
+				!isRequest && !call.ResponseData(part, len(message), isLast) {
+				return
+			}
+		}
+	}
+}
+
+// serveKVCall makes c observe a complete call. Reads are linearizable.
+func serveKVCall(c *Checker, method string, memberID quorum.MemberID, revision int64) {
+	finishKVCall(c.StartCall(method, kvEndpoint), 1<<14, linearizableRequest, kvResponses(method, memberID, revision))
+}
+
+// newCheckerWithWatermarks returns a Checker that has seen the members 1 to 3 at
+// revision 10. Each member's epoch equals its ID.
+func newCheckerWithWatermarks() *Checker {
+	c := New(Config{Registerer: prometheus.NewRegistry()})
+	var marks []*watermark
+	for id := range quorum.MemberID(3) {
+		mark := &watermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
+		mark.raise(10)
+		marks = append(marks, mark)
+	}
+	c.reads.watermarks.Store(&marks)
+	return c
+}
+
+func takeSuspectedReads(c *Checker) (reads []suspectedRead) {
+	for range len(c.reads.suspects) {
+		reads = append(reads, <-c.reads.suspects)
+	}
+	return reads
+}
+
+func countSkippedReads(c *Checker, reason SkipReason) int {
+	return int(testutil.ToFloat64(c.metrics.skipped.WithLabelValues(string(LinearizableRead), string(reason))))
+}
+
+func TestKVCall_SuspectsReadBelowEarlierResponse(t *testing.T) {
+	reads := []string{pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName}
+	writes := []string{pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName}
+	want := []suspectedRead{{kvEndpoint, servedRevision{1, 1, 11}, servedRevision{2, 2, 10}}}
+	for _, earlier := range slices.Concat(writes, reads) {
+		for _, read := range reads {
+			for _, partSize := range []int{1, 7, maxHeaderPrefixLen - 1, maxHeaderPrefixLen, 1 << 14} {
+				c := newCheckerWithWatermarks()
+				finishKVCall(c.StartCall(earlier, kvEndpoint), partSize, linearizableRequest, kvResponses(earlier, 1, 11))
+				finishKVCall(c.StartCall(read, kvEndpoint), partSize, linearizableRequest, kvResponses(read, 2, 10))
+				if got := takeSuspectedReads(c); !slices.Equal(got, want) {
+					t.Errorf("%s, then %s, in parts of %d: suspected %+v, want %+v", earlier, read, partSize, got, want)
+				}
+			}
+		}
+	}
+}
+
+func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
+	const put, get, txn = pb.KV_Put_FullMethodName, pb.KV_Range_FullMethodName, pb.KV_Txn_FullMethodName
+	for name, run := range map[string]func(*Checker){
+		"read that is concurrent with the write": func(c *Checker) {
+			read := c.StartCall(get, kvEndpoint)
+			serveKVCall(c, put, 1, 11)
+			finishKVCall(read, 100, linearizableRequest, kvResponses(get, 2, 10))
+		},
+		"serializable read": func(c *Checker) {
+			serveKVCall(c, put, 1, 11)
+			finishKVCall(c.StartCall(get, kvEndpoint), 100, serializableRequest, kvResponses(get, 2, 10))
+		},
+		"read after a serializable read from a cache": func(c *Checker) {
+			finishKVCall(c.StartCall(get, kvEndpoint), 100, serializableRequest, kvResponses(get, 1, 500))
+			serveKVCall(c, get, 2, 10)
+		},
+		"transaction": func(c *Checker) {
+			serveKVCall(c, put, 1, 11)
+			serveKVCall(c, txn, 2, 10)
+		},
+		"read after a write to another cluster": func(c *Checker) {
+			response := encodeKVMessage(&pb.PutResponse{Header: &pb.ResponseHeader{ClusterId: 7, MemberId: 1, Revision: 99}})
+			finishKVCall(c.StartCall(put, kvEndpoint), 100, nil, [][]byte{response})
+			serveKVCall(c, get, 2, 10)
+		},
+		"read after a late response from before a restore": func(c *Checker) {
+			write := c.StartCall(put, kvEndpoint)
+			c.reads.watermarks.Store(newCheckerWithWatermarks().reads.watermarks.Load())
+			finishKVCall(write, 100, nil, kvResponses(put, 1, 500))
+			serveKVCall(c, get, 2, 10)
+		},
+		"read from a restored copy with the same IDs": func(c *Checker) { serveKVCall(c, get, 2, 4) },
+	} {
+		c := newCheckerWithWatermarks()
+		run(c)
+		if got := takeSuspectedReads(c); len(got) > 0 {
+			t.Errorf("%s: suspected %+v", name, got)
+		}
+	}
+}
+
+func TestKVCall_CountsMalformedCalls(t *testing.T) {
+	const get = pb.KV_Range_FullMethodName
+	stale := kvResponses(get, 2, 10)
+	for name, run := range map[string]func(CallInspector){
+		"unknown field":     func(call CallInspector) { finishKVCall(call, 100, []byte{15 << 3, 1}, stale) },
+		"truncated request": func(call CallInspector) { finishKVCall(call, 100, []byte{0x0a, 5}, stale) },
+		"no header":         func(call CallInspector) { finishKVCall(call, 100, linearizableRequest, [][]byte{nil}) },
+		"second request": func(call CallInspector) {
+			call.RequestData(nil, 0, true)
+			finishKVCall(call, 100, linearizableRequest, stale)
+		},
+		"response before the request": func(call CallInspector) {
+			call.ResponseData(stale[0], len(stale[0]), true)
+			call.End(false)
+		},
+	} {
+		c := newCheckerWithWatermarks()
+		serveKVCall(c, pb.KV_Put_FullMethodName, 1, 11)
+		run(c.StartCall(get, kvEndpoint))
+		if suspects, skipped := takeSuspectedReads(c), countSkippedReads(c, SkipMalformed); len(suspects) > 0 || skipped != 1 {
+			t.Errorf("%s: suspected %+v and skipped %d calls, want only one skipped call", name, suspects, skipped)
+		}
+	}
+}
+
+func TestKVCall_DropsSuspectedReadsIfQueueIsFull(t *testing.T) {
+	c := newCheckerWithWatermarks()
+	serveKVCall(c, pb.KV_Put_FullMethodName, 1, 11)
+	for range maxSuspectedReads + 3 {
+		serveKVCall(c, pb.KV_Range_FullMethodName, 2, 10)
+	}
+	if got := countSkippedReads(c, SkipUnconfirmedRead); got != 3 {
+		t.Errorf("dropped %d reads, want 3", got)
+	}
+}
+
+func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
+	c := New(Config{Registerer: prometheus.NewRegistry()})
+	serveKVCall(c, pb.KV_Put_FullMethodName, 1, 11)
+	serveKVCall(c, pb.KV_Txn_FullMethodName, 2, 13)
+	serveKVCall(c, pb.KV_DeleteRange_FullMethodName, 3, 12)
+	serveKVCall(c, pb.KV_Range_FullMethodName, 3, 14)
+	if got, ok := c.takeAcknowledged(); !ok || got != (AcknowledgedRevision{kvClusterID, 2, 13}) {
+		t.Errorf("takeAcknowledged() = %+v, %v; want revision 13 from member 2", got, ok)
+	}
+	if got, ok := c.takeAcknowledged(); ok {
+		t.Errorf("the second call returned %+v", got)
+	}
+}
+
+// FuzzKVCall checks that no response makes the inspector panic, and that the
+// result does not depend on how the response is split.
+func FuzzKVCall(f *testing.F) {
+	f.Add([]byte{}, kvResponses(pb.KV_Range_FullMethodName, 2, 10)[0], false, uint8(3))
+	stream := kvResponses(pb.KV_RangeStream_FullMethodName, 2, 10)
+	f.Add(stream[0], stream[2], true, uint8(30))
+	f.Fuzz(func(t *testing.T, first, second []byte, isStream bool, partSize uint8) {
+		method, responses := pb.KV_Range_FullMethodName, [][]byte{second}
+		if isStream {
+			method, responses = pb.KV_RangeStream_FullMethodName, [][]byte{first, second}
+		}
+		run := func(partSize int) ([]suspectedRead, int) {
+			c := newCheckerWithWatermarks()
+			serveKVCall(c, pb.KV_Put_FullMethodName, 1, 1000)
+			finishKVCall(c.StartCall(method, kvEndpoint), partSize, linearizableRequest, responses)
+			return takeSuspectedReads(c), countSkippedReads(c, SkipMalformed)
+		}
+		want, wantSkipped := run(1 << 30)
+		if got, skipped := run(1 + int(partSize)); !slices.Equal(got, want) || skipped != wantSkipped {
+			t.Fatalf("suspected %+v and skipped %d, but %+v and %d in parts", want, wantSkipped, got, skipped)
+		}
+	})
+}
+
+// kvCallWorkloads returns functions that each make a Checker observe one call.
+func kvCallWorkloads() map[string]func() {
+	workload := func(method string, request []byte, memberID quorum.MemberID) func() {
+		c, responses := newCheckerWithWatermarks(), kvResponses(method, memberID, 1<<30)
+		return func() { finishKVCall(c.StartCall(method, kvEndpoint), 1<<14, request, responses) }
+	}
+	put := encodeKVMessage(&pb.PutRequest{Key: kvRecords[0].Key, Value: kvRecords[0].Value})
+	return map[string]func(){
+		"Put":                workload(pb.KV_Put_FullMethodName, put, 3),
+		"Range":              workload(pb.KV_Range_FullMethodName, linearizableRequest, 3),
+		"RangeSerializable":  workload(pb.KV_Range_FullMethodName, serializableRequest, 3),
+		"RangeStream":        workload(pb.KV_RangeStream_FullMethodName, linearizableRequest, 3),
+		"RangeUnknownMember": workload(pb.KV_Range_FullMethodName, linearizableRequest, 4),
+	}
+}
+
+func TestKVCall_DoesNotAllocate(t *testing.T) {
+	for name, run := range kvCallWorkloads() {
+		// The average is rounded down, which tolerates a sync.Pool that drops an
+		// occasional item.
+		if allocs := testing.AllocsPerRun(1000, run); allocs != 0 {
+			t.Errorf("%s: %v allocations per call", name, allocs)
+		}
+	}
+}
+
+// BenchmarkKVCall measures the cost of the rules for one call, without the tap.
+func BenchmarkKVCall(b *testing.B) {
+	for name, run := range kvCallWorkloads() {
+		b.Run(name, func(b *testing.B) {
+			b.ReportAllocs()
+			for b.Loop() {
+				run()
+			}
+		})
+	}
+}

@@ -1,0 +1,77 @@
+package guarantee
+
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+func TestJudgeRead_ComparesWithWatermarks(t *testing.T) {
+	for name, tc := range map[string]struct {
+		watermarks []int64
+		server     int
+		revision   int64
+		wantSource int
+		wantSkip   SkipReason
+	}{
+		"at the floor":                     {[]int64{9, 10, 8}, 0, 10, -1, ""},
+		"above the floor":                  {[]int64{9, 10, 8}, 2, 11, -1, ""},
+		"just below the floor":             {[]int64{9, 10, 8}, 0, 9, 1, ""},
+		"below several members":            {[]int64{7, 10, 8}, 0, 7, 1, ""},
+		"another member has no watermark":  {[]int64{9, 0, 10}, 0, 9, 2, ""},
+		"below the member's own watermark": {[]int64{9, 10, 8}, 0, 8, -1, SkipMemberChanged},
+		"single member that was restored":  {[]int64{10}, 0, 3, -1, SkipMemberChanged},
+		"member has just reconnected":      {[]int64{0, 10, 10}, 0, 3, -1, SkipUnknownMember},
+		"member of another cluster":        {[]int64{10, 10, 10}, -1, 3, -1, SkipUnknownMember},
+	} {
+		source, skip := judgeRead(tc.watermarks, tc.server, tc.revision)
+		if source != tc.wantSource || skip != tc.wantSkip {
+			t.Errorf("%s: judgeRead() = %d, %q; want %d, %q", name, source, skip, tc.wantSource, tc.wantSkip)
+		}
+	}
+}
+
+func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
+	const source, server, other quorum.MemberID = 1, 2, 3
+	read := suspectedRead{source: servedRevision{source, 11, 10}, server: servedRevision{server, 12, 9}}
+	at := func(epoch uint64, revision int64) cluster.EpochRevision {
+		return cluster.EpochRevision{Epoch: epoch, Revision: revision}
+	}
+	for name, tc := range map[string]struct {
+		modify        func(*readEvidence)
+		wantConfirmed bool
+		wantSkip      SkipReason
+	}{
+		"stale read":            {func(*readEvidence) {}, true, ""},
+		"third member is down":  {func(e *readEvidence) { e.epochs[other] = 0 }, true, ""},
+		"source reconnected":    {func(e *readEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
+		"server is down":        {func(e *readEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
+		"source was removed":    {func(e *readEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
+		"status of other epoch": {func(e *readEvidence) { e.statuses[server] = at(14, 10) }, false, SkipMemberChanged},
+		"source went back":      {func(e *readEvidence) { e.statuses[source] = at(11, 9) }, false, SkipMemberChanged},
+		"server went back":      {func(e *readEvidence) { e.statuses[server] = at(12, 8) }, false, SkipMemberChanged},
+		"known skew":            {func(e *readEvidence) { e.hasRevisionSkew = true }, false, SkipRevisionSkew},
+		"source runs ahead":     {func(e *readEvidence) { e.atIndex[source] = at(11, 11) }, false, SkipRevisionSkew},
+		"server runs behind":    {func(e *readEvidence) { e.atIndex[server] = at(12, 9) }, false, SkipRevisionSkew},
+		"source is silent":      {func(e *readEvidence) { delete(e.statuses, source) }, false, ""},
+		"server is silent":      {func(e *readEvidence) { delete(e.statuses, server) }, false, ""},
+		"no common log index":   {func(e *readEvidence) { e.atIndex = nil }, false, ""},
+		"equal only below the floor": {
+			func(e *readEvidence) { e.atIndex = cluster.RevisionsAtIndex{source: at(11, 9), server: at(12, 9)} },
+			false, "",
+		},
+	} {
+		evidence := readEvidence{
+			epochs:   map[quorum.MemberID]uint64{source: 11, server: 12, other: 13},
+			statuses: map[quorum.MemberID]cluster.EpochRevision{source: at(11, 10), server: at(12, 10)},
+			atIndex:  cluster.RevisionsAtIndex{source: at(11, 10), server: at(12, 10)},
+		}
+		tc.modify(&evidence)
+		isConfirmed, skip := confirmStaleRead(read, evidence)
+		if isConfirmed != tc.wantConfirmed || skip != tc.wantSkip {
+			t.Errorf("%s: confirmStaleRead() = %v, %q; want %v, %q",
+				name, isConfirmed, skip, tc.wantConfirmed, tc.wantSkip)
+		}
+	}
+}

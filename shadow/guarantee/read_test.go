@@ -1,0 +1,201 @@
+package guarantee
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/guard"
+)
+
+// A readFixture connects a Checker to three fake members. The Checker does not
+// run, so that a test controls when it polls. The fixture is also the Checker's
+// RevisionComparer, and treats the members as having applied the same entries.
+type readFixture struct {
+	*Checker
+	t       *testing.T
+	members []*membertest.Member
+
+	hasNoCommonIndex bool
+	numComparisons   int
+}
+
+// newReadFixture returns a fixture whose watermarks are at revision 10.
+func newReadFixture(t *testing.T) *readFixture {
+	fake := membertest.Start(t, 3, 10)
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
+	f := &readFixture{t: t, members: fake.Members}
+	f.Checker = New(Config{
+		Members: tracker, Revisions: f, Guard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
+	})
+
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = tracker.Run(t.Context()) })
+	t.Cleanup(wg.Wait)
+	f.awaitWatermarks(10, 10, 10)
+	return f
+}
+
+func (f *readFixture) HasRevisionSkew() bool { return false }
+
+func (f *readFixture) RevisionsAtIndex(_ context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+	f.numComparisons++
+	if f.hasNoCommonIndex {
+		return nil
+	}
+	revisions := cluster.RevisionsAtIndex{}
+	for _, member := range members {
+		f.members[member.ID-1].Update(func(m *membertest.Member) {
+			revisions[m.ID] = cluster.EpochRevision{Epoch: member.Epoch(), Revision: m.Revision}
+		})
+	}
+	return revisions
+}
+
+func (f *readFixture) setRevisions(revisions ...int64) {
+	for i, revision := range revisions {
+		f.members[i].Update(func(m *membertest.Member) { m.Revision = revision })
+	}
+}
+
+// await calls isDone until it returns true.
+func (f *readFixture) await(description string, isDone func() bool) {
+	f.t.Helper()
+	ticker, timeout := time.NewTicker(5*time.Millisecond), time.After(time.Minute)
+	defer ticker.Stop()
+	for !isDone() {
+		select {
+		case <-ticker.C:
+		case <-timeout:
+			f.t.Fatalf("timed out waiting for %s", description)
+		}
+	}
+}
+
+// awaitWatermarks updates the watermarks until they have the given revisions.
+func (f *readFixture) awaitWatermarks(revisions ...int64) {
+	f.t.Helper()
+	f.await("the watermarks", func() bool {
+		f.reads.updateWatermarks(f.cfg.Members.View())
+		marks := *f.reads.watermarks.Load()
+		for i, revision := range revisions {
+			if len(marks) != len(revisions) || marks[i].revision.Load() != revision {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// suspectRead makes member 2 serve revision 10 after member 1 has acknowledged
+// revision 11.
+func (f *readFixture) suspectRead() {
+	f.setRevisions(11)
+	serveKVCall(f.Checker, pb.KV_Put_FullMethodName, 1, 11)
+	serveKVCall(f.Checker, pb.KV_Range_FullMethodName, 2, 10)
+}
+
+// decide polls until no read is held, and verifies that the suspected read was
+// skipped for the given reason or, if that is empty, reported.
+func (f *readFixture) decide(wantSkip SkipReason) {
+	f.t.Helper()
+	f.await("a decision", func() bool {
+		f.confirmSuspectedReads(f.t.Context())
+		return len(f.reads.held) == 0
+	})
+
+	events := f.LatestEvents()
+	if wantSkip != "" {
+		if skipped := countSkippedReads(f.Checker, wantSkip); len(events) > 0 || skipped != 1 {
+			f.t.Errorf("reported %+v and skipped %d reads as %q, want only one skipped read", events, skipped, wantSkip)
+		}
+		return
+	}
+	if len(events) != 1 {
+		f.t.Fatalf("reported %+v, want one violation", events)
+	}
+	if v := events[0]; v.Guarantee != LinearizableRead || v.Reason != ReasonStaleRevision || v.MemberID != 2 ||
+		v.Endpoint != kvEndpoint || v.Revision != 10 || v.ExpectedRevision != 11 || v.Count != 1 {
+		f.t.Errorf("reported %+v, want revision 10 instead of 11 from member 2", v)
+	}
+}
+
+func TestLinearizableRead_ReportsStaleReadAfterTappedWrite(t *testing.T) {
+	f := newReadFixture(t)
+	f.suspectRead()
+	f.setRevisions(11, 11)
+	f.members[2].Stop() // a member that is not involved does not matter
+	f.decide("")
+}
+
+func TestLinearizableRead_ReportsStaleReadAfterProbe(t *testing.T) {
+	f := newReadFixture(t)
+	f.setRevisions(11)
+	f.awaitWatermarks(11, 10, 10)
+	serveKVCall(f.Checker, pb.KV_RangeStream_FullMethodName, 2, 10)
+	f.setRevisions(11, 11)
+	f.decide("")
+}
+
+func TestLinearizableRead_IsSilentIfRevisionsAreSkewed(t *testing.T) {
+	f := newReadFixture(t)
+	f.suspectRead()
+	f.setRevisions(21, 20, 20)
+	f.decide(SkipRevisionSkew)
+}
+
+// The restored cluster has passed the floor by the time of the confirmation.
+func TestLinearizableRead_IsSilentAcrossRestore(t *testing.T) {
+	f := newReadFixture(t)
+	f.suspectRead()
+	f.setRevisions(12, 12, 12)
+	for _, m := range f.members {
+		m.Restart(t)
+	}
+	f.decide(SkipMemberChanged)
+}
+
+// The connections stay open, as they do behind etcd grpc-proxy. Checking resumes
+// at the restored revision.
+func TestLinearizableRead_IsSilentAcrossRestoreBehindIntermediary(t *testing.T) {
+	f := newReadFixture(t)
+	f.suspectRead()
+	f.setRevisions(5, 5, 5)
+	f.decide(SkipMemberChanged)
+
+	f.awaitWatermarks(5, 5, 5)
+	serveKVCall(f.Checker, pb.KV_Range_FullMethodName, 2, 5)
+	if got := takeSuspectedReads(f.Checker); len(got) > 0 {
+		t.Errorf("suspected %+v after the restore", got)
+	}
+}
+
+func TestLinearizableRead_BacksOffAndDropsUnconfirmedRead(t *testing.T) {
+	f := newReadFixture(t)
+	f.hasNoCommonIndex = true
+	f.suspectRead()
+	f.decide(SkipUnconfirmedRead)
+	if f.numComparisons == 0 || f.numComparisons > 7 {
+		t.Errorf("compared the members %d times, want 1 to 7", f.numComparisons)
+	}
+}
+
+func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
+	f := newReadFixture(t)
+	f.cfg.Guard.SetPaused(true)
+	f.suspectRead()
+	f.setRevisions(11, 11)
+	if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
+		t.Error("sent a Status request")
+	}
+	f.decide(SkipUnconfirmedRead)
+	if f.numComparisons > 0 {
+		t.Errorf("compared the members %d times", f.numComparisons)
+	}
+}
