@@ -61,7 +61,7 @@ func (t *Tap) parse(dir Direction, b []byte) (reason FailureReason) {
 	}
 
 	for len(b) > 0 && reason == "" {
-		switch n := t.skipUncapturedData(p, b); {
+		switch n := t.readPlainDataFrames(dir, p, b); {
 		case n > 0:
 			b = b[n:]
 		case p.inPayload:
@@ -73,15 +73,16 @@ func (t *Tap) parse(dir Direction, b []byte) (reason FailureReason) {
 	return reason
 }
 
-// skipUncapturedData returns the length of the complete DATA frames at the
-// start of b that can be ignored, because they have no flags and no call is
-// being captured or inspected. It is only a fast path: the general parser gives
-// the same result. Events for a hundred watchers, or a large Range response,
-// consist of thousands of such frames.
-func (t *Tap) skipUncapturedData(p *frameParser, b []byte) (n int) {
-	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 || t.numCaptures+t.numInspections > 0 {
+// readPlainDataFrames processes the complete DATA frames without flags at the
+// start of b, and returns their total length. It is only a fast path: the
+// general parser gives the same result. Events for a hundred watchers, or a
+// large Range response, consist of thousands of such frames.
+func (t *Tap) readPlainDataFrames(dir Direction, p *frameParser, b []byte) (n int) {
+	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 {
 		return 0
 	}
+	var s *stream // the stream of the previous frame; such frames never end a stream
+	var streamID uint32
 	for len(b)-n >= frameHeaderLen {
 		header := b[n : n+frameHeaderLen]
 		size := frameHeaderLen + (int(header[0])<<16 | int(header[1])<<8 | int(header[2]))
@@ -91,6 +92,12 @@ func (t *Tap) skipUncapturedData(p *frameParser, b []byte) (n int) {
 		}
 		if id%2 == 0 || id > t.highestStreamID || size > len(b)-n {
 			break
+		}
+		if id != streamID && t.numCaptures+t.numInspections > 0 {
+			s, streamID = t.streams[id], id
+		}
+		if s != nil {
+			t.onStreamData(s, dir, b[n+frameHeaderLen:n+size])
 		}
 		n += size
 	}
@@ -221,10 +228,11 @@ func (t *Tap) readPayload(dir Direction, p *frameParser, b []byte) ([]byte, Fail
 func (t *Tap) onFrameBody(dir Direction, p *frameParser, body []byte) FailureReason {
 	switch p.frameType {
 	case http2.FrameData:
-		if dir == ClientToServer {
-			return t.onRequestData(p.streamID, body)
+		s, reason := t.lookupStream(p.streamID)
+		if s != nil {
+			t.onStreamData(s, dir, body)
 		}
-		return t.onResponseData(p.streamID, body)
+		return reason
 	case http2.FrameHeaders, http2.FrameContinuation:
 		p.headers.appendFragment(body)
 	case http2.FrameRSTStream, http2.FrameGoAway:

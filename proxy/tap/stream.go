@@ -70,28 +70,19 @@ func (t *Tap) onResponseHeaders(id uint32, h *headerDecoder) FailureReason {
 	return ""
 }
 
-func (t *Tap) onRequestData(id uint32, data []byte) FailureReason {
-	s, reason := t.lookupStream(id)
-	if s == nil || s.requestEnded {
-		return reason
+// onStreamData handles DATA payload that was sent in direction dir.
+func (t *Tap) onStreamData(s *stream, dir Direction, data []byte) {
+	if dir == ClientToServer && s.requestEnded || dir == ServerToClient && s.responseEnded {
+		return
 	}
 	if s.capture != nil {
-		t.captureRequest(s, data)
+		if dir == ClientToServer {
+			t.captureRequest(s, data)
+		} else {
+			t.captureResponse(s, data)
+		}
 	}
-	t.inspectData(s, ClientToServer, data)
-	return ""
-}
-
-func (t *Tap) onResponseData(id uint32, data []byte) FailureReason {
-	s, reason := t.lookupStream(id)
-	if s == nil || s.responseEnded {
-		return reason
-	}
-	if s.capture != nil {
-		t.captureResponse(s, data)
-	}
-	t.inspectData(s, ServerToClient, data)
-	return ""
+	t.inspectData(s, dir, data)
 }
 
 // onEndStream handles an END_STREAM flag that was sent in direction dir.
