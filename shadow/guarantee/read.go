@@ -41,7 +41,7 @@ type RevisionComparer interface {
 	RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex
 }
 
-// A watermark is the highest revision that one member has returned, to clients
+// A watermark is the highest revision that a member has returned, to clients
 // or to probes, in one connection epoch. Only responses to requests that were
 // sent after createdAt may raise it, because an earlier request may have been
 // served by an earlier process.
@@ -65,7 +65,7 @@ func (w *watermark) raise(revision int64) {
 // readState is the state of the [LinearizableRead] rule.
 type readState struct {
 	// watermarks holds one watermark for each connected member. The slice is
-	// replaced instead of modified, so that each call can keep the one that was
+	// replaced instead of modified, so that each call can keep the slice that was
 	// current when it started.
 	watermarks   atomic.Pointer[[]*watermark]
 	acknowledged acknowledgedWrites

@@ -164,7 +164,7 @@ type AcknowledgedRevision struct {
 
 // acknowledgedWrites holds the highest acknowledged revision that has not been
 // taken. Unlike a watermark, it outlasts the member's connection epoch, because
-// the writes just before a crash are the ones that are most likely to be lost.
+// the writes just before a crash are the most likely to be lost.
 type acknowledgedWrites struct {
 	mu      sync.Mutex // held only to access highest, so it never delays a client
 	highest AcknowledgedRevision
@@ -180,7 +180,7 @@ func (a *acknowledgedWrites) record(header kvHeader) {
 
 // takeAcknowledged returns the highest revision that was acknowledged since the
 // previous call, and false if there is none. If several clusters have responded,
-// the result belongs to the one that responded last.
+// the result belongs to the cluster that responded last.
 func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
 	a := &c.reads.acknowledged
 	a.mu.Lock()

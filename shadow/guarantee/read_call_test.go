@@ -1,6 +1,8 @@
 package guarantee
 
 import (
+	"encoding/binary"
+	"os"
 	"slices"
 	"testing"
 
@@ -12,6 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 // kvClusterID is the ID of the fake clusters of package membertest.
@@ -209,6 +212,56 @@ func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
 	}
 	if got, ok := c.takeAcknowledged(); ok {
 		t.Errorf("the second call returned %+v", got)
+	}
+}
+
+// A rangeInspector passes the calls of one method from a tap to a Checker, and
+// captures nothing.
+type rangeInspector struct {
+	tap.Observer
+	checker *Checker
+	method  string
+}
+
+func (rangeInspector) RequestCaptureLimit(string) int { return 0 }
+
+func (i rangeInspector) StartCall(method string, ep endpoint.Endpoint) tap.CallInspector {
+	if method != i.method {
+		return nil
+	}
+	return i.checker.StartCall(method, ep)
+}
+
+// The rule finds the header in traffic that was recorded from real members. The
+// Checker has no watermarks, so it then skips the read as from an unknown member.
+func TestKVCall_ParsesRecordedReads(t *testing.T) {
+	for file, method := range map[string]string{
+		"etcd-keys.bin":             pb.KV_Range_FullMethodName,
+		"etcd-keys-3.7.bin":         pb.KV_Range_FullMethodName,
+		"etcd-range-stream-3.7.bin": pb.KV_RangeStream_FullMethodName,
+	} {
+		recording, err := os.ReadFile("../../proxy/tap/testdata/conversations/" + file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := New(Config{Registerer: prometheus.NewRegistry()})
+		inspector := rangeInspector{checker: c, method: method}
+		decoder := tap.New(tap.Config{Observer: inspector, Inspector: inspector})
+		for len(recording) > 0 {
+			// Each chunk has a direction, a length of four bytes, and the data.
+			dir, end := tap.ServerToClient, 5+binary.BigEndian.Uint32(recording[1:])
+			if recording[0] == 'U' {
+				dir = tap.ClientToServer
+			}
+			decoder.Feed(dir, recording[5:end])
+			recording = recording[end:]
+		}
+		decoder.Close()
+
+		parsed, malformed := countSkippedReads(c, SkipUnknownMember), countSkippedReads(c, SkipMalformed)
+		if parsed == 0 || malformed > 0 {
+			t.Errorf("%s: %d headers were parsed, and %d calls were malformed", file, parsed, malformed)
+		}
 	}
 }
 
