@@ -92,7 +92,8 @@ func TestAddToReport_FollowsReleaseBranches(t *testing.T) {
 
 func TestAddToReport_DoesNotWarn(t *testing.T) {
 	r := reportFor("3.7.3", "3.5.0")
-	if len(r.KnownBugs.Bugs) == 0 || len(r.KnownBugs.Caveats)+len(r.Warnings) > 0 || r.Status != report.StatusConsistent {
+	numNotices := len(r.KnownBugs.Caveats) + len(r.Warnings)
+	if len(r.KnownBugs.Bugs) == 0 || numNotices > 0 || r.Status != report.StatusConsistent {
 		t.Errorf("got %+v with %+v, want only a list of bugs", r, r.KnownBugs)
 	}
 }

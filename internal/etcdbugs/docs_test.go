@@ -44,11 +44,13 @@ The versions come from etcd's changelogs up to August 2026 and, where a [note](#
 | Case | How Parallax treats it |
 |---|---|
 | The origin of a bug is unknown | Every release before the fix is assumed to be affected. |
-| A release branch is older than all fixed versions | It never received the fix, so Parallax names the fix on the next branch. |
+| A release branch is older than all fixed versions | It never received the fix, so a later branch is named. |
 | A release branch is newer than all fixed versions | It contains the fix. |
-| A member runs a pre-release | It is assumed to have the bugs that its release introduced, but not the fixes. The report has a caveat. |
-| A member runs a release branch that is newer than this table | Only bugs without a known fix are listed. The report has a caveat. |
-| The version of a member is unknown | No bugs are listed for that member. The report has a caveat. |
+| A member runs a pre-release | It is assumed to have the new bugs of its release, but not the new fixes. |
+| A member runs a release branch that is newer than this table | Only bugs without a known fix are listed. |
+| The version of a member is unknown | No bugs are listed for that member. |
+
+In the last three cases, the report includes a caveat.
 
 ## Bugs
 

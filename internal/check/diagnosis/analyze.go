@@ -433,6 +433,7 @@ func formatMemberList(members []monitor.MemberInfo) string {
 func (o *Observations) hasDivergentTxnBug() bool {
 	const issue = 18667
 	return slices.ContainsFunc(etcdbugs.All(), func(bug etcdbugs.Bug) bool {
-		return bug.Issue == issue && slices.ContainsFunc(o.Members, func(m Member) bool { return bug.Affects(m.Version) })
+		isAffected := func(m Member) bool { return bug.Affects(m.Version) }
+		return bug.Issue == issue && slices.ContainsFunc(o.Members, isAffected)
 	})
 }
