@@ -127,3 +127,38 @@ tests:
                 The member CA certificate has expired. New connections fail with an expired certificate. Replace the
                 file with a renewed certificate now. Parallax loads it without a restart.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
+
+  - name: An alert for a read or watch guarantee ends a day after the violation
+    interval: 1h
+    input_series:
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="linearizable_read", reason="stale_revision"}'
+        values: '0 3000x30'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_order", reason="event_out_of_order"}'
+        values: '0 3000x30'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_completeness", reason="missing_event"}'
+        values: '0 3000x30'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing"}'
+        eval_time: 24h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing", etcd_cluster="c", job="p", reason="stale_revision", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing"}'
+        eval_time: 25h
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing"}'
+        eval_time: 24h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing", etcd_cluster="c", job="p", reason="event_out_of_order", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing"}'
+        eval_time: 25h
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
+        eval_time: 24h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing", etcd_cluster="c", job="p", reason="missing_event", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
+        eval_time: 25h
+        exp_samples: []

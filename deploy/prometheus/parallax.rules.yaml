@@ -53,6 +53,73 @@ groups:
             size quota. Compact and defragment it, and then disarm the alarm.{{ end }}
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#alarm
 
+  # A violation is a single event, so these alerts fire for a fixed time after the latest one. They use a timestamp,
+  # because increase() would miss a violation that precedes the first scrape. max_over_time keeps them firing when
+  # Parallax restarts.
+  - name: parallax-guarantees
+    rules:
+      - alert: ParallaxWritesLost
+        expr: |
+          time() - max by (etcd_cluster, job, reason) (
+            max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="durability"}[1h]) > 0
+          ) < 3600
+        labels:
+          severity: critical
+        annotations:
+          summary: etcd cluster {{ $labels.etcd_cluster }} has lost committed writes.
+          description: >-
+            The cluster no longer has data that it had committed earlier (reason: {{ $labels.reason }}). This is
+            expected if you have just restored it from a backup. Otherwise, its disks were reverted or etcd lost the
+            writes. The members can still agree with each other, so replacing a member does not help. Run "parallax
+            status" to see the revisions, and restart the clients that cache etcd data, such as kube-apiserver.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#rollback
+
+      - alert: ParallaxStaleRead
+        expr: |
+          time() - max by (etcd_cluster, job, reason) (
+            max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="linearizable_read"}[1d]) > 0
+          ) < 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd cluster {{ $labels.etcd_cluster }} returned stale data to a linearizable read.
+          description: >-
+            A client received data that was older than a response that etcd had already sent (reason:
+            {{ $labels.reason }}), and may have acted on it. Run "parallax status" to see the member, and "parallax
+            check --verbose" to list the known bugs in its etcd version.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#stale-read
+
+      - alert: ParallaxWatchOutOfOrder
+        # The excluded reason is a known race in current etcd versions, which no upgrade fixes.
+        expr: |
+          time() - max by (etcd_cluster, job, reason) (
+            max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="watch_order", reason!="early_progress_notification"}[1d]) > 0
+          ) < 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd cluster {{ $labels.etcd_cluster }} sent watch responses out of order.
+          description: >-
+            A watch received an event or a progress notification with a revision that it had already passed (reason:
+            {{ $labels.reason }}), so the cache of that client may be wrong. Run "parallax status" to see the member,
+            and "parallax check --verbose" to list the known bugs in its etcd version.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#watch-order
+
+      - alert: ParallaxWatchEventMissed
+        expr: |
+          time() - max by (etcd_cluster, job, reason) (
+            max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="watch_completeness", reason!="early_progress_notification"}[1d]) > 0
+          ) < 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd cluster {{ $labels.etcd_cluster }} did not deliver an event to a watch.
+          description: >-
+            A watch skipped a change to a key that it covers. The cache of that client remains wrong until the key
+            changes again or the client reloads its data. Run "parallax status" to see the member and the key, and
+            restart the clients that watch that key.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#missed-event
+
   # Only instances that run consistency checks export parallax_shadow_paused. These rules use it to ignore instances
   # that run with --shadow=false.
   - name: parallax-verification

@@ -320,3 +320,84 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxDivergenceLogFailing", alertstate="firing"}'
         eval_time: 31m
         exp_samples: []
+
+  - name: A rollback that precedes the first scrape fires one alert for an hour, even if Parallax restarts
+    interval: 1m
+    input_series:
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="durability", reason="revision_rollback"}'
+        values: '_x5 290x9 0x60'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="b", guarantee="durability", reason="revision_rollback"}'
+        values: '_x5 280x9 0x60'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing"}'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing", etcd_cluster="c", job="p", reason="revision_rollback", severity="critical"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing"}'
+        eval_time: 64m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing", etcd_cluster="c", job="p", reason="revision_rollback", severity="critical"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing"}'
+        eval_time: 66m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples: []
+
+  - name: The first violation of a read or watch guarantee fires its alert at once
+    interval: 1m
+    input_series:
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="linearizable_read", reason="stale_revision"}'
+        values: '0x4 290x5'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_order", reason="event_out_of_order"}'
+        values: '0x4 290x5'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_completeness", reason="missing_event"}'
+        values: '0x4 290x5'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing"}'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxStaleRead", alertstate="firing", etcd_cluster="c", job="p", reason="stale_revision", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing"}'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing", etcd_cluster="c", job="p", reason="event_out_of_order", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing", etcd_cluster="c", job="p", reason="missing_event", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxWritesLost", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples: []
+
+  - name: An early progress notification fires no alert
+    interval: 1m
+    input_series:
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_order", reason="early_progress_notification"}'
+        values: '0x4 290x5'
+      - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="watch_completeness", reason="early_progress_notification"}'
+        values: '0x4 290x5'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxWatchOutOfOrder", alertstate="firing"}'
+        eval_time: 6m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
+        eval_time: 6m
+        exp_samples: []

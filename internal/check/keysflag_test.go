@@ -47,6 +47,11 @@ func TestReadKeysFile_ExtractsKeyRanges(t *testing.T) {
 				`{"seq":2,"differences":[{"key":"/b"}]}`,
 			wantRanges: `"/b"-"/b\x00" "a\x00"-"a\x00\x00"`,
 		},
+		"violation events are ignored": {
+			content: `{"seq":1,"differences":[{"key":"/b"}]}` + "\n" +
+				`{"seq":2,"event":"violation","differences":[],"violation":{"key":"/c"}}`,
+			wantRanges: `"/b"-"/b\x00"`,
+		},
 		"redacted key": {
 			content: `{"key":"/registry/secrets/ns/<redacted, created at revision 812>"} ` +
 				`{"key":"/registry/secrets/ns/x"}`,

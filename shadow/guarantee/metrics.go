@@ -9,7 +9,12 @@ import (
 // Reasons lists the ways in which each guarantee can be violated. The caller
 // must not modify it.
 var Reasons = map[Name][]Reason{
-	WatchOrder: {ReasonEarlyProgressNotification},
+	LinearizableRead: {ReasonStaleRevision},
+	WatchOrder: {
+		ReasonEventBeforeStartRevision, ReasonEventOutOfOrder, ReasonEventAfterProgressNotification,
+		ReasonStaleProgressNotification, ReasonEarlyProgressNotification,
+	},
+	WatchCompleteness: {ReasonMissingEvent},
 }
 
 // metrics holds the Prometheus metrics that all rules share.

@@ -123,9 +123,26 @@ func (r Renderer) convertViolation(e guarantee.Event, members []report.Member) r
 // servedBy names the member that sent the response.
 func describeViolation(v guarantee.Violation, servedBy string) string {
 	switch v.Reason {
+	case guarantee.ReasonStaleRevision:
+		return fmt.Sprintf("A read from %s returned revision %d, although the cluster had returned revision %d "+
+			"before the read was sent.", servedBy, v.Revision, v.ExpectedRevision)
+	case guarantee.ReasonEventBeforeStartRevision:
+		return fmt.Sprintf("A watch on %s received an event at revision %d, although it started at revision %d.",
+			servedBy, v.Revision, v.ExpectedRevision)
+	case guarantee.ReasonEventOutOfOrder:
+		return fmt.Sprintf("A watch on %s received a repeated or late event at revision %d, when the next event "+
+			"had to be at revision %d or later.", servedBy, v.Revision, v.ExpectedRevision)
+	case guarantee.ReasonEventAfterProgressNotification:
+		return fmt.Sprintf("A watch on %s received an event at revision %d after a progress notification for "+
+			"revision %d.", servedBy, v.Revision, v.ExpectedRevision-1)
+	case guarantee.ReasonStaleProgressNotification:
+		return fmt.Sprintf("A watch on %s received a progress notification for revision %d, although it had "+
+			"already reached revision %d.", servedBy, v.Revision, v.ExpectedRevision)
 	case guarantee.ReasonEarlyProgressNotification:
-		return fmt.Sprintf("A new watch on %s received a progress notification before the event at revision %d, "+
-			"which the notification covers. This is a known race in current etcd versions.", servedBy, v.Revision)
+		return fmt.Sprintf("A new watch on %s received a progress notification that was requested before the watch "+
+			"was created, and that was out of order. This is a known race in current etcd versions.", servedBy)
+	case guarantee.ReasonMissingEvent:
+		return fmt.Sprintf("A watch on %s skipped the event at revision %d.", servedBy, v.Revision)
 	}
 	return fmt.Sprintf("A response from %s at revision %d violates the %s guarantee (%s).",
 		servedBy, v.Revision, v.Guarantee, v.Reason)

@@ -151,3 +151,62 @@ func TestReopenOutput_ReportsOpenErrorImmediately(t *testing.T) {
 		}
 	})
 }
+
+// streamedTexts returns the texts of the lines that are waiting for the output.
+func (l *runningLog) streamedTexts() []string {
+	l.t.Helper()
+	ctx, cancel := context.WithCancel(l.t.Context())
+	cancel()
+	var w strings.Builder
+	if err := l.StreamTo(ctx, &w, func(error) {}); err != nil {
+		l.t.Fatal(err)
+	}
+	var texts []string
+	for line := range strings.Lines(w.String()) {
+		texts = append(texts, recordText(l.t, []byte(line)))
+	}
+	return texts
+}
+
+func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
+	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
+		l := startLogOnFakeDisk(t, disk)
+		l.AppendTransient(recordEncoder("a"))
+		l.appendText("b")
+		l.AppendTransient(recordEncoder("c"))
+		if got, want := l.streamedTexts(), []string{"a", "b", "c"}; !slices.Equal(got, want) {
+			t.Errorf("got lines %q, want %q", got, want)
+		}
+
+		_, _, more := l.takeOutput(0)
+		l.AppendTransient(recordEncoder("d"))
+		if !isClosed(more) {
+			t.Error("a transient line does not wake up the output")
+		}
+		l.cancel()
+	})
+}
+
+// However many transient lines there are, the last ordinary line must remain in
+// memory, reach the output, and be the one that the next process recovers.
+func TestAppendTransient_NeverDisplacesOtherLines(t *testing.T) {
+	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
+		l := startLog(t, Options{Dir: "/data", storage: &fakeStorage{fakeDisk: disk}, maxBufferedBytes: 500})
+		l.appendText("incident")
+		for range 2 * maxTransientLines {
+			l.AppendTransient(recordEncoder("violation"))
+		}
+		l.assertPublished("incident")
+		if got := l.streamedTexts(); len(got) != 1+maxTransientLines || got[0] != "incident" {
+			t.Errorf("got %d lines starting with %q, want the incident and %d more", len(got), got[0], maxTransientLines)
+		}
+		if err := l.stop(); err != nil {
+			t.Error(err)
+		}
+
+		restarted := startLogOnFakeDisk(t, disk)
+		synctest.Wait()
+		restarted.assertRecovered("incident")
+		restarted.cancel()
+	})
+}

@@ -163,8 +163,15 @@ guarantee:
   watch_order: A watch receives events in order, once each, and before any progress notification that covers them.
   watch_completeness: A watch does not skip any event. It is checked only with `--check-watch-completeness`.
 parallax_guarantee_violations_total reason:
-  early_progress_notification: A new watch received a progress notification before its events. This is a known race in current etcd versions, and fires no alert.
-  "": Another way in which the guarantee was violated.
+  revision_rollback: The cluster's revision is lower than it was before (`durability`).
+  history_rewritten: A committed write is missing or different, although the cluster has reached its revision (`durability`).
+  stale_revision: A read returned a lower revision than the cluster had already returned (`linearizable_read`).
+  event_before_start_revision: An event was older than the start revision of its watch (`watch_order`).
+  event_out_of_order: An event was repeated, or arrived after a newer one (`watch_order`).
+  event_after_progress_notification: An event arrived after a progress notification that covered it (`watch_order`).
+  stale_progress_notification: A progress notification had a lower revision than its watch had reached (`watch_order`).
+  missing_event: A watch did not receive an event (`watch_completeness`).
+  early_progress_notification: A new watch received a progress notification that was requested before it was created (`watch_order`). This is a known race in current etcd versions, and fires no alert.
 parallax_guarantee_last_violation_timestamp_seconds reason:
   "": The same values as for `parallax_guarantee_violations_total`.
 parallax_guarantee_skipped_total reason:

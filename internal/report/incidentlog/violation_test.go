@@ -1,0 +1,92 @@
+package incidentlog
+
+import (
+	"math"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/runbook"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+)
+
+func newViolationEvent(name guarantee.Name, reason guarantee.Reason, key string) guarantee.Event {
+	return guarantee.Event{
+		Violation: guarantee.Violation{
+			Guarantee: name, Reason: reason, MemberID: 1, Revision: 5, ExpectedRevision: 9, Key: []byte(key),
+		},
+		Time:  time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC),
+		Count: 1,
+	}
+}
+
+func TestViolationEvent_ExplainsEveryReason(t *testing.T) {
+	members := []report.Member{{ID: "1", Name: "m1"}}
+	for _, name := range guarantee.Names {
+		for _, reason := range guarantee.Reasons[name] {
+			event := Renderer{}.ViolationEvent(newViolationEvent(name, reason, ""), 7, members)
+			incidentlogtest.RequireValidLine(t, Encoder(event)(1, true))
+			if message := event.Violation.Message; strings.Contains(message, string(reason)) {
+				t.Errorf("%s has only the generic message %q", reason, message)
+			}
+			topic := strings.TrimPrefix(event.NextCommand, "parallax runbook ")
+			var section strings.Builder
+			err := runbook.Run(&section, []string{topic})
+			if err != nil || !strings.Contains(section.String(), string(reason)) {
+				t.Errorf("the runbook topic %q does not explain %s (error: %v)", topic, reason, err)
+			}
+		}
+	}
+}
+
+func TestViolationEvent_FitsIntoLine(t *testing.T) {
+	for _, unit := range []string{"a", `"`, "\x00", "\xff", "\u2028"} {
+		text := strings.Repeat(unit, 10000)
+		e := newViolationEvent(guarantee.WatchOrder, guarantee.ReasonEarlyProgressNotification, text)
+		e.Revision, e.ExpectedRevision, e.Count = math.MinInt64, math.MinInt64, math.MaxInt64
+		event := Renderer{ClusterName: text}.ViolationEvent(e, 7, []report.Member{{ID: "1", Name: text}})
+		incidentlogtest.RequireValidLine(t, Encoder(event)(maxSeq, true))
+	}
+}
+
+func TestViolations_RedactKeys(t *testing.T) {
+	r := Renderer{RedactKey: redact.New(nil, false).Key}
+	e := newViolationEvent(guarantee.Durability, "reason", "/registry/secrets/default/token-bbbb")
+	status := report.New(e.Time)
+	status.Monitoring = &report.Monitoring{}
+	r.AddViolations(status, []guarantee.Event{e})
+
+	for _, out := range []*report.Report{status, r.ViolationEvent(e, 7, nil)} {
+		line := string(report.JSONLine(out))
+		if strings.Contains(line, "token-bbbb") || !strings.Contains(line, "/registry/secrets/default/<redacted>") {
+			t.Errorf("the key is not redacted: %s", line)
+		}
+	}
+}
+
+func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
+	for name, test := range map[string]struct {
+		reason      guarantee.Reason
+		age         time.Duration
+		wantWarning bool
+	}{
+		"recent":     {"reason", violationWarningPeriod, true},
+		"old":        {"reason", violationWarningPeriod + time.Second, false},
+		"known race": {guarantee.ReasonEarlyProgressNotification, 0, false},
+	} {
+		e := newViolationEvent(guarantee.WatchOrder, test.reason, "/a")
+		status := report.New(e.Time.Add(test.age))
+		status.Monitoring = &report.Monitoring{}
+		status.Members = []report.Member{{ID: "1", Status: report.MemberOK}}
+		Renderer{}.AddViolations(status, []guarantee.Event{e})
+
+		if status.Status != report.StatusConsistent || status.Members[0].Status != report.MemberOK ||
+			len(status.Monitoring.Violations) != 1 ||
+			status.HasCode(report.CodeWatchOrderViolated) != test.wantWarning {
+			t.Errorf("%s: unexpected report: %s", name, report.JSONLine(status))
+		}
+	}
+}

@@ -1,0 +1,83 @@
+package server
+
+import (
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+)
+
+// A repeatingWatchServer sends the same event twice to each watch.
+type repeatingWatchServer struct{ pb.UnimplementedWatchServer }
+
+func (repeatingWatchServer) Watch(stream pb.Watch_WatchServer) error {
+	request, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	header := &pb.ResponseHeader{ClusterId: 1, MemberId: 1, Revision: 5}
+	events := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: request.GetCreateRequest().GetKey(), ModRevision: 5}}}
+	for _, response := range []*pb.WatchResponse{
+		{Header: header, Created: true}, {Header: header, Events: events}, {Header: header, Events: events},
+	} {
+		if err := stream.Send(response); err != nil {
+			return err
+		}
+	}
+	<-stream.Context().Done()
+	return nil
+}
+
+func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
+	listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	member := grpc.NewServer()
+	pb.RegisterWatchServer(member, repeatingWatchServer{})
+	go func() { _ = member.Serve(listener) }()
+	t.Cleanup(member.Stop)
+	divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints=http://"+listener.Addr().String())
+
+	conn, err := grpc.NewClient(clientAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = conn.Close() }()
+	stream, err := pb.NewWatchClient(conn).Watch(t.Context(), grpc.WaitForReady(true))
+	if err != nil {
+		t.Fatal(err)
+	}
+	create := &pb.WatchCreateRequest{Key: []byte("/registry/secrets/default/token-bbbb"), StartRevision: 5}
+	err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	waitFor(t, "a line in the divergence log", func() bool { return strings.HasSuffix(divergenceLog.String(), "\n") })
+	event := incidentlogtest.RequireValidLine(t, []byte(divergenceLog.String()))
+	if v := event.Violation; v == nil || v.Guarantee != report.GuaranteeWatchOrder ||
+		v.Key != "/registry/secrets/default/<redacted>" {
+		t.Errorf("want a watch_order violation with a redacted key, got %s", divergenceLog)
+	}
+
+	_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+	status := reporttest.Decode(t, body)
+	if status.Status == report.StatusDivergent || status.Incident != nil ||
+		!status.HasCode(report.CodeWatchOrderViolated) || strings.Contains(body, "token-bbbb") {
+		t.Errorf("want a redacted warning and no incident, got %s", body)
+	}
+	if code, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/incident"); code != http.StatusNoContent {
+		t.Errorf("/v1/incident returned status %d, want no event: %s", code, body)
+	}
+}
