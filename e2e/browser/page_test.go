@@ -23,6 +23,7 @@ func TestStatusPage(t *testing.T) {
 		"layout when divergent":          testDivergentLayout,
 		"layout with a member down":      testMemberDownLayout,
 		"alarms and quorum come first":   testUrgentNoticesComeFirst,
+		"violations are warnings":        testViolations,
 		"headlines":                      testHeadlines,
 		"text from etcd is not HTML":     testUntrustedText,
 		"details survive a refresh":      testDetailsSurviveRefresh,
@@ -194,6 +195,21 @@ func testUrgentNoticesComeFirst(t *testing.T, tab *browserTab, b *fakeBackend) {
 		"document.getElementById('urgent').getBoundingClientRect().bottom <= "+
 			"document.getElementById('banner').getBoundingClientRect().top")
 	checkLayouts(t, tab, "alarm")
+	tab.assertNoBrowserErrors()
+}
+
+func testViolations(_ *testing.T, tab *browserTab, b *fakeBackend) {
+	r := consistentReport()
+	r.Warn(report.Noticef(report.CodeDurabilityViolated, "The cluster has lost committed writes."))
+	r.Warn(report.Noticef(report.CodeWatchCompletenessViolated, "A watch missed an event."))
+	b.setStatus(r)
+
+	tab.open(b.url)
+	tab.waitForState("consistent")
+	tab.waitForTexts("#urgent strong", "Writes lost:")
+	tab.assertRunbookTopic("#urgent a", "rollback")
+	tab.waitForSubstring("#warnings li", "A watch missed an event.")
+	tab.assertRunbookTopic("#warnings a", "missed-event")
 	tab.assertNoBrowserErrors()
 }
 

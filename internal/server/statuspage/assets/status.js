@@ -3,9 +3,13 @@
 import { describeCounts, describeOffset, formatCount, hasMajority, memberName, moveClientsAdvice } from './describe.js';
 import { byId, element, formatAge, formatTime, runbookLink, runbookURL, setChildren, setText } from './dom.js';
 
-// urgentTitles holds a title for each notice that affects the availability of
-// the cluster, and is therefore shown above the banner.
-const urgentTitles = new Map([['alarm_active', 'Alarm'], ['no_quorum', 'No quorum']]);
+// urgentTitles holds a title for each notice that affects the whole cluster even
+// if its members are consistent, and is therefore shown above the banner.
+const urgentTitles = new Map([
+  ['alarm_active', 'Alarm'],
+  ['no_quorum', 'No quorum'],
+  ['durability_violated', 'Writes lost'],
+]);
 
 // runbookTopics maps the code of a notice to the runbook's advice for it.
 const runbookTopics = new Map([
@@ -13,6 +17,10 @@ const runbookTopics = new Map([
   ['no_majority', 'no-majority'],
   ['range_quarantined', 'quarantined'],
   ['log_not_durable', 'log'],
+  ['durability_violated', 'rollback'],
+  ['linearizable_read_violated', 'stale-read'],
+  ['watch_order_violated', 'watch-order'],
+  ['watch_completeness_violated', 'missed-event'],
 ]);
 
 const allNotices = (report) => [...report.inconclusive_reasons, ...report.warnings];
