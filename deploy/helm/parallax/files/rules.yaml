@@ -85,7 +85,7 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#stale-read
 
       - alert: ParallaxWatchOutOfOrder
-        # The excluded reason is a known race in current etcd versions, so an upgrade would not stop the alert.
+        # The excluded reason is a known race in current etcd versions, which no upgrade fixes.
         expr: |
           time() - max by (etcd_cluster, job, reason) (
             max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="watch_order", reason!="early_progress_notification"}[1d]) > 0
