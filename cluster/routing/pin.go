@@ -26,6 +26,10 @@ type ClusterPin struct {
 	RaftIndex uint64 `json:"raft_index"`
 	// Endpoints is the value of --endpoints that the pin applies to.
 	Endpoints []endpoint.Endpoint `json:"endpoints"`
+	// Lineage identifies a cluster together with its successors, which are the
+	// clusters that were restored from it or continue it under other members. It
+	// changes when an unrelated cluster is pinned.
+	Lineage int64 `json:"lineage,omitempty"`
 
 	// IsProvisional reports whether a cluster with more writes can still replace
 	// this one. See [pinState.withInitialPin].

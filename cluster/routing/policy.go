@@ -138,6 +138,10 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	outcome := pinOutcome{switched: state.findSwitch(in), refusals: map[endpoint.Endpoint]Refusal{}}
 	if change := outcome.switched; change != nil {
 		pin := state.pin.pinnedTo(change.To)
+		pin.Lineage = in.now.UnixNano()
+		if change.Reason == SwitchRestored || change.Reason == SwitchContinued {
+			pin.Lineage = state.pin.Lineage
+		}
 		if change.Reason == SwitchMoreWrites {
 			pin.IsProvisional = true
 		} else {
@@ -183,6 +187,7 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	}
 
 	pin := st.pin.pinnedTo(best)
+	pin.Lineage = in.now.UnixNano()
 	pin.IsProvisional = true
 	return st.withNewPin(pin)
 }

@@ -189,6 +189,8 @@ type Decision struct {
 	Exclusions []Exclusion
 	// Cluster describes the pinned cluster. Its ID is zero if there is none.
 	Cluster Cluster
+	// Lineage is the [ClusterPin.Lineage] of that cluster.
+	Lineage int64
 	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
 	// that respond only at other addresses. It is nil if there are none.
 	SuggestedEndpoints []endpoint.Endpoint
@@ -277,6 +279,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 
 	decision := Decision{
 		Cluster:            r.Pin.Cluster(),
+		Lineage:            r.Pin.Lineage,
 		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
 		Switch:             outcome.switched,
 	}
