@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -140,6 +141,10 @@ func (s *authSession) interceptUnary(
 	return err
 }
 
+// reuseToken is a call option that opens a stream without logging in again. It
+// is for frequent streams, because each login adds an entry to the raft log.
+type reuseToken struct{ grpc.EmptyCallOption }
+
 // interceptStream is a gRPC interceptor that logs in again before it opens a
 // stream, if credentials are configured. It cannot wait for a rejection,
 // because that only arrives with the first message. The only stream is
@@ -148,7 +153,7 @@ func (s *authSession) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	streamer grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if s.credentials != nil {
+	if s.credentials != nil && !slices.Contains(opts, grpc.CallOption(reuseToken{})) {
 		_, _ = s.renewToken(ctx, conn, s.token.Load()) // on failure, try the old token
 	}
 	return streamer(withToken(ctx, s.token.Load()), desc, conn, method, opts...)

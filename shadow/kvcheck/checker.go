@@ -329,11 +329,23 @@ func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) Re
 	return OK
 }
 
-// sendWhenAllowed calls send, which sends one request to m, once the rate limit
+// sendWhenAllowed is like admitAndSend, and also backs off from m if the request
+// is slow.
+func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+	send func(context.Context) ReadStatus) ReadStatus {
+	return c.admitAndSend(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
+		startedAt := time.Now()
+		status := send(ctx)
+		c.throttleFor(m.ID).recordLatency(time.Since(startedAt), status, time.Now())
+		return status
+	})
+}
+
+// admitAndSend calls send, which sends one request to m, once the rate limit
 // allows it, no other member is reading any of keys, and no other request to m
 // is in flight. keys is nil if the request reads no keys. Waiting takes time,
 // so the request has to be admitted both before and after.
-func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+func (c *Checker) admitAndSend(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
@@ -367,9 +379,7 @@ func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys k
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	startedAt := time.Now()
 	status := send(ctx)
-	t.recordLatency(time.Since(startedAt), status, time.Now())
 	if c.Metrics != nil {
 		c.Metrics.ObserveRequest(m.ID, status)
 	}
