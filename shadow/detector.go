@@ -137,6 +137,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
 	d.guarantees = guarantee.New(guarantee.Config{
+		Reader:     d.sampled.checker,
 		Members:    tracker,
 		Revisions:  revisionComparer{Monitor: d.monitor, sink: d.sink},
 		Guard:      d.guard,

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/guard"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // Config configures a [Checker].
@@ -33,6 +34,10 @@ type Config struct {
 	// Revisions confirms that the members involved in a stale read have not
 	// diverged. It is required by [Checker.Run].
 	Revisions RevisionComparer
+
+	// Reader sends reads to the members, subject to the rate limit and the
+	// quarantine. If nil, durability is not checked.
+	Reader *kvcheck.Checker
 
 	// Guard recovers from panics, and reports whether the shadow is paused. It
 	// may be nil.
@@ -67,6 +72,7 @@ type Checker struct {
 	reads      *readState
 
 	completeness *completenessRule // nil unless it is enabled
+	durability   *durabilityChecker
 }
 
 // New returns a Checker. It does no I/O, and panics if the metrics cannot be
@@ -86,6 +92,7 @@ func New(cfg Config) *Checker {
 		c.completeness = newCompletenessRule(c, referenceMetrics)
 		c.watches.spans = c.completeness
 	}
+	c.durability = newDurabilityChecker(c)
 	return c
 }
 
@@ -131,6 +138,9 @@ func (c *Checker) Run(ctx context.Context) error {
 	tasks := []func(context.Context) error{c.runReadRule}
 	if c.completeness != nil {
 		tasks = append(tasks, c.completeness.runReferenceWatch, c.completeness.runChecks)
+	}
+	if c.cfg.Reader != nil {
+		tasks = append(tasks, c.durability.run)
 	}
 
 	var wg sync.WaitGroup

@@ -58,6 +58,18 @@ const ReasonStaleRevision Reason = "stale_revision"
 // [WatchCompleteness].
 const ReasonMissingEvent Reason = "missing_event"
 
+// These are the reasons for a violation of [Durability].
+const (
+	// ReasonRevisionRollback means that a quorum returned Revision to
+	// linearizable reads after a quorum had reached ExpectedRevision.
+	ReasonRevisionRollback Reason = "revision_rollback"
+
+	// ReasonHistoryRewritten means that a quorum contradicts the state that a
+	// quorum had returned for Key at ExpectedRevision. The cluster has lost that
+	// revision, and has since reused or skipped its number.
+	ReasonHistoryRewritten Reason = "history_rewritten"
+)
+
 // A SkipReason describes why a call or a watch was not checked. It is used as a
 // metric label, so it must be a constant.
 type SkipReason string

@@ -1,0 +1,124 @@
+package guarantee
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+)
+
+// A Checkpoint holds what a quorum has shown of a cluster's history. A cluster
+// that contradicts it has lost committed writes. It contains key names that are
+// not redacted, so it must be stored privately and never be logged.
+type Checkpoint struct {
+	// Lineage identifies the cluster and the clusters that are restored from it.
+	// It is taken from the cluster pin.
+	Lineage int64 `json:"lineage"`
+	// Revision is the highest revision that a quorum has reached.
+	Revision int64 `json:"revision"`
+	// Records describes one recent change, in ascending order of revision. A put
+	// takes one record. A deletion takes two, for the states before and after it,
+	// because the key may be absent from another history as well.
+	Records []Record `json:"records,omitempty"`
+}
+
+// recordRevision returns the revision of the latest record, or 0.
+func (c Checkpoint) recordRevision() int64 {
+	if len(c.Records) == 0 {
+		return 0
+	}
+	return c.Records[len(c.Records)-1].Revision
+}
+
+// A Record is the state that a quorum returned for one key at one revision.
+type Record struct {
+	Key      []byte   `json:"key"`
+	Revision int64    `json:"revision"`
+	State    KeyState `json:"state"`
+}
+
+// A KeyState describes a key at some revision without its value. The zero value
+// means that the key does not exist.
+type KeyState struct {
+	CreateRevision int64 `json:"create_revision"`
+	ModRevision    int64 `json:"mod_revision"`
+	Version        int64 `json:"version"`
+	// Digest is the SHA-256 hash of the lease ID and the value.
+	Digest string `json:"digest"`
+}
+
+// newKeyState returns the state in the response to a read of a single key.
+func newKeyState(kvs []kvcheck.KV) KeyState {
+	if len(kvs) == 0 {
+		return KeyState{}
+	}
+	kv := kvs[0]
+	hash := sha256.New()
+	hash.Write(fmt.Appendf(nil, "%d:", kv.Lease))
+	hash.Write(kv.Value)
+	return KeyState{
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Digest:         hex.EncodeToString(hash.Sum(nil)),
+	}
+}
+
+// isContradictedBy reports whether no history can contain both r and the given
+// state of r.Key at revision, which must not be lower than r.Revision.
+func (r Record) isContradictedBy(state KeyState, revision int64) bool {
+	switch {
+	case revision == r.Revision:
+		return state != r.State
+	case state == KeyState{} || state.CreateRevision > r.Revision:
+		// The key may have been deleted since.
+		return false
+	case state.ModRevision <= r.Revision:
+		// The key has not changed since r.Revision.
+		return state != r.State
+	}
+	// The key has existed since r.Revision, and each put increments its version.
+	return state.CreateRevision != r.State.CreateRevision || state.Version <= r.State.Version
+}
+
+// quorumRevision returns the highest revision that a majority of voters has
+// reached, or 0 if revisions does not include a majority. A minority that runs
+// ahead cannot raise it.
+func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberID) int64 {
+	if len(voters) == 0 {
+		return 0
+	}
+	sorted := make([]int64, len(voters))
+	for i, id := range voters {
+		sorted[i] = revisions[id]
+	}
+	slices.Sort(sorted)
+	return sorted[len(sorted)-quorum.MajoritySize(len(sorted))]
+}
+
+// A memberResult is the result of testing one member against a checkpoint.
+type memberResult struct {
+	// epoch is the connection epoch of the member's response.
+	epoch uint64
+	// revision is the revision at which the member responded.
+	revision    int64
+	contradicts bool
+}
+
+// confirmedLoss reports whether a majority of voters contradicted a checkpoint
+// in both rounds, each within one connection epoch. It also returns the highest
+// revision at which those voters responded in the second round.
+func confirmedLoss(first, second map[quorum.MemberID]memberResult, voters []quorum.MemberID) (revision int64, ok bool) {
+	numConfirmed := 0
+	for _, id := range voters {
+		a, b := first[id], second[id]
+		if a.contradicts && b.contradicts && a.epoch == b.epoch {
+			numConfirmed++
+			revision = max(revision, b.revision)
+		}
+	}
+	return revision, quorum.IsMajority(numConfirmed, len(voters))
+}

@@ -1,0 +1,342 @@
+package guarantee
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+)
+
+const (
+	// durabilityPollInterval is how often the members' latest probes are compared
+	// with the checkpoint, which takes no requests.
+	durabilityPollInterval = 500 * time.Millisecond
+	// recordInterval is the minimum time between two renewals of the records.
+	recordInterval = 5 * time.Second
+	// maxRecordAttempts is how often the records are read without a result before
+	// they may be replaced. Their key may have been quarantined, for example.
+	maxRecordAttempts = 12
+	// maxRecordKeyBytes limits the size of a checkpoint.
+	maxRecordKeyBytes = 4 << 10
+)
+
+// Checkpoint returns the current checkpoint of the durability rule, so that it
+// can be saved. The caller must not modify it.
+func (c *Checker) Checkpoint() Checkpoint { return *c.durability.checkpoint.Load() }
+
+// RestoreCheckpoint sets the checkpoint that an earlier process has saved. It
+// must be called before [Checker.Run].
+func (c *Checker) RestoreCheckpoint(checkpoint Checkpoint) { c.durability.store(checkpoint) }
+
+// A durabilityChecker maintains a [Checkpoint] and tests the cluster against it.
+// All fields but checkpoint belong to the goroutine that calls run.
+type durabilityChecker struct {
+	checker    *Checker
+	checkpoint atomic.Pointer[Checkpoint]
+
+	// adoptedAt is when the checkpoint was last discarded. Earlier probes may
+	// describe the previous history.
+	adoptedAt   time.Time
+	connections cluster.ConnectionWatcher
+	// nextRecordAt is the earliest time at which the records are read again.
+	nextRecordAt time.Time
+	// recordAttemptsLeft is positive while the records have to be verified.
+	recordAttemptsLeft int
+	// watchedRevision is the latest revision whose change was requested.
+	watchedRevision int64
+	// numWatches selects the member that receives the next such request.
+	numWatches int
+}
+
+func newDurabilityChecker(c *Checker) *durabilityChecker {
+	d := &durabilityChecker{checker: c}
+	d.store(Checkpoint{})
+	c.cfg.Registerer.MustRegister(
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "parallax_durability_revision",
+			Help: "Highest revision that a quorum has reached. A rollback below it is reported.",
+		}, func() float64 { return float64(d.checkpoint.Load().Revision) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "parallax_durability_record_revision",
+			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
+		}, func() float64 { return float64(d.checkpoint.Load().recordRevision()) }),
+	)
+	return d
+}
+
+func (d *durabilityChecker) store(checkpoint Checkpoint) { d.checkpoint.Store(&checkpoint) }
+
+// run polls until ctx is canceled. It always returns nil.
+func (d *durabilityChecker) run(ctx context.Context) error {
+	ticker := time.NewTicker(durabilityPollInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-ticker.C:
+			d.poll(ctx)
+		}
+	}
+}
+
+// poll raises the checkpoint, and tests the cluster if it may have lost writes.
+func (d *durabilityChecker) poll(ctx context.Context) {
+	members := d.checker.cfg.Members
+	view, pinned := members.View(), members.RoutingDecision()
+	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.Cluster.VoterIDs, uint64(id)) }
+	if view.ClusterID != pinned.Cluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
+		// The voters are unknown, or the view has yet to follow a switch of clusters.
+		return
+	}
+	checkpoint := *d.checkpoint.Load()
+	if checkpoint.Lineage != pinned.Lineage {
+		d.adopt(pinned.Lineage)
+		return
+	}
+
+	reached := quorumRevision(d.shownRevisions(view), view.VoterIDs)
+	if reached > checkpoint.Revision {
+		checkpoint.Revision = reached
+		d.store(checkpoint)
+	}
+	if len(d.connections.Poll(view)) > 0 {
+		d.connections.ForgetRemoved(view)
+		d.recordAttemptsLeft = maxRecordAttempts
+	}
+
+	switch {
+	case reached == 0 || d.checker.cfg.Guard.IsPaused():
+	case reached < checkpoint.Revision:
+		d.verifyRevision(ctx, view, checkpoint.Revision)
+	case !time.Now().Before(d.nextRecordAt) && (d.recordAttemptsLeft > 0 || d.needsRecords(reached)):
+		d.nextRecordAt = time.Now().Add(recordInterval)
+		d.renewRecords(ctx, view, reached)
+	}
+}
+
+// isMajorityOf reports whether match is true for a majority of voters.
+func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bool {
+	others := slices.DeleteFunc(slices.Clone(voters), match)
+	return quorum.IsMajority(len(voters)-len(others), len(voters))
+}
+
+// adopt discards the checkpoint and all observations that could restore it, so
+// that the cluster's current history becomes the reference.
+func (d *durabilityChecker) adopt(lineage int64) {
+	d.store(Checkpoint{Lineage: lineage})
+	d.checker.takeAcknowledged()
+	d.adoptedAt = time.Now()
+	d.nextRecordAt = time.Time{}
+	d.watchedRevision = 0
+}
+
+// shownRevisions returns the revision that each member has shown in its latest
+// probe, or in a write that it has acknowledged since the previous call.
+func (d *durabilityChecker) shownRevisions(view *cluster.View) map[quorum.MemberID]int64 {
+	revisions := map[quorum.MemberID]int64{}
+	for _, m := range view.Members {
+		if probe := m.LastProbe(); probe.RequestedAt.After(d.adoptedAt) {
+			revisions[m.ID] = probe.Status.GetHeader().GetRevision()
+		}
+	}
+	if write, ok := d.checker.takeAcknowledged(); ok && write.ClusterID == view.ClusterID {
+		revisions[write.MemberID] = max(revisions[write.MemberID], write.Revision)
+	}
+	return revisions
+}
+
+// availableVoters returns the voters that responded to their latest probe and
+// had a leader, or nil if they are not a majority.
+func availableVoters(view *cluster.View) []*cluster.Member {
+	voters := slices.DeleteFunc(slices.Clone(view.Members), func(m *cluster.Member) bool {
+		return !slices.Contains(view.VoterIDs, m.ID) || m.ConnectedFor() == 0 || m.LastProbe().Status.GetLeader() == 0
+	})
+	if !quorum.IsMajority(len(voters), len(view.VoterIDs)) {
+		return nil
+	}
+	return voters
+}
+
+// verifyRevision reports a violation if a quorum is below the given revision.
+func (d *durabilityChecker) verifyRevision(ctx context.Context, view *cluster.View, expected int64) {
+	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, ExpectedRevision: expected}
+	d.verify(view, violation, func(m *cluster.Member) (memberResult, bool) {
+		resp := d.checker.cfg.Reader.LinearizableRevision(ctx, m)
+		result := memberResult{epoch: resp.Epoch, revision: resp.Revision, contradicts: resp.Revision < expected}
+		return result, resp.Revision > 0
+	})
+}
+
+// verifyRecord reports a violation if a quorum contradicts record.
+func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record Record) verification {
+	violation := Violation{
+		Guarantee: Durability, Reason: ReasonHistoryRewritten, ExpectedRevision: record.Revision, Key: record.Key,
+	}
+	return d.verify(view, violation, func(m *cluster.Member) (memberResult, bool) {
+		revision := record.Revision
+		resp := d.readKey(ctx, m, record.Key, revision)
+		if resp.Status == kvcheck.Compacted {
+			revision = d.checker.cfg.Reader.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
+			if revision < record.Revision {
+				return memberResult{}, false
+			}
+			resp = d.readKey(ctx, m, record.Key, revision)
+		}
+		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
+		return memberResult{epoch: resp.Epoch, revision: revision, contradicts: contradicts}, isUsable(resp)
+	})
+}
+
+// A verification is the outcome of testing the cluster against a checkpoint.
+type verification int
+
+const (
+	verificationInconclusive verification = iota
+	verificationPassed
+	verificationFailed
+)
+
+// verify applies test, which reports false if it has no result, to the voters.
+// If a quorum contradicts the checkpoint twice, verify reports violation and
+// adopts the new history.
+func (d *durabilityChecker) verify(
+	view *cluster.View, violation Violation, test func(*cluster.Member) (memberResult, bool),
+) verification {
+	testVoters := func() map[quorum.MemberID]memberResult {
+		results := map[quorum.MemberID]memberResult{}
+		for _, m := range availableVoters(view) {
+			if result, ok := test(m); ok {
+				results[m.ID] = result
+			}
+		}
+		return results
+	}
+
+	first := testVoters()
+	agrees := func(id quorum.MemberID) bool { return first[id].revision > 0 && !first[id].contradicts }
+	if isMajorityOf(view.VoterIDs, agrees) {
+		d.checker.recordChecked(Durability, 1)
+		return verificationPassed
+	}
+	if !isMajorityOf(view.VoterIDs, func(id quorum.MemberID) bool { return first[id].contradicts }) {
+		return verificationInconclusive
+	}
+
+	revision, isLost := confirmedLoss(first, testVoters(), view.VoterIDs)
+	lineage := d.checkpoint.Load().Lineage
+	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().Lineage {
+		return verificationInconclusive
+	}
+	violation.Revision = revision
+	d.adopt(lineage)
+	d.checker.recordChecked(Durability, 1)
+	d.checker.report(violation)
+	return verificationFailed
+}
+
+// needsRecords reports whether a change that is newer than the records may be
+// available, given that a quorum has reached the revision.
+func (d *durabilityChecker) needsRecords(reached int64) bool {
+	const emptyRevision = 1
+	return reached > max(d.watchedRevision, d.checkpoint.Load().recordRevision(), emptyRevision)
+}
+
+// renewRecords verifies the records and replaces them with those of a recent
+// change. The new records are read first. In the opposite order, a rollback
+// between the two steps would go unnoticed.
+func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, reached int64) {
+	var records []Record
+	if d.needsRecords(reached) {
+		if change, found := d.findChange(ctx, view); found {
+			records = d.readRecords(ctx, view, change)
+		}
+	}
+
+	checkpoint := *d.checkpoint.Load()
+	for _, record := range checkpoint.Records {
+		switch d.verifyRecord(ctx, view, record) {
+		case verificationFailed:
+			return
+		case verificationInconclusive:
+			if d.recordAttemptsLeft == 0 {
+				d.recordAttemptsLeft = maxRecordAttempts
+			}
+			d.recordAttemptsLeft--
+			if d.recordAttemptsLeft > 0 {
+				return
+			}
+		case verificationPassed:
+		}
+	}
+	d.recordAttemptsLeft = 0
+	if records != nil {
+		checkpoint.Records = records
+		checkpoint.Revision = max(checkpoint.Revision, checkpoint.recordRevision())
+		d.store(checkpoint)
+	}
+}
+
+// findChange returns the change at the latest revision that a quorum
+// has reached. Each revision is requested only once and from only one member,
+// because the quarantine cannot cover a key that is not known yet.
+func (d *durabilityChecker) findChange(ctx context.Context, view *cluster.View) (kvcheck.Change, bool) {
+	voters, reader := availableVoters(view), d.checker.cfg.Reader
+	revisions := map[quorum.MemberID]int64{}
+	for i, revision := range reader.CurrentRevisions(ctx, voters, false) {
+		revisions[voters[i].ID] = revision
+	}
+	revision := quorumRevision(revisions, view.VoterIDs)
+	if revision <= d.watchedRevision {
+		return kvcheck.Change{}, false
+	}
+	d.watchedRevision = revision
+	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] < revision })
+	d.numWatches++
+	change, found := reader.ChangeAt(ctx, voters[d.numWatches%len(voters)], revision)
+	return change, found && len(change.Key) <= maxRecordKeyBytes
+}
+
+// readRecords returns the records of change, or nil if no quorum agrees on them.
+func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.Change) []Record {
+	revisions := []int64{change.Revision}
+	if change.IsDeletion {
+		revisions = []int64{change.Revision - 1, change.Revision}
+	}
+
+	var records []Record
+	for _, revision := range revisions {
+		votes := map[KeyState]int{}
+		for _, m := range availableVoters(view) {
+			if resp := d.readKey(ctx, m, change.Key, revision); isUsable(resp) {
+				votes[newKeyState(resp.KVs)]++
+			}
+		}
+		for state, n := range votes {
+			if quorum.IsMajority(n, len(view.VoterIDs)) {
+				records = append(records, Record{Key: change.Key, Revision: revision, State: state})
+			}
+		}
+	}
+	if len(records) < len(revisions) {
+		return nil
+	}
+	return records
+}
+
+func (d *durabilityChecker) readKey(
+	ctx context.Context, m *cluster.Member, key []byte, revision int64,
+) kvcheck.Response {
+	return d.checker.cfg.Reader.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
+}
+
+// isUsable reports whether resp shows the state of the requested key.
+func isUsable(resp kvcheck.Response) bool {
+	return resp.Status == kvcheck.OK && len(resp.AmbiguousKeys) == 0
+}

@@ -1,0 +1,89 @@
+package guarantee
+
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+)
+
+func TestRecord_IsContradictedBy(t *testing.T) {
+	state := func(createRevision, modRevision, version int64, value string) KeyState {
+		return newKeyState([]kvcheck.KV{
+			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
+		})
+	}
+	put := Record{Revision: 10, State: state(5, 10, 3, "a")}
+	deleted := Record{Revision: 10}
+	for _, tt := range []struct {
+		name     string
+		record   Record
+		state    KeyState
+		revision int64
+		want     bool
+	}{
+		{"same state", put, put.State, 10, false},
+		{"other value", put, state(5, 10, 3, "b"), 10, true},
+		{"missing", put, KeyState{}, 10, true},
+		{"still deleted", deleted, KeyState{}, 10, false},
+		{"not deleted", deleted, state(5, 9, 2, "a"), 10, true},
+		{"later: unchanged", put, put.State, 20, false},
+		{"later: deleted", put, KeyState{}, 20, false},
+		{"later: created again", put, state(11, 11, 1, "b"), 20, false},
+		{"later: updated", put, state(5, 11, 4, "b"), 20, false},
+		{"later: older version", put, state(5, 9, 2, "a"), 20, true},
+		{"later: version reused", put, state(5, 11, 3, "b"), 20, true},
+		{"later: other creation", put, state(10, 15, 4, "b"), 20, true},
+		{"later: created after deletion", deleted, state(11, 12, 2, "a"), 20, false},
+		{"later: survived deletion", deleted, state(5, 12, 4, "a"), 20, true},
+	} {
+		if got := tt.record.isContradictedBy(tt.state, tt.revision); got != tt.want {
+			t.Errorf("%s: isContradictedBy() = %v, want %v", tt.name, got, tt.want)
+		}
+	}
+}
+
+func TestQuorumRevision_IgnoresMinority(t *testing.T) {
+	type revisions = map[quorum.MemberID]int64
+	for _, tt := range []struct {
+		name      string
+		revisions revisions
+		voters    []quorum.MemberID
+		want      int64
+	}{
+		{"unknown voters", revisions{1: 5}, nil, 0},
+		{"single member", revisions{1: 5}, []quorum.MemberID{1}, 5},
+		{"one of two ahead", revisions{1: 5, 2: 9}, []quorum.MemberID{1, 2}, 5},
+		{"one ahead and one behind", revisions{1: 9, 2: 5, 3: 2}, []quorum.MemberID{1, 2, 3}, 5},
+		{"one ahead and one down", revisions{1: 9, 2: 5}, []quorum.MemberID{1, 2, 3}, 5},
+		{"one voter and a learner", revisions{1: 9, 4: 9}, []quorum.MemberID{1, 2, 3}, 0},
+	} {
+		if got := quorumRevision(tt.revisions, tt.voters); got != tt.want {
+			t.Errorf("%s: quorumRevision() = %d, want %d", tt.name, got, tt.want)
+		}
+	}
+}
+
+func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
+	type round = map[quorum.MemberID]memberResult
+	lost := memberResult{epoch: 1, revision: 5, contradicts: true}
+	reconnected := memberResult{epoch: 2, revision: 5, contradicts: true}
+	intact := memberResult{epoch: 1, revision: 9}
+	for _, tt := range []struct {
+		name          string
+		first, second round
+		want          bool
+	}{
+		{"quorum", round{1: lost, 2: lost, 3: intact}, round{1: lost, 2: lost, 3: intact}, true},
+		{"minority", round{1: lost}, round{1: lost}, false},
+		{"minority and a learner", round{1: lost, 4: lost}, round{1: lost, 4: lost}, false},
+		{"caught up", round{1: lost, 2: lost}, round{1: lost, 2: intact}, false},
+		{"different quorums", round{1: lost, 2: lost}, round{2: lost, 3: lost}, false},
+		{"reconnected", round{1: lost, 2: lost}, round{1: lost, 2: reconnected}, false},
+	} {
+		revision, got := confirmedLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
+		if got != tt.want || got && revision != lost.revision {
+			t.Errorf("%s: confirmedLoss() = %d, %v, want %v", tt.name, revision, got, tt.want)
+		}
+	}
+}
