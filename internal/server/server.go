@@ -236,6 +236,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	if s.cfg.Shadow {
 		hashKey = s.loadHashKey()
 		s.recorder = s.newRecorder()
+		s.startCheckpointFile(detectorCtx, &backgroundWG)
 	}
 	s.admin = s.newAdminServer()
 	backgroundWG.Go(func() { s.admin.Run(backgroundCtx) })

@@ -1,0 +1,141 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"hash/crc32"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"reflect"
+	"sync"
+	"time"
+
+	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+)
+
+const (
+	// checkpointSaveInterval is the minimum time between writes. The data
+	// directory may share a disk with etcd.
+	checkpointSaveInterval = 5 * time.Second
+	// maxCheckpointFileSize is far more than any checkpoint needs.
+	maxCheckpointFileSize = 1 << 20
+)
+
+// A checkpointFile persists the checkpoint of the durability rule in
+// --data-dir, so that a rollback is reported even if Parallax was not running at
+// the time. The checkpoint names a key, so the file has the same mode as
+// hash.key. Neither clients nor the rule wait for it to be written.
+type checkpointFile struct {
+	path string
+	log  *slog.Logger
+
+	saved     guarantee.Checkpoint
+	isFailing bool
+}
+
+// checkpointFileContent is the format of the checkpoint file.
+type checkpointFileContent struct {
+	Checkpoint json.RawMessage `json:"checkpoint"`
+	// Checksum is the CRC-32 of Checkpoint. A single changed digit would
+	// otherwise be reported as a rollback.
+	Checksum uint32 `json:"crc32"`
+}
+
+// startCheckpointFile restores the checkpoint that a previous run saved, and
+// keeps the file up to date until ctx is canceled.
+func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
+	if s.cfg.DataDir == "" {
+		return
+	}
+	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log}
+	checker := s.detector.Guarantees()
+
+	// After a timeout, the function keeps running, so its results must not be read.
+	var checkpoint guarantee.Checkpoint
+	var err error
+	if s.withDiskTimeout(f.path, func() { checkpoint, err = readCheckpointFile(f.path) }) {
+		switch {
+		case err == nil:
+			f.saved = checkpoint
+			checker.RestoreCheckpoint(checkpoint)
+		case !errors.Is(err, fs.ErrNotExist):
+			s.log.Warn("failed to load the durability checkpoint; an earlier rollback will not be reported",
+				"path", f.path, "error", err)
+		}
+	}
+	wg.Go(func() { f.runWriter(ctx, checker.Checkpoint) })
+}
+
+// readCheckpointFile returns the checkpoint in the file at path, or an error if
+// the file is missing, unreadable or damaged.
+func readCheckpointFile(path string) (guarantee.Checkpoint, error) {
+	var checkpoint guarantee.Checkpoint
+	data, _, err := smallfile.Read(path, maxCheckpointFileSize)
+	if err != nil {
+		return checkpoint, err
+	}
+	var content checkpointFileContent
+	if err := json.Unmarshal(data, &content); err != nil {
+		return checkpoint, err
+	}
+	if crc32.ChecksumIEEE(content.Checkpoint) != content.Checksum {
+		return checkpoint, errors.New("the content does not match its checksum")
+	}
+	err = json.Unmarshal(content.Checkpoint, &checkpoint)
+	return checkpoint, err
+}
+
+// runWriter periodically saves the result of latest until ctx is canceled, and
+// then once more.
+func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.Checkpoint) {
+	ticker := time.NewTicker(checkpointSaveInterval)
+	defer ticker.Stop()
+	for isCanceled := false; !isCanceled; {
+		select {
+		case <-ctx.Done():
+			isCanceled = true
+		case <-ticker.C:
+		}
+		f.save(latest())
+	}
+}
+
+// save writes checkpoint if it has changed, and logs when writes begin to fail
+// and when they recover.
+func (f *checkpointFile) save(checkpoint guarantee.Checkpoint) {
+	if reflect.DeepEqual(checkpoint, f.saved) {
+		return
+	}
+	err := writeCheckpointFile(f.path, checkpoint)
+	switch {
+	case err != nil && !f.isFailing:
+		f.log.Error("failed to save the durability checkpoint", "path", f.path, "error", err,
+			"hint", "check that --data-dir is writable; otherwise Parallax may miss or repeat the report of a "+
+				"rollback after a restart")
+	case err == nil && f.isFailing:
+		f.log.Info("saved the durability checkpoint after an earlier failure", "path", f.path)
+	}
+	f.isFailing = err != nil
+	if err == nil {
+		f.saved = checkpoint
+	}
+}
+
+func writeCheckpointFile(path string, checkpoint guarantee.Checkpoint) error {
+	encoded, err := json.Marshal(checkpoint)
+	if err != nil {
+		return err
+	}
+	data, err := json.Marshal(checkpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)})
+	if err != nil {
+		return err
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return err
+	}
+	return smallfile.WriteAtomic(path, append(data, '\n'))
+}
