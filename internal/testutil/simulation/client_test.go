@@ -54,6 +54,9 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 	ctx, cancel := context.WithTimeout(c.h.ctx, 5*time.Second)
 	defer cancel()
 	err := conn.Invoke(ctx, method, req, resp)
+	if err == nil {
+		c.inspectWrite(m, method, req, resp)
+	}
 	if responseLimit == 0 {
 		return err
 	}
@@ -66,6 +69,23 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 	}
 	callSampler.Observe(call)
 	return err
+}
+
+// inspectWrite passes a successful write to the guarantee checker. Reads are
+// omitted, because the "stale reads" disruption really violates linearizability.
+func (c *client) inspectWrite(m *Member, method string, req, resp proto.Message) {
+	if method == pb.KV_Range_FullMethodName {
+		return
+	}
+	inspector := c.h.detector.Guarantees().StartCall(method, m.endpoint())
+	if inspector == nil {
+		return
+	}
+	request, response := mustMarshal(req), mustMarshal(resp)
+	if inspector.RequestData(request, len(request), true) {
+		inspector.ResponseData(response, len(response), true)
+	}
+	inspector.End(false)
 }
 
 func mustMarshal(m proto.Message) []byte {

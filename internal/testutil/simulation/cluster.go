@@ -69,6 +69,8 @@ type Cluster struct {
 	// numMembersCreated is used to derive the ID, name and URLs of a new
 	// member.
 	numMembersCreated quorum.MemberID
+	// numRollbacks counts the restores that lost a revision.
+	numRollbacks int
 }
 
 // A raftLog is one history of the cluster. Restoring the cluster from a backup
@@ -82,6 +84,10 @@ type raftLog struct {
 	correctStore *store
 	// faultyStores holds the stores of members that have an injected fault.
 	faultyStores []*store
+
+	// history holds, for each revision since the first write, the log that
+	// created it. It covers only the revisions that were restored from a backup.
+	history []*raftLog
 
 	term   uint64
 	leader *Member

@@ -126,10 +126,15 @@ func (c *Cluster) memberAt(url string) *Member {
 	return nil
 }
 
-// NewStream always returns an error, because the simulation has no streaming
-// RPCs. Use [Member.WatchEventsSince] instead of a watch.
-func (c *Conn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, status.Error(codes.Unimplemented, "the model has no streams")
+// NewStream supports only a watch that requests the events of one past revision.
+// Use [Member.WatchEventsSince] instead of any other watch.
+func (c *Conn) NewStream(
+	ctx context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if method != pb.Watch_Watch_FullMethodName {
+		return nil, status.Error(codes.Unimplemented, "the model has no stream "+method)
+	}
+	return &pastEventsStream{ctx: ctx, conn: c}, nil
 }
 
 // An rpc is a unary call that is in progress. Its methods acquire the cluster's

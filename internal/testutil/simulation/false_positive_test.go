@@ -100,6 +100,7 @@ func simulateHealthyCluster(t *testing.T, seed uint64) (findings []finding, fini
 		h.detector.SetLimits(limits)
 		h.startTraffic(ctx, opsPerSecond)
 		h.wg.Go(func() { h.runMetadataChecks(ctx, profile.duration/4) })
+		h.wg.Go(func() { h.watchForFalseViolations(h.ctx) })
 
 		// Behind a service mesh, a restore cannot be detected if the cluster
 		// has regained its previous indexes by the next response. A regression
@@ -132,7 +133,8 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 }
 
 // No disruption may cause a healthy cluster to be reported as divergent (the no
-// false positives guarantee in docs/design/guarantees.md).
+// false positives guarantee in docs/design/guarantees.md), and only a restore
+// that loses writes may cause a violation.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
 	for stats.hasTimeLeft(6*time.Second) || *weekFlag && !stats.coversWeek() {
@@ -171,6 +173,8 @@ type runStats struct {
 	runsByProfile  [numProfiles]int
 	numRPCs        int
 	numDisruptions int
+	numRollbacks   int
+	numViolations  int
 	simulatedTime  time.Duration
 	// saturatedTime is the total duration of the simulations in which the
 	// detector used most of its rate limit on some member.
@@ -214,6 +218,10 @@ func (s *runStats) add(h *harness) {
 	s.numRuns++
 	s.numRPCs += len(h.recorder.rpcs)
 	s.simulatedTime += h.simulatedTime
+	s.numRollbacks += h.cluster.NumRollbacks()
+	for _, n := range h.countViolations() {
+		s.numViolations += n
+	}
 	for _, n := range h.disruptionCounts {
 		s.numDisruptions += n
 	}
@@ -274,7 +282,7 @@ func (s *runStats) summary() string {
 
 // String returns the totals, followed by one line for each kind of verdict.
 func (s *runStats) String() string {
-	text := s.summary()
+	text := s.summary() + fmt.Sprintf("\n%9d rollbacks, with %d violations", s.numRollbacks, s.numViolations)
 	for _, verdict := range slices.Sorted(maps.Keys(s.verdictCounts)) {
 		text += fmt.Sprintf("\n%9d %s", s.verdictCounts[verdict], strings.TrimSpace(verdict))
 	}

@@ -158,6 +158,8 @@ func (c *Cluster) ChangeAuth() {
 type Backup struct {
 	store *store
 	index uint64
+	// history holds the log that created each revision.
+	history []*raftLog
 }
 
 // Backup returns a copy of the cluster's latest correct state.
@@ -165,7 +167,20 @@ func (c *Cluster) Backup() *Backup {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	index := c.log.lastIndex()
-	return &Backup{store: c.log.correctStore.cloneAt(index), index: index}
+	return &Backup{store: c.log.correctStore.cloneAt(index), index: index, history: c.log.fullHistory()}
+}
+
+// fullHistory returns the log that created each revision since the first write.
+func (l *raftLog) fullHistory() []*raftLog {
+	numWrites := int(l.correctStore.stateAt(l.lastIndex()).revision) - 1
+	return slices.Concat(l.history, slices.Repeat([]*raftLog{l}, numWrites-len(l.history)))
+}
+
+// NumRollbacks returns the number of restores that lost a committed revision.
+func (c *Cluster) NumRollbacks() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.numRollbacks
 }
 
 // RestoreOptions controls how [Cluster.Restore] restores a backup.
@@ -197,6 +212,10 @@ func (c *Cluster) replaceLogWithBackup(backup *Backup, opts RestoreOptions) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	history := c.log.fullHistory()
+	if len(history) > len(backup.history) || !slices.Equal(history, backup.history[:len(history)]) {
+		c.numRollbacks++
+	}
 	if opts.NewIDs {
 		c.clusterID++
 	}
@@ -216,6 +235,7 @@ func (c *Cluster) replaceLogWithBackup(backup *Backup, opts RestoreOptions) {
 	restored := backup.store.cloneAt(backup.index)
 	restored.states[0].members = memberList
 	c.log = newRaftLog(restored, index)
+	c.log.history = backup.history
 
 	now := time.Now()
 	for _, id := range restored.states[0].leases {
