@@ -386,7 +386,7 @@ func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 }
 
 // submitSpan submits the span of w that ends at the given revision, unless it
-// is empty. events are those that w has received since its previous span.
+// is empty. w has received the given events since its previous span.
 func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) {
 	if revision <= w.spanEnd {
 		return

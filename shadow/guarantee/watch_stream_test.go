@@ -46,7 +46,7 @@ func createdResponse(id, revision int64) *pb.WatchResponse {
 }
 
 func rejectedResponse(id int64) *pb.WatchResponse {
-	return &pb.WatchResponse{Header: watchHeader(10), WatchId: id, Created: true, Canceled: true, CancelReason: "denied"}
+	return &pb.WatchResponse{Header: watchHeader(10), WatchId: id, Created: true, Canceled: true, CancelReason: "no"}
 }
 
 func canceledResponse(id int64) *pb.WatchResponse {
@@ -62,7 +62,7 @@ func progressResponse(id, revision int64) *pb.WatchResponse {
 func eventsResponse(id int64, revisions ...int64) *pb.WatchResponse {
 	resp := &pb.WatchResponse{Header: watchHeader(slices.Max(revisions) + 100), WatchId: id}
 	for _, revision := range revisions {
-		kv := &mvccpb.KeyValue{Key: []byte("k"), CreateRevision: 2, ModRevision: revision, Version: 2, Value: []byte("v")}
+		kv := &mvccpb.KeyValue{Key: []byte("k"), CreateRevision: 2, ModRevision: revision, Value: []byte("v")}
 		resp.Events = append(resp.Events, &mvccpb.Event{Kv: kv})
 	}
 	return resp
@@ -198,7 +198,9 @@ func TestWatchStream_AcceptsLegitimateBehavior(t *testing.T) {
 		wantUnsupported float64
 	}{
 		"header revision newer than the last event": {
-			script:    watchScript{createRequest(3), createdResponse(0, 10), eventsResponse(0, 3, 4), eventsResponse(0, 5)},
+			script: watchScript{
+				createRequest(3), createdResponse(0, 10), eventsResponse(0, 3, 4), eventsResponse(0, 5),
+			},
 			wantSpans: "2-4[3 4] 4-5[5]",
 		},
 		"several events in one revision": {
@@ -206,7 +208,9 @@ func TestWatchStream_AcceptsLegitimateBehavior(t *testing.T) {
 			wantSpans: "2-4[3 3 4 4]",
 		},
 		"events up to the revision of the create response": {
-			script:    watchScript{createRequest(0), createdResponse(0, 10), eventsResponse(0, 9), eventsResponse(0, 10, 11)},
+			script: watchScript{
+				createRequest(0), createdResponse(0, 10), eventsResponse(0, 9), eventsResponse(0, 10, 11),
+			},
 			wantSpans: "10-11[11]",
 		},
 		"notification below the revision of the create response": {
@@ -264,7 +268,8 @@ func TestWatchStream_AcceptsLegitimateBehavior(t *testing.T) {
 		"repeated progress revisions": {
 			script: watchScript{
 				createRequest(3), createdResponse(0, 10), eventsResponse(0, 10), progressResponse(0, 10),
-				progressResponse(0, 12), progressResponse(streamWideID, 12), progressResponse(0, 12), eventsResponse(0, 13),
+				progressResponse(0, 12), progressResponse(streamWideID, 12), progressResponse(0, 12),
+				eventsResponse(0, 13),
 			},
 			wantSpans: "2-10[10] 10-12[] 12-13[13]",
 		},
@@ -306,7 +311,9 @@ func TestWatchStream_AcceptsLegitimateBehavior(t *testing.T) {
 			wantSpans: "2-3[3]",
 		},
 		"start revision from a member that runs ahead": {
-			script:    watchScript{createRequest(20), createdResponse(0, 10), progressResponse(0, 19), eventsResponse(0, 20)},
+			script: watchScript{
+				createRequest(20), createdResponse(0, 10), progressResponse(0, 19), eventsResponse(0, 20),
+			},
 			wantSpans: "19-20[20]",
 		},
 		"negative start revision": {
@@ -433,7 +440,8 @@ func TestWatchStream_ReportsViolations(t *testing.T) {
 				t.Fatalf("got violations %q, want %q", got, tc.want)
 			}
 			got := f.checker.LatestEvents()[0]
-			if got.Count != 1 || got.Guarantee != WatchOrder || got.Endpoint != watchEndpoint || got.MemberID != 1<<63+2 {
+			if got.Count != 1 || got.Guarantee != WatchOrder || got.Endpoint != watchEndpoint ||
+				got.MemberID != 1<<63+2 {
 				t.Errorf("got event %+v, want one violation of watch_order with its endpoint and member", got)
 			}
 		})
@@ -500,7 +508,8 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 		"progress in fragments":   {watchScript{fragmentResponse(0, 11), progressResponse(0, 11)}, SkipMalformed},
 		"watch with the ID of -1": {watchScript{createRequestWith(&pb.WatchCreateRequest{WatchId: -1})}, SkipMalformed},
 		"oversized key": {
-			watchScript{createRequestWith(&pb.WatchCreateRequest{Key: make([]byte, maxWatchRequestSize)})}, SkipOversized,
+			watchScript{createRequestWith(&pb.WatchCreateRequest{Key: make([]byte, maxWatchRequestSize)})},
+			SkipOversized,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -630,7 +639,8 @@ func TestWatchStream_MemoryOf10000Watches(t *testing.T) {
 		}
 		used, reserved := liveHeapBytes()-before, f.checker.watches.usedBytes.Load()
 		runtime.KeepAlive(streams)
-		t.Logf("%d streams: %.1f MiB used, %.1f MiB reserved", streamCount, float64(used)/(1<<20), float64(reserved)/(1<<20))
+		t.Logf("%d streams: %.1f MiB used, %.1f MiB reserved",
+			streamCount, float64(used)/(1<<20), float64(reserved)/(1<<20))
 		if used > reserved || used > 15<<20 {
 			t.Errorf("%d streams use %d bytes, want at most 15 MiB and the %d reserved", streamCount, used, reserved)
 		}
