@@ -349,7 +349,7 @@ tests:
         eval_time: 5m
         exp_samples: []
 
-  - name: The first violation of a read or watch guarantee fires its alert at once
+  - name: The first violation of a read or watch guarantee fires its alert immediately
     interval: 1m
     input_series:
       - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="a", guarantee="linearizable_read", reason="stale_revision"}'

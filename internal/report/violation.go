@@ -14,7 +14,7 @@ type Violation struct {
 	// Time is when the violation was detected.
 	Time Time `json:"time"`
 	// Count is the number of violations with this guarantee and reason since the
-	// instance started, including those that were not logged.
+	// instance started, whether or not they were logged.
 	Count int64 `json:"count"`
 	// Endpoint is the endpoint that served the client. It is absent if the
 	// violation concerns the whole cluster.

@@ -21,7 +21,7 @@ type Event struct {
 	Time time.Time
 
 	// Count is the number of violations with this guarantee and reason since the
-	// Checker was created, including those that did not produce an event.
+	// Checker was created, whether or not they produced an event.
 	Count int64
 }
 

@@ -9,6 +9,7 @@ import (
 // Reasons lists the ways in which each guarantee can be violated. The caller
 // must not modify it.
 var Reasons = map[Name][]Reason{
+	Durability:       {ReasonRevisionRollback, ReasonHistoryRewritten},
 	LinearizableRead: {ReasonStaleRevision},
 	WatchOrder: {
 		ReasonEventBeforeStartRevision, ReasonEventOutOfOrder, ReasonEventAfterProgressNotification,
@@ -34,11 +35,11 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		checks: map[Name]prometheus.Counter{},
 		skipped: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "parallax_guarantee_skipped_total",
-			Help: "Total number of times that one of etcd's API guarantees could not be checked, by reason.",
+			Help: "Total number of times that an etcd API guarantee could not be checked, by reason.",
 		}, []string{"guarantee", "reason"}),
 		violations: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "parallax_guarantee_violations_total",
-			Help: "Total number of violations of etcd's API guarantees, including those that were not logged.",
+			Help: "Total number of violations of etcd's API guarantees, whether or not they were logged.",
 		}, []string{"guarantee", "reason"}),
 		// Alerts use this gauge, because increase() misses a violation that
 		// precedes the first scrape of the counter.

@@ -64,7 +64,7 @@ func (r Renderer) ViolationEvent(e guarantee.Event, clusterID uint64, members []
 }
 
 // AddViolations lists events in a status report, and adds a warning for each
-// recent one that needs attention. It does not change the status.
+// recent violation that needs attention. It does not change the status.
 func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event) {
 	for _, e := range events {
 		violation := r.convertViolation(e, status.Members)
@@ -123,6 +123,12 @@ func (r Renderer) convertViolation(e guarantee.Event, members []report.Member) r
 // servedBy names the member that sent the response.
 func describeViolation(v guarantee.Violation, servedBy string) string {
 	switch v.Reason {
+	case guarantee.ReasonRevisionRollback:
+		return fmt.Sprintf("The cluster is at revision %d, although it had reached revision %d. "+
+			"It may have been restored from a backup.", v.Revision, v.ExpectedRevision)
+	case guarantee.ReasonHistoryRewritten:
+		return fmt.Sprintf("The cluster no longer has the data that it had at revision %d. "+
+			"It may have been restored from a backup.", v.ExpectedRevision)
 	case guarantee.ReasonStaleRevision:
 		return fmt.Sprintf("A read from %s returned revision %d, although the cluster had returned revision %d "+
 			"before the read was sent.", servedBy, v.Revision, v.ExpectedRevision)
