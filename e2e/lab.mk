@@ -65,9 +65,10 @@ CHAOS_FLAGS := $(if $(ETCD),-etcd $(ETCD)) $(if $(SEED),-seed $(SEED)) $(if $(RE
 
 .PHONY: chaos
 chaos: ## Inject faults into consistent clusters, and check that no
-## divergence is reported. RESUME=1 resumes an interrupted run.
+## divergence or false violation is reported. AUTH=1 enables
+## etcd's authentication. RESUME=1 resumes an interrupted run.
 ## Example options: DURATION=5m SEED=7 ETCD=3.6.16,3.7.3,mixed
-	cd e2e && $(GO) build -o bin/chaos ./chaos && exec bin/chaos healthy $(if $(DURATION),-duration $(DURATION)) $(CHAOS_FLAGS)
+	cd e2e && $(GO) build -o bin/chaos ./chaos && exec bin/chaos healthy $(if $(DURATION),-duration $(DURATION)) $(if $(AUTH),-auth) $(CHAOS_FLAGS)
 
 .PHONY: storms
 storms: ## Like chaos, but make one member diverge, and check that

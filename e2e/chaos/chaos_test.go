@@ -11,6 +11,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/linearizability"
+	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -47,10 +48,11 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, versions := range clusters {
+	for i, versions := range clusters {
 		t.Run(formatVersions(versions), func(t *testing.T) {
 			parallelWithClusterLimit(t)
 			cfg := envConfig{versions: versions, seed: rand.Uint64(), parallaxPath: parallaxPath, logf: t.Logf}
+			cfg.auth = i%2 == 1
 			noCheckpoint := func(*report) error { return nil }
 			r, err := runHealthyChaos(t.Context(), t.Context(), cfg, 15*time.Second, noCheckpoint)
 			t.Log(r)
@@ -61,7 +63,7 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 			// These minimums hold after a single round, however busy the host
 			// is.
 			if len(r.faultCounts) < 3 || r.sumMetric(checksMetric, `verdict="consistent"`) < 20 ||
-				r.sumMetric(scrubbedKeysMetric) == 0 || len(r.resourceSamples) == 0 {
+				r.sumMetric(scrubbedKeysMetric) == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
 				t.Error("too few faults or comparisons were run to rule out false positives")
 			}
 		})
@@ -109,6 +111,23 @@ func TestNewDivergenceTrial_IsDeterminedBySeed(t *testing.T) {
 	}
 	if len(scenarioIDs) != 10 {
 		t.Errorf("200 trials covered %d scenarios, want all 10", len(scenarioIDs))
+	}
+}
+
+func TestReport_AllowsOnlyViolationsCausedByRestores(t *testing.T) {
+	r := &report{numRestoreViolations: 2, metrics: map[string]float64{}}
+	durability := parallax.GuaranteeViolationsMetric + `{guarantee="durability",reason="other"}`
+	r.metrics[durability] = 2
+	if err := r.err(); err != nil {
+		t.Errorf("err() = %v, although restores caused all violations", err)
+	}
+	r.metrics[durability] = 3
+	if r.err() == nil {
+		t.Error("err() = nil, although a durability violation occurred without a restore")
+	}
+	r.metrics = map[string]float64{parallax.GuaranteeViolationsMetric + `{guarantee="watch_order",reason="other"}`: 1}
+	if r.err() == nil {
+		t.Error("err() = nil, although watch_order was violated")
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
@@ -30,6 +31,13 @@ type chaosEnv struct {
 	traffic        *harness.Traffic
 	trafficClients load.Clients
 
+	watchStats       watchStats
+	stopWatchClients func() // nil if the watch clients have not been started
+
+	// writesLargeValues is set only between a backup and its restore, so that
+	// the large values do not accumulate on the small disk.
+	writesLargeValues atomic.Bool
+
 	// extraListPrefix, if not empty, is an additional key prefix that the
 	// background clients list. It may only be written while the traffic is
 	// suspended.
@@ -50,13 +58,16 @@ type chaosEnv struct {
 type envConfig struct {
 	versions     []string // the etcd version of each of the three members
 	parallaxPath string   // the path of the Parallax binary
+	auth         bool     // enable etcd's authentication
 
 	// seed determines the random choices of faults and requests. It does not
 	// make a run reproducible, because timing still depends on the host.
 	seed uint64
 
 	// preserveDivergence excludes the faults and settings that make a member
-	// receive a raft snapshot, which could overwrite an injected divergence.
+	// receive a raft snapshot, which could overwrite an injected divergence. It
+	// also omits the clients that exercise the API guarantees, which a divergent
+	// member violates.
 	preserveDivergence bool
 
 	// logf receives progress messages.
@@ -121,8 +132,8 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 		// Without fsync, throttling a member's disk would have no effect.
 		Fsync: true,
 		// Allow a member to be replaced at any time, even right after another
-		// fault.
-		ExtraFlags: []string{"--strict-reconfig-check=false"},
+		// fault. The lowest bcrypt cost keeps frequent logins cheap.
+		ExtraFlags: []string{"--strict-reconfig-check=false", "--bcrypt-cost=4"},
 	})
 	if err != nil {
 		return e, err
@@ -132,6 +143,16 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 	// run. If most members have been replaced since, the result looks like a wiped
 	// cluster, which Parallax follows only if it is told to.
 	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
+	if !cfg.preserveDivergence {
+		flags = append(flags, parallax.WatchCompletenessFlag)
+	}
+	if cfg.auth {
+		if err := e.enableAuth(ctx); err != nil {
+			return e, err
+		}
+		// Parallax's own requests use tokens, which the faults invalidate.
+		flags = append(flags, "--user="+cluster.RootUser+":"+cluster.RootPassword)
+	}
 	opts := parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags}
 	if err := e.StartParallax(ctx, cfg.parallaxPath, opts); err != nil {
 		return e, err
@@ -171,6 +192,7 @@ func (e *chaosEnv) prepareMember(m *cluster.Member) error {
 	}
 	// Keep the raft log short, so that a lagging member soon needs a snapshot.
 	m.Flags = append(m.Flags, "--snapshot-count=100", flagPrefix+"snapshot-catchup-entries=20")
+	m.Flags = append(m.Flags, maxRequestBytesFlag, flagPrefix+"watch-progress-notify-interval=200ms")
 	if m.Name == slowCompactionMember {
 		m.Flags = append(m.Flags, flagPrefix+"compaction-batch-limit=1", flagPrefix+"compaction-sleep-interval=5ms")
 	}
@@ -191,6 +213,9 @@ func (e *chaosEnv) linkEndpoints() []string {
 func (e *chaosEnv) close() error {
 	if e.traffic != nil {
 		e.traffic.Stop()
+	}
+	if e.stopWatchClients != nil {
+		e.stopWatchClients()
 	}
 	errs := []error{e.trafficClients.Close(), e.Close()}
 	for _, link := range e.links {

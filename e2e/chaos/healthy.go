@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/command"
 	"github.com/etcd-parallax/parallax/e2e/linearizability"
+	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -75,6 +76,7 @@ func (o options) runSession(ctx, interrupted context.Context, clusterIndex int) 
 		versions:     o.clusters[clusterIndex],
 		seed:         o.seed + uint64(len(o.progress.Sessions)),
 		parallaxPath: o.parallaxPath,
+		auth:         o.auth,
 		logf:         command.Logf,
 	}
 	o.progress.Sessions = append(o.progress.Sessions, sessionResult{ClusterIndex: clusterIndex})
@@ -99,8 +101,8 @@ func (o options) runSession(ctx, interrupted context.Context, clusterIndex int) 
 // round.
 //
 // The returned error describes any false positive, any violation of etcd's
-// client guarantees, and any failure of the test setup. The report is never
-// nil.
+// client guarantees, any rule that has not checked anything, and any failure of
+// the test setup. The report is never nil.
 func runHealthyChaos(
 	ctx, interrupted context.Context, cfg envConfig, duration time.Duration, checkpoint func(*report) error,
 ) (*report, error) {
@@ -126,6 +128,9 @@ func runHealthyChaos(
 	if env.Parallax != nil {
 		err = errors.Join(err, r.collectResults(env))
 	}
+	if err == nil && r.numRounds > 0 {
+		err = parallax.CheckRulesRan(r.metrics)
+	}
 	err = env.WithDiagnostics(errors.Join(err, r.err()))
 	return r, errors.Join(err, env.close())
 }
@@ -139,6 +144,7 @@ func (r *report) runRound(ctx, interrupted context.Context, env *chaosEnv, deadl
 	if err := env.backUpCluster(ctx); err != nil {
 		return err
 	}
+	env.writesLargeValues.Store(true)
 
 	// One workload connects through Parallax. As a control, a second workload
 	// bypasses Parallax but is subject to the same network faults.
@@ -188,10 +194,8 @@ func (r *report) runRound(ctx, interrupted context.Context, env *chaosEnv, deadl
 		return err
 	}
 
-	if err := env.restoreCluster(ctx); err != nil {
-		return err
-	}
-	return env.waitForRecovery(ctx)
+	env.writesLargeValues.Store(false)
+	return r.restoreAndRecover(ctx, env)
 }
 
 // runCheckCommandLoop runs "parallax check" repeatedly until ctx is done. It

@@ -2,12 +2,15 @@
 // cluster behind Parallax, and verifies what Parallax reports.
 //
 //	cd e2e
-//	go run ./chaos healthy -duration 5m [-etcd 3.5.35,mixed] [-seed 7]
+//	go run ./chaos healthy -duration 5m [-etcd 3.5.35,mixed] [-seed 7] [-auth]
 //	go run ./chaos storms -count 10 [-seed 7]
 //
 // In "healthy" mode, the members' data stays consistent, so Parallax must never
 // report a divergence. In runs of ten minutes or more, its resource usage must
-// not grow either.
+// not grow either. Clients use every watch option, and Parallax must check each
+// of etcd's API guarantees without reporting a violation. The exceptions are
+// early progress notifications, which etcd does send, and the durability
+// violations that the command causes by restoring a backup.
 //
 // In "storms" mode, the command runs a series of divergence trials, which its
 // output calls storms. Each trial makes one member diverge at a random point
@@ -17,7 +20,7 @@
 // The exit status is 0 if these conditions hold. Ctrl-C stops the run
 // gracefully and prints a report. After an interruption of any kind, including
 // SIGKILL or a host failure, the -resume flag continues the latest run of the
-// same mode.
+// same mode. Several runs can share a directory.
 //
 // # Terms
 //
@@ -39,7 +42,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -65,6 +67,7 @@ type options struct {
 	seed         uint64
 	duration     time.Duration // how long to test each cluster in healthy mode
 	numTrials    int           // the number of divergence trials in storms mode
+	auth         bool          // enable etcd's authentication in healthy mode
 	resume       bool
 
 	clusters     [][]string // for each cluster to test, the etcd versions of its members
@@ -83,6 +86,7 @@ func parseFlags(mode string, args []string) (opts options, err error) {
 	switch mode {
 	case modeHealthy:
 		flags.DurationVar(&opts.duration, "duration", time.Minute, "how long to test each etcd version")
+		flags.BoolVar(&opts.auth, "auth", false, "enable etcd's authentication")
 	case modeStorms:
 		flags.IntVar(&opts.numTrials, "count", 5, "number of storms to run, with consecutive seeds")
 	default:
@@ -100,9 +104,8 @@ func parseFlags(mode string, args []string) (opts options, err error) {
 		return opts, errors.New("-duration or -count must be positive")
 	}
 
-	progressPath := filepath.Join("bin", "chaos-"+mode+".json")
 	if opts.resume {
-		saved, err := loadProgress(progressPath)
+		saved, err := loadLatestProgress(mode)
 		if err != nil {
 			return opts, err
 		}
@@ -114,7 +117,7 @@ func parseFlags(mode string, args []string) (opts options, err error) {
 	if opts.seed == 0 {
 		opts.seed = uint64(rand.Uint32())
 	}
-	opts.progress = &progress{Args: append(args, "-seed", fmt.Sprint(opts.seed)), path: progressPath}
+	opts.progress = &progress{Args: append(args, "-seed", fmt.Sprint(opts.seed)), path: progressPath(mode, fmt.Sprint(os.Getpid()))}
 	if opts.etcdVersions == "" {
 		opts.etcdVersions = binary.Etcd36
 		if mode == modeStorms {

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"time"
@@ -51,13 +50,32 @@ func (s *sessionResult) updateFromReport(r *report) {
 	}
 }
 
-// loadProgress reads the progress file of an interrupted run.
-func loadProgress(path string) (*progress, error) {
+// progressPath returns the location of a progress file. Each run has its own
+// ID, so that concurrent runs do not overwrite each other's files.
+func progressPath(mode, runID string) string {
+	return filepath.Join("bin", "chaos-"+mode+"-"+runID+".json")
+}
+
+// loadLatestProgress reads the most recently saved progress file of a mode.
+func loadLatestProgress(mode string) (*progress, error) {
+	pattern := progressPath(mode, "*")
+	candidates, err := filepath.Glob(pattern)
+	if err != nil {
+		return nil, err
+	}
+	var path string
+	var savedAt time.Time
+	for _, candidate := range candidates {
+		if info, err := os.Stat(candidate); err == nil && info.ModTime().After(savedAt) {
+			path, savedAt = candidate, info.ModTime()
+		}
+	}
+	if path == "" {
+		return nil, fmt.Errorf("no run was interrupted: no file matches %s", pattern)
+	}
+
 	p := &progress{path: path}
 	data, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("no run was interrupted: %s does not exist", path)
-	}
 	if err == nil {
 		err = json.Unmarshal(data, p)
 	}

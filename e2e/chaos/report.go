@@ -50,6 +50,17 @@ type report struct {
 	// falsePositives holds every divergence record that Parallax has logged.
 	// The cluster is consistent, so all of them are wrong.
 	falsePositives []string
+
+	// violationEvents holds the violations that Parallax has logged, except for
+	// early progress notifications.
+	violationEvents []string
+
+	// numRestoreViolations counts the durability violations that the restores
+	// of this run have caused.
+	numRestoreViolations int
+
+	// watchCounts counts what the watch clients have exercised, by feature.
+	watchCounts map[string]int
 }
 
 // sumMetric returns the sum of the named Parallax metric in the latest scrape,
@@ -72,6 +83,13 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 	for _, record := range env.Parallax.Records() {
 		r.falsePositives = append(r.falsePositives, string(record.Raw))
 	}
+	r.violationEvents = nil
+	for _, record := range env.Parallax.Violations() {
+		if event := string(record.Raw); !strings.Contains(event, parallax.EarlyProgressNotification) {
+			r.violationEvents = append(r.violationEvents, event)
+		}
+	}
+	r.watchCounts = env.watchStats.snapshot()
 	r.metrics, err = env.Parallax.Metrics(context.Background())
 	return err
 }
@@ -79,7 +97,7 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 // err returns an error if Parallax reported a false positive or if a workload
 // observed a violation of etcd's guarantees.
 func (r *report) err() error {
-	err := errors.Join(r.proxiedWorkload.Violation, r.directWorkload.Violation)
+	err := errors.Join(r.proxiedWorkload.Violation, r.directWorkload.Violation, r.checkViolations())
 	if n := len(r.falsePositives); n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d false findings:\n%s", n, strings.Join(r.falsePositives, "\n")))
 	}
@@ -111,6 +129,12 @@ func (r *report) String() string {
 	writeRow("parallax check", "%d consistent, %d inconclusive; %d looked who stays behind",
 		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive], r.numLagInvestigations)
 	writeRow("inconclusive", "%v", parallax.InconclusiveByReason(r.metrics))
+	writeRow("watches", "%v", r.watchCounts)
+	writeRow("guarantees", "authentication enabled: %t", r.auth)
+	writeRow("  checked", "%v", parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeChecksMetric))
+	writeRow("  skipped", "%v", parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeSkippedMetric))
+	writeRow("  violated", "%v; %d caused by %d restores",
+		parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeViolationsMetric), r.numRestoreViolations, r.numRounds)
 	writeRow("false findings", "%d", len(r.falsePositives))
 	return b.String()
 }

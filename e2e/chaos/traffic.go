@@ -7,6 +7,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
@@ -21,18 +22,28 @@ const numTrafficClients = 3
 func (e *chaosEnv) startTraffic() error {
 	e.traffic = harness.StartTraffic(context.Background())
 	for i := range numTrafficClients {
-		c, err := cluster.Connect([]string{e.Parallax.ClientURL}, nil)
+		c, err := e.connectToParallax()
 		if err != nil {
 			return err
 		}
-		e.trafficClients = append(e.trafficClients, c)
-
 		rng := rand.New(rand.NewPCG(e.seed, uint64(i)))
 		e.traffic.Go(10*time.Millisecond, func(ctx context.Context, _ int) error {
 			return e.sendRandomRequest(ctx, c, rng, i)
 		})
 	}
-	return nil
+	if e.preserveDivergence {
+		return nil
+	}
+	return e.startGuaranteeClients()
+}
+
+// connectToParallax returns a client that is closed with the environment.
+func (e *chaosEnv) connectToParallax(opts ...grpc.DialOption) (*clientv3.Client, error) {
+	c, err := cluster.Connect([]string{e.Parallax.ClientURL}, nil, opts...)
+	if err == nil {
+		e.trafficClients = append(e.trafficClients, c)
+	}
+	return c, err
 }
 
 // sendRandomRequest sends one randomly chosen request on behalf of the client
