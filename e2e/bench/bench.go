@@ -37,6 +37,7 @@ type benchmark struct {
 	haproxyPath   string // the path of the HAProxy binary
 	tempDir       string
 	cluster       *cluster.Cluster
+	leader        *cluster.Member
 	leaderAddress string // the host:port of the etcd leader, to which all proxies forward
 	proxyIP       string // the loopback address on which the proxies listen
 	lastProxyPort int    // the port that nextListenAddress returned last
@@ -135,7 +136,7 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 		return err
 	}
 
-	leader, err := b.cluster.Leader(ctx)
+	b.leader, err = b.cluster.Leader(ctx)
 	if err != nil {
 		return errors.Join(err, b.cluster.Close())
 	}
@@ -144,7 +145,7 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 			return errors.Join(err, b.cluster.Close())
 		}
 	}
-	_, b.leaderAddress, _ = strings.Cut(leader.ClientURL, "://")
+	_, b.leaderAddress, _ = strings.Cut(b.leader.ClientURL, "://")
 	return nil
 }
 

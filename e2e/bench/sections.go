@@ -6,6 +6,8 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+
+	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
 // A section is a set of workloads that run on a set of proxies. It forms one
@@ -69,6 +71,43 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			proxyCPUColumn, membersCPUColumn, membersExtraCPUColumn,
 			{figure: putP99, title: "put p99, ms"},
 		}}},
+	}, {
+		// The shadow is not paused in this section, because that stops the rules.
+		name: "guarantees",
+		description: "CPU time of Parallax in µs per request or event, while it checks the API guarantees. " +
+			"The default rules may add 10% to a binary without them.",
+		proxies:  []proxyConfig{defaultParallaxConfig, referenceConfig},
+		baseline: parallaxName + olderSuffix,
+		workloads: []workload{
+			withActiveRules(getWorkload, parallax.LinearizableRead),
+			withActiveRules(putWorkload),
+			withActiveRules(watchWorkload, parallax.WatchOrder),
+		},
+	}, {
+		name: "watch-memory",
+		description: "Growth of the resident memory of Parallax in MiB, with 10,000 watches that receive ten events " +
+			"each. Extra memory is the difference from `--shadow=false`, and may be 20 MiB with the default rules.",
+		proxies: []proxyConfig{shadowOffConfig, defaultParallaxConfig, referenceConfig},
+		workloads: []workload{withActiveRules(workload{
+			name:    "watch-10000",
+			measure: singleColumnWorkload(memoryGrowth, "", measureWatchMemory).measure,
+			columns: []column{
+				{figure: memoryGrowth, title: "growth"},
+				{figure: memoryGrowth, title: "extra memory", isExtra: true},
+			},
+		}, parallax.WatchOrder)},
+	}, {
+		name:        "reference",
+		description: "2,000 puts per second to distinct keys of 1 KiB, without client watches." + units,
+		proxies:     []proxyConfig{shadowOffConfig, defaultParallaxConfig, referenceConfig},
+		baseline:    parallaxName,
+		workloads: []workload{withActiveRules(workload{name: "put", measure: measureThroughput, columns: []column{
+			proxyCPUColumn, proxyExtraCPUColumn,
+			{figure: peakMemory, title: "peak memory, MiB"},
+			{figure: leaderCPU, title: "CPU of the leader"},
+			{figure: leaderCPU, title: "its extra CPU", isExtra: true, omitRatio: true},
+			membersCPUColumn,
+		}})},
 	}, {
 		// This section is the last one, because it leaves a member divergent.
 		name:        "quiet",

@@ -24,11 +24,13 @@ import (
 const (
 	verifiedPerSecond     = "verified-per-second"
 	verifiedInTimePercent = "verified-in-time-percent"
-	proxyCPU              = "proxy-cpu"    // in ms per second
-	membersCPU            = "members-cpu"  // in ms per second, summed over the members
-	peakMemory            = "peak-memory"  // in MiB
-	putP99                = "put-p99"      // in ms
-	reportDelay           = "report-delay" // in ms
+	proxyCPU              = "proxy-cpu"     // in ms per second
+	membersCPU            = "members-cpu"   // in ms per second, summed over the members
+	leaderCPU             = "leader-cpu"    // in ms per second; the leader serves the reference watch
+	memoryGrowth          = "memory-growth" // in MiB
+	peakMemory            = "peak-memory"   // in MiB
+	putP99                = "put-p99"       // in ms
+	reportDelay           = "report-delay"  // in ms
 )
 
 const (
@@ -80,7 +82,8 @@ func (w *writer) measure(ctx context.Context, b *benchmark) (figures, error) {
 	countsBefore, countsErr := w.proxy.readVerificationCounts(ctx)
 	proxyBefore, proxyErr := osstat.CPU(w.proxy.PID())
 	membersBefore, membersErr := osstat.CPU(b.cluster.PIDs()...)
-	if err := errors.Join(countsErr, proxyErr, membersErr); err != nil {
+	leaderBefore, leaderErr := osstat.CPU(b.leader.PID())
+	if err := errors.Join(countsErr, proxyErr, membersErr, leaderErr); err != nil {
 		return nil, err
 	}
 	start := time.Now()
@@ -88,19 +91,21 @@ func (w *writer) measure(ctx context.Context, b *benchmark) (figures, error) {
 	seconds := time.Since(start).Seconds()
 	proxyAfter, proxyErr := osstat.CPU(w.proxy.PID())
 	membersAfter, membersErr := osstat.CPU(b.cluster.PIDs()...)
+	leaderAfter, leaderErr := osstat.CPU(b.leader.PID())
 	countsAfter, countsErr := w.proxy.readVerificationCounts(ctx)
 	memory, memoryErr := osstat.ReadMemory(w.proxy.PID())
 
 	result := figures{
 		proxyCPU:   milliseconds(proxyAfter-proxyBefore) / seconds,
 		membersCPU: milliseconds(membersAfter-membersBefore) / seconds,
+		leaderCPU:  milliseconds(leaderAfter-leaderBefore) / seconds,
 		peakMemory: float64(memory.Peak) / (1 << 20),
 		putP99:     milliseconds(requests.WriteQuantile(0.99)),
 	}
 	if countsAfter.hasShadow {
 		result[verifiedPerSecond] = (countsAfter.verified - countsBefore.verified) / seconds
 	}
-	return result, errors.Join(requests.Err, proxyErr, membersErr, countsErr, memoryErr)
+	return result, errors.Join(requests.Err, proxyErr, membersErr, leaderErr, countsErr, memoryErr)
 }
 
 func milliseconds(d time.Duration) float64 { return 1000 * d.Seconds() }

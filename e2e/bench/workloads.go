@@ -64,13 +64,20 @@ func (b *benchmark) bulkKeys() load.KeySet {
 	return load.KeySet{Prefix: "/bench/large/", Count: 10_000, ValueSize: 10 << 10}
 }
 
+// These workloads are shared by the overhead and guarantees sections.
+var (
+	getWorkload   = singleColumnWorkload("get", "get 1 KiB", measureCPUPerRequest(32, 1, randomGetOp))
+	putWorkload   = singleColumnWorkload("put", "put 1 KiB", measureCPUPerRequest(32, 1, randomPutOp))
+	watchWorkload = singleColumnWorkload("watch-1000", "1,000 watches, per event of 1 KiB", measureCPUPerWatchEvent)
+)
+
 // allWorkloads lists the workloads of the overhead section in the order in
 // which its table shows them.
 var allWorkloads = []workload{
-	singleColumnWorkload("get", "get 1 KiB", measureCPUPerRequest(32, 1, randomGetOp)),
-	singleColumnWorkload("put", "put 1 KiB", measureCPUPerRequest(32, 1, randomPutOp)),
+	getWorkload,
+	putWorkload,
 	singleColumnWorkload("list-500", "list 500 × 1 KiB", measureCPUPerRequest(8, 1.5, listAllOp)),
-	singleColumnWorkload("watch-1000", "1,000 watches, per event of 1 KiB", measureCPUPerWatchEvent),
+	watchWorkload,
 	singleColumnWorkload("p99", "txn p99, ms", measureP99UpdateLatency),
 }
 
@@ -142,6 +149,40 @@ func (p *runningProxy) runClosedLoop(
 	return int(completed.Load()), err
 }
 
+// numWatches returns n, or a much smaller number in quick mode.
+func (b *benchmark) numWatches(n int) int {
+	if b.quick {
+		return 10
+	}
+	return n
+}
+
+// A watchSet is a group of watches that all receive the same events.
+type watchSet []clientv3.WatchChan
+
+// createWatches creates n watches through the proxy, which last until ctx is
+// done.
+func (p *runningProxy) createWatches(
+	ctx context.Context, n int, key string, opts ...clientv3.OpOption,
+) (watchSet, error) {
+	opts = append(opts, clientv3.WithCreatedNotify())
+	watches := make(watchSet, n)
+	for i := range watches {
+		watches[i] = p.clients[i%len(p.clients)].Watch(ctx, key, opts...)
+	}
+	return watches, watches.receiveFromAll(ctx)
+}
+
+// receiveFromAll waits for one response on each watch.
+func (s watchSet) receiveFromAll(ctx context.Context) error {
+	for _, watch := range s {
+		if resp, ok := <-watch; !ok || resp.Err() != nil {
+			return errors.Join(errors.New("a watch ended"), resp.Err(), ctx.Err())
+		}
+	}
+	return nil
+}
+
 // measureCPUPerWatchEvent returns the proxy's CPU time per delivered event, in
 // microseconds, while 1,000 watches follow one key. The key is written again as
 // soon as every watch has received the previous event, for the duration in the
@@ -149,24 +190,9 @@ func (p *runningProxy) runClosedLoop(
 func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, b.measureDuration+load.RequestTimeout)
 	defer cancel()
-	watches := make([]clientv3.WatchChan, 1000)
-	if b.quick {
-		watches = watches[:10]
-	}
-	receiveFromAll := func() error {
-		for _, watch := range watches {
-			if resp, ok := <-watch; !ok || resp.Err() != nil {
-				return errors.Join(errors.New("a watch ended"), resp.Err(), ctx.Err())
-			}
-		}
-		return nil
-	}
-
 	key := getPutKeys.Key(0)
-	for i := range watches {
-		watches[i] = p.clients[i%len(p.clients)].Watch(ctx, key, clientv3.WithCreatedNotify())
-	}
-	if err := receiveFromAll(); err != nil {
+	watches, err := p.createWatches(ctx, b.numWatches(1000), key)
+	if err != nil {
 		return 0, err
 	}
 
@@ -179,7 +205,7 @@ func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy)
 		if _, err := p.clients[0].Put(ctx, key, getPutKeys.Value(numPuts)); err != nil {
 			return 0, err
 		}
-		if err := receiveFromAll(); err != nil {
+		if err := watches.receiveFromAll(ctx); err != nil {
 			return 0, err
 		}
 	}
