@@ -111,7 +111,7 @@ func (e *chaosEnv) startWatchClients() error {
 func (e *chaosEnv) runWatchStream(ctx context.Context, c *clientv3.Client, rng *rand.Rand) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second+randomDuration(rng, maxStreamLifetime))
 	defer cancel()
-	s := &watchStream{rng: rng, stats: &e.watchStats, reusesIDs: rng.IntN(3) == 0}
+	s := &watchStream{rng: rng, stats: &e.watchStats, idPolicy: pick(rng, assignedIDs, increasingIDs, reusedIDs)}
 	if s.isSlow = rng.IntN(3) == 0; s.isSlow {
 		e.watchStats.add("slow_streams", 1)
 	}
@@ -158,15 +158,21 @@ func (e *chaosEnv) runWatchStream(ctx context.Context, c *clientv3.Client, rng *
 	return nil
 }
 
+// An idPolicy determines how the watches of a stream get their IDs.
+type idPolicy int
+
+const (
+	assignedIDs   idPolicy = iota // etcd assigns every ID
+	increasingIDs                 // the client chooses a new, higher ID for every watch
+	reusedIDs                     // both choose IDs, and the client reuses those of canceled watches
+)
+
 // A watchStream is one gRPC stream that several watches share.
 type watchStream struct {
-	stream pb.Watch_WatchClient
-	stats  *watchStats
-	isSlow bool // the receiver stops reading from time to time
-
-	// reusesIDs is set only on some streams, because Parallax cannot check
-	// every watch of such a stream.
-	reusesIDs bool
+	stream   pb.Watch_WatchClient
+	stats    *watchStats
+	isSlow   bool // the receiver stops reading from time to time
+	idPolicy idPolicy
 
 	mu             sync.Mutex
 	rng            *rand.Rand
@@ -223,7 +229,7 @@ func (s *watchStream) nextRequests() []*pb.WatchRequest {
 		requests := []*pb.WatchRequest{{
 			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
 		}}
-		if s.reusesIDs && s.rng.IntN(2) == 0 {
+		if s.idPolicy == reusedIDs && s.rng.IntN(2) == 0 {
 			s.stats.add("reused_ids", 1)
 			replacement := s.randomWatch()
 			replacement.WatchId = id
@@ -243,9 +249,8 @@ func (s *watchStream) create(watch *pb.WatchCreateRequest) *pb.WatchRequest {
 // randomWatch returns a watch with random options. The caller must hold s.mu.
 func (s *watchStream) randomWatch() *pb.WatchCreateRequest {
 	const (
-		noPut           = pb.WatchCreateRequest_NOPUT
-		noDelete        = pb.WatchCreateRequest_NODELETE
-		firstExplicitID = 1 << 20 // far above the IDs that etcd assigns
+		noPut    = pb.WatchCreateRequest_NOPUT
+		noDelete = pb.WatchCreateRequest_NODELETE
 	)
 	rng := s.rng
 	prefixRange := func(prefix string) [2]string { return [2]string{prefix, clientv3.GetPrefixRangeEnd(prefix)} }
@@ -277,12 +282,11 @@ func (s *watchStream) randomWatch() *pb.WatchCreateRequest {
 		Filters:        pick(rng, nil, nil, nil, filters{noPut}, filters{noDelete}, filters{noPut, noDelete}),
 	}
 	switch {
-	case rng.IntN(3) > 0: // etcd assigns the ID
-	case s.reusesIDs:
-		watch.WatchId = rng.Int64N(2 * maxWatchesPerStream)
-	default:
-		s.lastExplicitID = max(s.lastExplicitID, firstExplicitID) + 1
+	case s.idPolicy == increasingIDs:
+		s.lastExplicitID += 1 + rng.Int64N(3)
 		watch.WatchId = s.lastExplicitID
+	case s.idPolicy == reusedIDs && rng.IntN(2) == 0:
+		watch.WatchId = rng.Int64N(2 * maxWatchesPerStream)
 	}
 	return watch
 }
