@@ -11,9 +11,10 @@ help-lab:
 
 .PHONY: bench
 bench: ## Measure the overhead of Parallax and of other proxies, and
-## how many writes Parallax verifies (10 minutes). BEFORE adds an
+## how many writes Parallax verifies (15 minutes). BEFORE adds an
 ## older binary. SECTIONS selects among overhead, throughput,
-## coverage and quiet. More options: cd e2e && go run ./bench -h
+## coverage, guarantees, watch-memory, reference and quiet.
+## More options: cd e2e && go run ./bench -h
 ## Example options: BEFORE=/tmp/parallax SECTIONS=quiet ROUNDS=10
 	-$(if $(findstring overhead,$(or $(SECTIONS),overhead)),command -v haproxy || e2e/bench/unpack-haproxy e2e/bin/haproxy)
 	cd e2e && $(GO) build -o bin/bench ./bench && PATH="$$PATH:$$PWD/bin/haproxy" exec bin/bench \

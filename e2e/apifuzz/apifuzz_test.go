@@ -1,6 +1,6 @@
 // Package apifuzz sends random valid and invalid etcd requests through
 // Parallax, and checks that none of them makes it report a healthy cluster as
-// divergent.
+// divergent or as violating an API guarantee.
 package apifuzz
 
 import (
@@ -48,11 +48,11 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version})
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-				"--shadow-max-reads-per-second=1000", "--scrub-interval=10s",
+				"--shadow-max-reads-per-second=1000", "--scrub-interval=10s", parallax.WatchCompletenessFlag,
 			}})
 			writeCompactedHistory(t, c)
 
-			ctx, cancel := context.WithTimeout(t.Context(), fuzzDuration(t))
+			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			seed := rand.Uint64()
 			t.Logf("seed %d", seed)
@@ -68,7 +68,13 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 					}
 				})
 			}
+			harness.Sleep(ctx, fuzzDuration(t))
+			rulesErr := p.WaitRulesRan(ctx)
+			cancel()
 			wg.Wait()
+			if rulesErr != nil {
+				t.Error(rulesErr)
+			}
 			t.Logf("%d requests succeeded; errors: %v", history.numSucceeded, history.errorCounts)
 
 			// The test proves nothing unless Parallax has checked some keys.
@@ -76,6 +82,7 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) >= 100
 			})
 			harness.AssertNoDivergence(t, p)
+			harness.AssertNoViolations(t, p)
 			if t.Failed() {
 				history.dump(t)
 			}

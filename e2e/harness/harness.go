@@ -104,6 +104,18 @@ func AssertNoDivergence(t testing.TB, p *parallax.Process) {
 	}
 }
 
+// AssertNoViolations fails the test if Parallax has reported a violation of an
+// API guarantee, other than an early progress notification.
+func AssertNoViolations(t testing.TB, p *parallax.Process) {
+	t.Helper()
+	if err := parallax.CheckNoViolations(Metrics(t, p)); err != nil {
+		t.Error(err)
+		for _, r := range p.Violations() {
+			t.Logf("%s", r.Raw)
+		}
+	}
+}
+
 // WaitForMembers waits until Parallax reports that n members are up and that it
 // can query every member of the cluster.
 func WaitForMembers(t testing.TB, p *parallax.Process, n int) {

@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/e2e/internal/command"
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -31,6 +34,9 @@ type parallaxProxy struct {
 
 	// pastRecords holds the divergence log records of the stopped processes.
 	pastRecords []parallax.Record
+
+	// pastMetrics holds the sums of the last samples of the replaced processes.
+	pastMetrics map[string]float64
 }
 
 // startProxy starts Parallax in front of etcd. The mode must be modeUnix, which
@@ -39,9 +45,12 @@ func startProxy(
 	ctx context.Context, binaryPath, dir string, mode connectionMode, etcd *cluster.Cluster,
 ) (*parallaxProxy, error) {
 	p := &parallaxProxy{binaryPath: binaryPath, endpoints: etcd.Endpoints(), flags: etcd.ClientFlags()}
+	p.pastMetrics = make(map[string]float64)
 	switch mode {
 	case modeUnix:
 		p.clientURL = "unix://" + filepath.Join(dir, "etcd.sock")
+		// The other mode measures Parallax with its default rules.
+		p.flags = append(p.flags, parallax.WatchCompletenessFlag)
 	case modeHTTPS:
 		ip, err := loopback.Address(proxyPort)
 		if err != nil {
@@ -67,6 +76,9 @@ func (p *parallaxProxy) start(ctx context.Context) (err error) {
 // Unix socket, the old process stops first.
 func (p *parallaxProxy) restart(ctx context.Context) error {
 	old := p.process
+	if err := p.addCurrentMetrics(ctx, p.pastMetrics); err != nil {
+		return err
+	}
 	if strings.HasPrefix(p.clientURL, "unix:") {
 		if err := p.stopProcess(old); err != nil {
 			return err
@@ -92,6 +104,35 @@ func (p *parallaxProxy) close() error {
 		return nil
 	}
 	return p.stopProcess(p.process)
+}
+
+// addCurrentMetrics adds the samples of the current process to sums.
+func (p *parallaxProxy) addCurrentMetrics(ctx context.Context, sums map[string]float64) error {
+	samples, err := p.process.Metrics(ctx)
+	for series, value := range samples {
+		sums[series] += value
+	}
+	return err
+}
+
+// checkGuarantees returns an error if the current Parallax process or an earlier
+// one has reported a violation other than an early progress notification, or if
+// an enabled rule has not checked anything.
+func (p *parallaxProxy) checkGuarantees(ctx context.Context) error {
+	sums := maps.Clone(p.pastMetrics)
+	if err := p.addCurrentMetrics(ctx, sums); err != nil {
+		return err
+	}
+	command.Logf("guarantees: checked %v, skipped %v, violated %v",
+		parallax.GuaranteeCounts(sums, parallax.GuaranteeChecksMetric),
+		parallax.GuaranteeCounts(sums, parallax.GuaranteeSkippedMetric),
+		parallax.GuaranteeCounts(sums, parallax.GuaranteeViolationsMetric))
+
+	enabled := []string{parallax.Durability, parallax.LinearizableRead, parallax.WatchOrder}
+	if slices.Contains(p.flags, parallax.WatchCompletenessFlag) {
+		enabled = append(enabled, parallax.WatchCompleteness)
+	}
+	return errors.Join(parallax.CheckNoViolations(sums), parallax.CheckRulesRan(sums, enabled...))
 }
 
 // checkNoDivergence returns an error if the current Parallax process or an

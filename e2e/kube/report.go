@@ -46,7 +46,7 @@ const (
 
 // collectMetrics stores kube-apiserver's metrics in r. Unless proxy is nil, it
 // also stores Parallax's resource usage, and returns an error if Parallax has
-// reported a divergence.
+// reported a divergence or a violation.
 func (r *result) collectMetrics(ctx context.Context, w *workload, proxy *parallaxProxy) error {
 	// kube-apiserver first checks its watch cache 10 to 15 seconds after it
 	// starts to serve a resource.
@@ -75,14 +75,14 @@ func (r *result) collectMetrics(ctx context.Context, w *workload, proxy *paralla
 	cpuTime, cpuErr := osstat.CPU(proxy.process.PID())
 	cpuPercent := 100 * cpuTime.Seconds() / time.Since(proxy.startedAt).Seconds()
 	r.proxyUsage = fmt.Sprintf("%d, %d MiB; %.0f %% of a core", r.proxyIdleMemory.RSS>>20, memory.RSS>>20, cpuPercent)
-	return errors.Join(memoryErr, cpuErr, proxy.checkNoDivergence())
+	return errors.Join(memoryErr, cpuErr, proxy.checkNoDivergence(), proxy.checkGuarantees(ctx))
 }
 
 // columnTitles holds the report's column heading for each connection mode.
 var columnTitles = map[connectionMode]string{
 	modeDirect: "directly",
 	modeHTTPS:  "through Parallax, https",
-	modeUnix:   "through Parallax, unix socket",
+	modeUnix:   "through Parallax, unix socket, with the reference watch",
 }
 
 // formatReport returns a Markdown table with one column per result, followed by

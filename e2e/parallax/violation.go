@@ -1,6 +1,7 @@
 package parallax
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -95,4 +96,16 @@ func CheckRulesRan(samples map[string]float64, guarantees ...string) error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// WaitRulesRan waits until [CheckRulesRan] succeeds for the given guarantees.
+func (p *Process) WaitRulesRan(ctx context.Context, guarantees ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
+	defer cancel()
+	var rulesErr error
+	err := p.WaitMetrics(ctx, "the rules to run", func(samples map[string]float64) bool {
+		rulesErr = CheckRulesRan(samples, guarantees...)
+		return rulesErr == nil
+	})
+	return errors.Join(err, rulesErr)
 }
