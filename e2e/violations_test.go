@@ -157,8 +157,8 @@ func provokeEarlyProgress(t *testing.T, client *clientv3.Client) bool {
 }
 
 // provokeIssue15220 requests a progress notification while a watch is catching
-// up, which old etcd versions send at once. It reports whether the notification
-// preceded the events.
+// up, which old etcd versions send immediately. It reports whether the
+// notification preceded the events.
 func provokeIssue15220(t *testing.T, client *clientv3.Client) bool {
 	s := openWatchStream(t, client)
 	defer s.cancel()

@@ -63,8 +63,8 @@ func (p *runningProxy) waitForRules(ctx context.Context, numMembers int) error {
 	})
 }
 
-// waitForRuleMetrics scrapes Parallax until check returns nil. It returns at once
-// for the older binary and with --shadow=false, which may not have the rules.
+// waitForRuleMetrics scrapes Parallax until check returns nil. It does not wait
+// for the older binary or with --shadow=false, which may not have the rules.
 func (p *runningProxy) waitForRuleMetrics(ctx context.Context, check func(map[string]float64) error) error {
 	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
 	defer cancel()

@@ -22,7 +22,7 @@ const (
 	// has its own connection, and one stream at a time.
 	numWatchClients = 4
 
-	// maxWatchesPerStream limits the load that one stream puts on a member.
+	// maxWatchesPerStream limits the load that a stream puts on a member.
 	maxWatchesPerStream = 12
 
 	// maxStreamLifetime is longer than most faults, so that streams also
@@ -97,7 +97,7 @@ func (e *chaosEnv) startWatchClients() error {
 		rng := rand.New(rand.NewPCG(e.seed, numTrafficClients+i))
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				// Faults make streams fail. The client then opens another one.
+				// Faults make streams fail. The client then opens a new stream.
 				_ = e.runWatchStream(ctx, c, rng)
 				harness.Sleep(ctx, 100*time.Millisecond)
 			}
