@@ -41,6 +41,10 @@ func withActiveRules(w workload, guarantees ...string) workload {
 			return result, err
 		}
 		return result, p.waitForRuleMetrics(ctx, func(samples map[string]float64) error {
+			skipped := parallax.GuaranteeCounts(samples, parallax.GuaranteeSkippedMetric)
+			if skipped[parallax.WatchOrder+"/oversized"] > 0 {
+				return wait.Permanent(fmt.Errorf("the watches exceeded the memory limit of the rules: %v", skipped))
+			}
 			return parallax.CheckRulesRan(samples, guarantees...)
 		})
 	}
