@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -36,10 +37,16 @@ func (h *harness) putBurst() {
 // countPlainReads returns the number of Range requests at a revision that
 // Parallax has sent to all members.
 func (h *harness) countPlainReads() (n int) {
+	// The durability rule reads one key at each revision that it has watched.
+	h.cluster.mu.Lock()
+	watched := slices.Clone(h.cluster.watchedRevisions)
+	h.cluster.mu.Unlock()
+
 	h.recorder.mu.Lock()
 	defer h.recorder.mu.Unlock()
 	for _, call := range h.recorder.rpcs {
-		if req, ok := call.request.(*pb.RangeRequest); ok && req.GetRevision() > 0 {
+		req, ok := call.request.(*pb.RangeRequest)
+		if ok && req.GetRevision() > 0 && !slices.Contains(watched, req.GetRevision()) {
 			n++
 		}
 	}

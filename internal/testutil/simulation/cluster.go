@@ -71,6 +71,8 @@ type Cluster struct {
 	numMembersCreated quorum.MemberID
 	// numRollbacks counts the restores that lost a revision.
 	numRollbacks int
+	// watchedRevisions holds the start revision of every watch.
+	watchedRevisions []int64
 }
 
 // A raftLog is one history of the cluster. Restoring the cluster from a backup
