@@ -60,7 +60,7 @@ func newDurabilityChecker(c *Checker) *durabilityChecker {
 	c.cfg.Registerer.MustRegister(
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_revision",
-			Help: "Highest revision that a quorum has reached. A rollback below it is reported.",
+			Help: "Highest revision that a quorum has reached, below which a rollback is reported.",
 		}, func() float64 { return float64(d.checkpoint.Load().Revision) }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_record_revision",
