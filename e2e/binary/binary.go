@@ -35,8 +35,8 @@ const (
 	// trackrecord command reproduces.
 	Etcd32   = "3.2.26" // etcd issue 11689
 	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
-	Etcd355  = "3.5.5"  // etcd issue 14685
-	Etcd3521 = "3.5.21" // etcd issue 14009
+	Etcd355  = "3.5.5"  // etcd issues 14685, 15220, 15271, 17529 and 18089
+	Etcd3521 = "3.5.21" // etcd issues 14009, 20221 and 20418, and pull request 20693
 
 	// Etcd33 is the version that a 3.2 member is upgraded to in order to
 	// reproduce etcd issue 11689.

@@ -11,18 +11,19 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A testCase is a way to make a member diverge, applied to one etcd version.
-// Each test case is one row of the results table.
+// A testCase is a reproduction, applied to one etcd version. Each test case is
+// one row of a results table.
 type testCase struct {
 	reproduction
 	version string
 }
 
-// A reproduction describes how to make a member diverge and what Parallax must
-// then report. It can be shared by test cases for several etcd versions.
+// A reproduction describes how to make a member diverge, or how to make etcd
+// violate an API guarantee, and what Parallax must then report. It can be shared
+// by test cases for several etcd versions.
 type reproduction struct {
 	id          string // combined with the etcd version to form the name of a test case
-	etcdIssue   string // the etcd issue number; empty if the fault is a database edit
+	etcdIssue   string // the etcd issue number; empty if the fault is not an etcd bug
 	description string // shown in the results table
 
 	// fixedVersion is an etcd version that does not have the bug, on which the
@@ -37,9 +38,14 @@ type reproduction struct {
 	// enableAuth turns on TLS and etcd authentication in the cluster.
 	enableAuth bool
 
-	// reproduce starts Parallax, makes a member diverge, and verifies
-	// Parallax's reports.
+	// reproduce starts Parallax, causes the fault, and verifies Parallax's
+	// reports.
 	reproduce func(context.Context, *trial) error
+
+	// violation is set if the members' data stays equal, and Parallax must
+	// report a violation of an API guarantee. The remaining fields are then
+	// unused.
+	violation *violationScenario
 
 	inject.Expectations
 
@@ -176,7 +182,7 @@ func allTestCases() []testCase {
 		}
 		add(r, binary.EtcdVersions()...)
 	}
-	return cases
+	return append(cases, violationTestCases()...)
 }
 
 // name returns the name of the test case, which the -only flag matches against.

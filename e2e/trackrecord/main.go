@@ -4,21 +4,27 @@
 //
 //	cd e2e && go run ./trackrecord [-only 18667,index-back-3.6.16] [-rounds 20]
 //
-// It prints a Markdown table of results to stdout, and its progress to stderr.
-// The exit status is 0 if Parallax reported every divergence correctly and
-// reported nothing in any control run.
+// It prints Markdown tables of results to stdout, and its progress to stderr.
+// The exit status is 0 if Parallax reported every fault correctly and reported
+// nothing in any control run.
 //
 // # Terms
 //
 // A reproduction is a procedure that makes one member diverge, either by
-// triggering an etcd bug or by editing the member's database. A test case is a
-// reproduction on one etcd version, and forms one row of the table. A trial is
-// one run of a test case on a new cluster.
+// triggering an etcd bug or by editing the member's database. Other
+// reproductions leave the members equal, and make etcd violate one of its API
+// guarantees. They first establish from a client's responses that the violation
+// occurred, and then require that Parallax reports it without opening an
+// incident.
 //
-// Every test case has a control, in which Parallax must not report a
-// divergence. For an etcd bug, the control is a separate trial on a version
-// that has the fix. For a database edit, it is a run without the edit at the
-// start of the same trial.
+// A test case is a reproduction on one etcd version, and forms one row of a
+// table. A trial is one run of a test case on a new cluster.
+//
+// Every test case has a control, in which Parallax must not report anything.
+// For an etcd bug, the control is a separate trial on a version that has the
+// fix. For a rollback, it is a separate trial in which the members only restart.
+// For a database edit, it is a run without the edit at the start of the same
+// trial.
 package main
 
 import (
@@ -53,6 +59,6 @@ func run(ctx context.Context, args []string) error {
 	if err := r.runAll(ctx, cases, *rounds); err != nil {
 		return err
 	}
-	fmt.Print(r.results.markdownTable(cases))
+	fmt.Print(r.results.markdownTables(cases))
 	return r.results.err()
 }

@@ -35,20 +35,79 @@ func countPassed(results []trialResult) int {
 	return n
 }
 
-// markdownTable formats the results with one row per test case, in the form
-// that docs/design/measurements.md quotes.
-func (r resultsByName) markdownTable(cases []testCase) string {
+// markdownTables formats the results with one row per test case, in the form
+// that docs/design/measurements.md quotes. Divergences and violations of API
+// guarantees have separate tables.
+func (r resultsByName) markdownTables(cases []testCase) string {
+	var divergences, violations []testCase
+	for _, tc := range cases {
+		if tc.violation == nil {
+			divergences = append(divergences, tc)
+		} else {
+			violations = append(violations, tc)
+		}
+	}
+
+	var tables []string
+	if len(divergences) > 0 {
+		tables = append(tables, r.divergenceTable(divergences))
+	}
+	if len(violations) > 0 {
+		tables = append(tables, r.violationTable(violations))
+	}
+	return strings.Join(tables, "\n")
+}
+
+// violationTable formats the results of test cases that violate an API
+// guarantee. It shows what the client received in the last successful round.
+func (r resultsByName) violationTable(cases []testCase) string {
+	var b strings.Builder
+	b.WriteString("| Bug | etcd | Trigger | The client received | Parallax reported | Delay | Control | Command |\n" +
+		"|---|---|---|---|---|---|---|---|\n")
+	for _, tc := range cases {
+		results := r[tc.name()]
+		var anomaly, delay string
+		var latencies []time.Duration
+		for _, result := range results {
+			if result.err == nil {
+				anomaly = result.anomaly
+				latencies = append(latencies, result.detections[0].latency)
+			}
+		}
+		if len(latencies) > 0 {
+			delay = formatMedianAndMax(latencies)
+		}
+
+		reported := fmt.Sprintf("`%s`: `%s` (%d of %d)",
+			tc.violation.guarantee, tc.violation.reason, len(latencies), len(results))
+		if len(latencies) < len(results) || len(results) == 0 {
+			reported = fmt.Sprintf("**failed in %d of %d rounds**", len(results)-len(latencies), len(results))
+		}
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s | %s | %s | `make track-record ONLY=%s` |\n",
+			formatBug(tc), tc.version, tc.description, anomaly, reported, delay, r.formatControl(tc), tc.name())
+	}
+	return b.String()
+}
+
+// formatBug returns the table cell that links to the etcd issue of a test case.
+// GitHub redirects the link if the number is that of a pull request.
+func formatBug(tc testCase) string {
+	if tc.etcdIssue == "" {
+		return "injected"
+	}
+	return fmt.Sprintf("[%s](https://github.com/etcd-io/etcd/issues/%[1]s)", tc.etcdIssue)
+}
+
+// divergenceTable formats the results of test cases that make a member diverge.
+func (r resultsByName) divergenceTable(cases []testCase) string {
 	var b strings.Builder
 	b.WriteString("| bug | etcd | how it was brought about | what Parallax said | after | " +
 		"whom etcd's own alarm named | control | show it |\n|---|---|---|---|---|---|---|---|\n")
 	for _, tc := range cases {
-		bug := "injected"
-		if tc.etcdIssue != "" {
-			bug = fmt.Sprintf("[%s](https://github.com/etcd-io/etcd/issues/%[1]s)", tc.etcdIssue)
-		}
 		findings, latencies := r.formatDetections(tc)
 		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s | %s | %s | `make track-record ONLY=%s` |\n",
-			bug, tc.version, tc.description, findings, latencies, r.formatEtcdAlarm(tc), r.formatControl(tc), tc.name())
+			formatBug(tc), tc.version, tc.description, findings, latencies,
+			r.formatEtcdAlarm(tc), r.formatControl(tc), tc.name())
 	}
 	return b.String()
 }
@@ -135,6 +194,9 @@ func (r resultsByName) formatControl(tc testCase) string {
 	numPassed := countPassed(results)
 	if numPassed < len(results) || numPassed == 0 {
 		return fmt.Sprintf("%s: **failed: silent in %d of %d rounds**", tc.fixedVersion, numPassed, len(results))
+	}
+	if tc.fixedVersion == tc.version {
+		return "without the fault: silent"
 	}
 	return tc.fixedVersion + ": silent"
 }

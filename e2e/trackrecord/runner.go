@@ -41,6 +41,10 @@ type trialResult struct {
 	// alarm for. It is empty if that check was not run.
 	etcdAlarm string
 
+	// anomaly describes the incorrect response that a client received, if the
+	// test case violates an API guarantee.
+	anomaly string
+
 	err error // nil if the trial passed
 }
 
@@ -90,9 +94,9 @@ func (r *runner) buildBinaries(ctx context.Context, cases []testCase) (err error
 // runAndRecordTrial runs one trial of tc or of its control, and logs and stores
 // the result. It returns an error only if ctx is canceled.
 func (r *runner) runAndRecordTrial(ctx context.Context, tc testCase, round int, isControl bool) error {
-	name, status := tc.name(), "divergence detected"
+	name, status := tc.name(), "detected"
 	if isControl {
-		name, status = tc.controlName(), "no divergence reported"
+		name, status = tc.controlName(), "nothing reported"
 		tc.version = tc.fixedVersion
 	}
 
@@ -104,7 +108,7 @@ func (r *runner) runAndRecordTrial(ctx context.Context, tc testCase, round int, 
 	if result.err != nil {
 		status = "FAILED\n    " + strings.ReplaceAll(result.err.Error(), "\n", "\n    ")
 	}
-	command.Logf("%-28s round %d, %v: %s", name, round+1, time.Since(start).Round(time.Second), status)
+	command.Logf("%-30s round %d, %v: %s", name, round+1, time.Since(start).Round(time.Second), status)
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -125,14 +129,16 @@ func (r *runner) runTrial(ctx context.Context, tc testCase, round int, isControl
 	}
 
 	err = tc.reproduce(ctx, t)
-	if err == nil && !isControl {
+	hasDiverged := !isControl && tc.violation == nil
+	if err == nil && hasDiverged {
 		err = errors.Join(t.verifyCheckCommand(ctx, true), tc.CheckNoFalseReports(t.Parallax, t.divergentMember.Name))
 	}
-	if err == nil && !isControl && round == 0 && tc.etcdIssue != "" {
+	if err == nil && hasDiverged && round == 0 && tc.etcdIssue != "" {
 		result.etcdAlarm, err = t.describeEtcdCorruptionCheck(ctx)
 	}
 
 	result.detections = t.detections
+	result.anomaly = t.anomaly
 	result.err = t.WithDiagnostics(err)
 	return result
 }

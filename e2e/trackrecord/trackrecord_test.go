@@ -25,7 +25,7 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 		}
 		names[tc.name()] = true
 
-		if len(tc.Findings) == 0 || tc.description == "" || tc.reproduce == nil {
+		if len(tc.Findings) == 0 && tc.violation == nil || tc.description == "" || tc.reproduce == nil {
 			t.Errorf("%s: missing expected findings, description or reproduce function", tc.name())
 		}
 		for _, finding := range tc.Findings {
@@ -41,8 +41,9 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 				t.Errorf("%s: %v", tc.name(), err)
 			}
 		}
-		if (tc.etcdIssue == "") != (tc.fixedVersion == "") {
-			t.Errorf("%s: etcdIssue and fixedVersion must be either both set or both empty", tc.name())
+		hasOtherVersion := tc.fixedVersion != "" && tc.fixedVersion != tc.version
+		if hasOtherVersion != (tc.etcdIssue != "") {
+			t.Errorf("%s: the control must use another version if and only if the fault is an etcd bug", tc.name())
 		}
 	}
 
@@ -51,6 +52,8 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 		"14685-3.5.5", "14009-3.5.21", "11689-3.2.26", "11613-3.4.3",
 		"value-3.5.35", "records-3.7.3", "ghost-3.7.3", "tombstone-3.5.35",
 		"newest-3.5.35", "index-ahead-3.7.3", "index-back-3.7.3", "lease-3.5.35",
+		"18089-3.5.5", "17529-3.5.5", "15220-3.5.5", "15271-3.5.5", "20418-3.5.21", "rollback-3.7.3",
+		"20221-progress-3.5.21", "20221-snapshot-3.5.21", "20693-3.5.21", "14370-3.4.13",
 	}
 	for _, name := range required {
 		if !names[name] {
@@ -59,7 +62,7 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 	}
 }
 
-func TestMarkdownTable_ShowsDetectionsAndFailures(t *testing.T) {
+func TestMarkdownTables_ShowDetectionsAndFailures(t *testing.T) {
 	const bugCase, bugControl, injectedCase = "18667-live-3.5.35", "18667-live-control-3.7.3", "value-3.7.3"
 	cases, err := selectTestCases(bugCase + "," + injectedCase)
 	if err != nil {
@@ -80,7 +83,7 @@ func TestMarkdownTable_ShowsDetectionsAndFailures(t *testing.T) {
 		injectedCase: {{detections: detections[:1]}},
 	}
 
-	table := results.markdownTable(cases)
+	table := results.markdownTables(cases)
 	for _, want := range []string{
 		"| [18667](https://github.com/etcd-io/etcd/issues/18667) | 3.5.35 |",
 		"**missed: right in 1 of 2 rounds**",
@@ -97,16 +100,40 @@ func TestMarkdownTable_ShowsDetectionsAndFailures(t *testing.T) {
 	}
 
 	results[bugControl][1].err = errors.New("false positive")
-	table = results.markdownTable(cases)
+	table = results.markdownTables(cases)
 	if !strings.Contains(table, "**failed: silent in 1 of 2 rounds**") {
 		t.Errorf("the table does not show the failed control:\n%s", table)
 	}
 
 	detections[1].AttributedTo = ""
 	results[bugCase] = results[bugCase][:1]
-	table = results.markdownTable(cases)
+	table = results.markdownTables(cases)
 	if !strings.Contains(table, "by its `revision_offset` (not by name in 1 of 1)") {
 		t.Errorf("the table does not show that the revision gap was not attributed to a member:\n%s", table)
+	}
+}
+
+func TestMarkdownTables_ShowViolationsAndFailures(t *testing.T) {
+	cases, err := selectTestCases("18089,rollback")
+	if err != nil {
+		t.Fatal(err)
+	}
+	detected := trialResult{anomaly: "a gap", detections: []timedDetection{{latency: 20 * time.Millisecond}}}
+	results := resultsByName{
+		"18089-3.5.5":            {detected},
+		"18089-control-3.5.35":   {{}},
+		"rollback-3.7.3":         {detected, {err: errors.New("not reproduced")}},
+		"rollback-control-3.7.3": {{}, {}},
+	}
+
+	table := results.markdownTables(cases)
+	for _, want := range []string{
+		"| a gap | `watch_completeness`: `missing_event` (1 of 1) | 20 ms | 3.5.35: silent |",
+		"| **failed in 1 of 2 rounds** | 20 ms | without the fault: silent |",
+	} {
+		if !strings.Contains(table, want) {
+			t.Errorf("the table does not contain %q:\n%s", want, table)
+		}
 	}
 }
 

@@ -44,6 +44,9 @@ type trial struct {
 	proxyClient *clientv3.Client // connects through Parallax; nil until startProxy is called
 	traffic     *harness.Traffic // nil until startTraffic is called
 
+	peers   peerNetwork // unused unless the test case relays peer traffic
+	anomaly string      // describes the incorrect response that a client received
+
 	divergentMember *cluster.Member
 	detectableAt    time.Time // the earliest time at which Parallax could have detected the divergence
 
@@ -69,7 +72,7 @@ type timedDetection struct {
 func newTrial(ctx context.Context, parallaxPath string, tc testCase, round int, isControl bool) (*trial, error) {
 	t := &trial{parallaxPath: parallaxPath, testCase: tc, round: round, isControl: isControl}
 	var err error
-	t.Env, err = harness.New(ctx, cluster.Options{Version: tc.version, TLS: tc.enableAuth})
+	t.Env, err = harness.New(ctx, t.clusterOptions())
 	if err != nil {
 		return t, err
 	}
@@ -79,6 +82,26 @@ func newTrial(ctx context.Context, parallaxPath string, tc testCase, round int, 
 		}
 	}
 	return t, nil
+}
+
+// clusterOptions returns the configuration of the trial's cluster.
+func (t *trial) clusterOptions() cluster.Options {
+	scenario := t.testCase.violation
+	if scenario == nil {
+		return cluster.Options{Version: t.testCase.version, TLS: t.testCase.enableAuth}
+	}
+
+	opts := scenario.cluster
+	opts.Version = t.testCase.version
+	if scenario.relayPeerTraffic {
+		opts.Prepare = func(m *cluster.Member) error {
+			if err := t.peers.attach(m); err != nil || scenario.cluster.Prepare == nil {
+				return err
+			}
+			return scenario.cluster.Prepare(m)
+		}
+	}
+	return opts
 }
 
 // enableAuthentication creates the root user and the test role, and enables
@@ -106,11 +129,16 @@ func (t *trial) memberForRound() *cluster.Member {
 // startProxy starts Parallax with its default settings and connects
 // t.proxyClient to it. If any backends are given, Parallax forwards client
 // traffic only to those members.
-func (t *trial) startProxy(ctx context.Context, backends ...*cluster.Member) (err error) {
+func (t *trial) startProxy(ctx context.Context, backends ...*cluster.Member) error {
 	var opts parallax.Options
 	for _, m := range backends {
 		opts.Endpoints = append(opts.Endpoints, m.ClientURL)
 	}
+	return t.startProxyWithOptions(ctx, opts)
+}
+
+// startProxyWithOptions starts Parallax and connects t.proxyClient to it.
+func (t *trial) startProxyWithOptions(ctx context.Context, opts parallax.Options) (err error) {
 	if err := t.StartParallax(ctx, t.parallaxPath, opts); err != nil {
 		return err
 	}
@@ -125,7 +153,7 @@ func (t *trial) close() error {
 	if t.proxyClient != nil {
 		_ = t.proxyClient.Close() // only reports that the client's context was canceled
 	}
-	return t.Close()
+	return errors.Join(t.Close(), t.peers.close())
 }
 
 // startTraffic waits until Parallax can reach every member, and then starts

@@ -116,7 +116,7 @@ func All() []Bug {
 		Description: "A cluster with one member can acknowledge a write before it is on disk, and lose it in a " +
 			"crash.",
 		FixedIn:   []string{"3.4.21", "3.5.5"},
-		Detection: report.DetectionInferred,
+		Detection: report.DetectionShown,
 		Rules:     []string{ruleDurability},
 	}, {
 		Issue: 14571,
@@ -141,7 +141,7 @@ func All() []Bug {
 		Description:  "A requested progress notification can overtake events that the watch has not received yet.",
 		IntroducedIn: []string{"3.3.14"},
 		FixedIn:      []string{"3.4.25", "3.5.8"},
-		Detection:    report.DetectionInferred,
+		Detection:    report.DetectionShown,
 		Rules:        []string{ruleWatchOrder},
 		Note:         "Progress requests were added in 3.3.14.",
 	}, {
@@ -154,7 +154,7 @@ func All() []Bug {
 		Issue:       15271,
 		Description: "After a member installs a raft snapshot, its watches can deliver old events again.",
 		FixedIn:     []string{"3.4.25", "3.5.8"},
-		Detection:   report.DetectionInferred,
+		Detection:   report.DetectionShown,
 		Rules:       []string{ruleWatchOrder},
 	}, {
 		Issue: 17158,
@@ -173,7 +173,7 @@ func All() []Bug {
 		Issue:       17529,
 		Description: "A slow watch that falls behind a compaction can skip events instead of being canceled.",
 		FixedIn:     []string{"3.4.31", "3.5.13"},
-		Detection:   report.DetectionInferred,
+		Detection:   report.DetectionShown,
 		Rules:       []string{ruleWatchCompleteness},
 	}, {
 		Issue:       17780,
@@ -187,7 +187,7 @@ func All() []Bug {
 		Description: "If the store is compacted at the revision of a deletion, a watch from that revision misses " +
 			"the delete event.",
 		FixedIn:   []string{"3.4.34", "3.5.16"},
-		Detection: report.DetectionInferred,
+		Detection: report.DetectionShown,
 		Rules:     []string{ruleWatchCompleteness},
 	}, {
 		Issue: 18667,
@@ -229,14 +229,14 @@ func All() []Bug {
 		Description: "A watch that starts at a future revision can receive a progress notification for an earlier " +
 			"revision.",
 		FixedIn:   []string{"3.4.38", "3.5.22", "3.6.2"},
-		Detection: report.DetectionInferred,
+		Detection: report.DetectionShown,
 		Rules:     []string{ruleWatchOrder},
 	}, {
 		Issue: 20221,
 		Description: "After a member installs a raft snapshot, a watch that starts at a future revision can " +
 			"receive earlier events.",
 		FixedIn:   []string{"3.4.38", "3.5.22", "3.6.2"},
-		Detection: report.DetectionInferred,
+		Detection: report.DetectionShown,
 		Rules:     []string{ruleWatchOrder},
 	}, {
 		Issue: 20271,
@@ -251,7 +251,7 @@ func All() []Bug {
 		Description:  "A leader whose process was paused can serve a stale value to a linearizable read.",
 		IntroducedIn: []string{"3.4.20", "3.5.0"},
 		FixedIn:      []string{"3.4.42", "3.5.28", "3.6.9"},
-		Detection:    report.DetectionInferred,
+		Detection:    report.DetectionShown,
 		Rules:        []string{ruleLinearizableRead},
 	}, {
 		Issue:       20590,
@@ -262,7 +262,7 @@ func All() []Bug {
 		Issue:       20693,
 		Description: "A watch from revision -1 can make the watches of other clients miss events.",
 		FixedIn:     []string{"3.4.38", "3.5.24", "3.6.6"},
-		Detection:   report.DetectionInferred,
+		Detection:   report.DetectionShown,
 		Rules:       []string{ruleWatchCompleteness},
 		Note:        "The changelogs do not list the fix, but these releases contain the commit.",
 	}, {
