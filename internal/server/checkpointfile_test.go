@@ -93,7 +93,7 @@ func TestServer_ServesClientsWithUnusableCheckpointFile(t *testing.T) {
 	_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.Members[0].URL, "--data-dir="+dataDir)
 	waitFor(t, "the rule to record the revision", func() bool {
 		_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
-		return strings.Contains(body, "parallax_durability_revision 10\n")
+		return strings.Contains(body, `parallax_durability_revision{etcd_cluster="64"} 10`)
 	})
 	servingMemberID(t, servetest.NewKVClient(t, clientAddr))
 }

@@ -89,11 +89,14 @@ func TestQuarantine_FatalKeysNeverCostQuorum(t *testing.T) {
 func TestQuarantine_SecondInterruptionNeedsOperator(t *testing.T) {
 	simulate(t, 1, 3, func(h *harness) {
 		members := h.cluster.Members()
+		// The key must not become fatal in the middle of a round of reads.
+		h.detector.SetPaused(true)
 		h.newClient(0).put("fatal", "v")
 		time.Sleep(time.Second)
 		for _, m := range members {
 			m.CrashOnRead([]byte("fatal"))
 		}
+		h.detector.SetPaused(false)
 		time.Sleep(2 * time.Minute)
 		h.expectDown(t, "after the first read", "m1")
 
