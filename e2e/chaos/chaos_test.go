@@ -115,16 +115,25 @@ func TestNewDivergenceTrial_IsDeterminedBySeed(t *testing.T) {
 }
 
 func TestReport_AllowsOnlyViolationsCausedByRestores(t *testing.T) {
-	r := &report{numRestoreViolations: 2, metrics: map[string]float64{}}
+	// In each history, "r" is a restore and "v" is a durability violation.
 	durability := parallax.GuaranteeViolationsMetric + `{guarantee="durability",reason="other"}`
-	r.metrics[durability] = 2
-	if err := r.err(); err != nil {
-		t.Errorf("err() = %v, although restores caused all violations", err)
+	for history, wantErr := range map[string]bool{
+		"": false, "r": false, "rvrrv": false, "v": true, "vr": true, "rvv": true, "rrvv": true, "rvvr": true,
+	} {
+		r := &report{metrics: map[string]float64{}}
+		for _, event := range history {
+			if event == 'r' {
+				r.restoreViolations.recordRestore(r.metrics)
+			} else {
+				r.metrics[durability]++
+			}
+		}
+		if err := r.err(); (err != nil) != wantErr {
+			t.Errorf("history %q: err() = %v, want an error: %t", history, err, wantErr)
+		}
 	}
-	r.metrics[durability] = 3
-	if r.err() == nil {
-		t.Error("err() = nil, although a durability violation occurred without a restore")
-	}
+
+	r := &report{}
 	r.metrics = map[string]float64{parallax.GuaranteeViolationsMetric + `{guarantee="watch_order",reason="other"}`: 1}
 	if r.err() == nil {
 		t.Error("err() = nil, although watch_order was violated")

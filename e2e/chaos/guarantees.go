@@ -116,23 +116,30 @@ func readAfterWrite(ctx context.Context, writer, reader *clientv3.Client, rng *r
 	return err
 }
 
-// restoreAndRecover restores the backup and waits for Parallax to recover. The
-// restore loses acknowledged writes, so the durability violations that Parallax
-// reports in the meantime are correct. It adds them to r.numRestoreViolations.
-func (r *report) restoreAndRecover(ctx context.Context, env *chaosEnv) error {
-	before, err := env.Parallax.Metrics(ctx)
-	if err != nil {
-		return err
+// restoreViolations counts the durability violations that the restores of a run
+// have caused. A restore loses acknowledged writes, which Parallax may report
+// once. Other faults can delay that report, up to the next restore.
+type restoreViolations struct {
+	hasRestored bool
+	numEarlier  int // the violations caused by all but the latest restore
+	baseline    int // the number of all durability violations before the latest restore
+}
+
+// recordRestore must be called with current metrics before each restore.
+func (v *restoreViolations) recordRestore(metrics map[string]float64) {
+	*v = restoreViolations{
+		hasRestored: true,
+		numEarlier:  v.count(metrics),
+		baseline:    countDurabilityViolations(metrics),
 	}
-	if err := env.restoreCluster(ctx); err != nil {
-		return err
+}
+
+// count returns how many of the violations in metrics were caused by restores.
+func (v *restoreViolations) count(metrics map[string]float64) int {
+	if v.hasRestored && countDurabilityViolations(metrics) > v.baseline {
+		return v.numEarlier + 1
 	}
-	recoveryErr := env.waitForRecovery(ctx)
-	after, err := env.Parallax.Metrics(ctx)
-	if err == nil {
-		r.numRestoreViolations += countDurabilityViolations(after) - countDurabilityViolations(before)
-	}
-	return errors.Join(recoveryErr, err)
+	return v.numEarlier
 }
 
 func countDurabilityViolations(metrics map[string]float64) int {
@@ -143,7 +150,7 @@ func countDurabilityViolations(metrics map[string]float64) int {
 // neither an early progress notification nor caused by a restore.
 func (r *report) checkViolations() error {
 	err := parallax.CheckNoViolations(r.metrics, parallax.Durability)
-	if n := countDurabilityViolations(r.metrics) - r.numRestoreViolations; n > 0 {
+	if n := countDurabilityViolations(r.metrics) - r.restoreViolations.count(r.metrics); n > 0 {
 		err = errors.Join(err, fmt.Errorf("parallax reported %d durability violations without a restore", n))
 	}
 	if err != nil {

@@ -195,7 +195,15 @@ func (r *report) runRound(ctx, interrupted context.Context, env *chaosEnv, deadl
 	}
 
 	env.writesLargeValues.Store(false)
-	return r.restoreAndRecover(ctx, env)
+	metrics, err := env.Parallax.Metrics(ctx)
+	if err != nil {
+		return err
+	}
+	r.restoreViolations.recordRestore(metrics)
+	if err := env.restoreCluster(ctx); err != nil {
+		return err
+	}
+	return env.waitForRecovery(ctx)
 }
 
 // runCheckCommandLoop runs "parallax check" repeatedly until ctx is done. It

@@ -55,9 +55,7 @@ type report struct {
 	// early progress notifications.
 	violationEvents []string
 
-	// numRestoreViolations counts the durability violations that the restores
-	// of this run have caused.
-	numRestoreViolations int
+	restoreViolations restoreViolations
 
 	// watchCounts counts what the watch clients have exercised, by feature.
 	watchCounts map[string]int
@@ -134,7 +132,8 @@ func (r *report) String() string {
 	writeRow("  checked", "%v", parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeChecksMetric))
 	writeRow("  skipped", "%v", parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeSkippedMetric))
 	writeRow("  violated", "%v; %d caused by %d restores",
-		parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeViolationsMetric), r.numRestoreViolations, r.numRounds)
+		parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeViolationsMetric),
+		r.restoreViolations.count(r.metrics), r.numRounds)
 	writeRow("false findings", "%d", len(r.falsePositives))
 	return b.String()
 }
