@@ -75,7 +75,7 @@ func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event)
 
 		texts := guaranteeTexts[e.Guarantee]
 		warning := report.Noticef(texts.code,
-			`At %s UTC, Parallax detected that %s (%s since startup). %s For the next steps, run "parallax runbook %s".`,
+			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
 			e.Time.UTC().Format(time.DateTime), texts.summary, report.Plural(e.Count, "violation"),
 			violation.Message, texts.runbookTopic)
 		if violation.MemberID != "" {

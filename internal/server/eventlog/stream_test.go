@@ -198,7 +198,8 @@ func TestAppendTransient_NeverDisplacesOtherLines(t *testing.T) {
 		}
 		l.assertPublished("incident")
 		if got := l.streamedTexts(); len(got) != 1+maxTransientLines || got[0] != "incident" {
-			t.Errorf("got %d lines starting with %q, want the incident and %d more", len(got), got[0], maxTransientLines)
+			t.Errorf("got %d lines starting with %q, want the incident and %d more",
+				len(got), got[0], maxTransientLines)
 		}
 		if err := l.stop(); err != nil {
 			t.Error(err)

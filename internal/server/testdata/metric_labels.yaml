@@ -180,5 +180,10 @@ parallax_guarantee_skipped_total reason:
   not_covered: The reference watch did not receive some of the revisions that a client's watch advanced over, or no longer keeps them.
   unknown_history: The client's member may have a different history than the reference watch, because of a possible restore or a divergence.
   overloaded: Watch responses arrived faster than they could be compared with the reference watch.
+  unsupported_watch: A watch had a negative ID or start revision, or may have reused the ID of a canceled watch.
+  unknown_member: Parallax had no earlier revision from the member that served a read.
+  member_changed: A member may have been restarted, restored or replaced.
+  revision_skew: The members' revisions have diverged, which is reported as an incident.
+  unconfirmed_read: A read appeared to be stale, but the members could not be compared in time.
   interrupted: Parallax could not observe the whole call, for example because a message was compressed.
   "": Another condition under which the [rule](../design/api-guarantees.md) does not apply.
