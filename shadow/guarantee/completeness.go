@@ -233,7 +233,7 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 		return skipUnknownHistory
 	}
 	if verdict.numCovered > 0 {
-		r.checker.recordChecked(WatchCompleteness, 1)
+		r.checker.recordChecked(WatchCompleteness)
 		r.observeLag(span)
 	}
 

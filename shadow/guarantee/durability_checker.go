@@ -222,7 +222,7 @@ func (d *durabilityChecker) verify(
 	first := testVoters()
 	agrees := func(id quorum.MemberID) bool { return first[id].revision > 0 && !first[id].contradicts }
 	if isMajorityOf(view.VoterIDs, agrees) {
-		d.checker.recordChecked(Durability, 1)
+		d.checker.recordChecked(Durability)
 		return verificationPassed
 	}
 	if !isMajorityOf(view.VoterIDs, func(id quorum.MemberID) bool { return first[id].contradicts }) {
@@ -236,7 +236,7 @@ func (d *durabilityChecker) verify(
 	}
 	violation.Revision = revision
 	d.adopt(lineage)
-	d.checker.recordChecked(Durability, 1)
+	d.checker.recordChecked(Durability)
 	d.checker.report(violation)
 	return verificationFailed
 }

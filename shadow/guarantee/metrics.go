@@ -66,9 +66,9 @@ func (m *metrics) recordViolation(v Violation, now time.Time) {
 	m.lastViolationAt.WithLabelValues(string(v.Guarantee), string(v.Reason)).Set(float64(now.Unix()))
 }
 
-// recordChecked counts n observations that were checked against a guarantee. It
+// recordChecked counts an observation that was checked against a guarantee. It
 // does not allocate.
-func (c *Checker) recordChecked(name Name, n int) { c.metrics.checks[name].Add(float64(n)) }
+func (c *Checker) recordChecked(name Name) { c.metrics.checks[name].Inc() }
 
 // recordSkipped counts a call, a watch or a poll that could not be checked.
 func (c *Checker) recordSkipped(name Name, reason SkipReason) {

@@ -136,7 +136,7 @@ func (call *kvCall) observeHeader(header kvHeader) {
 		call.skip(skipReason)
 		return
 	}
-	c.recordChecked(LinearizableRead, 1)
+	c.recordChecked(LinearizableRead)
 	if source < 0 {
 		return
 	}
