@@ -46,9 +46,9 @@ func unaryCallChunks(firstID uint32, n int, size int) []chunk {
 
 // benchmarkFeed repeatedly feeds 1,000 calls to a new tap. One operation is one
 // call.
-func benchmarkFeed(b *testing.B, o Observer, inspector Inspector, size int) {
+func benchmarkFeed(b *testing.B, o Observer, inspector Inspector) {
 	const calls = 1000
-	chunks := unaryCallChunks(1, calls, size)
+	chunks := unaryCallChunks(1, calls, 1024)
 	budget := NewMemoryBudget(0)
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += calls {
@@ -64,11 +64,11 @@ func benchmarkFeed(b *testing.B, o Observer, inspector Inspector, size int) {
 }
 
 // BenchmarkFeed_IgnoredCall measures calls that the observer does not select.
-func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, discardingObserver{0, 0}, nil, 1024) }
+func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, discardingObserver{0, 0}, nil) }
 
 // BenchmarkFeed_InspectedCall measures calls that only the inspector selects.
 func BenchmarkFeed_InspectedCall(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{0, 0}, discardingInspector{}, 1024)
+	benchmarkFeed(b, discardingObserver{0, 0}, discardingInspector{})
 }
 
 // BenchmarkFeed_InspectedStream measures a message of 1 KiB on a long-lived
@@ -91,12 +91,12 @@ func BenchmarkFeed_InspectedStream(b *testing.B) {
 // BenchmarkFeed_RequestOnly measures calls that the observer declines after it
 // has seen the request.
 func BenchmarkFeed_RequestOnly(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{4096, 0}, nil, 1024)
+	benchmarkFeed(b, discardingObserver{4096, 0}, nil)
 }
 
 // BenchmarkFeed_CapturedCall measures calls that are captured completely.
 func BenchmarkFeed_CapturedCall(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{4096, 1 << 16}, nil, 1024)
+	benchmarkFeed(b, discardingObserver{4096, 1 << 16}, nil)
 }
 
 // BenchmarkRelayWithoutTap measures the minimum cost of relaying the same call

@@ -81,7 +81,8 @@ func (r *recordingInspector) summary() (lines []string) {
 		} else if c.hasEnded {
 			state = "ended"
 		}
-		lines = append(lines, inspectionSummary(c.method, c.messages[ClientToServer], c.messages[ServerToClient], state))
+		requests, responses := c.messages[ClientToServer], c.messages[ServerToClient]
+		lines = append(lines, inspectionSummary(c.method, requests, responses, state))
 	}
 	return lines
 }

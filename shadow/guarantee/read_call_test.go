@@ -114,7 +114,8 @@ func TestKVCall_SuspectsReadBelowEarlierResponse(t *testing.T) {
 		for _, read := range reads {
 			for _, partSize := range []int{1, 7, maxHeaderPrefixLen - 1, maxHeaderPrefixLen, 1 << 14} {
 				c := newCheckerWithWatermarks()
-				finishKVCall(c.StartCall(earlier, kvEndpoint), partSize, linearizableRequest, kvResponses(earlier, 1, 11))
+				responses := kvResponses(earlier, 1, 11)
+				finishKVCall(c.StartCall(earlier, kvEndpoint), partSize, linearizableRequest, responses)
 				finishKVCall(c.StartCall(read, kvEndpoint), partSize, linearizableRequest, kvResponses(read, 2, 10))
 				if got := takeSuspectedReads(c); !slices.Equal(got, want) {
 					t.Errorf("%s, then %s, in parts of %d: suspected %+v, want %+v", earlier, read, partSize, got, want)
@@ -145,7 +146,8 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 			serveKVCall(c, txn, 2, 10)
 		},
 		"read after a write to another cluster": func(c *Checker) {
-			response := encodeKVMessage(&pb.PutResponse{Header: &pb.ResponseHeader{ClusterId: 7, MemberId: 1, Revision: 99}})
+			header := &pb.ResponseHeader{ClusterId: 7, MemberId: 1, Revision: 99}
+			response := encodeKVMessage(&pb.PutResponse{Header: header})
 			finishKVCall(c.StartCall(put, kvEndpoint), 100, nil, [][]byte{response})
 			serveKVCall(c, get, 2, 10)
 		},
@@ -184,7 +186,8 @@ func TestKVCall_CountsMalformedCalls(t *testing.T) {
 		c := newCheckerWithWatermarks()
 		serveKVCall(c, pb.KV_Put_FullMethodName, 1, 11)
 		run(c.StartCall(get, kvEndpoint))
-		if suspects, skipped := takeSuspectedReads(c), countSkippedReads(c, SkipMalformed); len(suspects) > 0 || skipped != 1 {
+		suspects, skipped := takeSuspectedReads(c), countSkippedReads(c, SkipMalformed)
+		if len(suspects) > 0 || skipped != 1 {
 			t.Errorf("%s: suspected %+v and skipped %d calls, want only one skipped call", name, suspects, skipped)
 		}
 	}

@@ -48,7 +48,8 @@ func TestRangeRequestScanner_AcceptsEveryField(t *testing.T) {
 	fields := new(pb.RangeRequest).ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() {
 		field := fields.Get(i)
-		request := protowire.AppendVarint(protowire.AppendTag(nil, field.Number(), protowire.VarintType), math.MaxUint64)
+		request := protowire.AppendTag(nil, field.Number(), protowire.VarintType)
+		request = protowire.AppendVarint(request, math.MaxUint64)
 		if field.Kind() == protoreflect.BytesKind {
 			request = protowire.AppendTag(nil, field.Number(), protowire.BytesType)
 			request = protowire.AppendBytes(request, []byte{7 << 3, 1})
