@@ -5,7 +5,8 @@ import "sync/atomic"
 // These constants bound the memory that a tap uses (the bounded resources
 // guarantee in docs/design/guarantees.md). Captured messages count toward
 // MaxBytesPerConn and the MemoryBudget. In addition, a tap holds at most two
-// header blocks, two HPACK tables and maxOpenStreams small stream records.
+// header blocks, two HPACK tables, maxOpenStreams small stream records and
+// maxInspections inspections.
 const (
 	// DefaultMemoryBudget is the default limit on the captured bytes of all
 	// connections together.
@@ -32,8 +33,12 @@ const (
 	maxHPACKTableSize = 64 << 10
 
 	maxOpenStreams  = 16 << 10 // limit on concurrently open streams
-	maxFreeStreams  = 64       // capacity of Tap.freeStreams
+	maxFreeStreams  = 64       // capacity of Tap.freeStreams and Tap.freeInspections
 	maxFreeCaptures = 16       // capacity of Tap.freeCaptures
+
+	// maxInspections limits the calls of one connection that are inspected at the
+	// same time. Each holds a few hundred bytes, including its CallInspector.
+	maxInspections = 1 << 10
 
 	// maxReusedRequestBytes limits the size of a request buffer that is retained
 	// for reuse by a later call.

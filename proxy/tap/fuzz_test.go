@@ -21,7 +21,7 @@ func (t *Tap) checkInvariants() error {
 	defer t.mu.Unlock()
 	numCaptures, numInspections, reserved := 0, 0, int64(0)
 	for id, s := range t.streams {
-		if s.inspection.inspector != nil {
+		if s.inspection != nil {
 			numInspections++
 		}
 		if s.capture != nil {

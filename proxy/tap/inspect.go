@@ -36,21 +36,22 @@ type CallInspector interface {
 	//
 	// wasInterrupted is true if the tap failed, if a message was compressed or
 	// larger than gRPC permits, or if the call ended in the middle of a message.
-	// It is false if the CallInspector itself ended the inspection.
+	// It is also true if too many calls of the connection were already being
+	// inspected. It is false if the CallInspector itself ended the inspection.
 	End(wasInterrupted bool)
 }
 
 // An inspection holds the position of a CallInspector in the messages of its
-// call. The zero value means that the call is not being inspected.
+// call.
 type inspection struct {
 	inspector CallInspector
 	readers   [2]messageReader // indexed by Direction; they never capture
 }
 
 // hasPartialMessage reports whether either direction is in the middle of a
-// message.
+// message. It returns false if in is nil.
 func (in *inspection) hasPartialMessage() bool {
-	return in.readers[ClientToServer].prefixLen > 0 || in.readers[ServerToClient].prefixLen > 0
+	return in != nil && (in.readers[ClientToServer].prefixLen > 0 || in.readers[ServerToClient].prefixLen > 0)
 }
 
 // startInspection starts inspecting the call on s if the Inspector selects it.
@@ -58,20 +59,31 @@ func (t *Tap) startInspection(s *stream, method string) {
 	if t.cfg.Inspector == nil || method == "" {
 		return
 	}
-	s.inspection.inspector = t.cfg.Inspector.StartCall(method, t.cfg.Endpoint)
-	if s.inspection.inspector != nil {
-		t.numInspections++
+	inspector := t.cfg.Inspector.StartCall(method, t.cfg.Endpoint)
+	if inspector == nil {
+		return
 	}
+	if t.numInspections >= maxInspections {
+		inspector.End(true)
+		return
+	}
+
+	if n := len(t.freeInspections); n > 0 {
+		s.inspection, t.freeInspections = t.freeInspections[n-1], t.freeInspections[:n-1]
+	} else {
+		s.inspection = new(inspection)
+	}
+	s.inspection.inspector = inspector
+	t.numInspections++
 }
 
 // inspectData splits DATA payload into parts of messages, and passes them to
 // the CallInspector of s, if it has one.
 func (t *Tap) inspectData(s *stream, dir Direction, data []byte) {
-	inspector := s.inspection.inspector
-	if inspector == nil {
+	if s.inspection == nil {
 		return
 	}
-	msg := &s.inspection.readers[dir]
+	inspector, msg := s.inspection.inspector, &s.inspection.readers[dir]
 	for len(data) > 0 {
 		if !msg.hasPrefix() {
 			data = msg.readPrefix(data)
@@ -110,11 +122,15 @@ func (t *Tap) inspectData(s *stream, dir Direction, data []byte) {
 // endInspection ends the inspection of s, if there is one. It detaches the
 // CallInspector first, so that a panic in End cannot lead to a second call.
 func (t *Tap) endInspection(s *stream, wasInterrupted bool) {
-	inspector := s.inspection.inspector
-	if inspector == nil {
+	if s.inspection == nil {
 		return
 	}
-	s.inspection.inspector = nil
+	inspector := s.inspection.inspector
+	if len(t.freeInspections) < maxFreeStreams {
+		*s.inspection = inspection{}
+		t.freeInspections = append(t.freeInspections, s.inspection)
+	}
+	s.inspection = nil
 	t.numInspections--
 	inspector.End(wasInterrupted)
 }

@@ -185,3 +185,20 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 		}
 	}
 }
+
+func TestTap_LimitsConcurrentInspections(t *testing.T) {
+	sc := newScript()
+	for i := range uint32(maxInspections + 1) {
+		sc.openStream(2*i+1, rangeMethod)
+	}
+	sc.resetStream(ClientToServer, 1)
+	sc.openStream(2*maxInspections+3, rangeMethod)
+	inspector := new(recordingInspector)
+	sc.feedTo(New(Config{Observer: discardingObserver{}, Inspector: inspector}))
+
+	got := inspector.summary()[maxInspections-1:]
+	open := inspectionSummary(rangeMethod, nil, nil, "open")
+	if want := []string{open, inspectionSummary(rangeMethod, nil, nil, "interrupted"), open}; !slices.Equal(got, want) {
+		t.Errorf("the last calls are %q, want %q", got, want)
+	}
+}

@@ -193,8 +193,9 @@ type Tap struct {
 	streams map[uint32]*stream // open streams, by HTTP/2 stream ID
 
 	// Free lists, so that a call that is not captured causes no allocation.
-	freeStreams  []*stream
-	freeCaptures []*capture
+	freeStreams     []*stream
+	freeCaptures    []*capture
+	freeInspections []*inspection
 
 	highestStreamID uint32 // highest stream ID that the client has opened
 	goAwayStreamID  uint32 // last stream ID in the member's GOAWAY; maxStreamID if none was sent
@@ -305,4 +306,5 @@ func (t *Tap) releaseAll() {
 	t.streams = nil
 	t.freeStreams = nil
 	t.freeCaptures = nil
+	t.freeInspections = nil
 }
