@@ -147,8 +147,8 @@ type reuseToken struct{ grpc.EmptyCallOption }
 
 // interceptStream is a gRPC interceptor that logs in again before it opens a
 // stream, if credentials are configured. It cannot wait for a rejection,
-// because that only arrives with the first message. The only stream is
-// Member.Snapshot, so the extra logins are rare.
+// because that only arrives with the first message. Member.Snapshot and
+// Member.Watch open streams rarely, so the extra logins cost little.
 func (s *authSession) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	streamer grpc.Streamer, opts ...grpc.CallOption,

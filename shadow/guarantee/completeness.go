@@ -14,8 +14,8 @@ const (
 	// skipNotCovered means that the reference watch has no events for some of the
 	// span's revisions.
 	skipNotCovered SkipReason = "not_covered"
-	// skipUnknownHistory means that the member that served the span may have
-	// another history than the one that served the reference watch.
+	// skipUnknownHistory means that the member that served the span may have a
+	// different history than the source of the reference watch.
 	skipUnknownHistory SkipReason = "unknown_history"
 	// skipOverloaded means that spans arrived faster than they may be checked.
 	skipOverloaded SkipReason = "overloaded"
@@ -273,8 +273,8 @@ func (r *completenessRule) observeLag(span *queuedSpan) {
 	}
 }
 
-// reportSuspects reports the suspects for which the lineage has been confirmed,
-// and drops those that have waited too long. r.mu must be held.
+// reportSuspects reports each suspect for which the lineage has been confirmed,
+// and drops a suspect that has waited too long. r.mu must be held.
 func (r *completenessRule) reportSuspects(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspect) bool {
 		switch {

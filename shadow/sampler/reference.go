@@ -1,7 +1,7 @@
 package sampler
 
-// This file turns the events of the reference watch into tasks. They reveal all
-// writes, including those that use the JSON gateway or bypass the proxy. These
+// This file turns the events of the reference watch into tasks. They reveal
+// every write, even if it uses the JSON gateway or bypasses the proxy. These
 // tasks never count toward the share of verified writes, whose unit is the
 // proxied request.
 

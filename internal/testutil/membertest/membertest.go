@@ -112,6 +112,8 @@ type Member struct {
 	// the response has a header, its header and count are filled in. It is also
 	// called for each read in a transaction.
 	RangeFunc func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error)
+	// WatchFunc serves watch streams. If nil, Watch is unimplemented.
+	WatchFunc func(pb.Watch_WatchServer) error
 	// MutateResponse, if non-nil, can modify each successful response before it
 	// is sent.
 	MutateResponse func(resp any)
@@ -244,12 +246,18 @@ func (m *Member) Listen(t testing.TB, addr string) {
 	go func(s *grpc.Server) { _ = s.Serve(listener) }(m.server)
 }
 
-// handleUnknownMethod counts a call of a service that the fake does not
-// implement, and rejects it.
+// handleUnknownMethod counts a call of a service that is not registered. It
+// passes a watch to WatchFunc if that is set, and rejects any other call.
 func (m *Member) handleUnknownMethod(_ any, stream grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(stream)
 	_, err := m.intercept(stream.Context(), nil, &grpc.UnaryServerInfo{FullMethod: method},
 		func(context.Context, any) (any, error) {
+			m.Lock()
+			serveWatch := m.WatchFunc
+			m.Unlock()
+			if method == pb.Watch_Watch_FullMethodName && serveWatch != nil {
+				return nil, serveWatch(&grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]{ServerStream: stream})
+			}
 			return nil, status.Error(codes.Unimplemented, method)
 		})
 	return err

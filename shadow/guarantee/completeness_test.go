@@ -1,0 +1,127 @@
+package guarantee
+
+import (
+	"testing"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// spanOf returns a span of the revisions in (from, to] in which the watch
+// received the events in the format of parseEvents.
+func spanOf(selector watchSelector, from, to int64, received string) watchSpan {
+	span := watchSpan{selector: &selector, from: from, to: to}
+	for _, e := range parseEvents(received) {
+		span.events = append(span.events, watchEvent{
+			revision: e.GetKv().GetModRevision(),
+			keyHash:  hashKey(e.GetKv().GetKey()),
+			isDelete: e.GetType() == mvccpb.Event_DELETE,
+		})
+	}
+	return span
+}
+
+func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
+	all, onlyA := watchSelector{key: "\x00", rangeEnd: "\x00"}, watchSelector{key: "a"}
+	onlyPuts, onlyDeletes := watchSelector{key: "a", omitsDeletes: true}, watchSelector{key: "a", omitsPuts: true}
+	for _, tc := range []struct {
+		name, reference string
+		span            watchSpan
+		wantMissing     string
+		wantCovered     int64
+		wantConflict    bool
+	}{
+		{"complete", "2+a 3+a 3+b 4-a", spanOf(all, 1, 4, "2+a 3+a 3+b 4-a"), "", 3, false},
+		{"other keys", "2+a 3+b", spanOf(onlyA, 1, 3, "2+a"), "", 2, false},
+		{"filtered", "2+a 3-a", spanOf(onlyPuts, 1, 3, "2+a"), "", 2, false},
+		{"outside the span", "2+a 3+a 4+a", spanOf(all, 2, 3, "3+a"), "", 1, false},
+		{"gap before a later event (17529, PR 20693)", "2+a 3+a 4+a", spanOf(all, 1, 4, "4+a"), "2+a", 3, false},
+		{"deletion at the start (18089, 19179)", "2+a 3-a 4+a", spanOf(all, 2, 4, "4+a"), "3-a", 2, false},
+		{"gap before a progress notification", "2+b 3+a", spanOf(onlyA, 1, 3, ""), "3+a", 2, false},
+		{"part of a transaction", "2+a 2+b", spanOf(all, 1, 2, "2+a"), "2+b", 1, false},
+		{"key changed twice", "2-a 2+a", spanOf(all, 1, 2, "2-a 2+a"), "", 1, false},
+		{"superseded event was compacted", "2-a 2+a", spanOf(onlyDeletes, 1, 2, ""), "", 1, false},
+		{"gap in the reference watch", "2+a 5+a", spanOf(all, 1, 5, "2+a 3+b 5+a"), "", 2, false},
+		{"skewed revisions", "2+a 3+b 4+c", spanOf(all, 1, 4, "3+a 4+b"), "", 0, true},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			ring := eventRing{maxBytes: maxRingBytes}
+			ring.add(parseEvents(tc.reference), time.Time{})
+			got := judgeSpan(&tc.span, ring.between(tc.span.from, tc.span.to))
+			var missing string
+			if got.missing != nil {
+				missing = formatEntries(*got.missing)
+			}
+			if missing != tc.wantMissing || got.numCovered != tc.wantCovered || got.hasConflict != tc.wantConflict {
+				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numCovered,
+					got.hasConflict, tc.wantMissing, tc.wantCovered, tc.wantConflict)
+			}
+		})
+	}
+}
+
+func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
+	for _, tc := range []struct {
+		name string
+		// change modifies what the rule observes after it has found the event missing.
+		change        func(sample *clusterSample, historiesDiffer *bool)
+		wantViolation bool
+	}{
+		{"unchanged", func(*clusterSample, *bool) {}, true},
+		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].epoch += 10 }, true},
+		{"revisions are skewed", func(_ *clusterSample, differ *bool) { *differ = true }, false},
+		{"the serving member is silent", func(s *clusterSample, _ *bool) { s.members[1].probedAt = time.Time{} }, false},
+		{"a majority restarts", func(s *clusterSample, _ *bool) {
+			s.members[0].epoch += 10
+			s.members[2].epoch += 10
+		}, false},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			f := newReferenceFixture(t)
+			rule, now := f.checker.completeness, time.Now()
+			var sample clusterSample
+			f.waitFor("all members to join the lineage", func() bool {
+				sample = sampleCluster(f.tracker.View())
+				rule.checkSpans(sample, false, now)
+				return len(rule.lineage.processes) == 3
+			})
+			rule.addEvents(1, sample.members[0].epoch, parseEvents("11+a 12+a"), now)
+			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+			rule.checkSpans(sample, false, now)
+			if len(rule.suspects) != 1 || len(f.checker.LatestEvents()) > 0 {
+				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), f.checker.LatestEvents())
+			}
+
+			now = now.Add(2 * suspectHoldTime)
+			for i := range sample.members {
+				sample.members[i].probedAt = now
+			}
+			historiesDiffer := false
+			tc.change(&sample, &historiesDiffer)
+			rule.checkSpans(sample, historiesDiffer, now)
+			if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
+				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
+			}
+			if isDiscarded := len(rule.ring.entries) == 0; isDiscarded != (len(rule.suspects) == 0 && !tc.wantViolation) {
+				t.Errorf("the ring has %d entries, with %d suspects", len(rule.ring.entries), len(rule.suspects))
+			}
+		})
+	}
+}
+
+func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
+	f := newReferenceFixture(t)
+	rule := f.checker.completeness
+	span := f.spanFromSecondMember(10, 12, "12+a")
+	limit := maxQueuedSpanBytes / spanBytes(&span)
+	for range limit + 10 {
+		rule.submitSpan(span)
+	}
+	if len(rule.queue) != limit {
+		t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
+	}
+	rule.checkSpans(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
+	if rule.queuedBytes != 0 {
+		t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
+	}
+}

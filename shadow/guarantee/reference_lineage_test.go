@@ -1,0 +1,66 @@
+package guarantee
+
+import (
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// connectedVoter returns a voter that follows leaderID in term 2. It connected
+// at the Unix time that equals its epoch.
+func connectedVoter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberSample {
+	return memberSample{
+		id: id, epoch: epoch, isVoter: true,
+		connectedAt: time.Unix(int64(epoch), 0),
+		leadership:  leadership{leaderID: leaderID, term: 2},
+	}
+}
+
+// threeVoters returns a sample of a cluster with three voters, of which the
+// given ones are connected.
+func threeVoters(connected ...memberSample) clusterSample {
+	return clusterSample{members: connected, numVoters: 3}
+}
+
+func TestLineage_Update(t *testing.T) {
+	v := connectedVoter
+	for _, tc := range []struct {
+		name           string
+		next           clusterSample
+		wantContinuous bool
+		wantMembers    int
+	}{
+		{"one member is down", threeVoters(v(2, 2, 0), v(3, 3, 0)), true, 2},
+		{"one member restarts", threeVoters(v(1, 4, 2), v(2, 2, 2), v(3, 3, 2)), true, 3},
+		{"one member forms its own cluster", threeVoters(v(1, 1, 1), v(2, 2, 1), v(3, 4, 3)), true, 2},
+		{"a majority is down", threeVoters(v(1, 1, 1)), false, 0},
+		{"a majority is restored", threeVoters(v(1, 1, 1), v(2, 4, 2), v(3, 5, 2)), false, 2},
+		{"all members are restored", threeVoters(v(1, 4, 1), v(2, 5, 1), v(3, 6, 1)), false, 3},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			var l lineage
+			l.update(threeVoters(v(1, 1, 1), v(2, 2, 1), v(3, 3, 1)))
+			if got := l.update(tc.next); got != tc.wantContinuous || len(l.processes) != tc.wantMembers {
+				t.Errorf("update() = %v with %d processes, want %v with %d",
+					got, len(l.processes), tc.wantContinuous, tc.wantMembers)
+			}
+		})
+	}
+}
+
+func TestLineage_IncludesOnlyStreamsOpenedSinceItStarted(t *testing.T) {
+	v := connectedVoter
+	var l lineage
+	l.update(threeVoters(v(1, 10, 1), v(2, 20, 1), v(3, 30, 1)))
+	l.update(threeVoters(v(1, 10, 1), v(2, 20, 1), v(3, 50, 1)))
+	for _, tc := range []struct {
+		id        quorum.MemberID
+		startedAt int64
+		want      bool
+	}{{1, 9, false}, {1, 11, true}, {3, 29, false}, {3, 31, true}, {4, 60, false}} {
+		if got := l.includesStream(tc.id, time.Unix(tc.startedAt, 0)); got != tc.want {
+			t.Errorf("includesStream(%d, %d) = %v, want %v", tc.id, tc.startedAt, got, tc.want)
+		}
+	}
+}

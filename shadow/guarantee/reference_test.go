@@ -1,0 +1,161 @@
+package guarantee
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+)
+
+// A referenceFixture is a Checker with the reference watch enabled, for three
+// fake members at revision 10. The rule does not run until run is called.
+type referenceFixture struct {
+	t       *testing.T
+	fakes   []*membertest.Member
+	tracker *cluster.Tracker
+	checker *Checker
+	wg      sync.WaitGroup
+
+	// watches receives each watch that a member has confirmed.
+	watches     chan servedWatch
+	numObserved atomic.Int64
+}
+
+// A servedWatch is the member's side of a reference watch.
+type servedWatch struct {
+	fake   *membertest.Member
+	stream pb.Watch_WatchServer
+}
+
+func (w servedWatch) send(resp *pb.WatchResponse) {
+	resp.Header = &pb.ResponseHeader{ClusterId: w.fake.ClusterID, MemberId: uint64(w.fake.ID), Revision: 10}
+	_ = w.stream.Send(resp) // the tests wait for its effect
+}
+
+func newReferenceFixture(t *testing.T) *referenceFixture {
+	fake := membertest.Start(t, 3, 10)
+	f := &referenceFixture{t: t, fakes: fake.Members, watches: make(chan servedWatch, 100)}
+	for _, m := range f.fakes {
+		m.Update(func(m *membertest.Member) {
+			m.WatchFunc = func(stream pb.Watch_WatchServer) error { return f.serveWatch(servedWatch{m, stream}) }
+		})
+	}
+	f.tracker = cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 20 * time.Millisecond})
+	f.checker = New(Config{
+		Members:                f.tracker,
+		Registerer:             prometheus.NewRegistry(),
+		CheckWatchCompleteness: true,
+		ReferenceObserver:      f,
+		HistoriesDiffer:        func() bool { return false },
+	})
+	t.Cleanup(f.wg.Wait)
+	f.start(f.tracker.Run)
+	f.waitFor("three members", func() bool { return len(f.tracker.View().Members) == 3 })
+	return f
+}
+
+func (f *referenceFixture) serveWatch(w servedWatch) error {
+	req, err := w.stream.Recv()
+	if err != nil {
+		return err
+	}
+	if create := req.GetCreateRequest(); create.GetStartRevision() != 0 || create.GetPrevKv() {
+		f.t.Errorf("the request %v makes the member read its history", req)
+	}
+	w.send(&pb.WatchResponse{Created: true})
+	f.watches <- w
+	<-w.stream.Context().Done()
+	return nil
+}
+
+func (f *referenceFixture) ObserveReferenceEvents(_ quorum.MemberID, events []*mvccpb.Event) {
+	f.numObserved.Add(int64(len(events)))
+}
+
+func (f *referenceFixture) start(task func(context.Context) error) {
+	f.wg.Go(func() { _ = task(f.t.Context()) })
+}
+
+// run starts the rule, and returns its first watch.
+func (f *referenceFixture) run() servedWatch {
+	f.start(f.checker.completeness.runChecks)
+	f.start(f.checker.completeness.runReferenceWatch)
+	return f.nextWatch()
+}
+
+func (f *referenceFixture) nextWatch() servedWatch {
+	f.t.Helper()
+	f.waitFor("a watch", func() bool { return len(f.watches) > 0 })
+	return <-f.watches
+}
+
+func (f *referenceFixture) waitFor(description string, cond func() bool) {
+	f.t.Helper()
+	for deadline := time.Now().Add(time.Minute); !cond(); time.Sleep(2 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			f.t.Fatalf("timed out waiting for %s", description)
+		}
+	}
+}
+
+// spanFromSecondMember returns a span of a watch of the key a, on a stream that
+// has just been opened.
+func (f *referenceFixture) spanFromSecondMember(from, to int64, received string) watchSpan {
+	span := spanOf(watchSelector{key: "a"}, from, to, received)
+	span.streamStartedAt = time.Now()
+	span.endpoint, span.clusterID, span.memberID = f.fakes[1].Endpoint(), f.fakes[1].ClusterID, f.fakes[1].ID
+	return span
+}
+
+func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
+	for name, interrupt := range map[string]func(*referenceFixture, servedWatch){
+		"member stops": func(_ *referenceFixture, w servedWatch) { w.fake.Stop() },
+		"compaction": func(_ *referenceFixture, w servedWatch) {
+			w.send(&pb.WatchResponse{Canceled: true, CompactRevision: 20})
+		},
+		"stall": func(f *referenceFixture, _ servedWatch) {
+			for _, m := range f.fakes {
+				m.Update(func(m *membertest.Member) { m.Revision = 20 })
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newReferenceFixture(t)
+			first := f.run()
+			interrupt(f, first)
+			second := f.nextWatch()
+			if second.fake == first.fake {
+				t.Errorf("both watches are on member %v", first.fake.ID)
+			}
+			second.send(&pb.WatchResponse{Events: parseEvents("21+a")})
+			f.waitFor("the event to be observed", func() bool { return f.numObserved.Load() == 1 })
+		})
+	}
+}
+
+func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
+	t.Parallel()
+	f := newReferenceFixture(t)
+	f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
+	f.checker.completeness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+	f.waitFor("a violation", func() bool { return len(f.checker.LatestEvents()) > 0 })
+
+	got := f.checker.LatestEvents()[0]
+	if got.Reason != ReasonMissingEvent || got.Revision != 11 || string(got.Key) != "a" || got.MemberID != 2 {
+		t.Errorf("event = %+v, want key a to be missing at revision 11 on member 2", got)
+	}
+	if n := testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]); n != 1 {
+		t.Errorf("%v spans were counted as checked, want 1", n)
+	}
+}
