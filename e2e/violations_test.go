@@ -30,6 +30,7 @@ const maxRaceAttempts = 20
 func TestEtcd_SendsEarlyProgressNotification(t *testing.T) {
 	forEachSingleMember(t, func(t *testing.T, client *clientv3.Client) {
 		repeatUntilProvoked(t, func() bool { return provokeEarlyProgress(t, client) })
+		repeatUntilProvoked(t, func() bool { return provokeProgressBeforeStart(t, client) })
 	})
 }
 
@@ -154,6 +155,25 @@ func provokeEarlyProgress(t *testing.T, client *clientv3.Client) bool {
 	s.buildBacklog(1)
 	s.send(progressRequest, createRequest(2, "/past", revision))
 	return s.receivesProgressBeforeEvent(2)
+}
+
+// provokeProgressBeforeStart provokes the same race as provokeEarlyProgress for a
+// watch that starts at a future revision. It reports whether that watch received
+// a notification for an earlier revision.
+func provokeProgressBeforeStart(t *testing.T, client *clientv3.Client) bool {
+	const startRevision = 1 << 40
+	s := openWatchStream(t, client)
+	defer s.cancel()
+	s.buildBacklog(1)
+	s.send(progressRequest, createRequest(2, "/future", startRevision))
+
+	for isCreated := false; ; {
+		resp := s.receive()
+		isCreated = isCreated || resp.Created
+		if resp.WatchId == clientv3.InvalidWatchID {
+			return isCreated && resp.Header.Revision < startRevision-1
+		}
+	}
 }
 
 // provokeIssue15220 requests a progress notification while a watch is catching
