@@ -117,7 +117,10 @@ func parseFlags(mode string, args []string) (opts options, err error) {
 	if opts.seed == 0 {
 		opts.seed = uint64(rand.Uint32())
 	}
-	opts.progress = &progress{Args: append(args, "-seed", fmt.Sprint(opts.seed)), path: progressPath(mode, fmt.Sprint(os.Getpid()))}
+	opts.progress = &progress{
+		Args: append(args, "-seed", fmt.Sprint(opts.seed)),
+		path: progressPath(mode, fmt.Sprint(os.Getpid())),
+	}
 	if opts.etcdVersions == "" {
 		opts.etcdVersions = binary.Etcd36
 		if mode == modeStorms {
