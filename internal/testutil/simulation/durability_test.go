@@ -121,7 +121,7 @@ var durabilityScenarios = []struct {
 		d.writeAndSettle(10)
 		d.cluster.Restore(d.backup, RestoreOptions{})
 	}},
-	{name: "reverted disks behind a service mesh", want: guarantee.ReasonRevisionRollback, run: func(d *durabilityTest) {
+	{name: "reverted disks behind a mesh", want: guarantee.ReasonRevisionRollback, run: func(d *durabilityTest) {
 		d.cluster.mu.Lock()
 		d.cluster.BehindServiceMesh = true
 		d.cluster.mu.Unlock()
