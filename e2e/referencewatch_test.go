@@ -241,7 +241,8 @@ func TestReferenceWatch_ExplainsMissingPermissionAndRenewsToken(t *testing.T) {
 			must(nil, os.WriteFile(passwordFile, []byte("secret"), 0o600))
 
 			p := parallax.StartT(t, parallax.Options{
-				Endpoints: c.Endpoints(), Flags: referenceWatchFlags("--user=parallax", "--password-file="+passwordFile),
+				Endpoints: c.Endpoints(),
+				Flags:     referenceWatchFlags("--user=parallax", "--password-file="+passwordFile),
 				PauseFile: filepath.Join(t.TempDir(), "pause"),
 			})
 			waitForLogLine(t, p, "denied permission to watch all keys", "etcdctl role grant-permission")

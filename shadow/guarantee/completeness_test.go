@@ -70,7 +70,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		{"unchanged", func(*clusterSample, *bool) {}, true},
 		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].epoch += 10 }, true},
 		{"revisions are skewed", func(_ *clusterSample, differ *bool) { *differ = true }, false},
-		{"the serving member is silent", func(s *clusterSample, _ *bool) { s.members[1].probedAt = time.Time{} }, false},
+		{"no probe of the member", func(s *clusterSample, _ *bool) { s.members[1].probedAt = time.Time{} }, false},
 		{"a majority restarts", func(s *clusterSample, _ *bool) {
 			s.members[0].epoch += 10
 			s.members[2].epoch += 10
@@ -88,8 +88,8 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			rule.addEvents(1, sample.members[0].epoch, parseEvents("11+a 12+a"), now)
 			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 			rule.checkSpans(sample, false, now)
-			if len(rule.suspects) != 1 || len(f.checker.LatestEvents()) > 0 {
-				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), f.checker.LatestEvents())
+			if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
+				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), events)
 			}
 
 			now = now.Add(2 * suspectHoldTime)
@@ -102,7 +102,8 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
 				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
 			}
-			if isDiscarded := len(rule.ring.entries) == 0; isDiscarded != (len(rule.suspects) == 0 && !tc.wantViolation) {
+			wantDiscarded := len(rule.suspects) == 0 && !tc.wantViolation
+			if isDiscarded := len(rule.ring.entries) == 0; isDiscarded != wantDiscarded {
 				t.Errorf("the ring has %d entries, with %d suspects", len(rule.ring.entries), len(rule.suspects))
 			}
 		})

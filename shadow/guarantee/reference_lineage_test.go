@@ -7,9 +7,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// connectedVoter returns a voter that follows leaderID in term 2. It connected
+// voter returns a voter that follows leaderID in term 2. It connected
 // at the Unix time that equals its epoch.
-func connectedVoter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberSample {
+func voter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberSample {
 	return memberSample{
 		id: id, epoch: epoch, isVoter: true,
 		connectedAt: time.Unix(int64(epoch), 0),
@@ -24,23 +24,22 @@ func threeVoters(connected ...memberSample) clusterSample {
 }
 
 func TestLineage_Update(t *testing.T) {
-	v := connectedVoter
 	for _, tc := range []struct {
 		name           string
 		next           clusterSample
 		wantContinuous bool
 		wantMembers    int
 	}{
-		{"one member is down", threeVoters(v(2, 2, 0), v(3, 3, 0)), true, 2},
-		{"one member restarts", threeVoters(v(1, 4, 2), v(2, 2, 2), v(3, 3, 2)), true, 3},
-		{"one member forms its own cluster", threeVoters(v(1, 1, 1), v(2, 2, 1), v(3, 4, 3)), true, 2},
-		{"a majority is down", threeVoters(v(1, 1, 1)), false, 0},
-		{"a majority is restored", threeVoters(v(1, 1, 1), v(2, 4, 2), v(3, 5, 2)), false, 2},
-		{"all members are restored", threeVoters(v(1, 4, 1), v(2, 5, 1), v(3, 6, 1)), false, 3},
+		{"one member is down", threeVoters(voter(2, 2, 0), voter(3, 3, 0)), true, 2},
+		{"one member restarts", threeVoters(voter(1, 4, 2), voter(2, 2, 2), voter(3, 3, 2)), true, 3},
+		{"one member forms its own cluster", threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 4, 3)), true, 2},
+		{"a majority is down", threeVoters(voter(1, 1, 1)), false, 0},
+		{"a majority is restored", threeVoters(voter(1, 1, 1), voter(2, 4, 2), voter(3, 5, 2)), false, 2},
+		{"all members are restored", threeVoters(voter(1, 4, 1), voter(2, 5, 1), voter(3, 6, 1)), false, 3},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var l lineage
-			l.update(threeVoters(v(1, 1, 1), v(2, 2, 1), v(3, 3, 1)))
+			l.update(threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)))
 			if got := l.update(tc.next); got != tc.wantContinuous || len(l.processes) != tc.wantMembers {
 				t.Errorf("update() = %v with %d processes, want %v with %d",
 					got, len(l.processes), tc.wantContinuous, tc.wantMembers)
@@ -50,10 +49,9 @@ func TestLineage_Update(t *testing.T) {
 }
 
 func TestLineage_IncludesOnlyStreamsOpenedSinceItStarted(t *testing.T) {
-	v := connectedVoter
 	var l lineage
-	l.update(threeVoters(v(1, 10, 1), v(2, 20, 1), v(3, 30, 1)))
-	l.update(threeVoters(v(1, 10, 1), v(2, 20, 1), v(3, 50, 1)))
+	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 30, 1)))
+	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 50, 1)))
 	for _, tc := range []struct {
 		id        quorum.MemberID
 		startedAt int64

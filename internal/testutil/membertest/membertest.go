@@ -256,7 +256,8 @@ func (m *Member) handleUnknownMethod(_ any, stream grpc.ServerStream) error {
 			serveWatch := m.WatchFunc
 			m.Unlock()
 			if method == pb.Watch_Watch_FullMethodName && serveWatch != nil {
-				return nil, serveWatch(&grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]{ServerStream: stream})
+				watch := &grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]{ServerStream: stream}
+				return nil, serveWatch(watch)
 			}
 			return nil, status.Error(codes.Unimplemented, method)
 		})
