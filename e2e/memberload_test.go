@@ -23,7 +23,7 @@ import (
 // guarantee in docs/design/guarantees.md).
 const (
 	shadowReadLimit = 50
-	shadowByteLimit = 1 << 20
+	shadowByteLimit = 2 << 20
 	scrubReadLimit  = 100
 	scrubByteLimit  = 4 << 20
 
