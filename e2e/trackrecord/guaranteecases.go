@@ -37,7 +37,12 @@ func violationTestCases() []testCase {
 		}
 	}
 	wrongProgress := func(reason string, provoke provokeFunc) violationScenario {
-		return violationScenario{guarantee: parallax.WatchOrder, reason: reason, cluster: singleMember, provoke: provoke}
+		return violationScenario{
+			guarantee: parallax.WatchOrder,
+			reason:    reason,
+			cluster:   singleMember,
+			provoke:   provoke,
+		}
 	}
 	wrongEventAfterSnapshot := func(reason string, provoke provokeFunc) violationScenario {
 		return violationScenario{

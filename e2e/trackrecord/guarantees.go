@@ -149,7 +149,7 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 	err := poll(waitCtx, func() (bool, error) {
 		for _, record := range t.Parallax.Violations() {
 			violation := record.Decode().Violation
-			if string(violation.Guarantee) == scenario.guarantee && string(violation.Reason) == scenario.reason {
+			if string(violation.Guarantee) == scenario.guarantee && violation.Reason == scenario.reason {
 				t.detections = []timedDetection{{latency: max(0, record.ReceivedAt.Sub(t.detectableAt))}}
 				return true, nil
 			}
@@ -186,7 +186,8 @@ func (t *trial) verifyNoViolation(ctx context.Context) error {
 	return err
 }
 
-// putRepeatedly writes key n times through Parallax, and returns the last revision.
+// putRepeatedly writes key n times through Parallax, and returns the last
+// revision.
 func (t *trial) putRepeatedly(ctx context.Context, key string, n int) (revision int64, err error) {
 	for range n {
 		resp, err := t.proxyClient.Put(ctx, key, "v")

@@ -33,7 +33,7 @@ func attempt14370(ctx context.Context, t *trial) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer unix.Close(logPipe)
+	defer func() { _ = unix.Close(logPipe) }()
 	if _, err := t.writeAndWaitUntilRecorded(ctx, key); err != nil {
 		return "", err
 	}
@@ -43,7 +43,11 @@ func attempt14370(ctx context.Context, t *trial) (string, error) {
 	if _, err := pb.NewMaintenanceClient(m.Client().ActiveConnection()).Hash(ctx, &pb.HashRequest{}); err != nil {
 		return "", err
 	}
-	if err := errors.Join(fillPipe(logPipe), unix.Prlimit(m.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{}, nil)); err != nil {
+	if err := fillPipe(logPipe); err != nil {
+		return "", err
+	}
+	// With a file size limit of zero, every write to a regular file fails.
+	if err := unix.Prlimit(m.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{}, nil); err != nil {
 		return "", err
 	}
 	putCtx, cancel := context.WithTimeout(ctx, unsavedPutTimeout)
@@ -62,7 +66,7 @@ func restartWithLogPipe(ctx context.Context, m *cluster.Member, path string) (fd
 	if err := errors.Join(m.Stop(), unix.Mkfifo(path, 0o600)); err != nil {
 		return 0, err
 	}
-	defer os.Remove(path)
+	defer func() { _ = os.Remove(path) }() // the trial removes the directory in any case
 	fd, err = unix.Open(path, unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return 0, err

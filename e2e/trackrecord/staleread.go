@@ -71,12 +71,12 @@ func attemptStaleRead(ctx context.Context, t *trial) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer readClient.Close()
+	defer closeClient(readClient)
 	writeClient, err := t.connectThroughProxy(ctx, writer)
 	if err != nil {
 		return "", err
 	}
-	defer writeClient.Close()
+	defer closeClient(writeClient)
 	oldPut, err := readClient.Put(ctx, staleReadKey, "old")
 	if err != nil {
 		return "", err
@@ -162,7 +162,7 @@ func (t *trial) connectThroughProxy(ctx context.Context, m *cluster.Member) (*cl
 	var otherClients []*clientv3.Client
 	defer func() {
 		for _, c := range otherClients {
-			_ = c.Close() // only reports that the client's context was canceled
+			closeClient(c)
 		}
 	}()
 	for range 50 {

@@ -151,9 +151,13 @@ func (t *trial) startProxyWithOptions(ctx context.Context, opts parallax.Options
 func (t *trial) close() error {
 	t.stopTraffic()
 	if t.proxyClient != nil {
-		_ = t.proxyClient.Close() // only reports that the client's context was canceled
+		closeClient(t.proxyClient)
 	}
 	return errors.Join(t.Close(), t.peers.close())
+}
+
+func closeClient(c *clientv3.Client) {
+	_ = c.Close() // only reports that the client's context was canceled
 }
 
 // startTraffic waits until Parallax can reach every member, and then starts

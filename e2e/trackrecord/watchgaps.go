@@ -57,7 +57,7 @@ func attempt17529(ctx context.Context, t *trial) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer slowClient.Close()
+	defer closeClient(slowClient)
 	s, err := openWatch(ctx, slowClient, busyKey, 0)
 	if err != nil {
 		return "", err
