@@ -80,7 +80,8 @@ const (
 	// decode it differently than Parallax does.
 	SkipMalformed SkipReason = "malformed"
 
-	// SkipOversized means that a message or a stream exceeded a memory limit.
+	// SkipOversized means that a message, a watch or a stream exceeded a memory
+	// limit.
 	SkipOversized SkipReason = "oversized"
 
 	// SkipInterrupted means that the tap could not deliver all of a call.

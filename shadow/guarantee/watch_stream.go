@@ -38,6 +38,9 @@ type watch struct {
 	// createdRevision is the revision in the header of the create response.
 	createdRevision int64
 
+	// createNumber is the position of the watch's create request among those of
+	// the stream, starting at 1.
+	createNumber int64
 	// precedingRequests is the number of progress requests that the client sent
 	// on the stream before this watch's create request.
 	precedingRequests int64
@@ -81,8 +84,11 @@ type watchStream struct {
 	scanner watchScanner
 	events  eventBuffer
 
-	// pending holds the watches whose create requests have no response yet. A
-	// member responds to each create request once, and in order.
+	// createRequests and createResponses count these messages. A member responds
+	// to each create request once, and in order.
+	createRequests, createResponses int64
+	// pending holds the watches whose create requests have no response yet, except
+	// for those that were skipped because of a memory limit.
 	pending list.List
 	// watches holds the watches that are being checked, by ID. rotation holds the
 	// same watches, and the next stream-wide notification starts at its front.
@@ -200,12 +206,20 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 		// be indistinguishable from stream-wide ones.
 		return s.stop(SkipMalformed)
 	}
-	w := &watch{position: watchPosition{startRevision: req.StartRevision}, precedingRequests: s.progressRequests}
+	s.createRequests++
+	w := &watch{
+		position:          watchPosition{startRevision: req.StartRevision},
+		createNumber:      s.createRequests,
+		precedingRequests: s.progressRequests,
+	}
 	if s.checker.watches.spans != nil {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
-		return s.stop(SkipOversized)
+		// The stream continues to be checked, because the shortage may be brief and
+		// may have been caused by another client.
+		s.checker.recordWatchSkipped(SkipOversized)
+		return true
 	}
 	s.pending.PushBack(w)
 	return true
@@ -236,7 +250,7 @@ func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
 
 	switch {
 	case r.isCreated:
-		return s.handleCreated(r)
+		s.handleCreated(r)
 	case r.isCanceled:
 		s.remove(r.watchID)
 	case r.eventCount > 0:
@@ -261,19 +275,27 @@ func (s *watchStream) isPlausible(r *watchResponse) bool {
 	case r.isFragment || s.isInFragments:
 		return false
 	case r.isCreated:
-		return s.pending.Len() > 0 && (r.isCanceled || (r.revision > 0 && s.watches[r.watchID] == nil))
+		isExpected := s.createResponses < s.createRequests
+		return isExpected && (r.isCanceled || (r.revision > 0 && s.watches[r.watchID] == nil))
 	default:
 		return r.isCanceled || r.revision > 0
 	}
 }
 
-func (s *watchStream) handleCreated(r *watchResponse) bool {
-	w := s.pending.Remove(s.pending.Front()).(*watch)
+// handleCreated matches a create response with its request, and starts checking
+// the watch if that is possible.
+func (s *watchStream) handleCreated(r *watchResponse) {
+	s.createResponses++
+	oldest := s.pending.Front()
+	if oldest == nil || oldest.Value.(*watch).createNumber != s.createResponses {
+		return // the watch was skipped when it was requested
+	}
+	w := s.pending.Remove(oldest).(*watch)
 	if r.isCanceled {
 		// The member rejected the request. The response may have the ID of an
 		// existing watch, which continues.
 		s.budget.release(w.reservedBytes())
-		return true
+		return
 	}
 	// A watch that reuses the ID of a canceled watch can receive the responses
 	// that were still queued for that watch. Only a cancel request frees an ID,
@@ -281,11 +303,13 @@ func (s *watchStream) handleCreated(r *watchResponse) bool {
 	if r.watchID <= s.highestCanceledID || w.position.startRevision < 0 {
 		s.budget.release(w.reservedBytes())
 		s.checker.recordWatchSkipped(SkipUnsupportedWatch)
-		return true
+		return
 	}
 	if len(s.watches) == s.maxWatchCount {
 		if !s.budget.reserve(mapEntryOverhead) {
-			return s.stop(SkipOversized)
+			s.budget.release(w.reservedBytes())
+			s.checker.recordWatchSkipped(SkipOversized)
+			return
 		}
 		s.maxWatchCount++
 	}
@@ -301,7 +325,6 @@ func (s *watchStream) handleCreated(r *watchResponse) bool {
 	}
 	w.element = s.rotation.PushBack(w)
 	s.watches[r.watchID] = w
-	return true
 }
 
 // activate prepares the watch with the given ID for a response of its own, and

@@ -588,8 +588,9 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 	request := createRequestWith(&pb.WatchCreateRequest{Key: make([]byte, 8<<10)})
 	const requestsPerStream = maxStreamBytes / (8 << 10)
 	flood := func(n int) bool { return f.feed(slices.Repeat(watchScript{request}, n)...) }
-	if flood(requestsPerStream) {
-		t.Error("a stream exceeded its limit")
+	flood(2 * requestsPerStream)
+	if got := f.checker.watches.usedBytes.Load(); got > maxStreamBytes {
+		t.Errorf("one stream has reserved %d bytes, want at most %d", got, maxStreamBytes)
 	}
 	f.end()
 
@@ -604,6 +605,32 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 	}
 	if got := f.checker.watches.usedBytes.Load(); got > maxWatchBytes || f.stream != nil {
 		t.Errorf("%d bytes are reserved, want at most %d and no inspector for a new stream", got, maxWatchBytes)
+	}
+}
+
+// A stream can stay open for months, so another client must not be able to end
+// its checking by exhausting the shared memory for a moment.
+func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
+	f := newWatchFixture(t)
+	withoutMemory := func(messages ...proto.Message) {
+		f.checker.watches.usedBytes.Add(maxWatchBytes)
+		defer f.checker.watches.usedBytes.Add(-maxWatchBytes)
+		f.mustFeed(messages...)
+	}
+	f.mustFeed(createRequest(3), createdResponse(0, 10), createRequest(20))
+	withoutMemory(createdResponse(1, 10), createRequest(30), createRequest(30))
+	f.mustFeed(createRequest(5), createdResponse(2, 10), rejectedResponse(-1), createdResponse(3, 10),
+		eventsResponse(0, 3), eventsResponse(1, 20), eventsResponse(2, 30), eventsResponse(3, 4))
+	f.end()
+
+	if got, want := f.formatViolations(), "event_before_start_revision 4<5"; got != want {
+		t.Errorf("got violations %q, want %q", got, want)
+	}
+	if got, want := f.formatSpans(), "2-3[3]"; got != want {
+		t.Errorf("got spans %q, want %q", got, want)
+	}
+	if got := f.skipped(WatchOrder, SkipOversized); got != 3 {
+		t.Errorf("got %v skipped watches, want 3", got)
 	}
 }
 
