@@ -37,7 +37,8 @@ const (
 	maxFreeCaptures = 16       // capacity of Tap.freeCaptures
 
 	// maxInspections limits the calls of one connection that are inspected at the
-	// same time. Each holds a few hundred bytes, including its CallInspector.
+	// same time. The memory of their CallInspectors does not count toward the
+	// MemoryBudget, so the Inspector must limit it.
 	maxInspections = 1 << 10
 
 	// maxReusedRequestBytes limits the size of a request buffer that is retained

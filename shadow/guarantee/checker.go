@@ -109,8 +109,8 @@ type CallInspector interface {
 	ResponseData(data []byte, size int, isLast bool) bool
 
 	// End is called exactly once, even if the inspection has ended early.
-	// wasInterrupted is true if the tap failed, or encountered a compressed or
-	// partial message.
+	// wasInterrupted is true if the tap could not deliver the whole call, for
+	// example because a message was compressed.
 	End(wasInterrupted bool)
 }
 

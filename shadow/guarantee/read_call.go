@@ -166,7 +166,7 @@ type AcknowledgedRevision struct {
 // taken. Unlike a watermark, it outlasts the member's connection epoch, because
 // the writes just before a crash are the most likely to be lost.
 type acknowledgedWrites struct {
-	mu      sync.Mutex // held only to access highest, so it never delays a client
+	mu      sync.Mutex // acquired by relay goroutines, so it must be held only briefly
 	highest AcknowledgedRevision
 }
 

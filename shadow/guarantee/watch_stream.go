@@ -152,8 +152,6 @@ func (s *watchStream) End(wasInterrupted bool) {
 		s.stop(SkipInterrupted)
 	}
 	s.budget.release(s.budget.streamBytes)
-	// The caller may retain the inspector until the client closes the stream.
-	*s = watchStream{isStopped: true}
 }
 
 // RequestData implements [CallInspector].

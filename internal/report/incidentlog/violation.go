@@ -145,8 +145,9 @@ func describeViolation(v guarantee.Violation, servedBy string) string {
 		return fmt.Sprintf("A watch on %s received a progress notification for revision %d, although it had "+
 			"already reached revision %d.", servedBy, v.Revision, v.ExpectedRevision)
 	case guarantee.ReasonEarlyProgressNotification:
-		return fmt.Sprintf("A new watch on %s received a progress notification that was requested before the watch "+
-			"was created, and that was out of order. This is a known race in current etcd versions.", servedBy)
+		return fmt.Sprintf("A new watch on %s received a progress notification out of order. The notification "+
+			"was probably generated before the watch was created, which is a known race in current etcd versions.",
+			servedBy)
 	case guarantee.ReasonMissingEvent:
 		return fmt.Sprintf("A watch on %s skipped the event at revision %d.", servedBy, v.Revision)
 	}

@@ -194,8 +194,9 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 // buffer, so it never displaces a line that was passed to [Log.Append]. If the
 // output falls far behind, the oldest transient lines are dropped.
 //
-// encode is called once, with synced set to true. Because the sequence number
-// is not saved, a later process can reuse it if the clock is set back.
+// Like Append, it can wait for the disk. encode is called once, with synced set
+// to true. Because the sequence number is not saved, a later process can reuse
+// it if the clock is set back.
 func (l *Log) AppendTransient(encode func(seq int64, synced bool) []byte) {
 	l.appendMu.Lock()
 	defer l.appendMu.Unlock()
