@@ -587,7 +587,7 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 	f := newWatchFixture(t)
 	request := createRequestWith(&pb.WatchCreateRequest{Key: make([]byte, 8<<10)})
 	const requestsPerStream = maxStreamBytes / (8 << 10)
-	flood := func(n int) bool { return f.feed(slices.Repeat(watchScript{request}, n)...) }
+	flood := func(n int) { f.mustFeed(slices.Repeat(watchScript{request}, n)...) }
 	flood(2 * requestsPerStream)
 	if got := f.checker.watches.usedBytes.Load(); got > maxStreamBytes {
 		t.Errorf("one stream has reserved %d bytes, want at most %d", got, maxStreamBytes)
