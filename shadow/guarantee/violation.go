@@ -44,7 +44,7 @@ const (
 	ReasonEventAfterProgressNotification Reason = "event_after_progress_notification"
 
 	// ReasonStaleProgressNotification means that a watch received a progress
-	// notification for a revision below the one that it had already reached.
+	// notification for a lower revision than it had already reached.
 	ReasonStaleProgressNotification Reason = "stale_progress_notification"
 )
 

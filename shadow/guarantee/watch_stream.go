@@ -87,8 +87,8 @@ type watchStream struct {
 	// createRequests and createResponses count these messages. A member responds
 	// to each create request once, and in order.
 	createRequests, createResponses int64
-	// pending holds the watches whose create requests have no response yet, except
-	// for those that were skipped because of a memory limit.
+	// pending holds the watches whose create requests have no response yet. It
+	// omits the watches that were skipped because of a memory limit.
 	pending list.List
 	// watches holds the watches that are being checked, by ID. rotation holds the
 	// same watches, and the next stream-wide notification starts at its front.
