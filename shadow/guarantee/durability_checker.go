@@ -260,27 +260,40 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 	}
 
 	checkpoint := *d.checkpoint.Load()
-	for _, record := range checkpoint.Records {
-		switch d.verifyRecord(ctx, view, record) {
-		case verificationFailed:
-			return
-		case verificationInconclusive:
-			if d.recordAttemptsLeft == 0 {
-				d.recordAttemptsLeft = maxRecordAttempts
-			}
-			d.recordAttemptsLeft--
-			if d.recordAttemptsLeft > 0 {
-				return
-			}
-		case verificationPassed:
-		}
+	verify := func(record Record) verification { return d.verifyRecord(ctx, view, record) }
+	if mayReplace := d.verifyRecords(checkpoint.Records, verify); !mayReplace {
+		return
 	}
-	d.recordAttemptsLeft = 0
 	if records != nil {
 		checkpoint.Records = records
 		checkpoint.Revision = max(checkpoint.Revision, checkpoint.recordRevision())
 		d.store(checkpoint)
 	}
+}
+
+// verifyRecords makes one attempt to verify records. It reports whether they
+// may be replaced, which is the case if all of them passed, or if this was the
+// last of maxRecordAttempts inconclusive attempts.
+func (d *durabilityChecker) verifyRecords(records []Record, verify func(Record) verification) (mayReplace bool) {
+	isConclusive := true
+	for _, record := range records {
+		switch verify(record) {
+		case verificationFailed:
+			return false
+		case verificationInconclusive:
+			isConclusive = false
+		case verificationPassed:
+		}
+	}
+	if isConclusive {
+		d.recordAttemptsLeft = 0
+		return true
+	}
+	if d.recordAttemptsLeft == 0 {
+		d.recordAttemptsLeft = maxRecordAttempts
+	}
+	d.recordAttemptsLeft--
+	return d.recordAttemptsLeft == 0
 }
 
 // findChange returns the change at the latest revision that a quorum

@@ -87,3 +87,17 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 		}
 	}
 }
+
+func TestVerifyRecords_GivesUpOnUnreadableRecords(t *testing.T) {
+	inconclusive := func(Record) verification { return verificationInconclusive }
+	// A put takes one record, and a deletion takes two.
+	for _, numRecords := range []int{1, 2} {
+		var d durabilityChecker
+		for attempt := 1; attempt <= maxRecordAttempts; attempt++ {
+			got := d.verifyRecords(make([]Record, numRecords), inconclusive)
+			if want := attempt == maxRecordAttempts; got != want {
+				t.Errorf("%d records, attempt %d: verifyRecords() = %v, want %v", numRecords, attempt, got, want)
+			}
+		}
+	}
+}
