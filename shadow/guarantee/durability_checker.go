@@ -310,7 +310,9 @@ func (d *durabilityChecker) findChange(ctx context.Context, view *cluster.View) 
 		return kvcheck.Change{}, false
 	}
 	d.watchedRevision = revision
-	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] < revision })
+	// A member that is further ahead would load all of its later changes too, and
+	// etcd blocks writes while it does so.
+	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
 	d.numWatches++
 	change, found := reader.ChangeAt(ctx, voters[d.numWatches%len(voters)], revision)
 	return change, found && len(change.Key) <= maxRecordKeyBytes

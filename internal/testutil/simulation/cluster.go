@@ -73,6 +73,9 @@ type Cluster struct {
 	numRollbacks int
 	// watchedRevisions holds the start revision of every watch.
 	watchedRevisions []int64
+	// maxWatchBacklog is the most revisions by which a member has been ahead of
+	// the start revision of a watch.
+	maxWatchBacklog int64
 }
 
 // A raftLog is one history of the cluster. Restoring the cluster from a backup

@@ -247,3 +247,28 @@ func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
 		}
 	}
 }
+
+// etcd blocks writes while it loads all changes since a watch's start revision.
+func TestDetector_DoesNotWatchFromOldRevision(t *testing.T) {
+	const writeInterval, lag, maxBacklog = 25 * time.Millisecond, 500 * time.Millisecond, 5
+	simulate(t, *seedFlag, 3, func(h *harness) {
+		d := &durabilityTest{harness: h}
+		d.writeAndSettle(1)
+		for _, m := range h.cluster.Members()[1:] {
+			m.SetReplicationLag(lag)
+		}
+		for range settleTime / writeInterval {
+			d.write(1)
+			time.Sleep(writeInterval)
+		}
+
+		h.cluster.mu.Lock()
+		defer h.cluster.mu.Unlock()
+		if n := len(h.cluster.watchedRevisions); n < 4 {
+			t.Errorf("got %d watches, want at least 4", n)
+		}
+		if got := h.cluster.maxWatchBacklog; got > maxBacklog {
+			t.Errorf("a watch started %d revisions in the past, want at most %d", got, maxBacklog)
+		}
+	})
+}

@@ -39,6 +39,7 @@ func (r *rpc) servePastEvents(req *pb.WatchCreateRequest, resp *pb.WatchResponse
 	m := r.member
 	m.withCurrentState(func(time.Time) {
 		m.cluster.watchedRevisions = append(m.cluster.watchedRevisions, req.GetStartRevision())
+		m.cluster.maxWatchBacklog = max(m.cluster.maxWatchBacklog, m.currentState().revision-req.GetStartRevision())
 		resp.Header = m.responseHeader(0)
 		if req.GetStartRevision() >= m.currentState().compactRevision {
 			for index := m.stateIndex(); index >= m.store.firstIndex && index > 0; index-- {
