@@ -146,9 +146,10 @@ func (s *authSession) interceptUnary(
 type reuseToken struct{ grpc.EmptyCallOption }
 
 // interceptStream is a gRPC interceptor that logs in again before it opens a
-// stream, if credentials are configured. It cannot wait for a rejection,
-// because that only arrives with the first message. Member.Snapshot and
-// Member.Watch open streams rarely, so the extra logins cost little.
+// stream, if credentials are configured and opts does not include reuseToken.
+// It cannot wait for a rejection, because that only arrives with the first
+// message. Member.Snapshot and Member.Watch open streams rarely, so the extra
+// logins cost little.
 func (s *authSession) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	streamer grpc.Streamer, opts ...grpc.CallOption,

@@ -68,20 +68,21 @@ func judgeSpan(span *watchSpan, reference []ringEntry) spanVerdict {
 		revision := reference[0].revision
 		verdict.numCovered++
 
-		// isExpected has an element for each key that the watch received.
-		isExpected := map[uint64]bool{}
+		// isInReference has an element for each key that the watch received at this
+		// revision. It becomes true when the key is found in reference too.
+		isInReference := map[uint64]bool{}
 		for ; len(received) > 0 && received[0].revision <= revision; received = received[1:] {
 			if received[0].revision == revision {
-				isExpected[received[0].keyHash] = false
+				isInReference[received[0].keyHash] = false
 			}
 		}
-		numUnexpected := len(isExpected)
+		numUnexpected := len(isInReference)
 		for ; len(reference) > 0 && reference[0].revision == revision; reference = reference[1:] {
 			entry := &reference[0]
-			wasCounted, wasReceived := isExpected[entry.keyHash]
+			wasCounted, wasReceived := isInReference[entry.keyHash]
 			switch {
 			case wasReceived && !wasCounted:
-				isExpected[entry.keyHash] = true
+				isInReference[entry.keyHash] = true
 				numUnexpected--
 			case !wasReceived && verdict.missing == nil && span.selector.matches(entry.key, entry.isDelete):
 				verdict.missing = entry

@@ -15,7 +15,8 @@ import (
 // not redacted, so it must be stored privately and never be logged.
 type Checkpoint struct {
 	// Lineage identifies the cluster and the clusters that are restored from it.
-	// It is taken from the cluster pin.
+	// It is taken from the cluster pin, and is unrelated to the lineage of
+	// processes that watch_completeness tracks, which ends at a restore.
 	Lineage int64 `json:"lineage"`
 	// Revision is the highest revision that a quorum has reached.
 	Revision int64 `json:"revision"`

@@ -19,8 +19,9 @@ const (
 	durabilityPollInterval = 500 * time.Millisecond
 	// recordInterval is the minimum time between two renewals of the records.
 	recordInterval = 5 * time.Second
-	// maxRecordAttempts is how often the records are read without a result before
-	// they may be replaced. Their key may have been quarantined, for example.
+	// maxRecordAttempts is the number of inconclusive attempts to verify the
+	// records after which they may be replaced anyway. Their key may have been
+	// quarantined, for example.
 	maxRecordAttempts = 12
 	// maxRecordKeyBytes limits the size of a checkpoint.
 	maxRecordKeyBytes = 4 << 10
@@ -50,7 +51,7 @@ type durabilityChecker struct {
 	recordAttemptsLeft int
 	// watchedRevision is the latest revision whose change was requested.
 	watchedRevision int64
-	// numWatches selects the member that receives the next such request.
+	// numWatches counts those requests, so that they rotate among the members.
 	numWatches int
 }
 
@@ -296,9 +297,10 @@ func (d *durabilityChecker) verifyRecords(records []Record, verify func(Record) 
 	return d.recordAttemptsLeft == 0
 }
 
-// findChange returns the change at the latest revision that a quorum
-// has reached. Each revision is requested only once and from only one member,
-// because the quarantine cannot cover a key that is not known yet.
+// findChange returns a change at the latest revision that a quorum has reached.
+// If the request crashed a member, the quarantine could not prevent another
+// crash, because the key is not known yet. Each revision is therefore requested
+// only once, and from only one member.
 func (d *durabilityChecker) findChange(ctx context.Context, view *cluster.View) (kvcheck.Change, bool) {
 	voters, reader := availableVoters(view), d.checker.cfg.Reader
 	revisions := map[quorum.MemberID]int64{}

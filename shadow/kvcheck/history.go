@@ -35,6 +35,9 @@ type Change struct {
 // ChangeAt returns a change that m has applied at the given recent revision.
 // Callers use it to decide what to read. It is not evidence of anything. etcd
 // delivers past events only every 100 ms, so the latency causes no backoff.
+//
+// The key is not known in advance, so the request is refused only while the
+// quarantine suspends all reads, and a lost connection quarantines nothing.
 func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int64) (change Change, found bool) {
 	if c.Quarantine.IsSuspended() {
 		return Change{}, false
