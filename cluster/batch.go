@@ -31,7 +31,7 @@ func (m *Member) CanBatch() bool { return m.canBatchIn(m.Epoch()) }
 
 // canBatchIn reports whether epoch is the current epoch and allows batches.
 func (m *Member) canBatchIn(epoch uint64) bool {
-	return epoch != 0 && !m.IsLearner && m.conn.batchEpoch.Load() == epoch && m.Epoch() == epoch
+	return epoch != 0 && !m.IsLearner && m.conn.batchSupportEpoch.Load() == epoch && m.Epoch() == epoch
 }
 
 // PinnedBatch reads one or more keys from the member's own store in a single
@@ -44,7 +44,7 @@ func (m *Member) canBatchIn(epoch uint64) bool {
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	gate := &batchGate{member: m, epoch: m.Epoch()}
+	gate := &batchEpochGate{member: m, epoch: m.Epoch()}
 	if !m.canBatchIn(gate.epoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
@@ -56,14 +56,14 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 		}}
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(gate))
-	if gate.refused.Load() {
+	if gate.hasBlockedSend.Load() {
 		resp.Err = ErrBatchUnsupported // gRPC has converted it to a status
 	}
 	return resp
 }
 
-// A batchGate keeps a transaction from being sent in any epoch other than the
-// one in which the member's version was checked.
+// A batchEpochGate keeps a transaction from being sent in any epoch other than
+// the one in which the member's version was checked.
 //
 // A check before the call is not enough. gRPC holds a call while it reconnects,
 // and repeats one that the server did not process, so the request could reach a
@@ -71,29 +71,29 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 // per-call credentials, which gRPC consults for every attempt, after it has
 // chosen the connection and before it sends anything. An epoch starts when its
 // connection is dialed, so the gate sees the change if that connection is new.
-type batchGate struct {
-	member  *Member
-	epoch   uint64
-	refused atomic.Bool
+type batchEpochGate struct {
+	member         *Member
+	epoch          uint64
+	hasBlockedSend atomic.Bool
 }
 
-func (g *batchGate) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+func (g *batchEpochGate) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	if !g.member.canBatchIn(g.epoch) {
-		g.refused.Store(true)
+		g.hasBlockedSend.Store(true)
 		return nil, ErrBatchUnsupported
 	}
 	return nil, nil
 }
 
-func (*batchGate) RequireTransportSecurity() bool { return false }
+func (*batchEpochGate) RequireTransportSecurity() bool { return false }
 
-// recordBatchSupport updates c.batchEpoch from a Status response. The request
-// must have been sent, and the response received, in the given epoch.
+// recordBatchSupport updates c.batchSupportEpoch from a Status response. The
+// request must have been sent, and the response received, in the given epoch.
 func (c *endpointConn) recordBatchSupport(resp *pb.StatusResponse, epoch uint64) {
 	if resp.GetIsLearner() || !isReadOnlyTxnSafe(resp.GetVersion()) {
 		epoch = 0
 	}
-	c.batchEpoch.Store(epoch)
+	c.batchSupportEpoch.Store(epoch)
 }
 
 // etcd3Release matches the version of a final release of etcd 3, and captures

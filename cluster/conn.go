@@ -47,9 +47,9 @@ type endpointConn struct {
 	dialContext func(ctx context.Context, network, address string) (net.Conn, error)
 	auth        *authSession
 	client      Conn
-	// ownsAuth is false for a temporary connection, which borrows the session of
-	// the pooled connection to the same endpoint.
-	ownsAuth bool
+	// ownsAuthSession is false for a temporary connection, which borrows the
+	// session of the pooled connection to the same endpoint.
+	ownsAuthSession bool
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}
 
@@ -70,9 +70,9 @@ type endpointConn struct {
 	statusHandler *atomic.Pointer[statusHandler] // points into the connPool
 	numBroken     atomic.Uint64                  // counts established connections that broke
 	endedEpoch    atomic.Uint64                  // the latest epoch whose connection has ended
-	// batchEpoch is the epoch in which a Status response last showed that the
-	// member can be sent transactions, or zero. See Member.CanBatch.
-	batchEpoch atomic.Uint64
+	// batchSupportEpoch is the epoch in which a Status response last showed that
+	// the member can be sent transactions, or zero. See Member.CanBatch.
+	batchSupportEpoch atomic.Uint64
 
 	mu          sync.Mutex     // guards maxProgress and the start of an epoch
 	maxProgress memberProgress // the highest values in any response of this epoch
@@ -233,7 +233,7 @@ func (c *endpointConn) endEpoch(netConn *net.Conn) {
 // called when a connection ends, because a request picks its token before gRPC
 // dials, and again when one starts, because not every end is observed.
 func (c *endpointConn) discardToken() {
-	if c.ownsAuth {
+	if c.ownsAuthSession {
 		c.auth.reset()
 	}
 }
@@ -306,7 +306,7 @@ func (d restartDetectingConn) Invoke(
 		if status.Code(err) == codes.Unavailable {
 			// The member may be restarting with another version behind an
 			// intermediary, so batches have to wait for the next Status response.
-			c.batchEpoch.Store(0)
+			c.batchSupportEpoch.Store(0)
 		}
 		return err
 	}

@@ -93,7 +93,9 @@ func (c *endpointConn) hasCertificateError() bool {
 
 // isSlow reports whether the endpoint responded to the last health check, while
 // its Status request timed out.
-func (s *probeState) isSlow() bool { return s.statusTimeouts > 0 && s.health != healthNoResponse }
+func (s *probeState) isSlow() bool {
+	return s.consecutiveStatusTimeouts > 0 && s.health != healthNoResponse
+}
 
 // isStalled reports whether the member is blocked while the rest of its cluster
 // works normally. That is the only sign of a defragmentation without
@@ -104,7 +106,7 @@ func (s *probeState) isSlow() bool { return s.statusTimeouts > 0 && s.health != 
 // as stalled only if no other member is slow, and at least one has had no
 // timeout for steadyProbes probes.
 func (s *probeState) isStalled(conns []*endpointConn) bool {
-	if !s.isSlow() || s.statusTimeouts < 2 {
+	if !s.isSlow() || s.consecutiveStatusTimeouts < 2 {
 		return false
 	}
 	hasSteadyPeer := false

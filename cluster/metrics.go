@@ -20,11 +20,11 @@ const staleSeriesCleanupPeriod = 10 * time.Minute
 // Metrics holds the Prometheus collectors for members and endpoints. A nil
 // *Metrics is valid and records nothing.
 type Metrics struct {
-	membersByRole   *prometheus.GaugeVec
-	unmonitored     prometheus.Gauge
-	memberUp        *prometheus.GaugeVec
-	unverifiedSince *prometheus.GaugeVec
-	excludedSince   *prometheus.GaugeVec
+	membersByRole      *prometheus.GaugeVec
+	unmonitoredMembers prometheus.Gauge
+	memberUp           *prometheus.GaugeVec
+	unverifiedSince    *prometheus.GaugeVec
+	excludedSince      *prometheus.GaugeVec
 
 	mu         sync.Mutex
 	memberVecs []*prometheus.MetricVec // added by RegisterMemberVecs
@@ -42,7 +42,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	}
 	m := &Metrics{
 		membersByRole: gauge("parallax_members", "Number of members in the etcd member list, by role.", "role"),
-		unmonitored: prometheus.NewGauge(prometheus.GaugeOpts{
+		unmonitoredMembers: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "parallax_unmonitored_members",
 			Help: "Number of members that Parallax cannot check because it has no usable client URL for them.",
 		}),
@@ -60,7 +60,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
-	r.MustRegister(m.membersByRole, m.unmonitored, m.memberUp, m.unverifiedSince, m.excludedSince)
+	r.MustRegister(m.membersByRole, m.unmonitoredMembers, m.memberUp, m.unverifiedSince, m.excludedSince)
 	m.RegisterMemberVecs(m.memberUp.MetricVec, m.unverifiedSince.MetricVec)
 	return m
 }
@@ -94,7 +94,7 @@ func (m *Metrics) observeView(view *View, now time.Time) {
 	probed := slices.DeleteFunc(slices.Clone(view.Members), func(member *Member) bool {
 		return member.problem.Kind != ""
 	})
-	m.unmonitored.Set(float64(len(view.memberList) - len(probed)))
+	m.unmonitoredMembers.Set(float64(len(view.memberList) - len(probed)))
 
 	m.pruneDepartedMembers(probed, now)
 	for _, member := range probed {

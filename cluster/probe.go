@@ -39,18 +39,19 @@ type probeState struct {
 	consecutiveMisses   int       // probes whose Status request got no response
 	consecutiveFailures int       // probes whose Status request failed for any reason
 
-	// statusTimeouts counts the consecutive probes whose Status request timed out.
-	statusTimeouts int
+	// consecutiveStatusTimeouts counts the consecutive probes whose Status request
+	// timed out.
+	consecutiveStatusTimeouts int
 	// probesUntilSteady counts down from steadyProbes after a Status timeout.
 	probesUntilSteady int
-	// isRefused reports whether the endpoint refuses Status or the login, and is
-	// not expected to stop doing so without an operator's action.
-	isRefused bool
+	// isProbeRefused reports whether the endpoint refuses Status or the login, and
+	// is not expected to stop doing so without an operator's action.
+	isProbeRefused bool
 	// isCertRejected reports whether the endpoint is alive, but a certificate
 	// error prevents the connection on which Status is sent.
 	isCertRejected bool
-	// reads holds the results of probeRead.
-	reads readProbeState
+	// readProbe holds the results of probeRead.
+	readProbe readProbeState
 
 	health       healthResult // the result of the last health check
 	isNotServing bool         // see recordHealth
@@ -138,7 +139,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	if err != nil {
 		next.consecutiveFailures++
 		c.state.Store(&next)
-		misses := max(next.consecutiveMisses, next.statusTimeouts)
+		misses := max(next.consecutiveMisses, next.consecutiveStatusTimeouts)
 		shouldRedial := misses > 0 && misses%missedProbesBeforeRedial == 0
 		if netConn := c.netConn.Load(); netConn != nil && shouldRedial {
 			_ = (*netConn).Close() // makes gRPC dial again
@@ -178,14 +179,14 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 	// nothing about clients. It does not end a series of timeouts either: a
 	// defragmentation also blocks the login that follows a redial.
 	switch code := status.Code(s.err); {
-	case code == codes.DeadlineExceeded, code == codes.Aborted && s.statusTimeouts > 0 && !s.isRefused:
-		s.statusTimeouts++
+	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.isProbeRefused:
+		s.consecutiveStatusTimeouts++
 		s.probesUntilSteady = steadyProbes
 	case code == codes.OK:
-		s.statusTimeouts = 0
+		s.consecutiveStatusTimeouts = 0
 		s.probesUntilSteady = max(s.probesUntilSteady-1, 0)
 	default:
-		s.statusTimeouts = 0
+		s.consecutiveStatusTimeouts = 0
 	}
 
 	switch {
@@ -222,7 +223,8 @@ func (s *probeState) recordHealth(health healthResult) {
 	}
 }
 
-// recordRefusal updates state.isCertRejected and state.isRefused after a probe.
+// recordRefusal updates state.isCertRejected and state.isProbeRefused after a
+// probe.
 func (c *endpointConn) recordRefusal(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection, so any
 	// connection error continues an earlier rejection.
@@ -232,14 +234,14 @@ func (c *endpointConn) recordRefusal(state *probeState) {
 
 	switch {
 	case state.isCertRejected:
-		state.isRefused = true
+		state.isProbeRefused = true
 	case isNoResponse(state.err):
-		state.isRefused = state.isRefused && state.consecutiveMisses < 2
+		state.isProbeRefused = state.isProbeRefused && state.consecutiveMisses < 2
 	case status.Code(state.err) == codes.Aborted: // Parallax is not logged in
 		problem := c.auth.loginProblem.Load()
-		state.isRefused = problem != nil && problem.IsPermanent()
+		state.isProbeRefused = problem != nil && problem.IsPermanent()
 	default:
-		state.isRefused = state.err != nil
+		state.isProbeRefused = state.err != nil
 	}
 }
 

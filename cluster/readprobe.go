@@ -17,7 +17,7 @@ import (
 // after it has applied all committed entries. That read therefore times out on
 // a defragmenting member as soon as any client writes to the cluster.
 type readProbeState struct {
-	timeouts int // consecutive probes whose read timed out
+	consecutiveTimeouts int // consecutive probes whose read timed out
 	// probesUntilSteady counts down from steadyProbes after a read or a Status
 	// request has timed out.
 	probesUntilSteady int
@@ -31,9 +31,9 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
 		// An overloaded member may not get as far as the read. That must not make
 		// it count as steady as soon as it answers one.
-		state.reads = readProbeState{probesUntilSteady: state.reads.probesUntilSteady}
-		if state.statusTimeouts > 0 {
-			state.reads.probesUntilSteady = steadyProbes
+		state.readProbe = readProbeState{probesUntilSteady: state.readProbe.probesUntilSteady}
+		if state.consecutiveStatusTimeouts > 0 {
+			state.readProbe.probesUntilSteady = steadyProbes
 		}
 		return
 	}
@@ -42,17 +42,17 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	// The member applies the same deadline, and may be the first to report it,
 	// with another code.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
-		state.reads = readProbeState{timeouts: state.reads.timeouts + 1, probesUntilSteady: steadyProbes}
+		state.readProbe = readProbeState{consecutiveTimeouts: state.readProbe.consecutiveTimeouts + 1, probesUntilSteady: steadyProbes}
 		return
 	}
-	remaining := max(state.reads.probesUntilSteady-1, 0)
-	state.reads = readProbeState{probesUntilSteady: remaining, isSteady: remaining == 0 && !isNoResponse(err)}
+	remaining := max(state.readProbe.probesUntilSteady-1, 0)
+	state.readProbe = readProbeState{probesUntilSteady: remaining, isSteady: remaining == 0 && !isNoResponse(err)}
 }
 
 // hasStalledReads is like [probeState.isStalled], for an endpoint that refuses
 // Status. Such endpoints have no known identity, so all others count as peers.
 func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
-	if state.reads.timeouts < 2 {
+	if state.readProbe.consecutiveTimeouts < 2 {
 		return false
 	}
 	hasSteadyPeer := false
@@ -61,10 +61,10 @@ func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn)
 			continue
 		}
 		peer := other.state.Load()
-		if peer.reads.timeouts > 0 || peer.isSlow() {
+		if peer.readProbe.consecutiveTimeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.reads.isSteady
+		hasSteadyPeer = hasSteadyPeer || peer.readProbe.isSteady
 	}
 	return hasSteadyPeer
 }

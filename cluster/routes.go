@@ -108,7 +108,7 @@ func (r *routeUpdater) updateProbesRefused(conns []*endpointConn) {
 		if state.probedAt.IsZero() {
 			return
 		}
-		anyRefused = anyRefused || state.isRefused
+		anyRefused = anyRefused || state.isProbeRefused
 		anyAccepted = anyAccepted || state.err == nil && !c.isForeign.Load()
 	}
 
@@ -189,7 +189,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 
 	status := routing.EndpointStatus{
 		Endpoint:         c.endpoint,
-		Epoch:            c.epoch.Load(),
+		ConnectionEpoch:  c.epoch.Load(),
 		IsLocal:          c.isLocal(),
 		IsLoop:           c.isLoop.Load(),
 		IsLoadBalancer:   state.isLoadBalancer,
@@ -208,7 +208,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	if state.leaderlessProbes > 0 {
 		status.LeaderlessFor = observedDuration(state.leaderlessSince, state.leaderlessProbes)
 	}
-	if state.isRefused && state.statusEpoch != c.epoch.Load() {
+	if state.isProbeRefused && state.statusEpoch != c.epoch.Load() {
 		// The member may have been restored or replaced since it last identified
 		// itself. Its old identity must not keep clients away indefinitely.
 		status.ClusterID, status.MemberID, status.Voters, status.IsClone = 0, 0, nil, false
@@ -219,11 +219,11 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	switch {
 	case state.probesSinceContact >= 2:
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
-	case state.isRefused:
+	case state.isProbeRefused:
 		status.StatusRejected = true
 		status.IsStalled = c.hasStalledReads(state, conns)
 		status.IsSlow = status.IsStalled
-	case state.consecutiveMisses >= 2 || state.statusTimeouts >= 2:
+	case state.consecutiveMisses >= 2 || state.consecutiveStatusTimeouts >= 2:
 		status.IsSlow = true
 		status.IsStalled = state.isStalled(conns)
 	case state.err != nil && !isNoResponse(state.err):
@@ -280,11 +280,11 @@ func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Loa
 func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
 
 // SetAcceptedCluster sets the value of --accept-cluster, which takes effect
-// after the next probe. See [routing.Router.AcceptCluster].
+// after the next probe. See [routing.Router.AcceptClusterToken].
 func (t *Tracker) SetAcceptedCluster(token string) {
 	t.routes.mu.Lock()
 	defer t.routes.mu.Unlock()
-	t.routes.router.AcceptCluster = token
+	t.routes.router.AcceptClusterToken = token
 }
 
 // SetDivergentMembers replaces the list of members that have diverged from the

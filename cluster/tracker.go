@@ -25,8 +25,8 @@ type Tracker struct {
 	views     *viewPublisher
 	transfers *transferWatcher
 
-	probed     chan struct{} // closed after the first round of probes
-	probedOnce sync.Once
+	probed            chan struct{} // closed after the first round of probes
+	initialProbesOnce sync.Once
 }
 
 // NewTracker returns a Tracker for the cluster that cfg describes. It does not
@@ -75,9 +75,9 @@ func (t *Tracker) OnStatus(fn func(resp Response[*pb.StatusResponse], requestedA
 // Ready returns a channel that is closed when the first [View] is published.
 func (t *Tracker) Ready() <-chan struct{} { return t.views.ready }
 
-// Probed returns a channel that is closed once every endpoint has been probed,
-// and the resulting routes have been passed to [Config.OnRoutes].
-func (t *Tracker) Probed() <-chan struct{} { return t.probed }
+// InitialProbesDone returns a channel that is closed once every endpoint has
+// been probed, and the resulting routes have been passed to [Config.OnRoutes].
+func (t *Tracker) InitialProbesDone() <-chan struct{} { return t.probed }
 
 // View returns the latest view of the cluster. It never returns nil; the view
 // has no members until a member list has been read.
@@ -122,7 +122,7 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 		})
 	}
 	_ = group.Wait()
-	t.probedOnce.Do(func() { close(t.probed) })
+	t.initialProbesOnce.Do(func() { close(t.probed) })
 
 	if ctx.Err() == nil {
 		t.refreshMembership(ctx, conns)

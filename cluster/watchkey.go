@@ -23,7 +23,7 @@ func (m *Member) receiveFirstEvents(
 ) (*pb.WatchResponse, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := pb.NewWatchClient(m.conn.client).Watch(ctx, append(opts, reuseToken{})...)
+	stream, err := pb.NewWatchClient(m.conn.client).Watch(ctx, append(opts, reuseTokenOption{})...)
 	if err != nil {
 		return nil, err
 	}

@@ -128,10 +128,10 @@ func (c *Config) Print(w io.Writer) error {
 	return nil
 }
 
-// Values returns the options that [Config.Print] writes, by name, with the
-// types that they have in YAML. Their JSON encoding is a valid configuration
-// file too.
-func (c *Config) Values() (map[string]any, error) {
+// OptionValues returns the options that [Config.Print] writes, by name, with
+// the types that they have in YAML. Their JSON encoding is a valid
+// configuration file too.
+func (c *Config) OptionValues() (map[string]any, error) {
 	root, err := c.yamlNode()
 	var values map[string]any
 	return values, errors.Join(err, root.Decode(&values))

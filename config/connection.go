@@ -16,8 +16,8 @@ const ConnectionSection = "Connection flags"
 
 // connectionSection returns the options for the connection to etcd, bound to
 // the fields of c. Their names and meanings follow those of etcdctl.
-func (c *Config) connectionSection() section {
-	s := newSection(ConnectionSection)
+func (c *Config) connectionSection() optionSection {
+	s := newOptionSection(ConnectionSection)
 	s.add(configFileOption, stringValue(&c.ConfigFile, "file"),
 		"YAML configuration file, whose keys are the flag names of \"parallax serve\"; other commands read the "+
 			"connection settings and redact-keys from it")
@@ -53,7 +53,7 @@ func (c *Config) connectionSection() section {
 // RegisterConnectionFlags adds the connection flags to a command other than
 // serve, which gets them from [RegisterFlags]. [LoadConnection] parses them.
 func RegisterConnectionFlags(flags *pflag.FlagSet) {
-	registerRawFlags(flags, Default().connectionSection().FlagSet)
+	registerUnparsedFlags(flags, Default().connectionSection().FlagSet)
 	registerIgnoredEtcdctlFlags(flags)
 }
 
@@ -133,18 +133,18 @@ const MissingPasswordMessage = "--user is set, but there is no password for it; 
 // source with the highest precedence decides. Within one source, a separate
 // password overrides the one in the user, as in etcdctl.
 func (l *loader) resolveCredentials() {
-	var passwordSource, fileSource source
+	var passwordSource, fileSource optionSource
 	if l.Password != "" {
-		passwordSource = l.sources[passwordOption]
+		passwordSource = l.sourceByOption[passwordOption]
 	}
 	if l.PasswordFile != "" {
-		fileSource = l.sources["password-file"]
+		fileSource = l.sourceByOption["password-file"]
 	}
 	name, inlinePassword, _ := strings.Cut(l.User, ":")
 	l.User = name
 
 	switch {
-	case inlinePassword != "" && l.sources["user"] > max(passwordSource, fileSource):
+	case inlinePassword != "" && l.sourceByOption["user"] > max(passwordSource, fileSource):
 		l.Password, l.PasswordFile = inlinePassword, ""
 	case passwordSource > fileSource:
 		l.PasswordFile = ""

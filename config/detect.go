@@ -18,9 +18,9 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A detectionSource is a file on a Kubernetes control-plane node that contains
+// An etcdConfigFile is a file on a Kubernetes control-plane node that contains
 // the address and certificate paths of an etcd.
-type detectionSource struct {
+type etcdConfigFile struct {
 	name string // the installer or program that the file belongs to
 	path string
 	// toClientCertPath converts a certificate or key path in the file to the path
@@ -43,7 +43,7 @@ const (
 
 // readFile returns the content of the source's file under root. It also finds a
 // kubeadm manifest that a repair has moved away.
-func (s detectionSource) readFile(root string) ([]byte, error) {
+func (s etcdConfigFile) readFile(root string) ([]byte, error) {
 	content, err := readTrustedFile(filepath.Join(root, s.path))
 	if s.path == kubeadmManifest && errors.Is(err, fs.ErrNotExist) {
 		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)))
@@ -53,7 +53,7 @@ func (s detectionSource) readFile(root string) ([]byte, error) {
 
 // apiServerSources lists the files that configure a kube-apiserver. The etcd
 // that they refer to may run on another host.
-var apiServerSources = []detectionSource{
+var apiServerSources = []etcdConfigFile{
 	// Written by kubeadm and kubespray.
 	{"kube-apiserver", "/etc/kubernetes/manifests/kube-apiserver.yaml", strings.NewReplacer()},
 	// See nodeup/pkg/model/kube_apiserver.go in kubernetes/kops. The etcd-manager
@@ -65,7 +65,7 @@ var apiServerSources = []detectionSource{
 
 // etcdSources lists the files in which Kubernetes installers configure the etcd
 // member that they run on the node.
-var etcdSources = []detectionSource{
+var etcdSources = []etcdConfigFile{
 	// See cmd/kubeadm/app/phases/etcd/local.go and
 	// cmd/kubeadm/app/constants/constants.go in kubernetes/kubernetes.
 	{"kubeadm", kubeadmManifest, strings.NewReplacer("/server.", "/healthcheck-client.")},
@@ -136,7 +136,7 @@ func noEtcdDetectedMessage() string {
 }
 
 // A detectedEtcd holds the connection settings that were read from a
-// detectionSource.
+// etcdConfigFile.
 type detectedEtcd struct {
 	sourceName string
 	urls       []endpoint.Endpoint // all valid client URLs in the source
@@ -176,7 +176,7 @@ func (d *detectedEtcd) connectsTo(server *detectedEtcd) bool {
 
 // read parses the source's file under root. It returns nil and no error if the
 // file does not exist.
-func (s detectionSource) read(root string) (*detectedEtcd, error) {
+func (s etcdConfigFile) read(root string) (*detectedEtcd, error) {
 	content, err := s.readFile(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -254,11 +254,11 @@ func readTrustedFile(path string) ([]byte, error) {
 // runningAPIServerSources returns the command lines of the kube-apiserver
 // processes on this host. It ignores processes in other PID namespaces, because
 // any user that can create a Pod can give a process that name.
-func runningAPIServerSources(root string) []detectionSource {
+func runningAPIServerSources(root string) []etcdConfigFile {
 	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
 	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
 
-	var sources []detectionSource
+	var sources []etcdConfigFile
 	for _, commFile := range commFiles {
 		name, err := os.ReadFile(commFile)
 		if err != nil || string(name) != "kube-apiserver\n" {
@@ -269,7 +269,7 @@ func runningAPIServerSources(root string) []detectionSource {
 		if err != nil || namespace != ownNamespace {
 			continue
 		}
-		source := detectionSource{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
+		source := etcdConfigFile{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
 		if _, err := readTrustedFile(filepath.Join(root, source.path)); err == nil {
 			sources = append(sources, source)
 		}
@@ -278,7 +278,7 @@ func runningAPIServerSources(root string) []detectionSource {
 }
 
 // readSources parses those of the sources that exist under root.
-func readSources(root string, sources []detectionSource) ([]*detectedEtcd, error) {
+func readSources(root string, sources []etcdConfigFile) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
 	for _, source := range sources {
 		detected, err := source.read(root)

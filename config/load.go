@@ -36,14 +36,14 @@ func (e ValidationErrors) Error() string {
 // reported together with all other mistakes.
 func RegisterFlags(flags *pflag.FlagSet) {
 	flags.SortFlags = false
-	registerRawFlags(flags, Default().flagSet())
+	registerUnparsedFlags(flags, Default().flagSet())
 	registerIgnoredEtcdctlFlags(flags)
 }
 
-// registerRawFlags adds a [rawFlag] to flags for each of options.
-func registerRawFlags(flags, options *pflag.FlagSet) {
+// registerUnparsedFlags adds a [unparsedFlag] to flags for each of options.
+func registerUnparsedFlags(flags, options *pflag.FlagSet) {
 	options.VisitAll(func(option *pflag.Flag) {
-		flag := flags.VarPF(&rawFlag{Value: option.Value}, option.Name, "", option.Usage)
+		flag := flags.VarPF(&unparsedFlag{Value: option.Value}, option.Name, "", option.Usage)
 		flag.Annotations = option.Annotations
 		if option.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"
@@ -51,27 +51,29 @@ func registerRawFlags(flags, options *pflag.FlagSet) {
 	})
 }
 
-// A rawFlag records the argument of each occurrence of a flag without parsing
-// it. The embedded Value supplies the type and the default for the help text.
-type rawFlag struct {
+// An unparsedFlag records the argument of each occurrence of a flag without
+// parsing it. The embedded Value supplies the type and the default for the help
+// text.
+type unparsedFlag struct {
 	pflag.Value
 	args []string
 }
 
-func (f *rawFlag) Set(arg string) error {
+func (f *unparsedFlag) Set(arg string) error {
 	f.args = append(f.args, arg)
 	return nil
 }
 
 // IsBoolFlag lets pflag omit the default of a boolean flag from the help text
 // if it is false.
-func (f *rawFlag) IsBoolFlag() bool { return f.Type() == "bool" }
+func (f *unparsedFlag) IsBoolFlag() bool { return f.Type() == "bool" }
 
-// A source is a place where options are set. Greater values take precedence.
-type source int
+// An optionSource is a place where options are set. Greater values take
+// precedence.
+type optionSource int
 
 const (
-	sourceEtcdctlEnv source = iota + 1
+	sourceEtcdctlEnv optionSource = iota + 1
 	sourceFile
 	sourceEnv
 	sourceFlags
@@ -91,12 +93,12 @@ type loader struct {
 	errs           ValidationErrors
 	fileTimeoutErr error // set if reading the configuration file timed out
 
-	currentSource source            // the source that is being read
-	sources       map[string]source // by option name, the source that set it last
+	currentSource  optionSource            // the source that is being read
+	sourceByOption map[string]optionSource // by option name, the source that set it last
 }
 
 func newLoader() *loader {
-	l := &loader{Config: Default(), invalidOptions: map[string]error{}, sources: map[string]source{}}
+	l := &loader{Config: Default(), invalidOptions: map[string]error{}, sourceByOption: map[string]optionSource{}}
 	l.options = l.flagSet()
 	return l
 }
@@ -140,7 +142,7 @@ func loadWithRoot(root string, flags *pflag.FlagSet, environ []string) (*Config,
 // configFilePath returns the value of --config, or else of PARALLAX_CONFIG.
 func configFilePath(flags *pflag.FlagSet, environ []string) string {
 	if flag := flags.Lookup(configFileOption); flag != nil { // not every command has this flag
-		if raw, ok := flag.Value.(*rawFlag); ok && len(raw.args) > 0 {
+		if raw, ok := flag.Value.(*unparsedFlag); ok && len(raw.args) > 0 {
 			return raw.args[len(raw.args)-1]
 		}
 	}
@@ -157,7 +159,7 @@ func (l *loader) readFlags(flags *pflag.FlagSet) {
 		if flag == nil {
 			return // only serve has a flag for every option
 		}
-		raw, ok := flag.Value.(*rawFlag)
+		raw, ok := flag.Value.(*unparsedFlag)
 		if !ok || len(raw.args) == 0 {
 			return
 		}
@@ -337,7 +339,7 @@ func setFromYAML(value pflag.Value, node *yaml.Node) error {
 // from parsing the value, if any.
 func (l *loader) markSet(location string, option *pflag.Flag, err error) {
 	option.Changed = true
-	l.sources[option.Name] = l.currentSource
+	l.sourceByOption[option.Name] = l.currentSource
 	if err != nil {
 		l.invalidOptions[option.Name] = fmt.Errorf("%s: %w", location, err)
 		l.addError(location, err)

@@ -22,16 +22,17 @@ const passwordOption = "password"
 // the section in which the help text lists the flag.
 const SectionAnnotation = "section"
 
-// A section is a group of options. Its name is its title in the help text.
-type section struct{ *pflag.FlagSet }
+// An optionSection is a group of options. Its name is its title in the help
+// text.
+type optionSection struct{ *pflag.FlagSet }
 
-func newSection(title string) section {
-	s := section{pflag.NewFlagSet(title, pflag.ContinueOnError)}
+func newOptionSection(title string) optionSection {
+	s := optionSection{pflag.NewFlagSet(title, pflag.ContinueOnError)}
 	s.SortFlags = false
 	return s
 }
 
-func (s section) add(name string, value pflag.Value, usage string) {
+func (s optionSection) add(name string, value pflag.Value, usage string) {
 	s.VarPF(value, name, "", usage).Annotations = map[string][]string{SectionAnnotation: {s.Name()}}
 }
 
@@ -41,7 +42,7 @@ func (s section) add(name string, value pflag.Value, usage string) {
 func (c *Config) FlagSections() []*pflag.FlagSet {
 	var sections []*pflag.FlagSet
 
-	s := newSection("General flags")
+	s := newOptionSection("General flags")
 	sections = append(sections, s.FlagSet)
 	s.add("cluster-name", stringValue(&c.ClusterName, "name"),
 		"name that identifies this etcd cluster in the divergence log, on the status page and in the "+
@@ -55,7 +56,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 
 	sections = append(sections, c.connectionSection().FlagSet)
 
-	s = newSection("Proxy flags")
+	s = newOptionSection("Proxy flags")
 	sections = append(sections, s.FlagSet)
 	s.add("listen-client-urls", urlListValue(&c.ListenClientURLs, endpoint.ClientListener),
 		"comma-separated URLs on which to accept etcd clients (http://IP:PORT, https://IP:PORT or unix:///PATH); "+
@@ -96,7 +97,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("shutdown-timeout", durationValue(&c.ShutdownTimeout, time.Millisecond, 10*time.Minute),
 		"how long to wait for client requests to finish during a graceful shutdown")
 
-	s = newSection("Consistency check flags")
+	s = newOptionSection("Consistency check flags")
 	sections = append(sections, s.FlagSet)
 	s.add("shadow", boolValue(&c.Shadow),
 		"run consistency checks; with --shadow=false, Parallax only relays client traffic")
@@ -126,7 +127,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 			"writes that bypass the proxy; the member sends Parallax every written value, regardless of the read "+
 			"limits")
 
-	s = newSection("Status page and metrics flags")
+	s = newOptionSection("Status page and metrics flags")
 	sections = append(sections, s.FlagSet)
 	s.add("listen-admin-urls", urlListValue(&c.ListenAdminURLs, endpoint.AdminListener),
 		"URLs on which to serve the status page, the admin API, metrics and health probes; only loopback "+
@@ -135,7 +136,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"additional URLs (http://IP:PORT) that serve only /metrics, /livez and /readyz, for use from other "+
 			"hosts; they require no authentication and do not reveal key names")
 
-	s = newSection("Logging flags")
+	s = newOptionSection("Logging flags")
 	sections = append(sections, s.FlagSet)
 	s.add("log-level", EnumValue(&c.LogLevel, "debug|info|warn|error", slog.LevelDebug, slog.LevelInfo,
 		slog.LevelWarn, slog.LevelError),

@@ -95,7 +95,7 @@ func (l *loader) validateOptionPairs() {
 func (l *loader) validatePasswordIsSet() {
 	switch {
 	case l.User == "" || l.Password != "" || l.PasswordFile != "":
-	case l.sources["user"] == sourceEtcdctlEnv:
+	case l.sourceByOption["user"] == sourceEtcdctlEnv:
 		// The variable was exported for etcdctl, which prompts for the password.
 		l.warnf("ignoring ETCDCTL_USER because there is no password for it; set --password-file to use this user")
 		l.User = ""
@@ -184,7 +184,7 @@ func (l *loader) validateClientAuth() {
 		}
 	}
 
-	if len(problems) > 0 && l.sources["cert"] == sourceEtcdctlEnv {
+	if len(problems) > 0 && l.sourceByOption["cert"] == sourceEtcdctlEnv {
 		// The variable was exported for etcdctl and not for Parallax, so drop the
 		// certificate instead of refusing to start.
 		l.warnf("ignoring ETCDCTL_CERT because clients that are not authenticated would get the etcd permissions "+

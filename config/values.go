@@ -85,7 +85,7 @@ func splitList(s string) []string {
 
 func identity(s string) string { return s }
 
-func parseText(s string) (string, error) {
+func parseUTF8String(s string) (string, error) {
 	if !utf8.ValidString(s) {
 		return "", errors.New("the value is not valid UTF-8 text")
 	}
@@ -94,7 +94,7 @@ func parseText(s string) (string, error) {
 
 // stringValue returns a flag value that accepts any valid UTF-8 string.
 func stringValue(target *string, typeName string) pflag.Value {
-	return scalarValue[string]{target, typeName, parseText, identity}
+	return scalarValue[string]{target, typeName, parseUTF8String, identity}
 }
 
 // acceptClusterValue returns a flag value that accepts "any", an empty string,
@@ -119,7 +119,7 @@ func userValue(target *string) pflag.Value {
 		name, _, _ := strings.Cut(s, ":")
 		return name
 	}
-	return scalarValue[string]{target, "name[:password]", parseText, name}
+	return scalarValue[string]{target, "name[:password]", parseUTF8String, name}
 }
 
 // passwordValue returns a flag value whose String method reveals nothing.

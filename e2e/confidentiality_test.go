@@ -59,7 +59,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	sub := subscribe(t, p.AdminURL)
 	token := accessSecret(t, p)
 	sub.waitForEvent(t, "an event with the secret's key", func(event streamEvent) bool {
-		return event.DifferenceCounts.Keys() > 0 && len(event.Differences) > 0
+		return event.DifferenceCounts.TotalKeys() > 0 && len(event.Differences) > 0
 	})
 
 	outputs := map[string][]byte{"the log": p.Log()}

@@ -66,7 +66,7 @@ func TestSnapshotTransfer_ReceiverIsNotAnIndependentVote(t *testing.T) {
 			harness.Eventually(t, "Parallax to group "+receiver.Name+" with the sender", func() bool {
 				keys, err := p.DivergentKeys(t.Context())
 				return err == nil && slices.ContainsFunc(keys, func(k report.Difference) bool {
-					return slices.ContainsFunc(k.Groups, func(s report.Group) bool {
+					return slices.ContainsFunc(k.Groups, func(s report.AgreeingGroup) bool {
 						return len(s.MemberIDs) == 2
 					})
 				})

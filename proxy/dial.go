@@ -152,7 +152,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 // probed. It could otherwise be relayed to a member that has lost its data, and
 // that member would acknowledge the client's writes.
 func (p *Proxy) waitForRoutes(ctx context.Context) {
-	remaining := time.Until(p.holdUntil)
+	remaining := time.Until(p.routesWaitDeadline)
 	if p.RoutesReady == nil || remaining <= 0 {
 		return
 	}
@@ -249,7 +249,7 @@ func (p *Proxy) http1DialOrder() []endpoint.Endpoint {
 	var order []endpoint.Endpoint
 	last := p.lastHTTP1Endpoint.Load()
 	for _, group := range p.routes.Load().Priority {
-		offset := p.HTTP1Offset
+		offset := p.HTTP1EndpointOffset
 		if i := slices.Index(group, *last); i >= 0 {
 			offset = uint64(i)
 		}

@@ -107,7 +107,7 @@ func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
 	// A failed write is ignored, because the read that follows tells more about
 	// why the member closed the connection.
 	_, _ = fmt.Fprintf(member, "GET /v3/ HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\nConnection: close\r\n\r\n",
-		ep.Authority(), p.checkUserAgent)
+		ep.Authority(), p.gatewayCheckUserAgent)
 	response, err := readUntilClosed(member, maxHTTP1HeaderBytes)
 
 	// Without TLS, a gRPC server sends its SETTINGS frame without waiting for the
@@ -144,8 +144,8 @@ func readUntilClosed(c *rawconn.Conn, maxBytes int) (data []byte, err error) {
 	return data, err
 }
 
-// isGatewayCheck reports whether prefix is a request of this proxy's own
+// isOwnGatewayCheck reports whether prefix is a request of this proxy's own
 // gateway check, which means that an endpoint points back at the proxy.
-func (p *Proxy) isGatewayCheck(prefix []byte) bool {
-	return bytes.Contains(prefix, []byte(p.checkUserAgent))
+func (p *Proxy) isOwnGatewayCheck(prefix []byte) bool {
+	return bytes.Contains(prefix, []byte(p.gatewayCheckUserAgent))
 }

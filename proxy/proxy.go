@@ -108,10 +108,10 @@ type Proxy struct {
 	// and metrics always refer to Endpoints.
 	HTTPEndpoints []endpoint.Endpoint
 
-	// HTTP1Offset selects, modulo the number of candidates, the member that
+	// HTTP1EndpointOffset selects, modulo the number of candidates, the member that
 	// HTTP/1.1 connections use at first. They stay with one member, so instances
 	// need different values to spread their clients.
-	HTTP1Offset uint64
+	HTTP1EndpointOffset uint64
 
 	// MemberTLSConfig returns the TLS configuration for a connection to host that
 	// offers the given ALPN protocols. It is called on every dial, and is
@@ -167,12 +167,12 @@ type Proxy struct {
 
 	initOnce sync.Once
 
-	routes         atomic.Pointer[endpoint.Routes] // set by SetRoutes
-	roundRobin     atomic.Uint64                   // incremented for each connection that is routed
-	holdUntil      time.Time                       // when connections stop waiting for RoutesReady
-	buffers        rawconn.BufferPool
-	tapPanicLogged atomic.Bool // only the first tap panic is logged
-	checkUserAgent string      // identifies the requests of RunGatewayCheck; unique to this Proxy
+	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
+	roundRobin            atomic.Uint64                   // incremented for each connection that is routed
+	routesWaitDeadline    time.Time                       // when connections stop waiting for RoutesReady
+	buffers               rawconn.BufferPool
+	tapPanicLogged        atomic.Bool // only the first tap panic is logged
+	gatewayCheckUserAgent string      // identifies the requests of RunGatewayCheck; unique to this Proxy
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
 	// or the zero Endpoint if there has been none.
@@ -210,8 +210,8 @@ func (p *Proxy) init() {
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
-		p.holdUntil = time.Now().Add(maxStartupHold)
-		p.checkUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
+		p.routesWaitDeadline = time.Now().Add(maxStartupHold)
+		p.gatewayCheckUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
@@ -251,7 +251,7 @@ func (p *Proxy) handleConn(c *conn) {
 	if err != nil {
 		return
 	}
-	if p.isGatewayCheck(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
+	if p.isOwnGatewayCheck(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop)
 		return
 	}

@@ -39,8 +39,8 @@ const (
 // A batchSizer finds a number of keys per batch that the members accept.
 type batchSizer struct {
 	size int
-	// growsAt is the earliest time at which size may increase.
-	growsAt time.Time
+	// nextIncreaseAt is the earliest time at which size may increase.
+	nextIncreaseAt time.Time
 }
 
 // recordRejection halves the size after a batch of numKeys was rejected. A
@@ -49,7 +49,7 @@ type batchSizer struct {
 func (s *batchSizer) recordRejection(numKeys int, err error) {
 	s.size = numKeys / 2
 	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
-		s.growsAt = time.Now().Add(batchSizeHoldTime)
+		s.nextIncreaseAt = time.Now().Add(batchSizeHoldTime)
 	}
 }
 
@@ -61,7 +61,7 @@ func (s *batchSizer) recordResponses(responses []kvcheck.Response) {
 	if len(kvcheck.SuccessfulResponses(responses)) < 2 || kvcheck.AnyHasStatus(responses, kvcheck.Timeout) {
 		return
 	}
-	if !time.Now().Before(s.growsAt) {
+	if !time.Now().Before(s.nextIncreaseAt) {
 		s.size = min(2*s.size, sampler.MaxBatchSize)
 	}
 }

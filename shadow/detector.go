@@ -137,12 +137,12 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
 	d.guarantees = guarantee.New(guarantee.Config{
-		Reader:     d.sampled.checker,
-		Members:    tracker,
-		Revisions:  revisionComparer{Monitor: d.monitor, sink: d.sink},
-		Guard:      d.guard,
-		Registerer: cfg.Registerer,
-		Logger:     cfg.Logger,
+		Reader:           d.sampled.checker,
+		Members:          tracker,
+		RevisionComparer: revisionComparer{Monitor: d.monitor, sink: d.sink},
+		Guard:            d.guard,
+		Registerer:       cfg.Registerer,
+		Logger:           cfg.Logger,
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
 		ReferenceObserver:      d.sampled.sampler,

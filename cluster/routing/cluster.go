@@ -29,30 +29,31 @@ func (c Cluster) wasRestored() bool {
 	return c.wasSeenRestored || c.RaftIndex > 0 && c.Revision > int64(c.RaftIndex)
 }
 
-// wasRestoredApartFrom reports whether c shows signs of a restore that it has
-// not inherited from pinned. After a restore with --bump-revision, the revision
-// stays above the raft index, even on a member that is later started with
+// wasRestoredIndependentlyOf reports whether c shows signs of a restore that it
+// has not inherited from pinned. After a restore with --bump-revision, the
+// revision stays above the raft index, even on a member that is later started
+// with
 // --force-new-cluster. Unlike a restored member, that member keeps its log.
-func (c Cluster) wasRestoredApartFrom(pinned Cluster) bool {
-	isInherited := pinned.wasRestored() && c.continues(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
+func (c Cluster) wasRestoredIndependentlyOf(pinned Cluster) bool {
+	isInherited := pinned.wasRestored() && c.isContinuationOf(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
 	return c.wasRestored() && !isInherited
 }
 
-// continues reports whether c appears to have the data of pinned under a
+// isContinuationOf reports whether c appears to have the data of pinned under a
 // different member list, as it does after --force-new-cluster. The surviving
 // member may have been behind, so half of the revision is enough. A wiped member
 // that kept its IDs starts again at revision 1.
-func (c Cluster) continues(pinned Cluster) bool {
+func (c Cluster) isContinuationOf(pinned Cluster) bool {
 	return c.ID == pinned.ID && 2*c.Revision >= pinned.Revision
 }
 
 // isEmpty reports whether no key has ever been written to c.
 func (c Cluster) isEmpty() bool { return c.Revision <= 1 }
 
-// numWrites returns an upper bound on the number of writes that c has committed
-// since it was created or restored. Unlike the revision, it is not inflated by a
-// restore with --bump-revision.
-func (c Cluster) numWrites() int64 {
+// maxWritesSinceCreation returns an upper bound on the number of writes that c
+// has committed since it was created or restored. Unlike the revision, it is
+// not inflated by a restore with --bump-revision.
+func (c Cluster) maxWritesSinceCreation() int64 {
 	if c.wasRestored() {
 		return min(c.Revision, int64(c.RaftIndex))
 	}
@@ -74,33 +75,33 @@ func acceptToken(pinned, other Cluster) string {
 	return hex.EncodeToString(sum[:6])
 }
 
-// A candidate is a cluster together with its voters that are responding.
-type candidate struct {
+// A candidateCluster is a cluster together with its voters that are responding.
+type candidateCluster struct {
 	Cluster
 	hasLeader bool
 	members   []EndpointStatus
 }
 
 // endpoints returns the endpoints at which c responds.
-func (c candidate) endpoints() []endpoint.Endpoint { return endpointsOf(c.members) }
+func (c candidateCluster) endpoints() []endpoint.Endpoint { return endpointsOf(c.members) }
 
 // rankCandidates groups responding endpoints by cluster ID and member list.
 // Clusters with a leader come first, then those with more writes, and then those
 // with more voters. Learners are skipped because they return no member list, and
 // clones because they cannot be told apart from the original by their IDs.
-func rankCandidates(responding []EndpointStatus) []candidate {
-	var candidates []candidate
+func rankCandidates(responding []EndpointStatus) []candidateCluster {
+	var candidates []candidateCluster
 	for _, s := range responding {
 		if s.IsLearner || s.IsClone {
 			continue
 		}
 		voterIDs := sortedIDs(s.Voters)
-		i := slices.IndexFunc(candidates, func(c candidate) bool {
+		i := slices.IndexFunc(candidates, func(c candidateCluster) bool {
 			return c.ID == s.ClusterID && slices.Equal(c.VoterIDs, voterIDs)
 		})
 		if i < 0 {
 			i = len(candidates)
-			candidates = append(candidates, candidate{Cluster: Cluster{ID: s.ClusterID, VoterIDs: voterIDs}})
+			candidates = append(candidates, candidateCluster{Cluster: Cluster{ID: s.ClusterID, VoterIDs: voterIDs}})
 		}
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
@@ -110,9 +111,9 @@ func rankCandidates(responding []EndpointStatus) []candidate {
 		c.members = append(c.members, s)
 	}
 
-	var withLeader, leaderless []candidate
-	slices.SortStableFunc(candidates, func(a, b candidate) int {
-		return cmp.Or(cmp.Compare(b.numWrites(), a.numWrites()), cmp.Compare(len(b.VoterIDs), len(a.VoterIDs)))
+	var withLeader, leaderless []candidateCluster
+	slices.SortStableFunc(candidates, func(a, b candidateCluster) int {
+		return cmp.Or(cmp.Compare(b.maxWritesSinceCreation(), a.maxWritesSinceCreation()), cmp.Compare(len(b.VoterIDs), len(a.VoterIDs)))
 	})
 	for _, c := range candidates {
 		if len(c.VoterIDs) == 0 { // the members returned no list

@@ -26,20 +26,20 @@ type ClusterPin struct {
 	RaftIndex uint64 `json:"raft_index"`
 	// Endpoints is the value of --endpoints that the pin applies to.
 	Endpoints []endpoint.Endpoint `json:"endpoints"`
-	// Lineage identifies a cluster together with its successors, which are the
+	// LineageID identifies a cluster together with its successors, which are the
 	// clusters that were restored from it or continue it under other members. It
 	// changes when an unrelated cluster is pinned.
-	Lineage int64 `json:"lineage,omitempty"`
+	LineageID int64 `json:"lineage,omitempty"`
 
 	// IsProvisional reports whether a cluster with more writes can still replace
 	// this one. See [pinState.withInitialPin].
 	IsProvisional bool `json:"provisional,omitempty"`
-	// Previous is the cluster that was pinned before this one, or nil.
-	Previous *Cluster `json:"previous,omitempty"`
+	// PreviousCluster is the cluster that was pinned before this one, or nil.
+	PreviousCluster *Cluster `json:"previous,omitempty"`
 	// Disqualified holds the clusters that must not replace this one, under the
 	// endpoints where they responded. It is persisted because the evidence is
 	// temporary: a wiped member's revision, for example, does not stay low.
-	Disqualified map[endpoint.Endpoint]Disqualification `json:"disqualified,omitempty"`
+	Disqualified map[endpoint.Endpoint]SwitchDisqualification `json:"disqualified,omitempty"`
 }
 
 // A Voter is a voting member of a cluster.
@@ -52,9 +52,9 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A Disqualification records why a cluster must not replace the pinned one
-// unless the operator accepts it.
-type Disqualification struct {
+// A SwitchDisqualification records why a cluster must not replace the pinned
+// one unless the operator accepts it.
+type SwitchDisqualification struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
 	// Reason is RefusalUnrelated or RefusalConcurrent.
@@ -65,7 +65,7 @@ type Disqualification struct {
 
 // appliesTo reports whether c is the disqualified cluster. One shared voter is
 // enough, so that a cluster stays disqualified when members join it.
-func (d Disqualification) appliesTo(c Cluster) bool {
+func (d SwitchDisqualification) appliesTo(c Cluster) bool {
 	return d.ClusterID == c.ID &&
 		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
 }
@@ -95,7 +95,7 @@ func (p ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
 	}
 	p.Endpoints = slices.Clone(endpoints)
 	p.Disqualified = maps.Clone(p.Disqualified)
-	maps.DeleteFunc(p.Disqualified, func(ep endpoint.Endpoint, _ Disqualification) bool {
+	maps.DeleteFunc(p.Disqualified, func(ep endpoint.Endpoint, _ SwitchDisqualification) bool {
 		return !slices.Contains(endpoints, ep)
 	})
 	return p
@@ -147,10 +147,10 @@ func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
 	return p
 }
 
-// withProgress returns p with the revision and raft index that its voters
-// report. The values can decrease only if a majority responds, which happens
-// when the whole cluster is restored with its old IDs.
-func (p ClusterPin) withProgress(responding []EndpointStatus) ClusterPin {
+// withRevisionAndIndex returns p with the revision and raft index that its
+// voters report. The values can decrease only if a majority responds, which
+// happens when the whole cluster is restored with its old IDs.
+func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin {
 	voters := p.votersWithLeader(responding)
 	if containsMajority(memberIDs(voters), sortedIDs(p.Voters)) {
 		p.Revision, p.RaftIndex = 0, 0
@@ -169,14 +169,14 @@ func (p ClusterPin) votersWithLeader(responding []EndpointStatus) []EndpointStat
 	})
 }
 
-// An affiliation describes how an endpoint relates to the pinned cluster.
-type affiliation int
+// A clusterAffiliation describes how an endpoint relates to the pinned cluster.
+type clusterAffiliation int
 
 const (
-	affiliationUnknown affiliation = iota // it has never responded, or no cluster is pinned
-	inPinnedCluster                       // it is a member of the pinned cluster
-	notInMemberList                       // it has the cluster ID, but has just joined or was removed
-	inForeignCluster                      // it belongs to another cluster
+	affiliationUnknown clusterAffiliation = iota // it has never responded, or no cluster is pinned
+	inPinnedCluster                              // it is a member of the pinned cluster
+	notInMemberList                              // it has the cluster ID, but has just joined or was removed
+	inForeignCluster                             // it belongs to another cluster
 )
 
 // IsForeign reports whether the member that last responded at an endpoint is
@@ -189,7 +189,7 @@ func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.affiliationOf(s)
 // --force-new-cluster can keep its IDs, but its member list then lacks a
 // majority of the pinned voters. Such a member always lists itself, which
 // distinguishes it from a member that was removed.
-func (p ClusterPin) affiliationOf(s EndpointStatus) affiliation {
+func (p ClusterPin) affiliationOf(s EndpointStatus) clusterAffiliation {
 	pinned, listed, id := sortedIDs(p.Voters), sortedIDs(s.Voters), uint64(s.MemberID)
 	switch {
 	case p.ClusterID == 0 || s.ClusterID == 0:

@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// AcceptAny is the value of [Router.AcceptCluster] that lets any cluster with a
-// leader replace a pinned cluster that has stopped responding.
+// AcceptAny is the value of [Router.AcceptClusterToken] that lets any cluster
+// with a leader replace a pinned cluster that has stopped responding.
 const AcceptAny = "any"
 
 // A SwitchReason explains why another cluster has replaced the pinned one.
@@ -32,8 +32,8 @@ const (
 	SwitchAccepted SwitchReason = "accepted"
 )
 
-// A Switch describes the replacement of the pinned cluster.
-type Switch struct {
+// A ClusterSwitch describes the replacement of the pinned cluster.
+type ClusterSwitch struct {
 	From, To  Cluster
 	Endpoints []endpoint.Endpoint // where To responds
 	Reason    SwitchReason
@@ -60,9 +60,9 @@ const (
 	RefusalPrevious RefusalReason = "previous"
 )
 
-// A Refusal describes a foreign cluster that responds at a configured endpoint.
-// The zero value means that there is no such cluster.
-type Refusal struct {
+// A SwitchRefusal describes a foreign cluster that responds at a configured
+// endpoint. The zero value means that there is no such cluster.
+type SwitchRefusal struct {
 	Reason RefusalReason
 	// AcceptToken is the value of --accept-cluster that switches to the cluster
 	// as soon as it has a leader.
@@ -76,28 +76,29 @@ type Refusal struct {
 // update to the next. Its methods return modified copies.
 type pinState struct {
 	pin ClusterPin
-	// favorite is the best candidate while no cluster is pinned.
-	favorite Cluster
-	// favoriteMayBeWiped reports whether favorite is neither pinned nor preferred,
-	// because the real cluster may be at the endpoints that reject the probes.
-	favoriteMayBeWiped bool
-	// memberEpochs holds the connection epoch in which each endpoint last
+	// bestCandidate is the best candidate while no cluster is pinned.
+	bestCandidate Cluster
+	// bestCandidateMayBeWiped reports whether favorite is neither pinned nor
+	// preferred, because the real cluster may be at the endpoints that reject the
+	// probes.
+	bestCandidateMayBeWiped bool
+	// pinnedMemberEpochs holds the connection epoch in which each endpoint last
 	// responded as a member of the pinned cluster.
-	memberEpochs map[endpoint.Endpoint]uint64
-	// restoredEpochs holds the connection epoch in which each endpoint last proved
-	// that its cluster was restored.
-	restoredEpochs map[endpoint.Endpoint]uint64
-	// concurrentSince holds, by accept token, the time since which a foreign
+	pinnedMemberEpochs map[endpoint.Endpoint]uint64
+	// restoreSeenEpochs holds the connection epoch in which each endpoint last
+	// proved that its cluster was restored.
+	restoreSeenEpochs map[endpoint.Endpoint]uint64
+	// bothHaveLeaderSince holds, by accept token, the time since which a foreign
 	// cluster and the pinned one have both had a leader.
-	concurrentSince map[string]time.Time
+	bothHaveLeaderSince map[string]time.Time
 }
 
 // A pinInput holds the observations and settings for one call of choosePin.
 type pinInput struct {
-	now           time.Time
-	statuses      []EndpointStatus
-	responding    []EndpointStatus // the statuses for which isResponding is true
-	acceptCluster string
+	now                time.Time
+	statuses           []EndpointStatus
+	responding         []EndpointStatus // the statuses for which isResponding is true
+	acceptClusterToken string
 	// gracePeriod is how long the pinned voters must be unreachable before
 	// another cluster can replace them.
 	gracePeriod time.Duration
@@ -105,7 +106,7 @@ type pinInput struct {
 
 // candidates ranks the clusters that respond at those configured endpoints for
 // which include returns true.
-func (in pinInput) candidates(include func(EndpointStatus) bool) []candidate {
+func (in pinInput) candidates(include func(EndpointStatus) bool) []candidateCluster {
 	return rankCandidates(filterEndpoints(in.responding, func(s EndpointStatus) bool {
 		return s.Configured && include(s)
 	}))
@@ -118,15 +119,15 @@ func (in pinInput) anyConfigured(match func(EndpointStatus) bool) bool {
 
 // A pinOutcome reports what choosePin has decided.
 type pinOutcome struct {
-	switched *Switch // nil if the same cluster stays pinned
-	refusals map[endpoint.Endpoint]Refusal
+	clusterSwitch *ClusterSwitch // nil if the same cluster stays pinned
+	refusals      map[endpoint.Endpoint]SwitchRefusal
 }
 
 // choosePin applies the rules in the package comment, and returns the next
 // state. It is a pure function: it does not modify its arguments, and its result
 // depends on nothing else.
 func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
-	state.restoredEpochs, in.responding = state.rememberRestores(in)
+	state.restoreSeenEpochs, in.responding = state.rememberRestores(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
@@ -135,17 +136,17 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	}
 	state = state.followPinnedCluster(in).disqualifyCandidates(in)
 
-	outcome := pinOutcome{switched: state.findSwitch(in), refusals: map[endpoint.Endpoint]Refusal{}}
-	if change := outcome.switched; change != nil {
+	outcome := pinOutcome{clusterSwitch: state.findSwitch(in), refusals: map[endpoint.Endpoint]SwitchRefusal{}}
+	if change := outcome.clusterSwitch; change != nil {
 		pin := state.pin.pinnedTo(change.To)
-		pin.Lineage = in.now.UnixNano()
+		pin.LineageID = in.now.UnixNano()
 		if change.Reason == SwitchRestored || change.Reason == SwitchContinued {
-			pin.Lineage = state.pin.Lineage
+			pin.LineageID = state.pin.LineageID
 		}
 		if change.Reason == SwitchMoreWrites {
 			pin.IsProvisional = true
 		} else {
-			pin.Previous = &change.From
+			pin.PreviousCluster = &change.From
 		}
 		if change.Reason == SwitchContinued {
 			// The data is the same, so the other clusters still lack part of it.
@@ -176,18 +177,18 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 		return st
 	}
 	best := candidates[0].Cluster
-	st.favorite = best
+	st.bestCandidate = best
 
 	// Wiping a member also disables authentication on it. It may then be the only
 	// member that accepts probes, which is no reason to send it all clients.
-	st.favoriteMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
+	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
 		in.anyConfigured(func(s EndpointStatus) bool { return s.StatusRejected })
-	if st.favoriteMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
+	if st.bestCandidateMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
 		return st
 	}
 
 	pin := st.pin.pinnedTo(best)
-	pin.Lineage = in.now.UnixNano()
+	pin.LineageID = in.now.UnixNano()
 	pin.IsProvisional = true
 	return st.withNewPin(pin)
 }
@@ -195,24 +196,24 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 // withNewPin returns a state with the given pin, and without the observations
 // that were relative to the old one.
 func (st pinState) withNewPin(pin ClusterPin) pinState {
-	return pinState{pin: pin, restoredEpochs: st.restoredEpochs}
+	return pinState{pin: pin, restoreSeenEpochs: st.restoreSeenEpochs}
 }
 
-// rememberRestores returns the next value of st.restoredEpochs, and a copy of
-// in.responding in which the restored members are marked. Logins and leases add
-// raft entries but no revisions, so the proof of a restore can disappear while
-// the old cluster's grace period is still running.
+// rememberRestores returns the next value of st.restoreSeenEpochs, and a copy
+// of in.responding in which the restored members are marked. Logins and leases
+// add raft entries but no revisions, so the proof of a restore can disappear
+// while the old cluster's grace period is still running.
 func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.restoredEpochs[s.Endpoint]
+		epochs[s.Endpoint] = st.restoreSeenEpochs[s.Endpoint]
 	}
 	responding := slices.Clone(in.responding)
 	for i, s := range responding {
 		if s.Cluster().wasRestored() {
-			epochs[s.Endpoint] = s.Epoch
+			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
-		responding[i].wasSeenRestored = s.Epoch != 0 && s.Epoch == epochs[s.Endpoint] && !s.IsLoadBalancer
+		responding[i].wasSeenRestored = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] && !s.IsLoadBalancer
 	}
 	return epochs, responding
 }
@@ -221,16 +222,16 @@ func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, 
 // cluster.
 func (st pinState) followPinnedCluster(in pinInput) pinState {
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
-	st.pin = st.pin.withAddresses(in.responding).withProgress(in.responding)
+	st.pin = st.pin.withAddresses(in.responding).withRevisionAndIndex(in.responding)
 
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.memberEpochs[s.Endpoint]
+		epochs[s.Endpoint] = st.pinnedMemberEpochs[s.Endpoint]
 		if s.isResponding() && s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
-			epochs[s.Endpoint] = s.Epoch
+			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
 	}
-	st.memberEpochs = epochs
+	st.pinnedMemberEpochs = epochs
 	return st
 }
 
@@ -251,10 +252,10 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.Epoch != 0 && s.Epoch == st.memberEpochs[s.Endpoint] && !s.IsLoadBalancer
+		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberEpochs[s.Endpoint] && !s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countShared(listed, pinned.VoterIDs) == len(listed)
-		if isSameProcess && isPinnedVoter && s.Cluster().continues(pinned) && (hasOnlyShrunk || !isConfirmed) {
+		if isSameProcess && isPinnedVoter && s.Cluster().isContinuationOf(pinned) && (hasOnlyShrunk || !isConfirmed) {
 			return listed
 		}
 	}
@@ -278,7 +279,7 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 // pinned one later. A record is dropped when its endpoint rejoins the pinned
 // cluster, because a future restore on that host may produce the same IDs.
 func (st pinState) disqualifyCandidates(in pinInput) pinState {
-	records := map[endpoint.Endpoint]Disqualification{}
+	records := map[endpoint.Endpoint]SwitchDisqualification{}
 	maps.Copy(records, st.pin.Disqualified)
 	for _, s := range in.responding {
 		// Without its member list, a wiped member looks like a pinned one.
@@ -298,12 +299,12 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 		case !c.hasLeader:
 			continue
 		case successorReason(c.Cluster, pinned) == "":
-			record = Disqualification{Reason: RefusalUnrelated, Revision: c.Revision}
+			record = SwitchDisqualification{Reason: RefusalUnrelated, Revision: c.Revision}
 		case len(votersWithLeader) == 0:
 			continue
 		default:
 			token := acceptToken(pinned, c.Cluster)
-			since, ok := st.concurrentSince[token]
+			since, ok := st.bothHaveLeaderSince[token]
 			if !ok {
 				since = in.now
 			}
@@ -312,11 +313,11 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 			// A short overlap is normal during a recovery: a minority notices only
 			// after an election timeout that it has lost its leader, and a member
 			// started with --force-new-cluster can make its former peers exit.
-			isCertain := c.wasRestoredApartFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
+			isCertain := c.wasRestoredIndependentlyOf(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
 			if !isCertain && in.now.Sub(since) < in.gracePeriod {
 				continue
 			}
-			record = Disqualification{Reason: RefusalConcurrent, Revision: c.Revision}
+			record = SwitchDisqualification{Reason: RefusalConcurrent, Revision: c.Revision}
 		}
 		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
 		for _, ep := range c.endpoints() {
@@ -327,14 +328,14 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	if len(records) == 0 {
 		st.pin.Disqualified = nil
 	}
-	st.concurrentSince = concurrentSince
+	st.bothHaveLeaderSince = concurrentSince
 	return st
 }
 
 // disqualificationOf returns the record that prevents c from replacing the
 // pinned cluster, if there is one. A cluster that started empty qualifies again
 // once it has been restored from a snapshot.
-func (p ClusterPin) disqualificationOf(c Cluster) (Disqualification, bool) {
+func (p ClusterPin) disqualificationOf(c Cluster) (SwitchDisqualification, bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
 	for _, ep := range slices.SortedFunc(maps.Keys(p.Disqualified), byURL) {
 		record := p.Disqualified[ep]
@@ -342,16 +343,16 @@ func (p ClusterPin) disqualificationOf(c Cluster) (Disqualification, bool) {
 			return record, true
 		}
 	}
-	return Disqualification{}, false
+	return SwitchDisqualification{}, false
 }
 
 // successorReason returns why c can take the place of pinned, or "" if nothing
 // suggests that it has the clients' data.
 func successorReason(c, pinned Cluster) SwitchReason {
 	switch {
-	case c.wasRestoredApartFrom(pinned):
+	case c.wasRestoredIndependentlyOf(pinned):
 		return SwitchRestored
-	case c.continues(pinned):
+	case c.isContinuationOf(pinned):
 		return SwitchContinued
 	case pinned.isEmpty():
 		return SwitchFromEmpty
@@ -361,25 +362,25 @@ func successorReason(c, pinned Cluster) SwitchReason {
 
 // findSwitch returns the switch to the best foreign cluster that may replace the
 // pinned one now, or nil if there is none.
-func (st pinState) findSwitch(in pinInput) *Switch {
+func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
 	pinned := st.pin.Cluster()
 	for _, c := range in.candidates(st.pin.IsForeign) {
 		var reason SwitchReason
 		switch {
 		case !c.hasLeader:
 			continue
-		case in.acceptCluster == acceptToken(pinned, c.Cluster):
+		case in.acceptClusterToken == acceptToken(pinned, c.Cluster):
 			reason = SwitchAccepted
-		case st.pin.IsProvisional && c.numWrites() > pinned.numWrites():
+		case st.pin.IsProvisional && c.maxWritesSinceCreation() > pinned.maxWritesSinceCreation():
 			reason = SwitchMoreWrites
 		case st.refusalOf(c, in).Reason == "":
 			reason = successorReason(c.Cluster, pinned)
-		case in.acceptCluster == AcceptAny && !st.pin.mayBeRunning(in):
+		case in.acceptClusterToken == AcceptAny && !st.pin.mayHaveLiveVoter(in):
 			reason = SwitchAccepted
 		default:
 			continue
 		}
-		return &Switch{From: pinned, To: c.Cluster, Endpoints: c.endpoints(), Reason: reason}
+		return &ClusterSwitch{From: pinned, To: c.Cluster, Endpoints: c.endpoints(), Reason: reason}
 	}
 	return nil
 }
@@ -387,12 +388,12 @@ func (st pinState) findSwitch(in pinInput) *Switch {
 // refusalOf returns why c does not replace the pinned cluster automatically. The
 // Reason is empty if it does. Permanent reasons take precedence, so that the
 // operator is not told to wait for a switch that will never happen.
-func (st pinState) refusalOf(c candidate, in pinInput) Refusal {
+func (st pinState) refusalOf(c candidateCluster, in pinInput) SwitchRefusal {
 	pinned := st.pin.Cluster()
-	refusal := Refusal{AcceptToken: acceptToken(pinned, c.Cluster)}
+	refusal := SwitchRefusal{AcceptToken: acceptToken(pinned, c.Cluster)}
 	record, isDisqualified := st.pin.disqualificationOf(c.Cluster)
 	switch {
-	case st.pin.Previous != nil && c.isSameAs(*st.pin.Previous):
+	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
 	case isDisqualified:
 		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.Revision
@@ -400,17 +401,17 @@ func (st pinState) refusalOf(c candidate, in pinInput) Refusal {
 		refusal.Reason, refusal.DisqualifiedAtRevision = RefusalUnrelated, c.Revision
 	case !c.hasLeader:
 		refusal.Reason = RefusalNoLeader
-	case st.pin.mayBeRunning(in):
+	case st.pin.mayHaveLiveVoter(in):
 		refusal.Reason = RefusalPinnedActive
 	}
 	return refusal
 }
 
-// mayBeRunning reports whether a pinned voter may have responded within the
+// mayHaveLiveVoter reports whether a pinned voter may have responded within the
 // grace period. An endpoint that is slow, rejects probes or has not been probed
 // yet may be such a voter. An endpoint that another cluster has taken over is
 // not, so there is no wait once that is true of all endpoints.
-func (p ClusterPin) mayBeRunning(in pinInput) bool {
+func (p ClusterPin) mayHaveLiveVoter(in pinInput) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
 		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.gracePeriod
 	})

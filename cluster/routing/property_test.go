@@ -305,7 +305,7 @@ func (sim *membershipSimulation) addVoter(server *fakeServer) {
 	sim.lastMemberID++
 	sim.voterIDs = append(sim.voterIDs, sim.lastMemberID)
 	server.ClusterID, server.MemberID = 'A', sim.lastMemberID
-	server.Epoch++
+	server.ConnectionEpoch++
 	server.downSince = time.Time{}
 	delete(sim.isForeign, server)
 	sim.replicateWrite()
@@ -413,7 +413,7 @@ func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeS
 	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
 	server.CommitIndex, server.AppliedIndex = 5, 5
-	server.Epoch++
+	server.ConnectionEpoch++
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'
 	}

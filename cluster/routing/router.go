@@ -78,9 +78,9 @@ type EndpointStatus struct {
 	// MayHaveRestarted reports whether the probe connection has ended since the
 	// endpoint last responded.
 	MayHaveRestarted bool
-	// Epoch identifies the probe connection. Two responses with the same nonzero
-	// epoch come from the same process.
-	Epoch uint64
+	// ConnectionEpoch identifies the probe connection. Two responses with the same
+	// nonzero epoch come from the same process.
+	ConnectionEpoch uint64
 
 	// The remaining fields describe the last successful response. ClusterID is
 	// zero if there has been none.
@@ -180,7 +180,7 @@ type Exclusion struct {
 	Status EndpointStatus
 	// Refusal explains why the endpoint's cluster does not replace the pinned
 	// one. It is set only while a voter of a foreign cluster responds there.
-	Refusal Refusal
+	Refusal SwitchRefusal
 }
 
 // A Decision is the result of [Router.Update].
@@ -189,8 +189,8 @@ type Decision struct {
 	Exclusions []Exclusion
 	// Cluster describes the pinned cluster. Its ID is zero if there is none.
 	Cluster Cluster
-	// Lineage is the [ClusterPin.Lineage] of that cluster.
-	Lineage int64
+	// LineageID is the [ClusterPin.LineageID] of that cluster.
+	LineageID int64
 	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
 	// that respond only at other addresses. It is nil if there are none.
 	SuggestedEndpoints []endpoint.Endpoint
@@ -198,7 +198,7 @@ type Decision struct {
 	// The remaining fields describe what has changed since the previous decision.
 
 	// Switch is non-nil if another cluster has replaced the pinned one.
-	Switch *Switch
+	Switch *ClusterSwitch
 	// NewDrains holds the exclusions whose clients have begun to be drained or
 	// refused, or for which the reason has changed.
 	NewDrains []Exclusion
@@ -225,9 +225,9 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
-	// AcceptCluster is a [Refusal.AcceptToken], [AcceptAny] or empty. It may be
-	// changed between calls to Update.
-	AcceptCluster string
+	// AcceptClusterToken is a [SwitchRefusal.AcceptToken], [AcceptAny] or empty. It
+	// may be changed between calls to Update.
+	AcceptClusterToken string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
@@ -266,11 +266,11 @@ func (r *Router) seconds(n int) time.Duration {
 // majority.
 func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
 	input := pinInput{
-		now:           now,
-		statuses:      statuses,
-		responding:    filterEndpoints(statuses, EndpointStatus.isResponding),
-		acceptCluster: r.AcceptCluster,
-		gracePeriod:   r.seconds(unreachableGraceSeconds),
+		now:                now,
+		statuses:           statuses,
+		responding:         filterEndpoints(statuses, EndpointStatus.isResponding),
+		acceptClusterToken: r.AcceptClusterToken,
+		gracePeriod:        r.seconds(unreachableGraceSeconds),
 	}
 	var outcome pinOutcome
 	r.pinState.pin = r.Pin
@@ -279,9 +279,9 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 
 	decision := Decision{
 		Cluster:            r.Pin.Cluster(),
-		Lineage:            r.Pin.Lineage,
+		LineageID:          r.Pin.LineageID,
 		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
-		Switch:             outcome.switched,
+		Switch:             outcome.clusterSwitch,
 	}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
@@ -346,18 +346,18 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	return decision
 }
 
-// likelyPin returns the pin or, while the first probes are still running, a pin
-// of the best candidate so far.
-func (r *Router) likelyPin() ClusterPin {
-	if r.Pin.ClusterID == 0 && !r.pinState.favoriteMayBeWiped {
-		return r.Pin.pinnedTo(r.pinState.favorite)
+// pinOrBestCandidate returns the pin or, while the first probes are still
+// running, a pin of the best candidate so far.
+func (r *Router) pinOrBestCandidate() ClusterPin {
+	if r.Pin.ClusterID == 0 && !r.pinState.bestCandidateMayBeWiped {
+		return r.Pin.pinnedTo(r.pinState.bestCandidate)
 	}
 	return r.Pin
 }
 
 // ClusterID returns the ID of the pinned cluster or, until one is pinned, of
 // the best candidate. It returns zero if there is neither.
-func (r *Router) ClusterID() uint64 { return cmp.Or(r.Pin.ClusterID, r.pinState.favorite.ID) }
+func (r *Router) ClusterID() uint64 { return cmp.Or(r.Pin.ClusterID, r.pinState.bestCandidate.ID) }
 
 // groupByPriority groups the endpoints that may receive new connections, from
 // most to least preferred. Healthy endpoints that have applied drainIndex come
@@ -451,7 +451,7 @@ func (r *Router) exclusionReason(
 		return ReasonSlow, false
 	case s.MayHaveRestarted:
 		return ReasonRestarted, false
-	case s.StatusRejected || r.likelyPin().affiliationOf(s) != inPinnedCluster:
+	case s.StatusRejected || r.pinOrBestCandidate().affiliationOf(s) != inPinnedCluster:
 		return ReasonUnidentified, false
 	case slices.Contains(divergentIDs, s.MemberID) && !s.IsLoadBalancer:
 		return ReasonDivergent, true
@@ -467,7 +467,7 @@ func (r *Router) exclusionReason(
 func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pastIndex uint64) {
 	var index uint64
 	for _, s := range statuses {
-		if r.likelyPin().affiliationOf(s) == inPinnedCluster && s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
+		if r.pinOrBestCandidate().affiliationOf(s) == inPinnedCluster && s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
 			index = max(index, s.CommitIndex)
 		}
 	}

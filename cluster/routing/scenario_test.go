@@ -116,13 +116,13 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 				s.applyObservation(t, server, word)
 			}
 			if strings.Contains(line, "/") && !slices.Contains(words, "reconfigured") {
-				server.Epoch++
+				server.ConnectionEpoch++
 			}
 		}
 	case "accept":
-		s.AcceptCluster = d.CmdArgs[0].Vals[0]
-		if s.AcceptCluster != AcceptAny {
-			s.AcceptCluster = s.exclusions[httpEndpoint(s.AcceptCluster)].Refusal.AcceptToken
+		s.AcceptClusterToken = d.CmdArgs[0].Vals[0]
+		if s.AcceptClusterToken != AcceptAny {
+			s.AcceptClusterToken = s.exclusions[httpEndpoint(s.AcceptClusterToken)].Refusal.AcceptToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -145,7 +145,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		if d.HasArg("without-pin") {
 			pin = ClusterPin{}
 		}
-		s.Router = Router{Pin: pin.ForEndpoints(s.configured), AcceptCluster: s.AcceptCluster}
+		s.Router = Router{Pin: pin.ForEndpoints(s.configured), AcceptClusterToken: s.AcceptClusterToken}
 	case "pause":
 		// Package cluster does not count time in which no probes were sent.
 		s.now = s.now.Add(durationArg(t, d))
@@ -207,17 +207,17 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 		server.CommitIndex, server.AppliedIndex = 5, 5
 	case "healthy":
 		*server = fakeServer{EndpointStatus: EndpointStatus{
-			Endpoint:     server.Endpoint,
-			Configured:   server.Configured,
-			IsLocal:      server.IsLocal,
-			Probed:       true,
-			Epoch:        server.Epoch,
-			ClusterID:    server.ClusterID,
-			MemberID:     server.MemberID,
-			Voters:       server.Voters,
-			Revision:     server.Revision,
-			CommitIndex:  server.CommitIndex,
-			AppliedIndex: server.AppliedIndex,
+			Endpoint:        server.Endpoint,
+			Configured:      server.Configured,
+			IsLocal:         server.IsLocal,
+			Probed:          true,
+			ConnectionEpoch: server.ConnectionEpoch,
+			ClusterID:       server.ClusterID,
+			MemberID:        server.MemberID,
+			Voters:          server.Voters,
+			Revision:        server.Revision,
+			CommitIndex:     server.CommitIndex,
+			AppliedIndex:    server.AppliedIndex,
 		}}
 	default:
 		server.setRevisionOrIdentity(t, word)

@@ -101,7 +101,7 @@ func reportedCategories(event parallax.IncidentEvent) []string {
 }
 
 // nonzeroCategories returns the categories in which there are differences.
-func nonzeroCategories(counts report.Counts, hasRevisionOffset bool) []string {
+func nonzeroCategories(counts report.DifferenceCounts, hasRevisionOffset bool) []string {
 	var categories []string
 	add := func(category string, isNonzero bool) {
 		if isNonzero {

@@ -23,7 +23,7 @@ func (b *backupComparison) reportAgainstCluster(
 	// If the members disagree with each other, the summary counts only those keys.
 	// The findings about the file then get a line of their own.
 	if !res.diffs.isEmpty() {
-		res.headline = res.describeDivergence()
+		res.summaryOverride = res.describeDivergence()
 	}
 	b.detectRollback(ctx, client, res)
 	restorable := b.addFindings(res, client.View(), "the cluster")
@@ -128,7 +128,7 @@ type backupReporter struct {
 	*backupComparison
 	members memberClassification
 	view    *cluster.View
-	result  *reportBuilder
+	builder *reportBuilder
 
 	// targetName names the cluster or newer file that the snapshot was compared
 	// with.
@@ -146,7 +146,7 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 	stats.ModifiedKeysVerified = closest.NumEqualAtFileRevision
 	stats.MatchingMemberIDs, _ = res.diffs.splitSources(view, members.matching)
 
-	reporter := &backupReporter{backupComparison: b, members: members, view: view, result: res, targetName: targetName}
+	reporter := &backupReporter{backupComparison: b, members: members, view: view, builder: res, targetName: targetName}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
 		res.inconclusivef(report.CodeMismatchUnconfirmed, "Some keys appear to differ from the snapshot, but could "+
@@ -170,7 +170,7 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 // reportMainFinding describes how the file relates to the members, and reports
 // whether restore instructions are appropriate.
 func (r *backupReporter) reportMainFinding() (restorable bool) {
-	res, name := r.result, r.file.Name
+	res, name := r.builder, r.file.Name
 	hasMatching, hasConflicting := len(r.members.matching) > 0, len(r.members.conflicting) > 0
 	skewedSources := r.skewedSourceMembers()
 	switch {
@@ -208,13 +208,13 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 // files. The description must start with the name of a file.
 func (r *backupReporter) concludef(result report.ComparisonResult, format string, args ...any) {
 	r.file.Comparison.Result = result
-	res, text := r.result, fmt.Sprintf(format, args...)
+	res, text := r.builder, fmt.Sprintf(format, args...)
 	comparedOtherFiles := r.newerFile != nil && res.Scan.KeysCompared > 0
-	if res.headline != "" || !res.diffs.isEmpty() || comparedOtherFiles {
+	if res.summaryOverride != "" || !res.diffs.isEmpty() || comparedOtherFiles {
 		res.addDetailf("%s.", text)
 		return
 	}
-	res.headline, res.headlineIsMatch = text, result == report.ComparisonMatches
+	res.summaryOverride, res.summaryReportsMatch = text, result == report.ComparisonMatches
 }
 
 func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
@@ -225,7 +225,7 @@ func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
 // quorum on the revision, if exactly these members have reached the file's
 // revision. The file must then come from one of them. Otherwise it returns nil.
 func (r *backupReporter) skewedSourceMembers() []string {
-	offset := r.result.diffs.revisionOffset()
+	offset := r.builder.diffs.revisionOffset()
 	if offset == nil {
 		return nil
 	}
@@ -246,7 +246,7 @@ func (r *backupReporter) skewedSourceMembers() []string {
 // conflicts with others. The file should not be restored if it matches only one
 // member, and the others have a quorum.
 func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
-	diffs, matching, conflicting := r.result.diffs, r.members.matching, r.members.conflicting
+	diffs, matching, conflicting := r.builder.diffs, r.members.matching, r.members.conflicting
 	minority := verify.Attribute(verify.Partition(matching, conflicting), diffs.quorumConfig(r.view)).Minority()
 	isFromDivergentMember := len(matching) == 1 && slices.Equal(minority, matching)
 	membersAgreeNow := diffs.numKeys() == 0
@@ -275,7 +275,7 @@ func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
 // from an unrelated cluster, or one side is corrupt.
 func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 	const keepFile = "Keep this snapshot, because it may be the only copy of data that the cluster has lost."
-	res, history, name := r.result, r.members.closestHistory, r.file.Name
+	res, history, name := r.builder, r.members.closestHistory, r.file.Name
 	forkRevision := history.LastCommonRevision()
 	switch {
 	case r.newerFile == nil && r.file.reader.IsOtherCluster(r.view.ClusterID, r.view.MemberIDs):
@@ -317,17 +317,17 @@ func (r *backupReporter) reportConflictingKeys() {
 	r.concludef(report.ComparisonConflicts, "%s differs from %s in %s",
 		r.file.Name, r.targetName, report.Plural(history.NumConflicts, "key"))
 	if history.MayHaveForked() && history.NumConflicts > 1 {
-		r.result.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
+		r.builder.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
 			"cluster may have been restored from an older snapshot before these keys were written again.",
 			history.LastCommonRevision(), r.file.Name, r.targetName)
 	}
-	r.result.diffs.merge(r.conflicts)
+	r.builder.diffs.merge(r.conflicts)
 }
 
 // reportMatchWithAllMembers handles a file without conflicts. The report is
 // inconclusive if not a single key of the file could be verified.
 func (r *backupReporter) reportMatchWithAllMembers() {
-	res, stats, name := r.result, r.file.Comparison, r.file.Name
+	res, stats, name := r.builder, r.file.Comparison, r.file.Name
 	numKeys := stats.UnchangedKeys + stats.ModifiedKeys
 	numVerified := stats.UnchangedKeys + stats.ModifiedKeysVerified
 	switch {

@@ -61,9 +61,9 @@ type Options struct {
 	// PrintRestoreCommands requests the commands that restore the snapshot. It is
 	// meant for RunSnapshots with a single file.
 	PrintRestoreCommands bool
-	// IsInspection means that the single file is the database of a stopped member
+	// IsTiebreak means that the single file is the database of a stopped member
 	// that is to break a tie. The text then ends with the choice that it supports.
-	IsInspection bool
+	IsTiebreak bool
 }
 
 // A KeySelection restricts a comparison to part of the key space. The zero
@@ -207,7 +207,7 @@ func (o *Options) checkCluster(
 		return err
 	}
 	if err != nil {
-		res.heading = "Using etcd at " + o.formatEndpoints()
+		res.textHeading = "Using etcd at " + o.formatEndpoints()
 		res.addConnectionFailure(ctx, err)
 		res.checkFileIntegrity()
 		return o.print(res, stdout)
@@ -219,13 +219,13 @@ func (o *Options) checkCluster(
 		backup = newBackupComparison(file, diffs, o.ListChanges)
 	}
 	o.compareMembers(ctx, client, res, backup, progress)
-	res.heading = fmt.Sprintf("Using %s at %s (%s)", strings.TrimSpace(client.LocalInstallation().Installer+" etcd"),
+	res.textHeading = fmt.Sprintf("Using %s at %s (%s)", strings.TrimSpace(client.LocalInstallation().Installer+" etcd"),
 		o.formatEndpoints(), report.Plural(int64(len(res.Members)), "member"))
 
 	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
-		res.tiebreak = backup.tiebreak(client.View(), membersDiverged)
+		res.tiebreak = backup.breakTie(client.View(), membersDiverged)
 	}
 	o.suggestNextCommand(res, file, membersDiverged)
 	return o.print(res, stdout)
@@ -249,12 +249,12 @@ func (r *reportBuilder) addConnectionFailure(ctx context.Context, err error) {
 	for line := range strings.Lines(err.Error()) {
 		r.inconclusivef(report.CodeConnectionFailed, "%s", strings.TrimSpace(line))
 	}
-	r.headline = "Parallax could not connect to the cluster"
+	r.summaryOverride = "Parallax could not connect to the cluster"
 	if len(r.files) == 0 {
 		return
 	}
 
-	r.headline = r.files[0].Name + " was not compared with the cluster, because Parallax could not connect to it"
+	r.summaryOverride = r.files[0].Name + " was not compared with the cluster, because Parallax could not connect to it"
 	// A file without a checksum is the database of a stopped member. It is meant
 	// to be inspected, not restored.
 	if r.files[0].ChecksumVerified {

@@ -25,8 +25,9 @@ type diffSet struct {
 	// tracker supplies the snapshot transfers between live members, which affect
 	// how their votes are counted. It is nil if only files are compared.
 	tracker *cluster.Tracker
-	// onlyFiles is true if the members of every view stand for snapshot files.
-	onlyFiles bool
+	// comparesOnlyFiles is true if the members of every view stand for snapshot
+	// files.
+	comparesOnlyFiles bool
 
 	// maxListed limits the number of keys with details. Zero means no limit.
 	maxListed int
@@ -38,23 +39,24 @@ type diffSet struct {
 	// deleted a key, or 0 if it is unknown. Live members do not expose this.
 	deletionRevision func(memberID quorum.MemberID, key []byte) int64
 
-	// listed holds up to maxListed differences of each type, so that the many keys
-	// that differ only in their revisions cannot crowd out a missing key.
-	listed map[report.DifferenceType][]report.Difference
-	counts report.Counts
+	// listedByType holds up to maxListed differences of each type, so that the many
+	// keys that differ only in their revisions cannot crowd out a missing key.
+	listedByType map[report.DifferenceType][]report.Difference
+	counts       report.DifferenceCounts
 	// seenKeyHashes prevents a key from being counted twice.
 	seenKeyHashes map[uint64]bool
 
-	// divergent holds the sources that differ from a majority, with their counts.
-	divergent map[source]report.Counts
-	// conflicting holds the sources that are part of a difference without a
-	// majority.
-	conflicting map[source]bool
+	// divergentSources holds the sources that differ from a majority, with their
+	// counts.
+	divergentSources map[memberOrFile]report.DifferenceCounts
+	// sourcesWithoutMajority holds the sources that are part of a difference
+	// without a majority.
+	sourcesWithoutMajority map[memberOrFile]bool
 	// minorities identifies each distinct set of sources that differed from a
 	// majority.
 	minorities map[string]bool
 	// lastMajority is the majority in the most recent difference that had one.
-	lastMajority report.Group
+	lastMajority report.AgreeingGroup
 	// lastKeyMajority is the same for keys only, in the form of member IDs.
 	lastKeyMajority []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
@@ -62,16 +64,17 @@ type diffSet struct {
 	sharedVoteNotes map[string]bool
 }
 
-// A source identifies a live member or a snapshot file. Exactly one field is set.
-type source struct{ memberID, fileName string }
+// A memberOrFile identifies a live member or a snapshot file. Exactly one field
+// is set.
+type memberOrFile struct{ memberID, fileName string }
 
-func toSources(memberIDs, fileNames []string) []source {
-	var sources []source
+func toSources(memberIDs, fileNames []string) []memberOrFile {
+	var sources []memberOrFile
 	for _, id := range memberIDs {
-		sources = append(sources, source{memberID: id})
+		sources = append(sources, memberOrFile{memberID: id})
 	}
 	for _, name := range fileNames {
-		sources = append(sources, source{fileName: name})
+		sources = append(sources, memberOrFile{fileName: name})
 	}
 	return sources
 }
@@ -82,22 +85,22 @@ var keyHashSeed = maphash.MakeSeed()
 
 func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffSet {
 	return &diffSet{
-		maxListed:       maxListed,
-		hmacKey:         hmacKey,
-		redactor:        redactor,
-		listed:          map[report.DifferenceType][]report.Difference{},
-		seenKeyHashes:   map[uint64]bool{},
-		divergent:       map[source]report.Counts{},
-		conflicting:     map[source]bool{},
-		minorities:      map[string]bool{},
-		sharedVoteNotes: map[string]bool{},
+		maxListed:              maxListed,
+		hmacKey:                hmacKey,
+		redactor:               redactor,
+		listedByType:           map[report.DifferenceType][]report.Difference{},
+		seenKeyHashes:          map[uint64]bool{},
+		divergentSources:       map[memberOrFile]report.DifferenceCounts{},
+		sourcesWithoutMajority: map[memberOrFile]bool{},
+		minorities:             map[string]bool{},
+		sharedVoteNotes:        map[string]bool{},
 	}
 }
 
 // newEmptyCopy returns an empty diffSet with the same settings as s.
 func (s *diffSet) newEmptyCopy() *diffSet {
 	empty := newDiffSet(s.maxListed, s.hmacKey, s.redactor)
-	empty.tracker, empty.onlyFiles = s.tracker, s.onlyFiles
+	empty.tracker, empty.comparesOnlyFiles = s.tracker, s.comparesOnlyFiles
 	return empty
 }
 
@@ -151,9 +154,9 @@ func (s *diffSet) newKeyDifference(
 	d.MemberIDs, d.SnapshotNames = s.splitSources(view, minority)
 
 	for _, g := range diff.Groups {
-		group := report.Group{Record: s.newRecord(g.KV)}
+		group := report.AgreeingGroup{Record: s.newRecord(g.KV)}
 		group.MemberIDs, group.SnapshotNames = s.splitSources(view, g.Members)
-		group.Description = report.DescribeRecord(group.Record)
+		group.Description = report.DescribeKeyMetadata(group.Record)
 		switch {
 		case g.KV == nil:
 			d.Type = report.MissingKey
@@ -172,7 +175,7 @@ func (s *diffSet) newKeyDifference(
 
 // addDeletionRevision records in group the latest revision at which one of the
 // given snapshot files deleted key, if any of them still has the tombstone.
-func (s *diffSet) addDeletionRevision(group *report.Group, ids []quorum.MemberID, key []byte) {
+func (s *diffSet) addDeletionRevision(group *report.AgreeingGroup, ids []quorum.MemberID, key []byte) {
 	if s.deletionRevision == nil {
 		return
 	}
@@ -191,7 +194,7 @@ func (s *diffSet) splitSources(view *cluster.View, ids []quorum.MemberID) (membe
 		return strings.Compare(etcdclient.MemberName(view, a), etcdclient.MemberName(view, b))
 	})
 	for _, id := range ids {
-		if s.onlyFiles || id == fileMemberID {
+		if s.comparesOnlyFiles || id == fileMemberID {
 			fileNames = append(fileNames, view.Member(id).Name)
 		} else {
 			memberIDs = append(memberIDs, id.String())
@@ -204,12 +207,12 @@ func (s *diffSet) splitSources(view *cluster.View, ids []quorum.MemberID) (membe
 // replaced by its size and an HMAC, which shows whether two values are equal but
 // does not allow short values to be guessed (the confidentiality guarantee in
 // docs/design/guarantees.md).
-func (s *diffSet) newRecord(kv *kvcheck.KV) *report.Record {
+func (s *diffSet) newRecord(kv *kvcheck.KV) *report.KeyMetadata {
 	if kv == nil {
 		return nil
 	}
 	digest := verify.DigestValue(kv.Value, s.hmacKey)
-	record := &report.Record{
+	record := &report.KeyMetadata{
 		ValueBytes:     digest.Size,
 		ValueHash:      hex.EncodeToString(digest.Hash[:]),
 		CreateRevision: kv.CreateRevision,
@@ -225,7 +228,7 @@ func (s *diffSet) newRecord(kv *kvcheck.KV) *report.Record {
 // add records a difference of any type.
 func (s *diffSet) add(d report.Difference) {
 	s.counts.Add(d.Type, 1)
-	s.list(d)
+	s.listIfBelowLimit(d)
 
 	minority := toSources(d.MemberIDs, d.SnapshotNames)
 	if len(minority) == 0 {
@@ -234,7 +237,7 @@ func (s *diffSet) add(d report.Difference) {
 	}
 	s.minorities[fmt.Sprintf("%q", minority)] = true
 
-	isMinority := func(g report.Group) bool {
+	isMinority := func(g report.AgreeingGroup) bool {
 		return slices.Contains(minority, toSources(g.MemberIDs, g.SnapshotNames)[0])
 	}
 	for _, g := range d.Groups {
@@ -247,16 +250,16 @@ func (s *diffSet) add(d report.Difference) {
 			continue
 		}
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
-			counts := s.divergent[src]
-			counts.Add(typeForGroup(d.Type, g, s.lastMajority), 1)
-			s.divergent[src] = counts
+			counts := s.divergentSources[src]
+			counts.Add(groupDifferenceType(d.Type, g, s.lastMajority), 1)
+			s.divergentSources[src] = counts
 		}
 	}
 }
 
 // markConflicting records the sources of a difference without a majority. Live
 // members that disagree only with a snapshot file are not marked.
-func (s *diffSet) markConflicting(groups []report.Group) {
+func (s *diffSet) markConflicting(groups []report.AgreeingGroup) {
 	numMemberGroups := 0
 	for _, g := range groups {
 		if len(g.MemberIDs) > 0 {
@@ -266,15 +269,16 @@ func (s *diffSet) markConflicting(groups []report.Group) {
 	for _, g := range groups {
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			if src.memberID == "" || numMemberGroups > 1 {
-				s.conflicting[src] = true
+				s.sourcesWithoutMajority[src] = true
 			}
 		}
 	}
 }
 
-// typeForGroup returns how one group differs from the majority, in a difference
-// whose overall type is t. Several minorities can differ in different ways.
-func typeForGroup(t report.DifferenceType, group, majority report.Group) report.DifferenceType {
+// groupDifferenceType returns how one group differs from the majority, in a
+// difference whose overall type is t. Several minorities can differ in
+// different ways.
+func groupDifferenceType(t report.DifferenceType, group, majority report.AgreeingGroup) report.DifferenceType {
 	a, b := group.Record, majority.Record
 	switch {
 	case a == nil || b == nil:
@@ -285,33 +289,33 @@ func typeForGroup(t report.DifferenceType, group, majority report.Group) report.
 	return report.ChangedKey
 }
 
-func (s *diffSet) list(d report.Difference) {
-	if s.maxListed == 0 || len(s.listed[d.Type]) < s.maxListed {
-		s.listed[d.Type] = append(s.listed[d.Type], d)
+func (s *diffSet) listIfBelowLimit(d report.Difference) {
+	if s.maxListed == 0 || len(s.listedByType[d.Type]) < s.maxListed {
+		s.listedByType[d.Type] = append(s.listedByType[d.Type], d)
 	}
 }
 
 // merge adds the keys of other to s. The two sets must have no key in common.
 func (s *diffSet) merge(other *diffSet) {
-	for _, diffs := range other.listed {
+	for _, diffs := range other.listedByType {
 		for _, d := range diffs {
-			s.list(d)
+			s.listIfBelowLimit(d)
 		}
 	}
 	s.counts = sumKeyCounts(s.counts, other.counts)
-	for src, counts := range other.divergent {
-		s.divergent[src] = sumKeyCounts(s.divergent[src], counts)
+	for src, counts := range other.divergentSources {
+		s.divergentSources[src] = sumKeyCounts(s.divergentSources[src], counts)
 	}
 	if len(s.minorities) == 0 {
 		s.lastMajority = other.lastMajority
 	}
-	maps.Copy(s.conflicting, other.conflicting)
+	maps.Copy(s.sourcesWithoutMajority, other.sourcesWithoutMajority)
 	maps.Copy(s.minorities, other.minorities)
 	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
 }
 
 // sumKeyCounts returns a with the key counts of b added.
-func sumKeyCounts(a, b report.Counts) report.Counts {
+func sumKeyCounts(a, b report.DifferenceCounts) report.DifferenceCounts {
 	a.MissingKeys += b.MissingKeys
 	a.ExtraKeys += b.ExtraKeys
 	a.ChangedKeys += b.ChangedKeys
@@ -322,24 +326,24 @@ func sumKeyCounts(a, b report.Counts) report.Counts {
 // differences returns up to maxListed keys, most important first, followed by
 // the differences that do not concern keys.
 func (s *diffSet) differences() []report.Difference {
-	keys := slices.Concat(s.listed[report.MissingKey], s.listed[report.ExtraKey], s.listed[report.ChangedKey],
-		s.listed[report.KeyRevisionMismatch])
+	keys := slices.Concat(s.listedByType[report.MissingKey], s.listedByType[report.ExtraKey], s.listedByType[report.ChangedKey],
+		s.listedByType[report.KeyRevisionMismatch])
 	if s.maxListed > 0 {
 		keys = keys[:min(s.maxListed, len(keys))]
 	}
-	return slices.Concat(keys, s.listed[report.RevisionOffset], s.listed[report.LeaseMismatch],
-		s.listed[report.MemberListMismatch], s.listed[report.AuthMismatch])
+	return slices.Concat(keys, s.listedByType[report.RevisionOffset], s.listedByType[report.LeaseMismatch],
+		s.listedByType[report.MemberListMismatch], s.listedByType[report.AuthMismatch])
 }
 
 // numKeys returns the number of divergent keys, whether or not they are listed.
-func (s *diffSet) numKeys() int64 { return s.counts.Keys() }
+func (s *diffSet) numKeys() int64 { return s.counts.TotalKeys() }
 
-func (s *diffSet) isEmpty() bool { return len(s.listed) == 0 }
+func (s *diffSet) isEmpty() bool { return len(s.listedByType) == 0 }
 
 // revisionOffset returns the difference between the sources' store revisions, or
 // nil if none has been confirmed.
 func (s *diffSet) revisionOffset() *report.Difference {
-	if listed := s.listed[report.RevisionOffset]; len(listed) > 0 {
+	if listed := s.listedByType[report.RevisionOffset]; len(listed) > 0 {
 		return &listed[0]
 	}
 	return nil

@@ -32,17 +32,17 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	if err != nil {
 		return err
 	}
-	diffs.onlyFiles = true
+	diffs.comparesOnlyFiles = true
 
 	res := newReportBuilder(diffs)
 	res.files, res.SnapshotCheck = files, &report.SnapshotCheck{}
-	c := &fileComparison{opts: o, files: readableFiles(files), diffs: diffs, result: res}
+	c := &fileComparison{opts: o, files: readableFiles(files), diffs: diffs, builder: res}
 	switch {
 	case len(files) == 1 && len(c.files) == 0:
-		res.headline = files[0].Name + " could not be checked"
+		res.summaryOverride = files[0].Name + " could not be checked"
 	case len(c.files) < 2:
 		// A single valid file does not show that anything is consistent.
-		res.headline = "the snapshots could not be compared"
+		res.summaryOverride = "the snapshots could not be compared"
 		res.inconclusivef(report.CodeSnapshotNotCompared, "A comparison requires at least two readable snapshots.")
 	default:
 		err = c.compare(ctx)
@@ -51,7 +51,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 
 	// Unconfirmed keys are listed only if there are no confirmed ones.
 	if c.unconfirmedDiffs != nil && diffs.numKeys() == 0 {
-		res.unconfirmed.merge(c.unconfirmedDiffs)
+		res.unconfirmedDiffs.merge(c.unconfirmedDiffs)
 	}
 	if err != nil && ctx.Err() != nil {
 		res.markInterrupted()
@@ -60,15 +60,15 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	}
 
 	if wasDivergent {
-		res.addDivergenceAtCollection()
+		res.noteDivergentWhenCollected()
 	}
-	if len(diffs.divergent)+len(res.unconfirmed.divergent) > 0 {
+	if len(diffs.divergentSources)+len(res.unconfirmedDiffs.divergentSources) > 0 {
 		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
 			"whether a raft snapshot transfer copied one member's data, including any damage, to another.")
 	}
 	// If there is a headline, backupComparison.addFindings has already handled the
 	// case of no keys.
-	if res.Scan.KeysCompared == 0 && res.headline == "" && res.isConsistent() {
+	if res.Scan.KeysCompared == 0 && res.summaryOverride == "" && res.isConsistent() {
 		res.inconclusivef(report.CodeNoKeysSelected, "The snapshots contain no keys to compare. Make sure that they "+
 			"are the right files, and that any --prefix or --from-key is correct.")
 	}
@@ -76,9 +76,9 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	return o.print(res, stdout)
 }
 
-// addDivergenceAtCollection records that the live members were divergent when a
-// diagnostic bundle was collected.
-func (r *reportBuilder) addDivergenceAtCollection() {
+// noteDivergentWhenCollected records that the live members were divergent when
+// a diagnostic bundle was collected.
+func (r *reportBuilder) noteDivergentWhenCollected() {
 	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
 		"these snapshots were collected.", bundle.CheckResultFileName)
 	if r.isConsistent() {
@@ -99,8 +99,8 @@ type fileComparison struct {
 	// files lists the readable snapshot files, in the order they were given.
 	files []*snapshotFile
 
-	result *reportBuilder
-	diffs  *diffSet
+	builder *reportBuilder
+	diffs   *diffSet
 	// unconfirmedDiffs, if non-nil, holds differences between files that have the
 	// same consistent index. A restore between the snapshots could explain them.
 	unconfirmedDiffs *diffSet
@@ -123,7 +123,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 
 	selection := c.opts.Selection
 	if len(selection.Prefix) == 0 && len(selection.FromKey) == 0 {
-		c.result.compareFileMetadata(c.files)
+		c.builder.compareFileMetadata(c.files)
 	}
 	// Count these keys now, before the files are positioned at older revisions.
 	numKeysOnlyInNewest := newest.reader.CountModifiedSince(selection.keyRange(), secondNewest.Revision)
@@ -132,7 +132,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	if err == nil {
 		err = c.compareAtCommonRevisions(ctx, byRevision)
 	}
-	c.result.noteOlderFiles(byRevision)
+	c.builder.noteOlderFiles(byRevision)
 	if err != nil {
 		return err
 	}
@@ -151,7 +151,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	case c.diffs.numKeys() > 0:
 		return c.detectForks(ctx, newest)
 	case numKeysOnlyInNewest > 0 && c.unconfirmedDiffs == nil:
-		c.result.inconclusivef(report.CodeSnapshotNotCompared,
+		c.builder.inconclusivef(report.CodeSnapshotNotCompared,
 			"%s written after revision %d could not be compared, because only %s contains later revisions.",
 			report.Plural(numKeysOnlyInNewest, "key"), secondNewest.Revision, newest.Name)
 	}
@@ -228,7 +228,7 @@ func viewOfFiles(files ...*snapshotFile) *cluster.View {
 // each compared page, it updates the result's statistics and adds the
 // differences to diffs.
 func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) func(kvcheck.Result) {
-	res, view := c.result, viewOfFiles(files...)
+	res, view := c.builder, viewOfFiles(files...)
 	var numKeys int64
 	return func(page kvcheck.Result) {
 		numKeys += int64(page.NumKeys())
@@ -251,9 +251,9 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 func (c *fileComparison) compareValuesOnly(ctx context.Context, a, b *snapshotFile) error {
 	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.Selection.keyRange(), true,
 		c.newPageRecorder(c.files, c.diffs))
-	c.result.Scan.Revision = 0
-	c.result.SnapshotCheck.ComparedValuesOnly = true
-	c.result.warnf(report.CodeDifferentClusters, "%s and %s have no member in common, so they come from different "+
+	c.builder.Scan.Revision = 0
+	c.builder.SnapshotCheck.ComparedValuesOnly = true
+	c.builder.warnf(report.CodeDifferentClusters, "%s and %s have no member in common, so they come from different "+
 		"clusters, or the cluster was restored between them. Only the current values of their keys were compared.",
 		a.Name, b.Name)
 	return err
@@ -267,7 +267,7 @@ func provablyHaveSameEntries(a, b *snapshotFile) bool {
 	bounds := func(file *snapshotFile) snapshot.IndexBounds {
 		return snapshot.IndexBounds{AppliedBefore: file.AppliedIndex, ConsistentIndex: file.reader.ConsistentIndex}
 	}
-	return a.CaptureID > 0 && a.CaptureID == b.CaptureID && bounds(a).CoverSameEntries(bounds(b))
+	return a.SnapshotBatchID > 0 && a.SnapshotBatchID == b.SnapshotBatchID && bounds(a).CoverSameEntries(bounds(b))
 }
 
 // haveSameConsistentIndex reports whether two snapshots record the same
@@ -298,7 +298,7 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 			if c.unconfirmedDiffs == nil {
 				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
 			}
-			c.result.inconclusivef(report.CodeMismatchUnconfirmed, "%s", describeUnconfirmedSkew(groups, files[0]))
+			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s", describeUnconfirmedOffset(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil
 				return err
@@ -329,10 +329,10 @@ func partitionFiles(files []*snapshotFile, matches func(a, b *snapshotFile) bool
 }
 
 // groupByRevision groups files by their latest revision.
-func groupByRevision(files []*snapshotFile) []report.Group {
+func groupByRevision(files []*snapshotFile) []report.AgreeingGroup {
 	revisionOf := func(file *snapshotFile) (int64, bool) { return file.Revision, true }
-	return groupFiles(files, revisionOf, func(revision int64) report.Group {
-		return report.Group{Revision: revision, Description: fmt.Sprintf("revision %d", revision)}
+	return groupFiles(files, revisionOf, func(revision int64) report.AgreeingGroup {
+		return report.AgreeingGroup{Revision: revision, Description: fmt.Sprintf("revision %d", revision)}
 	})
 }
 
@@ -363,9 +363,9 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 	return minority
 }
 
-// describeUnconfirmedSkew returns the message for snapshots that have the same
-// consistent index as file, but are at different revisions.
-func describeUnconfirmedSkew(groups []report.Group, file *snapshotFile) string {
+// describeUnconfirmedOffset returns the message for snapshots that have the
+// same consistent index as file, but are at different revisions.
+func describeUnconfirmedOffset(groups []report.AgreeingGroup, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
 		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.Revision))
@@ -416,7 +416,7 @@ func (c *fileComparison) detectForks(ctx context.Context, newest *snapshotFile) 
 			return err
 		}
 		if history.HasForked() {
-			c.result.inconclusivef(report.CodeHistoryForked, "%s",
+			c.builder.inconclusivef(report.CodeHistoryForked, "%s",
 				describeFork(file, newest, history.LastCommonRevision(), offsets.Dominant()))
 		}
 	}
@@ -472,6 +472,6 @@ func (c *fileComparison) compareAcrossCompaction(ctx context.Context, file, newe
 	if err := snapshot.ForEachPage(ctx, []*snapshot.File{newer.reader, file.reader}, keys, comparePage); err != nil {
 		return err
 	}
-	backup.addFindings(c.result, view, newer.Name)
+	backup.addFindings(c.builder, view, newer.Name)
 	return nil
 }

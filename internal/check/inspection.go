@@ -10,33 +10,33 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A tiebreak is the result of comparing a stopped member's database with the
-// running members. The zero value means that they could not be compared.
-type tiebreak struct {
-	// matching and conflicting hold member names.
-	matching, conflicting []string
-	membersDiverged       bool
-	revision              int64
+// A tiebreakResult is the result of comparing a stopped member's database with
+// the running members. The zero value means that they could not be compared.
+type tiebreakResult struct {
+	// matchingMembers and conflictingMembers hold member names.
+	matchingMembers, conflictingMembers []string
+	membersDiverged                     bool
+	revision                            int64
 }
 
-func (b *backupComparison) tiebreak(view *cluster.View, membersDiverged bool) tiebreak {
+func (b *backupComparison) breakTie(view *cluster.View, membersDiverged bool) tiebreakResult {
 	if b.fileErr != nil {
-		return tiebreak{}
+		return tiebreakResult{}
 	}
 	members := b.classifyMembers(view)
-	return tiebreak{
-		matching:        etcdclient.MemberNames(view, members.matching),
-		conflicting:     etcdclient.MemberNames(view, members.conflicting),
-		membersDiverged: membersDiverged,
-		revision:        b.file.Revision,
+	return tiebreakResult{
+		matchingMembers:    etcdclient.MemberNames(view, members.matching),
+		conflictingMembers: etcdclient.MemberNames(view, members.conflicting),
+		membersDiverged:    membersDiverged,
+		revision:           b.file.Revision,
 	}
 }
 
 // conclusion returns the finding, and the choice of the repair plan that it
 // supports.
-func (t tiebreak) conclusion() (finding, choice string) {
+func (t tiebreakResult) conclusion() (finding, choice string) {
 	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
-	matching, conflicting := report.JoinWords(t.matching), report.JoinWords(t.conflicting)
+	matching, conflicting := report.JoinWords(t.matchingMembers), report.JoinWords(t.conflictingMembers)
 	switch {
 	case matching == "" && conflicting == "":
 		return "This member's database could not be compared, so it supports no side.",
@@ -54,14 +54,14 @@ func (t tiebreak) conclusion() (finding, choice string) {
 		"run that command again to see the current step."
 }
 
-// formatInspection returns the text of the report, followed by the conclusion.
-// It omits the general advice, which the repair plan supersedes.
-func (r *reportBuilder) formatInspection(verbose bool) string {
+// formatTiebreakText returns the text of the report, followed by the
+// conclusion. It omits the general advice, which the repair plan supersedes.
+func (r *reportBuilder) formatTiebreakText(verbose bool) string {
 	r.advice, r.NextCommand = nil, ""
 	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	text := r.formatText(verbose) + "\n"
 	finding, choice := r.tiebreak.conclusion()
-	if len(r.tiebreak.matching) > 0 && len(r.Snapshots) > 0 && r.Snapshots[0].Status == report.SnapshotUnverified {
+	if len(r.tiebreak.matchingMembers) > 0 && len(r.Snapshots) > 0 && r.Snapshots[0].Status == report.SnapshotUnverified {
 		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
 	}
 	return text + "CONCLUSION: " + escape.Text(finding) + "\n" +

@@ -29,7 +29,7 @@ type memberComparison struct {
 	// backup is nil unless the members are also compared with a snapshot file.
 	backup *backupComparison
 
-	result *reportBuilder
+	builder *reportBuilder
 	// metadata is empty unless revisions, leases and member lists were compared.
 	metadata diagnosis.Observations
 
@@ -51,7 +51,7 @@ func (o *Options) compareMembers(
 		for i := range res.Members {
 			res.Members[i].Status = report.MemberUnverified
 		}
-		res.headline = "the cluster has only one member"
+		res.summaryOverride = "the cluster has only one member"
 		res.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with. To compare this "+
 			"member with a backup, use \"parallax check-snapshot\".")
 		return
@@ -61,7 +61,7 @@ func (o *Options) compareMembers(
 	if backup != nil {
 		backup.conflicts.tracker = client.Tracker
 	}
-	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, result: res}
+	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, builder: res}
 	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Quarantine)
 	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
 	c.scanKeys(ctx)
@@ -114,7 +114,7 @@ func (s KeySelection) scanRanges() []kvcheck.Range {
 
 // RecordResult implements [scrub.Sink] by collecting the divergent keys.
 func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
-	c.result.diffs.addKeys(view, page.Differences...)
+	c.builder.diffs.addKeys(view, page.Differences...)
 }
 
 // scanKeys compares the selected keys once, and displays its progress.
@@ -132,7 +132,7 @@ func (c *memberComparison) scanKeys(ctx context.Context) {
 		c.scanReport, c.scanErr = c.scanner.ScanAllPages(ctx, ranges, sink)
 	}
 	c.progress.RunWithUpdates(scan, c.updateProgress)
-	c.result.Scan.Revision = c.scanReport.MaxRevision
+	c.builder.Scan.Revision = c.scanReport.MaxRevision
 }
 
 func (c *memberComparison) updateProgress() {
@@ -166,7 +166,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, hasLaggingMember)
 		resolved := c.resolveRevisionMismatch(ctx)
 		if reportMetadata && ctx.Err() == nil {
-			c.result.addMetadataResults(c.client.View(), &c.metadata)
+			c.builder.addMetadataResults(c.client.View(), &c.metadata)
 		}
 		if hasLaggingMember && !resolved {
 			return false
@@ -177,7 +177,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 	// missing during the scan have not been compared yet.
 	wasBehind := hasLaggingMember || !c.client.CaughtUp
 	targetRevision := c.client.CatchUpTarget.GetHeader().GetRevision()
-	if !wasBehind || c.result.diffs.revisionOffset() != nil || c.scanReport.MinRevision >= targetRevision {
+	if !wasBehind || c.builder.diffs.revisionOffset() != nil || c.scanReport.MinRevision >= targetRevision {
 		return true
 	}
 	if c.backup != nil {
@@ -210,14 +210,14 @@ func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
 // common raft index. Unlike the first scan, this includes the newest writes. It
 // reports whether all selected keys were compared.
 func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete bool) {
-	res, first, view := c.result, &c.scanReport, c.client.View()
+	res, first, view := c.builder, &c.scanReport, c.client.View()
 	firstScanFoundKeys := res.diffs.numKeys() > 0
 	rescanDiffs := res.diffs.newEmptyCopy()
 	sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, _ time.Time) {
 		res.diffs.addKeys(view, page.Differences...)
 		rescanDiffs.addKeys(view, page.Differences...)
 	})
-	revisions := &observedRevisionSource{RevisionSource: &c.metadata}
+	revisions := &failureTrackingSource{RevisionSource: &c.metadata}
 	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
 	if !revisions.hasFailed.Load() {
 		// The scan takes a lower revision for lag, but every member was read at the
@@ -255,21 +255,21 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		if !slices.ContainsFunc(first.SkippedMembers, isSameMember) {
 			res.MarkInconclusive(noticef(report.CodeMemberNotCompared,
 				"Some keys that were written after revision %d could not be compared on member %s.",
-				first.MinRevision, etcdclient.MemberName(view, skipped.ID)).About(skipped.ID.String()))
+				first.MinRevision, etcdclient.MemberName(view, skipped.ID)).WithMembers(skipped.ID.String()))
 		}
 	}
 	return complete
 }
 
-// An observedRevisionSource records whether its source ever failed to find a
+// A failureTrackingSource records whether its source ever failed to find a
 // common raft index. A scan then reads the members at the lowest revision.
-type observedRevisionSource struct {
+type failureTrackingSource struct {
 	scrub.RevisionSource
 	hasFailed atomic.Bool
 }
 
 // RevisionsAtIndex implements [scrub.RevisionSource].
-func (s *observedRevisionSource) RevisionsAtIndex(
+func (s *failureTrackingSource) RevisionsAtIndex(
 	ctx context.Context, members []*cluster.Member,
 ) cluster.RevisionsAtIndex {
 	revisions := s.RevisionSource.RevisionsAtIndex(ctx, members)
@@ -282,21 +282,21 @@ func (s *observedRevisionSource) RevisionsAtIndex(
 // addScanToResult adds the statistics, the members, and everything that the key
 // scan skipped to the result.
 func (c *memberComparison) addScanToResult() {
-	res, counts := c.result, c.result.diffs.counts
+	res, counts := c.builder, c.builder.diffs.counts
 	// A divergent key may have been deleted before the last scan counted it.
-	res.Scan.KeysCompared = max(c.scanReport.Keys, counts.Keys())
+	res.Scan.KeysCompared = max(c.scanReport.Keys, counts.TotalKeys())
 	res.Scan.BytesRead = c.scanReport.Bytes
 	res.addCluster(c.client)
 	res.addSkippedMembers(c.client, c.scanReport)
 	res.addMembersWithoutMetadata()
 	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
 
-	if n := counts.Keys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {
+	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}
-	res.addTransferWarnings(c.client, &c.metadata)
-	res.addInterruptions(c.client.Quarantine.Interruptions())
+	res.addSnapshotTransferWarnings(c.client, &c.metadata)
+	res.addInterruptedReads(c.client.Quarantine.Interruptions())
 	res.addSkippedRanges(c.scanReport)
 }
 

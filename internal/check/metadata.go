@@ -61,7 +61,7 @@ func (r *reportBuilder) compareFileMetadata(files []*snapshotFile) {
 	haveSameEntries := !slices.ContainsFunc(files, func(file *snapshotFile) bool {
 		return !provablyHaveSameEntries(file, files[0]) || file.reader.ClusterVersion < "3.5"
 	})
-	diffs := r.unconfirmed
+	diffs := r.unconfirmedDiffs
 	if haveSameEntries {
 		diffs = r.diffs
 	}
@@ -70,10 +70,10 @@ func (r *reportBuilder) compareFileMetadata(files []*snapshotFile) {
 
 	const format = "The snapshots have different %s. Unless a client made this change between the snapshots, " +
 		"a member has diverged."
-	if r.unconfirmed.counts.LeaseMismatches > 0 {
+	if r.unconfirmedDiffs.counts.LeaseMismatches > 0 {
 		r.inconclusivef(report.CodeMismatchUnconfirmed, format, "leases")
 	}
-	if len(r.unconfirmed.listed[report.AuthMismatch]) > 0 {
+	if len(r.unconfirmedDiffs.listedByType[report.AuthMismatch]) > 0 {
 		r.inconclusivef(report.CodeMismatchUnconfirmed, format, "authentication settings")
 	}
 }
@@ -93,11 +93,11 @@ func compareFileLeases(diffs *diffSet, files []*snapshotFile, reportMissing bool
 		exists bool
 		ttl    int64
 	}
-	newGroup := func(state leaseState) report.Group {
+	newGroup := func(state leaseState) report.AgreeingGroup {
 		if state.exists {
-			return report.Group{Description: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
+			return report.AgreeingGroup{Description: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
 		}
-		return report.Group{Description: "does not have the lease"}
+		return report.AgreeingGroup{Description: "does not have the lease"}
 	}
 	for _, id := range slices.Sorted(maps.Keys(leaseIDs)) {
 		stateOf := func(file *snapshotFile) (leaseState, bool) {
@@ -112,11 +112,11 @@ func compareFileLeases(diffs *diffSet, files []*snapshotFile, reportMissing bool
 // compareFileAuth compares whether authentication is enabled in snapshot files.
 func compareFileAuth(diffs *diffSet, files []*snapshotFile) {
 	stateOf := func(file *snapshotFile) (enabled, ok bool) { return file.reader.AuthEnabled, true }
-	newGroup := func(enabled bool) report.Group {
+	newGroup := func(enabled bool) report.AgreeingGroup {
 		if enabled {
-			return report.Group{Description: "authentication is enabled"}
+			return report.AgreeingGroup{Description: "authentication is enabled"}
 		}
-		return report.Group{Description: "authentication is disabled, so any client has full access"}
+		return report.AgreeingGroup{Description: "authentication is disabled, so any client has full access"}
 	}
 	diffs.addIfFilesDisagree(report.AuthMismatch, "", groupFiles(files, stateOf, newGroup), len(files))
 }
@@ -125,9 +125,9 @@ func compareFileAuth(diffs *diffSet, files []*snapshotFile) {
 // It calls newGroup for each distinct state. Files for which stateOf returns
 // false are omitted.
 func groupFiles[State comparable](
-	files []*snapshotFile, stateOf func(*snapshotFile) (State, bool), newGroup func(State) report.Group,
-) []report.Group {
-	var groups []report.Group
+	files []*snapshotFile, stateOf func(*snapshotFile) (State, bool), newGroup func(State) report.AgreeingGroup,
+) []report.AgreeingGroup {
+	var groups []report.AgreeingGroup
 	var states []State
 	for _, file := range files {
 		state, ok := stateOf(file)
@@ -147,7 +147,7 @@ func groupFiles[State comparable](
 
 // addIfFilesDisagree records a difference if there is more than one group.
 // numFiles includes the files that are in no group.
-func (s *diffSet) addIfFilesDisagree(t report.DifferenceType, subject string, groups []report.Group, numFiles int) {
+func (s *diffSet) addIfFilesDisagree(t report.DifferenceType, subject string, groups []report.AgreeingGroup, numFiles int) {
 	if len(groups) < 2 {
 		return
 	}

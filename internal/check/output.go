@@ -22,8 +22,8 @@ func (o *Options) print(r *reportBuilder, w io.Writer) error {
 	switch {
 	case o.OutputFormat == "json":
 		err = r.WriteJSON(w)
-	case o.IsInspection:
-		_, err = io.WriteString(w, r.formatInspection(o.Verbose))
+	case o.IsTiebreak:
+		_, err = io.WriteString(w, r.formatTiebreakText(o.Verbose))
 	default:
 		_, err = io.WriteString(w, r.formatText(o.Verbose))
 	}
@@ -43,9 +43,9 @@ func (r *reportBuilder) finish() {
 	hasConflictingMember := false
 	for i := range r.Members {
 		m := &r.Members[i]
-		if counts, ok := r.diffs.divergent[source{memberID: m.ID}]; ok {
+		if counts, ok := r.diffs.divergentSources[memberOrFile{memberID: m.ID}]; ok {
 			m.Status, m.DifferenceCounts, m.RevisionOffset = report.MemberDivergent, counts, r.revisionOffsetOf(m.ID)
-		} else if r.diffs.conflicting[source{memberID: m.ID}] {
+		} else if r.diffs.sourcesWithoutMajority[memberOrFile{memberID: m.ID}] {
 			m.Status, hasConflictingMember = report.MemberConflicting, true
 		}
 	}
@@ -59,7 +59,7 @@ func (r *reportBuilder) finish() {
 		r.Snapshots = append(r.Snapshots, file.Snapshot)
 	}
 	if r.SnapshotCheck != nil {
-		r.SnapshotCheck.UnconfirmedDifferences = r.unconfirmed.differences()
+		r.SnapshotCheck.UnconfirmedDifferences = r.unconfirmedDiffs.differences()
 	}
 	r.Summary = r.summarize()
 	etcdbugs.AddToReport(r.Report)
@@ -84,17 +84,17 @@ func (r *reportBuilder) revisionOffsetOf(memberID string) int64 {
 }
 
 func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
-	src := source{fileName: file.Name}
-	_, isDivergent := r.diffs.divergent[src]
+	src := memberOrFile{fileName: file.Name}
+	_, isDivergent := r.diffs.divergentSources[src]
 	var result report.ComparisonResult
 	if file.Comparison != nil {
 		result = file.Comparison.Result
 	}
 
 	switch {
-	case file.problemCode == report.CodeSnapshotDamaged:
+	case file.unusableCode == report.CodeSnapshotDamaged:
 		return report.SnapshotDamaged
-	case isDivergent, r.diffs.conflicting[src],
+	case isDivergent, r.diffs.sourcesWithoutMajority[src],
 		result == report.ComparisonConflicts, result == report.ComparisonMatchesDivergentMember:
 		return report.SnapshotDivergent
 	case file.reader == nil, !file.ChecksumVerified:
@@ -110,17 +110,17 @@ func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
 // summarize returns the sentence that follows the status on the last line.
 func (r *reportBuilder) summarize() string {
 	// Good news about one file must not hide a difference between others.
-	if r.headlineIsMatch && !r.diffs.isEmpty() {
-		r.addDetailf("%s.", r.headline)
-		r.headline = ""
+	if r.summaryReportsMatch && !r.diffs.isEmpty() {
+		r.addDetailf("%s.", r.summaryOverride)
+		r.summaryOverride = ""
 	}
-	summary := r.headline
+	summary := r.summaryOverride
 	if summary == "" {
 		summary = r.describeComparison()
 	}
-	foundNothing := r.diffs.isEmpty() && (r.headlineIsMatch || r.headline == "" && r.Scan.KeysCompared > 0)
+	foundNothing := r.diffs.isEmpty() && (r.summaryReportsMatch || r.summaryOverride == "" && r.Scan.KeysCompared > 0)
 	if foundNothing && r.Status == report.StatusInconclusive {
-		summary = r.describeGap() + ", but " + summary
+		summary = r.describeInconclusiveReason() + ", but " + summary
 	}
 	if r.Scan.Scope != "" {
 		summary += " (limited to " + r.Scan.Scope + ")"
@@ -135,16 +135,16 @@ func (r *reportBuilder) summarize() string {
 	if len(damaged) == 0 {
 		return summary
 	}
-	damage := report.JoinWords(damaged) + verbFor(len(damaged), " is", " are") + " damaged"
+	damage := report.JoinWords(damaged) + singularOrPlural(len(damaged), " is", " are") + " damaged"
 	if len(readableFiles(r.files)) < 2 {
 		return damage
 	}
 	return damage + "; " + summary
 }
 
-// describeGap returns a clause describing what kept the result from being
-// consistent. It names the members that are concerned, if any.
-func (r *reportBuilder) describeGap() string {
+// describeInconclusiveReason returns a clause describing what kept the result
+// from being consistent. It names the members that are concerned, if any.
+func (r *reportBuilder) describeInconclusiveReason() string {
 	var names []string
 	for _, m := range r.Members {
 		if m.Status == report.MemberUnreachable || m.Status == report.MemberUnverified {
@@ -157,7 +157,7 @@ func (r *reportBuilder) describeGap() string {
 	return report.JoinWords(names) + " could not be fully compared"
 }
 
-func verbFor[N int | int64](n N, singular, plural string) string {
+func singularOrPlural[N int | int64](n N, singular, plural string) string {
 	if n == 1 {
 		return singular
 	}
@@ -172,7 +172,7 @@ func (r *reportBuilder) describeComparison() string {
 		return r.describeDivergence()
 	case r.Scan.KeysCompared == 0 && r.Status != report.StatusConsistent:
 		return "no keys could be compared"
-	case !r.unconfirmed.isEmpty():
+	case !r.unconfirmedDiffs.isEmpty():
 		return "the snapshots have differences that could not be confirmed"
 	}
 
@@ -189,8 +189,8 @@ func (r *reportBuilder) describeComparison() string {
 		text += " on " + report.JoinWords(slices.Sorted(slices.Values(r.MemberNames(r.comparedMemberIDs))))
 		metadataLead = ", whose "
 	}
-	if len(r.matchingMetadata) > 0 {
-		text += metadataLead + report.JoinWords(r.matchingMetadata) + " also match"
+	if len(r.matchingMetadataKinds) > 0 {
+		text += metadataLead + report.JoinWords(r.matchingMetadataKinds) + " also match"
 	}
 	return text
 }
@@ -217,25 +217,25 @@ func (r *reportBuilder) describeDivergence() string {
 	if diffs.counts.MemberListMismatches > 0 {
 		subjects = append(subjects, "the member list")
 	}
-	if len(diffs.listed[report.AuthMismatch]) > 0 {
+	if len(diffs.listedByType[report.AuthMismatch]) > 0 {
 		subjects = append(subjects, "the authentication setting")
 	}
 	what := report.JoinWords(subjects)
 
-	if len(diffs.conflicting) > 0 || len(diffs.divergent) == 0 {
+	if len(diffs.sourcesWithoutMajority) > 0 || len(diffs.divergentSources) == 0 {
 		sources := "members"
-		if diffs.onlyFiles {
+		if diffs.comparesOnlyFiles {
 			sources = "snapshots"
 		}
 		return fmt.Sprintf("the %s differ from each other in %s", sources, what)
 	}
 
 	var names []string
-	for src := range diffs.divergent {
+	for src := range diffs.divergentSources {
 		names = append(names, cmp.Or(src.fileName, r.MemberNames([]string{src.memberID})[0]))
 	}
 	slices.Sort(names)
-	text := report.JoinWords(names) + verbFor(len(names), " differs", " differ") + " from the majority"
+	text := report.JoinWords(names) + singularOrPlural(len(names), " differs", " differ") + " from the majority"
 	// With several minorities, the majority is not the same for every difference.
 	if len(diffs.minorities) == 1 {
 		majority := append(r.MemberNames(diffs.lastMajority.MemberIDs), diffs.lastMajority.SnapshotNames...)
@@ -247,19 +247,19 @@ func (r *reportBuilder) describeDivergence() string {
 // formatText returns the finished report as text for an operator.
 func (r *reportBuilder) formatText(verbose bool) string {
 	var text strings.Builder
-	if r.heading != "" {
-		text.WriteString(escape.Text(r.heading) + "\n\n")
+	if r.textHeading != "" {
+		text.WriteString(escape.Text(r.textHeading) + "\n\n")
 	}
 
 	var details []string
-	if !r.unconfirmed.isEmpty() {
+	if !r.unconfirmedDiffs.isEmpty() {
 		unconfirmed := report.Report{
-			Snapshots: r.Snapshots, Differences: r.unconfirmed.differences(), DifferenceCounts: r.unconfirmed.counts,
+			Snapshots: r.Snapshots, Differences: r.unconfirmedDiffs.differences(), DifferenceCounts: r.unconfirmedDiffs.counts,
 		}
 		details = slices.Concat([]string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(verbose))
 	}
 	for _, file := range readableFiles(r.files) {
-		if changes := file.formatChanges(); changes != nil {
+		if changes := file.formatChangedKeys(); changes != nil {
 			details = append(append(details, changes...), "")
 		}
 		if verbose || len(r.files) == 1 {
@@ -275,7 +275,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 		if len(details) > 0 {
 			details = append(details, "")
 		}
-		title := "Known bugs in etcd " + etcdbugs.Versions(r.Report) + " (listed by version, not found by this check):"
+		title := "Known bugs in etcd " + etcdbugs.FormatMemberVersions(r.Report) + " (listed by version, not found by this check):"
 		details = slices.Concat(details, etcdbugs.Describe(r.Report, title, r.KnownBugs.Bugs), r.KnownBugs.Caveats)
 	}
 

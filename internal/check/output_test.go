@@ -133,7 +133,7 @@ func TestFinish_ComparesEachMinorityWithMajority(t *testing.T) {
 	res := buildReport(0,
 		fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(laterRevisionKV, 4), membersWith(updatedKV, 5)))
 	m4, m5 := res.Members[3].DifferenceCounts, res.Members[4].DifferenceCounts
-	if m4 != (report.Counts{KeyRevisionMismatches: 1}) || m5 != (report.Counts{ChangedKeys: 1}) {
+	if m4 != (report.DifferenceCounts{KeyRevisionMismatches: 1}) || m5 != (report.DifferenceCounts{ChangedKeys: 1}) {
 		t.Errorf("m4 has %+v and m5 has %+v, want one revision mismatch and one changed key", m4, m5)
 	}
 }
@@ -152,7 +152,7 @@ func TestFinish_CountsAllDivergentKeysDespiteLimit(t *testing.T) {
 	for limit, wantListed := range map[int]int{0: 7, 3: 3} {
 		res := buildReport(limit, diffs...)
 		if len(res.Differences) != wantListed || res.Differences[0].Key != "lost" ||
-			res.DifferenceCounts != (report.Counts{MissingKeys: 1, KeyRevisionMismatches: 6}) {
+			res.DifferenceCounts != (report.DifferenceCounts{MissingKeys: 1, KeyRevisionMismatches: 6}) {
 			t.Errorf("limit %d: want %d keys listed and all 7 counted:\n%s", limit, wantListed, res.formatText(true))
 		}
 	}

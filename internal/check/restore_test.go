@@ -23,7 +23,7 @@ func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevis
 	t.Helper()
 	file := new(Options).openFile(t.Context(), clitest.WriteSnapshot(t, "backup.db", contents), nil, nil)
 	if file.reader == nil {
-		t.Fatal(file.problem)
+		t.Fatal(file.unusableReason)
 	}
 	t.Cleanup(file.reader.Close)
 	return &backupComparison{file: file, maxMemberRevision: maxMemberRevision}

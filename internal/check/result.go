@@ -30,36 +30,37 @@ type reportBuilder struct {
 
 	// diffs holds the confirmed differences.
 	diffs *diffSet
-	// unconfirmed holds differences between snapshot files that may be harmless.
-	unconfirmed *diffSet
-	files       []*snapshotFile
+	// unconfirmedDiffs holds differences between snapshot files that may be
+	// harmless.
+	unconfirmedDiffs *diffSet
+	files            []*snapshotFile
 	// comparedMemberIDs lists the members whose keys were compared.
 	comparedMemberIDs []string
-	// matchingMetadata names the kinds of metadata, such as "leases", that were
-	// found to be the same on all compared members.
-	matchingMetadata []string
+	// matchingMetadataKinds names the kinds of metadata, such as "leases", that
+	// were found to be the same on all compared members.
+	matchingMetadataKinds []string
 	// metadataSkippedIDs lists the members that did not respond while the metadata
 	// was compared.
 	metadataSkippedIDs []string
 	// mayHaveCrashedMember is true if a member disconnected during a read.
 	mayHaveCrashedMember bool
 
-	// headline, if set, replaces the usual summary. headlineIsMatch is true if it
-	// states that a snapshot agrees with what it was compared with.
-	headline        string
-	headlineIsMatch bool
-	// heading, details and advice appear only in the text output.
-	heading         string
+	// summaryOverride, if set, replaces the usual summary. summaryReportsMatch is
+	// true if it states that a snapshot agrees with what it was compared with.
+	summaryOverride     string
+	summaryReportsMatch bool
+	// textHeading, details and advice appear only in the text output.
+	textHeading     string
 	details, advice []string
 
 	// tiebreak says which running members a single file supports.
-	tiebreak tiebreak
+	tiebreak tiebreakResult
 }
 
 func newReportBuilder(diffs *diffSet) *reportBuilder {
 	now := time.Now()
-	r := &reportBuilder{Report: report.New(now), startedAt: now, diffs: diffs, unconfirmed: diffs.newEmptyCopy()}
-	r.Scan = &report.Scan{}
+	r := &reportBuilder{Report: report.New(now), startedAt: now, diffs: diffs, unconfirmedDiffs: diffs.newEmptyCopy()}
+	r.Scan = &report.ScanSummary{}
 	return r
 }
 
@@ -69,15 +70,15 @@ func (r *reportBuilder) isConsistent() bool {
 
 // noticef is like [report.Noticef], but adds a final period if the message ends
 // with an argument that has none, such as an error.
-func noticef(code report.Code, format string, args ...any) report.Notice {
+func noticef(code report.NoticeCode, format string, args ...any) report.Notice {
 	return report.Noticef(code, "%s.", strings.TrimSuffix(fmt.Sprintf(format, args...), "."))
 }
 
-func (r *reportBuilder) inconclusivef(code report.Code, format string, args ...any) {
+func (r *reportBuilder) inconclusivef(code report.NoticeCode, format string, args ...any) {
 	r.MarkInconclusive(noticef(code, format, args...))
 }
 
-func (r *reportBuilder) warnf(code report.Code, format string, args ...any) {
+func (r *reportBuilder) warnf(code report.NoticeCode, format string, args ...any) {
 	r.Warn(noticef(code, format, args...))
 }
 
@@ -99,7 +100,7 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 	}
 	for _, check := range obs.MetadataResults() {
 		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
-			r.matchingMetadata = append(r.matchingMetadata, check.Subject)
+			r.matchingMetadataKinds = append(r.matchingMetadataKinds, check.Subject)
 		}
 		// Revisions need no further details. An offset or a member that stays behind
 		// is already reported, and if writes are too frequent to compare Status
@@ -151,7 +152,7 @@ func (r *reportBuilder) addMetadataDivergence(
 	for _, g := range divergence.Groups {
 		memberIDs, _ := r.diffs.splitSources(view, g.Members)
 		d.Groups = append(d.Groups,
-			report.Group{MemberIDs: memberIDs, Description: g.State + nameSuffix, Revision: g.Revision})
+			report.AgreeingGroup{MemberIDs: memberIDs, Description: g.StateDescription + nameSuffix, Revision: g.Revision})
 	}
 	r.diffs.add(d)
 }
@@ -237,7 +238,7 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 func (r *reportBuilder) addMembersWithoutMetadata() {
 	for _, id := range r.metadataSkippedIDs {
 		if slices.Contains(r.comparedMemberIDs, id) {
-			r.matchingMetadata = nil
+			r.matchingMetadataKinds = nil
 			r.markMemberSkipped(r.Member(id), "it did not respond while revisions, leases and member lists "+
 				"were being compared")
 		}
@@ -250,7 +251,7 @@ func (r *reportBuilder) markMemberSkipped(member *report.Member, reason string) 
 		code, member.Status = report.CodeMemberNotCompared, report.MemberUnverified
 	}
 	r.MarkInconclusive(noticef(code, "Member %s was not fully compared: %s", member.DisplayName(), reason).
-		About(member.ID))
+		WithMembers(member.ID))
 }
 
 // checkQuorum reports a cluster that has no leader, or in which too few voters
@@ -271,10 +272,11 @@ func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
 	}
 }
 
-// addTransferWarnings warns about members that count as one vote because of a
-// snapshot transfer, and about the transfers that cannot be ruled out within a
-// majority. It covers the divergent keys and the divergences in metadata.
-func (r *reportBuilder) addTransferWarnings(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
+// addSnapshotTransferWarnings warns about members that count as one vote
+// because of a snapshot transfer, and about the transfers that cannot be ruled
+// out within a majority. It covers the divergent keys and the divergences in
+// metadata.
+func (r *reportBuilder) addSnapshotTransferWarnings(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
 	sharedVoteNotes := slices.Sorted(maps.Keys(r.diffs.sharedVoteNotes))
 	if len(sharedVoteNotes) == 0 {
 		sharedVoteNotes = metadata.DescribeSharedVotes()
@@ -297,15 +299,15 @@ func (r *reportBuilder) addTransferWarnings(client *etcdclient.Cluster, metadata
 	}
 }
 
-// addInterruptions reports the reads that may have crashed a member. It
+// addInterruptedReads reports the reads that may have crashed a member. It
 // withdraws the key that resumes the scan, which could crash the next member.
-func (r *reportBuilder) addInterruptions(interruptions []kvcheck.Interruption) {
+func (r *reportBuilder) addInterruptedReads(interruptions []kvcheck.Interruption) {
 	if len(interruptions) == 0 {
 		return
 	}
 	for _, interruption := range interruptions {
 		r.MarkInconclusive(noticef(report.CodeRangeQuarantined, "The scan was stopped: %s",
-			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).About(interruption.MemberID.String()))
+			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).WithMembers(interruption.MemberID.String()))
 	}
 	r.Scan.ResumeKey = ""
 	r.mayHaveCrashedMember = true
@@ -373,7 +375,7 @@ func (r *reportBuilder) handleEmptyCluster() {
 		return
 	}
 	if r.Scan.Scope != "" {
-		r.headline = "no keys match the selection"
+		r.summaryOverride = "no keys match the selection"
 		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, "+
 			"--from-key or --keys, or omit the flag to compare all keys.")
 		return

@@ -21,20 +21,21 @@ type snapshotFile struct {
 	bundle.LogPosition
 
 	// reader is nil if the file cannot be compared. problem then explains why, in
-	// words that follow the file's name, and problemCode classifies the reason.
-	reader      *snapshot.File
-	problem     string
-	problemCode report.Code
-	// isPacked is true if the file is an archive, or is compressed or encrypted.
-	isPacked bool
+	// words that follow the file's name, and unusableCode classifies the reason.
+	reader         *snapshot.File
+	unusableReason string
+	unusableCode   report.NoticeCode
+	// needsUnpacking is true if the file is an archive, or is compressed or
+	// encrypted.
+	needsUnpacking bool
 
 	// These fields describe the selected keys whose lease is not in the file.
 	firstOrphanedLeaseKey []byte
 	numOrphanedLeaseKeys  int64
 }
 
-func newUnusableFile(name string, code report.Code, problem string) *snapshotFile {
-	return &snapshotFile{Snapshot: report.Snapshot{Name: name}, problem: problem, problemCode: code}
+func newUnusableFile(name string, code report.NoticeCode, problem string) *snapshotFile {
+	return &snapshotFile{Snapshot: report.Snapshot{Name: name}, unusableReason: problem, unusableCode: code}
 }
 
 // describe returns a sentence about the file's size, checksum and age.
@@ -50,9 +51,9 @@ func (f *snapshotFile) describe() string {
 	return text
 }
 
-// formatChanges returns a table of the keys that have changed since the snapshot
-// was taken, or nil if none were listed.
-func (f *snapshotFile) formatChanges() []string {
+// formatChangedKeys returns a table of the keys that have changed since the
+// snapshot was taken, or nil if none were listed.
+func (f *snapshotFile) formatChangedKeys() []string {
 	if f.Comparison == nil {
 		return nil
 	}
@@ -74,9 +75,9 @@ func (o *Options) openFiles(ctx context.Context, paths []string, progress *cli.P
 	var files []*snapshotFile
 	for _, path := range paths {
 		file := o.openFile(ctx, path, files, progress)
-		if file.isPacked {
+		if file.needsUnpacking {
 			closeFiles(files)
-			return nil, cli.UsageErrorf("%s %s", cli.EscapeText(path), file.problem)
+			return nil, cli.UsageErrorf("%s %s", cli.EscapeText(path), file.unusableReason)
 		}
 		files = append(files, file)
 	}
@@ -109,9 +110,9 @@ func (o *Options) openFile(
 			return newUnusableFile(path, report.CodeInterrupted, "was not read, because the check was interrupted")
 		}
 		file := newUnusableFile(path, report.CodeSnapshotUnreadable, fileErr.Message)
-		file.isPacked = fileErr.Packed
+		file.needsUnpacking = fileErr.NeedsUnpacking
 		if fileErr.Corrupt {
-			file.problemCode = report.CodeSnapshotDamaged
+			file.unusableCode = report.CodeSnapshotDamaged
 		}
 		return file
 	}
@@ -145,8 +146,8 @@ func (r *reportBuilder) checkFileIntegrity() {
 	var withoutChecksum []string
 	for _, file := range r.files {
 		if file.reader == nil {
-			r.inconclusivef(file.problemCode, "%s %s", file.Name, file.problem)
-			if file.problemCode == report.CodeSnapshotDamaged {
+			r.inconclusivef(file.unusableCode, "%s %s", file.Name, file.unusableReason)
+			if file.unusableCode == report.CodeSnapshotDamaged {
 				r.Status = report.StatusDivergent
 			}
 			continue

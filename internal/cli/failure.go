@@ -13,7 +13,7 @@ import (
 // result. It writes an inconclusive report to stdout in the given format, with a
 // reason for each line of err, and returns an error that carries the exit code
 // [ExitInconclusive]. A usage error is returned unchanged, and has no report.
-func WriteFailureReport(stdout io.Writer, format string, code report.Code, err error) error {
+func WriteFailureReport(stdout io.Writer, format string, code report.NoticeCode, err error) error {
 	if exitErr, ok := errors.AsType[ExitError](err); ok && exitErr.Code == ExitUsage {
 		return err
 	}

@@ -17,9 +17,9 @@ import (
 type Progress struct {
 	// StartedAt is the time at which the Progress was created.
 	StartedAt time.Time
-	// Transient makes PrintOnce use the status line, so that its messages do not
-	// remain on the screen. They are omitted if the output is not a terminal.
-	Transient bool
+	// StatusLineOnly makes PrintOnce use the status line, so that its messages do
+	// not remain on the screen. They are omitted if the output is not a terminal.
+	StatusLineOnly bool
 
 	out          io.Writer
 	isTerminal   bool
@@ -103,7 +103,7 @@ func (p *Progress) showStatusLine(text string) {
 // PrintOnce prints text on a line that is not overwritten, unless it has
 // printed the same text before.
 func (p *Progress) PrintOnce(text string) {
-	if p.Transient {
+	if p.StatusLineOnly {
 		if p.isTerminal {
 			p.showStatusLine(text)
 		}

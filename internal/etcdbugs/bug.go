@@ -44,13 +44,14 @@ type Bug struct {
 	FixedIn []string
 	// Detection is whether Parallax detects the bug. It is "shown" exactly if
 	// e2e/trackrecord has a test case for the issue.
-	Detection report.Detection
-	// Rules lists the rules that detect the bug.
-	Rules []string
-	// Causes lists the diagnoses that the bug can lead to.
-	Causes []report.Cause
-	// Note documents versions that do not follow from etcd's changelogs alone.
-	Note string
+	Detection report.BugDetectability
+	// DetectingRules lists the rules that detect the bug.
+	DetectingRules []string
+	// PossibleDiagnoses lists the diagnoses that the bug can lead to.
+	PossibleDiagnoses []report.FailureCause
+	// VersionNote documents versions that do not follow from etcd's changelogs
+	// alone.
+	VersionNote string
 }
 
 // Affects reports whether the given etcd version has the bug. It returns false
@@ -99,8 +100,8 @@ func (b *Bug) canExplain(r *report.Report) bool {
 	}
 	// Incorrectly applied entries look like storage corruption once the members'
 	// revisions are equal again, which can happen with etcd #11651.
-	return slices.Contains(b.Causes, cause) ||
-		cause == report.CauseStorage && slices.Contains(b.Causes, report.CauseApply)
+	return slices.Contains(b.PossibleDiagnoses, cause) ||
+		cause == report.CauseStorage && slices.Contains(b.PossibleDiagnoses, report.CauseApply)
 }
 
 // A version is a parsed version of etcd 3 or later.

@@ -59,7 +59,7 @@ In the last three cases, the report includes a caveat.
 `
 
 func formatCounts() string {
-	counts := make(map[report.Detection]int)
+	counts := make(map[report.BugDetectability]int)
 	for _, bug := range All() {
 		counts[bug.Detection]++
 	}
@@ -74,14 +74,14 @@ func formatPage() string {
 	fmt.Fprintf(&page, introduction, formatCounts())
 	for _, bug := range All() {
 		rules := "none"
-		if len(bug.Rules) > 0 {
-			rules = "`" + strings.Join(bug.Rules, "`, `") + "`"
+		if len(bug.DetectingRules) > 0 {
+			rules = "`" + strings.Join(bug.DetectingRules, "`, `") + "`"
 		}
 		fmt.Fprintf(&page, "| [%d](%s) | %s | %s | %s | %s | %s |\n", bug.Issue, issueURL(bug.Issue), bug.Description,
 			cmp.Or(strings.Join(bug.IntroducedIn, ", "), "unknown"),
 			cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**"), bug.Detection, rules)
-		if bug.Note != "" {
-			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.Note)
+		if bug.VersionNote != "" {
+			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.VersionNote)
 		}
 	}
 	return page.String() + "\n## Notes\n\n" + notes.String()
@@ -115,7 +115,7 @@ func TestGeneratedDocs_AreUpToDate(t *testing.T) {
 }
 
 func TestRunbook_ListsEveryBugThatExplainsADiagnosis(t *testing.T) {
-	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.Causes) == 0 }) {
+	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.PossibleDiagnoses) == 0 }) {
 		if !strings.Contains(docs.Runbook, fmt.Sprintf("ssue %d](%s)", bug.Issue, issueURL(bug.Issue))) {
 			t.Errorf("docs/runbook.md does not list issue %d", bug.Issue)
 		}

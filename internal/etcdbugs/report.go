@@ -19,7 +19,7 @@ func AddToReport(r *report.Report) {
 	r.KnownBugs = &report.KnownBugs{Caveats: versionCaveats(r)}
 	for _, bug := range All() {
 		known := report.KnownBug{
-			Issue: bug.Issue, Description: bug.Description, Detection: bug.Detection, Rules: bug.Rules,
+			Issue: bug.Issue, Description: bug.Description, Detection: bug.Detection, Rules: bug.DetectingRules,
 			MatchesSymptoms: bug.canExplain(r),
 		}
 		var fixes []string
@@ -40,8 +40,9 @@ func AddToReport(r *report.Report) {
 	}
 }
 
-// Partition separates the bugs in r that match its symptoms from the others.
-func Partition(r *report.Report) (matching, others []report.KnownBug) {
+// PartitionBySymptoms separates the bugs in r that match its symptoms from the
+// others.
+func PartitionBySymptoms(r *report.Report) (matching, others []report.KnownBug) {
 	if r.KnownBugs == nil {
 		return nil, nil
 	}
@@ -82,8 +83,9 @@ func Summarize(bugs []report.KnownBug) string {
 	return strings.Join(slices.Compact(items), ", ")
 }
 
-// Versions returns the distinct etcd versions of the members, unescaped.
-func Versions(r *report.Report) string {
+// FormatMemberVersions returns the distinct etcd versions of the members,
+// unescaped.
+func FormatMemberVersions(r *report.Report) string {
 	var versions []string
 	for _, m := range r.Members {
 		if m.Version != "" && !slices.Contains(versions, m.Version) {

@@ -1,25 +1,25 @@
 package repair
 
-// A ControllerState is what is known about the Kubernetes controllers during a
-// repair. The zero value means that the repair has not touched them.
-type ControllerState string
+// A KubeControllerState is what is known about the Kubernetes controllers
+// during a repair. The zero value means that the repair has not touched them.
+type KubeControllerState string
 
 const (
 	// ControllersStopRequested means that the operator has been instructed to
 	// stop the controllers, so that they may be stopped on some nodes.
-	ControllersStopRequested ControllerState = "stop_requested"
+	ControllersStopRequested KubeControllerState = "stop_requested"
 	// ControllersStopped means that the operator has confirmed the stop.
-	ControllersStopped ControllerState = "stopped"
+	ControllersStopped KubeControllerState = "stopped"
 	// ControllersStartRequested means that the operator has been instructed to
 	// start the controllers, so that they may be running on some nodes.
-	ControllersStartRequested ControllerState = "start_requested"
+	ControllersStartRequested KubeControllerState = "start_requested"
 	// ControllersRestarted means that the operator has confirmed the start.
-	ControllersRestarted ControllerState = "restarted"
+	ControllersRestarted KubeControllerState = "restarted"
 )
 
 // MayBeStopped reports whether the repair may have stopped the controllers on
 // any node without starting them again.
-func (c ControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
+func (c KubeControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
 
 // updateControllerState records the observations that decide whether the
 // controllers have to be stopped. If another member diverges after they may

@@ -45,7 +45,7 @@ func checkStopComesFirst(_ *simulatedOperator, s *ClusterState, plan Plan) strin
 		}
 		return ""
 	case ActionFullScan:
-		if len(s.Progress.Unresolved) > 0 {
+		if len(s.Progress.UnresolvedDivergences) > 0 {
 			return ""
 		}
 	}
@@ -112,7 +112,7 @@ func checkNumbering(_ *simulatedOperator, _ *ClusterState, plan Plan) string {
 func checkLostKeys(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 	isNotReplaced := func(id ID) bool { return !slices.Contains(plan.Replace, id) }
 	for _, d := range s.Divergences {
-		isLost := slices.ContainsFunc(d.Groups, func(group []ID) bool {
+		isLost := slices.ContainsFunc(d.AgreeingGroups, func(group []ID) bool {
 			return d.ValueHashes[group[0]] != "" && !slices.ContainsFunc(group, isNotReplaced)
 		})
 		if isLost != slices.Contains(plan.LostKeys, d.Subject) {
@@ -138,7 +138,7 @@ func removesVoter(s *ClusterState, step Step) bool {
 // checkBackups checks that snapshots and copies precede the steps that rely on
 // them.
 func checkBackups(o *simulatedOperator, s *ClusterState, plan Plan) string {
-	if start := plan.PairedStart(); start != nil && !slices.Contains(o.backedUpInAdvance, start.Member) {
+	if start := plan.QuorumRestoringStep(); start != nil && !slices.Contains(o.backedUpInAdvance, start.Member) {
 		return "a data directory has to be copied during a write outage"
 	}
 	needsSnapshot := removesVoter(s, plan.NextStep) || plan.NextStep.Reason == ReasonReplacedRunning
@@ -165,7 +165,7 @@ func checkAgreementPrecedesRemoval(o *simulatedOperator, s *ClusterState, plan P
 // checkDecisionIsPossible checks that the operator is not asked to choose among
 // the running members while there is none and one could be started.
 func checkDecisionIsPossible(_ *simulatedOperator, s *ClusterState, plan Plan) string {
-	canStart := s.hasMember(func(m Member) bool { return s.isKept(m) && !slices.Contains(s.Progress.Stopped, m.ID) })
+	canStart := s.hasMember(func(m Member) bool { return s.isKept(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID) })
 	isAnyRunning := s.hasMember(func(m Member) bool { return !m.isDown() })
 	if isDecision(plan.NextStep) && canStart && !isAnyRunning {
 		return "the operator has to decide while no member is running"
@@ -212,7 +212,7 @@ func checkOutage(o *simulatedOperator, s *ClusterState, plan Plan) string {
 		return "the plan does not report the loss of quorum"
 	}
 	hasFailed := hasID(o.lastFailedStart)
-	if slices.ContainsFunc(plan.Outage.Down, hasFailed) && !slices.ContainsFunc(plan.Outage.FailedToStart, hasFailed) {
+	if slices.ContainsFunc(plan.Outage.DownVoters, hasFailed) && !slices.ContainsFunc(plan.Outage.FailedToStart, hasFailed) {
 		return "the plan does not name the member that failed to start"
 	}
 	return ""

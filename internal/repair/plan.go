@@ -28,9 +28,9 @@ type Plan struct {
 	// succeeds and nothing else happens.
 	LaterSteps []Step `json:"later_steps,omitempty"`
 
-	// Unresolved lists the subjects of the divergences on which kept members
-	// disagree, as far as the current run found them.
-	Unresolved []string `json:"unresolved,omitempty"`
+	// UnresolvedSubjects lists the subjects of the divergences on which kept
+	// members disagree, as far as the current run found them.
+	UnresolvedSubjects []string `json:"unresolved,omitempty"`
 
 	// LostKeys lists the keys found so far on which a replaced member has a
 	// value that no kept member has. Revisions play no part, because they are
@@ -39,10 +39,10 @@ type Plan struct {
 	// Lease does harm.
 	LostKeys []string `json:"lost_keys,omitempty"`
 
-	// Overwritten lists members that were the only one to keep and then
+	// OverwrittenMembers lists members that were the only one to keep and then
 	// received a snapshot from a replaced member. Data that only they had
 	// survives in their snapshot file and in the copy of their data directory.
-	Overwritten []ID `json:"overwritten,omitempty"`
+	OverwrittenMembers []ID `json:"overwritten,omitempty"`
 }
 
 // An Outage describes a cluster in which too few voters are running to form a
@@ -50,8 +50,8 @@ type Plan struct {
 type Outage struct {
 	// NumVoters is the number of voters in the member list.
 	NumVoters int `json:"num_voters"`
-	// Down lists the voters that are not running.
-	Down []Member `json:"down"`
+	// DownVoters lists the voters that are not running.
+	DownVoters []Member `json:"down"`
 	// FailedToStart lists the members of Down that an earlier run already
 	// instructed the operator to start. Unless the operator has yet to do so,
 	// their logs explain the outage.
@@ -60,7 +60,7 @@ type Outage struct {
 
 // NewPlan plans the repair of the cluster described by state. The caller must
 // pass the returned Progress to the next call. An error is either a
-// [*KeepError] or a [*ConfirmError].
+// [*KeepError] or a [*DoneFlagError].
 func NewPlan(state ClusterState) (Plan, Progress, error) {
 	return state.planWithRules(repairRules)
 }
@@ -89,7 +89,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		s.recordCompleted(*outstanding)
 		outstanding = nil
 	}
-	if start := s.Progress.PairedStart; start != nil && s.isCompleted(*start) {
+	if start := s.Progress.QuorumRestoringStep; start != nil && s.isCompleted(*start) {
 		s.recordCompleted(*start)
 	}
 
@@ -103,7 +103,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	}
 	plan.numberSteps()
 	s.addOperatorGuidance(next)
-	plan.Unresolved = s.unresolvedSubjects()
+	plan.UnresolvedSubjects = s.unresolvedSubjects()
 	s.reportDataLoss(&plan)
 	s.recordPendingSteps(&plan, outstanding)
 	for _, m := range s.Members {
@@ -142,8 +142,8 @@ func (s *ClusterState) outage() *Outage {
 		if !m.isVoter() || !m.isDown() {
 			continue
 		}
-		outage.Down = append(outage.Down, m)
-		if slices.Contains(s.Progress.StartRequested, m.ID) {
+		outage.DownVoters = append(outage.DownVoters, m)
+		if slices.Contains(s.Progress.MembersAwaitingStart, m.ID) {
 			outage.FailedToStart = append(outage.FailedToStart, m)
 		}
 	}
@@ -159,10 +159,10 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	removesVoter := next.Action == ActionRemove &&
 		s.hasMember(func(m Member) bool { return m.ID == next.Member && !m.IsLearner })
 	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityUnverified {
-		next.warn(WarningMajorityUnverified)
+		next.addWarning(WarningMajorityUnverified)
 	}
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
-		next.warn(WarningMinimalQuorum)
+		next.addWarning(WarningMinimalQuorum)
 	}
 	next.Choices = s.choicesFor(*next)
 	next.CanRollBack = s.canRollBack(*next)
@@ -188,15 +188,15 @@ func (s *ClusterState) unresolvedSubjects() []string {
 // that no kept member has. That is the case if it has not been fully scanned,
 // or if a key is known to be at risk.
 func (s *ClusterState) replacedMayHaveUniqueData() bool {
-	if s.hasMember(func(m Member) bool { return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScanned, m.ID) }) {
+	if s.hasMember(func(m Member) bool { return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScannedMembers, m.ID) }) {
 		return true
 	}
-	return slices.ContainsFunc(s.Divergences, s.losesValue)
+	return slices.ContainsFunc(s.Divergences, s.replacementLosesValue)
 }
 
-// losesValue reports whether a member that is marked for replacement has a
-// value for the key of d that no other member has.
-func (s *ClusterState) losesValue(d Divergence) bool {
+// replacementLosesValue reports whether a member that is marked for replacement
+// has a value for the key of d that no other member has.
+func (s *ClusterState) replacementLosesValue(d Divergence) bool {
 	isPreserved := map[string]bool{}
 	for id, hash := range d.ValueHashes {
 		isPreserved[hash] = isPreserved[hash] || !s.isMarkedForReplacement(id)
@@ -208,11 +208,11 @@ func (s *ClusterState) losesValue(d Divergence) bool {
 // overwritten members.
 func (s *ClusterState) reportDataLoss(plan *Plan) {
 	for _, d := range s.Divergences {
-		if s.losesValue(d) {
+		if s.replacementLosesValue(d) {
 			plan.LostKeys = append(plan.LostKeys, d.Subject)
 		}
 	}
-	plan.Overwritten = s.Progress.Overwritten
+	plan.OverwrittenMembers = s.Progress.OverwrittenMembers
 }
 
 // leavesMinimalQuorum reports whether stopping the given member leaves exactly
@@ -227,10 +227,10 @@ func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
 	return quorum.IsMajority(remaining, voters) && !quorum.IsMajority(remaining-1, voters)
 }
 
-// PairedStart returns the start step that ends the write outage caused by the
-// next step, or nil. The two steps are printed together, so that the outage
-// does not have to last for another run.
-func (p *Plan) PairedStart() *Step {
+// QuorumRestoringStep returns the start step that ends the write outage caused
+// by the next step, or nil. The two steps are printed together, so that the
+// outage does not have to last for another run.
+func (p *Plan) QuorumRestoringStep() *Step {
 	if p.NextStep.Action != ActionStop || !p.NextStep.PausesWrites || len(p.LaterSteps) == 0 {
 		return nil
 	}
@@ -256,7 +256,7 @@ func (s *ClusterState) canRollBack(step Step) bool {
 
 // choicesFor returns the flags with which the operator can report an outcome of
 // step that a run cannot observe.
-func (s *ClusterState) choicesFor(step Step) []Choice {
+func (s *ClusterState) choicesFor(step Step) []OutcomeChoice {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
 		return append(s.survivorChoices(step), s.manualFixChoices(step)...)
@@ -270,35 +270,35 @@ func (s *ClusterState) choicesFor(step Step) []Choice {
 
 // confirmStopChoices lets the operator confirm that the member of step is
 // stopped, if a kept member has to start afterwards.
-func (s *ClusterState) confirmStopChoices(step Step) []Choice {
+func (s *ClusterState) confirmStopChoices(step Step) []OutcomeChoice {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
 	}
 	if !s.hasMember(hasID(step.Member)) || slices.Contains(s.Progress.Wiped, step.Member) {
 		return nil
 	}
-	return []Choice{{Outcome: OutcomeMemberStopped, Stopped: step.Member}}
+	return []OutcomeChoice{{Outcome: OutcomeMemberStopped, StoppedMember: step.Member}}
 }
 
 // failedStartChoices lets the operator report that the member of step cannot be
 // started.
-func (s *ClusterState) failedStartChoices(step Step) []Choice {
+func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
-		return []Choice{{Outcome: OutcomeStartFailed, Stopped: step.Member}}
+		return []OutcomeChoice{{Outcome: OutcomeStartFailed, StoppedMember: step.Member}}
 	}
 
 	// Offer to keep only the other members, provided that the flag would be
 	// accepted and would lead to a different step.
-	choice := Choice{Outcome: OutcomeStartFailed}
+	choice := OutcomeChoice{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
 	trial.Progress.ToReplace = slices.Clone(s.Progress.ToReplace)
 	trial.Progress.PendingStep = &step
 	for _, m := range s.Members {
 		if s.isKept(m) && m.ID != step.Member {
-			choice.Keep = append(choice.Keep, m.ID)
+			choice.MembersToKeep = append(choice.MembersToKeep, m.ID)
 			trial.Keep = append(trial.Keep, m.ID)
 		}
 	}
@@ -309,31 +309,31 @@ func (s *ClusterState) failedStartChoices(step Step) []Choice {
 	if next.Action == ActionStart && next.Member == step.Member && next.SkipCorruptCheck == step.SkipCorruptCheck {
 		return nil
 	}
-	return []Choice{choice}
+	return []OutcomeChoice{choice}
 }
 
 // survivorChoices returns one choice for each set of running kept members that
 // agree with each other. If step inspects a database file, each set is offered
 // twice: for a file that matches and for one that does not. The inspected
 // member is kept if its file matches, unless it is known to have diverged.
-func (s *ClusterState) survivorChoices(step Step) []Choice {
-	var withInspected, withoutInspected []Choice
-	for _, ids := range s.agreeingSets() {
+func (s *ClusterState) survivorChoices(step Step) []OutcomeChoice {
+	var withInspected, withoutInspected []OutcomeChoice
+	for _, ids := range s.agreeingKeptGroups() {
 		if step.Action == ActionInspectDataDir {
-			matches := Choice{Outcome: OutcomeFileMatches, Members: ids, Keep: ids}
+			matches := OutcomeChoice{Outcome: OutcomeFileMatches, Members: ids, MembersToKeep: ids}
 			if !s.isMarkedForReplacement(step.Member) {
-				matches.Keep = unionIDs(ids, step.Member)
+				matches.MembersToKeep = unionIDs(ids, step.Member)
 			}
 			withInspected = append(withInspected, matches)
 		}
-		withoutInspected = append(withoutInspected, Choice{Outcome: OutcomeMembersCorrect, Members: ids, Keep: ids})
+		withoutInspected = append(withoutInspected, OutcomeChoice{Outcome: OutcomeMembersCorrect, Members: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
 
-// agreeingSets partitions the running kept members into sets that agree on
-// every unresolved divergence.
-func (s *ClusterState) agreeingSets() [][]ID {
+// agreeingKeptGroups partitions the running kept members into sets that agree
+// on every unresolved divergence.
+func (s *ClusterState) agreeingKeptGroups() [][]ID {
 	var (
 		sets       [][]ID
 		signatures []string // for each set, its group index in every divergence
@@ -343,8 +343,8 @@ func (s *ClusterState) agreeingSets() [][]ID {
 			continue
 		}
 		signature := ""
-		for _, d := range s.Progress.Unresolved {
-			groupIndex := slices.IndexFunc(d.Groups, func(group []ID) bool { return slices.Contains(group, m.ID) })
+		for _, d := range s.Progress.UnresolvedDivergences {
+			groupIndex := slices.IndexFunc(d.AgreeingGroups, func(group []ID) bool { return slices.Contains(group, m.ID) })
 			signature += fmt.Sprint(groupIndex, " ")
 		}
 		i := slices.Index(signatures, signature)
@@ -361,7 +361,7 @@ func (s *ClusterState) agreeingSets() [][]ID {
 // manualFixChoices lets the operator report that the divergent keys have been
 // rewritten. It applies if a complete scan shows that the kept members, which
 // disagreed in an earlier run, now agree.
-func (s *ClusterState) manualFixChoices(step Step) []Choice {
+func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil
@@ -373,13 +373,13 @@ func (s *ClusterState) manualFixChoices(step Step) []Choice {
 		}
 	}
 
-	onlyReachable := Choice{Outcome: OutcomeKeysRewritten, Members: reachable, Keep: reachable}
+	onlyReachable := OutcomeChoice{Outcome: OutcomeKeysRewritten, Members: reachable, MembersToKeep: reachable}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
-		return []Choice{onlyReachable}
+		return []OutcomeChoice{onlyReachable}
 	}
 	withInspected := onlyReachable
-	withInspected.Keep = unionIDs(reachable, step.Member)
-	return []Choice{withInspected, onlyReachable}
+	withInspected.MembersToKeep = unionIDs(reachable, step.Member)
+	return []OutcomeChoice{withInspected, onlyReachable}
 }
 
 // predictLaterSteps returns the steps that follow next if every step succeeds
@@ -389,7 +389,7 @@ func (s ClusterState) predictLaterSteps(rules []rule, next *Step) []Step {
 	s.Members = slices.Clone(s.Members)
 	s.Rebootstrapped = slices.Clone(s.Rebootstrapped)
 	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
-	s.Progress.JoinRequestedAt = s.Now
+	s.Progress.LearnerRestartRequestedAt = s.Now
 
 	// Every step removes its own cause, so this limit is only a safeguard.
 	const maxSteps = 100
@@ -401,7 +401,7 @@ func (s ClusterState) predictLaterSteps(rules []rule, next *Step) []Step {
 			return later
 		}
 		hadLeader := s.reachableLeader() != nil
-		s.recordInstruction(*next)
+		s.recordStepShown(*next)
 		s.applyExpectedEffect(*next)
 		s.recordScanCoverage()
 		next.PausesWrites = hadLeader && s.reachableLeader() == nil
@@ -445,8 +445,8 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 			m.Reachable = false
 			m.AwaitingLeader = false
 			m.IsLeader = false
-			s.Unreadable = nil
-			s.Progress.Stopped = unionIDs(s.Progress.Stopped, m.ID)
+			s.UnreadableMembers = nil
+			s.Progress.StoppedMembers = unionIDs(s.Progress.StoppedMembers, m.ID)
 		}
 	case ActionStart, ActionStartLearner:
 		m.AwaitingLeader = true
@@ -461,7 +461,7 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 		s.Members = append(s.Members, Member{ID: placeholderID, PeerURL: step.PeerURL, IsLearner: true})
 	case ActionPromoteLearner:
 		m.IsLearner = false
-		s.Progress.FullyScanned = unionIDs(s.Progress.FullyScanned, m.ID)
+		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, m.ID)
 	}
 	s.applyExpectedElection(hadLeader)
 }

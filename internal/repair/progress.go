@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-// A ConfirmError reports that the number given with --done is neither a
+// A DoneFlagError reports that the number given with --done is neither a
 // completed step nor a pending step that needs confirmation.
-type ConfirmError struct {
-	Number int
+type DoneFlagError struct {
+	StepNumber int
 }
 
-func (e *ConfirmError) Error() string {
-	return fmt.Sprintf("step %d is not waiting for confirmation", e.Number)
+func (e *DoneFlagError) Error() string {
+	return fmt.Sprintf("step %d is not waiting for confirmation", e.StepNumber)
 }
 
 // outstandingStep returns the numbered step that the operator was last
@@ -27,12 +27,12 @@ func (p *Progress) outstandingStep() *Step {
 
 // applyConfirmation completes the step that the operator has confirmed.
 func (s *ClusterState) applyConfirmation() error {
-	if 0 <= s.ConfirmedStep && s.ConfirmedStep <= len(s.Progress.CompletedSteps) {
+	if 0 <= s.DoneStepNumber && s.DoneStepNumber <= len(s.Progress.CompletedSteps) {
 		return nil
 	}
 	step := s.Progress.outstandingStep()
-	if step == nil || step.Number != s.ConfirmedStep || !step.NeedsConfirmation {
-		return &ConfirmError{Number: s.ConfirmedStep}
+	if step == nil || step.Number != s.DoneStepNumber || !step.NeedsConfirmation {
+		return &DoneFlagError{StepNumber: s.DoneStepNumber}
 	}
 	s.recordCompleted(*step)
 	s.Progress.SuspendedStep = nil
@@ -83,12 +83,12 @@ func (s *ClusterState) isCompleted(step Step) bool {
 // promotion command runs before it promotes or removes a learner.
 func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
 	if wasPromoted {
-		s.Progress.FullyScanned = unionIDs(s.Progress.FullyScanned, learner)
+		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, learner)
 	}
 	// The command removes the learner if it finds any divergence. That may be
 	// one among the voters, so they all have to be scanned again.
 	if !s.ScanComplete && !s.hasMember(hasID(learner)) {
-		s.Progress.FullyScanned = nil
+		s.Progress.FullyScannedMembers = nil
 	}
 }
 
@@ -105,7 +105,7 @@ func (s *ClusterState) recordCompleted(step Step) {
 	case ActionStartControllers:
 		p.Controllers = ControllersRestarted
 	case ActionRestoreConfig:
-		p.ChangedConfigs = filterOut(p.ChangedConfigs, func(peerURL string) bool { return peerURL == step.PeerURL })
+		p.ChangedConfigPeerURLs = filterOut(p.ChangedConfigPeerURLs, func(peerURL string) bool { return peerURL == step.PeerURL })
 	}
 }
 
@@ -114,7 +114,7 @@ func (s *ClusterState) recordCompleted(step Step) {
 // the step of an earlier plan that has not been performed, or nil.
 func (s *ClusterState) recordPendingSteps(plan *Plan, outstanding *Step) {
 	pending := plan.NextStep
-	s.recordInstruction(pending)
+	s.recordStepShown(pending)
 	s.Progress.PendingStep = &pending
 
 	s.Progress.SuspendedStep = nil
@@ -122,18 +122,18 @@ func (s *ClusterState) recordPendingSteps(plan *Plan, outstanding *Step) {
 		s.Progress.SuspendedStep = outstanding
 	}
 
-	s.Progress.PairedStart = nil
-	if start := plan.PairedStart(); start != nil {
-		s.recordInstruction(*start)
+	s.Progress.QuorumRestoringStep = nil
+	if start := plan.QuorumRestoringStep(); start != nil {
+		s.recordStepShown(*start)
 		paired := *start
-		s.Progress.PairedStart = &paired
+		s.Progress.QuorumRestoringStep = &paired
 	}
 }
 
-// recordInstruction records that the operator has been shown step. Whatever has
+// recordStepShown records that the operator has been shown step. Whatever has
 // to be undone later is recorded at this point and not on completion, because
 // the operator may perform a step without reporting it, or only part of it.
-func (s *ClusterState) recordInstruction(step Step) {
+func (s *ClusterState) recordStepShown(step Step) {
 	p := &s.Progress
 	switch step.Action {
 	case ActionSaveSnapshot:
@@ -143,24 +143,24 @@ func (s *ClusterState) recordInstruction(step Step) {
 	case ActionStartControllers:
 		p.Controllers = ControllersStartRequested
 	case ActionStart:
-		p.StartRequested = unionIDs(p.StartRequested, step.Member)
+		p.MembersAwaitingStart = unionIDs(p.MembersAwaitingStart, step.Member)
 	case ActionStartLearner:
 		if step.Member != p.JoiningLearner {
-			p.JoiningLearner, p.JoinRequestedAt = step.Member, time.Time{}
+			p.JoiningLearner, p.LearnerRestartRequestedAt = step.Member, time.Time{}
 		}
 		// A member has no name in the member list until it has run.
 		hasRun := s.hasMember(func(m Member) bool { return m.ID == step.Member && m.Name != "" })
-		if hasRun && p.JoinRequestedAt.IsZero() {
-			p.JoinRequestedAt = s.Now
+		if hasRun && p.LearnerRestartRequestedAt.IsZero() {
+			p.LearnerRestartRequestedAt = s.Now
 		}
 	}
 
 	changesConfig := step.Action == ActionStartLearner || step.SkipCorruptCheck
 	if s.InStatefulSet {
 		// All Pods share one configuration, which is restored only once.
-		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigs) == 0
+		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigPeerURLs) == 0
 	}
-	if changesConfig && !slices.Contains(p.ChangedConfigs, step.PeerURL) {
-		p.ChangedConfigs = append(slices.Clone(p.ChangedConfigs), step.PeerURL)
+	if changesConfig && !slices.Contains(p.ChangedConfigPeerURLs, step.PeerURL) {
+		p.ChangedConfigPeerURLs = append(slices.Clone(p.ChangedConfigPeerURLs), step.PeerURL)
 	}
 }

@@ -90,8 +90,9 @@ type Divergence struct {
 	// is therefore not persisted. It is empty if only an earlier run found the
 	// divergence.
 	Subject string `json:"-"`
-	// Groups partitions the members that responded by the state they returned.
-	Groups [][]ID `json:"groups"`
+	// AgreeingGroups partitions the members that responded by the state they
+	// returned.
+	AgreeingGroups [][]ID `json:"groups"`
 	// ValueHashes maps each member that has the key to a hash of its value. It
 	// is empty if the subject is not a key.
 	ValueHashes map[ID]string `json:"-"`
@@ -103,17 +104,17 @@ type Divergence struct {
 
 // involves reports whether the member with the given ID is in any group of d.
 func (d Divergence) involves(id ID) bool {
-	return slices.Contains(slices.Concat(d.Groups...), id)
+	return slices.Contains(slices.Concat(d.AgreeingGroups...), id)
 }
 
 // hasSameGroups reports whether d and other partition the members in the same
 // way, regardless of the order of the groups.
 func (d Divergence) hasSameGroups(other Divergence) bool {
-	if len(d.Groups) != len(other.Groups) {
+	if len(d.AgreeingGroups) != len(other.AgreeingGroups) {
 		return false
 	}
-	for _, group := range d.Groups {
-		if !slices.ContainsFunc(other.Groups, func(g []ID) bool { return slices.Equal(g, group) }) {
+	for _, group := range d.AgreeingGroups {
+		if !slices.ContainsFunc(other.AgreeingGroups, func(g []ID) bool { return slices.Equal(g, group) }) {
 			return false
 		}
 	}
@@ -137,11 +138,11 @@ type ClusterState struct {
 	// plane. It is remembered in [Progress], so it may be false in a run that
 	// could not read any keys.
 	HasKubernetesData bool
-	// HostsRestoreConfig is true if the commands that start a member are known
+	// StartRestoresConfig is true if the commands that start a member are known
 	// to undo their temporary changes themselves, as they do with systemd. The
 	// plan then contains no ActionRestoreConfig. The changes are still recorded
 	// in [Progress], because a later run may know better.
-	HostsRestoreConfig bool
+	StartRestoresConfig bool
 	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
 	// plan then has steps for their volumes, and none for the Kubernetes
 	// controllers, which belong to the hosting cluster.
@@ -152,15 +153,15 @@ type ClusterState struct {
 	// ScanComplete is true if every key was compared on every reachable member,
 	// so that Divergences is complete for those members.
 	ScanComplete bool
-	// ScanStale is true if keys were compared at an old revision because a
-	// member was behind, so that recent writes were not covered.
-	ScanStale bool
+	// ScanMissedRecentWrites is true if keys were compared at an old revision
+	// because a member was behind, so that recent writes were not covered.
+	ScanMissedRecentWrites bool
 	// MonitorComplete is true if the members were monitored for long enough to
 	// confirm a divergence in revisions or leases.
 	MonitorComplete bool
-	// Unreadable lists members that responded but whose keys could not all be
-	// read.
-	Unreadable []ID
+	// UnreadableMembers lists members that responded but whose keys could not all
+	// be read.
+	UnreadableMembers []ID
 
 	// SnapshotTransfers lists the raft snapshots that members are known to have
 	// sent. Sender and receiver count as one vote, because a snapshot carries
@@ -172,14 +173,14 @@ type ClusterState struct {
 
 	// Keep lists all members to keep (--keep). It is nil if the flag is unset.
 	Keep []ID
-	// Stopped lists members that the operator confirms will not restart on
+	// StoppedMembers lists members that the operator confirms will not restart on
 	// their own (--stopped).
-	Stopped []ID
-	// ConfirmedStep is the number of the step that the operator confirms to
+	StoppedMembers []ID
+	// DoneStepNumber is the number of the step that the operator confirms to
 	// have performed (--done), or zero. It must be the pending step, and that
 	// step must have NeedsConfirmation set. Confirming a completed step again
 	// has no effect.
-	ConfirmedStep int
+	DoneStepNumber int
 
 	// Now is the time of the current run.
 	Now time.Time
@@ -206,41 +207,42 @@ type Progress struct {
 	LastMemberList []ID `json:"last_member_list,omitempty"`
 	// ToReplace lists the members that are marked for replacement.
 	ToReplace []ID `json:"to_replace,omitempty"`
-	// MissedWrites lists the members that were down when the cluster last had a
-	// leader. They may receive a snapshot when they start.
-	MissedWrites []ID `json:"missed_writes,omitempty"`
-	// Stopped lists the members that will not restart on their own or cannot be
-	// started at all, with the most recently reported one last.
-	Stopped []ID `json:"stopped,omitempty"`
+	// MembersMissingWrites lists the members that were down when the cluster last
+	// had a leader. They may receive a snapshot when they start.
+	MembersMissingWrites []ID `json:"missed_writes,omitempty"`
+	// StoppedMembers lists the members that will not restart on their own or cannot
+	// be started at all, with the most recently reported one last.
+	StoppedMembers []ID `json:"stopped,omitempty"`
 	// Wiped lists the members that have lost their data directory and can
 	// therefore never start again.
 	Wiped []ID `json:"wiped,omitempty"`
 	// SnapshotTransfers lists observed and suspected snapshot transfers. They
 	// are persisted because etcd forgets them when it restarts.
 	SnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
-	// Overwritten lists members that received a snapshot from a replaced member
-	// while no other original kept member was reachable.
-	Overwritten []ID `json:"overwritten,omitempty"`
+	// OverwrittenMembers lists members that received a snapshot from a replaced
+	// member while no other original kept member was reachable.
+	OverwrittenMembers []ID `json:"overwritten,omitempty"`
 
-	// FullyScanned lists the members whose keys have all been compared at some
-	// point during the repair.
-	FullyScanned []ID `json:"fully_scanned,omitempty"`
-	// ScanStale is true if the last complete scan did not cover recent writes.
-	ScanStale bool `json:"scan_stale,omitempty"`
-	// Unresolved lists the divergences among kept members that neither a
+	// FullyScannedMembers lists the members whose keys have all been compared at
+	// some point during the repair.
+	FullyScannedMembers []ID `json:"fully_scanned,omitempty"`
+	// ScanMissedRecentWrites is true if the last complete scan did not cover recent
+	// writes.
+	ScanMissedRecentWrites bool `json:"scan_stale,omitempty"`
+	// UnresolvedDivergences lists the divergences among kept members that neither a
 	// majority nor the operator has decided.
-	Unresolved []Divergence `json:"unresolved,omitempty"`
-	// StartTimes holds the process start times of the members that were
+	UnresolvedDivergences []Divergence `json:"unresolved,omitempty"`
+	// ProcessStartTimes holds the process start times of the members that were
 	// reachable when the first unresolved divergence was found.
-	StartTimes map[ID]time.Time `json:"start_times,omitempty"`
+	ProcessStartTimes map[ID]time.Time `json:"start_times,omitempty"`
 	// SnapshotDir is the directory that holds the snapshot file saved for this
 	// repair, or empty if none has been saved yet.
 	SnapshotDir string `json:"snapshot_dir,omitempty"`
 	// SnapshotSource is the member from which the snapshot file is saved.
 	SnapshotSource ID `json:"snapshot_source,omitempty"`
-	// Unreadable lists members that responded but could not be read during the
-	// last attempt to compare all keys.
-	Unreadable []ID `json:"unreadable,omitempty"`
+	// UnreadableMembers lists members that responded but could not be read during
+	// the last attempt to compare all keys.
+	UnreadableMembers []ID `json:"unreadable,omitempty"`
 	// HasKubernetesData is true if any run has found Kubernetes data.
 	HasKubernetesData bool `json:"has_kubernetes_data,omitempty"`
 	// DivergenceSeen is true if any run has found a divergence or a
@@ -248,28 +250,28 @@ type Progress struct {
 	// that are down.
 	DivergenceSeen bool `json:"divergence_seen,omitempty"`
 	// Controllers is the state of the Kubernetes controllers.
-	Controllers ControllerState `json:"controllers,omitempty"`
-	// ChangedConfigs lists the peer URLs of the hosts whose manifest or unit may
-	// contain temporary changes.
-	ChangedConfigs []string `json:"changed_configs,omitempty"`
-	// StartRequested lists the members that the operator was instructed to
+	Controllers KubeControllerState `json:"controllers,omitempty"`
+	// ChangedConfigPeerURLs lists the peer URLs of the hosts whose manifest or unit
+	// may contain temporary changes.
+	ChangedConfigPeerURLs []string `json:"changed_configs,omitempty"`
+	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
-	StartRequested []ID `json:"start_requested,omitempty"`
+	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
 	// PendingStep is the next step of the previous plan.
 	PendingStep *Step `json:"pending_step,omitempty"`
 	// SuspendedStep is the numbered step that was still outstanding when a scan
 	// or a wait took its place as PendingStep. The operator may perform it in
 	// the meantime.
 	SuspendedStep *Step `json:"suspended_step,omitempty"`
-	// PairedStart is the start step that was printed together with PendingStep
-	// in order to shorten a write outage, or nil.
-	PairedStart *Step `json:"paired_start,omitempty"`
+	// QuorumRestoringStep is the start step that was printed together with
+	// PendingStep in order to shorten a write outage, or nil.
+	QuorumRestoringStep *Step `json:"paired_start,omitempty"`
 	// JoiningLearner is the learner that the operator was last instructed to
 	// start.
 	JoiningLearner ID `json:"joining_learner,omitempty"`
-	// JoinRequestedAt is when the operator was first instructed to start
+	// LearnerRestartRequestedAt is when the operator was first instructed to start
 	// JoiningLearner again after it had run. It is zero until then.
-	JoinRequestedAt time.Time `json:"join_requested_at,omitzero"`
+	LearnerRestartRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
 	// MajorityUnverified is true if a run had a [ClusterState.QuorumCaveat]. It
@@ -283,7 +285,7 @@ func (p *Progress) Validate() error {
 	if len(p.LastMemberList) == 0 {
 		return errors.New("the member list is empty")
 	}
-	for _, id := range slices.Concat(p.LastMemberList, p.Overwritten) {
+	for _, id := range slices.Concat(p.LastMemberList, p.OverwrittenMembers) {
 		if !slices.ContainsFunc(p.KnownMembers, hasID(id)) {
 			return fmt.Errorf("unknown member %s", id)
 		}
@@ -313,7 +315,7 @@ func (s *ClusterState) IsResolvedWithoutRepair() bool {
 	if !s.ScanComplete || len(s.Divergences) > 0 {
 		return false
 	}
-	if s.Progress.Controllers.MayBeStopped() || len(s.Progress.ChangedConfigs) > 0 {
+	if s.Progress.Controllers.MayBeStopped() || len(s.Progress.ChangedConfigPeerURLs) > 0 {
 		return false
 	}
 	preliminary := []Action{
@@ -443,7 +445,7 @@ type Step struct {
 	// the operator has to confirm it by typing the member's name.
 	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
 	// NeedsConfirmation is true if the effect of the step cannot be observed.
-	// The step is complete once [ClusterState.ConfirmedStep] names it.
+	// The step is complete once [ClusterState.DoneStepNumber] names it.
 	NeedsConfirmation bool `json:"needs_confirmation,omitempty"`
 
 	// The remaining fields are set only for the next step.
@@ -455,27 +457,27 @@ type Step struct {
 	RequiredDiskBytes int64 `json:"-"`
 	// Choices lists the flags that the operator may pass to the next run,
 	// depending on the outcome of the step.
-	Choices []Choice `json:"-"`
+	Choices []OutcomeChoice `json:"-"`
 }
 
 // HasWarning reports whether the step carries the given warning.
 func (s Step) HasWarning(w Warning) bool { return slices.Contains(s.Warnings, w) }
 
-func (s *Step) warn(w Warning) {
+func (s *Step) addWarning(w Warning) {
 	if !s.HasWarning(w) {
 		s.Warnings = append(s.Warnings, w)
 	}
 }
 
-// Choice pairs a possible outcome of a step with the flag that reports that
-// outcome to the next run.
-type Choice struct {
+// OutcomeChoice pairs a possible outcome of a step with the flag that reports
+// that outcome to the next run.
+type OutcomeChoice struct {
 	Outcome Outcome
 	// Members lists the running members that the outcome is about. It is empty if
 	// the outcome is about the step's member.
 	Members []ID
-	// Keep lists the members to pass to --keep.
-	Keep []ID
-	// Stopped, if not zero, is the member to pass to --stopped instead.
-	Stopped ID
+	// MembersToKeep lists the members to pass to --keep.
+	MembersToKeep []ID
+	// StoppedMember, if not zero, is the member to pass to --stopped instead.
+	StoppedMember ID
 }

@@ -18,7 +18,7 @@ func (s *ClusterState) selectReplacements() error {
 	// operator's word overrides the connection attempt.
 	s.Members = slices.Clone(s.Members)
 	for i, m := range s.Members {
-		if slices.Contains(s.Stopped, m.ID) {
+		if slices.Contains(s.StoppedMembers, m.ID) {
 			s.Members[i].AwaitingLeader = false
 		}
 	}
@@ -55,7 +55,7 @@ func (s *ClusterState) selectReplacements() error {
 // and which could not be read.
 func (s *ClusterState) recordScanCoverage() {
 	if s.ScanComplete {
-		s.Progress.ScanStale = s.ScanStale
+		s.Progress.ScanMissedRecentWrites = s.ScanMissedRecentWrites
 		var scanned []ID
 		for _, m := range s.Members {
 			if m.Reachable {
@@ -64,15 +64,15 @@ func (s *ClusterState) recordScanCoverage() {
 		}
 		// If this scan covered a new member, drop the members that are now
 		// unreachable, because they were never compared with the new one.
-		if len(unionIDs(s.Progress.FullyScanned, scanned...)) > len(s.Progress.FullyScanned) {
-			s.Progress.FullyScanned = scanned
+		if len(unionIDs(s.Progress.FullyScannedMembers, scanned...)) > len(s.Progress.FullyScannedMembers) {
+			s.Progress.FullyScannedMembers = scanned
 		}
 	}
 
 	pending := s.Progress.PendingStep
 	fullScanWasRequested := pending != nil && pending.Action == ActionFullScan
 	if s.ScanComplete || fullScanWasRequested {
-		s.Progress.Unreadable = s.Unreadable
+		s.Progress.UnreadableMembers = s.UnreadableMembers
 	}
 }
 
@@ -82,13 +82,13 @@ func (s *ClusterState) recordScanCoverage() {
 func (s *ClusterState) recordMembers() {
 	mayAcceptWrites := s.hasLeader() || s.waitForLeader() != nil
 	if mayAcceptWrites {
-		s.Progress.MissedWrites = nil
+		s.Progress.MembersMissingWrites = nil
 	}
 	s.Progress.LastMemberList = nil
 	for _, m := range s.Members {
 		s.Progress.LastMemberList = append(s.Progress.LastMemberList, m.ID)
 		if mayAcceptWrites && m.isDown() && !m.IsLeader {
-			s.Progress.MissedWrites = append(s.Progress.MissedWrites, m.ID)
+			s.Progress.MembersMissingWrites = append(s.Progress.MembersMissingWrites, m.ID)
 		}
 	}
 
@@ -102,13 +102,14 @@ func (s *ClusterState) recordMembers() {
 	}
 }
 
-// recordStopped adds the members given with --stopped to Progress.Stopped, and
-// removes members that are running again from it and from StartRequested.
+// recordStopped adds the members given with --stopped to
+// Progress.StoppedMembers, and removes members that are running again from it
+// and from MembersAwaitingStart.
 func (s *ClusterState) recordStopped() {
-	s.Progress.Stopped = filterOut(unionIDs(s.Progress.Stopped, s.Stopped...), func(id ID) bool {
+	s.Progress.StoppedMembers = filterOut(unionIDs(s.Progress.StoppedMembers, s.StoppedMembers...), func(id ID) bool {
 		return s.hasMember(func(m Member) bool { return m.ID == id && !m.isDown() })
 	})
-	s.Progress.StartRequested = filterOut(s.Progress.StartRequested, func(id ID) bool {
+	s.Progress.MembersAwaitingStart = filterOut(s.Progress.MembersAwaitingStart, func(id ID) bool {
 		return s.hasMember(func(m Member) bool { return m.ID == id && m.Reachable })
 	})
 }
@@ -117,18 +118,18 @@ func (s *ClusterState) recordStopped() {
 // disagree. When it records the first one, it also records the process start
 // times, which inferSnapshotTransfers uses to detect later restarts.
 func (s *ClusterState) recordUnresolved() {
-	s.Progress.Unresolved = filterOut(s.Divergences, func(d Divergence) bool { return !s.isUnresolved(d) })
-	if len(s.Progress.Unresolved) == 0 {
-		s.Progress.StartTimes = nil
+	s.Progress.UnresolvedDivergences = filterOut(s.Divergences, func(d Divergence) bool { return !s.isUnresolved(d) })
+	if len(s.Progress.UnresolvedDivergences) == 0 {
+		s.Progress.ProcessStartTimes = nil
 		return
 	}
-	if s.Progress.StartTimes != nil {
+	if s.Progress.ProcessStartTimes != nil {
 		return
 	}
-	s.Progress.StartTimes = map[ID]time.Time{}
+	s.Progress.ProcessStartTimes = map[ID]time.Time{}
 	for _, m := range s.Members {
 		if m.Reachable && !m.StartTime.IsZero() {
-			s.Progress.StartTimes[m.ID] = m.StartTime
+			s.Progress.ProcessStartTimes[m.ID] = m.StartTime
 		}
 	}
 }
@@ -155,7 +156,7 @@ func (s *ClusterState) restoreUnresolved() {
 		return
 	}
 
-	for _, d := range s.Progress.Unresolved {
+	for _, d := range s.Progress.UnresolvedDivergences {
 		keepsUnreachableParticipant := s.hasMember(func(m Member) bool {
 			return isUnreachableVoter(m) && slices.Contains(s.Keep, m.ID) && d.involves(m.ID)
 		})
@@ -181,7 +182,7 @@ func (s *ClusterState) restoreUnresolved() {
 // running continuously since then and would therefore still report it.
 func (s *ClusterState) inferSnapshotTransfers() {
 	s.Progress.SnapshotTransfers = slices.Clone(s.Progress.SnapshotTransfers)
-	if len(s.Progress.Unresolved) == 0 {
+	if len(s.Progress.UnresolvedDivergences) == 0 {
 		return
 	}
 	for _, m := range s.Members {
@@ -202,7 +203,7 @@ func (s *ClusterState) inferSnapshotTransfers() {
 func (s *ClusterState) hasRunContinuously(m Member) bool {
 	// The reported start time shifts slightly when the clock is adjusted.
 	const startTimeTolerance = 2 * time.Second
-	recorded, ok := s.Progress.StartTimes[m.ID]
+	recorded, ok := s.Progress.ProcessStartTimes[m.ID]
 	return ok && m.Reachable && m.StartTime.Sub(recorded).Abs() < startTimeTolerance
 }
 
@@ -211,7 +212,7 @@ func (s *ClusterState) hasRunContinuously(m Member) bool {
 // that are marked for replacement are not recorded as senders.
 func (s *ClusterState) assumeTransfersTo(receiver ID) {
 	for _, d := range s.Divergences {
-		for _, group := range d.Groups {
+		for _, group := range d.AgreeingGroups {
 			if !slices.Contains(group, receiver) {
 				continue
 			}
@@ -231,8 +232,8 @@ func (s *ClusterState) assumeTransfersTo(receiver ID) {
 // agreedEarlier reports whether members a and b are in the same group of any
 // unresolved divergence that an earlier run recorded.
 func (s *ClusterState) agreedEarlier(a, b ID) bool {
-	for _, d := range s.Progress.Unresolved {
-		for _, group := range d.Groups {
+	for _, d := range s.Progress.UnresolvedDivergences {
+		for _, group := range d.AgreeingGroups {
 			if slices.Contains(group, a) && slices.Contains(group, b) {
 				return true
 			}
@@ -256,11 +257,11 @@ func (s *ClusterState) attributeDivergences() []ID {
 		minority []ID // outvoted by a majority without replaced members
 	)
 	for _, d := range s.Divergences {
-		attribution := verify.Attribute(verify.Partition(d.Groups...), config)
+		attribution := verify.Attribute(verify.Partition(d.AgreeingGroups...), config)
 		winner, _ := attribution.MajorityIndex()
 		for _, id := range attribution.Minority() {
 			outvoted = unionIDs(outvoted, id)
-			if !slices.ContainsFunc(d.Groups[winner], s.isMarkedForReplacement) {
+			if !slices.ContainsFunc(d.AgreeingGroups[winner], s.isMarkedForReplacement) {
 				minority = unionIDs(minority, id)
 			}
 		}
@@ -331,7 +332,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 			})
 			if !hasOtherOriginal {
 				if s.hasMember(func(m Member) bool { return m.ID == transfer.To && s.isKept(m) }) {
-					s.Progress.Overwritten = unionIDs(s.Progress.Overwritten, transfer.To)
+					s.Progress.OverwrittenMembers = unionIDs(s.Progress.OverwrittenMembers, transfer.To)
 				}
 				// Leave the transfer unrecorded, so that a later run considers
 				// it again when another kept member is reachable.
@@ -362,8 +363,8 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 	// member could not be started.
 	pending := s.Progress.PendingStep
 	if pending != nil && pending.Action == ActionStart && !s.isInKeepFlag(pending.Member) {
-		s.Progress.Stopped = filterOut(s.Progress.Stopped, func(id ID) bool { return id == pending.Member })
-		s.Progress.Stopped = append(s.Progress.Stopped, pending.Member)
+		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool { return id == pending.Member })
+		s.Progress.StoppedMembers = append(s.Progress.StoppedMembers, pending.Member)
 	}
 
 	for _, m := range s.Members {
@@ -409,8 +410,8 @@ func (s *ClusterState) validateKeepFlag(minority []ID) error {
 func (s *ClusterState) membersDisagreeingWithKeepFlag() (map[ID]bool, error) {
 	disagreeing := map[ID]bool{}
 	for _, d := range s.Divergences {
-		otherGroups := filterOut(d.Groups, func(group []ID) bool { return slices.ContainsFunc(group, s.isInKeepFlag) })
-		numKeptGroups := len(d.Groups) - len(otherGroups)
+		otherGroups := filterOut(d.AgreeingGroups, func(group []ID) bool { return slices.ContainsFunc(group, s.isInKeepFlag) })
+		numKeptGroups := len(d.AgreeingGroups) - len(otherGroups)
 		if numKeptGroups > 1 {
 			return nil, &KeepError{Problem: KeepMembersDisagree, Subject: d.Subject}
 		}

@@ -53,16 +53,16 @@ var repairRules = []rule{
 func (s *ClusterState) nextStep(rules []rule) Step {
 	for _, r := range rules {
 		if step := r.proposeStep(s); step != nil {
-			return s.withRequirements(s.guardQuorum(s.withStatefulSetSteps(*step)))
+			return s.withConfirmationFlags(s.guardQuorum(s.withStatefulSetSteps(*step)))
 		}
 	}
 
 	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
 }
 
-// withRequirements returns step with the fields set that specify what the
+// withConfirmationFlags returns step with the fields set that specify what the
 // operator has to confirm, before and after performing it.
-func (s *ClusterState) withRequirements(step Step) Step {
+func (s *ClusterState) withConfirmationFlags(step Step) Step {
 	step.NeedsConfirmation = step.Action.needsConfirmation()
 	switch step.Action {
 	case ActionStop:
@@ -92,7 +92,7 @@ func startWithoutCorruptCheck(m *Member, reason Reason) *Step {
 		return nil
 	}
 	step := newStep(ActionStart, m, reason)
-	step.warn(WarningMayBeOverwritten)
+	step.addWarning(WarningMayBeOverwritten)
 	step.SkipCorruptCheck = true
 	return step
 }
@@ -133,7 +133,7 @@ func (s *ClusterState) stopEarly() *Step {
 	// Members that are out of sync count here, so that guardQuorum waits for
 	// them instead of leaving the turn to a rule that takes longer. Unreadable
 	// members do not count, because the scan that follows could crash them.
-	unreliable := slices.Concat(s.Unreadable, s.Progress.Unreadable, []ID{step.Member})
+	unreliable := slices.Concat(s.UnreadableMembers, s.Progress.UnreadableMembers, []ID{step.Member})
 	if !s.isQuorum(func(m Member) bool { return m.isVoter() && m.Reachable && !slices.Contains(unreliable, m.ID) }) {
 		return nil
 	}
@@ -175,8 +175,8 @@ func (s *ClusterState) requestFullScan() *Step {
 	// A replaced member that cannot be read would make every scan incomplete.
 	// Replacing it fixes that, and the others are compared once it is stopped.
 	hasUnreadableReplaced := s.hasMember(func(m Member) bool {
-		isStillPresent := m.Reachable || slices.Contains(s.Unreadable, m.ID)
-		return s.isReplaced(m) && slices.Contains(s.Progress.Unreadable, m.ID) && isStillPresent
+		isStillPresent := m.Reachable || slices.Contains(s.UnreadableMembers, m.ID)
+		return s.isReplaced(m) && slices.Contains(s.Progress.UnreadableMembers, m.ID) && isStillPresent
 	})
 	if hasUnreadableReplaced || s.ScanComplete {
 		return nil
@@ -187,16 +187,16 @@ func (s *ClusterState) requestFullScan() *Step {
 
 	// If the member that made the last scan stale is gone or has caught up, a
 	// new scan can cover the recent writes.
-	canScanRecentWrites := s.Progress.ScanStale && !s.ScanStale
+	canScanRecentWrites := s.Progress.ScanMissedRecentWrites && !s.ScanMissedRecentWrites
 	unscanned := s.findMember(func(m Member) bool {
-		return s.isKeptAndReachable(m) && (canScanRecentWrites || !slices.Contains(s.Progress.FullyScanned, m.ID))
+		return s.isKeptAndReachable(m) && (canScanRecentWrites || !slices.Contains(s.Progress.FullyScannedMembers, m.ID))
 	})
 	if unscanned == nil {
 		return nil
 	}
 	step := newStep(ActionFullScan, unscanned, ReasonNotFullyScanned)
 	if pending := s.Progress.PendingStep; pending != nil && pending.Action == ActionFullScan {
-		step.warn(WarningScanFailed)
+		step.addWarning(WarningScanFailed)
 	}
 	return step
 }
@@ -214,7 +214,7 @@ func (s *ClusterState) startToRegainLeader() *Step {
 		return step
 	}
 
-	canStart := func(m Member) bool { return s.isKeptAndDown(m) && !slices.Contains(s.Progress.Stopped, m.ID) }
+	canStart := func(m Member) bool { return s.isKeptAndDown(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID) }
 	if m := s.findMember(func(m Member) bool { return canStart(m) && s.isComparedAndCurrent(m.ID) }); m != nil {
 		return startWithoutCorruptCheck(m, ReasonComparedVoterDown)
 	}
@@ -256,12 +256,12 @@ func (s *ClusterState) askOperatorToChoose() *Step {
 		return nil
 	}
 	step := &Step{Action: ActionChooseSurvivors, Reason: ReasonNoMajority}
-	for _, group := range s.Divergences[i].Groups {
+	for _, group := range s.Divergences[i].AgreeingGroups {
 		isWithinGroup := func(t SnapshotTransfer) bool {
 			return slices.Contains(group, t.From) && slices.Contains(group, t.To)
 		}
 		if slices.ContainsFunc(s.Progress.SnapshotTransfers, isWithinGroup) {
-			step.warn(WarningSharedVote)
+			step.addWarning(WarningSharedVote)
 		}
 	}
 	return step
@@ -284,7 +284,7 @@ func (s *ClusterState) saveSnapshot() *Step {
 	step := newStep(ActionSaveSnapshot, source, ReasonNoSnapshot)
 	if s.isQuorum(s.isReplaced) {
 		// If source restarts, the replaced members can elect a leader without it.
-		step.warn(WarningMayBeOverwritten)
+		step.addWarning(WarningMayBeOverwritten)
 	}
 	return step
 }
@@ -418,14 +418,14 @@ func (s *ClusterState) startKept() *Step {
 		return s.waitForLeader()
 	}
 	step := newStep(ActionStart, m, ReasonKeptMemberDown)
-	step.warn(WarningMayBeOverwritten)
+	step.addWarning(WarningMayBeOverwritten)
 	// If a running member has diverged unnoticed, the corruption check would keep
 	// m from starting, and m would be taken for the faulty one.
 	step.SkipCorruptCheck = s.hasMember(func(other Member) bool {
 		if other.IsLearner {
 			return other.Reachable
 		}
-		return !other.isDown() && !slices.Contains(s.Progress.FullyScanned, other.ID)
+		return !other.isDown() && !slices.Contains(s.Progress.FullyScannedMembers, other.ID)
 	})
 	return step
 }
@@ -486,16 +486,16 @@ func (s *ClusterState) startOrRemoveLearner() *Step {
 		return newStep(ActionRemove, m, ReasonLearnerDiverged)
 	}
 	alreadyRequested := s.Progress.JoiningLearner == m.ID
-	since := s.Progress.JoinRequestedAt
+	since := s.Progress.LearnerRestartRequestedAt
 	hasTimedOut := alreadyRequested && !since.IsZero() && s.Now.Sub(since) > s.learnerStartTimeout()
-	if hasTimedOut || slices.Contains(s.Progress.Stopped, m.ID) {
+	if hasTimedOut || slices.Contains(s.Progress.StoppedMembers, m.ID) {
 		return newStep(ActionRemove, m, ReasonLearnerTimedOut)
 	}
 
 	m.Name = s.originalMemberAt(m.PeerURL).Name
 	step := newStep(ActionStartLearner, m, ReasonLearnerNotRunning)
 	if alreadyRequested {
-		step.warn(WarningAlreadyRequested)
+		step.addWarning(WarningAlreadyRequested)
 	}
 	return step
 }
@@ -508,7 +508,7 @@ func (s *ClusterState) promoteLearner() *Step {
 	}
 	step := newStep(ActionPromoteLearner, m, ReasonLearnerRunning)
 	if s.originalMemberAt(m.PeerURL).IsLearner {
-		step.warn(WarningWasLearner)
+		step.addWarning(WarningWasLearner)
 	}
 	return step
 }
@@ -533,10 +533,10 @@ func (s *ClusterState) addLearner() *Step {
 // guardQuorum waits until they are in sync. The restart then interrupts writes
 // only in a cluster of fewer than three members, where that is unavoidable.
 func (s *ClusterState) restoreConfig() *Step {
-	if s.HostsRestoreConfig {
+	if s.StartRestoresConfig {
 		return nil
 	}
-	for _, peerURL := range s.Progress.ChangedConfigs {
+	for _, peerURL := range s.Progress.ChangedConfigPeerURLs {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
 			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)
 		}

@@ -89,8 +89,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	switch d.Cmd {
 	case "plan":
 		s.state.Keep = optionalIDsArg(t, d, "keep")
-		s.state.Stopped = optionalIDsArg(t, d, "stopped")
-		d.MaybeScanArgs(t, "done", &s.state.ConfirmedStep)
+		s.state.StoppedMembers = optionalIDsArg(t, d, "stopped")
+		d.MaybeScanArgs(t, "done", &s.state.DoneStepNumber)
 		return s.planAndFormat()
 	case "complete":
 		n := 1
@@ -105,7 +105,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		return s.planAndFormat()
 	case "complete-paired":
 		s.performNextStep()
-		s.state.applyExpectedEffect(*s.state.Progress.PairedStart)
+		s.state.applyExpectedEffect(*s.state.Progress.QuorumRestoringStep)
 		return s.planAndFormat()
 	}
 	s.updateState(t, d)
@@ -126,7 +126,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	if flag := map[string]*bool{
 		"alarm":       &state.CorruptAlarm,
 		"kubernetes":  &state.HasKubernetesData,
-		"systemd":     &state.HostsRestoreConfig,
+		"systemd":     &state.StartRestoresConfig,
 		"statefulset": &state.InStatefulSet,
 	}[d.Cmd]; flag != nil {
 		*flag = true
@@ -156,17 +156,17 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		d.MaybeScanArgs(t, "subject", &divergence.Subject)
 		for line := range strings.Lines(d.Input) {
 			group := idsOf(strings.Split(strings.TrimSpace(line), ","))
-			if i := len(divergence.Groups); i < len(values) && values[i] != "missing" {
+			if i := len(divergence.AgreeingGroups); i < len(values) && values[i] != "missing" {
 				for _, id := range group {
 					divergence.ValueHashes[id] = values[i]
 				}
 			}
-			divergence.Groups = append(divergence.Groups, group)
+			divergence.AgreeingGroups = append(divergence.AgreeingGroups, group)
 		}
 		state.Divergences = append(state.Divergences, divergence)
 	case "consistent":
 		state.Divergences = nil
-		state.Unreadable = nil
+		state.UnreadableMembers = nil
 		state.ScanComplete = true
 		state.MonitorComplete = !d.HasArg("short-run")
 	case "scan-misses-divergences":
@@ -175,7 +175,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	case "partial-scan":
 		state.ScanComplete = false
 	case "unreadable":
-		state.Unreadable = idsOf(memberNames())
+		state.UnreadableMembers = idsOf(memberNames())
 		state.ScanComplete = false
 	case "snapshot-sent":
 		ids := idsOf(memberNames())
@@ -240,7 +240,7 @@ func optionalIDsArg(t *testing.T, d *datadriven.TestData, key string) []ID {
 // prediction, it gives a new learner a permanent ID.
 func (s *scenario) performNextStep() {
 	if s.nextStep.NeedsConfirmation {
-		s.state.ConfirmedStep = s.nextStep.Number
+		s.state.DoneStepNumber = s.nextStep.Number
 		return
 	}
 	s.state.applyExpectedEffect(s.nextStep)
@@ -259,8 +259,8 @@ func (s *scenario) planAndFormat() string {
 	plan, progress, err := NewPlan(s.state)
 	s.state.Progress = progress
 	s.state.Keep = nil
-	s.state.Stopped = nil
-	s.state.ConfirmedStep = 0
+	s.state.StoppedMembers = nil
+	s.state.DoneStepNumber = 0
 	if keepErr, ok := errors.AsType[*KeepError](err); ok {
 		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.Subject)
 		return strings.Join(strings.Fields(words), " ") + "\n"
@@ -277,20 +277,20 @@ func (s *scenario) planAndFormat() string {
 func formatPlan(plan Plan) string {
 	var b strings.Builder
 	if o := plan.Outage; o != nil {
-		fmt.Fprintf(&b, "OUTAGE: %s down of %d voters", formatMembers(o.Down), o.NumVoters)
+		fmt.Fprintf(&b, "OUTAGE: %s down of %d voters", formatMembers(o.DownVoters), o.NumVoters)
 		if len(o.FailedToStart) > 0 {
 			fmt.Fprintf(&b, ", %s failed to start", formatMembers(o.FailedToStart))
 		}
 		b.WriteString("\n")
 	}
-	if len(plan.Unresolved) > 0 {
-		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.Unresolved, ", "))
+	if len(plan.UnresolvedSubjects) > 0 {
+		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.UnresolvedSubjects, ", "))
 	}
 	if len(plan.LostKeys) > 0 {
 		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.LostKeys, ", "))
 	}
-	if len(plan.Overwritten) > 0 {
-		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.Overwritten...))
+	if len(plan.OverwrittenMembers) > 0 {
+		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.OverwrittenMembers...))
 	}
 	for _, step := range plan.CompletedSteps {
 		fmt.Fprintf(&b, "done  %s\n", formatAction(step))
@@ -300,9 +300,9 @@ func formatPlan(plan Plan) string {
 		fmt.Fprintf(&b, "        warning: %s\n", w)
 	}
 	for _, c := range plan.NextStep.Choices {
-		flag := "--keep=" + formatIDs(c.Keep...)
-		if c.Stopped != 0 {
-			flag = "--stopped=" + formatIDs(c.Stopped)
+		flag := "--keep=" + formatIDs(c.MembersToKeep...)
+		if c.StoppedMember != 0 {
+			flag = "--stopped=" + formatIDs(c.StoppedMember)
 		}
 		fmt.Fprintf(&b, "        if %s: %s\n", strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.Members...)), flag)
 	}

@@ -266,7 +266,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 		state.CorruptAlarm = false
 	}
 	state.Progress = o.progress
-	state.ConfirmedStep = o.confirmedStep
+	state.DoneStepNumber = o.confirmedStep
 	o.confirmedStep = 0
 	return state, true
 }
@@ -420,7 +420,7 @@ func (o *simulatedOperator) commandForStep(step Step) printedCommand {
 // maybePerformPairedStart usually performs the start step that was printed with
 // a stop step, provided that the stop succeeded.
 func (o *simulatedOperator) maybePerformPairedStart(state ClusterState, plan Plan) {
-	start := plan.PairedStart()
+	start := plan.QuorumRestoringStep()
 	if start == nil || o.oneIn(4) {
 		return
 	}
@@ -444,13 +444,13 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 }
 
 // applyChoice plans again with the flags of choice.
-func (o *simulatedOperator) applyChoice(state ClusterState, choice Choice) {
+func (o *simulatedOperator) applyChoice(state ClusterState, choice OutcomeChoice) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
-		if slices.Contains(choice.Keep, m.ID) {
+		if slices.Contains(choice.MembersToKeep, m.ID) {
 			keep = append(keep, m.ID)
 		}
-		if choice.Stopped == m.ID {
+		if choice.StoppedMember == m.ID {
 			stopped = []ID{m.ID}
 		}
 	}
@@ -462,7 +462,7 @@ func (o *simulatedOperator) rerunWithFlags(keep, stopped []ID) {
 	state := o.observeState(false)
 	state.Progress = o.progress
 	state.Keep = keep
-	state.Stopped = stopped
+	state.StoppedMembers = stopped
 	_, progress, err := state.planWithRules(o.rules)
 	// To make a decision, the operator has to read the list of divergences.
 	o.knowsOfLostKeys = true
@@ -741,7 +741,7 @@ func TestNewPlan_KeepsStepNumbersStable(t *testing.T) {
 			for _, step := range listedSteps(plan) {
 				current = append(current, fmt.Sprint(step.Number, " ", step.Action, " ", step.PeerURL))
 			}
-			isExpected := len(o.progress.ToReplace) == numToReplace && len(o.progress.Unresolved) == 0
+			isExpected := len(o.progress.ToReplace) == numToReplace && len(o.progress.UnresolvedDivergences) == 0
 			if previous != nil && isExpected {
 				numCompared++
 				if !slices.Equal(current, previous) {
@@ -749,7 +749,7 @@ func TestNewPlan_KeepsStepNumbersStable(t *testing.T) {
 				}
 			}
 			previous, numToReplace = current, len(o.progress.ToReplace)
-			if len(o.progress.Unresolved) > 0 || len(o.failedStarts) > 0 {
+			if len(o.progress.UnresolvedDivergences) > 0 || len(o.failedStarts) > 0 {
 				previous = nil
 			}
 		}

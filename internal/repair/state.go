@@ -35,15 +35,15 @@ func (s *ClusterState) canRestartReplaced(m Member) bool {
 // replacedMayRestartItself reports whether m is a replaced member that is down
 // and that the operator has not confirmed to be stopped.
 func (s *ClusterState) replacedMayRestartItself(m Member) bool {
-	return s.canRestartReplaced(m) && !slices.Contains(s.Progress.Stopped, m.ID)
+	return s.canRestartReplaced(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID)
 }
 
 // isComparedAndCurrent reports whether the member's data has been compared, and
 // the member was running when the cluster last had a leader. Such a member
 // needs no snapshot when it starts.
 func (s *ClusterState) isComparedAndCurrent(id ID) bool {
-	wasCompared := slices.Contains(s.Progress.FullyScanned, id) || s.isInAnyDivergence(id)
-	return wasCompared && !slices.Contains(s.Progress.MissedWrites, id)
+	wasCompared := slices.Contains(s.Progress.FullyScannedMembers, id) || s.isInAnyDivergence(id)
+	return wasCompared && !slices.Contains(s.Progress.MembersMissingWrites, id)
 }
 
 func (s *ClusterState) isInAnyDivergence(id ID) bool {
@@ -86,7 +86,7 @@ func (s *ClusterState) reachableLeader() *Member {
 // allMembersAgree reports whether every member is reachable and a complete,
 // up-to-date scan found no divergence.
 func (s *ClusterState) allMembersAgree() bool {
-	if !s.ScanComplete || s.ScanStale {
+	if !s.ScanComplete || s.ScanMissedRecentWrites {
 		return false
 	}
 	if len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0 {
@@ -105,7 +105,7 @@ func (s *ClusterState) hasUnresolvedDivergence() bool {
 // Learners are ignored, because they have no vote and cannot become the leader.
 func (s *ClusterState) isUnresolved(d Divergence) bool {
 	groupsWithKept := 0
-	for _, group := range d.Groups {
+	for _, group := range d.AgreeingGroups {
 		if s.hasMember(func(m Member) bool { return s.isKept(m) && slices.Contains(group, m.ID) }) {
 			groupsWithKept++
 		}
@@ -125,7 +125,7 @@ func (s *ClusterState) originalMemberAt(peerURL string) Member {
 // firstStopped returns the matching member that the operator reported as
 // stopped earliest, or nil.
 func (s *ClusterState) firstStopped(match func(Member) bool) *Member {
-	for _, id := range s.Progress.Stopped {
+	for _, id := range s.Progress.StoppedMembers {
 		if m := s.findMember(func(m Member) bool { return m.ID == id && match(m) }); m != nil {
 			return m
 		}

@@ -17,8 +17,8 @@ type Bundle struct {
 const (
 	// CodeFileNotCollected means that a file could not be added to the diagnostic
 	// bundle.
-	CodeFileNotCollected Code = "file_not_collected"
+	CodeFileNotCollected NoticeCode = "file_not_collected"
 	// CodeBundleResumed means that the diagnostic bundle contains snapshots from an
 	// earlier run.
-	CodeBundleResumed Code = "bundle_resumed"
+	CodeBundleResumed NoticeCode = "bundle_resumed"
 )

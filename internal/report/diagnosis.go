@@ -4,7 +4,7 @@ package report
 type Diagnosis struct {
 	// Cause is the most likely kind of failure. It is also the topic of "parallax
 	// runbook" that describes it. It is absent if no failure was identified.
-	Cause Cause `json:"cause,omitempty"`
+	Cause FailureCause `json:"cause,omitempty"`
 	// Explanation describes the cause in words, without a final period. Its
 	// wording may change between releases.
 	Explanation string `json:"explanation,omitempty"`
@@ -20,29 +20,29 @@ type Diagnosis struct {
 	Repair *RepairPlan `json:"repair,omitempty"`
 }
 
-// A Cause is a kind of failure.
-type Cause string
+// A FailureCause is a kind of failure.
+type FailureCause string
 
 const (
 	// CauseApply means that a member skipped or repeated raft log entries.
-	CauseApply Cause = "apply"
+	CauseApply FailureCause = "apply"
 	// CauseStorage means that a member's index or database is corrupt.
-	CauseStorage Cause = "storage"
+	CauseStorage FailureCause = "storage"
 	// CauseReplication means that a member is lagging, or does not follow the same
 	// leader as the others.
-	CauseReplication Cause = "replication"
+	CauseReplication FailureCause = "replication"
 	// CauseMembership means that member lists differ, or that an endpoint belongs
 	// to another cluster.
-	CauseMembership Cause = "membership"
+	CauseMembership FailureCause = "membership"
 	// CauseLease means that a lease exists on only some members.
-	CauseLease Cause = "lease"
+	CauseLease FailureCause = "lease"
 	// CauseMemberLost means that a member disconnected while it was serving a read.
-	CauseMemberLost Cause = "member-lost"
+	CauseMemberLost FailureCause = "member-lost"
 	// CauseAlarm means that etcd has raised a CORRUPT alarm, but no difference was
 	// found.
-	CauseAlarm Cause = "alarm"
+	CauseAlarm FailureCause = "alarm"
 	// CauseRestore means that the members started from different data.
-	CauseRestore Cause = "restore"
+	CauseRestore FailureCause = "restore"
 )
 
 // MemberDetails holds the raft and database state of one member.
@@ -306,20 +306,20 @@ const (
 const (
 	// CodeLeaderMismatch means that a member has no leader, or that members follow
 	// different leaders.
-	CodeLeaderMismatch Code = "leader_mismatch"
+	CodeLeaderMismatch NoticeCode = "leader_mismatch"
 	// CodeReplicationLag means that a member has not applied raft log entries that
 	// another member had applied when the command started.
-	CodeReplicationLag Code = "replication_lag"
+	CodeReplicationLag NoticeCode = "replication_lag"
 	// CodeAlarmUnexplained means that etcd has raised a CORRUPT alarm, but no
 	// difference was found that explains it.
-	CodeAlarmUnexplained Code = "alarm_unexplained"
+	CodeAlarmUnexplained NoticeCode = "alarm_unexplained"
 	// CodeHashUnavailable means that a member did not return the hash that --hash
 	// requests.
-	CodeHashUnavailable Code = "hash_unavailable"
+	CodeHashUnavailable NoticeCode = "hash_unavailable"
 	// CodeRepairBlocked means that a repair cannot be planned or resumed until the
 	// operator has resolved a problem.
-	CodeRepairBlocked Code = "repair_blocked"
+	CodeRepairBlocked NoticeCode = "repair_blocked"
 	// CodeRepairEnded means that a repair in progress is no longer needed, and that
 	// controllers that were stopped for it should be started again.
-	CodeRepairEnded Code = "repair_ended"
+	CodeRepairEnded NoticeCode = "repair_ended"
 )

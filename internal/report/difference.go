@@ -24,7 +24,7 @@ type Difference struct {
 	SnapshotNames List[string] `json:"snapshot_names"`
 	// Groups divides the members or files into groups that agree with each other.
 	// It is empty in the divergence log, to keep lines short.
-	Groups List[Group] `json:"groups"`
+	Groups List[AgreeingGroup] `json:"groups"`
 }
 
 // A DifferenceType says what differs between members.
@@ -61,9 +61,9 @@ func (t DifferenceType) IsKey() bool {
 	return t == MissingKey || t == ExtraKey || t == ChangedKey || t == KeyRevisionMismatch
 }
 
-// A Group is a set of members or snapshot files that agree on the subject of a
-// difference.
-type Group struct {
+// An AgreeingGroup is a set of members or snapshot files that agree on the
+// subject of a difference.
+type AgreeingGroup struct {
 	// MemberIDs lists the members in the group.
 	MemberIDs List[string] `json:"member_ids"`
 	// SnapshotNames lists the snapshot files in the group.
@@ -73,7 +73,7 @@ type Group struct {
 	Description string `json:"description"`
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.
-	Record *Record `json:"record,omitempty"`
+	Record *KeyMetadata `json:"record,omitempty"`
 	// DeletionRevision is the revision at which the key was deleted. It is known
 	// only for snapshot files that have not compacted the deletion.
 	DeletionRevision int64 `json:"deletion_revision,omitempty"`
@@ -82,8 +82,8 @@ type Group struct {
 	Revision int64 `json:"revision,omitempty"`
 }
 
-// A Record is a stored key without its value.
-type Record struct {
+// A KeyMetadata is a stored key without its value.
+type KeyMetadata struct {
 	// ValueBytes is the size of the value in bytes.
 	ValueBytes int `json:"value_bytes"`
 	// ValueHash is a keyed hash of the value, in hexadecimal. Hashes are
@@ -101,8 +101,9 @@ type Record struct {
 	Lease string `json:"lease,omitempty"`
 }
 
-// Counts holds the number of differences of each type. Each key is counted once.
-type Counts struct {
+// DifferenceCounts holds the number of differences of each type. Each key is
+// counted once.
+type DifferenceCounts struct {
 	// MissingKeys counts differences of type missing_key.
 	MissingKeys int64 `json:"missing_keys"`
 	// ExtraKeys counts differences of type extra_key.
@@ -121,7 +122,7 @@ type Counts struct {
 }
 
 // Add counts n differences of type t. Types that have no counter are ignored.
-func (c *Counts) Add(t DifferenceType, n int64) {
+func (c *DifferenceCounts) Add(t DifferenceType, n int64) {
 	switch t {
 	case MissingKey:
 		c.MissingKeys += n
@@ -138,7 +139,7 @@ func (c *Counts) Add(t DifferenceType, n int64) {
 	}
 }
 
-// Keys returns the number of keys that differ in any way.
-func (c Counts) Keys() int64 {
+// TotalKeys returns the number of keys that differ in any way.
+func (c DifferenceCounts) TotalKeys() int64 {
 	return c.MissingKeys + c.ExtraKeys + c.ChangedKeys + c.KeyRevisionMismatches
 }

@@ -1,23 +1,23 @@
 package report
 
-// An Event is the type of a line in the divergence log.
-type Event string
+// An EventType is the type of a line in the divergence log.
+type EventType string
 
 const (
 	// EventOpened means that a divergence was confirmed while no incident was
 	// open.
-	EventOpened Event = "opened"
+	EventOpened EventType = "opened"
 	// EventUpdated means that the open incident has changed.
-	EventUpdated Event = "updated"
+	EventUpdated EventType = "updated"
 	// EventResolved means that the incident was closed.
-	EventResolved Event = "resolved"
+	EventResolved EventType = "resolved"
 	// EventVerified means that the first full scan after startup found all
 	// members consistent, and no incident was open.
-	EventVerified Event = "verified"
+	EventVerified EventType = "verified"
 	// EventViolation means that a response violated one of etcd's API guarantees.
 	// Unlike the other events, it does not describe the state of the incident, and
 	// its status is always inconclusive.
-	EventViolation Event = "violation"
+	EventViolation EventType = "violation"
 )
 
 // An Incident is a period during which the members of a cluster are divergent. A
@@ -29,21 +29,21 @@ type Incident struct {
 	// OpenedAt is when the incident was first opened.
 	OpenedAt Time `json:"opened_at"`
 	// Resolution says why the incident was closed. Only resolved events have it.
-	Resolution Resolution `json:"resolution,omitempty"`
+	Resolution IncidentResolution `json:"resolution,omitempty"`
 	// Timeline lists notable moments before and during the incident, oldest
 	// first.
 	Timeline List[TimelineEntry] `json:"timeline"`
 }
 
-// A Resolution is the reason why an incident was closed.
-type Resolution string
+// An IncidentResolution is the reason why an incident was closed.
+type IncidentResolution string
 
 const (
 	// ResolutionConsistent means that the members were found consistent again.
-	ResolutionConsistent Resolution = "consistent"
+	ResolutionConsistent IncidentResolution = "consistent"
 	// ResolutionAbandoned means that the members can no longer be compared,
 	// because the cluster was replaced or fewer than two members remain.
-	ResolutionAbandoned Resolution = "abandoned"
+	ResolutionAbandoned IncidentResolution = "abandoned"
 )
 
 // A TimelineEntry is a notable moment in the history of an incident.

@@ -24,7 +24,7 @@ type KnownBug struct {
 	// MemberIDs lists the members that run an affected version.
 	MemberIDs List[string] `json:"member_ids"`
 	// Detection is whether Parallax detects the effects of the bug.
-	Detection Detection `json:"detection"`
+	Detection BugDetectability `json:"detection"`
 	// Rules lists the rules that detect the bug.
 	Rules List[string] `json:"rules"`
 	// MatchesSymptoms is true if the bug can cause the kind of failure that was
@@ -33,15 +33,16 @@ type KnownBug struct {
 	MatchesSymptoms bool `json:"matches_symptoms"`
 }
 
-// A Detection describes whether Parallax detects the effects of an etcd bug.
-type Detection string
+// A BugDetectability describes whether Parallax detects the effects of an etcd
+// bug.
+type BugDetectability string
 
 const (
 	// DetectionShown means that a test reproduces the bug, and Parallax detects it.
-	DetectionShown Detection = "shown"
+	DetectionShown BugDetectability = "shown"
 	// DetectionInferred means that detection follows from the rules, but no test
 	// reproduces the bug.
-	DetectionInferred Detection = "inferred"
+	DetectionInferred BugDetectability = "inferred"
 	// DetectionUndetected means that no rule detects the bug.
-	DetectionUndetected Detection = "undetected"
+	DetectionUndetected BugDetectability = "undetected"
 )

@@ -65,20 +65,20 @@ const (
 const (
 	// CodeHistoryCompacted means that the replaced member has compacted its
 	// history, so values that were overwritten before then cannot be listed.
-	CodeHistoryCompacted Code = "history_compacted"
+	CodeHistoryCompacted NoticeCode = "history_compacted"
 	// CodeWritesOnlyInWAL means that etcd did not shut down cleanly, and may have
 	// acknowledged writes that are in its write-ahead log but not in its database.
-	CodeWritesOnlyInWAL Code = "writes_only_in_wal"
+	CodeWritesOnlyInWAL NoticeCode = "writes_only_in_wal"
 	// CodeWALNotChecked means that the member's write-ahead log was not found or
 	// could not be read.
-	CodeWALNotChecked Code = "wal_not_checked"
+	CodeWALNotChecked NoticeCode = "wal_not_checked"
 	// CodeOtherMemberDiffers means that a member other than the replaced one
 	// differs from the majority.
-	CodeOtherMemberDiffers Code = "other_member_differs"
+	CodeOtherMemberDiffers NoticeCode = "other_member_differs"
 	// CodeRepairStateIgnored means that the saved state of the repair is damaged,
 	// outdated or unreadable, and was not used.
-	CodeRepairStateIgnored Code = "repair_state_ignored"
+	CodeRepairStateIgnored NoticeCode = "repair_state_ignored"
 	// CodeValuesNotSaved means that the file for --save-values could not be
 	// written.
-	CodeValuesNotSaved Code = "values_not_saved"
+	CodeValuesNotSaved NoticeCode = "values_not_saved"
 )

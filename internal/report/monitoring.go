@@ -1,19 +1,19 @@
 package report
 
-// Monitoring describes what a running "parallax serve" is checking.
-type Monitoring struct {
+// MonitoringStatus describes what a running "parallax serve" is checking.
+type MonitoringStatus struct {
 	// Mode says whether the instance relays client traffic.
-	Mode Mode `json:"mode"`
+	Mode ServeMode `json:"mode"`
 	// Coverage describes, in sentences, which data is and is not being compared.
 	Coverage List[string] `json:"coverage"`
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
-	FullScan *FullScan `json:"full_scan,omitempty"`
+	FullScan *FullScanStatus `json:"full_scan,omitempty"`
 	// RecentWrites says how many recent client writes were verified. It is absent
 	// if the consistency checks are disabled.
-	RecentWrites *RecentWrites `json:"recent_writes,omitempty"`
+	RecentWrites *RecentWriteCounts `json:"recent_writes,omitempty"`
 	// Traffic counts client requests since the instance started.
-	Traffic Traffic `json:"traffic"`
+	Traffic TrafficCounts `json:"traffic"`
 	// Violations lists the latest logged violation of each guarantee and reason
 	// since the instance started. Violations do not affect the status.
 	Violations List[Violation] `json:"violations"`
@@ -21,20 +21,20 @@ type Monitoring struct {
 	DivergenceLog string `json:"divergence_log,omitempty"`
 }
 
-// A Mode says whether an instance relays client traffic.
-type Mode string
+// A ServeMode says whether an instance relays client traffic.
+type ServeMode string
 
 const (
 	// ModeProxy means that the instance relays client connections to etcd.
-	ModeProxy Mode = "proxy"
+	ModeProxy ServeMode = "proxy"
 	// ModeObserver means that the instance has no client listener, and only
 	// compares the members.
-	ModeObserver Mode = "observer"
+	ModeObserver ServeMode = "observer"
 )
 
-// A FullScan describes the background scan of all keys, which is also called the
-// scrub.
-type FullScan struct {
+// A FullScanStatus describes the background scan of all keys, which is also
+// called the scrub.
+type FullScanStatus struct {
 	// InProgress is true while some keys have not been compared since startup, or
 	// since an event such as a member restart made a new scan necessary.
 	InProgress bool `json:"in_progress"`
@@ -49,10 +49,10 @@ type FullScan struct {
 	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
 }
 
-// RecentWrites counts the gRPC write requests that an instance relayed recently.
-// A request counts once, however many keys it writes. The last few seconds are
-// left out, because those requests are usually still being checked.
-type RecentWrites struct {
+// RecentWriteCounts counts the gRPC write requests that an instance relayed
+// recently. A request counts once, however many keys it writes. The last few
+// seconds are left out, because those requests are usually still being checked.
+type RecentWriteCounts struct {
 	// WindowSeconds is the length of the period that the counts cover.
 	WindowSeconds int64 `json:"window_seconds"`
 	// Observed is the number of Put, DeleteRange and Txn requests, except those
@@ -66,8 +66,9 @@ type RecentWrites struct {
 	Message string `json:"message"`
 }
 
-// Traffic counts client requests, and the comparisons that they triggered.
-type Traffic struct {
+// TrafficCounts counts client requests, and the comparisons that they
+// triggered.
+type TrafficCounts struct {
 	// Relayed is the number of gRPC calls that were relayed to etcd.
 	Relayed int64 `json:"relayed"`
 	// Sampled is the number of calls and watch responses that were selected for

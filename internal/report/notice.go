@@ -10,7 +10,7 @@ import (
 type Notice struct {
 	// Code identifies the condition. Programs should use it instead of the
 	// message, and should accept codes that later releases add.
-	Code Code `json:"code"`
+	Code NoticeCode `json:"code"`
 	// Message explains the condition in one or more sentences. Its wording may
 	// change between releases.
 	Message string `json:"message"`
@@ -20,144 +20,145 @@ type Notice struct {
 
 // Noticef returns a notice whose message is formatted as by [fmt.Sprintf], and
 // is one printable line.
-func Noticef(code Code, format string, args ...any) Notice {
+func Noticef(code NoticeCode, format string, args ...any) Notice {
 	return Notice{Code: code, Message: escape.Text(fmt.Sprintf(format, args...))}
 }
 
-// About returns a copy of n that concerns the members with the given IDs.
-func (n Notice) About(memberIDs ...string) Notice {
+// WithMembers returns a copy of n that concerns the members with the given IDs.
+func (n Notice) WithMembers(memberIDs ...string) Notice {
 	n.MemberIDs = memberIDs
 	return n
 }
 
-// A Code identifies the condition that a warning or inconclusive reason reports.
-type Code string
+// A NoticeCode identifies the condition that a warning or inconclusive reason
+// reports.
+type NoticeCode string
 
 // These codes describe the state of the cluster.
 const (
 	// CodeAlarmActive means that etcd has raised a NOSPACE or CORRUPT alarm.
-	CodeAlarmActive Code = "alarm_active"
+	CodeAlarmActive NoticeCode = "alarm_active"
 	// CodeNoQuorum means that the cluster has no leader, or that fewer than a
 	// majority of its voting members responded.
-	CodeNoQuorum Code = "no_quorum"
+	CodeNoQuorum NoticeCode = "no_quorum"
 	// CodeNoMajority means that members differ and no majority agrees, so
 	// Parallax cannot tell which members have diverged.
-	CodeNoMajority Code = "no_majority"
+	CodeNoMajority NoticeCode = "no_majority"
 	// CodeSnapshotTransfer means that one member received its data from another
 	// in a raft snapshot, so the two count as one vote.
-	CodeSnapshotTransfer Code = "snapshot_transfer"
+	CodeSnapshotTransfer NoticeCode = "snapshot_transfer"
 	// CodeMajorityUnverified means that Parallax cannot rule out that one member
 	// of the majority received its data from another in a raft snapshot.
-	CodeMajorityUnverified Code = "majority_unverified"
+	CodeMajorityUnverified NoticeCode = "majority_unverified"
 	// CodeVoterMissing means that the cluster has fewer voting members than when
 	// the incident opened, so a repair may be unfinished.
-	CodeVoterMissing Code = "voter_missing"
+	CodeVoterMissing NoticeCode = "voter_missing"
 	// CodeClusterReplaced means that the endpoints now belong to a cluster with
 	// another ID, as they do after a restore from a backup.
-	CodeClusterReplaced Code = "cluster_replaced"
+	CodeClusterReplaced NoticeCode = "cluster_replaced"
 	// CodeEmptyCluster means that the cluster has no keys.
-	CodeEmptyCluster Code = "empty_cluster"
+	CodeEmptyCluster NoticeCode = "empty_cluster"
 )
 
 // These codes explain why members could not be compared.
 const (
 	// CodeConnectionFailed means that Parallax could not obtain the member list
 	// from any endpoint.
-	CodeConnectionFailed Code = "connection_failed"
+	CodeConnectionFailed NoticeCode = "connection_failed"
 	// CodeEndpointUnusable means that a configured endpoint does not respond, or
 	// is not a member of the cluster.
-	CodeEndpointUnusable Code = "endpoint_unusable"
+	CodeEndpointUnusable NoticeCode = "endpoint_unusable"
 	// CodeMemberUnreachable means that Parallax could not connect to a member.
-	CodeMemberUnreachable Code = "member_unreachable"
+	CodeMemberUnreachable NoticeCode = "member_unreachable"
 	// CodeMemberNotCompared means that a member responded, but some or all of its
 	// keys could not be compared.
-	CodeMemberNotCompared Code = "member_not_compared"
+	CodeMemberNotCompared NoticeCode = "member_not_compared"
 	// CodeMemberLagging means that the latest writes could not be compared, because
 	// a member has not applied them.
-	CodeMemberLagging Code = "member_lagging"
+	CodeMemberLagging NoticeCode = "member_lagging"
 	// CodeMembershipChanged means that members were added or removed during the
 	// comparison.
-	CodeMembershipChanged Code = "membership_changed"
+	CodeMembershipChanged NoticeCode = "membership_changed"
 	// CodeTooFewMembers means that fewer than two members, or fewer than a majority,
 	// could be compared.
-	CodeTooFewMembers Code = "too_few_members"
+	CodeTooFewMembers NoticeCode = "too_few_members"
 	// CodeCheckSkipped means that revisions, leases or member lists could not be
 	// compared.
-	CodeCheckSkipped Code = "check_skipped"
+	CodeCheckSkipped NoticeCode = "check_skipped"
 )
 
 // These codes explain why keys could not be compared.
 const (
 	// CodeRangeSkipped means that a key range could not be read.
-	CodeRangeSkipped Code = "range_skipped"
+	CodeRangeSkipped NoticeCode = "range_skipped"
 	// CodeRangeQuarantined means that a member disconnected while it was reading
 	// a key range. Reading that range again may crash another member.
-	CodeRangeQuarantined Code = "range_quarantined"
+	CodeRangeQuarantined NoticeCode = "range_quarantined"
 	// CodeScanIncomplete means that the scan of all keys has not finished.
-	CodeScanIncomplete Code = "scan_incomplete"
+	CodeScanIncomplete NoticeCode = "scan_incomplete"
 	// CodeScanOnHold means that the background scan is not reading keys at the
 	// moment.
-	CodeScanOnHold Code = "scan_on_hold"
+	CodeScanOnHold NoticeCode = "scan_on_hold"
 	// CodeInterrupted means that the command was canceled before it finished.
-	CodeInterrupted Code = "interrupted"
+	CodeInterrupted NoticeCode = "interrupted"
 	// CodeNoKeysSelected means that no key matches the requested selection.
-	CodeNoKeysSelected Code = "no_keys_selected"
+	CodeNoKeysSelected NoticeCode = "no_keys_selected"
 	// CodeMismatchUnconfirmed means that members returned different responses,
 	// but the difference has not been confirmed.
-	CodeMismatchUnconfirmed Code = "mismatch_unconfirmed"
+	CodeMismatchUnconfirmed NoticeCode = "mismatch_unconfirmed"
 )
 
 // These codes describe the state of "parallax serve".
 const (
 	// CodeChecksPaused means that an operator has paused the consistency checks.
-	CodeChecksPaused Code = "checks_paused"
+	CodeChecksPaused NoticeCode = "checks_paused"
 	// CodeChecksDisabled means that Parallax runs with --shadow=false.
-	CodeChecksDisabled Code = "checks_disabled"
+	CodeChecksDisabled NoticeCode = "checks_disabled"
 	// CodeEndpointExcluded means that an endpoint is out of rotation.
-	CodeEndpointExcluded Code = "endpoint_excluded"
+	CodeEndpointExcluded NoticeCode = "endpoint_excluded"
 	// CodeProbesRefused means that the members refuse the Status probes, so
 	// clients are balanced over the endpoints that are alive.
-	CodeProbesRefused Code = "probes_refused"
+	CodeProbesRefused NoticeCode = "probes_refused"
 	// CodePreviousClusterReappeared means that the cluster that Parallax has
 	// switched away from is responding again.
-	CodePreviousClusterReappeared Code = "previous_cluster_reappeared"
+	CodePreviousClusterReappeared NoticeCode = "previous_cluster_reappeared"
 	// CodeEndpointsOutdated means that no configured endpoint can receive clients,
 	// although the cluster responds at other addresses.
-	CodeEndpointsOutdated Code = "endpoints_outdated"
+	CodeEndpointsOutdated NoticeCode = "endpoints_outdated"
 	// CodeClusterFileIgnored means that the saved identity of the cluster was
 	// damaged or unreadable at startup.
-	CodeClusterFileIgnored Code = "cluster_file_ignored"
+	CodeClusterFileIgnored NoticeCode = "cluster_file_ignored"
 	// CodeNotReady means that the instance is failing its readiness check.
-	CodeNotReady Code = "not_ready"
+	CodeNotReady NoticeCode = "not_ready"
 	// CodeInstanceUnreachable means that "parallax status" could not obtain a
 	// report from the instance.
-	CodeInstanceUnreachable Code = "instance_unreachable"
+	CodeInstanceUnreachable NoticeCode = "instance_unreachable"
 	// CodeLogNotDurable means that the divergence log, or the event that has this
 	// warning, has not been saved to disk.
-	CodeLogNotDurable Code = "log_not_durable"
+	CodeLogNotDurable NoticeCode = "log_not_durable"
 	// CodeMembersOmitted means that the cluster has too many members to list all
 	// of them in one line of the divergence log.
-	CodeMembersOmitted Code = "members_omitted"
+	CodeMembersOmitted NoticeCode = "members_omitted"
 )
 
 // These codes report violations of etcd's API guarantees.
 const (
 	// CodeDurabilityViolated means that the cluster has lost committed writes, for
 	// example because it was restored from a backup.
-	CodeDurabilityViolated Code = "durability_violated"
+	CodeDurabilityViolated NoticeCode = "durability_violated"
 	// CodeLinearizableReadViolated means that a linearizable read returned stale
 	// data.
-	CodeLinearizableReadViolated Code = "linearizable_read_violated"
+	CodeLinearizableReadViolated NoticeCode = "linearizable_read_violated"
 	// CodeWatchOrderViolated means that a watch received events or progress
 	// notifications out of order.
-	CodeWatchOrderViolated Code = "watch_order_violated"
+	CodeWatchOrderViolated NoticeCode = "watch_order_violated"
 	// CodeWatchCompletenessViolated means that a watch missed an event.
-	CodeWatchCompletenessViolated Code = "watch_completeness_violated"
+	CodeWatchCompletenessViolated NoticeCode = "watch_completeness_violated"
 )
 
 // isUrgent reports whether the condition affects the whole cluster even if its
 // members are consistent, and is therefore printed before everything else.
-func (c Code) isUrgent() bool {
+func (c NoticeCode) isUrgent() bool {
 	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated
 }
 
@@ -179,5 +180,5 @@ func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
 		effect += " The alarm can name a healthy member, because etcd's leader compares the others with itself."
 	}
 	return Noticef(CodeAlarmActive, "The etcd alarm %s is active for %s.%s",
-		alarm, JoinWords(r.MemberNames(memberIDs)), effect).About(memberIDs...)
+		alarm, JoinWords(r.MemberNames(memberIDs)), effect).WithMembers(memberIDs...)
 }

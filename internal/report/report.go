@@ -38,7 +38,7 @@ type Report struct {
 	Seq int64 `json:"seq,omitempty"`
 	// Event is the type of an event in the divergence log. Other reports do not
 	// have it.
-	Event Event `json:"event,omitempty"`
+	Event EventType `json:"event,omitempty"`
 	// Time is when the report was created.
 	Time Time `json:"time"`
 	// Cluster identifies the etcd cluster.
@@ -56,7 +56,7 @@ type Report struct {
 	Differences List[Difference] `json:"differences"`
 	// DifferenceCounts counts all confirmed differences, including those that
 	// are not listed.
-	DifferenceCounts Counts `json:"difference_counts"`
+	DifferenceCounts DifferenceCounts `json:"difference_counts"`
 	// InconclusiveReasons explains what could not be compared. An inconclusive
 	// report has at least one reason, and a divergent report may have some.
 	InconclusiveReasons List[Notice] `json:"inconclusive_reasons"`
@@ -72,7 +72,7 @@ type Report struct {
 	// reports do not have it.
 	Violation *Violation `json:"violation,omitempty"`
 	// Scan describes the comparison of keys by a command that runs once.
-	Scan *Scan `json:"scan,omitempty"`
+	Scan *ScanSummary `json:"scan,omitempty"`
 	// Snapshots lists the snapshot files that were checked or saved.
 	Snapshots List[Snapshot] `json:"snapshots"`
 	// SnapshotCheck holds further results of "parallax check-snapshot". Other
@@ -80,7 +80,7 @@ type Report struct {
 	SnapshotCheck *SnapshotCheck `json:"snapshot_check,omitempty"`
 	// Monitoring describes the state of a running "parallax serve". Only status
 	// reports have it.
-	Monitoring *Monitoring `json:"monitoring,omitempty"`
+	Monitoring *MonitoringStatus `json:"monitoring,omitempty"`
 	// KnownBugs describes the known etcd bugs that affect the members' versions.
 	// Only commands that compare live members once report it.
 	KnownBugs *KnownBugs `json:"known_bugs,omitempty"`
@@ -114,7 +114,7 @@ func (r *Report) Warn(warning Notice) {
 }
 
 // HasCode reports whether r has a warning or inconclusive reason with the code.
-func (r *Report) HasCode(code Code) bool {
+func (r *Report) HasCode(code NoticeCode) bool {
 	hasCode := func(n Notice) bool { return n.Code == code }
 	return slices.ContainsFunc(r.Warnings, hasCode) || slices.ContainsFunc(r.InconclusiveReasons, hasCode)
 }
@@ -224,7 +224,7 @@ type Member struct {
 	// one.
 	Endpoint string `json:"endpoint,omitempty"`
 	// Role is the member's raft role, if it is known.
-	Role Role `json:"role,omitempty"`
+	Role MemberRole `json:"role,omitempty"`
 	// Status is the result for this member.
 	Status MemberStatus `json:"status"`
 	// Version is the member's etcd version, if it is known.
@@ -239,7 +239,7 @@ type Member struct {
 	RevisionOffset int64 `json:"revision_offset"`
 	// DifferenceCounts counts the differences between this member and the
 	// majority. It is absent if there are none.
-	DifferenceCounts Counts `json:"difference_counts,omitzero"`
+	DifferenceCounts DifferenceCounts `json:"difference_counts,omitzero"`
 	// LastVerifiedAt is when "parallax serve" last found a response of this member
 	// equal to those of others. It is absent if that has not happened since the
 	// member last became reachable.
@@ -254,16 +254,16 @@ func (m Member) DisplayName() string {
 	return m.Name
 }
 
-// A Role is the raft role of a member.
-type Role string
+// A MemberRole is the raft role of a member.
+type MemberRole string
 
 const (
 	// RoleLeader is the voting member that leads the cluster.
-	RoleLeader Role = "leader"
+	RoleLeader MemberRole = "leader"
 	// RoleFollower is any other voting member.
-	RoleFollower Role = "follower"
+	RoleFollower MemberRole = "follower"
 	// RoleLearner is a member that does not vote.
-	RoleLearner Role = "learner"
+	RoleLearner MemberRole = "learner"
 )
 
 // A MemberStatus is the result for one member.

@@ -1,7 +1,7 @@
 package report
 
-// A Scan describes a one-time comparison of keys.
-type Scan struct {
+// A ScanSummary describes a one-time comparison of keys.
+type ScanSummary struct {
 	// Scope describes the keys that were selected. It is absent if all keys were.
 	Scope string `json:"scope,omitempty"`
 	// KeysCompared is the number of keys that were compared.

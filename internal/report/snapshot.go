@@ -90,32 +90,32 @@ const (
 // with.
 const (
 	// CodeSnapshotDamaged means that a snapshot file is corrupt, truncated or empty.
-	CodeSnapshotDamaged Code = "snapshot_damaged"
+	CodeSnapshotDamaged NoticeCode = "snapshot_damaged"
 	// CodeSnapshotUnreadable means that a file cannot be read, is in use, or is not
 	// an etcd snapshot.
-	CodeSnapshotUnreadable Code = "snapshot_unreadable"
+	CodeSnapshotUnreadable NoticeCode = "snapshot_unreadable"
 	// CodeSnapshotNoChecksum means that a file is a member's database, whose
 	// integrity cannot be verified with a checksum.
-	CodeSnapshotNoChecksum Code = "snapshot_no_checksum"
+	CodeSnapshotNoChecksum NoticeCode = "snapshot_no_checksum"
 	// CodeSnapshotNotCompared means that some or all keys of a snapshot had nothing
 	// to be compared with.
-	CodeSnapshotNotCompared Code = "snapshot_not_compared"
+	CodeSnapshotNotCompared NoticeCode = "snapshot_not_compared"
 	// CodeHistoryForked means that the same revisions were, or may have been, used
 	// for different writes.
-	CodeHistoryForked Code = "history_forked"
+	CodeHistoryForked NoticeCode = "history_forked"
 	// CodeDifferentClusters means that the members or files may belong to different
 	// clusters.
-	CodeDifferentClusters Code = "different_clusters"
+	CodeDifferentClusters NoticeCode = "different_clusters"
 	// CodeStaleMemberList means that the member list in a snapshot contradicts its
 	// raft configuration.
-	CodeStaleMemberList Code = "stale_member_list"
+	CodeStaleMemberList NoticeCode = "stale_member_list"
 	// CodeOrphanedLeaseKeys means that keys are attached to a lease that does not
 	// exist, so they never expire.
-	CodeOrphanedLeaseKeys Code = "orphaned_lease_keys"
+	CodeOrphanedLeaseKeys NoticeCode = "orphaned_lease_keys"
 	// CodeBundleMismatch means that a file of a diagnostic bundle is missing, or has
 	// been modified since it was collected.
-	CodeBundleMismatch Code = "bundle_mismatch"
+	CodeBundleMismatch NoticeCode = "bundle_mismatch"
 	// CodeDivergentWhenCollected means that the live members were divergent when a
 	// diagnostic bundle was collected.
-	CodeDivergentWhenCollected Code = "divergent_when_collected"
+	CodeDivergentWhenCollected NoticeCode = "divergent_when_collected"
 )

@@ -166,7 +166,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 		omitted.Add(d.Type, -1)
 	}
 	numRevisionOnly := omitted.KeyRevisionMismatches
-	numOthers := omitted.Keys() - numRevisionOnly + omitted.LeaseMismatches + omitted.MemberListMismatches
+	numOthers := omitted.TotalKeys() - numRevisionOnly + omitted.LeaseMismatches + omitted.MemberListMismatches
 
 	ending := "."
 	if !verbose && len(r.Differences) > len(listed) {
@@ -210,12 +210,12 @@ func describeSubject(d Difference) string {
 	case AuthMismatch:
 		return strings.TrimSpace("authentication " + d.Subject)
 	}
-	return QuoteIfLikeVerdict(d.Key)
+	return QuoteIfResemblesVerdict(d.Key)
 }
 
-// QuoteIfLikeVerdict quotes a key that could be mistaken for a verdict, such as
-// "CONSISTENT: ...", when it is printed at the start of a line.
-func QuoteIfLikeVerdict(key string) string {
+// QuoteIfResemblesVerdict quotes a key that could be mistaken for a verdict,
+// such as "CONSISTENT: ...", when it is printed at the start of a line.
+func QuoteIfResemblesVerdict(key string) string {
 	label, _, hasColon := strings.Cut(key, ":")
 	if hasColon && label == strings.ToUpper(label) && label != strings.ToLower(label) {
 		return strconv.Quote(key)
@@ -278,8 +278,8 @@ func (r *Report) sourcesWithoutKey(d Difference) string {
 }
 
 // changedField names the most significant field in which the records differ.
-func changedField(groups []Group) string {
-	differs := func(field func(*Record) any) bool {
+func changedField(groups []AgreeingGroup) string {
+	differs := func(field func(*KeyMetadata) any) bool {
 		values := map[any]bool{}
 		for _, g := range groups {
 			if g.Record != nil {
@@ -289,11 +289,11 @@ func changedField(groups []Group) string {
 		return len(values) > 1
 	}
 	switch {
-	case differs(func(r *Record) any { return r.ValueHash }), differs(func(r *Record) any { return r.ValueBytes }):
+	case differs(func(r *KeyMetadata) any { return r.ValueHash }), differs(func(r *KeyMetadata) any { return r.ValueBytes }):
 		return "value"
-	case differs(func(r *Record) any { return r.Lease }):
+	case differs(func(r *KeyMetadata) any { return r.Lease }):
 		return "lease"
-	case differs(func(r *Record) any { return r.Version }):
+	case differs(func(r *KeyMetadata) any { return r.Version }):
 		return "version"
 	}
 	return "content"

@@ -20,18 +20,18 @@ func newDivergentReport() *Report {
 		{ID: "a2", Name: "cp2", Role: RoleLeader, Revision: 61, Status: MemberOK},
 		{ID: "a3", Name: "cp3", Role: RoleFollower, Revision: 61, Status: MemberOK},
 	}
-	add := func(diffType DifferenceType, key string, majority, minority *Record) {
+	add := func(diffType DifferenceType, key string, majority, minority *KeyMetadata) {
 		r.DifferenceCounts.Add(diffType, 1)
 		r.Differences = append(r.Differences, Difference{
 			Type: diffType, Key: key, MemberIDs: []string{"a1"},
-			Groups: []Group{
-				{MemberIDs: []string{"a2", "a3"}, Record: majority, Description: DescribeRecord(majority)},
-				{MemberIDs: []string{"a1"}, Record: minority, Description: DescribeRecord(minority)},
+			Groups: []AgreeingGroup{
+				{MemberIDs: []string{"a2", "a3"}, Record: majority, Description: DescribeKeyMetadata(majority)},
+				{MemberIDs: []string{"a1"}, Record: minority, Description: DescribeKeyMetadata(minority)},
 			},
 		})
 	}
-	record := func(hash string, revision int64) *Record {
-		return &Record{ValueBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
+	record := func(hash string, revision int64) *KeyMetadata {
+		return &KeyMetadata{ValueBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
 	}
 	for i := range int64(20) {
 		add(KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))

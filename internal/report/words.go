@@ -35,7 +35,7 @@ func JoinWords(words []string) string {
 }
 
 // DescribeCounts lists the nonzero counts as phrases, such as "1 key is missing".
-func DescribeCounts(c Counts) []string {
+func DescribeCounts(c DifferenceCounts) []string {
 	var phrases []string
 	add := func(n int64, singular, plural string) {
 		if n == 0 {
@@ -92,10 +92,10 @@ func (r *Report) MoveClientsAdvice() []string {
 	return lines
 }
 
-// DescribeRecord describes a stored key, such as "8 bytes, hash 4e21a070, version
-// 1, created at revision 5, modified at revision 5". record is nil if the key
-// does not exist.
-func DescribeRecord(record *Record) string {
+// DescribeKeyMetadata describes a stored key, such as "8 bytes, hash 4e21a070,
+// version 1, created at revision 5, modified at revision 5". record is nil if
+// the key does not exist.
+func DescribeKeyMetadata(record *KeyMetadata) string {
 	if record == nil {
 		return "key does not exist"
 	}

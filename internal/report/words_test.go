@@ -12,7 +12,7 @@ func TestMoveClientsAdvice_RequiresRemainingMajority(t *testing.T) {
 		t.Errorf("got %q, want one line with the endpoint of cp1", got)
 	}
 
-	r.Monitoring = &Monitoring{Mode: ModeProxy}
+	r.Monitoring = &MonitoringStatus{Mode: ModeProxy}
 	if got := r.MoveClientsAdvice(); len(got) != 2 {
 		t.Errorf("got %q, want a second line about the proxy's clients", got)
 	}

@@ -63,9 +63,9 @@ func tablesToLists(markdown string) string {
 	})
 }
 
-// unwrap joins the lines of each paragraph and list item in markdown, and turns
-// tables into lists. It leaves fenced code blocks unchanged.
-func unwrap(markdown string) string {
+// joinWrappedLines joins the lines of each paragraph and list item in markdown,
+// and turns tables into lists. It leaves fenced code blocks unchanged.
+func joinWrappedLines(markdown string) string {
 	var lines []string
 	inCode, inParagraph := false, false
 	for line := range strings.SplitSeq(tablesToLists(markdown), "\n") {

@@ -16,7 +16,7 @@ func TestRender_FormatsMarkdownForTerminal(t *testing.T) {
 		"1. Find the files named\n   `a-*.json` or `b-*.json`:\n\n" +
 		"       # A comment.\n       ls --a-long-flag --another-long-flag \\\n         a-*.json\n\n" +
 		"   - One\n   - Two\n2. Done.\n"
-	if got := render(unwrap(markdown), 30); got != want {
+	if got := render(joinWrappedLines(markdown), 30); got != want {
 		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}
 }
@@ -26,7 +26,7 @@ func TestRender_FormatsTableAsList(t *testing.T) {
 		"| Stop | Clients of the member lose access. | `start` |\n| Add | None | Remove it |\n\nDone.\n"
 	const want = "Steps:\n\n- Stop\n  - Risk: Clients of the\n    member lose access.\n  - Rollback: `start`\n" +
 		"- Add\n  - Risk: None\n  - Rollback: Remove it\n\nDone.\n"
-	if got := render(unwrap(markdown), 30); got != want {
+	if got := render(joinWrappedLines(markdown), 30); got != want {
 		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}
 }

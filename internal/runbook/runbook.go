@@ -20,11 +20,11 @@ import (
 
 // A section is the part of the runbook that covers one topic.
 type section struct {
-	group string // the enclosing level-2 heading
-	topic string
-	title string
-	alert string // the alert that the section explains, if any
-	body  string // Markdown, with each paragraph or list item on one line
+	parentHeading string // the enclosing level-2 heading
+	topic         string
+	title         string
+	alertName     string // the alert that the section explains, if any
+	body          string // Markdown, with each paragraph or list item on one line
 }
 
 var (
@@ -51,9 +51,9 @@ func parseSections() []section {
 			group = heading[1]
 			continue
 		}
-		s := section{group: group, topic: heading[2], title: heading[3], body: unwrap(strings.TrimSpace(bodies[i]))}
+		s := section{parentHeading: group, topic: heading[2], title: heading[3], body: joinWrappedLines(strings.TrimSpace(bodies[i]))}
 		if match := alertPattern.FindStringSubmatch(s.body); match != nil {
-			s.alert = match[1]
+			s.alertName = match[1]
 		}
 		sections = append(sections, s)
 	}
@@ -108,7 +108,7 @@ func Run(w io.Writer, args []string) error {
 // list of known bugs, followed by the section that the entry refers to.
 func lookUp(sections []section, query string) string {
 	for _, s := range sections {
-		if strings.EqualFold(s.topic, query) || (s.alert != "" && strings.EqualFold(s.alert, query)) {
+		if strings.EqualFold(s.topic, query) || (s.alertName != "" && strings.EqualFold(s.alertName, query)) {
 			return s.markdown()
 		}
 		for _, match := range knownBugPattern.FindAllStringSubmatch(s.body, -1) {
@@ -130,13 +130,13 @@ func printTopics(w io.Writer, sections []section) error {
 	var b strings.Builder
 	group := ""
 	for _, s := range sections {
-		if s.group != group {
-			group = s.group
+		if s.parentHeading != group {
+			group = s.parentHeading
 			fmt.Fprintf(&b, "%s:\n", group)
 		}
 		fmt.Fprintf(&b, "  %-*s  %s\n", topicWidth, s.topic, s.title)
-		if s.alert != "" {
-			fmt.Fprintf(&b, "  %-*s  (%s)\n", topicWidth, "", s.alert)
+		if s.alertName != "" {
+			fmt.Fprintf(&b, "  %-*s  (%s)\n", topicWidth, "", s.alertName)
 		}
 	}
 	b.WriteString(`

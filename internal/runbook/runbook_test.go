@@ -59,7 +59,7 @@ func TestRunbook_ExplainsEveryCauseAndAlert(t *testing.T) {
 		string(diagnosis.CauseRestore),
 	}
 	for _, s := range parseSections() {
-		if s.alert != "" {
+		if s.alertName != "" {
 			topics = append(topics, s.topic)
 		}
 	}
@@ -82,7 +82,7 @@ func TestRun_ListsTopics(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range parseSections() {
-		for _, want := range []string{s.group + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alert} {
+		for _, want := range []string{s.parentHeading + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alertName} {
 			if !strings.Contains(text, want) {
 				t.Errorf("the list does not contain %q:\n%s", want, text)
 			}

@@ -87,12 +87,12 @@ func (s *server) statusReport() *report.Report {
 	if s.detector == nil {
 		r = report.New(time.Now())
 		r.Members = members
-		status.Complete(r, obs)
+		status.FillReport(r, obs)
 	} else {
 		obs.Checks = status.ObserveChecks(s.detector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
 		r = s.recorder.incidentStatus(members)
-		status.Complete(r, obs)
+		status.FillReport(r, obs)
 		s.recorder.renderer.AddViolations(r, s.detector.Guarantees().LatestEvents())
 
 		traffic := &r.Monitoring.Traffic

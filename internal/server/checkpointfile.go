@@ -33,8 +33,8 @@ type checkpointFile struct {
 	path string
 	log  *slog.Logger
 
-	saved     guarantee.Checkpoint
-	isFailing bool
+	lastSaved      guarantee.Checkpoint
+	lastSaveFailed bool
 }
 
 // checkpointFileContent is the format of the checkpoint file.
@@ -60,7 +60,7 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 	if s.withDiskTimeout(f.path, func() { checkpoint, err = readCheckpointFile(f.path) }) {
 		switch {
 		case err == nil:
-			f.saved = checkpoint
+			f.lastSaved = checkpoint
 			checker.RestoreCheckpoint(checkpoint)
 		case !errors.Is(err, fs.ErrNotExist):
 			s.log.Warn("failed to load the durability checkpoint; an earlier rollback will not be reported",
@@ -107,21 +107,21 @@ func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.
 // save writes checkpoint if it has changed, and logs when writes begin to fail
 // and when they recover.
 func (f *checkpointFile) save(checkpoint guarantee.Checkpoint) {
-	if reflect.DeepEqual(checkpoint, f.saved) {
+	if reflect.DeepEqual(checkpoint, f.lastSaved) {
 		return
 	}
 	err := writeCheckpointFile(f.path, checkpoint)
 	switch {
-	case err != nil && !f.isFailing:
+	case err != nil && !f.lastSaveFailed:
 		f.log.Error("failed to save the durability checkpoint", "path", f.path, "error", err,
 			"hint", "check that --data-dir is writable; otherwise Parallax may miss or repeat the report of a "+
 				"rollback after a restart")
-	case err == nil && f.isFailing:
+	case err == nil && f.lastSaveFailed:
 		f.log.Info("saved the durability checkpoint after an earlier failure", "path", f.path)
 	}
-	f.isFailing = err != nil
+	f.lastSaveFailed = err != nil
 	if err == nil {
-		f.saved = checkpoint
+		f.lastSaved = checkpoint
 	}
 }
 

@@ -17,9 +17,9 @@ import (
 )
 
 var testCheckpoint = guarantee.Checkpoint{
-	Lineage:  1<<62 + 1,
-	Revision: 700,
-	Records:  []guarantee.Record{{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}}},
+	PinLineageID: 1<<62 + 1,
+	Revision:     700,
+	Records:      []guarantee.KeyRecord{{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}}},
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {

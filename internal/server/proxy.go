@@ -35,14 +35,14 @@ func (s *server) initProxy(ctx context.Context) error {
 	s.proxy = &proxy.Proxy{
 		Endpoints:           s.cfg.Endpoints,
 		HTTPEndpoints:       s.cfg.HTTPEndpoints,
-		HTTP1Offset:         rand.Uint64(),
+		HTTP1EndpointOffset: rand.Uint64(),
 		AllowedHosts:        s.cfg.HostWhitelist,
 		MemberTLSConfig:     s.certs.member.Config,
 		MaxConnections:      maxConns,
 		MaxConnectionsPerIP: maxClientConnsPerIP(maxConns),
 		KnownMethods:        etcdGRPCMethods(),
 		IsSelfConnection:    s.members.IsSelfConnection,
-		RoutesReady:         s.members.Probed(),
+		RoutesReady:         s.members.InitialProbesDone(),
 		Logger:              s.log,
 		Metrics:             proxy.NewMetrics(s.registerer),
 	}

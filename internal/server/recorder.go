@@ -40,9 +40,9 @@ type recorder struct {
 	outputFile    *eventlog.OutputFile
 	outputFailing atomic.Bool // true while writes to output fail
 
-	// loggedFindings records what the operational log has already reported
+	// loggedDivergences records what the operational log has already reported
 	// about the open incident. Only writeEvent accesses it.
-	loggedFindings map[finding]bool
+	loggedDivergences map[loggedDivergence]bool
 
 	server *server
 
@@ -50,16 +50,17 @@ type recorder struct {
 	stopFuncs []func() error
 }
 
-// A finding identifies an entry about a divergence in the operational log.
-type finding struct {
-	memberID string // empty for the differences that have no majority
-	hasKey   bool   // the entry names a divergent key
+// A loggedDivergence identifies an entry about a divergence in the operational
+// log.
+type loggedDivergence struct {
+	memberID          string // empty for the differences that have no majority
+	namesDivergentKey bool   // the entry names a divergent key
 }
 
 // newRecorder returns a recorder that, once started, continues the divergence
 // log in --data-dir. An unusable data directory is logged and is not fatal.
 func (s *server) newRecorder() *recorder {
-	r := &recorder{server: s, output: s.stdout, loggedFindings: map[finding]bool{}}
+	r := &recorder{server: s, output: s.stdout, loggedDivergences: map[loggedDivergence]bool{}}
 	r.renderer = incidentlog.Renderer{
 		ClusterName:   s.cfg.ClusterName,
 		RedactKey:     s.redactor.Key,
@@ -70,7 +71,7 @@ func (s *server) newRecorder() *recorder {
 		Schema:    report.Schema,
 		OnRecover: r.restoreIncident,
 		OnDamaged: r.logDamagedState,
-		OnError:   r.logSaveResult,
+		OnError:   r.logSaveHealthChange,
 	})
 	if s.cfg.DivergenceLog != "" {
 		r.outputFile = &eventlog.OutputFile{Path: s.cfg.DivergenceLog}
@@ -167,14 +168,14 @@ func (r *recorder) start(ctx context.Context) {
 	})
 
 	r.eventLog.ReopenOutput()
-	r.startTask(ctx, func(ctx context.Context) error { return r.eventLog.StreamTo(ctx, r.output, r.logOutputResult) })
+	r.startTask(ctx, func(ctx context.Context) error { return r.eventLog.StreamTo(ctx, r.output, r.logOutputHealthChange) })
 
 	r.startTask(ctx, r.eventLog.Run)
 }
 
-// logSaveResult logs that saving the divergence log in the data directory has
-// started to fail or, if err is nil, that it works again.
-func (r *recorder) logSaveResult(err error) {
+// logSaveHealthChange logs that saving the divergence log in the data directory
+// has started to fail or, if err is nil, that it works again.
+func (r *recorder) logSaveHealthChange(err error) {
 	log, dataDir := r.server.log, r.server.cfg.DataDir
 	if err == nil {
 		log.Info("resumed saving the divergence log to the data directory", "path", dataDir)
@@ -184,9 +185,9 @@ func (r *recorder) logSaveResult(err error) {
 		"path", dataDir, "error", err)
 }
 
-// logOutputResult records and logs that writing events to the output has started
-// to fail or, if err is nil, that it works again.
-func (r *recorder) logOutputResult(err error) {
+// logOutputHealthChange records and logs that writing events to the output has
+// started to fail or, if err is nil, that it works again.
+func (r *recorder) logOutputHealthChange(err error) {
 	r.outputFailing.Store(err != nil)
 	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
 	if err == nil {
@@ -226,14 +227,14 @@ func (r *recorder) stop() error {
 // writeEvent appends event to the divergence log, which saves the state of the
 // incident along with it.
 func (r *recorder) writeEvent(event incident.Event) {
-	rendered := r.renderer.Event(event, status.Members(r.server.members))
-	r.server.detector.Incident().MarkReported(event.Keys[:incidentlog.NumKeys(rendered)])
+	rendered := r.renderer.EventReport(event, status.Members(r.server.members))
+	r.server.detector.Incident().MarkReported(event.Keys[:incidentlog.NumListedKeys(rendered)])
 
 	state, err := json.Marshal(event.State())
 	if err != nil {
 		r.server.log.Error("failed to encode the incident state", "error", err)
 	}
-	r.eventLog.Append(incidentlog.Encoder(rendered), state)
+	r.eventLog.Append(incidentlog.LineEncoder(rendered), state)
 	r.logEvent(rendered)
 }
 
@@ -243,7 +244,7 @@ func (r *recorder) writeEvent(event incident.Event) {
 func (r *recorder) writeViolation(event guarantee.Event) {
 	members := r.server.members
 	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
-	r.eventLog.AppendTransient(incidentlog.Encoder(rendered))
+	r.eventLog.AppendOutputOnly(incidentlog.LineEncoder(rendered))
 
 	level := slog.LevelError
 	if event.Reason == guarantee.ReasonEarlyProgressNotification {
@@ -258,13 +259,13 @@ func (r *recorder) writeViolation(event guarantee.Event) {
 // logEvent repeats the important parts of an event in the operational log.
 func (r *recorder) logEvent(event *report.Report) {
 	if event.Event != report.EventUpdated {
-		clear(r.loggedFindings)
+		clear(r.loggedDivergences)
 	}
 
 	log, cluster := r.server.log, cmp.Or(event.Cluster.Name, event.Cluster.ID)
 	switch {
 	case event.Status == report.StatusDivergent:
-		r.logFindings(event, r.loggedFindings)
+		r.logNewDivergences(event, r.loggedDivergences)
 	case event.Incident == nil:
 		log.Info("full scan found all members consistent", "cluster", cluster)
 	case event.Incident.Resolution == report.ResolutionAbandoned:
@@ -275,17 +276,17 @@ func (r *recorder) logEvent(event *report.Report) {
 	}
 }
 
-// logFindings logs each divergent member of an open incident, and the absence of a
-// majority, unless logged shows that this has been done. It logs a member once
-// more when its first divergent key becomes known, which often happens shortly
-// after the member is found to diverge.
-func (r *recorder) logFindings(event *report.Report, logged map[finding]bool) {
+// logNewDivergences logs each divergent member of an open incident, and the
+// absence of a majority, unless logged shows that this has been done. It logs a
+// member once more when its first divergent key becomes known, which often
+// happens shortly after the member is found to diverge.
+func (r *recorder) logNewDivergences(event *report.Report, logged map[loggedDivergence]bool) {
 	log := r.server.log.With("cluster", cmp.Or(event.Cluster.Name, event.Cluster.ID))
 	markIfNew := func(memberID string) bool {
-		f := finding{memberID, exampleKey(event, memberID) != ""}
+		f := loggedDivergence{memberID, exampleKey(event, memberID) != ""}
 		isNew := !logged[f]
 		logged[f] = true
-		logged[finding{memberID: memberID}] = true
+		logged[loggedDivergence{memberID: memberID}] = true
 		return isNew
 	}
 	appendCommonFields := func(fields []any, memberID string) []any {
@@ -359,7 +360,7 @@ func (r *recorder) restoreIncident(line, encodedState []byte) {
 	if state.IsOpen && json.Unmarshal(line, &event) == nil && event.Incident != nil {
 		r.server.log.Warn("resuming an incident that was open when Parallax last stopped",
 			"incident", event.Incident.ID)
-		r.logFindings(&event, map[finding]bool{})
+		r.logNewDivergences(&event, map[loggedDivergence]bool{})
 	}
 	r.server.detector.Incident().Restore(state, time.Now())
 }
@@ -371,7 +372,7 @@ func (r *recorder) logDamagedState(err error) {
 
 // incidentStatus renders the current state of the incident.
 func (r *recorder) incidentStatus(members []report.Member) *report.Report {
-	return r.renderer.Status(r.server.detector.Incident().Status(time.Now()), members)
+	return r.renderer.StatusReport(r.server.detector.Incident().Status(time.Now()), members)
 }
 
 // divergentKeysJSON yields one line of JSON for each divergent key.

@@ -19,8 +19,8 @@ type routingLogger struct {
 	// matters.
 	isProxy bool
 
-	lastSuggestion []endpoint.Endpoint
-	hadNoEndpoint  bool // whether lastSuggestion was made while all clients were refused
+	lastSuggestedEndpoints []endpoint.Endpoint
+	hadNoUsableEndpoint    bool // whether lastSuggestedEndpoints was made while all clients were refused
 }
 
 // logDecision logs what decision has changed.
@@ -29,7 +29,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.Endpoints,
 			"cluster_id", cluster.FormatID(change.To.ID), "revision", change.To.Revision,
 			"previous_cluster_id", cluster.FormatID(change.From.ID), "previous_revision", change.From.Revision,
-			"detail", status.DescribeSwitch(*change))
+			"detail", status.DescribeClusterSwitch(*change))
 	}
 
 	for _, exclusion := range decision.NewDrains {
@@ -56,14 +56,14 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	}
 
 	suggestion, hasNoEndpoint := decision.SuggestedEndpoints, status.AreEndpointsOutdated(decision)
-	if suggestion == nil || slices.Equal(suggestion, l.lastSuggestion) && hasNoEndpoint == l.hadNoEndpoint {
+	if suggestion == nil || slices.Equal(suggestion, l.lastSuggestedEndpoints) && hasNoEndpoint == l.hadNoUsableEndpoint {
 		return
 	}
-	l.lastSuggestion, l.hadNoEndpoint = suggestion, hasNoEndpoint
+	l.lastSuggestedEndpoints, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint
 	if hasNoEndpoint {
-		l.log.Warn("no configured endpoint can receive clients", "hint", status.DescribeSuggestion(decision))
+		l.log.Warn("no configured endpoint can receive clients", "hint", status.DescribeSuggestedEndpoints(decision))
 	} else {
-		l.log.Warn("some voting members are not in --endpoints", "hint", status.DescribeSuggestion(decision))
+		l.log.Warn("some voting members are not in --endpoints", "hint", status.DescribeSuggestedEndpoints(decision))
 	}
 }
 

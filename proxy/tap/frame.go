@@ -61,7 +61,7 @@ func (t *Tap) parse(dir Direction, b []byte) (reason FailureReason) {
 	}
 
 	for len(b) > 0 && reason == "" {
-		switch n := t.readPlainDataFrames(dir, p, b); {
+		switch n := t.readFlaglessDataFrames(dir, p, b); {
 		case n > 0:
 			b = b[n:]
 		case p.inPayload:
@@ -73,11 +73,11 @@ func (t *Tap) parse(dir Direction, b []byte) (reason FailureReason) {
 	return reason
 }
 
-// readPlainDataFrames processes the complete DATA frames without flags at the
-// start of b, and returns their total length. It is only a fast path: the
+// readFlaglessDataFrames processes the complete DATA frames without flags at
+// the start of b, and returns their total length. It is only a fast path: the
 // general parser gives the same result. Events for a hundred watchers, or a
 // large Range response, consist of thousands of such frames.
-func (t *Tap) readPlainDataFrames(dir Direction, p *frameParser, b []byte) (n int) {
+func (t *Tap) readFlaglessDataFrames(dir Direction, p *frameParser, b []byte) (n int) {
 	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 {
 		return 0
 	}

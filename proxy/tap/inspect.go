@@ -41,16 +41,16 @@ type CallInspector interface {
 	End(wasInterrupted bool)
 }
 
-// An inspection holds the position of a CallInspector in the messages of its
+// A callInspection holds the position of a CallInspector in the messages of its
 // call.
-type inspection struct {
+type callInspection struct {
 	inspector CallInspector
 	readers   [2]messageReader // indexed by Direction; they never capture
 }
 
 // hasPartialMessage reports whether either direction is in the middle of a
 // message. It returns false if in is nil.
-func (in *inspection) hasPartialMessage() bool {
+func (in *callInspection) hasPartialMessage() bool {
 	return in != nil && (in.readers[ClientToServer].prefixLen > 0 || in.readers[ServerToClient].prefixLen > 0)
 }
 
@@ -71,7 +71,7 @@ func (t *Tap) startInspection(s *stream, method string) {
 	if n := len(t.freeInspections); n > 0 {
 		s.inspection, t.freeInspections = t.freeInspections[n-1], t.freeInspections[:n-1]
 	} else {
-		s.inspection = new(inspection)
+		s.inspection = new(callInspection)
 	}
 	s.inspection.inspector = inspector
 	t.numInspections++
@@ -127,7 +127,7 @@ func (t *Tap) endInspection(s *stream, wasInterrupted bool) {
 	}
 	inspector := s.inspection.inspector
 	if len(t.freeInspections) < maxFreeStreams {
-		*s.inspection = inspection{}
+		*s.inspection = callInspection{}
 		t.freeInspections = append(t.freeInspections, s.inspection)
 	}
 	s.inspection = nil

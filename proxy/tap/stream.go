@@ -14,7 +14,7 @@ type stream struct {
 	requestEnded  bool     // the client has sent END_STREAM
 	responseEnded bool     // the member has sent END_STREAM
 
-	inspection *inspection // nil if the call is not being inspected
+	inspection *callInspection // nil if the call is not being inspected
 
 	requestEndedAt time.Time           // set only if the call's latency is measured
 	observeLatency func(time.Duration) // returned by Config.OnCallStart; may be nil

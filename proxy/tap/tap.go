@@ -195,7 +195,7 @@ type Tap struct {
 	// Free lists, so that a call that is not captured causes no allocation.
 	freeStreams     []*stream
 	freeCaptures    []*capture
-	freeInspections []*inspection
+	freeInspections []*callInspection
 
 	highestStreamID uint32 // highest stream ID that the client has opened
 	goAwayStreamID  uint32 // last stream ID in the member's GOAWAY; maxStreamID if none was sent

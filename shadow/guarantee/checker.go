@@ -31,9 +31,9 @@ type Config struct {
 	// [Checker.Run].
 	Members *cluster.Tracker
 
-	// Revisions confirms that the members involved in a stale read have not
+	// RevisionComparer confirms that the members involved in a stale read have not
 	// diverged. It is required by [Checker.Run].
-	Revisions RevisionComparer
+	RevisionComparer RevisionComparer
 
 	// Reader sends reads to the members, subject to the rate limit and the
 	// quarantine. If nil, durability is not checked.
@@ -68,8 +68,8 @@ type Checker struct {
 	cfg        Config
 	metrics    *metrics
 	violations *violationLog
-	watches    watchStreams
-	reads      *readState
+	watches    sharedWatchState
+	readRule   *readRuleState
 
 	completeness *completenessRule // nil unless it is enabled
 	durability   *durabilityChecker
@@ -85,12 +85,12 @@ func New(cfg Config) *Checker {
 		cfg:        cfg,
 		metrics:    newMetrics(cfg.Registerer),
 		violations: newViolationLog(),
-		reads:      newReadState(),
+		readRule:   newReadState(),
 	}
 	referenceMetrics := newReferenceMetrics(cfg.Registerer)
 	if cfg.CheckWatchCompleteness {
 		c.completeness = newCompletenessRule(c, referenceMetrics)
-		c.watches.spans = c.completeness
+		c.watches.spanSink = c.completeness
 	}
 	c.durability = newDurabilityChecker(c)
 	return c

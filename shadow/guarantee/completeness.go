@@ -47,26 +47,27 @@ const (
 
 // A spanVerdict is the result of comparing a span with the ring.
 type spanVerdict struct {
-	// missing is the oldest event that the watch should have received but did
-	// not, or nil.
-	missing *ringEntry
-	// numCovered is the number of the span's revisions that the ring covers.
-	numCovered int64
-	// hasConflict is true if the watch received an event that the reference watch
-	// did not receive for the same revision. The two histories may then differ,
-	// so the other fields are zero.
-	hasConflict bool
+	// firstMissingEvent is the oldest event that the watch should have received but
+	// did not, or nil.
+	firstMissingEvent *referenceEvent
+	// numCoveredRevisions is the number of the span's revisions that the ring
+	// covers.
+	numCoveredRevisions int64
+	// hasUnexpectedEvent is true if the watch received an event that the reference
+	// watch did not receive for the same revision. The two histories may then
+	// differ, so the other fields are zero.
+	hasUnexpectedEvent bool
 }
 
 // judgeSpan implements the watch_completeness rule. reference holds the ring's
 // entries for the revisions of span. Events are identified by revision and key,
 // because the ring keeps only the last event of a key in each revision.
-func judgeSpan(span *watchSpan, reference []ringEntry) spanVerdict {
+func judgeSpan(span *watchSpan, reference []referenceEvent) spanVerdict {
 	var verdict spanVerdict
 	received := span.events
 	for len(reference) > 0 {
 		revision := reference[0].revision
-		verdict.numCovered++
+		verdict.numCoveredRevisions++
 
 		// isInReference has an element for each key that the watch received at this
 		// revision. It becomes true when the key is found in reference too.
@@ -84,12 +85,12 @@ func judgeSpan(span *watchSpan, reference []ringEntry) spanVerdict {
 			case wasReceived && !wasCounted:
 				isInReference[entry.keyHash] = true
 				numUnexpected--
-			case !wasReceived && verdict.missing == nil && span.selector.matches(entry.key, entry.isDelete):
-				verdict.missing = entry
+			case !wasReceived && verdict.firstMissingEvent == nil && span.selector.matches(entry.key, entry.isDelete):
+				verdict.firstMissingEvent = entry
 			}
 		}
 		if numUnexpected > 0 {
-			return spanVerdict{hasConflict: true}
+			return spanVerdict{hasUnexpectedEvent: true}
 		}
 	}
 	return verdict
@@ -105,8 +106,9 @@ func spanBytes(span *watchSpan) int {
 	return queuedSpanOverhead + len(span.events)*watchEventSize + len(span.selector.key) + len(span.selector.rangeEnd)
 }
 
-// A suspect is a violation that is withheld until the lineage is confirmed.
-type suspect struct {
+// A suspectedViolation is a violation that is withheld until the lineage is
+// confirmed.
+type suspectedViolation struct {
 	Violation
 	foundAt time.Time
 }
@@ -114,9 +116,9 @@ type suspect struct {
 // A completenessRule checks the spans of client watches against the reference
 // watch.
 type completenessRule struct {
-	checker     *Checker
-	metrics     *referenceMetrics
-	comparisons *rate.Limiter
+	checker           *Checker
+	metrics           *referenceMetrics
+	comparisonLimiter *rate.Limiter
 
 	// queueMu is separate from mu, because the relay goroutines must not wait
 	// while spans are being checked.
@@ -124,19 +126,19 @@ type completenessRule struct {
 	queue       []queuedSpan
 	queuedBytes int // includes the spans in waiting
 
-	mu       sync.Mutex
-	lineage  lineage
-	ring     eventRing    // holds only events from processes of lineage
-	waiting  []queuedSpan // were taken from queue, but cannot be checked yet
-	suspects []suspect
+	mu              sync.Mutex
+	lineage         processLineage
+	referenceEvents referenceEventRing // holds only events from processes of lineage
+	deferredSpans   []queuedSpan       // were taken from queue, but cannot be checked yet
+	suspects        []suspectedViolation
 }
 
 func newCompletenessRule(c *Checker, metrics *referenceMetrics) *completenessRule {
 	return &completenessRule{
-		checker:     c,
-		metrics:     metrics,
-		comparisons: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
-		ring:        eventRing{maxBytes: maxRingBytes},
+		checker:           c,
+		metrics:           metrics,
+		comparisonLimiter: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
+		referenceEvents:   referenceEventRing{maxBytes: maxRingBytes},
 	}
 }
 
@@ -179,7 +181,7 @@ func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if isContinuous := r.lineage.update(sample); !isContinuous || historiesDiffer {
-		r.ring.discard()
+		r.referenceEvents.discard()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 		}
@@ -193,11 +195,11 @@ func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool
 
 	var stillWaiting []queuedSpan
 	freedBytes := 0
-	for _, spans := range [][]queuedSpan{r.waiting, queued} {
+	for _, spans := range [][]queuedSpan{r.deferredSpans, queued} {
 		for i := range spans {
 			span := &spans[i]
 			_, isMemberKnown := r.lineage.processes[span.memberID]
-			isReady := isMemberKnown && span.to <= r.ring.latestRevision
+			isReady := isMemberKnown && span.to <= r.referenceEvents.latestRevision
 			if !isReady && now.Sub(span.observedAt) < maxSpanWait {
 				stillWaiting = append(stillWaiting, *span)
 				continue
@@ -210,7 +212,7 @@ func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool
 			}
 		}
 	}
-	r.waiting = stillWaiting
+	r.deferredSpans = stillWaiting
 
 	r.queueMu.Lock()
 	r.queuedBytes -= freedBytes
@@ -225,20 +227,20 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 	if !r.lineage.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
 	}
-	reference := r.ring.between(span.from, span.to)
-	if !r.comparisons.AllowN(now, len(reference)) {
+	reference := r.referenceEvents.between(span.from, span.to)
+	if !r.comparisonLimiter.AllowN(now, len(reference)) {
 		return skipOverloaded
 	}
 	verdict := judgeSpan(&span.watchSpan, reference)
-	if verdict.hasConflict {
+	if verdict.hasUnexpectedEvent {
 		return skipUnknownHistory
 	}
-	if verdict.numCovered > 0 {
+	if verdict.numCoveredRevisions > 0 {
 		r.checker.recordChecked(WatchCompleteness)
-		r.observeLag(span)
+		r.observeDeliveryLag(span)
 	}
 
-	if missing := verdict.missing; missing != nil {
+	if missing := verdict.firstMissingEvent; missing != nil {
 		if len(r.suspects) == maxSuspects {
 			return skipOverloaded
 		}
@@ -252,24 +254,25 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 		if len(missing.key) <= maxScannedKeySize {
 			v.Key = []byte(missing.key)
 		}
-		r.suspects = append(r.suspects, suspect{Violation: v, foundAt: now})
+		r.suspects = append(r.suspects, suspectedViolation{Violation: v, foundAt: now})
 	}
 	// Revision 1 is the empty store, which has no event.
-	if verdict.numCovered < span.to-max(span.from, 1) {
+	if verdict.numCoveredRevisions < span.to-max(span.from, 1) {
 		return skipNotCovered
 	}
 	return ""
 }
 
-// observeLag records how long after the reference watch the client received
-// the span's oldest event that it did not request as history. r.mu must be held.
-func (r *completenessRule) observeLag(span *queuedSpan) {
+// observeDeliveryLag records how long after the reference watch the client
+// received the span's oldest event that it did not request as history. r.mu
+// must be held.
+func (r *completenessRule) observeDeliveryLag(span *queuedSpan) {
 	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.createdRevision })
 	if i < 0 {
 		return
 	}
 	revision := span.events[i].revision
-	if entries := r.ring.between(revision-1, revision); len(entries) > 0 {
+	if entries := r.referenceEvents.between(revision-1, revision); len(entries) > 0 {
 		r.metrics.lag.Observe(max(0, span.observedAt.Sub(entries[0].receivedAt)).Seconds())
 	}
 }
@@ -277,7 +280,7 @@ func (r *completenessRule) observeLag(span *queuedSpan) {
 // reportSuspects reports each suspect for which the lineage has been confirmed,
 // and drops a suspect that has waited too long. r.mu must be held.
 func (r *completenessRule) reportSuspects(sample clusterSample, now time.Time) {
-	r.suspects = slices.DeleteFunc(r.suspects, func(s suspect) bool {
+	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
 		case r.lineage.isConfirmedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
 			r.checker.report(s.Violation)

@@ -45,16 +45,16 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 		{"skewed revisions", "2+a 3+b 4+c", spanOf(all, 1, 4, "3+a 4+b"), "", 0, true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			ring := eventRing{maxBytes: maxRingBytes}
+			ring := referenceEventRing{maxBytes: maxRingBytes}
 			ring.add(parseEvents(tc.reference), time.Time{})
 			got := judgeSpan(&tc.span, ring.between(tc.span.from, tc.span.to))
 			var missing string
-			if got.missing != nil {
-				missing = formatEntries(*got.missing)
+			if got.firstMissingEvent != nil {
+				missing = formatEntries(*got.firstMissingEvent)
 			}
-			if missing != tc.wantMissing || got.numCovered != tc.wantCovered || got.hasConflict != tc.wantConflict {
-				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numCovered,
-					got.hasConflict, tc.wantMissing, tc.wantCovered, tc.wantConflict)
+			if missing != tc.wantMissing || got.numCoveredRevisions != tc.wantCovered || got.hasUnexpectedEvent != tc.wantConflict {
+				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numCoveredRevisions,
+					got.hasUnexpectedEvent, tc.wantMissing, tc.wantCovered, tc.wantConflict)
 			}
 		})
 	}
@@ -103,8 +103,8 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
 			}
 			wantDiscarded := len(rule.suspects) == 0 && !tc.wantViolation
-			if isDiscarded := len(rule.ring.entries) == 0; isDiscarded != wantDiscarded {
-				t.Errorf("the ring has %d entries, with %d suspects", len(rule.ring.entries), len(rule.suspects))
+			if isDiscarded := len(rule.referenceEvents.entries) == 0; isDiscarded != wantDiscarded {
+				t.Errorf("the ring has %d entries, with %d suspects", len(rule.referenceEvents.entries), len(rule.suspects))
 			}
 		})
 	}

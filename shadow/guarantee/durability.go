@@ -14,28 +14,28 @@ import (
 // that contradicts it has lost committed writes. It contains key names that are
 // not redacted, so it must be stored privately and never be logged.
 type Checkpoint struct {
-	// Lineage identifies the cluster and the clusters that are restored from it.
-	// It is taken from the cluster pin, and is unrelated to the lineage of
+	// PinLineageID identifies the cluster and the clusters that are restored from
+	// it. It is taken from the cluster pin, and is unrelated to the lineage of
 	// processes that watch_completeness tracks, which ends at a restore.
-	Lineage int64 `json:"lineage"`
+	PinLineageID int64 `json:"lineage"`
 	// Revision is the highest revision that a quorum has reached.
 	Revision int64 `json:"revision"`
 	// Records describes one recent change, in ascending order of revision. A put
 	// takes one record. A deletion takes two, for the states before and after it,
 	// because the key may be absent from another history as well.
-	Records []Record `json:"records,omitempty"`
+	Records []KeyRecord `json:"records,omitempty"`
 }
 
-// recordRevision returns the revision of the latest record, or 0.
-func (c Checkpoint) recordRevision() int64 {
+// latestRecordRevision returns the revision of the latest record, or 0.
+func (c Checkpoint) latestRecordRevision() int64 {
 	if len(c.Records) == 0 {
 		return 0
 	}
 	return c.Records[len(c.Records)-1].Revision
 }
 
-// A Record is the state that a quorum returned for one key at one revision.
-type Record struct {
+// A KeyRecord is the state that a quorum returned for one key at one revision.
+type KeyRecord struct {
 	Key      []byte   `json:"key"`
 	Revision int64    `json:"revision"`
 	State    KeyState `json:"state"`
@@ -70,7 +70,7 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 
 // isContradictedBy reports whether no history can contain both r and the given
 // state of r.Key at revision, which must not be lower than r.Revision.
-func (r Record) isContradictedBy(state KeyState, revision int64) bool {
+func (r KeyRecord) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
 	case revision == r.Revision:
 		return state != r.State
@@ -100,23 +100,23 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 	return sorted[len(sorted)-quorum.MajoritySize(len(sorted))]
 }
 
-// A memberResult is the result of testing one member against a checkpoint.
-type memberResult struct {
+// A checkpointVerdict is the result of testing one member against a checkpoint.
+type checkpointVerdict struct {
 	// epoch is the connection epoch of the member's response.
 	epoch uint64
 	// revision is the revision at which the member responded.
-	revision    int64
-	contradicts bool
+	revision              int64
+	contradictsCheckpoint bool
 }
 
 // confirmedLoss reports whether a majority of voters contradicted a checkpoint
 // in both rounds, each within one connection epoch. It also returns the highest
 // revision at which those voters responded in the second round.
-func confirmedLoss(first, second map[quorum.MemberID]memberResult, voters []quorum.MemberID) (revision int64, ok bool) {
+func confirmedLoss(first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID) (revision int64, ok bool) {
 	numConfirmed := 0
 	for _, id := range voters {
 		a, b := first[id], second[id]
-		if a.contradicts && b.contradicts && a.epoch == b.epoch {
+		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.epoch == b.epoch {
 			numConfirmed++
 			revision = max(revision, b.revision)
 		}

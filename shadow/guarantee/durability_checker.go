@@ -41,18 +41,19 @@ type durabilityChecker struct {
 	checker    *Checker
 	checkpoint atomic.Pointer[Checkpoint]
 
-	// adoptedAt is when the checkpoint was last discarded. Earlier probes may
-	// describe the previous history.
-	adoptedAt   time.Time
-	connections cluster.ConnectionWatcher
-	// nextRecordAt is the earliest time at which the records are read again.
-	nextRecordAt time.Time
-	// recordAttemptsLeft is positive while the records have to be verified.
-	recordAttemptsLeft int
-	// watchedRevision is the latest revision whose change was requested.
-	watchedRevision int64
-	// numWatches counts those requests, so that they rotate among the members.
-	numWatches int
+	// checkpointResetAt is when the checkpoint was last discarded. Earlier probes
+	// may describe the previous history.
+	checkpointResetAt time.Time
+	connections       cluster.ConnectionWatcher
+	// nextRecordRenewalAt is the earliest time at which the records are read again.
+	nextRecordRenewalAt time.Time
+	// verifyAttemptsLeft is positive while the records have to be verified.
+	verifyAttemptsLeft int
+	// lastChangeLookupRevision is the latest revision whose change was requested.
+	lastChangeLookupRevision int64
+	// numChangeLookups counts those requests, so that they rotate among the
+	// members.
+	numChangeLookups int
 }
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
@@ -66,7 +67,7 @@ func newDurabilityChecker(c *Checker) *durabilityChecker {
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_record_revision",
 			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
-		}, func() float64 { return float64(d.checkpoint.Load().recordRevision()) }),
+		}, func() float64 { return float64(d.checkpoint.Load().latestRecordRevision()) }),
 	)
 	return d
 }
@@ -97,27 +98,27 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 		return
 	}
 	checkpoint := *d.checkpoint.Load()
-	if checkpoint.Lineage != pinned.Lineage {
-		d.adopt(pinned.Lineage)
+	if checkpoint.PinLineageID != pinned.LineageID {
+		d.resetCheckpoint(pinned.LineageID)
 		return
 	}
 
-	reached := quorumRevision(d.shownRevisions(view), view.VoterIDs)
+	reached := quorumRevision(d.observedRevisions(view), view.VoterIDs)
 	if reached > checkpoint.Revision {
 		checkpoint.Revision = reached
 		d.store(checkpoint)
 	}
 	if len(d.connections.Poll(view)) > 0 {
 		d.connections.ForgetRemoved(view)
-		d.recordAttemptsLeft = maxRecordAttempts
+		d.verifyAttemptsLeft = maxRecordAttempts
 	}
 
 	switch {
 	case reached == 0 || d.checker.cfg.Guard.IsPaused():
 	case reached < checkpoint.Revision:
 		d.verifyRevision(ctx, view, checkpoint.Revision)
-	case !time.Now().Before(d.nextRecordAt) && (d.recordAttemptsLeft > 0 || d.needsRecords(reached)):
-		d.nextRecordAt = time.Now().Add(recordInterval)
+	case !time.Now().Before(d.nextRecordRenewalAt) && (d.verifyAttemptsLeft > 0 || d.needsNewerRecords(reached)):
+		d.nextRecordRenewalAt = time.Now().Add(recordInterval)
 		d.renewRecords(ctx, view, reached)
 	}
 }
@@ -128,22 +129,22 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 	return quorum.IsMajority(len(voters)-len(others), len(voters))
 }
 
-// adopt discards the checkpoint and all observations that could restore it, so
-// that the cluster's current history becomes the reference.
-func (d *durabilityChecker) adopt(lineage int64) {
-	d.store(Checkpoint{Lineage: lineage})
+// resetCheckpoint discards the checkpoint and all observations that could
+// restore it, so that the cluster's current history becomes the reference.
+func (d *durabilityChecker) resetCheckpoint(lineage int64) {
+	d.store(Checkpoint{PinLineageID: lineage})
 	d.checker.takeAcknowledged()
-	d.adoptedAt = time.Now()
-	d.nextRecordAt = time.Time{}
-	d.watchedRevision = 0
+	d.checkpointResetAt = time.Now()
+	d.nextRecordRenewalAt = time.Time{}
+	d.lastChangeLookupRevision = 0
 }
 
-// shownRevisions returns the revision that each member has shown in its latest
-// probe, or in a write that it has acknowledged since the previous call.
-func (d *durabilityChecker) shownRevisions(view *cluster.View) map[quorum.MemberID]int64 {
+// observedRevisions returns the revision that each member has shown in its
+// latest probe, or in a write that it has acknowledged since the previous call.
+func (d *durabilityChecker) observedRevisions(view *cluster.View) map[quorum.MemberID]int64 {
 	revisions := map[quorum.MemberID]int64{}
 	for _, m := range view.Members {
-		if probe := m.LastProbe(); probe.RequestedAt.After(d.adoptedAt) {
+		if probe := m.LastProbe(); probe.RequestedAt.After(d.checkpointResetAt) {
 			revisions[m.ID] = probe.Status.GetHeader().GetRevision()
 		}
 	}
@@ -168,38 +169,39 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 // verifyRevision reports a violation if a quorum is below the given revision.
 func (d *durabilityChecker) verifyRevision(ctx context.Context, view *cluster.View, expected int64) {
 	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, ExpectedRevision: expected}
-	d.verify(view, violation, func(m *cluster.Member) (memberResult, bool) {
+	d.verify(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
 		resp := d.checker.cfg.Reader.LinearizableRevision(ctx, m)
-		result := memberResult{epoch: resp.Epoch, revision: resp.Revision, contradicts: resp.Revision < expected}
+		result := checkpointVerdict{epoch: resp.Epoch, revision: resp.Revision, contradictsCheckpoint: resp.Revision < expected}
 		return result, resp.Revision > 0
 	})
 }
 
 // verifyRecord reports a violation if a quorum contradicts record.
-func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record Record) verification {
+func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record KeyRecord) verificationResult {
 	violation := Violation{
 		Guarantee: Durability, Reason: ReasonHistoryRewritten, ExpectedRevision: record.Revision, Key: record.Key,
 	}
-	return d.verify(view, violation, func(m *cluster.Member) (memberResult, bool) {
+	return d.verify(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
 		revision := record.Revision
 		resp := d.readKey(ctx, m, record.Key, revision)
 		if resp.Status == kvcheck.Compacted {
 			revision = d.checker.cfg.Reader.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
 			if revision < record.Revision {
-				return memberResult{}, false
+				return checkpointVerdict{}, false
 			}
 			resp = d.readKey(ctx, m, record.Key, revision)
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
-		return memberResult{epoch: resp.Epoch, revision: revision, contradicts: contradicts}, isUsable(resp)
+		return checkpointVerdict{epoch: resp.Epoch, revision: revision, contradictsCheckpoint: contradicts}, hasKeyState(resp)
 	})
 }
 
-// A verification is the outcome of testing the cluster against a checkpoint.
-type verification int
+// A verificationResult is the outcome of testing the cluster against a
+// checkpoint.
+type verificationResult int
 
 const (
-	verificationInconclusive verification = iota
+	verificationInconclusive verificationResult = iota
 	verificationPassed
 	verificationFailed
 )
@@ -208,10 +210,10 @@ const (
 // If a quorum contradicts the checkpoint twice, verify reports violation and
 // adopts the new history.
 func (d *durabilityChecker) verify(
-	view *cluster.View, violation Violation, test func(*cluster.Member) (memberResult, bool),
-) verification {
-	testVoters := func() map[quorum.MemberID]memberResult {
-		results := map[quorum.MemberID]memberResult{}
+	view *cluster.View, violation Violation, test func(*cluster.Member) (checkpointVerdict, bool),
+) verificationResult {
+	testVoters := func() map[quorum.MemberID]checkpointVerdict {
+		results := map[quorum.MemberID]checkpointVerdict{}
 		for _, m := range availableVoters(view) {
 			if result, ok := test(m); ok {
 				results[m.ID] = result
@@ -221,53 +223,53 @@ func (d *durabilityChecker) verify(
 	}
 
 	first := testVoters()
-	agrees := func(id quorum.MemberID) bool { return first[id].revision > 0 && !first[id].contradicts }
+	agrees := func(id quorum.MemberID) bool { return first[id].revision > 0 && !first[id].contradictsCheckpoint }
 	if isMajorityOf(view.VoterIDs, agrees) {
 		d.checker.recordChecked(Durability)
 		return verificationPassed
 	}
-	if !isMajorityOf(view.VoterIDs, func(id quorum.MemberID) bool { return first[id].contradicts }) {
+	if !isMajorityOf(view.VoterIDs, func(id quorum.MemberID) bool { return first[id].contradictsCheckpoint }) {
 		return verificationInconclusive
 	}
 
 	revision, isLost := confirmedLoss(first, testVoters(), view.VoterIDs)
-	lineage := d.checkpoint.Load().Lineage
-	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().Lineage {
+	lineage := d.checkpoint.Load().PinLineageID
+	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().LineageID {
 		return verificationInconclusive
 	}
 	violation.Revision = revision
-	d.adopt(lineage)
+	d.resetCheckpoint(lineage)
 	d.checker.recordChecked(Durability)
 	d.checker.report(violation)
 	return verificationFailed
 }
 
-// needsRecords reports whether a change that is newer than the records may be
-// available, given that a quorum has reached the revision.
-func (d *durabilityChecker) needsRecords(reached int64) bool {
+// needsNewerRecords reports whether a change that is newer than the records may
+// be available, given that a quorum has reached the revision.
+func (d *durabilityChecker) needsNewerRecords(reached int64) bool {
 	const emptyRevision = 1
-	return reached > max(d.watchedRevision, d.checkpoint.Load().recordRevision(), emptyRevision)
+	return reached > max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
 }
 
 // renewRecords verifies the records and replaces them with those of a recent
 // change. The new records are read first. In the opposite order, a rollback
 // between the two steps would go unnoticed.
 func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, reached int64) {
-	var records []Record
-	if d.needsRecords(reached) {
-		if change, found := d.findChange(ctx, view); found {
+	var records []KeyRecord
+	if d.needsNewerRecords(reached) {
+		if change, found := d.findLatestChange(ctx, view); found {
 			records = d.readRecords(ctx, view, change)
 		}
 	}
 
 	checkpoint := *d.checkpoint.Load()
-	verify := func(record Record) verification { return d.verifyRecord(ctx, view, record) }
+	verify := func(record KeyRecord) verificationResult { return d.verifyRecord(ctx, view, record) }
 	if mayReplace := d.verifyRecords(checkpoint.Records, verify); !mayReplace {
 		return
 	}
 	if records != nil {
 		checkpoint.Records = records
-		checkpoint.Revision = max(checkpoint.Revision, checkpoint.recordRevision())
+		checkpoint.Revision = max(checkpoint.Revision, checkpoint.latestRecordRevision())
 		d.store(checkpoint)
 	}
 }
@@ -275,7 +277,7 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 // verifyRecords makes one attempt to verify records. It reports whether they
 // may be replaced, which is the case if all of them passed, or if this was the
 // last of maxRecordAttempts inconclusive attempts.
-func (d *durabilityChecker) verifyRecords(records []Record, verify func(Record) verification) (mayReplace bool) {
+func (d *durabilityChecker) verifyRecords(records []KeyRecord, verify func(KeyRecord) verificationResult) (mayReplace bool) {
 	isConclusive := true
 	for _, record := range records {
 		switch verify(record) {
@@ -287,57 +289,57 @@ func (d *durabilityChecker) verifyRecords(records []Record, verify func(Record) 
 		}
 	}
 	if isConclusive {
-		d.recordAttemptsLeft = 0
+		d.verifyAttemptsLeft = 0
 		return true
 	}
-	if d.recordAttemptsLeft == 0 {
-		d.recordAttemptsLeft = maxRecordAttempts
+	if d.verifyAttemptsLeft == 0 {
+		d.verifyAttemptsLeft = maxRecordAttempts
 	}
-	d.recordAttemptsLeft--
-	return d.recordAttemptsLeft == 0
+	d.verifyAttemptsLeft--
+	return d.verifyAttemptsLeft == 0
 }
 
-// findChange returns a change at the latest revision that a quorum has reached.
-// If the request crashed a member, the quarantine could not prevent another
-// crash, because the key is not known yet. Each revision is therefore requested
-// only once, and from only one member.
-func (d *durabilityChecker) findChange(ctx context.Context, view *cluster.View) (kvcheck.Change, bool) {
+// findLatestChange returns a change at the latest revision that a quorum has
+// reached. If the request crashed a member, the quarantine could not prevent
+// another crash, because the key is not known yet. Each revision is therefore
+// requested only once, and from only one member.
+func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyChange, bool) {
 	voters, reader := availableVoters(view), d.checker.cfg.Reader
 	revisions := map[quorum.MemberID]int64{}
 	for i, revision := range reader.CurrentRevisions(ctx, voters, false) {
 		revisions[voters[i].ID] = revision
 	}
 	revision := quorumRevision(revisions, view.VoterIDs)
-	if revision <= d.watchedRevision {
-		return kvcheck.Change{}, false
+	if revision <= d.lastChangeLookupRevision {
+		return kvcheck.KeyChange{}, false
 	}
-	d.watchedRevision = revision
+	d.lastChangeLookupRevision = revision
 	// A member that is further ahead would load all of its later changes too, and
 	// etcd blocks writes while it does so.
 	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
-	d.numWatches++
-	change, found := reader.ChangeAt(ctx, voters[d.numWatches%len(voters)], revision)
+	d.numChangeLookups++
+	change, found := reader.ChangeAt(ctx, voters[d.numChangeLookups%len(voters)], revision)
 	return change, found && len(change.Key) <= maxRecordKeyBytes
 }
 
 // readRecords returns the records of change, or nil if no quorum agrees on them.
-func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.Change) []Record {
+func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.KeyChange) []KeyRecord {
 	revisions := []int64{change.Revision}
 	if change.IsDeletion {
 		revisions = []int64{change.Revision - 1, change.Revision}
 	}
 
-	var records []Record
+	var records []KeyRecord
 	for _, revision := range revisions {
 		votes := map[KeyState]int{}
 		for _, m := range availableVoters(view) {
-			if resp := d.readKey(ctx, m, change.Key, revision); isUsable(resp) {
+			if resp := d.readKey(ctx, m, change.Key, revision); hasKeyState(resp) {
 				votes[newKeyState(resp.KVs)]++
 			}
 		}
 		for state, n := range votes {
 			if quorum.IsMajority(n, len(view.VoterIDs)) {
-				records = append(records, Record{Key: change.Key, Revision: revision, State: state})
+				records = append(records, KeyRecord{Key: change.Key, Revision: revision, State: state})
 			}
 		}
 	}
@@ -353,7 +355,7 @@ func (d *durabilityChecker) readKey(
 	return d.checker.cfg.Reader.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
 }
 
-// isUsable reports whether resp shows the state of the requested key.
-func isUsable(resp kvcheck.Response) bool {
+// hasKeyState reports whether resp shows the state of the requested key.
+func hasKeyState(resp kvcheck.Response) bool {
 	return resp.Status == kvcheck.OK && len(resp.AmbiguousKeys) == 0
 }

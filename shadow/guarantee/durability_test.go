@@ -13,11 +13,11 @@ func TestRecord_IsContradictedBy(t *testing.T) {
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
 		})
 	}
-	put := Record{Revision: 10, State: state(5, 10, 3, "a")}
-	deleted := Record{Revision: 10}
+	put := KeyRecord{Revision: 10, State: state(5, 10, 3, "a")}
+	deleted := KeyRecord{Revision: 10}
 	for _, tt := range []struct {
 		name     string
-		record   Record
+		record   KeyRecord
 		state    KeyState
 		revision int64
 		want     bool
@@ -65,10 +65,10 @@ func TestQuorumRevision_IgnoresMinority(t *testing.T) {
 }
 
 func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
-	type round = map[quorum.MemberID]memberResult
-	lost := memberResult{epoch: 1, revision: 5, contradicts: true}
-	reconnected := memberResult{epoch: 2, revision: 5, contradicts: true}
-	intact := memberResult{epoch: 1, revision: 9}
+	type round = map[quorum.MemberID]checkpointVerdict
+	lost := checkpointVerdict{epoch: 1, revision: 5, contradictsCheckpoint: true}
+	reconnected := checkpointVerdict{epoch: 2, revision: 5, contradictsCheckpoint: true}
+	intact := checkpointVerdict{epoch: 1, revision: 9}
 	for _, tt := range []struct {
 		name          string
 		first, second round
@@ -89,12 +89,12 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 }
 
 func TestVerifyRecords_GivesUpOnUnreadableRecords(t *testing.T) {
-	inconclusive := func(Record) verification { return verificationInconclusive }
+	inconclusive := func(KeyRecord) verificationResult { return verificationInconclusive }
 	// A put takes one record, and a deletion takes two.
 	for _, numRecords := range []int{1, 2} {
 		var d durabilityChecker
 		for attempt := 1; attempt <= maxRecordAttempts; attempt++ {
-			got := d.verifyRecords(make([]Record, numRecords), inconclusive)
+			got := d.verifyRecords(make([]KeyRecord, numRecords), inconclusive)
 			if want := attempt == maxRecordAttempts; got != want {
 				t.Errorf("%d records, attempt %d: verifyRecords() = %v, want %v", numRecords, attempt, got, want)
 			}

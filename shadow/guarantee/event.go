@@ -63,10 +63,10 @@ type violationLog struct {
 	wakeup chan struct{} // signals that an event is pending
 
 	mu      sync.Mutex
-	entries []logEntry
+	entries []violationLogEntry
 }
 
-type logEntry struct {
+type violationLogEntry struct {
 	event     Event
 	count     int64 // includes the violations that followed event
 	isPending bool  // event has not been emitted
@@ -80,12 +80,12 @@ func (l *violationLog) add(v Violation, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	i := slices.IndexFunc(l.entries, func(e logEntry) bool {
+	i := slices.IndexFunc(l.entries, func(e violationLogEntry) bool {
 		return e.event.Guarantee == v.Guarantee && e.event.Reason == v.Reason
 	})
 	if i < 0 {
 		i = len(l.entries)
-		l.entries = append(l.entries, logEntry{})
+		l.entries = append(l.entries, violationLogEntry{})
 	}
 	entry := &l.entries[i]
 	entry.count++

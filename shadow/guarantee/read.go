@@ -41,11 +41,11 @@ type RevisionComparer interface {
 	RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex
 }
 
-// A watermark is the highest revision that a member has returned, to clients
-// or to probes, in one connection epoch. Only responses to requests that were
-// sent after createdAt may raise it, because an earlier request may have been
-// served by an earlier process.
-type watermark struct {
+// A revisionWatermark is the highest revision that a member has returned, to
+// clients or to probes, in one connection epoch. Only responses to requests
+// that were sent after createdAt may raise it, because an earlier request may
+// have been served by an earlier process.
+type revisionWatermark struct {
 	clusterID uint64
 	memberID  quorum.MemberID
 	epoch     uint64
@@ -53,7 +53,7 @@ type watermark struct {
 	revision  atomic.Int64 // zero until the first response
 }
 
-func (w *watermark) raise(revision int64) {
+func (w *revisionWatermark) raise(revision int64) {
 	for {
 		current := w.revision.Load()
 		if revision <= current || w.revision.CompareAndSwap(current, revision) {
@@ -62,29 +62,29 @@ func (w *watermark) raise(revision int64) {
 	}
 }
 
-// readState is the state of the [LinearizableRead] rule.
-type readState struct {
+// readRuleState is the state of the [LinearizableRead] rule.
+type readRuleState struct {
 	// watermarks holds one watermark for each connected member. The slice is
 	// replaced instead of modified, so that each call can keep the slice that was
 	// current when it started.
-	watermarks   atomic.Pointer[[]*watermark]
+	watermarks   atomic.Pointer[[]*revisionWatermark]
 	acknowledged acknowledgedWrites
 	suspects     chan suspectedRead
 	freeCalls    sync.Pool // of *kvCall
 
-	// held holds the suspected stale reads that await confirmation. Only the
-	// goroutine that polls accesses it.
-	held []heldRead
+	// unconfirmedReads holds the suspected stale reads that await confirmation.
+	// Only the goroutine that polls accesses it.
+	unconfirmedReads []unconfirmedRead
 }
 
-type heldRead struct {
+type unconfirmedRead struct {
 	suspectedRead
 	numPolls uint // the number of polls that have examined it
 }
 
-func newReadState() *readState {
-	s := &readState{suspects: make(chan suspectedRead, maxSuspectedReads)}
-	s.watermarks.Store(new([]*watermark))
+func newReadState() *readRuleState {
+	s := &readRuleState{suspects: make(chan suspectedRead, maxSuspectedReads)}
+	s.watermarks.Store(new([]*revisionWatermark))
 	s.freeCalls.New = func() any { return new(kvCall) }
 	return s
 }
@@ -100,7 +100,7 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 	case <-c.cfg.Members.Ready():
 	}
 	for {
-		c.reads.updateWatermarks(c.cfg.Members.View())
+		c.readRule.updateWatermarks(c.cfg.Members.View())
 		c.confirmSuspectedReads(ctx)
 		select {
 		case <-ctx.Done():
@@ -112,9 +112,9 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 
 // updateWatermarks replaces the watermarks of the members whose connection
 // epoch has changed, and raises the others to the result of the latest probe.
-func (s *readState) updateWatermarks(view *cluster.View) {
+func (s *readRuleState) updateWatermarks(view *cluster.View) {
 	previous := *s.watermarks.Load()
-	var next []*watermark
+	var next []*revisionWatermark
 	for _, member := range view.Members {
 		epoch := member.Epoch()
 		if epoch == 0 {
@@ -123,7 +123,7 @@ func (s *readState) updateWatermarks(view *cluster.View) {
 		i := indexOfWatermark(previous, view.ClusterID, member.ID)
 		if i < 0 || previous[i].epoch != epoch {
 			next = append(next,
-				&watermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch, createdAt: time.Now()})
+				&revisionWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch, createdAt: time.Now()})
 			continue
 		}
 		mark := previous[i]
@@ -136,8 +136,8 @@ func (s *readState) updateWatermarks(view *cluster.View) {
 }
 
 // indexOfWatermark returns the index of a member's watermark, or -1.
-func indexOfWatermark(marks []*watermark, clusterID uint64, memberID quorum.MemberID) int {
-	return slices.IndexFunc(marks, func(w *watermark) bool {
+func indexOfWatermark(marks []*revisionWatermark, clusterID uint64, memberID quorum.MemberID) int {
+	return slices.IndexFunc(marks, func(w *revisionWatermark) bool {
 		return w.memberID == memberID && w.clusterID == clusterID
 	})
 }
@@ -145,29 +145,29 @@ func indexOfWatermark(marks []*watermark, clusterID uint64, memberID quorum.Memb
 // confirmSuspectedReads reports or discards the suspected stale reads that can
 // be decided, and holds the others for a later poll.
 func (c *Checker) confirmSuspectedReads(ctx context.Context) {
-	s := c.reads
+	s := c.readRule
 	for range len(s.suspects) {
 		suspect := <-s.suspects
-		if len(s.held) == maxSuspectedReads {
+		if len(s.unconfirmedReads) == maxSuspectedReads {
 			c.recordSkipped(LinearizableRead, SkipUnconfirmedRead)
 			continue
 		}
-		s.held = append(s.held, heldRead{suspectedRead: suspect})
+		s.unconfirmedReads = append(s.unconfirmedReads, unconfirmedRead{suspectedRead: suspect})
 	}
-	if len(s.held) == 0 {
+	if len(s.unconfirmedReads) == 0 {
 		return
 	}
 
 	// Back off exponentially: query the members only in the first, second, fourth
 	// and so on of the polls that examine a read.
 	isQueryDue := false
-	for i := range s.held {
-		s.held[i].numPolls++
-		isQueryDue = isQueryDue || bits.OnesCount(s.held[i].numPolls) == 1
+	for i := range s.unconfirmedReads {
+		s.unconfirmedReads[i].numPolls++
+		isQueryDue = isQueryDue || bits.OnesCount(s.unconfirmedReads[i].numPolls) == 1
 	}
 	evidence := c.collectReadEvidence(ctx, isQueryDue)
 
-	s.held = slices.DeleteFunc(s.held, func(read heldRead) bool {
+	s.unconfirmedReads = slices.DeleteFunc(s.unconfirmedReads, func(read unconfirmedRead) bool {
 		isConfirmed, skipReason := confirmStaleRead(read.suspectedRead, evidence)
 		switch {
 		case isConfirmed:
@@ -185,28 +185,28 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 
 // collectReadEvidence returns what is known about the members that the held
 // reads involve. It sends requests only if isQueryDue is true.
-func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) readEvidence {
-	evidence := readEvidence{
-		hasRevisionSkew: c.cfg.Revisions.HasRevisionSkew(),
+func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) staleReadEvidence {
+	evidence := staleReadEvidence{
+		hasRevisionSkew: c.cfg.RevisionComparer.HasRevisionSkew(),
 		epochs:          map[quorum.MemberID]uint64{},
-		statuses:        map[quorum.MemberID]cluster.EpochRevision{},
+		statusRevisions: map[quorum.MemberID]cluster.EpochRevision{},
 	}
 
 	var responded []*cluster.Member
 	for _, member := range c.cfg.Members.View().Members {
-		isInvolved := slices.ContainsFunc(c.reads.held, func(read heldRead) bool {
-			return read.source.id == member.ID || read.server.id == member.ID
+		isInvolved := slices.ContainsFunc(c.readRule.unconfirmedReads, func(read unconfirmedRead) bool {
+			return read.earlierResponse.memberID == member.ID || read.readResponse.memberID == member.ID
 		})
 		if !isInvolved || !isQueryDue || evidence.hasRevisionSkew {
 			continue
 		}
 		if status, ok := c.requestCurrentRevision(ctx, member); ok {
-			evidence.statuses[member.ID] = status
+			evidence.statusRevisions[member.ID] = status
 			responded = append(responded, member)
 		}
 	}
 	if len(responded) >= 2 && !c.cfg.Guard.IsPaused() {
-		evidence.atIndex = c.cfg.Revisions.RevisionsAtIndex(ctx, responded)
+		evidence.revisionsAtIndex = c.cfg.RevisionComparer.RevisionsAtIndex(ctx, responded)
 	}
 
 	// The epochs are read last, because the requests may have revealed a restart.

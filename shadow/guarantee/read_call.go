@@ -26,25 +26,26 @@ type kvCall struct {
 
 	// watermarks holds the watermarks that existed when the call started. For a
 	// read, revisionsAtStart holds the values that they had at that time.
-	watermarks       []*watermark
+	watermarks       []*revisionWatermark
 	revisionsAtStart []int64
 
-	request           rangeRequestScanner
+	requestScanner    rangeRequestScanner
 	isRequestComplete bool
 
-	// prefix[:prefixLen] collects the start of a response message that arrives in
-	// several parts. isPrefixParsed is true for the rest of that message.
-	prefix         [maxHeaderPrefixLen]byte
-	prefixLen      int
-	isPrefixParsed bool
+	// responsePrefix[:responsePrefixLen] collects the start of a response message
+	// that arrives in several parts. isPrefixParsed is true for the rest of that
+	// message.
+	responsePrefix    [maxHeaderPrefixLen]byte
+	responsePrefixLen int
+	isPrefixParsed    bool
 }
 
 // startKVCall returns the inspector for a call that the member has not yet
 // received.
 func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
-	call := c.reads.freeCalls.Get().(*kvCall)
+	call := c.readRule.freeCalls.Get().(*kvCall)
 	call.checker, call.kind, call.endpoint = c, kind, ep
-	call.watermarks = *c.reads.watermarks.Load()
+	call.watermarks = *c.readRule.watermarks.Load()
 	if kind != kvWrite {
 		for _, mark := range call.watermarks {
 			call.revisionsAtStart = append(call.revisionsAtStart, mark.revision.Load())
@@ -60,11 +61,11 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) bool {
 	if call.kind == kvWrite {
 		return true
 	}
-	if call.isRequestComplete || !call.request.scan(data) || isLast && !call.request.isAtFieldBoundary() {
+	if call.isRequestComplete || !call.requestScanner.scan(data) || isLast && !call.requestScanner.isAtFieldBoundary() {
 		return call.skip(SkipMalformed)
 	}
 	call.isRequestComplete = isLast
-	return !call.request.isSerializable
+	return !call.requestScanner.isSerializable
 }
 
 // ResponseData implements [CallInspector]. It ends the inspection as soon as it
@@ -77,12 +78,12 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) bool {
 		call.isPrefixParsed = !isLast
 		return true
 	}
-	if call.prefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
-		call.prefixLen += copy(call.prefix[call.prefixLen:], data)
-		if !isLast && call.prefixLen < maxHeaderPrefixLen {
+	if call.responsePrefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
+		call.responsePrefixLen += copy(call.responsePrefix[call.responsePrefixLen:], data)
+		if !isLast && call.responsePrefixLen < maxHeaderPrefixLen {
 			return true
 		}
-		data = call.prefix[:call.prefixLen]
+		data = call.responsePrefix[:call.responsePrefixLen]
 	}
 	data = data[:min(len(data), maxHeaderPrefixLen)]
 
@@ -91,7 +92,7 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) bool {
 		data, hasHeader = unwrapRangeStreamResponse(data)
 		if !hasHeader {
 			// Only the last message of the stream has a header.
-			call.prefixLen, call.isPrefixParsed = 0, !isLast
+			call.responsePrefixLen, call.isPrefixParsed = 0, !isLast
 			return true
 		}
 	}
@@ -108,7 +109,7 @@ func (call *kvCall) End(wasInterrupted bool) {
 	if wasInterrupted {
 		call.skip(SkipInterrupted)
 	}
-	freeCalls := &call.checker.reads.freeCalls
+	freeCalls := &call.checker.readRule.freeCalls
 	*call = kvCall{revisionsAtStart: call.revisionsAtStart[:0]}
 	freeCalls.Put(call)
 }
@@ -127,7 +128,7 @@ func (call *kvCall) observeHeader(header kvHeader) {
 		call.watermarks[server].raise(header.revision)
 	}
 	if call.kind == kvWrite {
-		c.reads.acknowledged.record(header)
+		c.readRule.acknowledged.record(header)
 		return
 	}
 
@@ -143,10 +144,10 @@ func (call *kvCall) observeHeader(header kvHeader) {
 
 	sourceMark, serverMark := call.watermarks[source], call.watermarks[server]
 	select {
-	case c.reads.suspects <- suspectedRead{
-		endpoint: call.endpoint,
-		source:   servedRevision{sourceMark.memberID, sourceMark.epoch, call.revisionsAtStart[source]},
-		server:   servedRevision{serverMark.memberID, serverMark.epoch, header.revision},
+	case c.readRule.suspects <- suspectedRead{
+		endpoint:        call.endpoint,
+		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.epoch, call.revisionsAtStart[source]},
+		readResponse:    servedRevision{serverMark.memberID, serverMark.epoch, header.revision},
 	}:
 	default:
 		call.skip(SkipUnconfirmedRead)
@@ -182,7 +183,7 @@ func (a *acknowledgedWrites) record(header kvHeader) {
 // previous call, and false if there is none. If several clusters have responded,
 // the result belongs to the cluster that responded last.
 func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
-	a := &c.reads.acknowledged
+	a := &c.readRule.acknowledged
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	highest := a.highest

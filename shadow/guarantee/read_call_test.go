@@ -85,19 +85,19 @@ func serveKVCall(c *Checker, method string, memberID quorum.MemberID, revision i
 // revision 10. Each member's epoch equals its ID.
 func newCheckerWithWatermarks() *Checker {
 	c := New(Config{Registerer: prometheus.NewRegistry()})
-	var marks []*watermark
+	var marks []*revisionWatermark
 	for id := range quorum.MemberID(3) {
-		mark := &watermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
+		mark := &revisionWatermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
 		mark.raise(10)
 		marks = append(marks, mark)
 	}
-	c.reads.watermarks.Store(&marks)
+	c.readRule.watermarks.Store(&marks)
 	return c
 }
 
 func takeSuspectedReads(c *Checker) (reads []suspectedRead) {
-	for range len(c.reads.suspects) {
-		reads = append(reads, <-c.reads.suspects)
+	for range len(c.readRule.suspects) {
+		reads = append(reads, <-c.readRule.suspects)
 	}
 	return reads
 }
@@ -153,7 +153,7 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 		},
 		"read after a late response from before a restore": func(c *Checker) {
 			write := c.StartCall(put, kvEndpoint)
-			c.reads.watermarks.Store(newCheckerWithWatermarks().reads.watermarks.Load())
+			c.readRule.watermarks.Store(newCheckerWithWatermarks().readRule.watermarks.Load())
 			finishKVCall(write, 100, nil, kvResponses(put, 1, 500))
 			serveKVCall(c, get, 2, 10)
 		},

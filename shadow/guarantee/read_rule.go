@@ -39,7 +39,7 @@ func judgeRead(watermarks []int64, server int, revision int64) (source int, skip
 
 // A servedRevision is a revision that a member returned in a connection epoch.
 type servedRevision struct {
-	id       quorum.MemberID
+	memberID quorum.MemberID
 	epoch    uint64
 	revision int64
 }
@@ -47,9 +47,9 @@ type servedRevision struct {
 // A suspectedRead is a linearizable read that returned a lower revision than
 // another member had returned before the read was sent.
 type suspectedRead struct {
-	endpoint endpoint.Endpoint
-	source   servedRevision // the earlier response, whose revision is the floor
-	server   servedRevision // the response to the read
+	endpoint        endpoint.Endpoint
+	earlierResponse servedRevision // the earlier response, whose revision is the floor
+	readResponse    servedRevision // the response to the read
 }
 
 func (r suspectedRead) violation() Violation {
@@ -57,52 +57,52 @@ func (r suspectedRead) violation() Violation {
 		Guarantee:        LinearizableRead,
 		Reason:           ReasonStaleRevision,
 		Endpoint:         r.endpoint,
-		MemberID:         r.server.id,
-		Revision:         r.server.revision,
-		ExpectedRevision: r.source.revision,
+		MemberID:         r.readResponse.memberID,
+		Revision:         r.readResponse.revision,
+		ExpectedRevision: r.earlierResponse.revision,
 	}
 }
 
-// readEvidence describes the members after a suspected stale read.
-type readEvidence struct {
+// staleReadEvidence describes the members after a suspected stale read.
+type staleReadEvidence struct {
 	// hasRevisionSkew is true if the members' revisions are known to have diverged.
 	hasRevisionSkew bool
 	// epochs holds the current connection epoch of each member.
 	epochs map[quorum.MemberID]uint64
-	// statuses holds the responses to Status requests that were sent after the
-	// read had been served. Members that did not respond are absent.
-	statuses map[quorum.MemberID]cluster.EpochRevision
-	// atIndex holds the revisions after one log entry, if they are known.
-	atIndex cluster.RevisionsAtIndex
+	// statusRevisions holds the responses to Status requests that were sent after
+	// the read had been served. Members that did not respond are absent.
+	statusRevisions map[quorum.MemberID]cluster.EpochRevision
+	// revisionsAtIndex holds the revisions after one log entry, if they are known.
+	revisionsAtIndex cluster.RevisionsAtIndex
 }
 
 // confirmStaleRead reports whether evidence shows that read was stale. If the
 // read has, or may have, another explanation, it returns the reason. It returns
 // neither if more evidence is needed.
-func confirmStaleRead(read suspectedRead, evidence readEvidence) (isConfirmed bool, skipReason SkipReason) {
+func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirmed bool, skipReason SkipReason) {
 	if evidence.hasRevisionSkew {
 		return false, SkipRevisionSkew
 	}
 
 	isComplete := true
-	for _, served := range []servedRevision{read.source, read.server} {
-		status, hasResponded := evidence.statuses[served.id]
-		if evidence.epochs[served.id] != served.epoch {
+	for _, served := range []servedRevision{read.earlierResponse, read.readResponse} {
+		status, hasResponded := evidence.statusRevisions[served.memberID]
+		if evidence.epochs[served.memberID] != served.epoch {
 			return false, SkipMemberChanged
 		}
 		if hasResponded && (status.Epoch != served.epoch || status.Revision < served.revision) {
 			return false, SkipMemberChanged
 		}
-		isComplete = isComplete && hasResponded && evidence.atIndex[served.id].Epoch == served.epoch
+		isComplete = isComplete && hasResponded && evidence.revisionsAtIndex[served.memberID].Epoch == served.epoch
 	}
 	if !isComplete {
 		return false, ""
 	}
 
-	revision := evidence.atIndex[read.source.id].Revision
-	if revision != evidence.atIndex[read.server.id].Revision {
+	revision := evidence.revisionsAtIndex[read.earlierResponse.memberID].Revision
+	if revision != evidence.revisionsAtIndex[read.readResponse.memberID].Revision {
 		return false, SkipRevisionSkew
 	}
 	// Equal revisions below the floor do not exclude a skew that arose later.
-	return revision >= read.source.revision, ""
+	return revision >= read.earlierResponse.revision, ""
 }

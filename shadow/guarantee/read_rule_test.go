@@ -34,38 +34,40 @@ func TestJudgeRead_ComparesWithWatermarks(t *testing.T) {
 
 func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 	const source, server, other quorum.MemberID = 1, 2, 3
-	read := suspectedRead{source: servedRevision{source, 11, 10}, server: servedRevision{server, 12, 9}}
+	read := suspectedRead{earlierResponse: servedRevision{source, 11, 10}, readResponse: servedRevision{server, 12, 9}}
 	at := func(epoch uint64, revision int64) cluster.EpochRevision {
 		return cluster.EpochRevision{Epoch: epoch, Revision: revision}
 	}
 	for name, tc := range map[string]struct {
-		modify        func(*readEvidence)
+		modify        func(*staleReadEvidence)
 		wantConfirmed bool
 		wantSkip      SkipReason
 	}{
-		"stale read":            {func(*readEvidence) {}, true, ""},
-		"third member is down":  {func(e *readEvidence) { e.epochs[other] = 0 }, true, ""},
-		"source reconnected":    {func(e *readEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
-		"server is down":        {func(e *readEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
-		"source was removed":    {func(e *readEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
-		"status of other epoch": {func(e *readEvidence) { e.statuses[server] = at(14, 10) }, false, SkipMemberChanged},
-		"source went back":      {func(e *readEvidence) { e.statuses[source] = at(11, 9) }, false, SkipMemberChanged},
-		"server went back":      {func(e *readEvidence) { e.statuses[server] = at(12, 8) }, false, SkipMemberChanged},
-		"known skew":            {func(e *readEvidence) { e.hasRevisionSkew = true }, false, SkipRevisionSkew},
-		"source runs ahead":     {func(e *readEvidence) { e.atIndex[source] = at(11, 11) }, false, SkipRevisionSkew},
-		"server runs behind":    {func(e *readEvidence) { e.atIndex[server] = at(12, 9) }, false, SkipRevisionSkew},
-		"source is silent":      {func(e *readEvidence) { delete(e.statuses, source) }, false, ""},
-		"server is silent":      {func(e *readEvidence) { delete(e.statuses, server) }, false, ""},
-		"no common log index":   {func(e *readEvidence) { e.atIndex = nil }, false, ""},
+		"stale read":            {func(*staleReadEvidence) {}, true, ""},
+		"third member is down":  {func(e *staleReadEvidence) { e.epochs[other] = 0 }, true, ""},
+		"source reconnected":    {func(e *staleReadEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
+		"server is down":        {func(e *staleReadEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
+		"source was removed":    {func(e *staleReadEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
+		"status of other epoch": {func(e *staleReadEvidence) { e.statusRevisions[server] = at(14, 10) }, false, SkipMemberChanged},
+		"source went back":      {func(e *staleReadEvidence) { e.statusRevisions[source] = at(11, 9) }, false, SkipMemberChanged},
+		"server went back":      {func(e *staleReadEvidence) { e.statusRevisions[server] = at(12, 8) }, false, SkipMemberChanged},
+		"known skew":            {func(e *staleReadEvidence) { e.hasRevisionSkew = true }, false, SkipRevisionSkew},
+		"source runs ahead":     {func(e *staleReadEvidence) { e.revisionsAtIndex[source] = at(11, 11) }, false, SkipRevisionSkew},
+		"server runs behind":    {func(e *staleReadEvidence) { e.revisionsAtIndex[server] = at(12, 9) }, false, SkipRevisionSkew},
+		"source is silent":      {func(e *staleReadEvidence) { delete(e.statusRevisions, source) }, false, ""},
+		"server is silent":      {func(e *staleReadEvidence) { delete(e.statusRevisions, server) }, false, ""},
+		"no common log index":   {func(e *staleReadEvidence) { e.revisionsAtIndex = nil }, false, ""},
 		"equal only below the floor": {
-			func(e *readEvidence) { e.atIndex = cluster.RevisionsAtIndex{source: at(11, 9), server: at(12, 9)} },
+			func(e *staleReadEvidence) {
+				e.revisionsAtIndex = cluster.RevisionsAtIndex{source: at(11, 9), server: at(12, 9)}
+			},
 			false, "",
 		},
 	} {
-		evidence := readEvidence{
-			epochs:   map[quorum.MemberID]uint64{source: 11, server: 12, other: 13},
-			statuses: map[quorum.MemberID]cluster.EpochRevision{source: at(11, 10), server: at(12, 10)},
-			atIndex:  cluster.RevisionsAtIndex{source: at(11, 10), server: at(12, 10)},
+		evidence := staleReadEvidence{
+			epochs:           map[quorum.MemberID]uint64{source: 11, server: 12, other: 13},
+			statusRevisions:  map[quorum.MemberID]cluster.EpochRevision{source: at(11, 10), server: at(12, 10)},
+			revisionsAtIndex: cluster.RevisionsAtIndex{source: at(11, 10), server: at(12, 10)},
 		}
 		tc.modify(&evidence)
 		isConfirmed, skip := confirmStaleRead(read, evidence)

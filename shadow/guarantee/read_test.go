@@ -32,7 +32,7 @@ func newReadFixture(t *testing.T) *readFixture {
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
-		Members: tracker, Revisions: f, Guard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
+		Members: tracker, RevisionComparer: f, Guard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
 	})
 
 	var wg sync.WaitGroup
@@ -82,8 +82,8 @@ func (f *readFixture) await(description string, isDone func() bool) {
 func (f *readFixture) awaitWatermarks(revisions ...int64) {
 	f.t.Helper()
 	f.await("the watermarks", func() bool {
-		f.reads.updateWatermarks(f.cfg.Members.View())
-		marks := *f.reads.watermarks.Load()
+		f.readRule.updateWatermarks(f.cfg.Members.View())
+		marks := *f.readRule.watermarks.Load()
 		for i, revision := range revisions {
 			if len(marks) != len(revisions) || marks[i].revision.Load() != revision {
 				return false
@@ -107,7 +107,7 @@ func (f *readFixture) decide(wantSkip SkipReason) {
 	f.t.Helper()
 	f.await("a decision", func() bool {
 		f.confirmSuspectedReads(f.t.Context())
-		return len(f.reads.held) == 0
+		return len(f.readRule.unconfirmedReads) == 0
 	})
 
 	events := f.LatestEvents()

@@ -90,9 +90,9 @@ type rangeRequestScanner struct {
 	// members use only the last.
 	isSerializable bool
 
-	field       byte   // the field whose varint is being read, or 0
+	fieldNumber byte   // the field whose varint is being read, or 0
 	varint      uint64 // the bits of that varint so far
-	shift       uint8  // the position of its next bits
+	varintShift uint8  // the position of its next bits
 	bytesToSkip uint64 // the unread bytes of a key
 }
 
@@ -109,35 +109,37 @@ func (s *rangeRequestScanner) scan(data []byte) bool {
 
 		b := data[0]
 		data = data[1:]
-		if s.field == 0 {
+		if s.fieldNumber == 0 {
 			if !isRangeRequestTag(b) {
 				return false
 			}
-			s.field, s.varint, s.shift = b>>3, 0, 0
+			s.fieldNumber, s.varint, s.varintShift = b>>3, 0, 0
 			continue
 		}
 
-		if s.shift == 63 && b > 1 {
+		if s.varintShift == 63 && b > 1 {
 			return false // decoders disagree about a varint that overflows
 		}
-		s.varint |= uint64(b&0x7f) << s.shift
-		s.shift += 7
+		s.varint |= uint64(b&0x7f) << s.varintShift
+		s.varintShift += 7
 		if b >= 0x80 {
 			continue
 		}
-		if s.field <= rangeEndField {
+		if s.fieldNumber <= rangeEndField {
 			s.bytesToSkip = s.varint
 		}
-		if s.field == rangeSerializableField && s.varint != 0 {
+		if s.fieldNumber == rangeSerializableField && s.varint != 0 {
 			s.isSerializable = true
 		}
-		s.field = 0
+		s.fieldNumber = 0
 	}
 	return true
 }
 
 // isAtFieldBoundary reports whether the request may end at this position.
-func (s *rangeRequestScanner) isAtFieldBoundary() bool { return s.field == 0 && s.bytesToSkip == 0 }
+func (s *rangeRequestScanner) isAtFieldBoundary() bool {
+	return s.fieldNumber == 0 && s.bytesToSkip == 0
+}
 
 // isRangeRequestTag reports whether b is the complete tag of a field of
 // RangeRequest, with the wire type of that field.

@@ -83,14 +83,14 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 		case <-time.After(delay):
 		}
 		view := cfg.Members.View()
-		source := view.Member(r.chooseSource(sampleCluster(view), failedID))
+		source := view.Member(r.chooseReferenceMember(sampleCluster(view), failedID))
 		if source == nil || cfg.Guard.IsPaused() {
 			delay = minReferenceBackoff
 			continue
 		}
 
 		startedAt := time.Now()
-		err := r.follow(ctx, source)
+		err := r.watchReferenceMember(ctx, source)
 		if ctx.Err() != nil || errors.Is(err, errReferencePaused) {
 			continue
 		}
@@ -113,27 +113,27 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 	}
 }
 
-// chooseSource returns the ID of the member to watch, or 0 if there is none. It
-// prefers the leader, which usually applies a write first, and chooses failedID
-// only if there is no alternative.
-func (r *completenessRule) chooseSource(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
+// chooseReferenceMember returns the ID of the member to watch, or 0 if there is
+// none. It prefers the leader, which usually applies a write first, and chooses
+// failedID only if there is no alternative.
+func (r *completenessRule) chooseReferenceMember(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
-		if !m.isVoter || m.leadership.leaderID == 0 || !r.lineage.contains(m.id, m.epoch) {
+		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.lineage.contains(m.id, m.epoch) {
 			continue
 		}
-		if chosen == 0 || chosen == failedID || m.id == m.leadership.leaderID && m.id != failedID {
+		if chosen == 0 || chosen == failedID || m.id == m.leaderTerm.leaderID && m.id != failedID {
 			chosen = m.id
 		}
 	}
 	return chosen
 }
 
-// follow watches source until the watch fails or has to be given up, and
-// returns the cause.
-func (r *completenessRule) follow(ctx context.Context, source *cluster.Member) error {
+// watchReferenceMember watches source until the watch fails or has to be given
+// up, and returns the cause.
+func (r *completenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -147,7 +147,7 @@ func (r *completenessRule) follow(ctx context.Context, source *cluster.Member) e
 
 	ticker := time.NewTicker(completenessInterval)
 	defer ticker.Stop()
-	var stall stallDetector
+	var stall watchStallDetector
 	for {
 		select {
 		case <-ctx.Done():
@@ -213,28 +213,28 @@ func (r *completenessRule) addEvents(id quorum.MemberID, epoch uint64, events []
 	if !r.lineage.contains(id, epoch) {
 		return false
 	}
-	r.ring.add(events, now)
+	r.referenceEvents.add(events, now)
 	return true
 }
 
-// A stallDetector notices a watch that stays open but does not keep up, for
-// example because its member hangs or has dropped events.
-type stallDetector struct {
-	// target is the revision that a majority had reached at targetSetAt.
-	target      int64
-	targetSetAt time.Time
+// A watchStallDetector notices a watch that stays open but does not keep up,
+// for example because its member hangs or has dropped events.
+type watchStallDetector struct {
+	// targetRevision is the revision that a majority had reached at targetSetAt.
+	targetRevision int64
+	targetSetAt    time.Time
 }
 
 // isStalled reports whether a watch that has reached position has been behind
 // the same target for longer than referenceStallTimeout.
-func (d *stallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
-	if position < d.target {
+func (d *watchStallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
+	if position < d.targetRevision {
 		return now.Sub(d.targetSetAt) > referenceStallTimeout
 	}
-	d.target, d.targetSetAt = 0, now
+	d.targetRevision, d.targetSetAt = 0, now
 	for _, m := range sample.members {
 		if sample.hasMajority(func(other memberSample) bool { return other.revision >= m.revision }) {
-			d.target = max(d.target, m.revision)
+			d.targetRevision = max(d.targetRevision, m.revision)
 		}
 	}
 	return false

@@ -8,14 +8,14 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A lineage is a set of etcd processes that are known to share one history, so
-// that a revision identifies the same write on all of them. A restore keeps the
-// cluster and member IDs but reuses revisions, so a process is identified by
-// its connection epoch.
+// A processLineage is a set of etcd processes that are known to share one
+// history, so that a revision identifies the same write on all of them. A
+// restore keeps the cluster and member IDs but reuses revisions, so a process
+// is identified by its connection epoch.
 //
 // A lineage lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
-type lineage struct {
+type processLineage struct {
 	processes map[quorum.MemberID]lineageProcess
 	// startedAt is the time by which its first processes had all been connected.
 	startedAt time.Time
@@ -27,8 +27,8 @@ type lineageProcess struct {
 	connectedAt time.Time
 }
 
-// A leadership identifies a leader's term in office.
-type leadership struct {
+// A leaderTerm identifies a leader's term in office.
+type leaderTerm struct {
 	leaderID quorum.MemberID
 	term     uint64
 }
@@ -42,7 +42,7 @@ type memberSample struct {
 	// The remaining fields are zero unless the member responded to the last
 	// probe, and has returned a status in this epoch.
 	connectedAt, probedAt time.Time
-	leadership            leadership
+	leaderTerm            leaderTerm
 	revision              int64
 }
 
@@ -67,7 +67,7 @@ func sampleCluster(view *cluster.View) clusterSample {
 		connectedAt := time.Now().Add(-age)
 		if age > 0 && probe.Status != nil && probe.RequestedAt.After(connectedAt) {
 			s.connectedAt, s.probedAt = connectedAt, probe.RequestedAt
-			s.leadership = leadership{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
+			s.leaderTerm = leaderTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
 			s.revision = probe.Status.GetHeader().GetRevision()
 		}
 		if s.epoch != 0 && s.epoch == m.Epoch() {
@@ -96,21 +96,21 @@ func (s clusterSample) isServedByMember(span *watchSpan) bool {
 }
 
 // contains reports whether the process with the given epoch is in the lineage.
-func (l *lineage) contains(id quorum.MemberID, epoch uint64) bool {
+func (l *processLineage) contains(id quorum.MemberID, epoch uint64) bool {
 	return epoch != 0 && l.processes[id].epoch == epoch
 }
 
 // update removes the processes that are no longer connected, and adds those
 // that follow the same leader as a majority that is already in the lineage. If
 // too few processes remain, it starts a new lineage and returns false.
-func (l *lineage) update(sample clusterSample) (isContinuous bool) {
+func (l *processLineage) update(sample clusterSample) (isContinuous bool) {
 	isKnown := func(m memberSample) bool { return l.contains(m.id, m.epoch) }
 	isContinuous = sample.hasMajority(isKnown)
 
 	next := map[quorum.MemberID]lineageProcess{}
 	for _, m := range sample.members {
-		isVouchedFor := m.leadership.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
-			return other.leadership == m.leadership && (isKnown(other) || !isContinuous)
+		isVouchedFor := m.leaderTerm.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
+			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isContinuous)
 		})
 		switch {
 		case isContinuous && isKnown(m):
@@ -129,7 +129,7 @@ func (l *lineage) update(sample clusterSample) (isContinuous bool) {
 // includesStream reports whether a client's stream to a member, which was
 // opened at startedAt, is served by a process of the lineage. An older stream
 // can still deliver buffered responses of a process from before a restore.
-func (l *lineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
+func (l *processLineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
 	process, found := l.processes[id]
 	return found && (startedAt.After(process.connectedAt) || startedAt.After(l.startedAt))
 }
@@ -137,7 +137,7 @@ func (l *lineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
 // isConfirmedAfter reports whether the given member and a majority of the
 // voters have responded, as processes of the lineage, to a probe that was sent
 // after t. Until then, their connections may have ended unnoticed.
-func (l *lineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
+func (l *processLineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
 	hasResponded := func(m memberSample) bool { return l.contains(m.id, m.epoch) && m.probedAt.After(t) }
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)

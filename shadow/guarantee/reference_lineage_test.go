@@ -13,7 +13,7 @@ func voter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberSam
 	return memberSample{
 		id: id, epoch: epoch, isVoter: true,
 		connectedAt: time.Unix(int64(epoch), 0),
-		leadership:  leadership{leaderID: leaderID, term: 2},
+		leaderTerm:  leaderTerm{leaderID: leaderID, term: 2},
 	}
 }
 
@@ -38,7 +38,7 @@ func TestLineage_Update(t *testing.T) {
 		{"all members are restored", threeVoters(voter(1, 4, 1), voter(2, 5, 1), voter(3, 6, 1)), false, 3},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			var l lineage
+			var l processLineage
 			l.update(threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)))
 			if got := l.update(tc.next); got != tc.wantContinuous || len(l.processes) != tc.wantMembers {
 				t.Errorf("update() = %v with %d processes, want %v with %d",
@@ -49,7 +49,7 @@ func TestLineage_Update(t *testing.T) {
 }
 
 func TestLineage_IncludesOnlyStreamsOpenedSinceItStarted(t *testing.T) {
-	var l lineage
+	var l processLineage
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 30, 1)))
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 50, 1)))
 	for _, tc := range []struct {

@@ -11,28 +11,28 @@ import (
 const (
 	// maxRingBytes limits the memory of the events that are kept for comparison.
 	maxRingBytes = 32 << 20
-	// ringEntryOverhead covers a ringEntry, the spare capacity of the slice that
-	// holds it, and the rounding of its key's allocation.
+	// ringEntryOverhead covers a referenceEvent, the spare capacity of the slice
+	// that holds it, and the rounding of its key's allocation.
 	ringEntryOverhead = 128
 )
 
-// A ringEntry is an event that the reference watch has received.
-type ringEntry struct {
+// A referenceEvent is an event that the reference watch has received.
+type referenceEvent struct {
 	watchEvent
 	key        string
 	receivedAt time.Time
 }
 
-// An eventRing holds the latest events of the reference watch, without their
-// values. It is not safe for concurrent use.
+// A referenceEventRing holds the latest events of the reference watch, without
+// their values. It is not safe for concurrent use.
 //
 // etcd creates a revision only if a key changes. The ring therefore covers a
 // revision exactly if it holds an event for it, and needs no separate record of
 // the gaps that interruptions and etcd's own bugs leave.
-type eventRing struct {
+type referenceEventRing struct {
 	maxBytes int
 
-	entries  []ringEntry // ordered by revision
+	entries  []referenceEvent // ordered by revision
 	numBytes int
 	// latestRevision is the highest revision that was added, or 0.
 	latestRevision int64
@@ -41,7 +41,7 @@ type eventRing struct {
 // add appends the events of one response, and evicts the oldest revisions to
 // stay within r.maxBytes. It ignores revisions that are not above all earlier
 // ones, which a lagging member or etcd issue 15271 can deliver.
-func (r *eventRing) add(events []*mvccpb.Event, now time.Time) {
+func (r *referenceEventRing) add(events []*mvccpb.Event, now time.Time) {
 	for len(events) > 0 {
 		revision := events[0].GetKv().GetModRevision()
 		n := 1
@@ -58,7 +58,7 @@ func (r *eventRing) add(events []*mvccpb.Event, now time.Time) {
 // addRevision appends the last event of each key. A transaction can change a
 // key twice, and a compaction at its revision legitimately removes the earlier
 // change.
-func (r *eventRing) addRevision(revision int64, events []*mvccpb.Event, now time.Time) {
+func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event, now time.Time) {
 	r.latestRevision = revision
 	seen := map[string]bool{}
 	for _, event := range slices.Backward(events) {
@@ -72,7 +72,7 @@ func (r *eventRing) addRevision(revision int64, events []*mvccpb.Event, now time
 			keyHash:  hashKey(event.GetKv().GetKey()),
 			isDelete: event.GetType() == mvccpb.Event_DELETE,
 		}
-		r.entries = append(r.entries, ringEntry{watchEvent: id, key: key, receivedAt: now})
+		r.entries = append(r.entries, referenceEvent{watchEvent: id, key: key, receivedAt: now})
 		r.numBytes += ringEntryOverhead + len(key)
 	}
 
@@ -88,7 +88,7 @@ func (r *eventRing) addRevision(revision int64, events []*mvccpb.Event, now time
 
 // between returns the entries with revisions in (from, to]. They are valid
 // until r is modified.
-func (r *eventRing) between(from, to int64) []ringEntry {
+func (r *referenceEventRing) between(from, to int64) []referenceEvent {
 	firstAbove := func(revision int64) int {
 		return sort.Search(len(r.entries), func(i int) bool { return r.entries[i].revision > revision })
 	}
@@ -96,4 +96,4 @@ func (r *eventRing) between(from, to int64) []ringEntry {
 }
 
 // discard removes all entries.
-func (r *eventRing) discard() { *r = eventRing{maxBytes: r.maxBytes} }
+func (r *referenceEventRing) discard() { *r = referenceEventRing{maxBytes: r.maxBytes} }

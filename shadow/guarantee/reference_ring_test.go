@@ -26,7 +26,7 @@ func parseEvents(list string) (events []*mvccpb.Event) {
 }
 
 // formatEntries is the inverse of parseEvents.
-func formatEntries(entries ...ringEntry) string {
+func formatEntries(entries ...referenceEvent) string {
 	var fields []string
 	for _, e := range entries {
 		sign := "+"
@@ -49,7 +49,7 @@ func TestEventRing_Add(t *testing.T) {
 		{"drops a revision that does not fit", "2+a 3+a 3+b 3+c 3+d", ""},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			ring := eventRing{maxBytes: maxBytes}
+			ring := referenceEventRing{maxBytes: maxBytes}
 			ring.add(parseEvents(tc.events), time.Time{})
 			if got := formatEntries(ring.between(0, 100)...); got != tc.want || ring.numBytes > maxBytes {
 				t.Errorf("the ring holds %q in %d bytes, want %q in at most %d", got, ring.numBytes, tc.want, maxBytes)

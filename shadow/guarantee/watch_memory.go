@@ -33,34 +33,34 @@ const (
 	watchEventSize = int(unsafe.Sizeof(watchEvent{}))
 )
 
-// A streamBudget accounts for the memory of one stream.
-type streamBudget struct {
-	totalBytes  *atomic.Int64 // shared by all streams
-	streamBytes int
+// A streamMemoryBudget accounts for the memory of one stream.
+type streamMemoryBudget struct {
+	allStreamsBytes *atomic.Int64 // shared by all streams
+	streamBytes     int
 }
 
 // reserve accounts for n more bytes. It returns false, and reserves nothing, if
 // that would exceed the limit of the stream or that of all streams.
-func (b *streamBudget) reserve(n int) bool {
+func (b *streamMemoryBudget) reserve(n int) bool {
 	if b.streamBytes+n > maxStreamBytes {
 		return false
 	}
-	if b.totalBytes.Add(int64(n)) > maxWatchBytes {
-		b.totalBytes.Add(-int64(n))
+	if b.allStreamsBytes.Add(int64(n)) > maxWatchBytes {
+		b.allStreamsBytes.Add(-int64(n))
 		return false
 	}
 	b.streamBytes += n
 	return true
 }
 
-func (b *streamBudget) release(n int) {
+func (b *streamMemoryBudget) release(n int) {
 	b.streamBytes -= n
-	b.totalBytes.Add(-int64(n))
+	b.allStreamsBytes.Add(-int64(n))
 }
 
 // An eventBuffer collects the events of one response and its fragments.
 type eventBuffer struct {
-	budget *streamBudget
+	budget *streamMemoryBudget
 	events []watchEvent
 	// hasOverflowed is true if an event was dropped because of a memory limit.
 	hasOverflowed bool

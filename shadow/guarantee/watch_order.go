@@ -6,14 +6,15 @@ type watchPosition struct {
 	// startRevision is from the create request. It is 0 for a watch that starts
 	// at the member's current revision.
 	startRevision int64
-	// delivered is the highest revision whose events have all been delivered.
-	delivered int64
-	// notified is the highest revision of a progress notification that is
+	// deliveredRevision is the highest revision whose events have all been
+	// delivered.
+	deliveredRevision int64
+	// notifiedRevision is the highest revision of a progress notification that is
 	// certain to apply to the watch.
-	notified int64
-	// notifiedEarly is the highest revision of a progress notification that the
-	// member may have generated before the watch existed.
-	notifiedEarly int64
+	notifiedRevision int64
+	// earlyNotifiedRevision is the highest revision of a progress notification that
+	// the member may have generated before the watch existed.
+	earlyNotifiedRevision int64
 }
 
 // An orderViolation is a violation of watch_order. Its reason is empty if there
@@ -30,14 +31,14 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 	switch lowest := r.lowestRevision; {
 	case lowest < p.startRevision:
 		v = orderViolation{ReasonEventBeforeStartRevision, lowest, p.startRevision}
-	case lowest <= p.delivered:
-		v = orderViolation{ReasonEventOutOfOrder, lowest, p.delivered + 1}
-	case lowest <= p.notified:
-		v = orderViolation{ReasonEventAfterProgressNotification, lowest, p.notified + 1}
-	case r.decreasedFrom != 0:
-		v = orderViolation{ReasonEventOutOfOrder, r.decreasedTo, r.decreasedFrom}
-	case lowest <= p.notifiedEarly:
-		v = orderViolation{ReasonEarlyProgressNotification, lowest, p.notifiedEarly + 1}
+	case lowest <= p.deliveredRevision:
+		v = orderViolation{ReasonEventOutOfOrder, lowest, p.deliveredRevision + 1}
+	case lowest <= p.notifiedRevision:
+		v = orderViolation{ReasonEventAfterProgressNotification, lowest, p.notifiedRevision + 1}
+	case r.revisionBeforeDecrease != 0:
+		v = orderViolation{ReasonEventOutOfOrder, r.revisionAfterDecrease, r.revisionBeforeDecrease}
+	case lowest <= p.earlyNotifiedRevision:
+		v = orderViolation{ReasonEarlyProgressNotification, lowest, p.earlyNotifiedRevision + 1}
 	}
 
 	// The header's revision is not used, because it may be ahead of events that
@@ -46,8 +47,8 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 	if r.isFragment {
 		complete-- // the next fragment may continue the last revision
 	}
-	p.delivered = max(p.delivered, complete)
-	p.notifiedEarly = 0 // the race is reported once, however many responses it affects
+	p.deliveredRevision = max(p.deliveredRevision, complete)
+	p.earlyNotifiedRevision = 0 // the race is reported once, however many responses it affects
 	return p, v
 }
 
@@ -56,12 +57,12 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 // may have generated the notification before the watch existed.
 func (p watchPosition) afterProgress(revision int64, mayBeEarly bool) (watchPosition, orderViolation) {
 	reason := ReasonStaleProgressNotification
-	floor := max(p.startRevision-1, p.delivered, p.notified)
+	floor := max(p.startRevision-1, p.deliveredRevision, p.notifiedRevision)
 	if mayBeEarly {
 		reason = ReasonEarlyProgressNotification
-		p.notifiedEarly = max(p.notifiedEarly, revision)
+		p.earlyNotifiedRevision = max(p.earlyNotifiedRevision, revision)
 	} else {
-		p.notified = max(p.notified, revision)
+		p.notifiedRevision = max(p.notifiedRevision, revision)
 	}
 	if revision < floor {
 		return p, orderViolation{reason, revision, floor}

@@ -20,9 +20,10 @@ type watchResponse struct {
 	lastRevision int64
 	// lowestRevision is the lowest revision of any event.
 	lowestRevision int64
-	// decreasedFrom and decreasedTo are the revisions of the first two adjacent
-	// events that are in descending order. Both are 0 if there are none.
-	decreasedFrom, decreasedTo int64
+	// revisionBeforeDecrease and revisionAfterDecrease are the revisions of the
+	// first two adjacent events that are in descending order. Both are 0 if there
+	// are none.
+	revisionBeforeDecrease, revisionAfterDecrease int64
 }
 
 // A messageKind identifies one of the messages that make up a WatchResponse.
@@ -83,27 +84,28 @@ const maxFieldPrefixSize = 2 * binary.MaxVarintLen64
 type watchScanner struct {
 	// response is complete once scan has accepted the last part of a message.
 	response watchResponse
-	// lowestKey is the key of the first event at response.lowestRevision. It is
-	// empty if the key is longer than maxScannedKeySize.
-	lowestKey []byte
+	// lowestRevisionKey is the key of the first event at response.lowestRevision.
+	// It is empty if the key is longer than maxScannedKeySize.
+	lowestRevisionKey []byte
 
 	// events, if not nil, receives every event.
 	events *eventBuffer
 
 	// offset is the number of bytes of the message that have been consumed, not
-	// counting partialPrefix. It is 0 between messages.
+	// counting partialFieldPrefix. It is 0 between messages.
 	offset int
-	// kind is the innermost open message, and ends holds the offset at which
-	// each open message ends.
-	kind messageKind
-	ends [messageKindCount]int
-	// remaining is the number of bytes left in the current key or skipped field.
-	remaining int
-	isInKey   bool
+	// currentMessage is the innermost open message, and ends holds the offset at
+	// which each open message ends.
+	currentMessage    messageKind
+	messageEndOffsets [messageKindCount]int
+	// fieldBytesLeft is the number of bytes left in the current key or skipped
+	// field.
+	fieldBytesLeft int
+	isInKey        bool
 
-	// partialPrefix holds a field prefix that the previous part ended in.
-	partialPrefix     [maxFieldPrefixSize]byte
-	partialPrefixSize int
+	// partialFieldPrefix holds a field prefix that the previous part ended in.
+	partialFieldPrefix     [maxFieldPrefixSize]byte
+	partialFieldPrefixSize int
 
 	// varints holds the varint fields of the response and of its current event.
 	varints [varintCount]uint64
@@ -118,18 +120,18 @@ type watchScanner struct {
 func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 	if s.offset == 0 {
 		s.response, s.varints = watchResponse{}, [varintCount]uint64{}
-		s.ends[inResponse] = size
+		s.messageEndOffsets[inResponse] = size
 	}
 	// Complete a divided prefix one byte at a time, so that nothing which follows
 	// it is copied.
-	for ; s.partialPrefixSize > 0 && len(data) > 0; data = data[1:] {
-		prefix := append(s.partialPrefix[:s.partialPrefixSize], data[0])
-		s.partialPrefixSize = 0
+	for ; s.partialFieldPrefixSize > 0 && len(data) > 0; data = data[1:] {
+		prefix := append(s.partialFieldPrefix[:s.partialFieldPrefixSize], data[0])
+		s.partialFieldPrefixSize = 0
 		if !s.consumeFields(prefix) {
 			return false
 		}
 	}
-	if s.remaining > 0 {
+	if s.fieldBytesLeft > 0 {
 		data = s.consumeContents(data)
 		s.closeMessages()
 	}
@@ -144,7 +146,7 @@ func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 	r.clusterID, r.memberID, r.revision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
-	isComplete := s.offset == size && s.partialPrefixSize == 0
+	isComplete := s.offset == size && s.partialFieldPrefixSize == 0
 	s.offset = 0
 	return isComplete
 }
@@ -166,27 +168,27 @@ func (s *watchScanner) consumeFields(data []byte) bool {
 		if n <= 0 {
 			tag, value, n = parseFieldPrefix(data)
 			if n <= 0 {
-				s.partialPrefixSize = copy(s.partialPrefix[:], data)
+				s.partialFieldPrefixSize = copy(s.partialFieldPrefix[:], data)
 				return n == 0 && len(data) < maxFieldPrefixSize
 			}
 		}
 
 		data = data[n:]
 		s.offset += n
-		available := s.ends[s.kind] - s.offset
+		available := s.messageEndOffsets[s.currentMessage] - s.offset
 		switch {
 		case available < 0:
 			return false
 		case protowire.Type(tag&7) == protowire.VarintType:
 			if number := tag >> 3; number < uint64(len(varintIndexes[0])) {
-				s.varints[varintIndexes[s.kind][number]] = value
+				s.varints[varintIndexes[s.currentMessage][number]] = value
 			}
 		case value > uint64(available):
 			return false
 		default:
 			data = s.openField(tag, int(value), data)
 		}
-		if s.offset == s.ends[s.kind] {
+		if s.offset == s.messageEndOffsets[s.currentMessage] {
 			s.closeMessages()
 		}
 	}
@@ -225,49 +227,49 @@ func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
 // the field's prefix, and the part of it that is not consumed is returned.
 func (s *watchScanner) openField(tag uint64, size int, data []byte) []byte {
 	switch {
-	case s.kind == inResponse && tag == responseHeaderTag:
-		s.kind = inHeader
-	case s.kind == inResponse && tag == responseEventTag:
-		s.kind = inEvent
+	case s.currentMessage == inResponse && tag == responseHeaderTag:
+		s.currentMessage = inHeader
+	case s.currentMessage == inResponse && tag == responseEventTag:
+		s.currentMessage = inEvent
 		s.key, s.keySize = s.key[:0], 0
 		s.varints[eventTypeVarint], s.varints[modRevisionVarint] = 0, 0
-	case s.kind == inEvent && tag == eventKeyValueTag:
-		s.kind = inKeyValue
+	case s.currentMessage == inEvent && tag == eventKeyValueTag:
+		s.currentMessage = inKeyValue
 	default:
-		s.remaining = size
-		s.isInKey = s.kind == inKeyValue && tag == keyValueKeyTag
+		s.fieldBytesLeft = size
+		s.isInKey = s.currentMessage == inKeyValue && tag == keyValueKeyTag
 		if s.isInKey {
 			s.key, s.keySize = s.key[:0], size
 		}
 		return s.consumeContents(data)
 	}
-	s.ends[s.kind] = s.offset + size
+	s.messageEndOffsets[s.currentMessage] = s.offset + size
 	return data
 }
 
 // consumeContents consumes the part of the current key or skipped field that is
 // in data, and returns the rest of data.
 func (s *watchScanner) consumeContents(data []byte) []byte {
-	n := min(len(data), s.remaining)
+	n := min(len(data), s.fieldBytesLeft)
 	if s.isInKey {
 		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
 	}
-	s.remaining -= n
+	s.fieldBytesLeft -= n
 	s.offset += n
 	return data[n:]
 }
 
 // closeMessages closes the nested messages that end at the current offset.
 func (s *watchScanner) closeMessages() {
-	for s.kind != inResponse && s.offset == s.ends[s.kind] {
-		switch s.kind {
+	for s.currentMessage != inResponse && s.offset == s.messageEndOffsets[s.currentMessage] {
+		switch s.currentMessage {
 		case inKeyValue:
-			s.kind = inEvent
+			s.currentMessage = inEvent
 		case inEvent:
-			s.kind = inResponse
+			s.currentMessage = inResponse
 			s.addEvent()
 		default:
-			s.kind = inResponse
+			s.currentMessage = inResponse
 		}
 	}
 }
@@ -280,14 +282,14 @@ func (s *watchScanner) addEvent() {
 		s.events.add(watchEvent{revision, hashKeyPrefix(s.key, s.keySize), isDelete})
 	}
 	r := &s.response
-	if r.eventCount > 0 && revision < r.lastRevision && r.decreasedFrom == 0 {
-		r.decreasedFrom, r.decreasedTo = r.lastRevision, revision
+	if r.eventCount > 0 && revision < r.lastRevision && r.revisionBeforeDecrease == 0 {
+		r.revisionBeforeDecrease, r.revisionAfterDecrease = r.lastRevision, revision
 	}
 	if r.eventCount == 0 || revision < r.lowestRevision {
 		r.lowestRevision = revision
-		s.lowestKey, s.key = s.key, s.lowestKey
+		s.lowestRevisionKey, s.key = s.key, s.lowestRevisionKey
 		if s.keySize > maxScannedKeySize {
-			s.lowestKey = s.lowestKey[:0]
+			s.lowestRevisionKey = s.lowestRevisionKey[:0]
 		}
 	}
 	r.lastRevision = revision

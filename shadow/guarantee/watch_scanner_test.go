@@ -28,7 +28,7 @@ func (r scanResult) equal(other scanResult) bool {
 // as a whole if partSizes is empty. Another message is scanned first, so that
 // state which leaks between messages affects the result.
 func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
-	s := watchScanner{events: &eventBuffer{budget: &streamBudget{totalBytes: new(atomic.Int64)}}}
+	s := watchScanner{events: &eventBuffer{budget: &streamMemoryBudget{allStreamsBytes: new(atomic.Int64)}}}
 	previous := fragmentResponse(9, 8, 7)
 	previous.Events[1].Type = mvccpb.Event_DELETE
 	feedInParts(s.scan, encodeWatchMessage(tb, previous), 5)
@@ -58,7 +58,7 @@ func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
 	}
 	result := scanResult{response: s.response, events: s.events.events}
 	if s.response.eventCount > 0 {
-		result.lowestKey = s.lowestKey
+		result.lowestKey = s.lowestRevisionKey
 	}
 	return result, true
 }
@@ -89,9 +89,9 @@ func summarizeResponse(resp *pb.WatchResponse) scanResult {
 
 	r := &result.response
 	r.lastRevision, r.lowestRevision = revisions[len(revisions)-1], slices.Min(revisions)
-	for i := 1; i < len(revisions) && r.decreasedFrom == 0; i++ {
+	for i := 1; i < len(revisions) && r.revisionBeforeDecrease == 0; i++ {
 		if revisions[i] < revisions[i-1] {
-			r.decreasedFrom, r.decreasedTo = revisions[i-1], revisions[i]
+			r.revisionBeforeDecrease, r.revisionAfterDecrease = revisions[i-1], revisions[i]
 		}
 	}
 	if key := resp.Events[slices.Index(revisions, r.lowestRevision)].GetKv().GetKey(); len(key) <= maxScannedKeySize {

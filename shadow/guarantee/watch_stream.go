@@ -23,11 +23,11 @@ const streamWideID = -1
 // The other watches receive the latest notification before their next response.
 const maxWatchesPerNotification = 64
 
-// watchStreams holds the state that all watch streams share.
-type watchStreams struct {
-	// spans, if not nil, receives the spans of every watch. It must be set before
-	// the first stream starts.
-	spans spanSink
+// sharedWatchState holds the state that all watch streams share.
+type sharedWatchState struct {
+	// spanSink, if not nil, receives the spans of every watch. It must be set
+	// before the first stream starts.
+	spanSink spanSink
 	// usedBytes is the memory that all streams have reserved.
 	usedBytes atomic.Int64
 }
@@ -41,22 +41,22 @@ type watch struct {
 	// createNumber is the position of the watch's create request among those of
 	// the stream, starting at 1.
 	createNumber int64
-	// precedingRequests is the number of progress requests that the client sent
+	// priorProgressRequests is the number of progress requests that the client sent
 	// on the stream before this watch's create request.
-	precedingRequests int64
-	// seenNotifications is the value of watchStream.notificationCount when a
+	priorProgressRequests int64
+	// lastNotificationCount is the value of watchStream.notificationCount when a
 	// stream-wide notification was last applied, or when the watch was created.
-	seenNotifications int64
+	lastNotificationCount int64
 	// hasResponse is true once an event or a progress notification with the
 	// watch's own ID has arrived.
 	hasResponse bool
 
-	// selector is nil unless spans are produced. spanEnd is the revision after
-	// which the next span starts.
-	selector *watchSelector
-	spanEnd  int64
+	// selector is nil unless spans are produced. lastSpanEndRevision is the
+	// revision after which the next span starts.
+	selector            *watchSelector
+	lastSpanEndRevision int64
 
-	element *list.Element // in watchStream.rotation
+	rotationElement *list.Element // in watchStream.progressRotation
 }
 
 // reservedBytes returns the memory that is reserved for w.
@@ -73,57 +73,57 @@ type watchStream struct {
 	checker   *Checker
 	endpoint  endpoint.Endpoint
 	startedAt time.Time // zero unless spans are produced
-	budget    streamBudget
+	budget    streamMemoryBudget
 	isStopped bool
-	// checks counts the observations for watch_order. Using it directly avoids a
-	// map lookup for each response.
-	checks prometheus.Counter
+	// orderChecks counts the observations for watch_order. Using it directly avoids
+	// a map lookup for each response.
+	orderChecks prometheus.Counter
 
-	// request holds the parts of an incomplete request.
-	request []byte
-	scanner watchScanner
-	events  eventBuffer
+	// partialRequest holds the parts of an incomplete request.
+	partialRequest []byte
+	scanner        watchScanner
+	events         eventBuffer
 
 	// createRequests and createResponses count these messages. A member responds
 	// to each create request once, and in order.
 	createRequests, createResponses int64
-	// pending holds the watches whose create requests have no response yet. It
-	// omits the watches that were skipped because of a memory limit.
-	pending list.List
+	// pendingCreates holds the watches whose create requests have no response yet.
+	// It omits the watches that were skipped because of a memory limit.
+	pendingCreates list.List
 	// watches holds the watches that are being checked, by ID. rotation holds the
 	// same watches, and the next stream-wide notification starts at its front.
-	watches  map[int64]*watch
-	rotation list.List
-	// maxWatchCount is the highest number of entries that watches has had.
-	maxWatchCount int
+	watches          map[int64]*watch
+	progressRotation list.List
+	// peakWatchCount is the highest number of entries that watches has had.
+	peakWatchCount int
 	// highestCanceledID is the highest ID in a cancel request, and at least -1.
 	highestCanceledID int64
 
-	// progressRequests counts the client's progress requests. notificationCount
+	// progressRequestCount counts the client's progress requests. notificationCount
 	// counts the stream-wide notifications, and notifiedRevision is the revision
 	// of the latest one.
-	progressRequests  int64
-	notificationCount int64
-	notifiedRevision  int64
+	progressRequestCount int64
+	notificationCount    int64
+	notifiedRevision     int64
 
-	// isInFragments is true if the previous response was a fragment for the watch
-	// with the ID fragmentedID.
-	isInFragments bool
-	fragmentedID  int64
+	// isInFragmentedResponse is true if the previous response was a fragment for
+	// the watch with the ID fragmentedWatchID.
+	isInFragmentedResponse bool
+	fragmentedWatchID      int64
 }
 
 // startWatchStream returns the inspector for a Watch call, or nil if the memory
 // for watch streams is exhausted.
 func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
-	budget := streamBudget{totalBytes: &c.watches.usedBytes}
+	budget := streamMemoryBudget{allStreamsBytes: &c.watches.usedBytes}
 	if !budget.reserve(streamOverhead) {
 		c.recordWatchSkipped(SkipOversized)
 		return nil
 	}
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
-	s.checks = c.metrics.checks[WatchOrder]
+	s.orderChecks = c.metrics.checks[WatchOrder]
 	s.events.budget = &s.budget
-	if c.watches.spans != nil {
+	if c.watches.spanSink != nil {
 		s.startedAt = time.Now()
 		s.scanner.events = &s.events
 	}
@@ -134,7 +134,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 // either of the watch guarantees.
 func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	c.recordSkipped(WatchOrder, reason)
-	if c.watches.spans != nil {
+	if c.watches.spanSink != nil {
 		c.recordSkipped(WatchCompleteness, reason)
 	}
 }
@@ -159,21 +159,21 @@ func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
 	if size > maxWatchRequestSize {
 		return s.stop(SkipOversized)
 	}
-	if s.request == nil && isLast {
+	if s.partialRequest == nil && isLast {
 		return s.handleRequest(data)
 	}
-	if s.request == nil {
+	if s.partialRequest == nil {
 		if !s.budget.reserve(size) {
 			return s.stop(SkipOversized)
 		}
-		s.request = make([]byte, 0, size)
+		s.partialRequest = make([]byte, 0, size)
 	}
-	s.request = append(s.request, data...)
+	s.partialRequest = append(s.partialRequest, data...)
 	if !isLast {
 		return true
 	}
-	message := s.request
-	s.request = nil
+	message := s.partialRequest
+	s.partialRequest = nil
 	s.budget.release(size)
 	return s.handleRequest(message)
 }
@@ -193,7 +193,7 @@ func (s *watchStream) handleRequest(message []byte) bool {
 		s.highestCanceledID = max(s.highestCanceledID, id)
 		s.remove(id)
 	case *pb.WatchRequest_ProgressRequest:
-		s.progressRequests++
+		s.progressRequestCount++
 	}
 	return true
 }
@@ -206,11 +206,11 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 	}
 	s.createRequests++
 	w := &watch{
-		position:          watchPosition{startRevision: req.StartRevision},
-		createNumber:      s.createRequests,
-		precedingRequests: s.progressRequests,
+		position:              watchPosition{startRevision: req.StartRevision},
+		createNumber:          s.createRequests,
+		priorProgressRequests: s.progressRequestCount,
 	}
-	if s.checker.watches.spans != nil {
+	if s.checker.watches.spanSink != nil {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
@@ -219,7 +219,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 		s.checker.recordWatchSkipped(SkipOversized)
 		return true
 	}
-	s.pending.PushBack(w)
+	s.pendingCreates.PushBack(w)
 	return true
 }
 
@@ -227,7 +227,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 func (s *watchStream) remove(id int64) {
 	if w := s.watches[id]; w != nil {
 		delete(s.watches, id)
-		s.rotation.Remove(w.element)
+		s.progressRotation.Remove(w.rotationElement)
 		s.budget.release(w.reservedBytes())
 	}
 }
@@ -241,10 +241,10 @@ func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
 		return true
 	}
 	r := &s.scanner.response
-	if !s.isPlausible(r) {
+	if !s.isPlausibleResponse(r) {
 		return s.stop(SkipMalformed)
 	}
-	s.isInFragments, s.fragmentedID = r.isFragment, r.watchID
+	s.isInFragmentedResponse, s.fragmentedWatchID = r.isFragment, r.watchID
 
 	switch {
 	case r.isCreated:
@@ -256,21 +256,21 @@ func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
 	case r.watchID == streamWideID:
 		s.handleStreamWideProgress(r.revision)
 	default:
-		if w := s.activate(r.watchID); w != nil {
+		if w := s.prepareWatchForResponse(r.watchID); w != nil {
 			s.applyProgress(w, r.revision, false)
 		}
 	}
 	return true
 }
 
-// isPlausible reports whether r has the form of a response from etcd. A member
-// sends the fragments of a response consecutively.
-func (s *watchStream) isPlausible(r *watchResponse) bool {
+// isPlausibleResponse reports whether r has the form of a response from etcd. A
+// member sends the fragments of a response consecutively.
+func (s *watchStream) isPlausibleResponse(r *watchResponse) bool {
 	switch {
 	case r.eventCount > 0:
-		continuesFragments := !s.isInFragments || r.watchID == s.fragmentedID
+		continuesFragments := !s.isInFragmentedResponse || r.watchID == s.fragmentedWatchID
 		return continuesFragments && r.lowestRevision > 0 && !r.isCreated && !r.isCanceled
-	case r.isFragment || s.isInFragments:
+	case r.isFragment || s.isInFragmentedResponse:
 		return false
 	case r.isCreated:
 		isExpected := s.createResponses < s.createRequests
@@ -284,11 +284,11 @@ func (s *watchStream) isPlausible(r *watchResponse) bool {
 // the watch if that is possible.
 func (s *watchStream) handleCreated(r *watchResponse) {
 	s.createResponses++
-	oldest := s.pending.Front()
+	oldest := s.pendingCreates.Front()
 	if oldest == nil || oldest.Value.(*watch).createNumber != s.createResponses {
 		return // the watch was skipped when it was requested
 	}
-	w := s.pending.Remove(oldest).(*watch)
+	w := s.pendingCreates.Remove(oldest).(*watch)
 	if r.isCanceled {
 		// The member rejected the request. The response may have the ID of an
 		// existing watch, which continues.
@@ -303,31 +303,31 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 		s.checker.recordWatchSkipped(SkipUnsupportedWatch)
 		return
 	}
-	if len(s.watches) == s.maxWatchCount {
+	if len(s.watches) == s.peakWatchCount {
 		if !s.budget.reserve(mapEntryOverhead) {
 			s.budget.release(w.reservedBytes())
 			s.checker.recordWatchSkipped(SkipOversized)
 			return
 		}
-		s.maxWatchCount++
+		s.peakWatchCount++
 	}
 
 	w.createdRevision = r.revision
-	w.seenNotifications = s.notificationCount
-	w.spanEnd = w.position.startRevision - 1
+	w.lastNotificationCount = s.notificationCount
+	w.lastSpanEndRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
 		// The member may read the header's revision after it has registered the
 		// watch. Events up to that revision are therefore allowed, but only later
 		// ones are required.
-		w.spanEnd = r.revision
+		w.lastSpanEndRevision = r.revision
 	}
-	w.element = s.rotation.PushBack(w)
+	w.rotationElement = s.progressRotation.PushBack(w)
 	s.watches[r.watchID] = w
 }
 
-// activate prepares the watch with the given ID for a response of its own, and
-// returns it. It returns nil if the watch is not being checked.
-func (s *watchStream) activate(id int64) *watch {
+// prepareWatchForResponse prepares the watch with the given ID for a response
+// of its own, and returns it. It returns nil if the watch is not being checked.
+func (s *watchStream) prepareWatchForResponse(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
 		s.applyStreamWideProgress(w)
@@ -337,14 +337,14 @@ func (s *watchStream) activate(id int64) *watch {
 }
 
 func (s *watchStream) handleEvents(r *watchResponse) {
-	if w := s.activate(r.watchID); w != nil {
+	if w := s.prepareWatchForResponse(r.watchID); w != nil {
 		var v orderViolation
 		w.position, v = w.position.afterEvents(r)
-		s.checks.Add(float64(r.eventCount))
+		s.orderChecks.Add(float64(r.eventCount))
 		if v.reason != "" {
 			var key []byte
-			if v.revision == r.lowestRevision && len(s.scanner.lowestKey) > 0 {
-				key = s.scanner.lowestKey
+			if v.revision == r.lowestRevision && len(s.scanner.lowestRevisionKey) > 0 {
+				key = s.scanner.lowestRevisionKey
 			}
 			s.report(v, key)
 		}
@@ -352,10 +352,10 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		case r.isFragment || w.selector == nil:
 		case s.events.hasOverflowed:
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
-			w.spanEnd = max(w.spanEnd, r.lastRevision)
+			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastRevision)
 		case !slices.IsSortedFunc(s.events.events, compareRevisions):
 			// This violates watch_order, and cannot be described by a span.
-			w.spanEnd = max(w.spanEnd, w.position.delivered)
+			w.lastSpanEndRevision = max(w.lastSpanEndRevision, w.position.deliveredRevision)
 		default:
 			s.submitSpan(w, r.lastRevision, s.events.events)
 		}
@@ -370,9 +370,9 @@ func compareRevisions(a, b watchEvent) int { return cmp.Compare(a.revision, b.re
 func (s *watchStream) handleStreamWideProgress(revision int64) {
 	s.notificationCount++
 	s.notifiedRevision = revision
-	for range min(s.rotation.Len(), maxWatchesPerNotification) {
-		front := s.rotation.Front()
-		s.rotation.MoveToBack(front)
+	for range min(s.progressRotation.Len(), maxWatchesPerNotification) {
+		front := s.progressRotation.Front()
+		s.progressRotation.MoveToBack(front)
 		s.applyStreamWideProgress(front.Value.(*watch))
 	}
 }
@@ -380,14 +380,14 @@ func (s *watchStream) handleStreamWideProgress(revision int64) {
 // applyStreamWideProgress applies the latest stream-wide notification to w,
 // unless it has been applied already or precedes the watch's creation.
 func (s *watchStream) applyStreamWideProgress(w *watch) {
-	if w.seenNotifications == s.notificationCount {
+	if w.lastNotificationCount == s.notificationCount {
 		return
 	}
-	w.seenNotifications = s.notificationCount
+	w.lastNotificationCount = s.notificationCount
 	// A create response can overtake a notification that the member queued for
 	// an earlier progress request. Such a notification precedes the watch's own
 	// responses, and its revision is not above that of the create response.
-	mayBeEarly := s.notificationCount <= w.precedingRequests && !w.hasResponse &&
+	mayBeEarly := s.notificationCount <= w.priorProgressRequests && !w.hasResponse &&
 		s.notifiedRevision <= w.createdRevision
 	s.applyProgress(w, s.notifiedRevision, mayBeEarly)
 }
@@ -395,7 +395,7 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 	var v orderViolation
 	w.position, v = w.position.afterProgress(revision, mayBeEarly)
-	s.checks.Inc()
+	s.orderChecks.Inc()
 	if v.reason != "" {
 		s.report(v, nil)
 	}
@@ -409,15 +409,15 @@ func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 // submitSpan submits the span of w that ends at the given revision, unless it
 // is empty. w has received the given events since its previous span.
 func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) {
-	if revision <= w.spanEnd {
+	if revision <= w.lastSpanEndRevision {
 		return
 	}
-	for len(events) > 0 && events[0].revision <= w.spanEnd {
+	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
 		events = events[1:]
 	}
-	s.checker.watches.spans.submitSpan(watchSpan{
+	s.checker.watches.spanSink.submitSpan(watchSpan{
 		selector:        w.selector,
-		from:            w.spanEnd,
+		from:            w.lastSpanEndRevision,
 		to:              revision,
 		events:          events,
 		createdRevision: w.createdRevision,
@@ -426,7 +426,7 @@ func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) 
 		clusterID:       s.scanner.response.clusterID,
 		memberID:        quorum.MemberID(s.scanner.response.memberID),
 	})
-	w.spanEnd = revision
+	w.lastSpanEndRevision = revision
 }
 
 func (s *watchStream) report(v orderViolation, key []byte) {

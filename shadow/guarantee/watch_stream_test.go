@@ -113,7 +113,7 @@ type watchFixture struct {
 
 func newWatchFixture(tb testing.TB) *watchFixture {
 	f := &watchFixture{tb: tb, checker: New(Config{Registerer: prometheus.NewRegistry()}), partSize: 16 << 10}
-	f.checker.watches.spans = &f.spanRecorder
+	f.checker.watches.spanSink = &f.spanRecorder
 	f.openStream()
 	return f
 }
@@ -690,7 +690,7 @@ func benchmarkResponse(id, revision int64, count int) *pb.WatchResponse {
 
 func TestWatchStream_DoesNotAllocatePerResponse(t *testing.T) {
 	f := newWatchFixture(t)
-	f.checker.watches.spans = discardSpans{}
+	f.checker.watches.spanSink = discardSpans{}
 	f.createWatches(1)
 	const runs = 100
 	var messages [][]byte
@@ -721,7 +721,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 	} {
 		b.Run(bc.name, func(b *testing.B) {
 			f := newWatchFixture(b)
-			f.checker.watches.spans = bc.spans
+			f.checker.watches.spanSink = bc.spans
 			f.openStream()
 			f.createWatches(watchCount)
 			var messages [][]byte
@@ -735,7 +735,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i = (i + 1) % watchCount {
 				// Rewinding the watch allows the same message to be used again.
-				watches[i].position, watches[i].spanEnd = watchPosition{}, 0
+				watches[i].position, watches[i].lastSpanEndRevision = watchPosition{}, 0
 				f.stream.ResponseData(messages[i], len(messages[i]), true)
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*bc.events), "ns/event")

@@ -52,22 +52,22 @@ type Snapshot struct {
 	// first. It may include an entry for unattributed divergences.
 	Members []DivergentMember
 
-	// Totals counts the divergences of the whole cluster. A key that differs on
-	// several members is counted once, and RevisionGap is unused.
-	Totals              Counts
+	// DivergenceTotals counts the divergences of the whole cluster. A key that
+	// differs on several members is counted once, and RevisionGap is unused.
+	DivergenceTotals    Counts
 	TotalsAreLowerBound bool
 
-	// Conflicting lists the members that are part of a divergence without a
+	// ConflictingMembers lists the members that are part of a divergence without a
 	// majority.
-	Conflicting []quorum.MemberID
+	ConflictingMembers []quorum.MemberID
 
-	// MustScan lists the members that have been involved in the open incident,
+	// MembersToScan lists the members that have been involved in the open incident,
 	// and that a full scan must cover before it can close.
-	MustScan []quorum.MemberID
+	MembersToScan []quorum.MemberID
 
-	// Metadata is a sample of up to five divergences in revisions, leases and
-	// member lists.
-	Metadata []DivergentMetadata
+	// MetadataDivergences is a sample of up to five divergences in revisions,
+	// leases and member lists.
+	MetadataDivergences []DivergentMetadata
 
 	// Keys is a sample of up to 20 divergent keys. Keys that have not been
 	// passed to [Tracker.MarkReported] come first, and otherwise newer keys
@@ -233,10 +233,10 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 		s.Keys = append(s.Keys, t.describeKey(d))
 	}
 
-	s.Totals, s.TotalsAreLowerBound = t.totalCounts()
-	s.Conflicting = t.conflictingMembers()
-	s.MustScan = t.membersToScan()
-	s.Metadata = t.metadataForEvent()
+	s.DivergenceTotals, s.TotalsAreLowerBound = t.totalCounts()
+	s.ConflictingMembers = t.conflictingMembers()
+	s.MembersToScan = t.membersToScan()
+	s.MetadataDivergences = t.metadataForEvent()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {

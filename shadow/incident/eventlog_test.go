@@ -43,7 +43,7 @@ func startPersistentTracker(t *testing.T, dataDir string) *persistentTracker {
 		if err != nil {
 			t.Error(err)
 		}
-		p.log.Append(incidentlog.Encoder(incidentlog.Renderer{}.Event(e, nil)), state)
+		p.log.Append(incidentlog.LineEncoder(incidentlog.Renderer{}.EventReport(e, nil)), state)
 	}
 	p.log = eventlog.New(eventlog.Options{Dir: dataDir, Schema: report.Schema, OnRecover: restore})
 

@@ -22,7 +22,7 @@ type lifecycle struct {
 	reportedMembers []MemberSummary
 	lastEventAt     time.Time
 
-	hasEmitted bool // an event was emitted, rather than only restored
+	hasEmittedEvent bool // an event was emitted, rather than only restored
 
 	numEvents int // number of events since firstOpenedAt; selects the delay of the next one
 
@@ -136,7 +136,7 @@ func (t *Tracker) NextEvent(now time.Time) (event *Event, retryAt time.Time) {
 	case len(members) > 0:
 		t.openIncident(now)
 		return t.emitEvent(EventOpened, members, now), now
-	case !t.hasEmitted && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
+	case !t.hasEmittedEvent && !t.lastConsistentAt.IsZero() && !t.hasUnconfirmedMismatch():
 		// Report once that the cluster is consistent. For consumers, this also
 		// ends an incident that an earlier process opened and did not save.
 		return t.emitEvent(EventVerified, nil, now), now
@@ -273,7 +273,7 @@ func (t *Tracker) emitEvent(eventType EventType, members []MemberSummary, now ti
 
 	t.reportedMembers = members
 	t.lastEventAt = now
-	t.hasEmitted = true
+	t.hasEmittedEvent = true
 	t.numEvents++
 	t.trackedChanged = false
 	return event

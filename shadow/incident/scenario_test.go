@@ -175,12 +175,12 @@ func (s *scenario) emitDueEvents(t *testing.T) string {
 		if typed == nil {
 			return out.String()
 		}
-		event := renderer.Event(*typed, reachableMembers(typed.ClusterMembers))
-		s.MarkReported(typed.Keys[:incidentlog.NumKeys(event)])
+		event := renderer.EventReport(*typed, reachableMembers(typed.ClusterMembers))
+		s.MarkReported(typed.Keys[:incidentlog.NumListedKeys(event)])
 
 		elapsed := s.now.Sub(s.startedAt)
 		fmt.Fprintf(&out, "%v %s\n", elapsed, summarizeEvent(*typed))
-		line := incidentlogtest.RequireValidLine(t, incidentlog.Encoder(event)(int64(len(s.events)+1), true))
+		line := incidentlogtest.RequireValidLine(t, incidentlog.LineEncoder(event)(int64(len(s.events)+1), true))
 		fmt.Fprintf(&s.messages, "%v %s\n", elapsed, formatLine(line))
 		s.events = append(s.events, renderedEvent{*typed, line})
 		s.saveState(t, typed.State())

@@ -119,7 +119,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		}
 		status := classifyResponse(raw)
 		isTooLarge = status == ResourceExhausted || exceedsRequestLimit(raw.Err)
-		c.chargeResponse(m, status, raw.Bytes)
+		c.chargeResponseBytes(m, status, raw.Bytes)
 		if raw.ConnLost {
 			c.Quarantine.recordInterruption(m, keys...)
 		}

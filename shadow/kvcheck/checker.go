@@ -269,7 +269,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		}
 		raw := read(ctx, req.Key, req.End, req.Revision, req.Limit)
 		status := classifyResponse(raw)
-		resp.Bytes = c.chargeResponse(m, status, raw.Bytes)
+		resp.Bytes = c.chargeResponseBytes(m, status, raw.Bytes)
 		if raw.ConnLost {
 			c.Quarantine.recordInterruption(m, req.Range)
 		}
@@ -297,9 +297,9 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	return resp
 }
 
-// chargeResponse counts a response of the given size toward m's byte limit and
-// the metrics, and returns the number of bytes that it counted.
-func (c *Checker) chargeResponse(m *cluster.Member, status ReadStatus, bytes int) int {
+// chargeResponseBytes counts a response of the given size toward m's byte limit
+// and the metrics, and returns the number of bytes that it counted.
+func (c *Checker) chargeResponseBytes(m *cluster.Member, status ReadStatus, bytes int) int {
 	if status == ResourceExhausted {
 		// The number of bytes received is unknown, so assume the maximum.
 		bytes = cluster.MaxResponseBytes

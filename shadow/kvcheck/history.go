@@ -25,8 +25,8 @@ func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) c
 	return result
 }
 
-// A Change identifies a key that was written or deleted at a revision.
-type Change struct {
+// A KeyChange identifies a key that was written or deleted at a revision.
+type KeyChange struct {
 	Key        []byte
 	Revision   int64
 	IsDeletion bool
@@ -38,17 +38,17 @@ type Change struct {
 //
 // The key is not known in advance, so the request is refused only while the
 // quarantine suspends all reads, and a lost connection quarantines nothing.
-func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int64) (change Change, found bool) {
+func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int64) (change KeyChange, found bool) {
 	if c.Quarantine.IsSuspended() {
-		return Change{}, false
+		return KeyChange{}, false
 	}
 	c.admitAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.EventsFrom(ctx, revision)
 		status := classifyResponse(resp)
-		c.chargeResponse(m, status, resp.Bytes)
+		c.chargeResponseBytes(m, status, resp.Bytes)
 		if events := resp.Body.GetEvents(); status == OK && len(events) > 0 {
 			event := events[0]
-			change = Change{
+			change = KeyChange{
 				Key:        bytes.Clone(event.GetKv().GetKey()),
 				Revision:   revision,
 				IsDeletion: event.GetType() == mvccpb.Event_DELETE,

@@ -34,11 +34,11 @@ type Interruption struct {
 	// Range is the entire range that was requested, regardless of any limit. For a
 	// batch, it is the lowest key.
 	Range Range
-	// NumOtherKeys is the number of further reads in the batch, whose keys are
-	// quarantined too. It is 0 if the request was not a batch.
-	NumOtherKeys int
-	MemberID     quorum.MemberID
-	MemberName   string
+	// NumOtherKeysInBatch is the number of further reads in the batch, whose keys
+	// are quarantined too. It is 0 if the request was not a batch.
+	NumOtherKeysInBatch int
+	MemberID            quorum.MemberID
+	MemberName          string
 	// Repeated is true if an overlapping range had caused an interruption before.
 	// The range then stays quarantined until [Quarantine.ReleaseAll] is called.
 	Repeated bool
@@ -53,8 +53,8 @@ func (in Interruption) Describe(formatRange func(key, end []byte) (from, to stri
 	if len(in.Range.End) == 0 {
 		keys = "the key " + from
 	}
-	if in.NumOtherKeys > 0 {
-		keys = fmt.Sprintf("a batch of %d keys that starts with %s", in.NumOtherKeys+1, from)
+	if in.NumOtherKeysInBatch > 0 {
+		keys = fmt.Sprintf("a batch of %d keys that starts with %s", in.NumOtherKeysInBatch+1, from)
 	}
 	name := cmp.Or(in.MemberName, in.MemberID.String())
 	return fmt.Sprintf("%s disconnected while reading %s, and may have crashed", name, keys)
@@ -173,7 +173,7 @@ func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
 func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
 	r := keys[0]
 	entry := &quarantineEntry{
-		Interruption:  Interruption{Range: r, NumOtherKeys: len(keys) - 1, MemberID: m.ID, MemberName: m.Name},
+		Interruption:  Interruption{Range: r, NumOtherKeysInBatch: len(keys) - 1, MemberID: m.ID, MemberName: m.Name},
 		keys:          slices.Clone(keys),
 		interruptedAt: time.Now(),
 	}
@@ -198,7 +198,7 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
 	if q.logger != nil {
 		q.logger.Warn("quarantined a key range because a member disconnected while reading it",
 			"member", m.Name, "member_id", m.ID.String(), "endpoint", m.URL, "first_key", q.describeKey(r.Key),
-			"other_keys", entry.NumOtherKeys, "revision", r.Revision, "repeated", entry.Repeated,
+			"other_keys", entry.NumOtherKeysInBatch, "revision", r.Revision, "repeated", entry.Repeated,
 			"hint", "check the member's etcd log for a crash, and see 'parallax runbook member-lost'")
 	}
 }

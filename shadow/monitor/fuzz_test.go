@@ -55,7 +55,7 @@ func FuzzStatus(f *testing.F) {
 				record(2, responses[n])
 			}
 
-			for _, v := range m.pendingViolations {
+			for _, v := range m.pendingRevisionMismatches {
 				_, confirmed := m.revisionChecker.Confirm(v, m.history[v.AheadID].latest, m.history[v.BehindID].latest)
 				if sameOrder && confirmed {
 					t.Errorf("members %d and %d returned identical responses but diverge", v.AheadID, v.BehindID)

@@ -402,7 +402,7 @@ func (m *Monitor) runLeasePass(
 		m.leaseSamples[member.ID] = sample
 		m.dropRefutedLeaseMismatches()
 		if m.leasesDifferAtSameIndex(sample) {
-			m.recordSameIndexMismatches(sample)
+			m.recordSameIndexLeaseMismatches(sample)
 			m.cfg.Sink.SetUnconfirmed(true) // reevaluated at the end of the poll
 		}
 		for _, d := range m.leaseChecker.Observe(sample) {
@@ -480,21 +480,21 @@ func (s LeaseSample) isAtSameIndex(other LeaseSample) bool {
 		other.CommittedAfter == s.AppliedBefore
 }
 
-// mismatchEpochs holds the connection epochs in which the two members of a
+// leaseMismatchEpochs holds the connection epochs in which the two members of a
 // leaseMismatch responded.
-type mismatchEpochs struct{ presentOn, missingOn uint64 }
+type leaseMismatchEpochs struct{ presentOn, missingOn uint64 }
 
-// recordSameIndexMismatches adds to m.sameIndexMismatches the leases in which s
-// differs from another sample of this round at the same log index. It stops
-// when maxLeaseMismatches are stored.
-func (m *Monitor) recordSameIndexMismatches(s LeaseSample) {
+// recordSameIndexLeaseMismatches adds to m.sameIndexLeaseMismatches the leases
+// in which s differs from another sample of this round at the same log index.
+// It stops when maxLeaseMismatches are stored.
+func (m *Monitor) recordSameIndexLeaseMismatches(s LeaseSample) {
 	record := func(presentOn, missingOn LeaseSample) {
 		for leaseID := range setDifference(presentOn.LeaseIDs, missingOn.LeaseIDs) {
-			if len(m.sameIndexMismatches) >= maxLeaseMismatches {
+			if len(m.sameIndexLeaseMismatches) >= maxLeaseMismatches {
 				return
 			}
 			mismatch := leaseMismatch{leaseID, presentOn.MemberID, missingOn.MemberID}
-			m.sameIndexMismatches[mismatch] = mismatchEpochs{presentOn.Epoch, missingOn.Epoch}
+			m.sameIndexLeaseMismatches[mismatch] = leaseMismatchEpochs{presentOn.Epoch, missingOn.Epoch}
 		}
 	}
 	for id, other := range m.leaseSamples {
@@ -505,10 +505,11 @@ func (m *Monitor) recordSameIndexMismatches(s LeaseSample) {
 	}
 }
 
-// dropRefutedLeaseMismatches removes from m.sameIndexMismatches each mismatch
-// whose members have both responded in this round and agree on the lease.
+// dropRefutedLeaseMismatches removes from m.sameIndexLeaseMismatches each
+// mismatch whose members have both responded in this round and agree on the
+// lease.
 func (m *Monitor) dropRefutedLeaseMismatches() {
-	maps.DeleteFunc(m.sameIndexMismatches, func(mismatch leaseMismatch, _ mismatchEpochs) bool {
+	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, _ leaseMismatchEpochs) bool {
 		a, aResponded := m.leaseSamples[mismatch.presentOn]
 		b, bResponded := m.leaseSamples[mismatch.missingOn]
 		_, aHasLease := slices.BinarySearch(a.LeaseIDs, mismatch.leaseID)
@@ -521,11 +522,11 @@ func (m *Monitor) dropRefutedLeaseMismatches() {
 // discards the same-index mismatches from connections that have ended, because
 // the member may have been repaired or removed since.
 func (m *Monitor) hasLeaseMismatch(view *cluster.View) bool {
-	maps.DeleteFunc(m.sameIndexMismatches, func(mismatch leaseMismatch, epochs mismatchEpochs) bool {
+	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, epochs leaseMismatchEpochs) bool {
 		return !view.HasEpoch(mismatch.presentOn, epochs.presentOn) ||
 			!view.HasEpoch(mismatch.missingOn, epochs.missingOn)
 	})
-	return len(m.mismatchedLeases) > 0 || len(m.sameIndexMismatches) > 0 ||
+	return len(m.mismatchedLeases) > 0 || len(m.sameIndexLeaseMismatches) > 0 ||
 		slices.ContainsFunc(slices.Collect(maps.Values(m.leaseSamples)), m.leasesDifferAtSameIndex)
 }
 

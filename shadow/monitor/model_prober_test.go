@@ -58,7 +58,7 @@ type prober struct {
 // An unconfirmedViolation is a revision mismatch that is waiting for another
 // Status response from each of its two members.
 type unconfirmedViolation struct {
-	violation                 Violation
+	violation                 RevisionMismatch
 	foundAtStatus             int // value of prober.numStatuses when it was found
 	aheadStatus, behindStatus *StatusSample
 }

@@ -121,10 +121,10 @@ type Monitor struct {
 	// in which leaseBaselineSize members responded.
 	mismatchedLeases  map[int64]bool
 	leaseBaselineSize int
-	// sameIndexMismatches holds the leases in which two members differed at the
-	// same log index. Unlike leaseSamples, it outlasts a round that either
+	// sameIndexLeaseMismatches holds the leases in which two members differed at
+	// the same log index. Unlike leaseSamples, it outlasts a round that either
 	// member misses.
-	sameIndexMismatches map[leaseMismatch]mismatchEpochs
+	sameIndexLeaseMismatches map[leaseMismatch]leaseMismatchEpochs
 
 	membershipChecker MembershipChecker
 	nextRoundAt       map[verify.Rule]time.Time
@@ -132,14 +132,14 @@ type Monitor struct {
 
 	// mu guards the following fields, which are updated by concurrent requests
 	// to different members.
-	mu                sync.Mutex
-	revisionChecker   RevisionChecker
-	pendingViolations map[MemberPair]Violation // revision mismatches awaiting confirmation
-	lastWriteAt       time.Time                // when any member's revision was last seen to change
-	history           revisionHistory
-	ruleStatuses      map[ruleMemberKey]ruleStatus
-	activeAlarms      map[alarm]bool
-	memberLists       map[quorum.MemberID]memberList // the latest list from each member
+	mu                        sync.Mutex
+	revisionChecker           RevisionChecker
+	pendingRevisionMismatches map[MemberPair]RevisionMismatch // revision mismatches awaiting confirmation
+	lastWriteAt               time.Time                       // when any member's revision was last seen to change
+	history                   revisionHistory
+	ruleStatuses              map[ruleMemberKey]ruleStatus
+	activeAlarms              map[alarm]bool
+	memberLists               map[quorum.MemberID]memberList // the latest list from each member
 }
 
 // A Sink receives the results of a [Monitor]'s checks. It is implemented by the
@@ -170,8 +170,8 @@ type Sink interface {
 	RecordAlarm(memberID quorum.MemberID, alarmType string)
 }
 
-// A MemberPair identifies two members. In the pair of a [Violation], A is the
-// member with the higher revision. Elsewhere the order has no meaning.
+// A MemberPair identifies two members. In the pair of a [RevisionMismatch], A
+// is the member with the higher revision. Elsewhere the order has no meaning.
 type MemberPair struct {
 	A quorum.MemberID `json:"a"`
 	B quorum.MemberID `json:"b"`
@@ -221,15 +221,15 @@ func New(cfg Config) *Monitor {
 	cfg.MembershipInterval = cmp.Or(cfg.MembershipInterval, defaultMembershipInterval)
 
 	return &Monitor{
-		cfg:               cfg,
-		triggerCh:         make(chan struct{}, 1),
-		nextRoundAt:       map[verify.Rule]time.Time{},
-		pendingViolations: map[MemberPair]Violation{},
-		history:           revisionHistory{},
-		memberLists:       map[quorum.MemberID]memberList{},
-		ruleStatuses:      map[ruleMemberKey]ruleStatus{},
+		cfg:                       cfg,
+		triggerCh:                 make(chan struct{}, 1),
+		nextRoundAt:               map[verify.Rule]time.Time{},
+		pendingRevisionMismatches: map[MemberPair]RevisionMismatch{},
+		history:                   revisionHistory{},
+		memberLists:               map[quorum.MemberID]memberList{},
+		ruleStatuses:              map[ruleMemberKey]ruleStatus{},
 
-		sameIndexMismatches: map[leaseMismatch]mismatchEpochs{},
+		sameIndexLeaseMismatches: map[leaseMismatch]leaseMismatchEpochs{},
 	}
 }
 
@@ -339,7 +339,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	// avoids clearing the flag for a violation that was found concurrently.
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	revisionMismatch = revisionMismatch || len(m.pendingViolations) > 0
+	revisionMismatch = revisionMismatch || len(m.pendingRevisionMismatches) > 0
 	leaseMismatch := m.hasLeaseMismatch(view)
 	m.cfg.Sink.SetUnconfirmed(revisionMismatch || leaseMismatch || m.isMemberListPending(view) || m.memberListsDiffer())
 }
@@ -375,7 +375,7 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.revisionChecker.Retain(ids)
-	maps.DeleteFunc(m.pendingViolations, func(_ MemberPair, v Violation) bool {
+	maps.DeleteFunc(m.pendingRevisionMismatches, func(_ MemberPair, v RevisionMismatch) bool {
 		return isRemoved(v.AheadID) || isRemoved(v.BehindID)
 	})
 	maps.DeleteFunc(m.history, func(id quorum.MemberID, _ *memberHistory) bool { return isRemoved(id) })

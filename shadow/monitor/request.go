@@ -195,7 +195,7 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 	}
 
 	for _, v := range m.revisionChecker.Observe(s) {
-		m.pendingViolations[newMemberPair(v.AheadID, v.BehindID)] = v
+		m.pendingRevisionMismatches[newMemberPair(v.AheadID, v.BehindID)] = v
 		m.cfg.Sink.SetUnconfirmed(true)
 		foundViolation = true
 	}

@@ -80,9 +80,9 @@ type revisionFloor struct {
 // maxRevisionFloors limits the number of floors that are kept per member.
 const maxRevisionFloors = 64
 
-// A Violation is a revision mismatch between two members that has not yet been
-// confirmed by [RevisionChecker.Confirm].
-type Violation struct {
+// A RevisionMismatch is a revision mismatch between two members that has not
+// yet been confirmed by [RevisionChecker.Confirm].
+type RevisionMismatch struct {
 	AheadID     quorum.MemberID // the member with the higher revision
 	BehindID    quorum.MemberID // the member with the lower revision
 	RevisionGap int64           // lower bound on the difference between their revisions
@@ -110,7 +110,7 @@ func (c *RevisionChecker) ObserveLinearizableRead(memberID quorum.MemberID, epoc
 // Observe records a Status response and returns the violations that involve its
 // member. To confirm a violation, query both members again and pass the
 // responses to [RevisionChecker.Confirm].
-func (c *RevisionChecker) Observe(s StatusSample) []Violation {
+func (c *RevisionChecker) Observe(s StatusSample) []RevisionMismatch {
 	if !s.isValid() {
 		return nil
 	}
@@ -130,19 +130,19 @@ func (c *RevisionChecker) Observe(s StatusSample) []Violation {
 		inc.addFloor(revisionFloor{s.RaftIndex, s.Revision})
 	}
 
-	var violations []Violation
+	var violations []RevisionMismatch
 	for _, other := range c.incarnations {
 		if other == inc {
 			continue
 		}
-		if v, ok := findViolation(other, inc); ok {
+		if v, ok := findRevisionMismatch(other, inc); ok {
 			violations = append(violations, v)
 		}
-		if v, ok := findViolation(inc, other); ok {
+		if v, ok := findRevisionMismatch(inc, other); ok {
 			violations = append(violations, v)
 		}
 	}
-	slices.SortFunc(violations, func(a, b Violation) int {
+	slices.SortFunc(violations, func(a, b RevisionMismatch) int {
 		return cmp.Or(cmp.Compare(a.AheadID, b.AheadID), cmp.Compare(a.BehindID, b.BehindID))
 	})
 	return violations
@@ -207,11 +207,11 @@ func (inc *incarnation) addFloor(floor revisionFloor) {
 	inc.floors = kept
 }
 
-// findViolation checks whether behind has applied a log index at which ahead
-// had reached a higher revision than behind has now.
-func findViolation(ahead, behind *incarnation) (Violation, bool) {
+// findRevisionMismatch checks whether behind has applied a log index at which
+// ahead had reached a higher revision than behind has now.
+func findRevisionMismatch(ahead, behind *incarnation) (RevisionMismatch, bool) {
 	if !ahead.commitIndexTrusted || !behind.hasPrevious {
-		return Violation{}, false
+		return RevisionMismatch{}, false
 	}
 
 	// etcd reads the applied index after the revision, so a revision is only
@@ -227,11 +227,11 @@ func findViolation(ahead, behind *incarnation) (Violation, bool) {
 		return 1
 	})
 	if n == 0 || ahead.floors[n-1].revision <= revision {
-		return Violation{}, false
+		return RevisionMismatch{}, false
 	}
 
 	floor := ahead.floors[n-1]
-	return Violation{
+	return RevisionMismatch{
 		AheadID:            ahead.latest.MemberID,
 		BehindID:           behind.latest.MemberID,
 		RevisionGap:        floor.revision - revision,
@@ -259,7 +259,7 @@ func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uin
 // Confirm returns false if either member has reconnected or gone back to an
 // earlier state. Otherwise, restoring a healthy cluster from a backup could
 // cause a false positive.
-func (c *RevisionChecker) Confirm(v Violation, aheadStatus, behindStatus StatusSample) (verify.Divergence, bool) {
+func (c *RevisionChecker) Confirm(v RevisionMismatch, aheadStatus, behindStatus StatusSample) (verify.Divergence, bool) {
 	ahead, behind := c.incarnations[v.AheadID], c.incarnations[v.BehindID]
 	if ahead == nil || behind == nil {
 		return verify.Divergence{}, false
@@ -288,7 +288,7 @@ func (c *RevisionChecker) Confirm(v Violation, aheadStatus, behindStatus StatusS
 
 // connectionsUnchanged reports whether both members still have the connections
 // on which the violation was observed.
-func (v Violation) connectionsUnchanged(view *cluster.View) bool {
+func (v RevisionMismatch) connectionsUnchanged(view *cluster.View) bool {
 	return view.HasEpoch(v.AheadID, v.aheadStatus.Epoch) && view.HasEpoch(v.BehindID, v.behindStatus.Epoch)
 }
 
@@ -528,7 +528,7 @@ func (m *Monitor) burstLimit(view *cluster.View, roundStart time.Time) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case allEqual || len(statuses) < 2 || len(m.pendingViolations) > 0:
+	case allEqual || len(statuses) < 2 || len(m.pendingRevisionMismatches) > 0:
 		return 0
 	case !m.lastWriteAt.Before(roundStart):
 		return maxBurstRequests
@@ -567,8 +567,8 @@ func (m *Monitor) confirmViolations(
 	ctx context.Context, view *cluster.View,
 ) (divergences []verify.Divergence, hasUnconfirmed bool) {
 	m.mu.Lock()
-	violations := m.pendingViolations
-	m.pendingViolations = map[MemberPair]Violation{}
+	violations := m.pendingRevisionMismatches
+	m.pendingRevisionMismatches = map[MemberPair]RevisionMismatch{}
 	m.mu.Unlock()
 
 	var involved []*cluster.Member
@@ -601,10 +601,10 @@ func (m *Monitor) confirmViolations(
 
 		// A member that did not respond but is still connected may have
 		// diverged, so keep the violation for the next round.
-		_, superseded := m.pendingViolations[pair]
+		_, superseded := m.pendingRevisionMismatches[pair]
 		missingResponse := ahead.MemberID == 0 || behind.MemberID == 0
 		if !superseded && missingResponse && v.connectionsUnchanged(view) {
-			m.pendingViolations[pair] = v
+			m.pendingRevisionMismatches[pair] = v
 		}
 	}
 

@@ -64,7 +64,7 @@ func TestCheckers_Scenarios(t *testing.T) {
 
 func runRevisionScenario(t *testing.T, lines []string) (output []string) {
 	var checker RevisionChecker
-	var open []Violation
+	var open []RevisionMismatch
 	for i, line := range lines {
 		lineNumber := i + 1
 		words := strings.Fields(line)

@@ -39,9 +39,9 @@ func (s *Sampler) canBatch() bool {
 	return n >= 2
 }
 
-// isComplete reports whether the whole request and response were captured.
-func (c *Call) isComplete() bool {
-	return !c.Truncated && len(c.Request) < requestCaptureBytes(c.Method)
+// isFullyCaptured reports whether the whole request and response were captured.
+func (c *Call) isFullyCaptured() bool {
+	return !c.Truncated && len(c.Request) < maxRequestCaptureBytes(c.Method)
 }
 
 // isBatchable reports whether the task can be part of a batch, provided that
@@ -49,7 +49,7 @@ func (c *Call) isComplete() bool {
 // because a member would otherwise have to build a response of unknown size,
 // up to 1.5 MiB for each key.
 func (t *Task) isBatchable() bool {
-	return t.callHasValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
+	return t.isValueInCall && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
 }
 
 // countBatchable returns the number of tasks that are batchable.
@@ -93,7 +93,7 @@ func (s *Sampler) waitForBatch(ctx context.Context, maxTasks int) bool {
 			}
 			windowEnded, wakeAtLen = time.After(remaining), maxTasks
 		}
-		if s.batchQueue.signalAtLen(wakeAtLen) >= maxTasks {
+		if s.batchQueue.setMinLenToSignal(wakeAtLen) >= maxTasks {
 			return true
 		}
 		select {

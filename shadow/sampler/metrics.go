@@ -18,7 +18,7 @@ type Metrics struct {
 
 	noopWrites, verifiedWrites prometheus.Counter
 	verificationDelay          prometheus.Histogram
-	recentWrites               writeWindow
+	recentWrites               writeCountWindow
 
 	// Sampled is the number of calls that were selected for capture.
 	Sampled atomic.Int64
@@ -84,7 +84,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			Help:    "Time from the response to a write request until all members had agreed on every written key.",
 			Buckets: []float64{.05, .1, .2, .5, 1, 2, 5, 10, 60},
 		}),
-		recentWrites: writeWindow{startedAt: time.Now()},
+		recentWrites: writeCountWindow{startedAt: time.Now()},
 	}
 	r.MustRegister(m.verificationDelay)
 	for _, trigger := range []Trigger{TriggerRead, TriggerWrite, TriggerWatch} {

@@ -101,9 +101,9 @@ func (q *taskQueue) signal() {
 	}
 }
 
-// signalAtLen makes q signal taskAdded only while it holds at least n tasks,
-// which may be the case already. It returns the current number of tasks.
-func (q *taskQueue) signalAtLen(n int) int {
+// setMinLenToSignal makes q signal taskAdded only while it holds at least n
+// tasks, which may be the case already. It returns the current number of tasks.
+func (q *taskQueue) setMinLenToSignal(n int) int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.minLenToSignal = n
@@ -142,7 +142,7 @@ func (q *taskQueue) pop(window int) *Task {
 	if q.numTasks == 0 {
 		return nil
 	}
-	list := q.nextList()
+	list := q.nextListIndex()
 	n := len(q.lists[list])
 	return q.remove(list, n-1-rand.IntN(min(max(window, 1), n)))
 }
@@ -156,19 +156,19 @@ func (q *taskQueue) popBatch(maxTasks int, cutoff time.Time) []*Task {
 	defer q.mu.Unlock()
 	batch := make([]*Task, 0, min(maxTasks, q.numTasks))
 	for size := 0; len(batch) < cap(batch) && size < maxBatchBytes; {
-		list := q.nextList()
+		list := q.nextListIndex()
 		tasks := q.lists[list]
 		task := q.remove(list, sort.Search(len(tasks)-1, func(i int) bool { return tasks[i].ObservedAt.After(cutoff) }))
 		batch = append(batch, task)
-		size += task.expectedBytes
+		size += task.estimatedRecordBytes
 	}
 	return batch
 }
 
-// nextList returns the index of the list whose turn it is or, if that list is
-// empty, of the first list that is not. q.mu must be held, and the queue must
-// not be empty.
-func (q *taskQueue) nextList() int {
+// nextListIndex returns the index of the list whose turn it is or, if that list
+// is empty, of the first list that is not. q.mu must be held, and the queue
+// must not be empty.
+func (q *taskQueue) nextListIndex() int {
 	rotation := [...]int{failedWriteList, writeList, writeList, otherTriggersList}
 	preferred := rotation[q.numPopped%len(rotation)]
 	q.numPopped++

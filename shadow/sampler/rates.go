@@ -99,9 +99,9 @@ func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 	}
 }
 
-// chargeUnbatched takes the additional tokens for a call that has no task in a
-// batch. Such writes would otherwise be captured faster than is useful.
-func (l *captureLimiters) chargeUnbatched(trigger Trigger) {
+// chargeUnbatchedCall takes the additional tokens for a call that has no task
+// in a batch. Such writes would otherwise be captured faster than is useful.
+func (l *captureLimiters) chargeUnbatchedCall(trigger Trigger) {
 	if trigger == TriggerWrite {
 		l.charge(trigger, unbatchedWritePenaltyTokens)
 	}
@@ -165,11 +165,11 @@ func (s *Sampler) RequestCaptureLimit(method string) int {
 			return 0
 		}
 	}
-	return requestCaptureBytes(method)
+	return maxRequestCaptureBytes(method)
 }
 
-// requestCaptureBytes returns the capture limit for a request to method.
-func requestCaptureBytes(method string) int {
+// maxRequestCaptureBytes returns the capture limit for a request to method.
+func maxRequestCaptureBytes(method string) int {
 	if method == methodTxn {
 		return txnCaptureBytes
 	}

@@ -49,9 +49,9 @@ func (c *writeCounts) add(other writeCounts) {
 	c.verified += other.verified
 }
 
-// A writeWindow counts recent write requests by the second in which they were
-// observed. It is safe for concurrent use.
-type writeWindow struct {
+// A writeCountWindow counts recent write requests by the second in which they
+// were observed. It is safe for concurrent use.
+type writeCountWindow struct {
 	// startedAt is the beginning of second 0. Counting from it uses the monotonic
 	// clock.
 	startedAt time.Time
@@ -62,35 +62,37 @@ type writeWindow struct {
 
 // A writeBucket holds the counts of one second.
 type writeBucket struct {
-	second int
+	secondsSinceStart int
 	writeCounts
 }
 
-func (w *writeWindow) secondOf(t time.Time) int { return int(max(0, t.Sub(w.startedAt)) / time.Second) }
+func (w *writeCountWindow) secondsSinceStart(t time.Time) int {
+	return int(max(0, t.Sub(w.startedAt)) / time.Second)
+}
 
 // add adds counts to the second that contains observedAt, unless that second has
 // left the window.
-func (w *writeWindow) add(observedAt time.Time, counts writeCounts) {
-	second := w.secondOf(observedAt)
+func (w *writeCountWindow) add(observedAt time.Time, counts writeCounts) {
+	second := w.secondsSinceStart(observedAt)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	bucket := &w.buckets[second%len(w.buckets)]
-	if bucket.second < second {
-		*bucket = writeBucket{second: second}
+	if bucket.secondsSinceStart < second {
+		*bucket = writeBucket{secondsSinceStart: second}
 	}
-	if bucket.second == second {
+	if bucket.secondsSinceStart == second {
 		bucket.add(counts)
 	}
 }
 
 // totals returns the counts of the window that ends shortly before now.
-func (w *writeWindow) totals(now time.Time) RecentWrites {
-	end := w.secondOf(now) - recentDelaySeconds
+func (w *writeCountWindow) totals(now time.Time) RecentWrites {
+	end := w.secondsSinceStart(now) - recentDelaySeconds
 	var sum writeCounts
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, bucket := range &w.buckets {
-		if end-recentWindowSeconds <= bucket.second && bucket.second < end {
+		if end-recentWindowSeconds <= bucket.secondsSinceStart && bucket.secondsSinceStart < end {
 			sum.add(bucket.writeCounts)
 		}
 	}
@@ -104,13 +106,14 @@ func (w *writeWindow) totals(now time.Time) RecentWrites {
 	}
 }
 
-// linkWriteTasks makes the tasks for the written keys of one request share a
-// counter, so that the request counts as verified when the last of them is.
-func linkWriteTasks(tasks []*Task) {
+// shareUnverifiedCounter makes the tasks for the written keys of one request
+// share a counter, so that the request counts as verified when the last of them
+// is.
+func shareUnverifiedCounter(tasks []*Task) {
 	numUnverified := new(atomic.Int32)
 	for _, task := range tasks {
 		numUnverified.Add(1)
-		task.numUnverified = numUnverified
+		task.numUnverifiedInRequest = numUnverified
 	}
 }
 
@@ -121,8 +124,8 @@ func linkWriteTasks(tasks []*Task) {
 // It does nothing if the task is not for a write or was recorded before. It must
 // not be called concurrently for the same task.
 func (s *Sampler) RecordVerifiedWrite(task *Task) {
-	numUnverified := task.numUnverified
-	task.numUnverified = nil
+	numUnverified := task.numUnverifiedInRequest
+	task.numUnverifiedInRequest = nil
 	if numUnverified != nil && numUnverified.Add(-1) == 0 {
 		s.cfg.Metrics.recordVerifiedWrite(task.ObservedAt)
 	}

@@ -53,7 +53,7 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 	for _, event := range events {
 		kv := event.GetKv()
 		if len(tasks) > 0 && tasks[0].Revision != kv.GetModRevision() {
-			s.bufferRevision(tasks)
+			s.bufferReferenceTasks(tasks)
 			tasks = nil
 		}
 		if kv.GetModRevision() < firstWriteRevision || len(kv.GetKey()) == 0 {
@@ -64,23 +64,23 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 			continue
 		}
 		tasks = append(tasks, &Task{
-			Range:         kvcheck.Range{Key: bytes.Clone(kv.GetKey()), Revision: kv.GetModRevision()},
-			Trigger:       TriggerReferenceWatch,
-			Method:        methodWatch,
-			ServedBy:      source,
-			ObservedAt:    now,
-			callHasValue:  true,
-			expectedBytes: len(kv.GetKey()) + len(kv.GetValue()),
+			Range:                kvcheck.Range{Key: bytes.Clone(kv.GetKey()), Revision: kv.GetModRevision()},
+			Trigger:              TriggerReferenceWatch,
+			Method:               methodWatch,
+			ServedBy:             source,
+			ObservedAt:           now,
+			isValueInCall:        true,
+			estimatedRecordBytes: len(kv.GetKey()) + len(kv.GetValue()),
 		})
 	}
 	if len(tasks) > 0 {
-		s.bufferRevision(tasks)
+		s.bufferReferenceTasks(tasks)
 	}
 }
 
-// bufferRevision passes the tasks of one revision to processReferenceTasks, or
-// drops them if the buffer is full.
-func (s *Sampler) bufferRevision(tasks []*Task) {
+// bufferReferenceTasks passes the tasks of one revision to
+// processReferenceTasks, or drops them if the buffer is full.
+func (s *Sampler) bufferReferenceTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
 	// Half of the memory stays available for proxied calls.
 	if s.bufferedBytes.Add(size) > maxBufferedCallBytes/2 {
@@ -120,15 +120,15 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 				}
 			}
 			s.bufferedBytes.Add(-totalMemoryBytes(tasks))
-			s.cfg.Guard.RunWithRecover(func() { s.enqueueRevision(tasks) })
+			s.cfg.Guard.RunWithRecover(func() { s.enqueueReferenceTasks(tasks) })
 		}
 	}
 }
 
-// enqueueRevision queues the tasks of one revision, unless a proxied request
-// has produced tasks for the same keys.
-func (s *Sampler) enqueueRevision(tasks []*Task) {
-	if s.proxied.take(tasks[0].Revision) {
+// enqueueReferenceTasks queues the tasks of one revision, unless a proxied
+// request has produced tasks for the same keys.
+func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
+	if s.proxiedRevisions.take(tasks[0].Revision) {
 		return
 	}
 	limiters := s.limiters.Load()
@@ -139,7 +139,7 @@ func (s *Sampler) enqueueRevision(tasks []*Task) {
 			s.cfg.Metrics.RecordDrop(DropRecentlyVerified)
 			continue
 		}
-		isBatched := canBatch && task.isBatchable() && task.expectedBytes < defaultCaptureBytes
+		isBatched := canBatch && task.isBatchable() && task.estimatedRecordBytes < defaultCaptureBytes
 		if !isBatched && s.hasBacklog(limiters.Rates) || !limiters.byTrigger[TriggerReferenceWatch].Allow() {
 			s.cfg.Metrics.RecordDrop(DropRateLimited)
 			continue

@@ -119,8 +119,9 @@ type Sampler struct {
 	referenceTasks chan []*Task
 	// bufferedBytes is the total size of the contents of these three channels.
 	bufferedBytes atomic.Int64
-	// proxied holds the revisions that need no task from the reference watch.
-	proxied proxiedRevisions
+	// proxiedRevisions holds the revisions that need no task from the reference
+	// watch.
+	proxiedRevisions proxiedRevisions
 
 	// queue holds the tasks that are checked individually, and batchQueue those
 	// that are checked in batches.
@@ -232,9 +233,9 @@ func (s *Sampler) processCall(call Call) {
 	}
 	servingMember := s.cfg.Members.View().MemberAt(call.Endpoint)
 	numBatchable := countBatchable(tasks)
-	canBatch := numBatchable > 0 && call.isComplete() && s.canBatch()
+	canBatch := numBatchable > 0 && call.isFullyCaptured() && s.canBatch()
 	if !canBatch {
-		s.limiters.Load().chargeUnbatched(triggerForMethod(call.Method))
+		s.limiters.Load().chargeUnbatchedCall(triggerForMethod(call.Method))
 	}
 	for _, task := range tasks {
 		task.ObservedAt = call.observedAt
@@ -243,8 +244,8 @@ func (s *Sampler) processCall(call Call) {
 			task.ServedBy = cmp.Or(task.ServedBy, servingMember.ID)
 		}
 		s.cfg.OnTask(task)
-		if task.numUnverified != nil {
-			s.proxied.add(task.Revision)
+		if task.numUnverifiedInRequest != nil {
+			s.proxiedRevisions.add(task.Revision)
 		}
 
 		// Every write creates a new key version, so it is never a duplicate.
@@ -257,7 +258,7 @@ func (s *Sampler) processCall(call Call) {
 		}
 		switch {
 		case canBatch && task.isBatchable():
-			task.expectedBytes = call.capturedBytes() / numBatchable
+			task.estimatedRecordBytes = call.capturedBytes() / numBatchable
 			s.enqueueTo(s.batchQueue, task)
 		case len(task.delays) == 0:
 			s.enqueue(task)

@@ -47,12 +47,12 @@ type keyCollector struct {
 	// read holds the keys that were compared or read, and the keys of deletions
 	// that found nothing to delete.
 	read []kvcheck.Range
-	// mayOmitWrites is true if the request may have modified a key that is not in
-	// written, because a message was truncated or a limit was reached.
-	mayOmitWrites bool
-	// keepsValue is true if an executed put has ignore_value set. The request
-	// then does not reveal the size of that key's value.
-	keepsValue bool
+	// mayHaveMissedWrites is true if the request may have modified a key that is
+	// not in written, because a message was truncated or a limit was reached.
+	mayHaveMissedWrites bool
+	// hasIgnoreValuePut is true if an executed put has ignore_value set. The
+	// request then does not reveal the size of that key's value.
+	hasIgnoreValuePut bool
 
 	// randIntN selects one key from the response to a range operation.
 	randIntN func(n int) int
@@ -93,11 +93,11 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask := readTask
 	untakenBranchTask.Revision = 0
 	untakenBranchTask.delays = untakenBranchDelays
-	writeTask.callHasValue = !keys.keepsValue
+	writeTask.isValueInCall = !keys.hasIgnoreValuePut
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
-	if !keys.mayOmitWrites && len(tasks) == len(keys.written) {
-		linkWriteTasks(tasks)
+	if !keys.mayHaveMissedWrites && len(tasks) == len(keys.written) {
+		shareUnverifiedCounter(tasks)
 	}
 	tasks = appendTasks(tasks, keys.unwritten, untakenBranchTask, untakenBranchRevision, randIntN)
 	tasks = appendTasks(tasks, keys.read, readTask, 0, randIntN)
@@ -117,7 +117,7 @@ func isNoopWrite(call Call, tasks []*Task) bool {
 	}
 	keys := keyCollector{randIntN: func(int) int { return 0 }}
 	header, err := keys.addSuccessfulCall(call)
-	return err == nil && header.GetRevision() > 0 && len(keys.written) == 0 && !keys.mayOmitWrites
+	return err == nil && header.GetRevision() > 0 && len(keys.written) == 0 && !keys.mayHaveMissedWrites
 }
 
 // appendTasks appends a copy of template for each range that has no task yet.
@@ -165,7 +165,7 @@ func (c *keyCollector) addSuccessfulCall(call Call) (*pb.ResponseHeader, error) 
 		err = proto.Unmarshal(response, resp)
 		c.addTxn(call.Request, resp, 0)
 		if len(call.Request) >= txnCaptureBytes {
-			c.mayOmitWrites = true
+			c.mayHaveMissedWrites = true
 		}
 	}
 	return header, err
@@ -187,7 +187,7 @@ func (c *keyCollector) addTxn(request []byte, resp *pb.TxnResponse, depth int) {
 	opResponses := resp.GetResponses()
 	for field := range bytesFields(request) {
 		if len(c.read)+len(c.unwritten)+len(c.written) >= maxTxnKeys {
-			c.mayOmitWrites = true
+			c.mayHaveMissedWrites = true
 			return
 		}
 		switch field.number {
@@ -225,12 +225,12 @@ func (c *keyCollector) addTxnOp(op []byte, wasExecuted bool, resp *pb.ResponseOp
 			c.addPut(field.value, wasExecuted)
 		case deleteOpField:
 			if wasExecuted && resp.GetResponseDeleteRange() == nil {
-				c.mayOmitWrites = true
+				c.mayHaveMissedWrites = true
 			}
 			c.addDeleteRange(field.value, wasExecuted, resp.GetResponseDeleteRange().GetDeleted())
 		case txnOpField:
 			if wasExecuted && (resp.GetResponseTxn() == nil || depth >= maxTxnDepth) {
-				c.mayOmitWrites = true
+				c.mayHaveMissedWrites = true
 			}
 			if depth < maxTxnDepth {
 				c.addTxn(field.value, resp.GetResponseTxn(), depth+1)
@@ -245,7 +245,7 @@ func (c *keyCollector) addPut(request []byte, wasExecuted bool) {
 	r := kvcheck.Range{Key: fieldValue(request, keyField)}
 	if wasExecuted {
 		c.written = append(c.written, r)
-		c.keepsValue = c.keepsValue || hasField(request, ignoreValueField)
+		c.hasIgnoreValuePut = c.hasIgnoreValuePut || hasField(request, ignoreValueField)
 	} else {
 		c.unwritten = append(c.unwritten, r)
 	}
@@ -258,7 +258,7 @@ func (c *keyCollector) addDeleteRange(request []byte, wasExecuted bool, numDelet
 	if len(r.End) > 0 && (numDeleted == 0 || numDeleted > MaxKeysPerTask || isOpenEnded) {
 		// Reading this range could make etcd walk a large part of its index.
 		if numDeleted > 0 {
-			c.mayOmitWrites = true
+			c.mayHaveMissedWrites = true
 		}
 		return
 	}

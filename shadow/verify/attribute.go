@@ -107,8 +107,9 @@ func (c QuorumConfig) withoutLaterTransfers() quorum.Config {
 	return quorum.Config{VoterIDs: c.VoterIDs, Transfers: slices.DeleteFunc(slices.Clone(c.Transfers), isLater)}
 }
 
-// MajorityIndex returns the index of the majority in [Divergence.Groups]. If
-// there is no majority, it returns -1 and false.
+// MajorityIndex returns the index of the majority in
+// [Divergence.AgreeingGroups]. If there is no majority, it returns -1 and
+// false.
 func (a Attribution) MajorityIndex() (index int, ok bool) {
 	if a.Outcome != Attributed {
 		return -1, false

@@ -49,7 +49,7 @@ If the configuration is invalid, the command lists all errors and exits with cod
 		if format == "text" {
 			return cfg.Print(cmd.OutOrStdout())
 		}
-		values, err := cfg.Values()
+		values, err := cfg.OptionValues()
 		if err != nil {
 			return err
 		}

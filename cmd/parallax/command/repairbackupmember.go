@@ -11,7 +11,7 @@ import (
 
 // newBackUpMember returns the "parallax repair back-up-member" command.
 func newBackUpMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "back-up-member --id ID",
 		Short:   "On a member's host: copy the data of a member that is down",
 		Example: `  sudo parallax repair back-up-member --id 67668cef63a7a658`,
@@ -19,5 +19,5 @@ func newBackUpMember(system etcdclient.System, stdout io.Writer) *cobra.Command 
 does not copy it again, which shortens a write outage.` + hostExitCodes,
 	}, system, stdout)
 	c.addMemberFlags()
-	return c.build(func(ctx context.Context) error { return c.host.BackUpMember(ctx, c.id) })
+	return c.build(func(ctx context.Context) error { return c.host.BackUpMember(ctx, c.memberID) })
 }

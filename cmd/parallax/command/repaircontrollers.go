@@ -10,7 +10,7 @@ import (
 
 // newStopControllers returns the "parallax repair stop-controllers" command.
 func newStopControllers(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "stop-controllers",
 		Short:   "On a kubeadm node: stop kube-controller-manager and kube-scheduler",
 		Example: `  sudo parallax repair stop-controllers`,
@@ -23,7 +23,7 @@ control plane node. It requires crictl.` + hostExitCodes,
 
 // newStartControllers returns the "parallax repair start-controllers" command.
 func newStartControllers(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "start-controllers",
 		Short:   "On a kubeadm node: restart kube-apiserver and start the controllers again",
 		Example: `  sudo parallax repair start-controllers`,

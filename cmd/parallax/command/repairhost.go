@@ -21,62 +21,63 @@ Exit codes:
   2  The command line is invalid, or the step was not confirmed.
   3  The step was refused or failed. The output says why.`
 
-// A hostCommand builds one of the repair commands that run on a member's host.
-type hostCommand struct {
+// A hostCommandBuilder builds one of the repair commands that run on a member's
+// host.
+type hostCommandBuilder struct {
 	cmd    *cobra.Command
 	system etcdclient.System
 	host   host.Host
 
-	// idFlag and target are nil if the command does not have those flags.
-	idFlag *string
-	target *etcdclient.Target
+	// memberIDFlag and target are nil if the command does not have those flags.
+	memberIDFlag *string
+	target       *etcdclient.Target
 
-	// id is the parsed value of --id.
-	id quorum.MemberID
+	// memberID is the parsed value of --id.
+	memberID quorum.MemberID
 }
 
-// newHostCommand adds the confirmation flags to cmd.
-func newHostCommand(cmd *cobra.Command, system etcdclient.System, stdout io.Writer) *hostCommand {
-	c := &hostCommand{cmd: cmd, system: system, host: host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout}}
+// newHostCommandBuilder adds the confirmation flags to cmd.
+func newHostCommandBuilder(cmd *cobra.Command, system etcdclient.System, stdout io.Writer) *hostCommandBuilder {
+	c := &hostCommandBuilder{cmd: cmd, system: system, host: host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout}}
 	c.host.Confirm.AddFlags(cmd.Flags())
 	cmd.Args = rejectArgs
 	return c
 }
 
 // addMemberFlags adds --id, and the flags that locate etcd on the host.
-func (c *hostCommand) addMemberFlags() {
-	c.idFlag = c.cmd.Flags().String("id", "", "hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
+func (c *hostCommandBuilder) addMemberFlags() {
+	c.memberIDFlag = c.cmd.Flags().String("id", "", "hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
 	c.host.AddFlags(c.cmd.Flags())
 }
 
-func (c *hostCommand) addConnectionFlags() {
+func (c *hostCommandBuilder) addConnectionFlags() {
 	c.target = &etcdclient.Target{}
 	c.target.AddFlags(c.cmd.Flags(), c.system)
 	c.host.Cluster = host.LiveCluster{Target: c.target}
 }
 
-func (c *hostCommand) addStartTimeoutFlag() {
+func (c *hostCommandBuilder) addStartTimeoutFlag() {
 	c.cmd.Flags().DurationVar(&c.host.StartTimeout, "start-timeout", host.DefaultStartTimeout,
 		"how long to wait for etcd to serve requests after it has been started")
 }
 
-func (c *hostCommand) addAllowQuorumLossFlag() *bool {
+func (c *hostCommandBuilder) addAllowQuorumLossFlag() *bool {
 	return c.cmd.Flags().Bool("allow-quorum-loss", false,
 		"proceed even if the other voters are not known to be a quorum, so that the cluster may stop accepting writes")
 }
 
 // build returns the command, which validates its flags and then calls run.
-func (c *hostCommand) build(run func(context.Context) error) *cobra.Command {
+func (c *hostCommandBuilder) build(run func(context.Context) error) *cobra.Command {
 	c.cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if err := requireLinux(cmd, "run it on the host that the repair step names"); err != nil {
 			return err
 		}
-		if c.idFlag != nil && *c.idFlag == "" {
+		if c.memberIDFlag != nil && *c.memberIDFlag == "" {
 			return cli.UsageErrorf(`--id is required; run "parallax repair next" to get the complete command`)
 		}
-		if c.idFlag != nil && (c.id.UnmarshalText([]byte(*c.idFlag)) != nil || c.id == 0) {
+		if c.memberIDFlag != nil && (c.memberID.UnmarshalText([]byte(*c.memberIDFlag)) != nil || c.memberID == 0) {
 			return cli.UsageErrorf("--id: %s is not a member ID; pass the hexadecimal ID, not the name",
-				endpoint.QuoteRedacted(*c.idFlag))
+				endpoint.QuoteRedacted(*c.memberIDFlag))
 		}
 		if c.target != nil {
 			if err := c.target.Resolve(); err != nil {

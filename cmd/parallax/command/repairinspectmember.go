@@ -17,7 +17,7 @@ import (
 
 // newInspectMember returns the "parallax repair inspect-member" command.
 func newInspectMember(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "inspect-member --id ID",
 		Short:   "On a member's host: keep etcd stopped, and compare its data with the running members",
 		Example: `  sudo parallax repair inspect-member --id 67668cef63a7a658 --endpoints http://10.0.0.2:2379`,
@@ -46,7 +46,7 @@ Exit codes:
 		if f.OutputFormat == "json" {
 			c.host.Out = stderr
 		}
-		database, err := c.host.HoldForInspection(ctx, c.id)
+		database, err := c.host.HoldForInspection(ctx, c.memberID)
 		exitErr, _ := errors.AsType[cli.ExitError](err)
 		if exitErr.Code == cli.ExitInconclusive && f.OutputFormat == "json" {
 			// The report would list each line of the message as a separate reason.
@@ -56,7 +56,7 @@ Exit codes:
 		if err != nil || c.host.Confirm.DryRun {
 			return err
 		}
-		f.IsInspection = true
+		f.IsTiebreak = true
 		return check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
 	})
 }

@@ -55,7 +55,7 @@ Exit codes:
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&id, "id", "", "ID of the replaced member, in hexadecimal")
-	flags.StringVar(&opts.File, "file", "", "data directory, database file or snapshot of the replaced member")
+	flags.StringVar(&opts.DatabasePath, "file", "", "data directory, database file or snapshot of the replaced member")
 	flags.StringSliceVar(&opts.KeepMembers, "keep", nil,
 		"names or IDs of the members whose data is kept; use this only if no majority agrees")
 	flags.StringVar(&opts.EarlierSnapshot, "snapshot", "",
@@ -79,7 +79,7 @@ Exit codes:
 			return cli.UsageErrorf("--id: %s is not a member ID; use the hexadecimal ID that \"parallax diagnose\" "+
 				"prints", endpoint.QuoteRedacted(id))
 		}
-		for _, path := range []string{opts.File, opts.EarlierSnapshot} {
+		for _, path := range []string{opts.DatabasePath, opts.EarlierSnapshot} {
 			if path == "" {
 				continue
 			}

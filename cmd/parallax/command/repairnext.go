@@ -44,7 +44,7 @@ Exit codes:
 		Args: rejectArgs,
 	}
 	o.Confirm.AddFlags(cmd.Flags())
-	cmd.Flags().IntVar(&o.ConfirmedStep, "done", 0,
+	cmd.Flags().IntVar(&o.DoneStepNumber, "done", 0,
 		"`number` of the step that you have performed, if Parallax cannot observe its effect; with this flag, "+
 			"the command never changes the cluster")
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
@@ -52,8 +52,8 @@ Exit codes:
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
 	o.AddFlags(cmd.Flags(), system)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if cmd.Flags().Changed("done") && o.ConfirmedStep < 1 {
-			return cli.UsageErrorf("--done must be the number of a step, but is %d", o.ConfirmedStep)
+		if cmd.Flags().Changed("done") && o.DoneStepNumber < 1 {
+			return cli.UsageErrorf("--done must be the number of a step, but is %d", o.DoneStepNumber)
 		}
 		if input := cmd.InOrStdin(); input != os.Stdin {
 			o.Confirm.Input = input // set by a test

@@ -11,7 +11,7 @@ import (
 
 // newRejoinMember returns the "parallax repair rejoin-member" command.
 func newRejoinMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "rejoin-member --id ID",
 		Short: "On a member's host: start etcd as a learner with an empty data directory",
 		Example: `  # Start the learner that "parallax repair next" has added.
@@ -29,5 +29,5 @@ command prints the settings for you to make.` + hostExitCodes,
 	c.addStartTimeoutFlag()
 	keepConfig := c.cmd.Flags().Bool("keep-config", false,
 		"start etcd with its settings as they are, because you have configured it to join the cluster")
-	return c.build(func(ctx context.Context) error { return c.host.RejoinMember(ctx, c.id, *keepConfig) })
+	return c.build(func(ctx context.Context) error { return c.host.RejoinMember(ctx, c.memberID, *keepConfig) })
 }

@@ -12,7 +12,7 @@ import (
 
 // newStartMember returns the "parallax repair start-member" command.
 func newStartMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "start-member --id ID",
 		Short: "On a member's host: copy its data, and start etcd with it",
 		Example: `  # Start a member that is down, or undo stop-member.
@@ -30,6 +30,6 @@ started member may receive its data.` + hostExitCodes,
 	var o host.StartOptions
 	c.cmd.Flags().BoolVar(&o.SkipCorruptCheck, "skip-corrupt-check", false,
 		"temporarily disable etcd's initial corruption check; with kubeadm, restore-config enables it again")
-	c.cmd.Flags().BoolVar(&o.SkipCopy, "skip-copy", false, "do not copy the data, because you have copied it yourself")
-	return c.build(func(ctx context.Context) error { return c.host.StartMember(ctx, c.id, o) })
+	c.cmd.Flags().BoolVar(&o.SkipBackup, "skip-copy", false, "do not copy the data, because you have copied it yourself")
+	return c.build(func(ctx context.Context) error { return c.host.StartMember(ctx, c.memberID, o) })
 }

@@ -11,7 +11,7 @@ import (
 
 // newStopMember returns the "parallax repair stop-member" command.
 func newStopMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommand(&cobra.Command{
+	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "stop-member --id ID",
 		Short: "On a member's host: stop etcd and move its data aside",
 		Example: `  # Show what would change.
@@ -29,5 +29,5 @@ voters are not known to be a quorum.` + hostExitCodes,
 	c.addMemberFlags()
 	c.addConnectionFlags()
 	allowQuorumLoss := c.addAllowQuorumLossFlag()
-	return c.build(func(ctx context.Context) error { return c.host.StopMember(ctx, c.id, *allowQuorumLoss) })
+	return c.build(func(ctx context.Context) error { return c.host.StopMember(ctx, c.memberID, *allowQuorumLoss) })
 }

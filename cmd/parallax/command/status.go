@@ -78,7 +78,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 		ctx, cancel := context.WithTimeout(cmd.Context(), statusTimeout)
 		defer cancel()
 		if probe != "" {
-			_, err := getFromInstance(ctx, urls, "/"+probe+"z")
+			_, err := getFromAdminAPI(ctx, urls, "/"+probe+"z")
 			return err
 		}
 
@@ -96,7 +96,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 // fetchStatus returns the status report of a running instance, or an
 // inconclusive report that explains why it could not be obtained.
 func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
-	body, err := getFromInstance(ctx, urls, "/v1/status")
+	body, err := getFromAdminAPI(ctx, urls, "/v1/status")
 	if err == nil {
 		var r report.Report
 		if json.Unmarshal(body, &r) == nil && r.Schema == report.Schema {
@@ -114,9 +114,9 @@ func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
 	return r
 }
 
-// getFromInstance requests path from each URL in turn, and returns the body of
+// getFromAdminAPI requests path from each URL in turn, and returns the body of
 // the first response. It returns an error unless that response is 200 OK.
-func getFromInstance(ctx context.Context, urls []endpoint.Endpoint, path string) ([]byte, error) {
+func getFromAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string) ([]byte, error) {
 	tlsClient, err := tlsreload.NewClient(tlsreload.ClientOptions{})
 	if err != nil {
 		return nil, err

@@ -325,7 +325,7 @@ func requestStatus(ctx context.Context, m *cluster.Member) statusResponse {
 func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotSources) error {
 	captureID := 1
 	for _, entry := range b.Files {
-		captureID = max(captureID, entry.CaptureID+1)
+		captureID = max(captureID, entry.SnapshotBatchID+1)
 	}
 
 	isValid := func(resp statusResponse) bool { return resp.Err == nil && !resp.EpochChanged && !resp.IDMismatch }
@@ -337,8 +337,8 @@ func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotS
 		before, after := source.statusBefore, requestStatus(ctx, source.member)
 		if isValid(before) && isValid(after) && before.Epoch == after.Epoch {
 			entry.LogPosition = bundle.LogPosition{
-				AppliedIndex: before.Body.GetRaftAppliedIndex(),
-				CaptureID:    captureID,
+				AppliedIndex:    before.Body.GetRaftAppliedIndex(),
+				SnapshotBatchID: captureID,
 			}
 		}
 	}

@@ -169,7 +169,7 @@ func formatText(r *report.Report, interrupted bool) string {
 	// The table of snapshots is for files that have been compared, and the
 	// differences are described above.
 	text := *r
-	text.Snapshots, text.DifferenceCounts = nil, report.Counts{}
+	text.Snapshots, text.DifferenceCounts = nil, report.DifferenceCounts{}
 	_ = text.WriteText(&b, opts) // A strings.Builder never fails.
 	return b.String()
 }

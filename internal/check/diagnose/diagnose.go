@@ -50,18 +50,18 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	defer s.Close()
 
 	phases := cli.NewProgress(stderr)
-	phases.Transient = !o.Verbose
+	phases.StatusLineOnly = !o.Verbose
 	outcome, err := s.Observe(ctx, session.ObserveOptions{
 		MonitorDuration: o.MonitorDuration,
 		FullScan:        o.MonitorDuration > session.DefaultMonitorDuration,
-		RequestHashes:   o.RequestHashes,
+		UseHashKV:       o.RequestHashes,
 		OnPhase:         phases.PrintOnce,
 	})
 	phases.Clear()
 	if err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
-	if err := o.Store.CheckRootState(); err != nil {
+	if err := o.Store.CheckRootUserState(); err != nil {
 		outcome.Report.Warn(report.Noticef(report.CodeRepairBlocked, "This report may be incomplete, because %v.", err))
 	}
 	if outcome.Plan != nil && len(o.KeepMembers) > 0 {

@@ -33,7 +33,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		ClusterID:   0x5c6e5a5cfbe981f6,
 		Voters:      []quorum.MemberID{0x1a, 0x2b, 0x3c},
 		LeasesEqual: true,
-		KeyScan:     diagnosis.ScanSummary{NumCompared: 48210, Complete: true},
+		KeyScan:     diagnosis.ScanSummary{NumKeysCompared: 48210, Complete: true},
 		Commands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
 			Collect: "parallax collect " +
@@ -65,9 +65,9 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
-	divergent.Divergences = []diagnosis.Divergence{{Rule: "revision", RevisionGap: 1, Groups: []diagnosis.Group{
-		{Members: []quorum.MemberID{0x1a, 0x3c}, State: "revision 62", Revision: 62},
-		{Members: []quorum.MemberID{0x2b}, State: "revision 61", Revision: 61},
+	divergent.Divergences = []diagnosis.Divergence{{Rule: "revision", MinRevisionGap: 1, Groups: []diagnosis.AgreeingGroup{
+		{Members: []quorum.MemberID{0x1a, 0x3c}, StateDescription: "revision 62", Revision: 62},
+		{Members: []quorum.MemberID{0x2b}, StateDescription: "revision 61", Revision: 61},
 	}}}
 	divergent.Hashes = []diagnosis.MemberHash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, CompactRevision: 12},
 		{Member: 0x2b, FailureReason: "permission denied"}}

@@ -30,16 +30,16 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	} else {
 		opts := report.TextOptions{Verbose: o.Verbose, Brief: planText != "", Color: cli.UseColor()}
 		if opts.Brief && !opts.Verbose {
-			deferTransferCaveat(r)
+			rewordSnapshotTransferWarning(r)
 		}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
 	return cli.ExitErrorFor(r, err)
 }
 
-// deferTransferCaveat rewords the warning about raft snapshots if the plan removes
-// a member, so that checking it does not delay the stop.
-func deferTransferCaveat(r *report.Report) {
+// rewordSnapshotTransferWarning rewords the warning about raft snapshots if the
+// plan removes a member, so that checking it does not delay the stop.
+func rewordSnapshotTransferWarning(r *report.Report) {
 	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
 	removesMember := slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval)
 	for i, warning := range r.Warnings {
@@ -144,7 +144,7 @@ func causeLines(r *report.Report) []string {
 // counted if there are many.
 func knownBugSummary(r *report.Report) []string {
 	const maxOthers = 3
-	matching, others := etcdbugs.Partition(r)
+	matching, others := etcdbugs.PartitionBySymptoms(r)
 	var sentences []string
 	if len(matching) > 0 {
 		sentences = append(sentences, "Known etcd bugs that could explain this: "+etcdbugs.Summarize(matching)+".")
@@ -166,10 +166,10 @@ func knownBugLines(r *report.Report, verbose bool) []string {
 	if r.KnownBugs == nil {
 		return nil
 	}
-	matching, others := etcdbugs.Partition(r)
+	matching, others := etcdbugs.PartitionBySymptoms(r)
 	lines := etcdbugs.Describe(r, "Known etcd bugs that could explain this (repair the data before you upgrade):",
 		matching)
-	title := "Known bugs in etcd " + etcdbugs.Versions(r) + " that do not match any finding:"
+	title := "Known bugs in etcd " + etcdbugs.FormatMemberVersions(r) + " that do not match any finding:"
 	if verbose {
 		lines = append(lines, etcdbugs.Describe(r, title, others)...)
 	} else if len(others) > 0 {

@@ -100,7 +100,7 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		cause, summary := Cause(info.RunbookSection), info.Summary
 		confirmed := o.hasDivergence(info.Rule)
 		if info.Rule == verify.RuleRevision {
-			differsOnlyInRevisions := func(d Divergence) bool { return d.RevisionsOnly }
+			differsOnlyInRevisions := func(d Divergence) bool { return d.OnlyRevisionsDiffer }
 			confirmed = confirmed || slices.ContainsFunc(o.Divergences, differsOnlyInRevisions)
 			if description := o.describeDifferentInitialData(); description != "" {
 				cause, summary = CauseRestore, description
@@ -122,12 +122,12 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		}
 	}
 
-	c.Warnings = o.majorityWarnings(c.DivergentMembers)
+	c.Warnings = o.majorityDoubtWarnings(c.DivergentMembers)
 	return c
 }
 
-// majorityWarnings lists the reasons to doubt which members have diverged.
-func (o *Observations) majorityWarnings(divergent []quorum.MemberID) []report.Notice {
+// majorityDoubtWarnings lists the reasons to doubt which members have diverged.
+func (o *Observations) majorityDoubtWarnings(divergent []quorum.MemberID) []report.Notice {
 	var warnings []report.Notice
 	if len(divergent) == 0 || !o.HasAgreeingQuorum(divergent) {
 		warnings = append(warnings, report.Noticef(report.CodeNoMajority,
@@ -153,9 +153,9 @@ func (o *Observations) describeDifferentInitialData() string {
 		for _, group := range d.Groups {
 			for _, id := range group.Members {
 				m := o.member(id)
-				if m != nil && m.AppliedIndex > 0 && d.RevisionGap > 0 && uint64(d.RevisionGap) > m.AppliedIndex {
+				if m != nil && m.AppliedIndex > 0 && d.MinRevisionGap > 0 && uint64(d.MinRevisionGap) > m.AppliedIndex {
 					return fmt.Sprintf("the members were probably restored from different snapshots, because their "+
-						"revisions differ by %d after only %d raft log entries", d.RevisionGap, m.AppliedIndex)
+						"revisions differ by %d after only %d raft log entries", d.MinRevisionGap, m.AppliedIndex)
 				}
 			}
 		}
@@ -228,9 +228,9 @@ func (o *Observations) describeCorruptAlarm(divergent []quorum.MemberID) string 
 // interruptionNotices describes each read during which a connection broke.
 func (o *Observations) interruptionNotices() []report.Notice {
 	var notices []report.Notice
-	for _, interruption := range o.KeyScan.Interruptions {
+	for _, interruption := range o.KeyScan.InterruptedReads {
 		notices = append(notices, report.Noticef(report.CodeRangeQuarantined, "%s. %s",
-			interruption, InterruptionWarning).About(FormatIDs(o.KeyScan.DisconnectedMembers)...))
+			interruption, InterruptionWarning).WithMembers(FormatIDs(o.KeyScan.DisconnectedMembers)...))
 	}
 	return notices
 }
@@ -239,7 +239,7 @@ func (o *Observations) interruptionNotices() []report.Notice {
 // a lagging member. It is present only if its evidence is non-nil.
 type healthProblem struct {
 	cause    Cause
-	code     report.Code
+	code     report.NoticeCode
 	summary  string
 	evidence []string
 }
@@ -248,7 +248,7 @@ type healthProblem struct {
 // divergence was confirmed. The verdict is inconclusive if there is another
 // problem.
 func (o *Observations) analyzeWithoutDivergence() Conclusion {
-	if len(o.KeyScan.Interruptions) > 0 {
+	if len(o.KeyScan.InterruptedReads) > 0 {
 		return Conclusion{
 			Verdict:     verify.Inconclusive,
 			Cause:       CauseMemberLost,

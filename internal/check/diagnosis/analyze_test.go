@@ -18,10 +18,10 @@ import (
 type memberIDs = []quorum.MemberID
 
 // memberGroups returns one group of agreeing members for each list of IDs.
-func memberGroups(lists ...memberIDs) []Group {
-	var groups []Group
+func memberGroups(lists ...memberIDs) []AgreeingGroup {
+	var groups []AgreeingGroup
 	for _, list := range lists {
-		groups = append(groups, Group{Members: list})
+		groups = append(groups, AgreeingGroup{Members: list})
 	}
 	return groups
 }
@@ -41,7 +41,7 @@ func healthyObservations(version string) Observations {
 		ClusterID:   0xc,
 		Voters:      memberIDs{1, 2, 3},
 		LeasesEqual: true,
-		KeyScan:     ScanSummary{NumCompared: 100, Complete: true},
+		KeyScan:     ScanSummary{NumKeysCompared: 100, Complete: true},
 		Commands:    testCommands,
 	}
 	for _, id := range obs.Voters {
@@ -66,11 +66,11 @@ func (o *Observations) updateAllMembers(update func(*Member)) {
 // gap revisions behind the members in ahead.
 func revisionDivergence(behind, ahead memberIDs, gap int64) Divergence {
 	return Divergence{
-		Rule:        verify.RuleRevision,
-		RevisionGap: gap,
-		Groups: []Group{
-			{Members: ahead, State: "ahead", Revision: 100},
-			{Members: behind, State: "behind", Revision: 100 - gap},
+		Rule:           verify.RuleRevision,
+		MinRevisionGap: gap,
+		Groups: []AgreeingGroup{
+			{Members: ahead, StateDescription: "ahead", Revision: 100},
+			{Members: behind, StateDescription: "behind", Revision: 100 - gap},
 		},
 	}
 }
@@ -85,7 +85,7 @@ var analyzeTests = []struct {
 	wantCause     Cause
 	wantDivergent []quorum.MemberID
 	// wantCode, if set, is the code of a warning or an inconclusive reason.
-	wantCode report.Code
+	wantCode report.NoticeCode
 	// wantType, if set, is the type of one of the reported differences.
 	wantType report.DifferenceType
 	// wantEvidence is a substring of the conclusion's evidence or notices.
@@ -164,8 +164,8 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.updateAllMembers(func(m *Member) { m.AppliedIndex, m.InitialAppliedIndex = 7, 7 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleRevision, RevisionGap: 1000,
-				Groups: []Group{
+				Rule: verify.RuleRevision, MinRevisionGap: 1000,
+				Groups: []AgreeingGroup{
 					{Members: memberIDs{1}, Revision: 2004},
 					{Members: memberIDs{2}, Revision: 1004},
 					{Members: memberIDs{3}, Revision: 4},
@@ -255,9 +255,9 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
 				Rule: verify.RuleKey, Subject: `"a" (value)`,
-				Groups: []Group{
-					{Members: memberIDs{1, 2}, State: "mod_revision 5", Record: &report.Record{ModRevision: 5}},
-					{Members: memberIDs{3}, State: "absent"},
+				Groups: []AgreeingGroup{
+					{Members: memberIDs{1, 2}, StateDescription: "mod_revision 5", Record: &report.KeyMetadata{ModRevision: 5}},
+					{Members: memberIDs{3}, StateDescription: "absent"},
 				},
 			}}
 		},
@@ -273,9 +273,9 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
 				Rule: verify.RuleLease, Subject: "ffffffffffffffff",
-				Groups: []Group{
-					{Members: memberIDs{1, 3}, State: "has the lease"},
-					{Members: memberIDs{2}, State: "does not have it"},
+				Groups: []AgreeingGroup{
+					{Members: memberIDs{1, 3}, StateDescription: "has the lease"},
+					{Members: memberIDs{2}, StateDescription: "does not have it"},
 				},
 			}}
 		},
@@ -291,9 +291,9 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
 				Rule: verify.RuleMembership, Subject: "9",
-				Groups: []Group{
-					{Members: memberIDs{1}, State: "lists it"},
-					{Members: memberIDs{2, 3}, State: "does not"},
+				Groups: []AgreeingGroup{
+					{Members: memberIDs{1}, StateDescription: "lists it"},
+					{Members: memberIDs{2, 3}, StateDescription: "does not"},
 				},
 			}}
 		},
@@ -308,10 +308,10 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.updateAllMembers(func(m *Member) { m.Leader = 0 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: `"a" (mod_revision)`, RevisionsOnly: true,
-				Groups: []Group{
-					{Members: memberIDs{1}, State: "mod_revision 8"},
-					{Members: memberIDs{2}, State: "mod_revision 7"},
+				Rule: verify.RuleKey, Subject: `"a" (mod_revision)`, OnlyRevisionsDiffer: true,
+				Groups: []AgreeingGroup{
+					{Members: memberIDs{1}, StateDescription: "mod_revision 8"},
+					{Members: memberIDs{2}, StateDescription: "mod_revision 7"},
 				},
 			}}
 		},
@@ -543,7 +543,7 @@ var analyzeTests = []struct {
 	{
 		name:         "a member disconnected during a read",
 		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.KeyScan.Interruptions = []string{"m2 was lost"} },
+		modify:       func(obs *Observations) { obs.KeyScan.InterruptedReads = []string{"m2 was lost"} },
 		wantVerdict:  verify.Inconclusive,
 		wantIssues:   []int{22376},
 		wantCause:    CauseMemberLost,
@@ -657,7 +657,7 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 				t.Errorf("next steps = %q, want a step that contains %q", got.NextSteps, tc.wantNextStep)
 			}
 
-			matching, _ := etcdbugs.Partition(r)
+			matching, _ := etcdbugs.PartitionBySymptoms(r)
 			var matchingIssues []int
 			for _, bug := range matching {
 				matchingIssues = append(matchingIssues, bug.Issue)
@@ -721,7 +721,7 @@ func TestAnalyze_DoesNotBlameStorageAloneOnVersionWithTxnBug(t *testing.T) {
 	for version, want := range map[string]bool{"3.5.35": true, "3.6.16": true, "3.7.3": false} {
 		c := Analyze(Observations{
 			Members:     []Member{{ID: 1, Version: version}, {ID: 2, Version: version}},
-			Divergences: []Divergence{{Rule: verify.RuleKey, Groups: make([]Group, 2)}},
+			Divergences: []Divergence{{Rule: verify.RuleKey, Groups: make([]AgreeingGroup, 2)}},
 			Commands:    SuggestedCommands{RunbookVariables: func([]string, string) string { return "" }},
 		})
 		if got := c.Explanation == storageOrTxnSummary; got != want || c.Cause != CauseStorage {

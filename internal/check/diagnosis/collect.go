@@ -78,14 +78,14 @@ const hashKVTimeout = time.Minute
 type collector struct {
 	Options
 	observations Observations
-	// hashKey is the random HMAC key for the hashes of values.
-	hashKey string
+	// valueHMACKey is the random HMAC key for the hashes of values.
+	valueHMACKey string
 }
 
 // Collect compares keys, revisions, leases and member lists across the members.
 // If ctx ends, it returns what it has observed so far with Interrupted set.
 func Collect(ctx context.Context, opts Options) Observations {
-	c := &collector{Options: opts, observations: Observations{Commands: opts.Commands}, hashKey: rand.Text()}
+	c := &collector{Options: opts, observations: Observations{Commands: opts.Commands}, valueHMACKey: rand.Text()}
 	c.recordMembers()
 
 	runPhase := func(description string, run func(context.Context)) {

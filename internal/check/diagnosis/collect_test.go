@@ -149,7 +149,7 @@ func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
 				return false
 			}
 		}
-		return obs.KeyScan.NumCompared == 160 && obs.KeyScan.Complete && obs.ClusterID == 100 &&
+		return obs.KeyScan.NumKeysCompared == 160 && obs.KeyScan.Complete && obs.ClusterID == 100 &&
 			got.Verdict == verify.Consistent
 	})
 }
@@ -179,7 +179,7 @@ func TestCollect_DetectsKeyPresentOnOneMember(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
 		return got.Verdict == verify.Divergent && got.Cause == CauseStorage &&
-			slices.Equal(got.DivergentMembers, memberIDs{2}) && strings.Contains(obs.Divergences[0].Key, "/aaa")
+			slices.Equal(got.DivergentMembers, memberIDs{2}) && strings.Contains(obs.Divergences[0].DisplayKey, "/aaa")
 	})
 }
 
@@ -190,7 +190,7 @@ func TestCollect_InconclusiveWithStoppedMember(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
 		return got.Verdict == verify.Inconclusive && evidenceContains(got, "could not query C") &&
-			obs.KeyScan.NumCompared > 0
+			obs.KeyScan.NumKeysCompared > 0
 	})
 }
 
@@ -247,7 +247,7 @@ func TestCollect_InconclusiveWhenAllMembersStop(t *testing.T) {
 	}
 
 	obs := Collect(t.Context(), opts)
-	if got := Analyze(obs); got.Verdict != verify.Inconclusive || obs.KeyScan.NumCompared == 0 {
+	if got := Analyze(obs); got.Verdict != verify.Inconclusive || obs.KeyScan.NumKeysCompared == 0 {
 		t.Errorf("got %+v, want an inconclusive verdict after comparing keys\n%+v", got, obs)
 	}
 }
@@ -304,10 +304,10 @@ func TestCollect_StopsKeyScanWhenReadCrashesMember(t *testing.T) {
 
 		obs := Collect(t.Context(), testOptions(startTrackerAndWrites(t, c), time.Millisecond))
 		got := Analyze(obs)
-		if got.Verdict == verify.Divergent || obs.KeyScan.NumCompared != 0 {
+		if got.Verdict == verify.Divergent || obs.KeyScan.NumKeysCompared != 0 {
 			t.Fatalf("got %+v and key scan %+v, want no divergence and no compared keys", got, obs.KeyScan)
 		}
-		if len(obs.KeyScan.Interruptions) == 1 && got.Cause == CauseMemberLost {
+		if len(obs.KeyScan.InterruptedReads) == 1 && got.Cause == CauseMemberLost {
 			return
 		}
 	}
@@ -332,7 +332,7 @@ func TestCollect_ReturnsPromptlyWhenCanceled(t *testing.T) {
 
 	select {
 	case obs := <-result:
-		if got := Analyze(obs); !obs.Interrupted || got.Verdict != verify.Inconclusive || obs.KeyScan.NumCompared == 0 {
+		if got := Analyze(obs); !obs.Interrupted || got.Verdict != verify.Inconclusive || obs.KeyScan.NumKeysCompared == 0 {
 			t.Errorf("got %+v, want an interrupted, inconclusive diagnosis that has compared keys", obs)
 		}
 	case <-time.After(2 * time.Second):
@@ -367,7 +367,7 @@ func TestCollect_BlamesNoMemberWhenAllRevisionsDiffer(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
 		hasRevisionSkew := obs.hasDivergence(verify.RuleRevision)
-		if len(got.DivergentMembers) > 0 && obs.KeyScan.NumCompared > 0 && hasRevisionSkew {
+		if len(got.DivergentMembers) > 0 && obs.KeyScan.NumKeysCompared > 0 && hasRevisionSkew {
 			t.Fatalf("blamed %s without a majority: %+v", obs.memberNames(got.DivergentMembers...), obs.Divergences)
 		}
 		return got.Verdict == verify.Divergent && hasRevisionSkew && obs.hasDivergence(verify.RuleKey)

@@ -18,47 +18,47 @@ type Divergence struct {
 	// for the revision check.
 	Subject string
 
-	// Key is the formatted key that Subject starts with. It is set by the key
-	// check.
-	Key string
+	// DisplayKey is the formatted key that Subject starts with. It is set by the
+	// key check.
+	DisplayKey string
 	// ReportedKey is the same key as it is written in a [report.Difference], and
 	// Revision is the revision at which it was compared.
 	ReportedKey string
 	Revision    int64
-	// NumOmitted counts the further keys that differ in the same way, but are not
-	// listed.
-	NumOmitted int64
+	// NumOmittedKeys counts the further keys that differ in the same way, but are
+	// not listed.
+	NumOmittedKeys int64
 
 	// Groups has at least two elements. Except for the key check, the first
 	// group has the highest revision, or has the lease or member that the
 	// others are missing.
-	Groups []Group
+	Groups []AgreeingGroup
 
-	// RevisionsOnly is set by the key check if the key differs only in its
+	// OnlyRevisionsDiffer is set by the key check if the key differs only in its
 	// revision numbers. That is true of every key that is written after a
 	// member has skipped a log entry.
-	RevisionsOnly bool
+	OnlyRevisionsDiffer bool
 
-	// RevisionGap is set by the revision check. It is a lower bound on the
+	// MinRevisionGap is set by the revision check. It is a lower bound on the
 	// difference between the groups' revisions.
-	RevisionGap int64
+	MinRevisionGap int64
 }
 
-// A Group is a set of members that returned the same state.
-type Group struct {
+// An AgreeingGroup is a set of members that returned the same state.
+type AgreeingGroup struct {
 	// Members holds the member IDs in ascending order.
 	Members []quorum.MemberID
 
-	// State briefly describes what the members returned, such as "has the
-	// lease".
-	State string
+	// StateDescription briefly describes what the members returned, such as "has
+	// the lease".
+	StateDescription string
 
 	// Revision is the members' store revision. It is set by the revision check.
 	Revision int64
 
 	// Record describes the key as the members store it. It is nil if they do not
 	// have the key, and for the other checks.
-	Record *report.Record
+	Record *report.KeyMetadata
 
 	// HasNewerWrite is set by the key check if these members store the latest
 	// write to the key and other members are missing it.
@@ -68,12 +68,12 @@ type Group struct {
 // newDivergence converts a divergence to its form in the report. For a key,
 // [collector.newKeyDivergence] adds the subject and further details.
 func newDivergence(d verify.Divergence) Divergence {
-	reported := Divergence{Rule: d.Rule, Subject: d.Subject, RevisionGap: d.RevisionGap}
+	reported := Divergence{Rule: d.Rule, Subject: d.Subject, MinRevisionGap: d.RevisionGap}
 	for _, g := range d.Groups {
-		reported.Groups = append(reported.Groups, Group{
-			Members:  g.Members,
-			State:    describe.State(d.Rule, g.State),
-			Revision: g.Revision,
+		reported.Groups = append(reported.Groups, AgreeingGroup{
+			Members:          g.Members,
+			StateDescription: describe.State(d.Rule, g.State),
+			Revision:         g.Revision,
 		})
 	}
 	return reported

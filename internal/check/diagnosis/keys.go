@@ -126,11 +126,11 @@ func (c *collector) scanKeys(ctx context.Context, revisions scrub.RevisionSource
 // ranges it skipped. Its arguments are the results of the scan.
 func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	scan := &c.observations.KeyScan
-	scan.NumCompared = result.Keys
+	scan.NumKeysCompared = result.Keys
 	scan.BytesRead = result.Bytes
 	scan.Complete = err == nil && result.NumSkippedRanges == 0
 	scan.ComparedAtOldRevision = result.HasLaggingMember()
-	if result.ResumeKey != nil && scan.NumCompared > 0 {
+	if result.ResumeKey != nil && scan.NumKeysCompared > 0 {
 		scan.StoppedAtKey = c.FormatKey(result.ResumeKey, 0)
 	}
 	if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
@@ -152,7 +152,7 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 			reason = problem.Message
 		}
 		scan.SkipReasons = append(scan.SkipReasons, report.Noticef(report.CodeMemberNotCompared,
-			"The keys of %s were not fully compared: %s.", c.observations.memberNames(id), reason).About(id.String()))
+			"The keys of %s were not fully compared: %s.", c.observations.memberNames(id), reason).WithMembers(id.String()))
 	}
 
 	for _, skipped := range result.SkippedRanges {
@@ -162,7 +162,7 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	}
 	for _, interruption := range c.Quarantine.Interruptions() {
 		scan.Complete = false
-		scan.Interruptions = append(scan.Interruptions, interruption.Describe(c.formatRange))
+		scan.InterruptedReads = append(scan.InterruptedReads, interruption.Describe(c.formatRange))
 		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.MemberID)
 	}
 }
@@ -190,7 +190,7 @@ func (c *collector) recordKeyDivergence(diff verify.Divergence) {
 	case len(obs.Divergences) < maxReportedKeys:
 		obs.Divergences = append(obs.Divergences, divergence)
 	default:
-		obs.Divergences[i].NumOmitted++
+		obs.Divergences[i].NumOmittedKeys++
 	}
 }
 
@@ -199,14 +199,14 @@ func (c *collector) recordKeyDivergence(diff verify.Divergence) {
 // confidentiality guarantee in docs/design/guarantees.md).
 func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	divergence := newDivergence(diff)
-	divergence.Key = c.FormatKey(diff.Key, diff.MaxCreateRevision())
-	divergence.ReportedKey = divergence.Key
+	divergence.DisplayKey = c.FormatKey(diff.Key, diff.MaxCreateRevision())
+	divergence.ReportedKey = divergence.DisplayKey
 	if c.ReportKey != nil {
 		divergence.ReportedKey = c.ReportKey(diff.Key, diff.MaxCreateRevision())
 	}
 	divergence.Revision = diff.Revision
-	divergence.Subject = divergence.Key + " (" + diff.Fields.String() + ")"
-	divergence.RevisionsOnly = diff.DiffersOnlyInRevisions()
+	divergence.Subject = divergence.DisplayKey + " (" + diff.Fields.String() + ")"
+	divergence.OnlyRevisionsDiffer = diff.DiffersOnlyInRevisions()
 
 	modRevision := func(group verify.Group) int64 {
 		if group.KV == nil {
@@ -222,25 +222,25 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	var earlierValues [][]byte
 	for i, group := range diff.Groups {
 		reported := &divergence.Groups[i]
-		reported.HasNewerWrite = modRevision(group) == maxModRevision && !divergence.RevisionsOnly
+		reported.HasNewerWrite = modRevision(group) == maxModRevision && !divergence.OnlyRevisionsDiffer
 		if group.KV == nil {
 			continue
 		}
 		reported.Record = c.newRecord(group.KV)
 		isSameValue := func(value []byte) bool { return bytes.Equal(value, group.KV.Value) }
 		if earlierValues != nil && !slices.ContainsFunc(earlierValues, isSameValue) {
-			reported.State = "a different value, " + reported.State
+			reported.StateDescription = "a different value, " + reported.StateDescription
 		}
 		earlierValues = append(earlierValues, group.KV.Value)
 	}
 	return divergence
 }
 
-func (c *collector) newRecord(kv *verify.KV) *report.Record {
+func (c *collector) newRecord(kv *verify.KV) *report.KeyMetadata {
 	const hashBytes = 16
-	mac := hmac.New(sha256.New, []byte(c.hashKey))
+	mac := hmac.New(sha256.New, []byte(c.valueHMACKey))
 	mac.Write(kv.Value)
-	record := &report.Record{
+	record := &report.KeyMetadata{
 		ValueBytes:     len(kv.Value),
 		ValueHash:      hex.EncodeToString(mac.Sum(nil)[:hashBytes]),
 		CreateRevision: kv.CreateRevision,
@@ -257,7 +257,7 @@ func (c *collector) newRecord(kv *verify.KV) *report.Record {
 // into the same groups, have the key and its newest write in the same groups,
 // and either both or neither differ only in revisions.
 func sameDisagreementPattern(a, b Divergence) bool {
-	return a.RevisionsOnly == b.RevisionsOnly && slices.EqualFunc(a.Groups, b.Groups, func(x, y Group) bool {
+	return a.OnlyRevisionsDiffer == b.OnlyRevisionsDiffer && slices.EqualFunc(a.Groups, b.Groups, func(x, y AgreeingGroup) bool {
 		return x.HasNewerWrite == y.HasNewerWrite && (x.Record == nil) == (y.Record == nil) &&
 			slices.Equal(x.Members, y.Members)
 	})

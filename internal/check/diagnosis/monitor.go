@@ -162,7 +162,7 @@ func (o *Observations) RevisionsAtIndex(ctx context.Context, members []*cluster.
 // RevisionSkew returns the groups of members that are at different revisions
 // after applying the same raft log entries, and the members that disagree with
 // a quorum. groups is nil unless such a difference has been confirmed.
-func (o *Observations) RevisionSkew() (groups []Group, minority []quorum.MemberID) {
+func (o *Observations) RevisionSkew() (groups []AgreeingGroup, minority []quorum.MemberID) {
 	i := slices.IndexFunc(o.Divergences, isRevisionDivergence)
 	if i < 0 {
 		return nil, nil

@@ -17,10 +17,10 @@ func (res *Result) Report() *report.Report {
 	obs, c := &res.Observations, &res.Conclusion
 	r := report.New(res.StartedAt)
 	r.Cluster.ID = obs.ClusterID.String()
-	r.Scan = &report.Scan{KeysCompared: obs.KeyScan.NumCompared, BytesRead: obs.KeyScan.BytesRead,
+	r.Scan = &report.ScanSummary{KeysCompared: obs.KeyScan.NumKeysCompared, BytesRead: obs.KeyScan.BytesRead,
 		DurationSeconds: res.Duration.Seconds()}
 	r.Diagnosis = &report.Diagnosis{
-		Cause:       report.Cause(c.Cause),
+		Cause:       report.FailureCause(c.Cause),
 		Explanation: c.Explanation,
 		Evidence:    c.Evidence,
 		NextSteps:   c.NextSteps,
@@ -68,7 +68,7 @@ func FormatIDs(ids []quorum.MemberID) []string {
 	return formatted
 }
 
-func (o *Observations) memberRole(m Member) report.Role {
+func (o *Observations) memberRole(m Member) report.MemberRole {
 	switch {
 	case m.Learner:
 		return report.RoleLearner
@@ -81,7 +81,7 @@ func (o *Observations) memberRole(m Member) report.Role {
 }
 
 func (o *Observations) memberStatus(m Member, c *Conclusion) report.MemberStatus {
-	isInGroup := func(g Group) bool { return slices.Contains(g.Members, m.ID) }
+	isInGroup := func(g AgreeingGroup) bool { return slices.Contains(g.Members, m.ID) }
 	isInvolved := func(d Divergence) bool { return slices.ContainsFunc(d.Groups, isInGroup) }
 	switch {
 	case !o.HasAgreeingQuorum(c.DivergentMembers) && slices.ContainsFunc(o.Divergences, isInvolved):
@@ -90,7 +90,7 @@ func (o *Observations) memberStatus(m Member, c *Conclusion) report.MemberStatus
 		return report.MemberDivergent
 	case m.SkipReason != "":
 		return report.MemberUnreachable
-	case !o.hasMembersToCompare(), o.Interrupted, o.KeyScan.NumCompared == 0 && !o.KeyScan.Complete,
+	case !o.hasMembersToCompare(), o.Interrupted, o.KeyScan.NumKeysCompared == 0 && !o.KeyScan.Complete,
 		slices.Contains(o.KeyScan.SkippedMembers, m.ID), slices.Contains(o.KeyScan.DisconnectedMembers, m.ID),
 		!m.Learner && slices.Contains(o.UnverifiedMembers, m.ID):
 		return report.MemberUnverified
@@ -124,7 +124,7 @@ func (o *Observations) memberDetails(m Member) report.MemberDetails {
 // addDifference lists d in r, and counts it for the cluster and for each member
 // that differs from the majority.
 func (o *Observations) addDifference(r *report.Report, d Divergence) {
-	var majority *Group
+	var majority *AgreeingGroup
 	if i, ok := o.attribute(d).MajorityIndex(); ok {
 		majority = &d.Groups[i]
 	}
@@ -138,15 +138,15 @@ func (o *Observations) addDifference(r *report.Report, d Divergence) {
 	}
 
 	for _, g := range d.Groups {
-		diff.Groups = append(diff.Groups, report.Group{
-			MemberIDs: FormatIDs(g.Members), Description: g.State, Record: g.Record, Revision: g.Revision,
+		diff.Groups = append(diff.Groups, report.AgreeingGroup{
+			MemberIDs: FormatIDs(g.Members), Description: g.StateDescription, Record: g.Record, Revision: g.Revision,
 		})
 		for _, id := range g.Members {
 			m := r.Member(id.String())
 			if m == nil || majority == nil || !slices.Contains(minority, id) {
 				continue
 			}
-			m.DifferenceCounts.Add(differenceType(d, majority, g), 1+d.NumOmitted)
+			m.DifferenceCounts.Add(differenceType(d, majority, g), 1+d.NumOmittedKeys)
 			if d.Rule == verify.RuleRevision {
 				m.RevisionOffset = revisionOffset(d, g, *majority)
 			}
@@ -154,13 +154,13 @@ func (o *Observations) addDifference(r *report.Report, d Divergence) {
 	}
 
 	r.Differences = append(r.Differences, diff)
-	r.DifferenceCounts.Add(diff.Type, 1+d.NumOmitted)
+	r.DifferenceCounts.Add(diff.Type, 1+d.NumOmittedKeys)
 	r.DifferenceCounts.IsLowerBound = !o.KeyScan.Complete
 }
 
 // differenceType reports how the given groups of d differ from the majority, which
 // is nil if there is none.
-func differenceType(d Divergence, majority *Group, groups ...Group) report.DifferenceType {
+func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGroup) report.DifferenceType {
 	switch {
 	case d.Rule == verify.RuleRevision:
 		return report.RevisionOffset
@@ -168,11 +168,11 @@ func differenceType(d Divergence, majority *Group, groups ...Group) report.Diffe
 		return report.LeaseMismatch
 	case d.Rule == verify.RuleMembership:
 		return report.MemberListMismatch
-	case d.RevisionsOnly:
+	case d.OnlyRevisionsDiffer:
 		return report.KeyRevisionMismatch
 	case majority != nil && majority.Record == nil:
 		return report.ExtraKey
-	case slices.ContainsFunc(groups, func(g Group) bool { return g.Record == nil }):
+	case slices.ContainsFunc(groups, func(g AgreeingGroup) bool { return g.Record == nil }):
 		return report.MissingKey
 	}
 	return report.ChangedKey
@@ -181,14 +181,14 @@ func differenceType(d Divergence, majority *Group, groups ...Group) report.Diffe
 // revisionOffset returns the revision of g relative to the majority. The groups
 // may have been sampled at different raft indexes, so the confirmed gap is used
 // if there are only two of them.
-func revisionOffset(d Divergence, g, majority Group) int64 {
+func revisionOffset(d Divergence, g, majority AgreeingGroup) int64 {
 	switch {
 	case len(d.Groups) > 2:
 		return g.Revision - majority.Revision
 	case g.Revision < majority.Revision:
-		return -d.RevisionGap
+		return -d.MinRevisionGap
 	}
-	return d.RevisionGap
+	return d.MinRevisionGap
 }
 
 // quorumWarnings returns a warning if the cluster has or may have lost quorum.
@@ -216,7 +216,7 @@ func (o *Observations) quorumWarnings() []report.Notice {
 }
 
 // summarize returns the sentence that follows the verdict.
-func (o *Observations) summarize(c *Conclusion, counts report.Counts) string {
+func (o *Observations) summarize(c *Conclusion, counts report.DifferenceCounts) string {
 	switch {
 	case c.Verdict == verify.Divergent:
 		return o.summarizeDivergence(c.DivergentMembers, counts)
@@ -226,7 +226,7 @@ func (o *Observations) summarize(c *Conclusion, counts report.Counts) string {
 		return o.summarizeInconclusive(c)
 	}
 
-	compared := []string{report.Plural(o.KeyScan.NumCompared, "key")}
+	compared := []string{report.Plural(o.KeyScan.NumKeysCompared, "key")}
 	for _, result := range o.MetadataResults() {
 		if result.InconclusiveReasons == nil {
 			compared = append(compared, result.Subject)
@@ -249,12 +249,12 @@ func (o *Observations) summarizeInconclusive(c *Conclusion) string {
 		return "no divergence was found, but " + o.memberNames(skipped...) + " could not be fully compared"
 	case o.ranOutOfTime(c):
 		return "no divergence was found, but the key scan reached its time limit after " +
-			report.Plural(o.KeyScan.NumCompared, "key")
+			report.Plural(o.KeyScan.NumKeysCompared, "key")
 	}
 	return "no divergence was found, but not everything could be compared"
 }
 
-func (o *Observations) summarizeDivergence(divergent []quorum.MemberID, counts report.Counts) string {
+func (o *Observations) summarizeDivergence(divergent []quorum.MemberID, counts report.DifferenceCounts) string {
 	summary := "the members differ, and no majority of them is known to agree"
 	if len(divergent) > 0 && o.HasAgreeingQuorum(divergent) {
 		summary = o.memberNames(divergent...) + " " + chooseVerb(len(divergent), "has", "have") +

@@ -44,9 +44,9 @@ type Observations struct {
 	Members []Member
 	// UnusableEndpoints lists the URLs that could not be used for comparisons.
 	UnusableEndpoints []UnusableEndpoint
-	// UnlistedEndpoints has a message for each configured endpoint that is
+	// UnlistedEndpointMessages has a message for each configured endpoint that is
 	// unreachable and is not the URL of any listed member.
-	UnlistedEndpoints []string
+	UnlistedEndpointMessages []string
 	// Interrupted is true if the diagnosis was canceled before it finished.
 	Interrupted bool
 	// MonitorDuration is how long [Collect] monitored revisions, leases and member
@@ -157,16 +157,16 @@ type SnapshotTransfer struct {
 
 // A ScanSummary describes how much of the key space was compared.
 type ScanSummary struct {
-	NumCompared int64
-	BytesRead   int64
+	NumKeysCompared int64
+	BytesRead       int64
 	// Complete is true if the scan reached the last key without skipping a range.
 	Complete bool
 	// StoppedAtKey is the key at which an unfinished scan stopped.
 	StoppedAtKey string
 	// SkipReasons explains why members or key ranges were not compared.
 	SkipReasons []report.Notice
-	// Interruptions describes each read during which a connection broke.
-	Interruptions []string
+	// InterruptedReads describes each read during which a connection broke.
+	InterruptedReads []string
 	// DisconnectedMembers lists the members whose connection broke during a read.
 	DisconnectedMembers []quorum.MemberID
 

@@ -37,7 +37,7 @@ func TestReport_CountsKeysThatAreNotListed(t *testing.T) {
 	record(2, verify.FieldPresence, nil, current)
 
 	r := validReport(t, c.observations)
-	want := report.Counts{MissingKeys: 50, ChangedKeys: 3, ExtraKeys: 2}
+	want := report.DifferenceCounts{MissingKeys: 50, ChangedKeys: 3, ExtraKeys: 2}
 	if m := r.Member("3"); r.DifferenceCounts != want || m.DifferenceCounts != want ||
 		m.Status != report.MemberDivergent || r.Member("1").Status != report.MemberOK {
 		t.Errorf("got counts %+v and members %+v, want %+v for member 3 only", r.DifferenceCounts, r.Members, want)

@@ -172,10 +172,10 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 	for _, m := range o.Members {
 		if m.SkipReason != "" {
 			reasons = append(reasons, report.Noticef(report.CodeMemberUnreachable,
-				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).About(m.ID.String()))
+				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).WithMembers(m.ID.String()))
 		}
 	}
-	for _, problem := range o.UnlistedEndpoints {
+	for _, problem := range o.UnlistedEndpointMessages {
 		reasons = append(reasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
 	}
 	for _, endpoint := range o.UnusableEndpoints {
@@ -224,7 +224,7 @@ func (o *Observations) keyScanGaps() []report.Notice {
 		} else if slices.Contains(o.KeyScan.SkippedMembers, m.ID) && !slices.ContainsFunc(gaps, isAboutMember) {
 			gaps = append(gaps, report.Noticef(report.CodeMemberLagging,
 				"The keys of %s were not fully compared, because its revision was behind the others.",
-				o.memberNames(m.ID)).About(m.ID.String()))
+				o.memberNames(m.ID)).WithMembers(m.ID.String()))
 		}
 	}
 	switch {
@@ -247,13 +247,13 @@ func (o *Observations) memberWarnings() []report.Notice {
 		if m.Learner && slices.Contains(o.UnverifiedMembers, m.ID) {
 			warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
 				"The revision of the learner %s was not compared, because it applied no write during the check.",
-				name).About(m.ID.String()))
+				name).WithMembers(m.ID.String()))
 		}
 		for _, failure := range m.FailedChecks {
 			// If the check is inconclusive, its reasons include the failure.
 			if o.hasDivergence(failure.Rule) || o.inconclusiveReasons(failure.Rule) == nil {
 				warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
-					"The %s check failed on %s: %s.", failure.Rule, name, failure.Reason).About(m.ID.String()))
+					"The %s check failed on %s: %s.", failure.Rule, name, failure.Reason).WithMembers(m.ID.String()))
 			}
 		}
 	}
@@ -261,7 +261,7 @@ func (o *Observations) memberWarnings() []report.Notice {
 		if h.FailureReason != "" {
 			warnings = append(warnings, report.Noticef(report.CodeHashUnavailable,
 				"The HashKV request to %s failed: %s.",
-				o.memberNames(h.Member), h.FailureReason).About(h.Member.String()))
+				o.memberNames(h.Member), h.FailureReason).WithMembers(h.Member.String()))
 		}
 	}
 	return warnings

@@ -42,16 +42,16 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	return "Parallax cannot determine " + formatTransferQuestion(memberNames, processStartTimes) + transferAdvice
+	return "Parallax cannot determine " + formatSnapshotTransferDoubt(memberNames, processStartTimes) + transferAdvice
 }
 
 // transferAdvice ends the caveat with what the operator can do about it.
 const transferAdvice = ". The majority is usually correct, so do not delay stopping the divergent member. Check " +
 	`this afterwards, before you remove it, as described in "parallax runbook sides"`
 
-// formatTransferQuestion returns the part of the caveat that starts with
+// formatSnapshotTransferDoubt returns the part of the caveat that starts with
 // "whether".
-func formatTransferQuestion(memberNames string, processStartTimes []time.Time) string {
+func formatSnapshotTransferDoubt(memberNames string, processStartTimes []time.Time) string {
 	caveat := "whether " + memberNames +
 		" agree only because one received its data from another in a raft snapshot"
 	slices.SortFunc(processStartTimes, time.Time.Compare)
@@ -82,15 +82,15 @@ func (o *Observations) DescribeSharedVotes() []string {
 // TransferCaveat returns the warning of [FormatTransferCaveat] for the majority
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
-	if question := o.TransferQuestion(); question != "" {
+	if question := o.SnapshotTransferDoubt(); question != "" {
 		return "Parallax cannot determine " + question + transferAdvice
 	}
 	return ""
 }
 
-// TransferQuestion returns the part of [Observations.TransferCaveat] that starts
-// with "whether".
-func (o *Observations) TransferQuestion() string {
+// SnapshotTransferDoubt returns the part of [Observations.TransferCaveat] that
+// starts with "whether".
+func (o *Observations) SnapshotTransferDoubt() string {
 	isInAnyMinority := func(id quorum.MemberID) bool {
 		return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {
 			return slices.Contains(o.Minority(d), id)
@@ -114,7 +114,7 @@ func (o *Observations) TransferQuestion() string {
 				startTimes[i] = *m.ProcessStartedAt
 			}
 		}
-		return formatTransferQuestion(o.memberNames(majority...), startTimes)
+		return formatSnapshotTransferDoubt(o.memberNames(majority...), startTimes)
 	}
 	return ""
 }

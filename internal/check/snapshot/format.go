@@ -9,12 +9,12 @@ import (
 // backups are commonly stored.
 type containerFormat struct {
 	// magic identifies the format if the file has it at offset.
-	offset int
-	magic  string
+	magicOffset int
+	magic       string
 	// description follows the word "is".
 	description string
-	// action and command explain how to obtain the snapshot.
-	action, command string
+	// unpackAction and unpackCommand explain how to obtain the snapshot.
+	unpackAction, unpackCommand string
 }
 
 const tarMagicOffset = 257
@@ -29,14 +29,14 @@ var containerFormats = []containerFormat{
 	{0, "\x04\x22\x4d\x18", "compressed with lz4", "Decompress", "lz4 -dc FILE > snapshot.db"},
 	{0, "age-encryption.org/", "encrypted with age", "Decrypt", ageCommand},
 	{0, "-----BEGIN AGE ENCRYPTED FILE-----", "encrypted with age", "Decrypt", ageCommand},
-	{0, "-----BEGIN PGP MESSAGE-----", openPGP.description, openPGP.action, openPGP.command},
+	{0, "-----BEGIN PGP MESSAGE-----", openPGP.description, openPGP.unpackAction, openPGP.unpackCommand},
 }
 
 const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
 
 // openPGP has no magic bytes in its binary form; see isOpenPGPMessage.
 var openPGP = containerFormat{
-	description: "encrypted with OpenPGP", action: "Decrypt", command: "gpg --output snapshot.db --decrypt FILE",
+	description: "encrypted with OpenPGP", unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
 }
 
 // unknownFormatError returns the error for a file that is not a bbolt database.
@@ -47,7 +47,7 @@ func (f *File) unknownFormatError() error {
 	header := string(buf[:n])
 
 	for _, format := range containerFormats {
-		if format.offset <= n && strings.HasPrefix(header[format.offset:], format.magic) {
+		if format.magicOffset <= n && strings.HasPrefix(header[format.magicOffset:], format.magic) {
 			return format.newError()
 		}
 	}
@@ -60,8 +60,8 @@ func (f *File) unknownFormatError() error {
 func (c containerFormat) newError() error {
 	return &Error{
 		Message: fmt.Sprintf("is %s. %s it with \"%s\", and then check the resulting snapshot",
-			c.description, c.action, c.command),
-		Packed: true,
+			c.description, c.unpackAction, c.unpackCommand),
+		NeedsUnpacking: true,
 	}
 }
 

@@ -52,8 +52,9 @@ type Error struct {
 	// Corrupt is true if the file is damaged, truncated or empty. It is false if
 	// the file cannot be opened, is in use, or is not an etcd snapshot.
 	Corrupt bool
-	// Packed is true if the file is an archive, or is compressed or encrypted.
-	Packed bool
+	// NeedsUnpacking is true if the file is an archive, or is compressed or
+	// encrypted.
+	NeedsUnpacking bool
 }
 
 // Error returns e.Message.

@@ -27,8 +27,8 @@ var (
 // Options determines how a step is confirmed. The zero value asks on standard
 // input, provided that it is a terminal.
 type Options struct {
-	// Yes confirms the step without asking.
-	Yes bool
+	// AssumeYes confirms the step without asking.
+	AssumeYes bool
 	// DryRun makes a command describe its step without performing it. It takes
 	// precedence over Yes.
 	DryRun bool
@@ -39,7 +39,7 @@ type Options struct {
 // AddFlags adds --yes and --dry-run to fs.
 func (o *Options) AddFlags(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.DryRun, "dry-run", false, "show what the step would change, but do not change anything")
-	fs.BoolVarP(&o.Yes, "yes", "y", false, "perform the step without asking for confirmation")
+	fs.BoolVarP(&o.AssumeYes, "yes", "y", false, "perform the step without asking for confirmation")
 }
 
 // Ask writes a yes-or-no question such as "Proceed?" to out, and reports whether
@@ -67,7 +67,7 @@ func (o *Options) ask(ctx context.Context, out io.Writer, prompt string, accepts
 		_, err := fmt.Fprintln(out, "Dry run: nothing was changed.")
 		return false, err
 	}
-	if o.Yes {
+	if o.AssumeYes {
 		return true, nil
 	}
 	input := o.Input

@@ -19,8 +19,8 @@ func TestAsk(t *testing.T) {
 		{name: "answer YES", opts: Options{Input: strings.NewReader(" YES\r\n")}, want: true},
 		{name: "empty answer", opts: Options{Input: strings.NewReader("\n")}, wantErr: ErrDeclined},
 		{name: "end of input", opts: Options{Input: strings.NewReader("y")}, wantErr: ErrDeclined},
-		{name: "--yes", opts: Options{Yes: true}, want: true},
-		{name: "--dry-run overrides --yes", opts: Options{Yes: true, DryRun: true}},
+		{name: "--yes", opts: Options{AssumeYes: true}, want: true},
+		{name: "--dry-run overrides --yes", opts: Options{AssumeYes: true, DryRun: true}},
 		// The standard input of "go test" is the null device.
 		{name: "no terminal", wantErr: ErrNoTerminal},
 	} {

@@ -24,7 +24,7 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 		if err != nil {
 			return nil, err
 		}
-		source, err := etcd.data.locate(id, nil)
+		source, err := etcd.data.locateStartableData(id, nil)
 		if err != nil {
 			return nil, err
 		}
@@ -33,12 +33,12 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 		}
 		changes, copyDir, err := etcd.data.backUp(id, source)
 		return &step{
-			title:    fmt.Sprintf("Copy the data of etcd member %s", id),
-			changes:  changes,
-			risk:     "None. The copy takes at most half of the free disk space.",
-			rollback: fmt.Sprintf("Delete %s.", copyDir),
-			result:   fmt.Sprintf("%s is a current copy of the member's data.", copyDir),
-			next:     continueRepair,
+			title:          fmt.Sprintf("Copy the data of etcd member %s", id),
+			changes:        changes,
+			risk:           "None. The copy takes at most half of the free disk space.",
+			rollbackAdvice: fmt.Sprintf("Delete %s.", copyDir),
+			resultMessage:  fmt.Sprintf("%s is a current copy of the member's data.", copyDir),
+			nextStepAdvice: continueRepair,
 		}, err
 	})
 }
@@ -96,12 +96,12 @@ func (t fileTree) add(sys OS, name, path string) error {
 // always the subdirectory "wal".
 func readTree(sys OS, paths dataPaths) (fileTree, error) {
 	t := fileTree{}
-	if err := t.add(sys, ".", paths.member); err != nil || paths.separateWAL == "" {
+	if err := t.add(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
 		return t, err
 	}
 	// etcd ignores a WAL that is left in the member directory.
 	maps.DeleteFunc(t, func(name string, _ sourceFile) bool { return filepath.Dir(name) == "wal" })
-	return t, t.add(sys, "wal", paths.separateWAL)
+	return t, t.add(sys, "wal", paths.separateWALDir)
 }
 
 func (t fileTree) size() (size int64) {
@@ -124,8 +124,8 @@ func (t fileTree) equal(other fileTree) bool {
 
 // backUp returns the change that copies the member's data, and the directory of
 // the copy. There is no change if the latest copy is still current.
-func (inv *inventory) backUp(id quorum.MemberID, source dataPaths) (changes []change, copyDir string, err error) {
-	dataDir := filepath.Dir(inv.live.member)
+func (inv *dataInventory) backUp(id quorum.MemberID, source dataPaths) (changes []hostChange, copyDir string, err error) {
+	dataDir := filepath.Dir(inv.livePaths.memberDir)
 	base := filepath.Join(dataDir, "copy")
 	copies, err := listGenerations(inv.sys, base, id)
 	if err != nil {
@@ -135,17 +135,17 @@ func (inv *inventory) backUp(id quorum.MemberID, source dataPaths) (changes []ch
 	if err != nil {
 		return nil, "", err
 	}
-	last := lastNumber(copies, id)
+	last := lastSequenceNumber(copies, id)
 	if last > 0 {
-		copyDir = base + generation{id, last}.suffix()
-		if copied, err := readTree(inv.sys, dataPaths{member: copyDir}); err != nil || copied.equal(files) {
+		copyDir = base + dataGeneration{id, last}.dirSuffix()
+		if copied, err := readTree(inv.sys, dataPaths{memberDir: copyDir}); err != nil || copied.equal(files) {
 			return nil, copyDir, err
 		}
 	}
 
-	copyDir = base + generation{id, last + 1}.suffix()
+	copyDir = base + dataGeneration{id, last + 1}.dirSuffix()
 	partialDir := copyDir + ".part"
-	partial, err := readTree(inv.sys, dataPaths{member: partialDir})
+	partial, err := readTree(inv.sys, dataPaths{memberDir: partialDir})
 	if err != nil {
 		return nil, "", err
 	}
@@ -157,14 +157,14 @@ func (inv *inventory) backUp(id quorum.MemberID, source dataPaths) (changes []ch
 	if needed := 2 * files.size(); needed > free+partial.size() {
 		return nil, "", fmt.Errorf("%w: %s has %s free, but needs %s. Free some space, or copy %s to another disk "+
 			"yourself and pass --skip-copy to start-member",
-			errNoSpace, dataDir, cli.FormatSize(free), cli.FormatSize(needed), source.member)
+			errNoSpace, dataDir, cli.FormatSize(free), cli.FormatSize(needed), source.memberDir)
 	}
 
-	what := source.member
-	if source.separateWAL != "" {
-		what += " and " + source.separateWAL
+	what := source.memberDir
+	if source.separateWALDir != "" {
+		what += " and " + source.separateWALDir
 	}
-	return []change{{fmt.Sprintf("Copy %s to %s.", what, copyDir), func(ctx context.Context) error {
+	return []hostChange{{fmt.Sprintf("Copy %s to %s.", what, copyDir), func(ctx context.Context) error {
 		if err := inv.copyData(ctx, source, partialDir); err != nil {
 			// An incomplete copy would take up space that etcd needs.
 			return errors.Join(err, inv.sys.RemoveAll(partialDir))
@@ -179,14 +179,14 @@ var (
 )
 
 // copyData replaces dir with a copy of the data at source.
-func (inv *inventory) copyData(ctx context.Context, source dataPaths, dir string) error {
+func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir string) error {
 	// An etcd that is restarted meanwhile waits for this lock before it changes
 	// anything.
-	unlock, err := tryLock(inv.sys, source.database(), lockShared)
+	unlock, err := tryLock(inv.sys, source.databasePath(), lockShared)
 	if err == nil {
 		defer unlock()
 	} else if ignoreNotExist(err) != nil {
-		return fmt.Errorf("failed to lock %s: %w", source.database(), err)
+		return fmt.Errorf("failed to lock %s: %w", source.databasePath(), err)
 	}
 
 	files, err := readTree(inv.sys, source)
@@ -211,7 +211,7 @@ func (inv *inventory) copyData(ctx context.Context, source dataPaths, dir string
 	return nil
 }
 
-func (inv *inventory) copyFile(source sourceFile, path string) error {
+func (inv *dataInventory) copyFile(source sourceFile, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
 	}

@@ -12,7 +12,7 @@ func TestBackUpMember_RefusesSymbolicLink(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.crash()
 		m.write("/root/secret", "secret")
-		m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(m.paths().member+"/snap/link")))
+		m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(m.paths().memberDir+"/snap/link")))
 		m.refuses(backUpOld, errUnsafeSource)
 	}, debian())
 }
@@ -21,7 +21,7 @@ func TestBackUpMember_RefusesFileReplacedDuringCopy(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.crash()
 		m.write("/root/secret", "secret")
-		file := m.paths().member + "/snap/file"
+		file := m.paths().memberDir + "/snap/file"
 		m.write(file, "data")
 		m.before = func(operation string) error {
 			if operation == "open "+file {
@@ -60,7 +60,7 @@ func TestBackUpMember_WritesOnlyInsideDataDir(t *testing.T) {
 func TestBackUpMember_PreservesSignOfUncleanShutdown(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		m.crash()
-		m.write(m.paths().wal()+"/0.tmp", "preallocated")
+		m.write(m.paths().walDir()+"/0.tmp", "preallocated")
 		m.run(backUpOld)
 		info, err := m.local.Stat(m.dataDir + "/copy." + oldID.String() + "/wal/0.tmp")
 		if err != nil || info.Size() != 0 {

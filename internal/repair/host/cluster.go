@@ -44,8 +44,8 @@ type Member struct {
 	PeerURLs   []string
 	IsLearner  bool
 
-	// Responds is true if the member serves requests.
-	Responds bool
+	// IsServing is true if the member serves requests.
+	IsServing bool
 	// InSync is true if the member is a voter that has just served a
 	// linearizable read, and therefore follows the leader and is caught up.
 	InSync bool
@@ -68,14 +68,14 @@ func (s *ClusterStatus) member(id quorum.MemberID) Member {
 	return Member{}
 }
 
-func (s *ClusterStatus) lists(id quorum.MemberID) bool { return id != 0 && s.member(id).ID == id }
+func (s *ClusterStatus) hasMember(id quorum.MemberID) bool { return id != 0 && s.member(id).ID == id }
 
 func (s *ClusterStatus) hasQuorum() bool {
 	return slices.ContainsFunc(s.members(), func(m Member) bool { return m.InSync })
 }
 
-// describe returns the member's escaped name and its ID.
-func (s *ClusterStatus) describe(id quorum.MemberID) string {
+// describeMember returns the member's escaped name and its ID.
+func (s *ClusterStatus) describeMember(id quorum.MemberID) string {
 	if name := s.member(id).Name; name != "" {
 		return fmt.Sprintf("%s (%s)", escape.Text(name), id)
 	}
@@ -99,14 +99,14 @@ func (m Member) advertises(peerURLs []string) bool {
 
 var errQuorumAtRisk = errors.New("the cluster could lose quorum")
 
-// assessStop describes the risk of stopping this host's etcd, which runs the
-// given member. It returns an error if the cluster is not known to keep its
+// assessStopRisk describes the risk of stopping this host's etcd, which runs
+// the given member. It returns an error if the cluster is not known to keep its
 // quorum, unless allowQuorumLoss is set. statusErr explains a nil status.
-func assessStop(
+func assessStopRisk(
 	etcd *localEtcd, id quorum.MemberID, status *ClusterStatus, statusErr error, allowQuorumLoss bool,
 ) (risk string, err error) {
 	numVoters, numRemaining := 0, 0
-	isOwnCluster := status != nil && status.ID == etcd.data.owner.clusterID
+	isOwnCluster := status != nil && status.ID == etcd.data.liveOwner.clusterID
 	var unavailable []string
 	for _, m := range status.members() {
 		// A member that has lost its data can have bootstrapped a new cluster.
@@ -117,7 +117,7 @@ func assessStop(
 		if m.ID != id && m.InSync {
 			numRemaining++
 		} else if m.ID != id && !m.IsLearner {
-			unavailable = append(unavailable, status.describe(m.ID))
+			unavailable = append(unavailable, status.describeMember(m.ID))
 		}
 	}
 
@@ -127,7 +127,7 @@ func assessStop(
 		problem = fmt.Sprintf("the other members cannot be reached (%v)", statusErr)
 	case !isOwnCluster:
 		problem = "the endpoints belong to another cluster than this member"
-	case !status.lists(id) || status.member(id).IsLearner:
+	case !status.hasMember(id) || status.member(id).IsLearner:
 		return "None for the quorum, because this member has no vote.", nil
 	case spare == 0:
 		return fmt.Sprintf("%d of %d voters remain. If one more fails, the cluster loses quorum.",
@@ -199,7 +199,7 @@ func (l LiveCluster) Status(ctx context.Context) (*ClusterStatus, error) {
 		status.Members = append(status.Members, Member{
 			ID: id, Name: entry.GetName(), ClientURLs: entry.GetClientURLs(), PeerURLs: entry.GetPeerURLs(),
 			IsLearner: entry.GetIsLearner(),
-			Responds:  view.Member(id) != nil && view.Member(id).LastProbe().Reachable,
+			IsServing: view.Member(id) != nil && view.Member(id).LastProbe().Reachable,
 			InSync:    inSync[id] && !entry.GetIsLearner(),
 		})
 	}

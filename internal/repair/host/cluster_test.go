@@ -35,7 +35,7 @@ func TestLiveCluster_CountsOnlyMembersThatServeLinearizableReads(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, wantInSync := range []bool{true, false, true} {
-		if m := status.member(members.Members[i].ID); !m.Responds || m.InSync != wantInSync {
+		if m := status.member(members.Members[i].ID); !m.IsServing || m.InSync != wantInSync {
 			t.Errorf("got %+v, want InSync = %v", m, wantInSync)
 		}
 	}

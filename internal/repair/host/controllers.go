@@ -43,17 +43,17 @@ func (h *Host) StopControllers(ctx context.Context) error {
 			title: "Stop the Kubernetes controllers on this node",
 			risk: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. Running " +
 				"Pods are not affected.",
-			rollback: "Run: parallax repair start-controllers",
-			result:   "the controllers are stopped on this node, and stay stopped after a reboot.",
-			next:     "repeat this on the other control plane nodes. Then " + continueRepair,
+			rollbackAdvice: "Run: parallax repair start-controllers",
+			resultMessage:  "the controllers are stopped on this node, and stay stopped after a reboot.",
+			nextStepAdvice: "repeat this on the other control plane nodes. Then " + continueRepair,
 		}
 		for _, pod := range pods {
 			if err := pod.checkMovable(ctx); err != nil {
 				return nil, err
 			}
 			if pod.state != configHeld {
-				description := fmt.Sprintf("Move %s to %s/.", pod.activePath(), config.RepairDir)
-				s.changes = append(s.changes, change{description, func(context.Context) error {
+				description := fmt.Sprintf("Move %s to %s/.", pod.activeManifestPath(), config.RepairDir)
+				s.changes = append(s.changes, hostChange{description, func(context.Context) error {
 					return pod.deactivate()
 				}})
 			}
@@ -64,7 +64,7 @@ func (h *Host) StopControllers(ctx context.Context) error {
 					return "", err
 				}
 			}
-			return s.result, nil
+			return s.resultMessage, nil
 		}
 		return s, nil
 	})
@@ -83,19 +83,19 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		return nil, err
 	}
 	s := &step{
-		title:    "Start the Kubernetes controllers on this node",
-		risk:     "The controllers act on the data that etcd has now.",
-		rollback: "Run: parallax repair stop-controllers",
-		result:   "the controllers have been started on this node.",
-		next:     "repeat this on the other control plane nodes, one at a time. Then " + continueRepair,
+		title:          "Start the Kubernetes controllers on this node",
+		risk:           "The controllers act on the data that etcd has now.",
+		rollbackAdvice: "Run: parallax repair stop-controllers",
+		resultMessage:  "the controllers have been started on this node.",
+		nextStepAdvice: "repeat this on the other control plane nodes, one at a time. Then " + continueRepair,
 	}
 	for _, pod := range pods {
 		if _, err := pod.sandboxIDs(ctx); err != nil {
 			return nil, err
 		}
 		if pod.state == configHeld {
-			description := fmt.Sprintf("Move %s back to %s/.", pod.heldPath(), manifestDir)
-			s.changes = append(s.changes, change{description, func(context.Context) error { return pod.activate() }})
+			description := fmt.Sprintf("Move %s back to %s/.", pod.heldManifestPath(), manifestDir)
+			s.changes = append(s.changes, hostChange{description, func(context.Context) error { return pod.activate() }})
 		}
 	}
 	s.await = func(ctx context.Context) (string, error) {
@@ -104,10 +104,10 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 				return "", err
 			}
 		}
-		return s.result, removeFilesAndEmptyDir(h.OS, config.RepairDir)
+		return s.resultMessage, removeFilesAndEmptyDir(h.OS, config.RepairDir)
 	}
 	if len(s.changes) == 0 {
-		s.result += " kube-apiserver was left alone; to restart it, run \"" + restartAPIServerCommand + "\"."
+		s.resultMessage += " kube-apiserver was left alone; to restart it, run \"" + restartAPIServerCommand + "\"."
 		return s, nil
 	}
 
@@ -119,7 +119,7 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		return s, err
 	}
 	s.risk = "This node's API server is briefly unavailable. " + s.risk
-	s.changes = slices.Insert(s.changes, 0, change{
+	s.changes = slices.Insert(s.changes, 0, hostChange{
 		"Restart kube-apiserver, whose watch cache may hold divergent data.",
 		func(ctx context.Context) error { return h.restartAPIServer(ctx, container) },
 	})
@@ -144,7 +144,7 @@ func (h *Host) restartableAPIServer(ctx context.Context) (string, error) {
 		return "", err
 	}
 	// An error means that systemd does not run the kubelet, or cannot tell.
-	kubelet, _ := showUnit(ctx, h.OS, "kubelet.service")
+	kubelet, _ := readUnitProperties(ctx, h.OS, "kubelet.service")
 	if !slices.Contains(kubelet["ActiveState"], "active") {
 		return "", nil
 	}

@@ -27,8 +27,8 @@ const (
 type etcdPod struct {
 	*staticPod
 	etcdConfig
-	spec      podSpec
-	container int // the index of etcd's container
+	spec           podSpec
+	containerIndex int // the index of etcd's container
 }
 
 // podSpec holds the fields of a Pod that determine etcd's settings.
@@ -53,16 +53,16 @@ type containerSpec struct {
 
 func newEtcdPod(pod *staticPod) (service, error) {
 	var manifest struct{ Spec podSpec }
-	if err := yaml.Unmarshal(pod.original, &manifest); err != nil {
+	if err := yaml.Unmarshal(pod.originalManifest, &manifest); err != nil {
 		return nil, fmt.Errorf("failed to parse etcd's manifest: %w", err)
 	}
 	p := &etcdPod{staticPod: pod, spec: manifest.Spec}
-	p.container = slices.IndexFunc(p.spec.Containers, func(c containerSpec) bool { return c.Name == "etcd" })
-	if p.container < 0 {
-		return nil, fmt.Errorf("%s has no container named etcd", pod.activePath())
+	p.containerIndex = slices.IndexFunc(p.spec.Containers, func(c containerSpec) bool { return c.Name == "etcd" })
+	if p.containerIndex < 0 {
+		return nil, fmt.Errorf("%s has no container named etcd", pod.activeManifestPath())
 	}
 
-	c := p.spec.Containers[p.container]
+	c := p.spec.Containers[p.containerIndex]
 	env := map[string]string{}
 	for _, variable := range c.Env {
 		env[variable.Name] = variable.Value
@@ -83,7 +83,7 @@ func (p *etcdPod) hostPath(path string) string {
 		return ""
 	}
 	result, longestMatch := filepath.Clean(path), 0
-	for _, mount := range p.spec.Containers[p.container].VolumeMounts {
+	for _, mount := range p.spec.Containers[p.containerIndex].VolumeMounts {
 		rest, err := filepath.Rel(mount.MountPath, path)
 		if err != nil || !filepath.IsLocal(rest) || len(mount.MountPath) < longestMatch {
 			continue
@@ -99,22 +99,24 @@ func (p *etcdPod) hostPath(path string) string {
 
 func (p *etcdPod) config() *etcdConfig { return &p.etcdConfig }
 
-func (p *etcdPod) tempPath() string { return p.heldPath() + ".tmp" }
+func (p *etcdPod) tempPath() string { return p.heldManifestPath() + ".tmp" }
 
-func (p *etcdPod) checkControl(ctx context.Context, _ *inventory) error { return p.checkMovable(ctx) }
+func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
+	return p.checkMovable(ctx)
+}
 
-func (p *etcdPod) hold(otherURLs []string) change {
-	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activePath(), config.RepairDir)
+func (p *etcdPod) hold(otherURLs []string) hostChange {
+	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activeManifestPath(), config.RepairDir)
 	switch p.staticPod.state {
 	case configHeld:
 		description, otherURLs = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
-		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activePath())
+		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activeManifestPath())
 	}
 	if len(otherURLs) > 0 {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
 	}
-	return change{description, func(ctx context.Context) error {
+	return hostChange{description, func(ctx context.Context) error {
 		if err := p.deactivate(); err != nil {
 			return err
 		}
@@ -127,10 +129,10 @@ func (p *etcdPod) hold(otherURLs []string) change {
 	}}
 }
 
-func (p *etcdPod) start(changed settings) (change, error) {
+func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 	if len(changed) == 0 {
-		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.heldPath(), manifestDir)
-		return change{description, func(ctx context.Context) error {
+		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.heldManifestPath(), manifestDir)
+		return hostChange{description, func(ctx context.Context) error {
 			if err := p.activate(); err != nil {
 				return err
 			}
@@ -140,36 +142,36 @@ func (p *etcdPod) start(changed settings) (change, error) {
 
 	manifest, err := p.temporaryManifest(changed)
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.activePath(), changed.formatNames(), config.RepairDir)
-	return change{description, func(context.Context) error {
-		original, err := p.sys.Stat(p.heldPath())
+		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatNames(), config.RepairDir)
+	return hostChange{description, func(context.Context) error {
+		original, err := p.sys.Stat(p.heldManifestPath())
 		if err != nil {
 			return err
 		}
 		// The kubelet must not see a partial file, so it is written elsewhere.
-		return replaceFile(p.sys, p.activePath(), p.tempPath(), manifest, original)
+		return replaceFile(p.sys, p.activeManifestPath(), p.tempPath(), manifest, original)
 	}}, err
 }
 
 // temporaryManifest returns the original manifest with the given settings
 // changed.
-func (p *etcdPod) temporaryManifest(changed settings) (string, error) {
+func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	var pod map[string]any
-	if err := unmarshalYAML11(p.original, &pod); err != nil {
+	if err := unmarshalYAML11(p.originalManifest, &pod); err != nil {
 		return "", err
 	}
 	spec, _ := pod["spec"].(map[string]any)
 	containers, _ := spec["containers"].([]any)
 	var container map[string]any
-	if p.container < len(containers) {
-		container, _ = containers[p.container].(map[string]any)
+	if p.containerIndex < len(containers) {
+		container, _ = containers[p.containerIndex].(map[string]any)
 	}
 	if container == nil {
-		return "", fmt.Errorf("cannot edit the etcd container in %s", p.activePath())
+		return "", fmt.Errorf("cannot edit the etcd container in %s", p.activeManifestPath())
 	}
 
 	var command []string
-	c := p.spec.Containers[p.container]
+	c := p.spec.Containers[p.containerIndex]
 	for args := slices.Concat(c.Command, c.Args); len(args) > 0; {
 		name, _, numArgs := parseFlag(args)
 		if _, isChanged := changed[name]; !isChanged {
@@ -177,14 +179,14 @@ func (p *etcdPod) temporaryManifest(changed settings) (string, error) {
 		}
 		args = args[numArgs:]
 	}
-	container["command"] = append(command, changed.flags()...)
+	container["command"] = append(command, changed.commandLineArgs()...)
 	delete(container, "args")
 
 	if env, ok := container["env"].([]any); ok {
 		container["env"] = slices.DeleteFunc(env, func(entry any) bool {
 			variable, _ := entry.(map[string]any)
 			return slices.ContainsFunc(changed.names(), func(name string) bool {
-				return variable["name"] == variableFor(name)
+				return variable["name"] == envVarForFlag(name)
 			})
 		})
 	}
@@ -193,7 +195,7 @@ func (p *etcdPod) temporaryManifest(changed settings) (string, error) {
 	}
 
 	body, err := yaml.Marshal(pod)
-	return temporaryHeader(body) + "\n" + string(body), err
+	return temporaryManifestHeader(body) + "\n" + string(body), err
 }
 
 func (p *etcdPod) hasFailed(_ context.Context, downtime time.Duration) (bool, error) {
@@ -204,10 +206,10 @@ func (p *etcdPod) logCommand() string {
 	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
 }
 
-func (p *etcdPod) restore() change {
+func (p *etcdPod) restore() hostChange {
 	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
-		p.heldPath(), manifestDir)
-	return change{description, func(ctx context.Context) error {
+		p.heldManifestPath(), manifestDir)
+	return hostChange{description, func(ctx context.Context) error {
 		before, err := p.sandboxIDs(ctx)
 		if err != nil {
 			return err

@@ -81,8 +81,9 @@ type Host struct {
 	Out io.Writer
 }
 
-// A change is one modification of the host, with the sentence that announces it.
-type change struct {
+// A hostChange is one modification of the host, with the sentence that
+// announces it.
+type hostChange struct {
 	description string
 	apply       func(context.Context) error
 }
@@ -91,28 +92,28 @@ type change struct {
 // changes has already been performed, and needs no confirmation. Its await still
 // runs, and may remove auxiliary files that an interrupted run has left.
 type step struct {
-	title    string
-	changes  []change
-	risk     string
-	rollback string
-	warnings []string
+	title          string
+	changes        []hostChange
+	risk           string
+	rollbackAdvice string
+	warnings       []string
 
-	// memberName, if not empty, is what the operator has to type to confirm.
-	memberName string
+	// nameToConfirm, if not empty, is what the operator has to type to confirm.
+	nameToConfirm string
 
-	// result describes the outcome.
-	result string
+	// resultMessage describes the outcome.
+	resultMessage string
 	// await, if non-nil, runs after the changes. It waits for the outcome and
 	// returns a description that replaces result.
 	await func(context.Context) (string, error)
-	// next says what to do afterwards. If empty, nothing is printed.
-	next string
+	// nextStepAdvice says what to do afterwards. If empty, nothing is printed.
+	nextStepAdvice string
 }
 
 const continueRepair = `return to the host where you run "parallax repair next", and follow its instructions.`
 
 func (s *step) hasSameChanges(other *step) bool {
-	return slices.EqualFunc(s.changes, other.changes, func(a, b change) bool { return a.description == b.description })
+	return slices.EqualFunc(s.changes, other.changes, func(a, b hostChange) bool { return a.description == b.description })
 }
 
 // perform computes a step with plan, which must not change anything, and
@@ -120,38 +121,38 @@ func (s *step) hasSameChanges(other *step) bool {
 func (h *Host) perform(ctx context.Context, plan func(context.Context) (*step, error)) error {
 	s, err := plan(ctx)
 	if err != nil {
-		return refusal(ctx, err)
+		return refusalError(ctx, err)
 	}
 	if len(s.changes) > 0 {
-		h.describe(s)
+		h.printStep(s)
 		if confirmed, err := h.ask(ctx, s); !confirmed {
 			return err
 		}
 	} else if h.Confirm.DryRun {
-		h.print("Already done: ", s.result)
+		h.printLabeled("Already done: ", s.resultMessage)
 		return nil
 	}
 
 	unlock, err := h.lock()
 	if err != nil {
-		return refusal(ctx, err)
+		return refusalError(ctx, err)
 	}
 	defer unlock()
 
 	// The question may have been open for a long time.
 	current, err := plan(ctx)
 	if err != nil {
-		return refusal(ctx, err)
+		return refusalError(ctx, err)
 	}
 	if !current.hasSameChanges(s) {
-		return refusal(ctx, errors.New("the state of this host has just changed; run the command again"))
+		return refusalError(ctx, errors.New("the state of this host has just changed; run the command again"))
 	}
 	return h.apply(ctx, current)
 }
 
 func (h *Host) ask(ctx context.Context, s *step) (bool, error) {
-	if s.memberName != "" {
-		return h.Confirm.AskForName(ctx, h.Out, s.memberName)
+	if s.nameToConfirm != "" {
+		return h.Confirm.AskForName(ctx, h.Out, s.nameToConfirm)
 	}
 	return h.Confirm.Ask(ctx, h.Out, "Proceed?")
 }
@@ -163,25 +164,25 @@ func (h *Host) apply(ctx context.Context, s *step) error {
 			err = c.apply(ctx)
 		}
 		if err != nil {
-			return failure(ctx, err, fmt.Sprintf(
+			return failureError(ctx, err, fmt.Sprintf(
 				"Change %d of %d is incomplete. No data was lost; run the command again to continue.",
 				i+1, len(s.changes)))
 		}
 	}
 	if s.await != nil {
 		var err error
-		if s.result, err = s.await(ctx); err != nil {
-			return failure(ctx, err, "No data was lost, and it is safe to run the command again.")
+		if s.resultMessage, err = s.await(ctx); err != nil {
+			return failureError(ctx, err, "No data was lost, and it is safe to run the command again.")
 		}
 	}
 
 	if len(s.changes) == 0 {
-		h.print("Already done: ", s.result)
+		h.printLabeled("Already done: ", s.resultMessage)
 	} else {
-		h.print("Done: ", s.result)
+		h.printLabeled("Done: ", s.resultMessage)
 	}
-	if s.next != "" {
-		h.print("Next: ", s.next)
+	if s.nextStepAdvice != "" {
+		h.printLabeled("Next: ", s.nextStepAdvice)
 	}
 	return nil
 }
@@ -197,11 +198,13 @@ func (h *Host) lock() (unlock func(), err error) {
 	return unlock, err
 }
 
-func refusal(ctx context.Context, err error) error { return failure(ctx, err, "Nothing was changed.") }
+func refusalError(ctx context.Context, err error) error {
+	return failureError(ctx, err, "Nothing was changed.")
+}
 
-// failure returns the error with which a command ends. consequence says in what
-// state the host was left.
-func failure(ctx context.Context, err error, consequence string) error {
+// failureError returns the error with which a command ends. consequence says in
+// what state the host was left.
+func failureError(ctx context.Context, err error, consequence string) error {
 	switch {
 	case ctx.Err() != nil:
 		err = fmt.Errorf("interrupted: %w", ctx.Err())
@@ -211,24 +214,25 @@ func failure(ctx context.Context, err error, consequence string) error {
 	return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("%w\n%s", err, consequence)}
 }
 
-func (h *Host) describe(s *step) {
-	h.print("", s.title)
+func (h *Host) printStep(s *step) {
+	h.printLabeled("", s.title)
 	for i, c := range s.changes {
-		h.print(fmt.Sprintf("  %d. ", i+1), c.description)
+		h.printLabeled(fmt.Sprintf("  %d. ", i+1), c.description)
 	}
 	for _, warning := range s.warnings {
-		h.print("  Warning:  ", warning)
+		h.printLabeled("  Warning:  ", warning)
 	}
-	h.print("  Risk:     ", s.risk)
-	h.print("  Rollback: ", s.rollback)
+	h.printLabeled("  Risk:     ", s.risk)
+	h.printLabeled("  Rollback: ", s.rollbackAdvice)
 }
 
 // wordPattern matches the units of wrapping. A command that is in quotes or at
 // the end of the text stays on one line, so that it can be copied.
 var wordPattern = regexp.MustCompile(`"[^"]*"\S*|parallax repair .*|\S+`)
 
-// print escapes text and writes it after label, wrapped with a hanging indent.
-func (h *Host) print(label, text string) {
+// printLabeled escapes text and writes it after label, wrapped with a hanging
+// indent.
+func (h *Host) printLabeled(label, text string) {
 	var b strings.Builder
 	b.WriteString(label)
 	column := len(label)

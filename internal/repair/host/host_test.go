@@ -87,16 +87,16 @@ func (m *machine) hasTree(dir string, want map[string]string) {
 // hasOldData checks that the complete data of oldID is at the given paths.
 func (m *machine) hasOldData(p dataPaths) {
 	m.t.Helper()
-	if m.read(p.database()) != `"peerURLs" of `+oldID.String() ||
-		m.read(p.wal()+"/0-0.wal") != walSegment(identity{oldID, clusterID}) {
+	if m.read(p.databasePath()) != `"peerURLs" of `+oldID.String() ||
+		m.read(p.walDir()+"/0-0.wal") != walSegment(walIdentity{oldID, clusterID}) {
 		m.t.Errorf("the member's data is not in %v", p)
 	}
 }
 
 func (m *machine) movedPaths(suffix string) dataPaths {
-	p := dataPaths{member: m.dataDir + "/member" + suffix}
+	p := dataPaths{memberDir: m.dataDir + "/member" + suffix}
 	if m.walDir != "" {
-		p.separateWAL = m.walDir + suffix
+		p.separateWALDir = m.walDir + suffix
 	}
 	return p
 }
@@ -151,7 +151,7 @@ func runEveryCommand(m *machine, run func(command)) {
 
 	m.hasTree("/etc", config)
 	m.hasOldData(m.movedPaths("." + oldID.String()))
-	m.hasOldData(dataPaths{member: m.dataDir + "/copy." + oldID.String()})
+	m.hasOldData(dataPaths{memberDir: m.dataDir + "/copy." + oldID.String()})
 	if m.runningAs != learnerID || m.dropIn != "" {
 		m.t.Errorf("etcd runs as %s with the drop-in %q", m.runningAs, m.dropIn)
 	}
@@ -178,7 +178,7 @@ func TestHost_RepeatedStepChangesNothing(t *testing.T) {
 			m.run(c)
 			m.host.Confirm = confirm.Options{Input: strings.NewReader("no\n")}
 			m.changesNothing(func() { m.run(c) })
-			m.host.Confirm = confirm.Options{Yes: true}
+			m.host.Confirm = confirm.Options{AssumeYes: true}
 		})
 	})
 }
@@ -187,14 +187,14 @@ func TestHost_ChangesNothingWithoutConfirmation(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		runEveryCommand(m, func(c command) {
 			m.changesNothing(func() {
-				m.host.Confirm = confirm.Options{Yes: true, DryRun: true}
+				m.host.Confirm = confirm.Options{AssumeYes: true, DryRun: true}
 				m.run(c)
 				m.host.Confirm = confirm.Options{Input: strings.NewReader("no\n")}
 				if err := c(t.Context(), &m.host); err != nil && !errors.Is(err, confirm.ErrDeclined) {
 					t.Error(err)
 				}
 			})
-			m.host.Confirm = confirm.Options{Yes: true}
+			m.host.Confirm = confirm.Options{AssumeYes: true}
 			m.run(c)
 		})
 	})
@@ -279,7 +279,7 @@ func TestHost_ChecksAgainAfterConfirmation(t *testing.T) {
 		// The step would now use another directory than the one that was shown.
 		m.members[1].InSync = true
 		m.host.Confirm.Input = answerAfter{
-			func() { m.write(m.movedPaths("."+oldID.String()).database(), "") }, strings.NewReader("cp1\n"),
+			func() { m.write(m.movedPaths("."+oldID.String()).databasePath(), "") }, strings.NewReader("cp1\n"),
 		}
 		m.fails(stopOld, nil)
 		m.hasOldData(m.paths())
@@ -288,7 +288,7 @@ func TestHost_ChecksAgainAfterConfirmation(t *testing.T) {
 
 func TestHost_RefusesOnWrongHost(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
-		m.writeData(identity{2, clusterID})
+		m.writeData(walIdentity{2, clusterID})
 		for _, c := range []command{stopOld, startOld, rollBack, backUpOld, inspectOld} {
 			m.refuses(c, nil)
 		}

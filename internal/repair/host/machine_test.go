@@ -136,11 +136,11 @@ func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 // newMachine returns a machine that runs oldID, in a healthy cluster of three.
 func newMachine(t *testing.T, l layout) *machine {
 	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded", freeSpace: 1 << 30}
-	m.host = Host{OS: m, Cluster: m, Confirm: confirm.Options{Yes: true}, StartTimeout: time.Minute, Out: &m.out}
+	m.host = Host{OS: m, Cluster: m, Confirm: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out}
 	m.members = []Member{{ID: oldID, Name: "cp1", PeerURLs: []string{ownPeerURL}}}
 	for i := 2; i <= 3; i++ {
 		m.members = append(m.members, Member{
-			ID: quorum.MemberID(i), Name: fmt.Sprint("cp", i), Responds: true, InSync: true,
+			ID: quorum.MemberID(i), Name: fmt.Sprint("cp", i), IsServing: true, InSync: true,
 			PeerURLs:   []string{fmt.Sprintf("https://10.0.0.%d:2380", i)},
 			ClientURLs: []string{fmt.Sprintf("https://10.0.0.%d:2379", i)},
 		})
@@ -149,7 +149,7 @@ func newMachine(t *testing.T, l layout) *machine {
 	for path, content := range l.files {
 		m.write(path, content)
 	}
-	m.writeData(identity{oldID, clusterID})
+	m.writeData(walIdentity{oldID, clusterID})
 	m.reboot()
 	t.Cleanup(m.kill)
 	return m
@@ -186,7 +186,7 @@ func (m *machine) read(path string) string {
 	return string(content)
 }
 
-func walSegment(id identity) string {
+func walSegment(id walIdentity) string {
 	metadata := protowire.AppendVarint([]byte{0x08}, uint64(id.memberID))
 	metadata = protowire.AppendVarint(append(metadata, 0x10), id.clusterID)
 	record := protowire.AppendBytes([]byte("\x08\x01\x10\x07\x1a"), metadata)
@@ -194,9 +194,9 @@ func walSegment(id identity) string {
 	return string(append(binary.LittleEndian.AppendUint64(segment, uint64(len(record))), record...))
 }
 
-func (m *machine) writeData(id identity) {
-	m.write(m.paths().wal()+"/0-0.wal", walSegment(id))
-	m.write(m.paths().database(), `"peerURLs" of `+id.memberID.String())
+func (m *machine) writeData(id walIdentity) {
+	m.write(m.paths().walDir()+"/0-0.wal", walSegment(id))
+	m.write(m.paths().databasePath(), `"peerURLs" of `+id.memberID.String())
 }
 
 // tree returns the mode and content of everything below dir.
@@ -294,17 +294,17 @@ func (m *machine) process() (args []string, env map[string]string) {
 func (m *machine) startEtcd() {
 	args, env := m.process()
 	for name := range parseSettings(args, nil) {
-		if env[variableFor(name)] != "" {
+		if env[envVarForFlag(name)] != "" {
 			m.t.Errorf("etcd would refuse --%s, because its variable is set", name)
 		}
 	}
 	s := parseSettings(args, env)
 	if path := s["config-file"]; path != "" {
-		s = settings{}
+		s = etcdSettings{}
 		m.must(yaml.Unmarshal([]byte(m.read(path)), &s))
 	}
 
-	id, err := readIdentity(m.local, m.paths().wal())
+	id, err := readWALIdentity(m.local, m.paths().walDir())
 	m.must(err)
 	switch {
 	case id.memberID == oldID && m.isDivergent &&
@@ -313,13 +313,13 @@ func (m *machine) startEtcd() {
 	case id.memberID != 0:
 	case s["initial-cluster-state"] == "existing" && strings.Count(s["initial-cluster"], "=") == len(m.members) &&
 		strings.Contains(s["initial-cluster"], s["name"]+"="+ownPeerURL):
-		id = identity{learnerID, clusterID}
+		id = walIdentity{learnerID, clusterID}
 		m.writeData(id)
 	default:
-		id = identity{strayID, clusterID + 1}
+		id = walIdentity{strayID, clusterID + 1}
 		m.writeData(id)
 	}
-	if m.unlock, err = tryLock(m.local, m.paths().database(), lockExclusive); !errors.Is(err, errLocked) {
+	if m.unlock, err = tryLock(m.local, m.paths().databasePath(), lockExclusive); !errors.Is(err, errLocked) {
 		m.must(err)
 		m.runningAs = id.memberID
 		m.numStarts++
@@ -335,7 +335,7 @@ func (m *machine) Status(ctx context.Context) (*ClusterStatus, error) {
 	}
 	members := slices.Clone(m.members)
 	if own := &members[0]; own.ID == m.runningAs {
-		own.Name, own.Responds, own.InSync = "cp1", true, !own.IsLearner
+		own.Name, own.IsServing, own.InSync = "cp1", true, !own.IsLearner
 	}
 	return &ClusterStatus{ID: clusterID, Members: members}, nil
 }
@@ -444,7 +444,7 @@ func (m *machine) SetModTime(path string, t time.Time) error {
 
 func (m *machine) Rename(from, to string) error {
 	return m.modify("rename", from, func() error {
-		isLive := func(path string) bool { return path == m.paths().member || path == m.walDir }
+		isLive := func(path string) bool { return path == m.paths().memberDir || path == m.walDir }
 		if (isLive(from) || isLive(to)) && (m.pod != "" || m.isUnitUp) {
 			m.t.Errorf("%s was moved to %s while etcd could start", from, to)
 		}

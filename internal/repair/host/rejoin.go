@@ -37,39 +37,39 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 	case !status.hasQuorum():
 		// The member list could be out of date.
 		return nil, errors.New(`the cluster has no quorum; run "parallax repair next" for the current step`)
-	case !status.lists(id):
+	case !status.hasMember(id):
 		return nil, fmt.Errorf(`%w (ID %s); run "parallax repair next" for the current step`, errNotListed, id)
 	}
 
 	s := &step{
-		title:    fmt.Sprintf("Start etcd on this host as the learner %s", id),
-		risk:     "The leader sends its whole database to the learner. A learner has no effect on the quorum.",
-		rollback: "To stop the learner: " + h.commandLine("stop-member", "--id", id.String()),
-		next:     continueRepair,
+		title:          fmt.Sprintf("Start etcd on this host as the learner %s", id),
+		risk:           "The leader sends its whole database to the learner. A learner has no effect on the quorum.",
+		rollbackAdvice: "To stop the learner: " + h.commandLine("stop-member", "--id", id.String()),
+		nextStepAdvice: continueRepair,
 	}
-	hasJoined := etcd.data.owner.memberID == id && etcd.data.hasMemberDir
+	hasJoined := etcd.data.liveOwner.memberID == id && etcd.data.hasMemberDir
 	isRunning, err := etcd.isRunning()
 	if err != nil {
 		return nil, err
 	}
 	if hasJoined && isRunning {
-		return h.finishStart(s, etcd, id), nil
+		return h.planAlreadyStarted(s, etcd, id), nil
 	}
 	if err := h.checkMayJoin(etcd, id, status, hasJoined, keepConfig); err != nil {
 		return nil, err
 	}
 
-	var moves []change
+	var moves []hostChange
 	if !hasJoined {
 		moves, _ = etcd.data.moveAside()
 	}
-	var changed settings
+	var changed etcdSettings
 	if !keepConfig {
 		if changed, err = h.joinSettings(etcd, id, status); err != nil {
 			return nil, err
 		}
 	}
-	return s, h.addStart(ctx, s, etcd, id, status, moves, changed)
+	return s, h.addStartChanges(ctx, s, etcd, id, status, moves, changed)
 }
 
 // checkMayJoin returns an error unless the member is a learner that belongs on
@@ -77,15 +77,15 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 func (h *Host) checkMayJoin(
 	etcd *localEtcd, id quorum.MemberID, status *ClusterStatus, hasJoined, keepConfig bool,
 ) error {
-	learner, data, owner := status.member(id), etcd.data, etcd.data.owner
+	learner, data, owner := status.member(id), etcd.data, etcd.data.liveOwner
 	residents := []quorum.MemberID{owner.memberID}
 	for _, g := range slices.Concat(data.movedDirs, data.movedWALs) {
-		residents = append(residents, g.id)
+		residents = append(residents, g.memberID)
 	}
 	for _, resident := range residents {
-		if resident != id && status.lists(resident) {
+		if resident != id && status.hasMember(resident) {
 			return fmt.Errorf("%w: it has the data of %s, which is still in the member list. Run the command on the "+
-				"host of %s", errHostOccupied, status.describe(resident), formatURLs(learner.PeerURLs))
+				"host of %s", errHostOccupied, status.describeMember(resident), formatURLs(learner.PeerURLs))
 		}
 	}
 
@@ -103,14 +103,14 @@ func (h *Host) checkMayJoin(
 			errHostOccupied, formatURLs(peerURLs), id, formatURLs(learner.PeerURLs))
 	case owner.memberID != 0 && owner.clusterID != status.ID:
 		return fmt.Errorf("%w: %s is the data of member %s of another cluster. If etcd created that cluster by "+
-			"accident, first run: %s", errHostOccupied, data.live.member, owner.memberID,
+			"accident, first run: %s", errHostOccupied, data.livePaths.memberDir, owner.memberID,
 			h.commandLine("stop-member", "--id", owner.memberID.String()))
 	}
 	return nil
 }
 
 // joinSettings returns the settings with which etcd joins as the given member.
-func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *ClusterStatus) (settings, error) {
+func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *ClusterStatus) (etcdSettings, error) {
 	ownName, manualReason := etcd.settings.memberName(), etcd.manualReason
 	if !plainWord.MatchString(ownName) {
 		manualReason = "its name contains special characters"
@@ -144,7 +144,7 @@ func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *Cluster
 	}
 
 	var instructions strings.Builder
-	for _, flag := range changed.flags() {
+	for _, flag := range changed.commandLineArgs() {
 		escape.Fprintf(&instructions, "  %s\n", flag)
 	}
 	if ownName == "NAME" {

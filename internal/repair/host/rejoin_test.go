@@ -71,7 +71,7 @@ func TestRejoinMember_RefusesOnHostOfAnotherMember(t *testing.T) {
 		m.refuses(rejoin, errHostOccupied)
 
 		m.members[2].PeerURLs = []string{ownPeerURL}
-		m.writeData(identity{strayID, clusterID + 1})
+		m.writeData(walIdentity{strayID, clusterID + 1})
 		m.refuses(rejoin, errHostOccupied)
 	})
 }
@@ -98,11 +98,11 @@ func TestRejoinMember_DistinguishesFailedJoinFromMissingWAL(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		m.run(stopOld)
 		m.replaceMember()
-		m.write(m.paths().database(), `{"id":2,"peerURLs":["https://10.0.0.2:2380"]}`)
+		m.write(m.paths().databasePath(), `{"id":2,"peerURLs":["https://10.0.0.2:2380"]}`)
 		m.refuses(rejoin, nil)
 
-		m.write(m.paths().database(), "no members")
-		if m.run(rejoin); m.read(m.movedPaths(".0").database()) != "no members" {
+		m.write(m.paths().databasePath(), "no members")
+		if m.run(rejoin); m.read(m.movedPaths(".0").databasePath()) != "no members" {
 			t.Error("the database of the failed join was not moved aside")
 		}
 	})

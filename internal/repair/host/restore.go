@@ -12,24 +12,24 @@ var errTooEarly = errors.New("it is too early to restore etcd's configuration")
 // restarts etcd, the other voters must be known to be a quorum, unless
 // allowQuorumLoss is set.
 func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planRestore(ctx, allowQuorumLoss) })
+	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planRestoreConfig(ctx, allowQuorumLoss) })
 }
 
-func (h *Host) planRestore(ctx context.Context, allowQuorumLoss bool) (*step, error) {
+func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*step, error) {
 	etcd, err := h.loadEtcd(ctx)
 	if err != nil {
 		return nil, err
 	}
 	s := &step{
-		title:    "Restore etcd's original configuration on this host",
-		risk:     "None.",
-		rollback: "None is needed. The temporary settings have served their purpose.",
-		result:   "etcd has its original configuration.",
-		next:     continueRepair,
+		title:          "Restore etcd's original configuration on this host",
+		risk:           "None.",
+		rollbackAdvice: "None is needed. The temporary settings have served their purpose.",
+		resultMessage:  "etcd has its original configuration.",
+		nextStepAdvice: continueRepair,
 	}
-	s.await = func(ctx context.Context) (string, error) { return s.result, etcd.removeLeftovers(ctx) }
+	s.await = func(ctx context.Context) (string, error) { return s.resultMessage, etcd.removeLeftovers(ctx) }
 
-	id := etcd.data.owner.memberID
+	id := etcd.data.liveOwner.memberID
 	switch {
 	case etcd.state == configOriginal:
 		return s, nil
@@ -41,7 +41,7 @@ func (h *Host) planRestore(ctx context.Context, allowQuorumLoss bool) (*step, er
 		return nil, fmt.Errorf("%w: etcd has no data yet, so with the original settings it could bootstrap a new "+
 			"cluster. Run rejoin-member again", errTooEarly)
 	}
-	s.changes = []change{etcd.restore()}
+	s.changes = []hostChange{etcd.restore()}
 	if !etcd.restoreRestartsEtcd() {
 		return s, nil
 	}
@@ -49,9 +49,9 @@ func (h *Host) planRestore(ctx context.Context, allowQuorumLoss bool) (*step, er
 	status, statusErr := h.Cluster.Status(ctx)
 	if status.member(id).IsLearner {
 		return nil, fmt.Errorf("%w: member %s is still a learner, which the original startup probe would kill. "+
-			"Run \"parallax repair next\" for the current step", errTooEarly, status.describe(id))
+			"Run \"parallax repair next\" for the current step", errTooEarly, status.describeMember(id))
 	}
-	risk, err := assessStop(etcd, id, status, statusErr, allowQuorumLoss)
+	risk, err := assessStopRisk(etcd, id, status, statusErr, allowQuorumLoss)
 	if err != nil {
 		return nil, err
 	}

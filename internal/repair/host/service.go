@@ -31,7 +31,7 @@ const (
 type etcdConfig struct {
 	state configState
 	// settings excludes the temporary changes.
-	settings settings
+	settings etcdSettings
 	// dataDir and walDir are paths on the host. They are empty if unknown.
 	dataDir, walDir string
 	// manualReason, if not empty, explains why Parallax cannot change etcd's
@@ -46,16 +46,16 @@ type service interface {
 
 	// checkControl returns an error unless Parallax can stop the service, and
 	// doing so affects no other etcd than the one with the given data.
-	checkControl(ctx context.Context, data *inventory) error
+	checkControl(ctx context.Context, data *dataInventory) error
 	// isStopped reports whether etcd is held and its process has ended.
 	isStopped(ctx context.Context) (bool, error)
 	// hold returns the change that stops etcd and keeps it stopped. otherURLs
 	// lists the client URLs of the other members, if they are known.
-	hold(otherURLs []string) change
+	hold(otherURLs []string) hostChange
 
 	// start returns the change that starts etcd after hold, with the given
 	// settings changed temporarily.
-	start(changed settings) (change, error)
+	start(changed etcdSettings) (hostChange, error)
 	// hasFailed reports whether etcd has failed to start, given the total time
 	// for which it has been seen not running since it was started.
 	hasFailed(ctx context.Context, downtime time.Duration) (bool, error)
@@ -64,7 +64,7 @@ type service interface {
 
 	// restore returns the change that undoes the temporary settings, and
 	// restoreRestartsEtcd reports whether that change restarts etcd.
-	restore() change
+	restore() hostChange
 	restoreRestartsEtcd() bool
 	// removeLeftovers removes the auxiliary files that are no longer needed
 	// once the original configuration is in place.
@@ -88,7 +88,7 @@ func (h *Host) loadService(ctx context.Context) (service, error) {
 type localEtcd struct {
 	service
 	*etcdConfig
-	data *inventory
+	data *dataInventory
 }
 
 func (h *Host) loadEtcd(ctx context.Context) (*localEtcd, error) {
@@ -118,9 +118,9 @@ func (h *Host) resolvePaths(config *etcdConfig) (dataPaths, error) {
 			return dataPaths{}, err
 		}
 	}
-	paths := dataPaths{member: filepath.Join(dataDir, "member")}
-	if walDir := cmp.Or(h.WALDir, config.walDir); walDir != "" && filepath.Clean(walDir) != paths.wal() {
-		paths.separateWAL = filepath.Clean(walDir)
+	paths := dataPaths{memberDir: filepath.Join(dataDir, "member")}
+	if walDir := cmp.Or(h.WALDir, config.walDir); walDir != "" && filepath.Clean(walDir) != paths.walDir() {
+		paths.separateWALDir = filepath.Clean(walDir)
 	}
 
 	// An override must not pair the service of one etcd with the data of another.
@@ -131,7 +131,7 @@ func (h *Host) resolvePaths(config *etcdConfig) (dataPaths, error) {
 	if err != nil {
 		return paths, ignoreNotExist(err)
 	}
-	if given, err := h.OS.Stat(paths.member); err != nil || !os.SameFile(given, configured) {
+	if given, err := h.OS.Stat(paths.memberDir); err != nil || !os.SameFile(given, configured) {
 		return dataPaths{}, fmt.Errorf("%w: it keeps its data in %s, not in %s. If another unit runs this member, "+
 			"pass --unit", errOtherEtcd, config.dataDir, dataDir)
 	}
@@ -176,9 +176,9 @@ func findDataDir(sys OS, dir string) (string, error) {
 func isMemberDir(name string) bool { return name == "member" || strings.HasPrefix(name, "member.") }
 
 // stop returns the change that holds etcd and waits until its data can be moved.
-func (e *localEtcd) stop(ctx context.Context, otherURLs []string) (change, error) {
+func (e *localEtcd) stop(ctx context.Context, otherURLs []string) (hostChange, error) {
 	hold := e.hold(otherURLs)
-	return change{hold.description, func(ctx context.Context) error {
+	return hostChange{hold.description, func(ctx context.Context) error {
 		if err := hold.apply(ctx); err != nil {
 			return err
 		}

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// settings maps the names of etcd's flags, without dashes, to their values.
-type settings map[string]string
+// etcdSettings maps the names of etcd's flags, without dashes, to their values.
+type etcdSettings map[string]string
 
 // plainWord matches names and URLs that need no quoting in a unit, a manifest
 // or a shell. Member names are arbitrary text that any etcd client can set.
@@ -18,8 +18,8 @@ var plainWord = regexp.MustCompile(`^[][A-Za-z0-9._:/@-]+$`)
 
 // parseSettings returns the settings of an etcd process with the given
 // arguments and environment variables.
-func parseSettings(args []string, env map[string]string) settings {
-	s := settings{}
+func parseSettings(args []string, env map[string]string) etcdSettings {
+	s := etcdSettings{}
 	for variable, value := range env {
 		if name, ok := strings.CutPrefix(variable, "ETCD_"); ok && value != "" {
 			s[strings.ReplaceAll(strings.ToLower(name), "_", "-")] = value
@@ -49,16 +49,16 @@ func parseFlag(args []string) (name, value string, numArgs int) {
 	return name, "true", 1
 }
 
-// variableFor returns the environment variable that corresponds to a flag. etcd
-// refuses to start if both are set.
-func variableFor(name string) string {
+// envVarForFlag returns the environment variable that corresponds to a flag.
+// etcd refuses to start if both are set.
+func envVarForFlag(name string) string {
 	return "ETCD_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 }
 
-func (s settings) names() []string { return slices.Sorted(maps.Keys(s)) }
+func (s etcdSettings) names() []string { return slices.Sorted(maps.Keys(s)) }
 
-// flags returns s as command-line arguments.
-func (s settings) flags() []string {
+// commandLineArgs returns s as command-line arguments.
+func (s etcdSettings) commandLineArgs() []string {
 	var flags []string
 	for _, name := range s.names() {
 		flags = append(flags, "--"+name+"="+s[name])
@@ -67,14 +67,14 @@ func (s settings) flags() []string {
 }
 
 // formatNames lists the flags in s, without their values.
-func (s settings) formatNames() string { return "--" + strings.Join(s.names(), " and --") }
+func (s etcdSettings) formatNames() string { return "--" + strings.Join(s.names(), " and --") }
 
 // memberName returns the name that etcd gives itself.
-func (s settings) memberName() string { return cmp.Or(s["name"], "default") }
+func (s etcdSettings) memberName() string { return cmp.Or(s["name"], "default") }
 
 // peerURLs returns the peer URLs that etcd advertises, or nil if they are not
 // configured.
-func (s settings) peerURLs() []string {
+func (s etcdSettings) peerURLs() []string {
 	return strings.FieldsFunc(s["initial-advertise-peer-urls"], func(r rune) bool { return r == ',' || r == ' ' })
 }
 
@@ -85,8 +85,8 @@ func isTrue(value string) bool {
 
 // withoutCorruptCheck returns the settings that must change to disable the
 // initial corruption check. The result is empty if the check is not enabled.
-func (s settings) withoutCorruptCheck() settings {
-	changed := settings{}
+func (s etcdSettings) withoutCorruptCheck() etcdSettings {
+	changed := etcdSettings{}
 	const flag = "experimental-initial-corrupt-check" // before etcd 3.6
 	if isTrue(s[flag]) {
 		changed[flag] = "false"
@@ -103,8 +103,8 @@ func (s settings) withoutCorruptCheck() settings {
 
 // forJoining returns the settings that must change for etcd to join the given
 // cluster. etcd ignores them once it has a WAL.
-func (s settings) forJoining(initialCluster string) settings {
-	changed := settings{"initial-cluster": initialCluster, "initial-cluster-state": "existing"}
+func (s etcdSettings) forJoining(initialCluster string) etcdSettings {
+	changed := etcdSettings{"initial-cluster": initialCluster, "initial-cluster-state": "existing"}
 	// etcd accepts only one way of finding its peers.
 	for _, name := range []string{"discovery", "discovery-srv", "discovery-token", "discovery-endpoints"} {
 		if s[name] != "" {

@@ -27,8 +27,8 @@ type StartOptions struct {
 	// SkipCorruptCheck disables etcd's initial corruption check, which keeps a
 	// member from starting while its data differs from that of a peer.
 	SkipCorruptCheck bool
-	// SkipCopy starts the member without copying its data first.
-	SkipCopy bool
+	// SkipBackup starts the member without copying its data first.
+	SkipBackup bool
 }
 
 // StartMember copies the member's data, and starts etcd with it. If
@@ -44,22 +44,22 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	}
 	// The cluster may be entirely down, which is no reason to refuse.
 	status, _ := h.Cluster.Status(ctx)
-	source, err := etcd.data.locate(id, status)
+	source, err := etcd.data.locateStartableData(id, status)
 	if err != nil {
 		return nil, err
 	}
-	if status.hasQuorum() && !status.lists(id) {
+	if status.hasQuorum() && !status.hasMember(id) {
 		return nil, fmt.Errorf("%w, so etcd cannot start with this data. Run \"parallax repair next\" for the "+
 			"current step", errNotListed)
 	}
 
 	s := &step{
-		title:    fmt.Sprintf("Start etcd member %s with its existing data", status.describe(id)),
-		risk:     "If the member is far behind, the leader overwrites its data with a snapshot.",
-		rollback: "To stop the member again: " + h.commandLine("stop-member", "--id", id.String()),
-		next:     continueRepair,
+		title:          fmt.Sprintf("Start etcd member %s with its existing data", status.describeMember(id)),
+		risk:           "If the member is far behind, the leader overwrites its data with a snapshot.",
+		rollbackAdvice: "To stop the member again: " + h.commandLine("stop-member", "--id", id.String()),
+		nextStepAdvice: continueRepair,
 	}
-	var changed settings
+	var changed etcdSettings
 	if o.SkipCorruptCheck && etcd.manualReason != "" {
 		s.warnings = append(s.warnings, fmt.Sprintf("Parallax cannot change etcd's settings, because %s. If etcd "+
 			"fails its corruption check, disable experimental-initial-corrupt-check or the feature gate "+
@@ -72,21 +72,21 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if err != nil {
 		return nil, err
 	}
-	if isRunning && (status.member(id).Responds || len(changed) == 0 || etcd.state == configTemporary) {
-		return h.finishStart(s, etcd, id), nil
+	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.state == configTemporary) {
+		return h.planAlreadyStarted(s, etcd, id), nil
 	}
 	if isRunning {
 		// An etcd that fails the corruption check exits. One that keeps running may
 		// merely be unreachable from here, and the quorum may depend on it.
 		if err := etcd.data.awaitUnused(ctx); errors.Is(err, errTimeout) {
-			return h.finishStart(s, etcd, id), nil
+			return h.planAlreadyStarted(s, etcd, id), nil
 		} else if err != nil {
 			return nil, err
 		}
 	}
 
-	var prepare []change
-	if !o.SkipCopy {
+	var prepare []hostChange
+	if !o.SkipBackup {
 		var copyDir string
 		if prepare, copyDir, err = etcd.data.backUp(id, source); err != nil {
 			return nil, err
@@ -94,14 +94,14 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 		s.risk += fmt.Sprintf(" The present data remains in %s.", copyDir)
 	}
 	prepare = append(prepare, etcd.data.moveBack(source)...)
-	return s, h.addStart(ctx, s, etcd, id, status, prepare, changed)
+	return s, h.addStartChanges(ctx, s, etcd, id, status, prepare, changed)
 }
 
-// addStart adds to s the changes that stop etcd, prepare its data, and start it
-// with the given settings changed.
-func (h *Host) addStart(
+// addStartChanges adds to s the changes that stop etcd, prepare its data, and
+// start it with the given settings changed.
+func (h *Host) addStartChanges(
 	ctx context.Context, s *step, etcd *localEtcd, id quorum.MemberID, status *ClusterStatus,
-	prepare []change, changed settings,
+	prepare []hostChange, changed etcdSettings,
 ) error {
 	if isTrue(etcd.settings["force-new-cluster"]) {
 		return errForceNewCluster
@@ -120,20 +120,21 @@ func (h *Host) addStart(
 		return err
 	}
 	if !isStopped {
-		s.changes = []change{stop}
+		s.changes = []hostChange{stop}
 	}
-	s.changes = slices.Concat(s.changes, prepare, []change{start})
+	s.changes = slices.Concat(s.changes, prepare, []hostChange{start})
 	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
 	return nil
 }
 
-// finishStart turns s into the step for an etcd that has already been started.
-func (h *Host) finishStart(s *step, etcd *localEtcd, id quorum.MemberID) *step {
-	s.result = "etcd has been started."
+// planAlreadyStarted turns s into the step for an etcd that has already been
+// started.
+func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) *step {
+	s.resultMessage = "etcd has been started."
 	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
 	if etcd.state == configTemporary && !etcd.restoreRestartsEtcd() {
-		s.risk, s.rollback = "None. etcd has already been started.", "None is needed."
-		s.changes = []change{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
+		s.risk, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
+		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
 			return nil // completeStart makes this change
 		}}}
 	}
@@ -151,7 +152,7 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 	if err != nil {
 		return "", err
 	}
-	result, err := h.awaitStart(ctx, svc, &inventory{sys: h.OS, live: paths}, id)
+	result, err := h.awaitStart(ctx, svc, &dataInventory{sys: h.OS, livePaths: paths}, id)
 	switch {
 	case errors.Is(err, errWrongIdentity):
 		// It would accept writes that never reach the real cluster.
@@ -172,7 +173,7 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 
 // awaitStart waits until etcd serves requests, or keeps running while the
 // cluster has no quorum. etcd serves nothing until it has seen a leader.
-func (h *Host) awaitStart(ctx context.Context, svc service, data *inventory, id quorum.MemberID) (string, error) {
+func (h *Host) awaitStart(ctx context.Context, svc service, data *dataInventory, id quorum.MemberID) (string, error) {
 	var (
 		result           string
 		uptime, downtime time.Duration
@@ -195,7 +196,7 @@ func (h *Host) awaitStart(ctx context.Context, svc service, data *inventory, id 
 		}
 		uptime += elapsed
 
-		owner, err := readIdentity(h.OS, data.live.wal())
+		owner, err := readWALIdentity(h.OS, data.livePaths.walDir())
 		if err != nil || owner.memberID == 0 {
 			return false, err
 		}
@@ -207,8 +208,8 @@ func (h *Host) awaitStart(ctx context.Context, svc service, data *inventory, id 
 		status, _ := h.Cluster.Status(ctx)
 		// A voter must also catch up, because the next step may stop another.
 		switch m := status.member(id); {
-		case m.Responds && (m.InSync || m.IsLearner || !status.hasQuorum()):
-			result = fmt.Sprintf("member %s is running and responds.", status.describe(id))
+		case m.IsServing && (m.InSync || m.IsLearner || !status.hasQuorum()):
+			result = fmt.Sprintf("member %s is running and responds.", status.describeMember(id))
 		case !status.hasQuorum() && uptime >= settleTime:
 			result = "etcd is running, but does not respond yet, and Parallax sees no quorum. To see its log, run \"" +
 				svc.logCommand() + "\"."

@@ -38,17 +38,17 @@ func TestStartMember_RefusesToForceNewCluster(t *testing.T) {
 
 func TestStartMember_CopiesOnlyChangedData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
-		secondCopy := dataPaths{member: m.dataDir + "/copy." + oldID.String() + ".2"}
+		secondCopy := dataPaths{memberDir: m.dataDir + "/copy." + oldID.String() + ".2"}
 		m.run(stopOld, backUpOld, startOld)
-		if m.read(secondCopy.database()) != "" {
+		if m.read(secondCopy.databasePath()) != "" {
 			t.Error("unchanged data was copied again")
 		}
 
-		m.must(m.local.SetModTime(m.paths().database(), time.Now()))
-		m.write(secondCopy.member+".part/wal/stale.wal", "left by an interrupted copy")
+		m.must(m.local.SetModTime(m.paths().databasePath(), time.Now()))
+		m.write(secondCopy.memberDir+".part/wal/stale.wal", "left by an interrupted copy")
 		m.run(stopOld, startOld)
 		m.hasOldData(secondCopy)
-		if m.read(secondCopy.wal()+"/stale.wal") != "" {
+		if m.read(secondCopy.walDir()+"/stale.wal") != "" {
 			t.Error("the copy contains a file of an earlier attempt")
 		}
 	})
@@ -60,7 +60,7 @@ func TestStartMember_LeavesSpaceForEtcd(t *testing.T) {
 		m.freeSpace = 100 // enough for the copy, but not twice
 		m.refuses(startOld, errNoSpace)
 		m.run(func(ctx context.Context, h *Host) error {
-			return h.StartMember(ctx, oldID, StartOptions{SkipCopy: true})
+			return h.StartMember(ctx, oldID, StartOptions{SkipBackup: true})
 		})
 	}, debian())
 }
@@ -68,7 +68,7 @@ func TestStartMember_LeavesSpaceForEtcd(t *testing.T) {
 func TestStartMember_RefusesIncompleteData(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.run(stopOld)
-		m.must(os.RemoveAll(m.local.path(m.movedPaths("." + oldID.String()).wal())))
+		m.must(os.RemoveAll(m.local.path(m.movedPaths("." + oldID.String()).walDir())))
 		m.refuses(startOld, nil)
 	})
 }

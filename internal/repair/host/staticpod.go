@@ -24,8 +24,8 @@ type staticPod struct {
 	sys       OS
 	component string
 	state     configState
-	// original is the content of the original manifest, wherever it is.
-	original []byte
+	// originalManifest is the content of the original manifest, wherever it is.
+	originalManifest []byte
 }
 
 var (
@@ -33,47 +33,52 @@ var (
 	errConflictingManifest = errors.New("found two manifests for the same Pod")
 )
 
-// activePath is where the kubelet reads the manifest.
-func (p *staticPod) activePath() string { return filepath.Join(manifestDir, p.component+".yaml") }
+// activeManifestPath is where the kubelet reads the manifest.
+func (p *staticPod) activeManifestPath() string {
+	return filepath.Join(manifestDir, p.component+".yaml")
+}
 
-// heldPath is where the original manifest is kept while it is not active.
-func (p *staticPod) heldPath() string { return filepath.Join(config.RepairDir, p.component+".yaml") }
+// heldManifestPath is where the original manifest is kept while it is not
+// active.
+func (p *staticPod) heldManifestPath() string {
+	return filepath.Join(config.RepairDir, p.component+".yaml")
+}
 
 func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	p := &staticPod{sys: sys, component: component}
-	active, activeErr := readFile(sys, p.activePath())
-	held, heldErr := readFile(sys, p.heldPath())
+	active, activeErr := readFile(sys, p.activeManifestPath())
+	held, heldErr := readFile(sys, p.heldManifestPath())
 	if err := errors.Join(ignoreNotExist(activeErr), ignoreNotExist(heldErr)); err != nil {
 		return nil, err
 	}
 	switch {
 	case activeErr != nil && heldErr != nil:
-		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.activePath())
+		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.activeManifestPath())
 	case activeErr != nil:
-		p.state, p.original = configHeld, held
+		p.state, p.originalManifest = configHeld, held
 	case heldErr != nil || bytes.Equal(active, held):
-		p.state, p.original = configOriginal, active
+		p.state, p.originalManifest = configOriginal, active
 	case isTemporaryManifest(active):
-		p.state, p.original = configTemporary, held
+		p.state, p.originalManifest = configTemporary, held
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",
-			errConflictingManifest, p.activePath(), p.heldPath())
+			errConflictingManifest, p.activeManifestPath(), p.heldManifestPath())
 	}
 	return p, nil
 }
 
-// temporaryHeader returns the first line of a temporary manifest. Its checksum
-// shows whether the rest has been edited, in which case it must not be
+// temporaryManifestHeader returns the first line of a temporary manifest. Its
+// checksum shows whether the rest has been edited, in which case it must not be
 // discarded.
-func temporaryHeader(body []byte) string {
+func temporaryManifestHeader(body []byte) string {
 	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
 		sha256.Sum256(body))
 }
 
 func isTemporaryManifest(content []byte) bool {
 	header, body, _ := bytes.Cut(content, []byte("\n"))
-	return string(header) == temporaryHeader(body)
+	return string(header) == temporaryManifestHeader(body)
 }
 
 // checkMovable returns an error unless moving the manifest will stop the Pod,
@@ -85,11 +90,11 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 	}
 	for _, entry := range entries {
 		path := filepath.Join(manifestDir, entry.Name())
-		if path == p.activePath() && entry.Type()&fs.ModeSymlink != 0 {
+		if path == p.activeManifestPath() && entry.Type()&fs.ModeSymlink != 0 {
 			return fmt.Errorf("%s is a symbolic link; replace it with the file that it points to", path)
 		}
 		// The kubelet reads every file that is not hidden, whatever its extension.
-		if path == p.activePath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
+		if path == p.activeManifestPath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
 			continue
 		}
 		content, err := readFile(p.sys, path)
@@ -107,7 +112,7 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 	var manifest struct {
 		Metadata struct{ Labels map[string]string }
 	}
-	if yaml.Unmarshal(p.original, &manifest) != nil || manifest.Metadata.Labels["component"] != p.component {
+	if yaml.Unmarshal(p.originalManifest, &manifest) != nil || manifest.Metadata.Labels["component"] != p.component {
 		return fmt.Errorf("the manifest of %s lacks the label \"component: %[1]s\", which Parallax needs to see "+
 			"whether the Pod has stopped. Add the label, which restarts the Pod, or stop it yourself", p.component)
 	}
@@ -141,16 +146,18 @@ func (p *staticPod) deactivate() error {
 	case configHeld:
 		return nil
 	case configTemporary:
-		return p.sys.Remove(p.activePath())
+		return p.sys.Remove(p.activeManifestPath())
 	}
 	if err := p.sys.Mkdir(config.RepairDir, nil); err != nil {
 		return err
 	}
-	return p.sys.Rename(p.activePath(), p.heldPath())
+	return p.sys.Rename(p.activeManifestPath(), p.heldManifestPath())
 }
 
 // activate puts the original manifest back, in place of any temporary one.
-func (p *staticPod) activate() error { return p.sys.Rename(p.heldPath(), p.activePath()) }
+func (p *staticPod) activate() error {
+	return p.sys.Rename(p.heldManifestPath(), p.activeManifestPath())
+}
 
 // awaitSandboxes waits until the sandbox IDs satisfy isDone. goal completes the
 // phrase "the kubelet did not".

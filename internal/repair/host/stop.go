@@ -21,31 +21,31 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 	}
 	status, statusErr := h.Cluster.Status(ctx)
 	s := &step{
-		title:      fmt.Sprintf("Stop etcd member %s and move its data aside", status.describe(id)),
-		memberName: cmp.Or(status.member(id).Name, etcd.settings["name"], id.String()),
-		rollback: "Until the member is removed: " +
+		title:         fmt.Sprintf("Stop etcd member %s and move its data aside", status.describeMember(id)),
+		nameToConfirm: cmp.Or(status.member(id).Name, etcd.settings["name"], id.String()),
+		rollbackAdvice: "Until the member is removed: " +
 			h.commandLine("start-member", "--id", id.String(), "--skip-corrupt-check"),
-		result: "etcd is stopped, and stays stopped after a reboot.",
-		next:   "if the step lists a lost-keys command, run it here now. Then " + continueRepair,
+		resultMessage:  "etcd is stopped, and stays stopped after a reboot.",
+		nextStepAdvice: "if the step lists a lost-keys command, run it here now. Then " + continueRepair,
 	}
 	if allowQuorumLoss {
-		s.next = "if a start-member step was printed with this one, do it now to end the outage. Then " + continueRepair
+		s.nextStepAdvice = "if a start-member step was printed with this one, do it now to end the outage. Then " + continueRepair
 	}
 
-	var moves []change
-	switch owner, data := etcd.data.owner.memberID, etcd.data; {
+	var moves []hostChange
+	switch owner, data := etcd.data.liveOwner.memberID, etcd.data; {
 	case owner == id:
 		var destination string
 		moves, destination = data.moveAside()
-		s.result = fmt.Sprintf("etcd is stopped, and its data is in %s.", destination)
-	case owner != 0 && data.hasMoved(id):
-		s.result = fmt.Sprintf("the data of member %s is in %s. This host now has member %s, which was left alone.",
-			id, data.movedPath(id), status.describe(owner))
+		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", destination)
+	case owner != 0 && data.hasMovedData(id):
+		s.resultMessage = fmt.Sprintf("the data of member %s is in %s. This host now has member %s, which was left alone.",
+			id, data.lastMovedDir(id), status.describeMember(owner))
 		return s, nil
-	case data.hasMoved(id):
-		s.result = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.movedPath(id))
+	case data.hasMovedData(id):
+		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.lastMovedDir(id))
 	case owner == 0 && status.member(id).advertises(etcd.settings.peerURLs()):
-		s.rollback = "None. The member has no data, and must be replaced."
+		s.rollbackAdvice = "None. The member has no data, and must be replaced."
 	default:
 		return nil, data.wrongHostError(id, status)
 	}
@@ -56,7 +56,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 	}
 	if isStopped {
 		s.risk = "None for the quorum, because etcd is already stopped."
-	} else if s.risk, err = assessStop(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
+	} else if s.risk, err = assessStopRisk(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
 		return nil, err
 	}
 	if _, isKubeadm := etcd.service.(*etcdPod); isKubeadm {
@@ -68,7 +68,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 			"prints the values.", etcd.manualReason))
 	}
 	stop, err := etcd.stop(ctx, status.otherClientURLs(id))
-	s.changes = append([]change{stop}, moves...)
+	s.changes = append([]hostChange{stop}, moves...)
 	return s, err
 }
 
@@ -81,18 +81,18 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 		if err != nil {
 			return nil, err
 		}
-		paths := dataPaths{member: etcd.data.movedPath(id)}
-		if etcd.data.owner.memberID != 0 || !etcd.data.hasMoved(id) {
-			if paths, err = etcd.data.locate(id, nil); err != nil {
+		paths := dataPaths{memberDir: etcd.data.lastMovedDir(id)}
+		if etcd.data.liveOwner.memberID != 0 || !etcd.data.hasMovedData(id) {
+			if paths, err = etcd.data.locateStartableData(id, nil); err != nil {
 				return nil, err
 			}
 		}
-		database = paths.database()
+		database = paths.databasePath()
 		s := &step{
-			title:    fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members", id),
-			risk:     "The member stays down, even after a reboot, until a later step starts it.",
-			rollback: "Once the comparison is no longer needed: " + h.commandLine("start-member", "--id", id.String()),
-			result:   "etcd is kept stopped.",
+			title:          fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members", id),
+			risk:           "The member stays down, even after a reboot, until a later step starts it.",
+			rollbackAdvice: "Once the comparison is no longer needed: " + h.commandLine("start-member", "--id", id.String()),
+			resultMessage:  "etcd is kept stopped.",
 		}
 		if isStopped, err := etcd.isStopped(ctx); isStopped || err != nil {
 			return s, err
@@ -101,7 +101,7 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 			return nil, err
 		}
 		stop, err := etcd.stop(ctx, nil)
-		s.changes = []change{stop}
+		s.changes = []hostChange{stop}
 		return s, err
 	})
 	return database, err

@@ -36,7 +36,7 @@ func TestStopMember_ProtectsQuorum(t *testing.T) {
 
 		m.members[1].InSync = true
 		m.members[0] = Member{ID: 4, InSync: true}
-		m.writeData(identity{oldID, clusterID + 1})
+		m.writeData(walIdentity{oldID, clusterID + 1})
 		m.refuses(stopOld, errQuorumAtRisk)
 
 		m.members = nil
@@ -48,7 +48,7 @@ func TestStopMember_ProtectsQuorum(t *testing.T) {
 
 func TestStopMember_StopsMemberOfAccidentalCluster(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
-		m.writeData(identity{strayID, clusterID + 1})
+		m.writeData(walIdentity{strayID, clusterID + 1})
 		m.members[1].InSync = false
 		m.run(func(ctx context.Context, h *Host) error { return h.StopMember(ctx, strayID, false) })
 		m.replaceMember()
@@ -71,14 +71,14 @@ func TestStopMember_HoldsMemberWithoutData(t *testing.T) {
 func TestStopMember_KeepsEarlierData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		m.run(stopOld)
-		m.writeData(identity{oldID, clusterID})
+		m.writeData(walIdentity{oldID, clusterID})
 		m.run(stopOld)
 
 		var want []MovedData
 		for _, suffix := range []string{"." + oldID.String(), "." + oldID.String() + ".2"} {
 			p := m.movedPaths(suffix)
 			m.hasOldData(p)
-			want = append(want, MovedData{oldID, m.local.path(p.database()), m.local.path(p.wal())})
+			want = append(want, MovedData{oldID, m.local.path(p.databasePath()), m.local.path(p.walDir())})
 		}
 		overrides := Overrides{DataDir: m.dataDir, WALDir: m.walDir}
 		if m.isKubeadm {
@@ -119,7 +119,7 @@ func TestStopMember_MovesNoDataUntilPodHasEnded(t *testing.T) {
 
 		// A runtime that stops responding does not show that the Pod has ended.
 		m.crash()
-		m.host.Confirm = confirm.Options{Yes: true}
+		m.host.Confirm = confirm.Options{AssumeYes: true}
 		numCalls := 0
 		m.before = func(operation string) error {
 			if strings.HasPrefix(operation, "crictl") {
@@ -143,7 +143,7 @@ func TestStopMember_LeavesOtherEtcdAlone(t *testing.T) {
 	}
 	t.Run("the unit has other data", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {
-			m.write("/other/member/wal/0-0.wal", walSegment(identity{2, clusterID}))
+			m.write("/other/member/wal/0-0.wal", walSegment(walIdentity{2, clusterID}))
 			m.host.DataDir = "/other"
 			m.refuses(func(ctx context.Context, h *Host) error { return h.StopMember(ctx, 2, true) }, errOtherEtcd)
 		}, debian(), kubeadm())
@@ -156,13 +156,13 @@ func TestStopMember_LeavesOtherEtcdAlone(t *testing.T) {
 	})
 	t.Run("another unit has the database open", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {
-			addProcess(m, "etcd.service2", m.paths().database())
+			addProcess(m, "etcd.service2", m.paths().databasePath())
 			m.refuses(stopOld, errOtherEtcd)
 		}, wrapper())
 	})
 	t.Run("the unit has it open", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {
-			addProcess(m, "etcd.service", m.paths().database())
+			addProcess(m, "etcd.service", m.paths().databasePath())
 			m.run(stopOld)
 		}, wrapper())
 	})

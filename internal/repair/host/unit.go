@@ -58,7 +58,7 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	}
 	u := &systemdUnit{sys: sys, name: strings.TrimSuffix(name, ".service") + ".service"}
 	var err error
-	u.properties, err = showUnit(ctx, sys, u.name)
+	u.properties, err = readUnitProperties(ctx, sys, u.name)
 	if errors.Is(err, exec.ErrNotFound) || u.property("LoadState") == "not-found" {
 		return nil, fmt.Errorf("%w (looked for %s/etcd.yaml and %s). Run the command on the member's host, "+
 			"and pass --unit if the unit has another name", errNoEtcd, manifestDir, u.name)
@@ -70,7 +70,7 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	switch dropIn, err := readFile(sys, u.dropInPath()); {
 	case ignoreNotExist(err) != nil:
 		return nil, err
-	case strings.Contains(string(dropIn), u.holdDirective()):
+	case strings.Contains(string(dropIn), u.blockStartDirective()):
 		u.state = configHeld
 	case err == nil:
 		u.state = configTemporary
@@ -78,8 +78,9 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	return u, u.readConfig()
 }
 
-// showUnit returns the properties of a unit. Some have more than one value.
-func showUnit(ctx context.Context, sys OS, name string) (map[string][]string, error) {
+// readUnitProperties returns the properties of a unit. Some have more than one
+// value.
+func readUnitProperties(ctx context.Context, sys OS, name string) (map[string][]string, error) {
 	output, err := sys.Run(ctx, "systemctl", "show", name, "--property="+unitProperties)
 	properties := map[string][]string{}
 	for line := range strings.Lines(output) {
@@ -104,9 +105,10 @@ func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax
 func (u *systemdUnit) configCopyPath() string { return u.dropInDir() + "/parallax-repair.yaml" }
 func (u *systemdUnit) tempPath() string       { return u.dropInDir() + "/parallax-repair.tmp" }
 
-// holdDirective makes every attempt to start the unit fail while the drop-in
-// exists, whether it comes from a boot, a dependency or a package upgrade.
-func (u *systemdUnit) holdDirective() string { return "AssertPathExists=!" + u.dropInPath() }
+// blockStartDirective makes every attempt to start the unit fail while the
+// drop-in exists, whether it comes from a boot, a dependency or a package
+// upgrade.
+func (u *systemdUnit) blockStartDirective() string { return "AssertPathExists=!" + u.dropInPath() }
 
 func (u *systemdUnit) config() *etcdConfig { return &u.etcdConfig }
 
@@ -115,7 +117,7 @@ func (u *systemdUnit) systemctl(ctx context.Context, args ...string) error {
 	return err
 }
 
-func (u *systemdUnit) checkControl(_ context.Context, data *inventory) error {
+func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error {
 	inUse, err := data.isInUse()
 	if err != nil {
 		return err
@@ -123,27 +125,28 @@ func (u *systemdUnit) checkControl(_ context.Context, data *inventory) error {
 	if u.isInactive() {
 		if inUse {
 			return fmt.Errorf("%w: %s is not running, but %s is in use. If another unit runs this member, pass --unit",
-				errOtherEtcd, u.name, data.live.database())
+				errOtherEtcd, u.name, data.livePaths.databasePath())
 		}
 		return nil
 	}
-	if u.manualReason == "" && u.dataDir == filepath.Dir(data.live.member) {
+	if u.manualReason == "" && u.dataDir == filepath.Dir(data.livePaths.memberDir) {
 		return nil
 	}
 
 	// The unit's configuration does not prove which data it uses, and a host
 	// can have members of two clusters.
-	if u.state == configHeld || u.hasOpen(data.live.database()) {
+	if u.state == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
 	return fmt.Errorf("%w: no process of %s has %s open. If another unit runs this member, pass --unit. If this "+
 		"one does, for example in a container, run \"systemctl stop %[2]s\", and then this command again",
-		errOtherEtcd, u.name, data.live.database())
+		errOtherEtcd, u.name, data.livePaths.databasePath())
 }
 
-// hasOpen reports whether a process of the unit is seen to have a file open. It
-// ignores errors, because processes and descriptors disappear at any time.
-func (u *systemdUnit) hasOpen(path string) bool {
+// hasFileOpen reports whether a process of the unit is seen to have a file
+// open. It ignores errors, because processes and descriptors disappear at any
+// time.
+func (u *systemdUnit) hasFileOpen(path string) bool {
 	file, err := u.sys.Stat(path)
 	if err != nil || u.property("ControlGroup") == "" {
 		return false
@@ -169,13 +172,13 @@ func (u *systemdUnit) isStopped(context.Context) (bool, error) {
 	return u.state == configHeld && u.isInactive(), nil
 }
 
-func (u *systemdUnit) hold([]string) change {
+func (u *systemdUnit) hold([]string) hostChange {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
 	if u.state == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
 	}
-	return change{description, func(ctx context.Context) error {
-		if err := u.writeDropIn(ctx, "[Unit]", u.holdDirective()); err != nil {
+	return hostChange{description, func(ctx context.Context) error {
+		if err := u.writeDropIn(ctx, "[Unit]", u.blockStartDirective()); err != nil {
 			return err
 		}
 		return u.systemctl(ctx, "stop", u.name)
@@ -193,9 +196,9 @@ func (u *systemdUnit) writeDropIn(ctx context.Context, lines ...string) error {
 	return u.systemctl(ctx, "daemon-reload")
 }
 
-func (u *systemdUnit) start(changed settings) (change, error) {
+func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 	if u.property("LoadState") == "masked" {
-		return change{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
+		return hostChange{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
 			"systemd.mask, and run this command again", errMasked, u.name)
 	}
 	description := fmt.Sprintf("Remove %s, and start %s.", u.dropInPath(), u.name)
@@ -207,9 +210,9 @@ func (u *systemdUnit) start(changed settings) (change, error) {
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
 			"without a restart.", where, changed.formatNames(), u.name)
-		configure = func(ctx context.Context) error { return u.override(ctx, changed) }
+		configure = func(ctx context.Context) error { return u.overrideSettings(ctx, changed) }
 	}
-	return change{description, func(ctx context.Context) error {
+	return hostChange{description, func(ctx context.Context) error {
 		if err := configure(ctx); err != nil {
 			return err
 		}
@@ -218,30 +221,31 @@ func (u *systemdUnit) start(changed settings) (change, error) {
 	}}, nil
 }
 
-// override replaces the drop-in with one that changes the given settings.
-func (u *systemdUnit) override(ctx context.Context, changed settings) error {
+// overrideSettings replaces the drop-in with one that changes the given
+// settings.
+func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings) error {
 	if u.configFile != "" {
 		if err := u.writeConfigCopy(changed); err != nil {
 			return err
 		}
-		changed = settings{"config-file": u.configCopyPath()}
+		changed = etcdSettings{"config-file": u.configCopyPath()}
 	}
 	var variables []string
 	for _, name := range changed.names() {
-		variables = append(variables, variableFor(name))
+		variables = append(variables, envVarForFlag(name))
 	}
 	// Of two occurrences of a flag, etcd uses the last.
 	return u.writeDropIn(ctx,
 		"[Service]",
 		"TimeoutStartSec=infinity", // receiving the leader's snapshot can take long
 		"UnsetEnvironment="+strings.Join(variables, " "),
-		`Environment="`+flagsVariable+"="+strings.Join(changed.flags(), " ")+`"`,
+		`Environment="`+flagsVariable+"="+strings.Join(changed.commandLineArgs(), " ")+`"`,
 		"ExecStart=",
 		"ExecStart="+u.execStart+" $"+flagsVariable,
 	)
 }
 
-func (u *systemdUnit) writeConfigCopy(changed settings) error {
+func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	values := map[string]any{}
 	maps.Copy(values, u.configFileValues)
 	for name, value := range changed {
@@ -262,7 +266,7 @@ func (u *systemdUnit) writeConfigCopy(changed settings) error {
 }
 
 func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bool, error) {
-	properties, err := showUnit(ctx, u.sys, u.name)
+	properties, err := readUnitProperties(ctx, u.sys, u.name)
 	// The state of an earlier failure remains until the start job has run.
 	isFailed := downtime > time.Second && slices.Contains(properties["ActiveState"], "failed")
 	return isFailed || downtime > unitStartDelay, err
@@ -270,8 +274,8 @@ func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bo
 
 func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }
 
-func (u *systemdUnit) restore() change {
-	return change{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
+func (u *systemdUnit) restore() hostChange {
+	return hostChange{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
 }
 
 func (u *systemdUnit) restoreRestartsEtcd() bool { return false }

@@ -128,7 +128,7 @@ func (u *systemdUnit) readConfigFile(path string) error {
 	if err != nil {
 		return fmt.Errorf("failed to read etcd's configuration file: %w", err)
 	}
-	u.configFile, u.settings = path, settings{}
+	u.configFile, u.settings = path, etcdSettings{}
 	for name, value := range u.configFileValues {
 		if value != nil {
 			u.settings[name] = fmt.Sprint(value)

@@ -12,18 +12,18 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// An identity says to which member some data belongs. The zero value means
+// A walIdentity says to which member some data belongs. The zero value means
 // that there is no WAL.
-type identity struct {
+type walIdentity struct {
 	memberID  quorum.MemberID
 	clusterID uint64
 }
 
-// readIdentity returns the identity that the WAL in dir records.
-func readIdentity(sys OS, dir string) (identity, error) {
+// readWALIdentity returns the identity that the WAL in dir records.
+func readWALIdentity(sys OS, dir string) (walIdentity, error) {
 	entries, err := listDir(sys, dir)
 	if err != nil {
-		return identity{}, err
+		return walIdentity{}, err
 	}
 	hasSegments := false
 	for _, entry := range entries {
@@ -33,35 +33,35 @@ func readIdentity(sys OS, dir string) (identity, error) {
 		hasSegments = true
 		segment, err := readFile(sys, filepath.Join(dir, entry.Name()))
 		if ignoreNotExist(err) != nil { // a running etcd purges old segments
-			return identity{}, err
+			return walIdentity{}, err
 		}
-		if id := parseIdentity(segment); id.memberID != 0 {
+		if id := parseWALIdentity(segment); id.memberID != 0 {
 			return id, nil
 		}
 	}
 	if hasSegments {
-		return identity{}, fmt.Errorf("the WAL in %s is damaged, so Parallax cannot tell which member it belongs "+
+		return walIdentity{}, fmt.Errorf("the WAL in %s is damaged, so Parallax cannot tell which member it belongs "+
 			"to. If this is the member to replace, stop etcd and rename its data yourself", dir)
 	}
-	return identity{}, nil
+	return walIdentity{}, nil
 }
 
-// parseIdentity decodes the metadata at the start of a WAL segment, or returns
-// the zero identity.
+// parseWALIdentity decodes the metadata at the start of a WAL segment, or
+// returns the zero identity.
 //
 // Every segment begins with a checksum record and a metadata record. Each is a
 // walpb.Record, preceded by a little-endian word that holds its length in the
 // lower 56 bits and the length of the padding after it in the next three.
-func parseIdentity(segment []byte) identity {
+func parseWALIdentity(segment []byte) walIdentity {
 	var record []byte
 	for range 2 {
 		if len(segment) < 8 {
-			return identity{}
+			return walIdentity{}
 		}
 		frame := binary.LittleEndian.Uint64(segment)
 		length, padding := frame&(1<<56-1), frame>>56&7
 		if segment = segment[8:]; length+padding > uint64(len(segment)) {
-			return identity{}
+			return walIdentity{}
 		}
 		record, segment = segment[:length], segment[length+padding:]
 	}
@@ -78,9 +78,9 @@ func parseIdentity(segment []byte) identity {
 			if proto.Unmarshal(data, &metadata) != nil {
 				break
 			}
-			return identity{quorum.MemberID(metadata.GetNodeID()), metadata.GetClusterID()}
+			return walIdentity{quorum.MemberID(metadata.GetNodeID()), metadata.GetClusterID()}
 		}
 		record = record[length:]
 	}
-	return identity{}
+	return walIdentity{}
 }

@@ -12,11 +12,11 @@ func TestParseIdentity_ReadsSegmentOfRealEtcd(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := parseIdentity(segment), (identity{0xddd67b312462fd7b, 0x73841b4a9097c907}); got != want {
+	if got, want := parseWALIdentity(segment), (walIdentity{0xddd67b312462fd7b, 0x73841b4a9097c907}); got != want {
 		t.Errorf("got %v, want %v", got, want)
 	}
 	for length := range segment {
-		if got := parseIdentity(segment[:length]); got != (identity{}) {
+		if got := parseWALIdentity(segment[:length]); got != (walIdentity{}) {
 			t.Errorf("the first %d bytes yield %v", length, got)
 		}
 	}
@@ -26,7 +26,7 @@ func TestReadIdentity_DamagedWALIsNotMissingWAL(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.run(stopOld)
 		m.replaceMember()
-		m.write(m.paths().wal()+"/0-0.wal", "damaged")
+		m.write(m.paths().walDir()+"/0-0.wal", "damaged")
 		m.refuses(rejoin, nil)
 	}, debian())
 }

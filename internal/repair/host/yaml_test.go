@@ -15,7 +15,7 @@ func TestStartMember_RecognizesYAML11Boolean(t *testing.T) {
 
 func TestTemporaryManifest_PreservesYAML11Boolean(t *testing.T) {
 	svc, err := newEtcdPod(&staticPod{
-		original: []byte(`spec: {hostNetwork: yes, hostname: "on", containers: [{name: etcd}]}`),
+		originalManifest: []byte(`spec: {hostNetwork: yes, hostname: "on", containers: [{name: etcd}]}`),
 	})
 	if err != nil {
 		t.Fatal(err)

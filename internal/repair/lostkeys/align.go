@@ -19,7 +19,7 @@ const maxAlignmentCells = 1 << 22
 func align(ours, theirs []write) []int {
 	matches := slices.Repeat([]int{unmatched}, len(ours))
 	start := 0
-	for start < min(len(ours), len(theirs)) && ours[start].content == theirs[start].content {
+	for start < min(len(ours), len(theirs)) && ours[start].contentHash == theirs[start].contentHash {
 		matches[start] = start
 		start++
 	}
@@ -30,7 +30,7 @@ func align(ours, theirs []write) []int {
 	// Writes whose content the other side does not have cannot be paired. Without
 	// them, the rest is usually the same on both sides.
 	a, b := sharedWrites(ours, theirs, start), sharedWrites(theirs, ours, start)
-	for len(a) > 0 && len(b) > 0 && a[0].content == b[0].content {
+	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
 		matches[a[0].index] = b[0].index
 		a, b = a[1:], b[1:]
 	}
@@ -42,30 +42,30 @@ func align(ours, theirs []write) []int {
 	return matches
 }
 
-// An indexedContent is the content of a write, and the write's position among
+// An indexedHash is the content of a write, and the write's position among
 // those to its key.
-type indexedContent struct {
-	content uint64
-	index   int
+type indexedHash struct {
+	contentHash uint64
+	index       int
 }
 
 // sharedWrites returns those of writes[start:] whose content is also in
 // others[start:].
-func sharedWrites(writes, others []write, start int) []indexedContent {
-	counts := countContents(others[start:])
-	var shared []indexedContent
+func sharedWrites(writes, others []write, start int) []indexedHash {
+	counts := countByContentHash(others[start:])
+	var shared []indexedHash
 	for i := start; i < len(writes); i++ {
-		if counts[writes[i].content] > 0 {
-			shared = append(shared, indexedContent{writes[i].content, i})
+		if counts[writes[i].contentHash] > 0 {
+			shared = append(shared, indexedHash{writes[i].contentHash, i})
 		}
 	}
 	return shared
 }
 
-func countContents(writes []write) map[uint64]int {
+func countByContentHash(writes []write) map[uint64]int {
 	counts := map[uint64]int{}
 	for _, w := range writes {
-		counts[w.content]++
+		counts[w.contentHash]++
 	}
 	return counts
 }
@@ -73,7 +73,7 @@ func countContents(writes []write) map[uint64]int {
 // matchOptimally records in matches a common subsequence of a and b that has as
 // many values as possible, and then as many deletions. Equal values are much
 // more likely than two deletions to be the same write.
-func matchOptimally(a, b []indexedContent, matches []int) {
+func matchOptimally(a, b []indexedHash, matches []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
 	// scores[i*width+j] is the score of that subsequence for a[i:] and b[j:].
 	width := len(b) + 1
@@ -81,9 +81,9 @@ func matchOptimally(a, b []indexedContent, matches []int) {
 	for i := range slices.Backward(a) {
 		for j := range slices.Backward(b) {
 			switch {
-			case a[i].content != b[j].content:
+			case a[i].contentHash != b[j].contentHash:
 				scores[i*width+j] = max(scores[(i+1)*width+j], scores[i*width+j+1])
-			case a[i].content == tombstone:
+			case a[i].contentHash == tombstone:
 				scores[i*width+j] = scores[(i+1)*width+j+1] + 1
 			default:
 				scores[i*width+j] = scores[(i+1)*width+j+1] + valueScore
@@ -92,7 +92,7 @@ func matchOptimally(a, b []indexedContent, matches []int) {
 	}
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
-		case a[i].content == b[j].content:
+		case a[i].contentHash == b[j].contentHash:
 			matches[a[i].index] = b[j].index
 			i++
 			j++
@@ -107,14 +107,14 @@ func matchOptimally(a, b []indexedContent, matches []int) {
 // matchGreedily records a common subsequence of a and b in matches, in nearly
 // linear time. It may not be the longest, so too many writes may be reported as
 // lost, but never too few.
-func matchGreedily(a, b []indexedContent, matches []int) {
+func matchGreedily(a, b []indexedHash, matches []int) {
 	positions := map[uint64][]int{}
 	for _, w := range b {
-		positions[w.content] = append(positions[w.content], w.index)
+		positions[w.contentHash] = append(positions[w.contentHash], w.index)
 	}
 	next := 0
 	for _, w := range a {
-		candidates := positions[w.content]
+		candidates := positions[w.contentHash]
 		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
 			matches[w.index] = candidates[i]
 			next = candidates[i] + 1

@@ -8,7 +8,7 @@ import (
 func writesWithContents(contents string) []write {
 	var writes []write
 	for _, content := range contents {
-		writes = append(writes, write{content: uint64(content)})
+		writes = append(writes, write{contentHash: uint64(content)})
 	}
 	return writes
 }

@@ -22,26 +22,26 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
-// loadRepair sets r.repair. The command also works without the state of the
-// repair, so one that cannot be used is only a warning.
-func (r *run) loadRepair() {
+// loadRepairProgress sets r.repair. The command also works without the state of
+// the repair, so one that cannot be used is only a warning.
+func (r *run) loadRepairProgress() {
 	id := cluster.ID(r.client.View().ClusterID)
 	switch state, err := r.Store.Load(id); {
 	case err != nil:
 		r.report.Warn(report.Noticef(report.CodeRepairStateIgnored, "The repair in progress was ignored: %v.", err))
 	case state != nil:
-		r.repair = state.Progress
+		r.repairProgress = state.Progress
 	default:
-		r.repair.SnapshotDir = r.Store.LastFinishedSnapshot(id)
+		r.repairProgress.SnapshotDir = r.Store.LastFinishedSnapshot(id)
 	}
 }
 
-// chooseFile sets r.path and r.walDir if the replaced member's database is on
-// this host.
-func (r *run) chooseFile(ctx context.Context) error {
-	if r.File != "" {
-		r.path = snapshot.ResolveDataDir(r.File)
-		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.path), "..", "wal"))
+// chooseDatabaseFile sets r.path and r.walDir if the replaced member's database
+// is on this host.
+func (r *run) chooseDatabaseFile(ctx context.Context) error {
+	if r.DatabasePath != "" {
+		r.databasePath = snapshot.ResolveDataDir(r.DatabasePath)
+		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.databasePath), "..", "wal"))
 		return nil
 	}
 	if r.Overrides == (host.Overrides{}) && r.inStatefulSet() {
@@ -57,7 +57,7 @@ func (r *run) chooseFile(ctx context.Context) error {
 
 	// Directories from earlier repairs are never deleted, so they may still exist.
 	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
-		return r.replacedID == 0 && len(r.repair.ToReplace) > 0 && !slices.Contains(r.repair.ToReplace, m.MemberID)
+		return r.replacedID == 0 && len(r.repairProgress.ToReplace) > 0 && !slices.Contains(r.repairProgress.ToReplace, m.MemberID)
 	})
 	if len(moved) > 1 {
 		var choices []string
@@ -68,7 +68,7 @@ func (r *run) chooseFile(ctx context.Context) error {
 			"flags:\n  %s", strings.Join(choices, "\n  "))
 	}
 	if len(moved) == 1 {
-		r.replacedID, r.path, r.walDir = moved[0].MemberID, moved[0].Database, moved[0].WALDir
+		r.replacedID, r.databasePath, r.walDir = moved[0].MemberID, moved[0].Database, moved[0].WALDir
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func (r *run) chooseMembers(ctx context.Context) error {
 		err    error
 	)
 	if len(r.KeepMembers) > 0 {
-		others, err = r.useKeepFlag()
+		others, err = r.applyKeepFlag()
 	} else {
 		others, err = r.findMajority(ctx)
 	}
@@ -98,9 +98,9 @@ func (r *run) chooseMembers(ctx context.Context) error {
 		return err
 	}
 
-	if r.replacedID == 0 && r.path == "" {
-		if len(r.repair.ToReplace) > 0 {
-			others = r.repair.ToReplace
+	if r.replacedID == 0 && r.databasePath == "" {
+		if len(r.repairProgress.ToReplace) > 0 {
+			others = r.repairProgress.ToReplace
 		}
 		if len(others) != 1 {
 			return r.ambiguousMemberError(others)
@@ -117,13 +117,13 @@ func (r *run) chooseMembers(ctx context.Context) error {
 	// cluster, may be from an earlier repair. The operator then probably means the
 	// member that differs now.
 	notify := r.report.Warn
-	if r.MemberID == 0 && r.File == "" && len(r.repair.ToReplace) == 0 && r.client.View().Member(r.replacedID) == nil {
+	if r.MemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.ToReplace) == 0 && r.client.View().Member(r.replacedID) == nil {
 		notify = r.report.MarkInconclusive
 	}
 	for _, m := range r.report.Members {
 		if m.Status == report.MemberDivergent && m.ID != r.replacedID.String() && r.replacedID != 0 {
 			notify(report.Noticef(report.CodeOtherMemberDiffers, "%s differs from the majority. To list its "+
-				"lost keys, pass --id=%s.", m.DisplayName(), m.ID).About(m.ID))
+				"lost keys, pass --id=%s.", m.DisplayName(), m.ID).WithMembers(m.ID))
 		}
 	}
 	return nil
@@ -142,9 +142,9 @@ func (r *run) ambiguousMemberError(candidates []quorum.MemberID) error {
 		strings.Join(choices, "\n  "))
 }
 
-// useKeepFlag sets r.keptIDs to the members that the operator has named, and
+// applyKeepFlag sets r.keptIDs to the members that the operator has named, and
 // returns the others.
-func (r *run) useKeepFlag() (others []quorum.MemberID, err error) {
+func (r *run) applyKeepFlag() (others []quorum.MemberID, err error) {
 	members := r.client.View().Members
 	for _, m := range members {
 		if slices.Contains(r.KeepMembers, m.Name) || slices.Contains(r.KeepMembers, m.ID.String()) {
@@ -168,11 +168,11 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	view := r.client.View()
 	var voters []*cluster.Member
 	for _, m := range view.Members {
-		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repair.ToReplace, m.ID) {
+		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repairProgress.ToReplace, m.ID) {
 			voters = append(voters, m)
 		}
 	}
-	v, err := takeVote(ctx, voters)
+	v, err := takeHashVote(ctx, voters)
 	if err != nil {
 		return nil, withCode(report.CodeNoMajority, err)
 	}
@@ -183,7 +183,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 		// Members that have copied their data from each other count as one vote.
 		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
 	case len(v.groups) == 0:
-	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repair.ToReplace) > 0:
+	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repairProgress.ToReplace) > 0:
 		// A repair may already have chosen members that are not a majority.
 		winner = 0
 	}
@@ -206,7 +206,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	return minority, nil
 }
 
-func (r *run) noMajorityError(v vote) error {
+func (r *run) noMajorityError(v hashVote) error {
 	var errs []error
 	for _, id := range slices.Sorted(maps.Keys(v.failures)) {
 		errs = append(errs, fmt.Errorf("failed to read %s: %s",

@@ -8,32 +8,34 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A loss is a write of the replaced member that is not in the reference.
-type loss struct {
+// A lostWrite is a write of the replaced member that is not in the reference.
+type lostWrite struct {
 	kind report.LossType
 	// isConfirmed is false if the kept members may have applied the write and then
 	// compacted it.
 	isConfirmed bool
-	// firstAlikeRevision is the revision of the earliest write that the alignment
-	// cannot tell from this one. The reference may lack that write instead.
-	firstAlikeRevision int64
+	// firstIdenticalRevision is the revision of the earliest write that the
+	// alignment cannot tell from this one. The reference may lack that write
+	// instead.
+	firstIdenticalRevision int64
 }
 
 // A comparison is the result of compare.
 type comparison struct {
 	// losses holds the lost writes of the replaced member.
-	losses map[write]loss
+	losses map[write]lostWrite
 
-	// absentKeys holds the reference's latest write to each key of which the
-	// replaced member has no record, provided that this member has compacted its
-	// history. It may have deleted such a key and compacted the tombstone, if the
-	// key's create revision in the reference is at most deletionHorizon.
-	absentKeys      map[write]bool
-	deletionHorizon int64
+	// keysOnlyInReference holds the reference's latest write to each key of which
+	// the replaced member has no record, provided that this member has compacted
+	// its history. It may have deleted such a key and compacted the tombstone, if
+	// the key's create revision in the reference is at most
+	// maxDeletedCreateRevision.
+	keysOnlyInReference      map[write]bool
+	maxDeletedCreateRevision int64
 }
 
-// A reference is the known history of the kept members.
-type reference struct {
+// A referenceHistory is the known history of the kept members.
+type referenceHistory struct {
 	current *history
 	// earlier is an earlier state of current, or nil. It supplies writes that
 	// current has compacted.
@@ -41,21 +43,21 @@ type reference struct {
 }
 
 // writesTo returns the known writes to a key, oldest first.
-func (r reference) writesTo(key uint64) []write {
+func (r referenceHistory) writesTo(key uint64) []write {
 	current := r.current.writesTo(key)
 	if r.earlier == nil {
 		return current
 	}
-	return slices.Concat(r.earlier.writesTo(key), current[countUpTo(current, r.earlier.revision):])
+	return slices.Concat(r.earlier.writesTo(key), current[countWritesUpTo(current, r.earlier.revision):])
 }
 
-// gaps returns the revision ranges in which the reference lacks the writes that
-// were superseded.
-func (r reference) gaps() []*gap {
-	var gaps []*gap
+// compactedRanges returns the revision ranges in which the reference lacks the
+// writes that were superseded.
+func (r referenceHistory) compactedRanges() []*compactedRange {
+	var gaps []*compactedRange
 	add := func(after, upTo int64) {
 		if after < upTo {
-			gaps = append(gaps, &gap{after: after, upTo: upTo, firstAnchorAfter: math.MaxInt64})
+			gaps = append(gaps, &compactedRange{afterRevision: after, upToRevision: upTo, firstCommonRevisionAfter: math.MaxInt64})
 		}
 	}
 	if r.earlier == nil {
@@ -67,25 +69,26 @@ func (r reference) gaps() []*gap {
 	return gaps
 }
 
-// An anchor is a write that both sides applied, with its revision on each. Both
-// apply the same raft log, so what precedes an anchor on one side also precedes
-// it on the other, whatever the offset between their revisions.
-type anchor struct{ replacedRevision, referenceRevision int64 }
+// A commonWrite is a write that both sides applied, with its revision on each.
+// Both apply the same raft log, so what precedes an anchor on one side also
+// precedes it on the other, whatever the offset between their revisions.
+type commonWrite struct{ replacedRevision, referenceRevision int64 }
 
-// A gap is a range of the reference's revisions that it has compacted.
-type gap struct {
-	after, upTo int64
+// A compactedRange is a range of the reference's revisions that it has
+// compacted.
+type compactedRange struct {
+	afterRevision, upToRevision int64
 	// These are the replaced member's revisions of the nearest anchors on either
 	// side of the gap.
-	lastAnchorBefore, firstAnchorAfter int64
+	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
-func (g *gap) addAnchor(a anchor) {
-	if a.referenceRevision <= g.after {
-		g.lastAnchorBefore = max(g.lastAnchorBefore, a.replacedRevision)
+func (g *compactedRange) addCommonWrite(a commonWrite) {
+	if a.referenceRevision <= g.afterRevision {
+		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, a.replacedRevision)
 	}
-	if a.referenceRevision >= g.upTo {
-		g.firstAnchorAfter = min(g.firstAnchorAfter, a.replacedRevision)
+	if a.referenceRevision >= g.upToRevision {
+		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, a.replacedRevision)
 	}
 }
 
@@ -93,51 +96,51 @@ func (g *gap) addAnchor(a anchor) {
 // two of its revisions could be in the gap if the kept members applied it too.
 // An anchor can be false, if a client wrote the same value to each side at
 // different times, so the revision numbers have to agree with the anchors.
-func (g *gap) mayOverlap(first, last int64) bool {
-	return last > min(g.lastAnchorBefore, g.after) && first <= max(g.firstAnchorAfter, g.upTo)
+func (g *compactedRange) mayOverlap(first, last int64) bool {
+	return last > min(g.lastCommonRevisionBefore, g.afterRevision) && first <= max(g.firstCommonRevisionAfter, g.upToRevision)
 }
 
-// A comparer holds the temporary state of compare.
-type comparer struct {
+// A historyComparer holds the temporary state of compare.
+type historyComparer struct {
 	comparison
-	replaced *history
-	ref      reference
-	gaps     []*gap
-	// lastAnchor is the anchor that the replaced member applied last.
-	lastAnchor anchor
+	replaced        *history
+	ref             referenceHistory
+	compactedRanges []*compactedRange
+	// lastCommonWrite is the anchor that the replaced member applied last.
+	lastCommonWrite commonWrite
 }
 
 // compare finds the writes of the replaced member that are not in ref. ref must
 // have applied every raft log entry that the replaced member has.
-func compare(replaced *history, ref reference) comparison {
-	c := comparer{replaced: replaced, ref: ref, gaps: ref.gaps()}
-	c.losses, c.absentKeys, c.deletionHorizon = map[write]loss{}, map[write]bool{}, math.MaxInt64
+func compare(replaced *history, ref referenceHistory) comparison {
+	c := historyComparer{replaced: replaced, ref: ref, compactedRanges: ref.compactedRanges()}
+	c.losses, c.keysOnlyInReference, c.maxDeletedCreateRevision = map[write]lostWrite{}, map[write]bool{}, math.MaxInt64
 	for key, writes := range replaced.keys() {
 		c.compareKey(key, writes)
 	}
 
 	// The gaps can be located only now that all anchors are known.
 	for w, l := range c.losses {
-		if !slices.ContainsFunc(c.gaps, func(g *gap) bool { return g.mayOverlap(l.firstAlikeRevision, w.revision) }) {
+		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool { return g.mayOverlap(l.firstIdenticalRevision, w.revision) }) {
 			l.isConfirmed = true
 			c.losses[w] = l
 		}
 	}
 	if replaced.compactRevision > 0 {
-		c.findAbsentKeys()
+		c.findKeysOnlyInReference()
 	}
 	return c.comparison
 }
 
 // compareKey records the losses and the anchors among the replaced member's
 // writes to one key.
-func (c *comparer) compareKey(key uint64, ours []write) {
+func (c *historyComparer) compareKey(key uint64, ours []write) {
 	theirs, retained := c.ref.writesTo(key), c.ref.current.writesTo(key)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
-		currentContent = retained[len(retained)-1].content
+		currentContent = retained[len(retained)-1].contentHash
 	}
-	ourCounts, theirCounts := countContents(ours), countContents(theirs)
+	ourCounts, theirCounts := countByContentHash(ours), countByContentHash(theirs)
 
 	// The reference has compacted none of the writes that follow one that it
 	// retains. completeAfter is its revision of such a common write.
@@ -147,39 +150,40 @@ func (c *comparer) compareKey(key uint64, ours []write) {
 	firstRevisions := map[uint64]int64{}
 	for i, match := range align(ours, theirs) {
 		w := ours[i]
-		firstRevisions[w.content] = cmp.Or(firstRevisions[w.content], w.revision)
+		firstRevisions[w.contentHash] = cmp.Or(firstRevisions[w.contentHash], w.revision)
 		switch {
 		case match != unmatched:
-			if w.content == tombstone || ourCounts[w.content] > 1 || theirCounts[w.content] > 1 {
+			if w.contentHash == tombstone || ourCounts[w.contentHash] > 1 || theirCounts[w.contentHash] > 1 {
 				continue // The pair may consist of two different writes.
 			}
 			clear(firstRevisions)
 			revision := theirs[match].revision
-			c.addAnchor(anchor{replacedRevision: w.revision, referenceRevision: revision})
+			c.addCommonWrite(commonWrite{replacedRevision: w.revision, referenceRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
 			}
-		case w.content == currentContent:
+		case w.contentHash == currentContent:
 			// The key is now in the state that this write asked for.
-		case i > 0 && w.content == ours[i-1].content:
+		case i > 0 && w.contentHash == ours[i-1].contentHash:
 			// The write changed nothing.
 		default:
-			c.losses[w] = loss{
-				kind:               classify(w, ours[len(ours)-1], currentContent),
-				isConfirmed:        completeAfter < w.revision,
-				firstAlikeRevision: firstRevisions[w.content],
+			c.losses[w] = lostWrite{
+				kind:                   classifyLoss(w, ours[len(ours)-1], currentContent),
+				isConfirmed:            completeAfter < w.revision,
+				firstIdenticalRevision: firstRevisions[w.contentHash],
 			}
 		}
 	}
 }
 
-// classify returns the type of the lost write w. last is the replaced member's
-// last write to the key, and currentContent is what the kept members have now.
-func classify(w, last write, currentContent uint64) report.LossType {
+// classifyLoss returns the type of the lost write w. last is the replaced
+// member's last write to the key, and currentContent is what the kept members
+// have now.
+func classifyLoss(w, last write, currentContent uint64) report.LossType {
 	switch {
-	case w.content == tombstone:
+	case w.contentHash == tombstone:
 		return report.LossDeletion
-	case w.content != last.content:
+	case w.contentHash != last.contentHash:
 		return report.LossOverwrittenValue
 	case currentContent == tombstone:
 		return report.LossExtraKey
@@ -187,29 +191,29 @@ func classify(w, last write, currentContent uint64) report.LossType {
 	return report.LossDifferentValue
 }
 
-func (c *comparer) addAnchor(a anchor) {
-	for _, g := range c.gaps {
-		g.addAnchor(a)
+func (c *historyComparer) addCommonWrite(a commonWrite) {
+	for _, g := range c.compactedRanges {
+		g.addCommonWrite(a)
 	}
-	if a.replacedRevision > c.lastAnchor.replacedRevision {
-		c.lastAnchor = a
+	if a.replacedRevision > c.lastCommonWrite.replacedRevision {
+		c.lastCommonWrite = a
 	}
 	if a.replacedRevision >= c.replaced.compactRevision {
 		// A key whose tombstone was compacted had been created before this anchor.
-		c.deletionHorizon = min(c.deletionHorizon, a.referenceRevision-1)
+		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.referenceRevision-1)
 	}
 }
 
-// findAbsentKeys sets c.absentKeys, and estimates c.deletionHorizon if no
-// anchor has determined it.
-func (c *comparer) findAbsentKeys() {
-	if c.deletionHorizon == math.MaxInt64 {
-		offset := c.lastAnchor.referenceRevision - c.lastAnchor.replacedRevision
-		c.deletionHorizon = c.replaced.compactRevision + max(offset, 0) - 1
+// findKeysOnlyInReference sets c.keysOnlyInReference, and estimates
+// c.maxDeletedCreateRevision if no anchor has determined it.
+func (c *historyComparer) findKeysOnlyInReference() {
+	if c.maxDeletedCreateRevision == math.MaxInt64 {
+		offset := c.lastCommonWrite.referenceRevision - c.lastCommonWrite.replacedRevision
+		c.maxDeletedCreateRevision = c.replaced.compactRevision + max(offset, 0) - 1
 	}
 	for key, writes := range c.ref.current.keys() {
-		if last := writes[len(writes)-1]; last.content != tombstone && len(c.replaced.writesTo(key)) == 0 {
-			c.absentKeys[last] = true
+		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replaced.writesTo(key)) == 0 {
+			c.keysOnlyInReference[last] = true
 		}
 	}
 }

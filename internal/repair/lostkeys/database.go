@@ -20,8 +20,8 @@ type database struct {
 	*snapshot.Scanner
 	history history
 	file    *os.File
-	// name is the subject of error messages.
-	name string
+	// displayName is the subject of error messages.
+	displayName string
 }
 
 // openDatabase reads the file at path. The caller must close the result.
@@ -40,7 +40,7 @@ func readDatabase(ctx context.Context, file *os.File, name string, progress *cli
 		progress.PrintOnce(fmt.Sprintf("reading %s (%s)", name, cli.FormatSize(info.Size())))
 	}
 
-	db := &database{file: file, name: name}
+	db := &database{file: file, displayName: name}
 	var err error
 	db.Scanner, err = snapshot.NewScanner(ctx, file)
 	if err == nil {

@@ -13,13 +13,13 @@ import (
 // A write is the fingerprint of one record. It takes 24 bytes, whatever the
 // size of the key and the value.
 type write struct {
-	// key is a hash of the key.
-	key uint64
-	// content is a hash of the key, the value and the lease, or tombstone. It
+	// keyHash is a hash of the key.
+	keyHash uint64
+	// contentHash is a hash of the key, the value and the lease, or tombstone. It
 	// does not depend on revisions or on the version, because one skipped write
 	// changes those for all later writes.
-	content  uint64
-	revision int64
+	contentHash uint64
+	revision    int64
 }
 
 // tombstone is the content of a deletion.
@@ -29,15 +29,15 @@ const tombstone = 0
 var hashSeed = maphash.MakeSeed()
 
 func fingerprint(rec snapshot.Record) write {
-	w := write{key: maphash.Bytes(hashSeed, rec.Key), revision: rec.ModRevision}
+	w := write{keyHash: maphash.Bytes(hashSeed, rec.Key), revision: rec.ModRevision}
 	if rec.IsTombstone {
 		return w
 	}
 	var fields [24]byte
-	binary.BigEndian.PutUint64(fields[0:], w.key)
+	binary.BigEndian.PutUint64(fields[0:], w.keyHash)
 	binary.BigEndian.PutUint64(fields[8:], maphash.Bytes(hashSeed, rec.Value))
 	binary.BigEndian.PutUint64(fields[16:], uint64(rec.Lease))
-	w.content = max(maphash.Bytes(hashSeed, fields[:]), tombstone+1)
+	w.contentHash = max(maphash.Bytes(hashSeed, fields[:]), tombstone+1)
 	return w
 }
 
@@ -48,9 +48,9 @@ const numPartitions = 256
 // A history holds the writes that one database retains. Call add for each of
 // them in order, and then finish.
 type history struct {
-	// partitions holds the writes by key hash. After finish, each partition is
+	// writesByKeyHash holds the writes by key hash. After finish, each partition is
 	// sorted by key hash, and the writes to one key are in their original order.
-	partitions [numPartitions][]write
+	writesByKeyHash [numPartitions][]write
 	// revision is the database's latest revision. Up to compactRevision, it
 	// retains only the last value of each key, and no deletions.
 	revision, compactRevision int64
@@ -58,27 +58,27 @@ type history struct {
 
 func (h *history) add(rec snapshot.Record) {
 	w := fingerprint(rec)
-	partition := &h.partitions[w.key%numPartitions]
+	partition := &h.writesByKeyHash[w.keyHash%numPartitions]
 	*partition = append(*partition, w)
 }
 
 func (h *history) finish(revision, compactRevision int64) {
 	h.revision, h.compactRevision = revision, compactRevision
-	for i, partition := range h.partitions {
-		slices.SortStableFunc(partition, func(a, b write) int { return cmp.Compare(a.key, b.key) })
-		h.partitions[i] = slices.Clone(partition) // This releases the spare capacity.
+	for i, partition := range h.writesByKeyHash {
+		slices.SortStableFunc(partition, func(a, b write) int { return cmp.Compare(a.keyHash, b.keyHash) })
+		h.writesByKeyHash[i] = slices.Clone(partition) // This releases the spare capacity.
 	}
 }
 
 // writesTo returns the writes to the key with the given hash, oldest first. The
 // caller must not modify them.
 func (h *history) writesTo(key uint64) []write {
-	partition := h.partitions[key%numPartitions]
+	partition := h.writesByKeyHash[key%numPartitions]
 	start, _ := slices.BinarySearchFunc(partition, key, func(w write, key uint64) int {
-		return cmp.Compare(w.key, key)
+		return cmp.Compare(w.keyHash, key)
 	})
 	end := start
-	for end < len(partition) && partition[end].key == key {
+	for end < len(partition) && partition[end].keyHash == key {
 		end++
 	}
 	return partition[start:end:end]
@@ -87,13 +87,13 @@ func (h *history) writesTo(key uint64) []write {
 // keys yields the hash of each key that has a write, together with its writes.
 func (h *history) keys() iter.Seq2[uint64, []write] {
 	return func(yield func(uint64, []write) bool) {
-		for _, rest := range h.partitions {
+		for _, rest := range h.writesByKeyHash {
 			for len(rest) > 0 {
 				n := 1
-				for n < len(rest) && rest[n].key == rest[0].key {
+				for n < len(rest) && rest[n].keyHash == rest[0].keyHash {
 					n++
 				}
-				if !yield(rest[0].key, rest[:n:n]) {
+				if !yield(rest[0].keyHash, rest[:n:n]) {
 					return
 				}
 				rest = rest[n:]
@@ -113,12 +113,12 @@ func (h *history) isEarlierStateOf(later *history) bool {
 	for key, writes := range later.keys() {
 		// Members remove compacted records in the background, so ignore those
 		// that one of them may have removed before the other.
-		numCompacted := countUpTo(writes, later.compactRevision)
-		if numCompacted > 0 && writes[numCompacted-1].content != tombstone {
+		numCompacted := countWritesUpTo(writes, later.compactRevision)
+		if numCompacted > 0 && writes[numCompacted-1].contentHash != tombstone {
 			numCompacted--
 		}
 		retained := writes[numCompacted:]
-		retained = retained[:countUpTo(retained, h.revision)]
+		retained = retained[:countWritesUpTo(retained, h.revision)]
 		own := h.writesTo(key)
 		if len(own) < len(retained) || !slices.Equal(own[len(own)-len(retained):], retained) {
 			return false
@@ -134,9 +134,9 @@ func (h *history) isEarlierStateOf(later *history) bool {
 	return true
 }
 
-// countUpTo returns how many of one key's writes were made at or before
+// countWritesUpTo returns how many of one key's writes were made at or before
 // revision.
-func countUpTo(writes []write, revision int64) int {
+func countWritesUpTo(writes []write, revision int64) int {
 	n, _ := slices.BinarySearchFunc(writes, revision, func(w write, revision int64) int {
 		if w.revision <= revision {
 			return -1

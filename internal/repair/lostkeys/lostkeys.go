@@ -63,9 +63,9 @@ type Options struct {
 	// MemberID identifies the replaced member. If it is zero, Run chooses the
 	// member if only one is possible.
 	MemberID quorum.MemberID
-	// File is the replaced member's database file or data directory. If it is
-	// empty, Run reads the moved data directory or the running member.
-	File string
+	// DatabasePath is the replaced member's database file or data directory. If it
+	// is empty, Run reads the moved data directory or the running member.
+	DatabasePath string
 	// KeepMembers holds the names or IDs of the members that the operator has
 	// chosen to keep. If it is empty, the reference is a member of the majority.
 	KeepMembers []string
@@ -88,17 +88,17 @@ type run struct {
 	client   *etcdclient.Cluster
 	progress *cli.Progress
 	redactor *redact.Redactor
-	// values is nil unless the lost writes are to be saved.
-	values *valuesFile
-	report *report.Report
+	// valuesFile is nil unless the lost writes are to be saved.
+	valuesFile *valuesFile
+	report     *report.Report
 
-	// repair is the repair in progress. If this host knows of none, only the
-	// snapshot of the last finished repair may be set.
-	repair repair.Progress
+	// repairProgress is the repair in progress. If this host knows of none, only
+	// the snapshot of the last finished repair may be set.
+	repairProgress repair.Progress
 	// replacedID is zero until the member is known, which it may never be for a
 	// file. path is its database file, or empty to read the running member.
-	replacedID quorum.MemberID
-	path       string
+	replacedID   quorum.MemberID
+	databasePath string
 	// walDir is the directory of the write-ahead log that belongs to path.
 	walDir string
 	// keptIDs lists the members that may serve as the reference.
@@ -127,10 +127,10 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		return err
 	}
 	if o.ValuesFile != "" {
-		if r.values, err = createValuesFile(o.ValuesFile); err != nil {
+		if r.valuesFile, err = createValuesFile(o.ValuesFile); err != nil {
 			return cli.UsageErrorf("--save-values must name a new file in a writable directory: %w", err)
 		}
-		defer r.values.close()
+		defer r.valuesFile.close()
 	}
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
@@ -151,8 +151,8 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 
 // findLostKeys sets r.report.LostKeys, unless it returns an error.
 func (r *run) findLostKeys(ctx context.Context) error {
-	r.loadRepair()
-	if err := r.chooseFile(ctx); err != nil {
+	r.loadRepairProgress()
+	if err := r.chooseDatabaseFile(ctx); err != nil {
 		return err
 	}
 
@@ -161,8 +161,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		isFinal  bool
 		err      error
 	)
-	if r.path != "" {
-		if replaced, err = openDatabase(ctx, r.path, r.progress); err != nil {
+	if r.databasePath != "" {
+		if replaced, err = openDatabase(ctx, r.databasePath, r.progress); err != nil {
 			return err
 		}
 		defer replaced.close()
@@ -181,7 +181,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 
 	// The reference is read last, so that it is the newer of the two.
-	referenceMember, err := r.awaitReference(ctx, replaced.ConsistentIndex)
+	referenceMember, err := r.awaitReferenceMember(ctx, replaced.ConsistentIndex)
 	if err != nil {
 		return err
 	}
@@ -190,14 +190,14 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return err
 	}
 	defer current.close()
-	ref := reference{current: &current.history, earlier: r.readEarlierSnapshot(ctx, &current.history)}
+	ref := referenceHistory{current: &current.history, earlier: r.readEarlierSnapshot(ctx, &current.history)}
 	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
 		return err
 	}
 
 	r.report.LostKeys = &report.LostKeys{
-		Path: r.path, ReferenceMemberID: referenceMember.ID.String(), Final: isFinal, Keys: keys,
+		Path: r.databasePath, ReferenceMemberID: referenceMember.ID.String(), Final: isFinal, Keys: keys,
 	}
 	r.describeReplacedMember(replaced)
 	r.saveValues()
@@ -222,14 +222,14 @@ func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
 	}
 	if r.replacedID != 0 && r.replacedID != wal.memberID {
 		return false, cli.UsageErrorf("%s belongs to member %s, not to %s; correct or omit --id",
-			escape.Text(r.path), wal.memberID, r.replacedID)
+			escape.Text(r.databasePath), wal.memberID, r.replacedID)
 	}
 	r.replacedID = wal.memberID
-	if wal.numUnsaved > 0 {
+	if wal.numWritesOnlyInWAL > 0 {
 		r.report.MarkInconclusive(report.Noticef(report.CodeWritesOnlyInWAL, "etcd did not shut down cleanly. Its "+
 			"write-ahead log has %s from its clients that it may have acknowledged, but that its database lacks. "+
 			"To see them, run etcd-dump-logs with --start-index=%d.",
-			report.Plural(wal.numUnsaved, "write request"), db.ConsistentIndex+1))
+			report.Plural(wal.numWritesOnlyInWAL, "write request"), db.ConsistentIndex+1))
 		return false, nil
 	}
 	return r.runningMember(r.replacedID) == nil, nil
@@ -254,10 +254,10 @@ func (r *run) downloadReplacedMember(ctx context.Context) (*database, error) {
 	return r.downloadDatabase(ctx, m)
 }
 
-// awaitReference returns a kept member that has applied every raft log entry
-// that the replaced member has, which are those up to index. Otherwise ordinary
-// replication lag would look like lost writes.
-func (r *run) awaitReference(ctx context.Context, index uint64) (*cluster.Member, error) {
+// awaitReferenceMember returns a kept member that has applied every raft log
+// entry that the replaced member has, which are those up to index. Otherwise
+// ordinary replication lag would look like lost writes.
+func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.Member, error) {
 	var followers, leaders []*cluster.Member
 	for _, id := range r.keptIDs {
 		switch m := r.runningMember(id); {
@@ -273,7 +273,7 @@ func (r *run) awaitReference(ctx context.Context, index uint64) (*cluster.Member
 		if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
 			return m, nil
 		}
-		if p, err := readPosition(ctx, m); err == nil && p.isCaughtUp {
+		if p, err := readRevisionStatus(ctx, m); err == nil && p.isCaughtUp {
 			return m, nil
 		}
 	}
@@ -284,7 +284,7 @@ func (r *run) awaitReference(ctx context.Context, index uint64) (*cluster.Member
 // readEarlierSnapshot returns the history of the earlier snapshot. It returns
 // nil if there is none, or if it is not needed or not usable.
 func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
-	path := cmp.Or(r.EarlierSnapshot, r.repair.SnapshotDir)
+	path := cmp.Or(r.EarlierSnapshot, r.repairProgress.SnapshotDir)
 	if path == "" || current.compactRevision == 0 {
 		return nil
 	}
@@ -306,23 +306,23 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 // listKeys reads the databases again to find the keys and values of the lost
 // writes, and passes these to r.values.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
-	list := keyList{redactor: r.redactor, values: r.values, byKey: map[string]*listedKey{}}
-	if r.values != nil {
+	list := lostKeyList{redactor: r.redactor, valuesFile: r.valuesFile, byKey: map[string]*lostKeyEntry{}}
+	if r.valuesFile != nil {
 		var err error
-		if list.kept, err = readKeptValues(ctx, c, current); err != nil {
-			return nil, fmt.Errorf("%s %w", current.name, err)
+		if list.keptValues, err = readKeptValues(ctx, c, current); err != nil {
+			return nil, fmt.Errorf("%s %w", current.displayName, err)
 		}
 	}
-	if len(c.absentKeys) > 0 {
+	if len(c.keysOnlyInReference) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.deletionHorizon && c.absentKeys[fingerprint(rec)] {
+			if rec.CreateRevision <= c.maxDeletedCreateRevision && c.keysOnlyInReference[fingerprint(rec)] {
 				deletion := snapshot.Record{IsTombstone: true}
 				deletion.Key = rec.Key
-				list.add(deletion, loss{kind: report.LossDeletion}, rec.CreateRevision)
+				list.add(deletion, lostWrite{kind: report.LossDeletion}, rec.CreateRevision)
 			}
 		})
 		if err != nil {
-			return nil, fmt.Errorf("%s %w", current.name, err)
+			return nil, fmt.Errorf("%s %w", current.displayName, err)
 		}
 	}
 	if len(c.losses) > 0 {
@@ -332,7 +332,7 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 			}
 		})
 		if err != nil {
-			return nil, fmt.Errorf("%s %w", replaced.name, err)
+			return nil, fmt.Errorf("%s %w", replaced.displayName, err)
 		}
 	}
 	return list.sorted(), nil
@@ -343,40 +343,40 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 func readKeptValues(ctx context.Context, c comparison, current *database) (map[string]*KeptValue, error) {
 	wanted := map[write]bool{}
 	for w := range c.losses {
-		if writes := current.history.writesTo(w.key); len(writes) > 0 {
+		if writes := current.history.writesTo(w.keyHash); len(writes) > 0 {
 			wanted[writes[len(writes)-1]] = true
 		}
 	}
 	kept := map[string]*KeptValue{}
 	err := current.Scan(ctx, func(rec snapshot.Record) {
 		w := fingerprint(rec)
-		if !rec.IsTombstone && (wanted[w] || c.absentKeys[w] && rec.CreateRevision <= c.deletionHorizon) {
+		if !rec.IsTombstone && (wanted[w] || c.keysOnlyInReference[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
 			kept[string(rec.Key)] = &KeptValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})
 	return kept, err
 }
 
-// A keyList summarizes lost writes by key.
-type keyList struct {
-	redactor *redact.Redactor
-	values   *valuesFile
-	byKey    map[string]*listedKey
-	// kept holds the current values of the keys. It is set only if values is.
-	kept map[string]*KeptValue
+// A lostKeyList summarizes lost writes by key.
+type lostKeyList struct {
+	redactor   *redact.Redactor
+	valuesFile *valuesFile
+	byKey      map[string]*lostKeyEntry
+	// keptValues holds the current values of the keys. It is set only if values is.
+	keptValues map[string]*KeptValue
 }
 
-type listedKey struct {
+type lostKeyEntry struct {
 	report.LostKey
 	// createRevision identifies the key if its name is redacted.
 	createRevision int64
 }
 
 // add records a lost write. The writes to one key must be added oldest first.
-func (l *keyList) add(rec snapshot.Record, lost loss, createRevision int64) {
+func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision int64) {
 	key := l.byKey[string(rec.Key)]
 	if key == nil {
-		key = &listedKey{}
+		key = &lostKeyEntry{}
 		l.byKey[string(rec.Key)] = key
 	}
 	key.Writes++
@@ -384,18 +384,18 @@ func (l *keyList) add(rec snapshot.Record, lost loss, createRevision int64) {
 	if lost.isConfirmed || !key.Confirmed {
 		key.Type, key.Confirmed, key.Revision = lost.kind, lost.isConfirmed, rec.ModRevision
 	}
-	if l.values != nil {
-		l.values.add(SavedWrite{
+	if l.valuesFile != nil {
+		l.valuesFile.add(SavedWrite{
 			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
-			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, Confirmed: lost.isConfirmed,
-			Kept: l.kept[string(rec.Key)],
+			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isConfirmed,
+			KeptValue: l.keptValues[string(rec.Key)],
 		})
 	}
 }
 
 // sorted returns the redacted keys. Confirmed losses come first, and among
 // those the ones that change the current state of a key.
-func (l *keyList) sorted() []report.LostKey {
+func (l *lostKeyList) sorted() []report.LostKey {
 	keys := make([]report.LostKey, 0, len(l.byKey))
 	for name, key := range l.byKey {
 		key.Key = cli.FormatKey([]byte(l.redactor.Key(name, key.createRevision)))
@@ -417,10 +417,10 @@ func (l *keyList) sorted() []report.LostKey {
 }
 
 func (r *run) saveValues() {
-	if r.values == nil {
+	if r.valuesFile == nil {
 		return
 	}
-	if err := r.values.commit(); err != nil {
+	if err := r.valuesFile.commit(); err != nil {
 		r.report.MarkInconclusive(report.Noticef(report.CodeValuesNotSaved, "The values were not saved: %v.", err))
 		return
 	}

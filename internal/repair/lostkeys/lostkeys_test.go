@@ -225,7 +225,7 @@ func TestRun_SendsOnlyReadsThatCannotCrashMember(t *testing.T) {
 
 func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 	t.Parallel()
-	for code, prepare := range map[report.Code]func(*fixture) (args []string){
+	for code, prepare := range map[report.NoticeCode]func(*fixture) (args []string){
 		report.CodeMemberUnreachable: func(*fixture) []string { return []string{"--id=99"} },
 		report.CodeMemberNotCompared: func(f *fixture) []string {
 			f.members[2].Update(func(m *membertest.Member) {

@@ -149,7 +149,7 @@ func (m *model) apply(step string) {
 }
 
 func (m *model) compare() comparison {
-	ref := reference{current: m.kept.history()}
+	ref := referenceHistory{current: m.kept.history()}
 	if m.earlier != nil {
 		ref.earlier = m.earlier.history()
 	}
@@ -195,7 +195,7 @@ func (s *store) has(rec modelRecord, match func(modelRecord) bool) bool {
 
 func isKeyListed(c comparison, rec modelRecord) bool {
 	for w := range c.losses {
-		if w.key == fingerprint(rec.Record).key {
+		if w.keyHash == fingerprint(rec.Record).keyHash {
 			return true
 		}
 	}

@@ -39,10 +39,10 @@ func newReport(view *cluster.View, now time.Time) *report.Report {
 // A codedError is an error that has its own code in the report.
 type codedError struct {
 	error
-	code report.Code
+	code report.NoticeCode
 }
 
-func withCode(code report.Code, err error) error { return codedError{err, code} }
+func withCode(code report.NoticeCode, err error) error { return codedError{err, code} }
 
 // recordFailure adds an inconclusive reason for each line of err.
 func (r *run) recordFailure(ctx context.Context, err error) {
@@ -76,17 +76,17 @@ func (r *run) describeReplacedMember(db *database) {
 	}
 	if db.IsOtherCluster(view.ClusterID, view.MemberIDs) {
 		r.report.Warn(report.Noticef(report.CodeDifferentClusters,
-			"%s comes from another cluster, or from before this cluster was restored.", db.name))
+			"%s comes from another cluster, or from before this cluster was restored.", db.displayName))
 	}
 	if db.CompactRevision > 0 {
 		r.report.Warn(report.Noticef(report.CodeHistoryCompacted, "Values that were overwritten on %s before its "+
-			"compaction at revision %d cannot be listed.", replacedName(result), db.CompactRevision))
+			"compaction at revision %d cannot be listed.", replacedMemberName(result), db.CompactRevision))
 	}
 }
 
-// replacedName returns the words with which sentences refer to the replaced
-// member.
-func replacedName(result *report.LostKeys) string {
+// replacedMemberName returns the words with which sentences refer to the
+// replaced member.
+func replacedMemberName(result *report.LostKeys) string {
 	if result.MemberID == "" {
 		return "the replaced member"
 	}
@@ -101,7 +101,7 @@ func (r *run) print(stdout io.Writer) error {
 	}
 	text := formatText(r.report, textOptions{
 		verbose:             r.Verbose,
-		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repair.ToReplace) > 0,
+		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repairProgress.ToReplace) > 0,
 		usedEarlierSnapshot: r.usedEarlierSnapshot,
 	})
 	_, err := io.WriteString(stdout, text)
@@ -116,7 +116,7 @@ func summarize(r *report.Report) {
 		return
 	}
 
-	name := replacedName(result)
+	name := replacedMemberName(result)
 	numUnconfirmed := countUnconfirmed(result.Keys)
 	numConfirmed := int64(len(result.Keys)) - numUnconfirmed
 	switch {
@@ -206,7 +206,7 @@ func formatHeading(r *report.Report, opts textOptions) []string {
 		role = "a member that is kept"
 	}
 	lines := []string{fmt.Sprintf("Compared the history of %s with that of %s, %s.",
-		replacedName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
+		replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
 	if result.Path != "" {
 		lines = append(lines, "Database: "+result.Path)
 	}
@@ -215,7 +215,7 @@ func formatHeading(r *report.Report, opts textOptions) []string {
 
 func formatKeys(r *report.Report, opts textOptions) []string {
 	result := r.LostKeys
-	replaced, kept := replacedName(result), r.MemberNames([]string{result.ReferenceMemberID})[0]
+	replaced, kept := replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0]
 	listed := result.Keys
 	if !opts.verbose {
 		listed = listed[:min(len(listed), maxListedKeys)]
@@ -223,7 +223,7 @@ func formatKeys(r *report.Report, opts textOptions) []string {
 	var rows [][]string
 	for _, key := range listed {
 		rows = append(rows, []string{
-			escape.Text(report.QuoteIfLikeVerdict(key.Key)), report.FormatCount(key.Writes),
+			escape.Text(report.QuoteIfResemblesVerdict(key.Key)), report.FormatCount(key.Writes),
 			escape.Text(describeLoss(key, replaced, kept)),
 		})
 	}

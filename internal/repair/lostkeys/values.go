@@ -21,12 +21,12 @@ type SavedWrite struct {
 	Lease          int64  `json:"lease,omitempty"`
 	// Deleted is true if the write is a deletion.
 	Deleted bool `json:"deleted,omitempty"`
-	// Confirmed is false if a compaction has removed the history that would show
-	// whether the write is lost.
-	Confirmed bool `json:"confirmed"`
-	// Kept is what the kept members had for the key at the time of the
+	// LossConfirmed is false if a compaction has removed the history that would
+	// show whether the write is lost.
+	LossConfirmed bool `json:"confirmed"`
+	// KeptValue is what the kept members had for the key at the time of the
 	// comparison, or nil if they did not have the key.
-	Kept *KeptValue `json:"kept"`
+	KeptValue *KeptValue `json:"kept"`
 }
 
 // A KeptValue is the current value of a key on the kept members.

@@ -24,24 +24,24 @@ const (
 	maxVoteRounds = 4
 )
 
-// A vote divides members into groups that have the same history.
-type vote struct {
+// A hashVote divides members into groups that have the same history.
+type hashVote struct {
 	// groups is sorted by the first member of each group.
 	groups []quorum.Group
 	// failures holds the reason for each member that is in no group.
 	failures map[quorum.MemberID]error
 }
 
-// takeVote groups members, which must be sorted by ID, by their HashKV. That
-// call covers overwritten values, and does not crash a member whose records are
-// missing. A compaction between two members' responses makes their hashes
-// differ, so a disagreement counts only if the next round repeats it.
-func takeVote(ctx context.Context, members []*cluster.Member) (vote, error) {
-	var previous vote
+// takeHashVote groups members, which must be sorted by ID, by their HashKV.
+// That call covers overwritten values, and does not crash a member whose
+// records are missing. A compaction between two members' responses makes their
+// hashes differ, so a disagreement counts only if the next round repeats it.
+func takeHashVote(ctx context.Context, members []*cluster.Member) (hashVote, error) {
+	var previous hashVote
 	for range maxVoteRounds {
 		v := voteOnce(ctx, members)
 		if ctx.Err() != nil {
-			return vote{}, context.Cause(ctx)
+			return hashVote{}, context.Cause(ctx)
 		}
 		sameMembers := func(a, b quorum.Group) bool { return slices.Equal(a.Members, b.Members) }
 		if len(v.groups) == 1 && len(v.failures) == 0 ||
@@ -50,11 +50,11 @@ func takeVote(ctx context.Context, members []*cluster.Member) (vote, error) {
 		}
 		previous = v
 	}
-	return vote{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
+	return hashVote{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
 }
 
-// A ballot is equal for members that have the same history.
-type ballot struct {
+// A hashBallot is equal for members that have the same history.
+type hashBallot struct {
 	hash            uint32
 	compactRevision int64
 	// idleRevision is the member's revision if the cluster is idle, and 0 if not.
@@ -64,11 +64,11 @@ type ballot struct {
 	isBehind bool
 }
 
-func voteOnce(ctx context.Context, members []*cluster.Member) vote {
+func voteOnce(ctx context.Context, members []*cluster.Member) hashVote {
 	// After a second linearizable read, a healthy member has reached every
 	// revision that another healthy member reported in the first.
-	first, _ := askAll(ctx, members, readPosition)
-	second, failures := askAll(ctx, members, readPosition)
+	first, _ := askAll(ctx, members, readRevisionStatus)
+	second, failures := askAll(ctx, members, readRevisionStatus)
 
 	var revisions []int64
 	for _, p := range first {
@@ -82,14 +82,14 @@ func voteOnce(ctx context.Context, members []*cluster.Member) vote {
 		revision = revisions[(len(revisions)-1)/2]
 	}
 
-	ballots, failures := askAll(ctx, members, func(ctx context.Context, m *cluster.Member) (ballot, error) {
+	ballots, failures := askAll(ctx, members, func(ctx context.Context, m *cluster.Member) (hashBallot, error) {
 		if err := failures[m.ID]; err != nil {
-			return ballot{}, err
+			return hashBallot{}, err
 		}
 		return castBallot(ctx, m, revision, second[m.ID])
 	})
-	v := vote{failures: failures}
-	groupIndexes := map[ballot]int{}
+	v := hashVote{failures: failures}
+	groupIndexes := map[hashBallot]int{}
 	for _, m := range members {
 		b, hasVoted := ballots[m.ID]
 		if !hasVoted {
@@ -105,44 +105,44 @@ func voteOnce(ctx context.Context, members []*cluster.Member) vote {
 	return v
 }
 
-func castBallot(ctx context.Context, m *cluster.Member, revision int64, p position) (ballot, error) {
+func castBallot(ctx context.Context, m *cluster.Member, revision int64, p revisionStatus) (hashBallot, error) {
 	if p.isCaughtUp && p.revision < revision {
-		return ballot{isBehind: true}, nil
+		return hashBallot{isBehind: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()
 	resp := m.HashKV(ctx, revision)
 	if err := responseError(resp); err != nil {
-		return ballot{}, err
+		return hashBallot{}, err
 	}
-	b := ballot{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	b := hashBallot{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
 	if revision == 0 {
 		b.idleRevision = p.revision
 	}
 	return b, nil
 }
 
-// A position is a member's revision.
-type position struct {
+// A revisionStatus is a member's revision.
+type revisionStatus struct {
 	revision int64
 	// isCaughtUp is true if the member has applied every entry that was committed
 	// when it was asked. That cannot be established without a quorum.
 	isCaughtUp bool
 }
 
-func readPosition(ctx context.Context, m *cluster.Member) (position, error) {
+func readRevisionStatus(ctx context.Context, m *cluster.Member) (revisionStatus, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	resp := m.Status(ctx)
 	if err := responseError(resp); err != nil {
-		return position{}, err
+		return revisionStatus{}, err
 	}
 	if resp.Body.GetLeader() != 0 {
 		if read := m.LinearizableRevision(ctx); responseError(read) == nil {
-			return position{revision: read.Body.GetHeader().GetRevision(), isCaughtUp: true}, nil
+			return revisionStatus{revision: read.Body.GetHeader().GetRevision(), isCaughtUp: true}, nil
 		}
 	}
-	return position{revision: resp.Body.GetHeader().GetRevision()}, nil
+	return revisionStatus{revision: resp.Body.GetHeader().GetRevision()}, nil
 }
 
 // askAll calls ask for all members concurrently.

@@ -21,9 +21,9 @@ import (
 // A walSummary describes the end of a stopped member's write-ahead log.
 type walSummary struct {
 	memberID quorum.MemberID
-	// numUnsaved counts the write requests that the member may have acknowledged
-	// although they are not in its database.
-	numUnsaved int64
+	// numWritesOnlyInWAL counts the write requests that the member may have
+	// acknowledged although they are not in its database.
+	numWritesOnlyInWAL int64
 }
 
 // These constants come from etcd's packages wal and walpb, and from raftpb.
@@ -77,13 +77,13 @@ func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
 		err := readWALSegment(path, func(recordType uint64, data []byte) {
 			switch recordType {
 			case walMetadataRecord:
-				summary.memberID = quorum.MemberID(decodeFields(data).numbers[metadataMemberIDField])
+				summary.memberID = quorum.MemberID(decodeFields(data).varints[metadataMemberIDField])
 			case walEntryRecord:
 				entry := decodeFields(data)
-				if wasKilled && entry.numbers[entryIndexField] > consistentIndex &&
-					entry.numbers[entryTypeField] == normalEntry &&
+				if wasKilled && entry.varints[entryIndexField] > consistentIndex &&
+					entry.varints[entryTypeField] == normalEntry &&
 					isWriteFrom(summary.memberID, entry.bytes[entryDataField]) {
-					summary.numUnsaved++
+					summary.numWritesOnlyInWAL++
 				}
 			}
 		})
@@ -135,7 +135,7 @@ func readWALSegment(path string, visit func(recordType uint64, data []byte)) err
 			return ignoreEOF(err)
 		}
 		record := decodeFields(frame[:size])
-		visit(record.numbers[recordTypeField], record.bytes[recordDataField])
+		visit(record.varints[recordTypeField], record.bytes[recordDataField])
 	}
 }
 
@@ -148,7 +148,7 @@ func ignoreEOF(err error) error {
 
 // protoFields holds the first fields of a protobuf message, by field number.
 type protoFields struct {
-	numbers [entryDataField + 1]uint64
+	varints [entryDataField + 1]uint64
 	bytes   [entryDataField + 1][]byte
 }
 
@@ -163,9 +163,9 @@ func decodeFields(message []byte) protoFields {
 		}
 		_, _, tagSize := protowire.ConsumeTag(message)
 		switch value := message[tagSize:size]; {
-		case int(number) >= len(fields.numbers):
+		case int(number) >= len(fields.varints):
 		case wireType == protowire.VarintType:
-			fields.numbers[number], _ = protowire.ConsumeVarint(value)
+			fields.varints[number], _ = protowire.ConsumeVarint(value)
 		case wireType == protowire.BytesType:
 			fields.bytes[number], _ = protowire.ConsumeBytes(value)
 		}

@@ -68,36 +68,36 @@ const (
 type runner struct {
 	*Options
 	session *session.Session
-	// progress announces a wait. status shows routine activity, and leaves nothing
-	// on the screen.
-	progress, status *cli.Progress
-	// text receives the output for the operator.
-	text io.Writer
-	// outcome is the latest observation, or nil before the first one.
-	outcome *session.Outcome
+	// waitProgress announces a wait. status shows routine activity, and leaves
+	// nothing on the screen.
+	waitProgress, statusLine *cli.Progress
+	// textOutput receives the output for the operator.
+	textOutput io.Writer
+	// lastOutcome is the latest observation, or nil before the first one.
+	lastOutcome *session.PlanResult
 }
 
 // Run performs or prints the next step of the repair of the cluster at
 // o.Target. It returns nil if it did so, or if there is nothing to repair.
 // Otherwise, the error carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	r := &runner{Options: o, progress: cli.NewProgress(stderr), status: cli.NewProgress(stderr), text: stdout}
-	r.status.Transient = true
+	r := &runner{Options: o, waitProgress: cli.NewProgress(stderr), statusLine: cli.NewProgress(stderr), textOutput: stdout}
+	r.statusLine.StatusLineOnly = true
 	if o.OutputFormat == "json" {
-		r.text = stderr
-		if o.Confirm.Yes || o.Confirm.DryRun {
-			r.text = io.Discard
+		r.textOutput = stderr
+		if o.Confirm.AssumeYes || o.Confirm.DryRun {
+			r.textOutput = io.Discard
 		}
 	}
 	var err error
-	r.session, err = session.Open(ctx, &o.Options, r.status)
+	r.session, err = session.Open(ctx, &o.Options, r.statusLine)
 	if err != nil {
 		return err
 	}
 	defer r.session.Close()
 
 	err = r.run(ctx)
-	r.status.Clear()
+	r.statusLine.Clear()
 	exitErr, _ := errors.AsType[cli.ExitError](err)
 	if err != nil && exitErr.Code != cli.ExitUsage {
 		if ctx.Err() != nil {
@@ -114,23 +114,23 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 // writeJSON writes the report of a run that ended with runErr, and returns the
 // error of the command.
 func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
-	if r.outcome == nil {
+	if r.lastOutcome == nil {
 		// The result has the same exit code as runErr, but not its message.
 		_ = cli.WriteFailureReport(stdout, "json", report.CodeRepairBlocked, runErr)
 		return runErr
 	}
 	if runErr != nil {
 		notice := report.Noticef(report.CodeRepairBlocked, "%s.", strings.TrimSuffix(runErr.Error(), "."))
-		r.outcome.Report.MarkInconclusive(notice)
+		r.lastOutcome.Report.MarkInconclusive(notice)
 	}
-	if err := r.outcome.Report.WriteJSON(stdout); err != nil && runErr == nil {
-		return cli.ExitErrorFor(r.outcome.Report, err)
+	if err := r.lastOutcome.Report.WriteJSON(stdout); err != nil && runErr == nil {
+		return cli.ExitErrorFor(r.lastOutcome.Report, err)
 	}
 	return runErr
 }
 
 func (r *runner) run(ctx context.Context) error {
-	if err := r.Store.CheckRootState(); err != nil {
+	if err := r.Store.CheckRootUserState(); err != nil {
 		return err
 	}
 	if !r.Confirm.DryRun {
@@ -139,17 +139,17 @@ func (r *runner) run(ctx context.Context) error {
 		}
 	}
 	if err := r.observeUntilReady(ctx, false); err != nil {
-		return errors.Join(err, r.saveIfStarted())
+		return errors.Join(err, r.saveIfRepairStarted())
 	}
-	if r.outcome.Plan == nil {
+	if r.lastOutcome.Plan == nil {
 		return r.endWithoutPlan()
 	}
 
-	step := r.outcome.Plan.NextStep
+	step := r.lastOutcome.Plan.NextStep
 	if step.Action == repair.ActionDone {
 		return r.finish()
 	}
-	if r.ConfirmedStep != 0 && r.describedPlan().NextStep.Automatic {
+	if r.DoneStepNumber != 0 && r.reportedPlan().NextStep.Automatic {
 		return r.endAfterConfirmation()
 	}
 	if err := r.checkPermission(ctx); err != nil {
@@ -160,10 +160,10 @@ func (r *runner) run(ctx context.Context) error {
 			return err
 		}
 	}
-	if r.describedPlan().NextStep.Automatic {
+	if r.reportedPlan().NextStep.Automatic {
 		return r.confirmAndPerform(ctx, step)
 	}
-	text := repairtext.FormatStep(r.describedPlan())
+	text := repairtext.FormatStep(r.reportedPlan())
 	if r.Confirm.DryRun {
 		return r.print(text + "Dry run: nothing was saved. Before you do this step, run \"parallax repair next\" " +
 			"without --dry-run.\n")
@@ -175,21 +175,21 @@ func (r *runner) run(ctx context.Context) error {
 	return r.print(text)
 }
 
-func (r *runner) describedPlan() *report.RepairPlan { return r.outcome.Report.Diagnosis.Repair }
+func (r *runner) reportedPlan() *report.RepairPlan { return r.lastOutcome.Report.Diagnosis.Repair }
 
 func (r *runner) print(text string) error {
-	r.status.Clear()
-	if _, err := io.WriteString(r.text, text); err != nil {
+	r.statusLine.Clear()
+	if _, err := io.WriteString(r.textOutput, text); err != nil {
 		return fmt.Errorf("failed to write the output: %w", err)
 	}
 	return nil
 }
 
-// saveIfStarted saves what this run has learned before the operator has agreed
-// to anything, such as the result of a full scan or a --done flag. It does not
-// begin a repair, and it does not record a choice made with --keep.
-func (r *runner) saveIfStarted() error {
-	hasPlan := r.outcome != nil && r.outcome.Plan != nil
+// saveIfRepairStarted saves what this run has learned before the operator has
+// agreed to anything, such as the result of a full scan or a --done flag. It
+// does not begin a repair, and it does not record a choice made with --keep.
+func (r *runner) saveIfRepairStarted() error {
+	hasPlan := r.lastOutcome != nil && r.lastOutcome.Plan != nil
 	if r.Confirm.DryRun || !hasPlan || !r.session.IsSaved() || len(r.KeepMembers) > 0 {
 		return nil
 	}
@@ -197,11 +197,11 @@ func (r *runner) saveIfStarted() error {
 }
 
 func (r *runner) observe(ctx context.Context, fullScan bool) error {
-	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan, OnPhase: r.status.PrintOnce})
+	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan, OnPhase: r.statusLine.PrintOnce})
 	if err != nil {
 		return err
 	}
-	r.outcome = outcome
+	r.lastOutcome = outcome
 	return nil
 }
 
@@ -222,22 +222,22 @@ func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 		}
 		wait := r.nextWait(numFullScans)
 		if wait == nil {
-			return r.outcome.Blocked
+			return r.lastOutcome.BlockedErr
 		}
 
-		if wait.isFullScan {
+		if wait.needsFullScan {
 			if numFullScans >= maxFullScans {
 				return r.stillWaitingError("not all keys could be compared")
 			}
 			fullScan = true
 		} else {
 			waitStartedAt = cmp.Or(waitStartedAt, time.Now())
-			if time.Since(waitStartedAt) > wait.limit {
-				return r.stillWaitingError(fmt.Sprintf("Parallax gave up after %s of %s", wait.limit, wait.activity))
+			if time.Since(waitStartedAt) > wait.timeout {
+				return r.stillWaitingError(fmt.Sprintf("Parallax gave up after %s of %s", wait.timeout, wait.progressMessage))
 			}
 			fullScan = false
 		}
-		r.progress.PrintOnce(wait.activity)
+		r.waitProgress.PrintOnce(wait.progressMessage)
 		select {
 		case <-time.After(retryInterval):
 		case <-ctx.Done():
@@ -246,25 +246,25 @@ func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	}
 }
 
-// A wait is a reason to observe the cluster again.
-type wait struct {
-	// activity describes the wait in a progress message.
-	activity string
-	// isFullScan is true if the next observation has to compare all keys.
+// A waitReason is a reason to observe the cluster again.
+type waitReason struct {
+	// progressMessage describes the wait in a progress message.
+	progressMessage string
+	// needsFullScan is true if the next observation has to compare all keys.
 	// Otherwise, limit is how long to keep trying.
-	isFullScan bool
-	limit      time.Duration
+	needsFullScan bool
+	timeout       time.Duration
 }
 
 // nextWait returns what r.outcome requires before the repair can continue, or
 // nil if there is nothing to wait for.
-func (r *runner) nextWait(numFullScans int) *wait {
-	fullScan := &wait{activity: fullScanActivity, isFullScan: true}
-	o := r.outcome
+func (r *runner) nextWait(numFullScans int) *waitReason {
+	fullScan := &waitReason{progressMessage: fullScanActivity, needsFullScan: true}
+	o := r.lastOutcome
 	switch {
-	case session.IsTemporary(o.Blocked):
-		return &wait{activity: "waiting for all members to be comparable", limit: maxWait}
-	case o.Blocked != nil:
+	case session.IsTemporary(o.BlockedErr):
+		return &waitReason{progressMessage: "waiting for all members to be comparable", timeout: maxWait}
+	case o.BlockedErr != nil:
 		return nil
 	case o.Plan == nil:
 		// The divergence may be among the keys that a short scan did not reach.
@@ -283,23 +283,23 @@ func (r *runner) nextWait(numFullScans int) *wait {
 	switch {
 	case !slices.ContainsFunc(o.Cluster.Members, func(m repair.Member) bool { return m.IsLeader }) &&
 		(step.Action == repair.ActionWaitForSync || step.Reason == repair.ReasonElectionPending):
-		return &wait{activity: "waiting for a leader", limit: maxWait}
+		return &waitReason{progressMessage: "waiting for a leader", timeout: maxWait}
 	case step.Action == repair.ActionFullScan:
 		return fullScan
 	case slices.ContainsFunc(o.Cluster.Members, isLearner):
-		return &wait{activity: activity, limit: maxLearnerWait}
+		return &waitReason{progressMessage: activity, timeout: maxLearnerWait}
 	}
-	return &wait{activity: activity, limit: maxWait}
+	return &waitReason{progressMessage: activity, timeout: maxWait}
 }
 
 // stillWaitingError prints the planner's explanation of the current wait, and
 // returns the error that ends the run.
 func (r *runner) stillWaitingError(reason string) error {
-	if r.outcome.Blocked != nil {
-		return r.outcome.Blocked
+	if r.lastOutcome.BlockedErr != nil {
+		return r.lastOutcome.BlockedErr
 	}
 	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
-	return errors.Join(err, r.print(repairtext.FormatStep(r.describedPlan())))
+	return errors.Join(err, r.print(repairtext.FormatStep(r.reportedPlan())))
 }
 
 // endAfterConfirmation records --done without going on to a step that changes
@@ -307,19 +307,19 @@ func (r *runner) stillWaitingError(reason string) error {
 // over, and has not seen the warnings of the next one.
 func (r *runner) endAfterConfirmation() error {
 	if r.Confirm.DryRun {
-		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.ConfirmedStep))
+		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.DoneStepNumber))
 	}
 	if err := r.session.Save(); err != nil {
 		return err
 	}
 	return r.print(fmt.Sprintf("Step %d is recorded as complete. To continue, run: %s\n",
-		r.ConfirmedStep, escape.Text(r.describedPlan().ContinueCommand)))
+		r.DoneStepNumber, escape.Text(r.reportedPlan().ContinueCommand)))
 }
 
 // endWithoutPlan handles a cluster that needs no repair, or none that this
 // command can carry out.
 func (r *runner) endWithoutPlan() error {
-	rep := r.outcome.Report
+	rep := r.lastOutcome.Report
 	if rep.Status != report.StatusConsistent {
 		advice := append([]string{`Run "parallax diagnose" for details.`}, rep.Diagnosis.NextSteps...)
 		if rep.Status == report.StatusDivergent {
@@ -330,7 +330,7 @@ func (r *runner) endWithoutPlan() error {
 	}
 
 	message := "Nothing to repair: " + rep.Summary + "."
-	if r.outcome.IsResolved {
+	if r.lastOutcome.RepairUnnecessary {
 		message = "The repair is no longer needed: " + rep.Summary + "."
 		if !r.Confirm.DryRun {
 			if err := r.session.Finish(); err != nil {
@@ -347,7 +347,7 @@ func (r *runner) endWithoutPlan() error {
 // finish prints the end of the repair, and then retires its state. In the other
 // order, an interruption could lose the final instructions.
 func (r *runner) finish() error {
-	if err := r.print(repairtext.FormatStep(r.describedPlan())); err != nil {
+	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
 		return err
 	}
 	if r.Confirm.DryRun || !r.session.IsSaved() {
@@ -358,16 +358,16 @@ func (r *runner) finish() error {
 
 // confirmAndPerform carries out a step that uses etcd's API.
 func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error {
-	if err := r.saveIfStarted(); err != nil {
+	if err := r.saveIfRepairStarted(); err != nil {
 		return err
 	}
-	if err := r.print(repairtext.FormatStep(r.describedPlan())); err != nil {
+	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
 		return err
 	}
 	if confirmed, err := r.ask(ctx, step); !confirmed {
 		return err
 	}
-	if err := r.recheck(ctx, step); err != nil {
+	if err := r.recheckStep(ctx, step); err != nil {
 		return err
 	}
 	if err := r.session.Save(); err != nil {
@@ -384,36 +384,36 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 
 	// After the last step, try to end the repair at once. The operator might not
 	// run the command again, and the state would get in the way of a later repair.
-	if performed := r.outcome; len(performed.Plan.LaterSteps) == 0 {
+	if performed := r.lastOutcome; len(performed.Plan.LaterSteps) == 0 {
 		err := r.observeUntilReady(ctx, false)
-		if err == nil && r.outcome.Plan != nil && r.outcome.Plan.NextStep.Action == repair.ActionDone {
+		if err == nil && r.lastOutcome.Plan != nil && r.lastOutcome.Plan.NextStep.Action == repair.ActionDone {
 			return r.finish()
 		}
-		r.outcome = performed
+		r.lastOutcome = performed
 	}
-	return r.print("To continue, run: " + escape.Text(r.describedPlan().ContinueCommand) + "\n")
+	return r.print("To continue, run: " + escape.Text(r.reportedPlan().ContinueCommand) + "\n")
 }
 
 func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err error) {
 	if step.RisksDataOrQuorum {
-		return r.Confirm.AskForName(ctx, r.text, cmp.Or(step.Name, step.Member.String()))
+		return r.Confirm.AskForName(ctx, r.textOutput, cmp.Or(step.Name, step.Member.String()))
 	}
-	return r.Confirm.Ask(ctx, r.text, "Proceed?")
+	return r.Confirm.Ask(ctx, r.textOutput, "Proceed?")
 }
 
-// recheck observes the cluster again after the confirmation, and returns an
+// recheckStep observes the cluster again after the confirmation, and returns an
 // error unless step is still the next step. Before a promotion, it also
 // compares all keys.
-func (r *runner) recheck(ctx context.Context, step repair.Step) error {
-	if r.Confirm.Yes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
+func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
+	if r.Confirm.AssumeYes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
 		// No time has passed since the observation, these steps risk nothing, and
 		// the divergent member is still serving clients.
 		return nil
 	}
-	confirmed := r.outcome.Plan
+	confirmed := r.lastOutcome.Plan
 	isPromotion := step.Action == repair.ActionPromoteLearner
 	if isPromotion {
-		r.progress.PrintOnce(fullScanActivity)
+		r.waitProgress.PrintOnce(fullScanActivity)
 	}
 	for attempt := 1; ; attempt++ {
 		if err := r.observeUntilReady(ctx, isPromotion); err != nil {
@@ -422,9 +422,9 @@ func (r *runner) recheck(ctx context.Context, step repair.Step) error {
 		if isPromotion && r.learnerDiffers(step.Member) {
 			r.session.RejectLearner(step.Member)
 			return errors.Join(fmt.Errorf("%w; the next step replaces it with a new learner: %s",
-				errLearnerDiffers, r.describedPlan().ContinueCommand), r.session.Save())
+				errLearnerDiffers, r.reportedPlan().ContinueCommand), r.session.Save())
 		}
-		if !isSameStep(confirmed, r.outcome.Plan) {
+		if !isSameStep(confirmed, r.lastOutcome.Plan) {
 			return fmt.Errorf("%w; run this command again to see the new step", errPlanChanged)
 		}
 		if !isPromotion || r.hasComparedAllKeys() {
@@ -453,14 +453,14 @@ func isSameStep(confirmed, current *repair.Plan) bool {
 // learner that no other member has.
 func (r *runner) learnerDiffers(learner repair.ID) bool {
 	isLearnerAlone := func(group []repair.ID) bool { return slices.Equal(group, []repair.ID{learner}) }
-	return slices.ContainsFunc(r.outcome.Cluster.Divergences, func(d repair.Divergence) bool {
-		return slices.ContainsFunc(d.Groups, isLearnerAlone)
+	return slices.ContainsFunc(r.lastOutcome.Cluster.Divergences, func(d repair.Divergence) bool {
+		return slices.ContainsFunc(d.AgreeingGroups, isLearnerAlone)
 	})
 }
 
 // hasComparedAllKeys reports whether the latest observation has found all
 // current keys to be equal on all reachable members.
 func (r *runner) hasComparedAllKeys() bool {
-	c := r.outcome.Cluster
-	return c.ScanComplete && !c.ScanStale && len(c.Divergences) == 0
+	c := r.lastOutcome.Cluster
+	return c.ScanComplete && !c.ScanMissedRecentWrites && len(c.Divergences) == 0
 }

@@ -33,8 +33,8 @@ const (
 // and follow the leader, with the leader first.
 func (r *runner) keptVoters() []*cluster.Member {
 	var voters []*cluster.Member
-	for _, m := range r.outcome.Cluster.Members {
-		if !m.Reachable || m.OutOfSync || !slices.Contains(r.outcome.Plan.Keep, m.ID) {
+	for _, m := range r.lastOutcome.Cluster.Members {
+		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastOutcome.Plan.Keep, m.ID) {
 			continue
 		}
 		switch tracked := r.session.Cluster().View().Member(m.ID); {
@@ -80,7 +80,7 @@ func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
 	for _, err := os.Stat(dir); err != nil && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)
 	}
-	for _, m := range r.outcome.Cluster.Members {
+	for _, m := range r.lastOutcome.Cluster.Members {
 		if m.ID != id {
 			continue
 		}
@@ -96,7 +96,7 @@ func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
 func (r *runner) perform(ctx context.Context, step repair.Step) (result string, err error) {
 	name := cmp.Or(step.Name, step.Member.String())
 	if step.Action == repair.ActionSaveSnapshot {
-		path, err := collect.SaveSnapshot(ctx, r.session.Cluster(), step.Member, r.session.SnapshotDir(), r.status)
+		path, err := collect.SaveSnapshot(ctx, r.session.Cluster(), step.Member, r.session.SnapshotDir(), r.statusLine)
 		if err != nil {
 			return "", fmt.Errorf("failed to save a snapshot in %s (--state-dir): %w", r.session.SnapshotDir(), err)
 		}
@@ -110,7 +110,7 @@ func (r *runner) perform(ctx context.Context, step repair.Step) (result string, 
 	}
 	defer admin.Close()
 
-	var isApplied condition
+	var isApplied memberCondition
 	switch step.Action {
 	case repair.ActionMoveLeader:
 		err = admin.MoveLeader(ctx, step.Member)
@@ -157,7 +157,7 @@ func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 	if voters := r.keptVoters(); len(voters) > 0 {
 		recipient = voters[0].ID
 	}
-	for _, m := range r.outcome.Cluster.Members {
+	for _, m := range r.lastOutcome.Cluster.Members {
 		if m.IsLeader && (step.Action == repair.ActionMoveLeader || recipient == 0) {
 			recipient = m.ID
 		}
@@ -166,14 +166,14 @@ func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 		return nil, fmt.Errorf("%w: the cluster has no leader", errStillWaiting)
 	}
 	return etcdadmin.New(r.session.Cluster(), recipient, func(reason string) {
-		r.progress.PrintOnce("waiting for etcd to accept the change (" + reason + ")")
+		r.waitProgress.PrintOnce("waiting for etcd to accept the change (" + reason + ")")
 	})
 }
 
-// A condition asks a member whether it has applied a change.
-type condition func(context.Context, *cluster.Member) (isMet bool, err error)
+// A memberCondition asks a member whether it has applied a change.
+type memberCondition func(context.Context, *cluster.Member) (isMet bool, err error)
 
-func statusShows(check func(*pb.StatusResponse) bool) condition {
+func statusShows(check func(*pb.StatusResponse) bool) memberCondition {
 	return func(ctx context.Context, m *cluster.Member) (bool, error) {
 		resp := m.Status(ctx)
 		return !resp.IDMismatch && check(resp.Body), resp.Err
@@ -182,7 +182,7 @@ func statusShows(check func(*pb.StatusResponse) bool) condition {
 
 // memberListShows returns a condition that calls check with the entry for id in
 // a member's own member list, or with nil if there is none.
-func memberListShows(id repair.ID, check func(*pb.Member) bool) condition {
+func memberListShows(id repair.ID, check func(*pb.Member) bool) memberCondition {
 	return func(ctx context.Context, m *cluster.Member) (bool, error) {
 		resp := m.MemberList(ctx)
 		var entry *pb.Member
@@ -197,7 +197,7 @@ func memberListShows(id repair.ID, check func(*pb.Member) bool) condition {
 
 // waitUntil waits until every kept member that responds meets the condition, so
 // that the next command sees the change whichever member it asks.
-func (r *runner) waitUntil(ctx context.Context, cond condition) error {
+func (r *runner) waitUntil(ctx context.Context, cond memberCondition) error {
 	voters := r.keptVoters()
 	isApplied := false
 	etcdclient.PollUntil(ctx, resultTimeout, func() bool {

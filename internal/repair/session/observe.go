@@ -43,14 +43,14 @@ type ObserveOptions struct {
 	MonitorDuration time.Duration
 	// FullScan removes the time limit on the comparison of keys.
 	FullScan bool
-	// RequestHashes enables HashKV requests.
-	RequestHashes bool
+	// UseHashKV enables HashKV requests.
+	UseHashKV bool
 	// OnPhase, if not nil, is called with a description of each phase.
 	OnPhase func(description string)
 }
 
-// An Outcome is the result of one observation.
-type Outcome struct {
+// A PlanResult is the result of one observation.
+type PlanResult struct {
 	// Report describes the findings. It includes the plan, if there is one, or
 	// the reason why there is none.
 	Report *report.Report
@@ -59,22 +59,22 @@ type Outcome struct {
 	// Cluster is the input from which Plan was computed, with the resulting
 	// progress.
 	Cluster repair.ClusterState
-	// Blocked explains why no step can be recommended although a repair may be
+	// BlockedErr explains why no step can be recommended although a repair may be
 	// needed. See also [IsTemporary].
-	Blocked error
-	// IsResolved is true if the repair in progress has become unnecessary before
-	// it changed anything.
-	IsResolved bool
+	BlockedErr error
+	// RepairUnnecessary is true if the repair in progress has become unnecessary
+	// before it changed anything.
+	RepairUnnecessary bool
 }
 
 // Observe compares the members, and plans a repair if one is needed. It updates
 // the state of the repair only in memory. It returns an error if the options
 // are invalid, or if no member is reachable and no repair is in progress.
-func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, error) {
+func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult, error) {
 	startedAt := time.Now()
 	err := s.connect(ctx)
 	if unreachable, ok := errors.AsType[etcdclient.UnreachableError](err); ok && s.state != nil {
-		return s.planWithoutMembers(ctx, unreachable)
+		return s.planWhileUnreachable(ctx, unreachable)
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.loadErr)
@@ -85,9 +85,9 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, e
 		// it expected.
 		s.opts.Store.unlock()
 		if err := s.checkNotWipedMember(c.View()); err != nil {
-			s.setLoaded(nil, err)
+			s.setLoadedState(nil, err)
 		} else {
-			s.setLoaded(s.opts.Store.Load(id))
+			s.setLoadedState(s.opts.Store.Load(id))
 		}
 	}
 
@@ -98,7 +98,7 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, e
 		Members:         c.Tracker,
 		Quarantine:      c.Quarantine,
 		MonitorDuration: cmp.Or(opts.MonitorDuration, DefaultMonitorDuration),
-		RequestHashes:   opts.RequestHashes,
+		RequestHashes:   opts.UseHashKV,
 		FormatKey:       s.redactor.QuotedKey,
 		ReportKey: func(key []byte, createRevision int64) string {
 			return cli.FormatKey([]byte(s.redactor.Key(string(key), createRevision)))
@@ -108,7 +108,7 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*Outcome, e
 		Commands:    s.opts.suggestedCommands(),
 	}
 	if opts.MonitorDuration == 0 {
-		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool { return s.isSufficient(obs, opts.FullScan) }
+		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool { return s.hasEnoughToPlan(obs, opts.FullScan) }
 	}
 	observations := diagnosis.Collect(ctx, collectOpts)
 	addConnectionProblems(c, &observations)
@@ -131,10 +131,10 @@ func (s *Session) checkNotWipedMember(view *cluster.View) error {
 		cluster.ID(view.ClusterID), s.opts.Store.ClusterDir(s.state.ClusterID), s.state.ClusterID)
 }
 
-// isSufficient reports whether a plan can be based on obs, so that monitoring
-// can end. While a divergent member is running, it may be acknowledging writes
-// that will be lost, so every second counts.
-func (s *Session) isSufficient(obs *diagnosis.Observations, isFullScan bool) bool {
+// hasEnoughToPlan reports whether a plan can be based on obs, so that
+// monitoring can end. While a divergent member is running, it may be
+// acknowledging writes that will be lost, so every second counts.
+func (s *Session) hasEnoughToPlan(obs *diagnosis.Observations, isFullScan bool) bool {
 	switch {
 	case obs.MonitorDuration < minMonitorDuration:
 		return false
@@ -142,7 +142,7 @@ func (s *Session) isSufficient(obs *diagnosis.Observations, isFullScan bool) boo
 		return false // This is an ordinary diagnosis.
 	case s.state != nil && obs.Leader() == 0:
 		return true // Without a leader, nothing more can be confirmed.
-	case isFullScan || !s.hasDecided():
+	case isFullScan || !s.hasChosenKeptMembers():
 		return isMetadataConclusive(obs)
 	}
 	return obs.RevisionCaveat() == ""
@@ -175,7 +175,7 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 
 	for _, problem := range c.UnreachableNonMembers() {
 		isAccountedFor[problem.URL] = true
-		obs.UnlistedEndpoints = append(obs.UnlistedEndpoints, c.DescribeError(problem))
+		obs.UnlistedEndpointMessages = append(obs.UnlistedEndpointMessages, c.DescribeError(problem))
 	}
 
 	for _, problem := range c.Problems() {
@@ -195,13 +195,13 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
 	obs := &result.Observations
 	state := repair.ClusterState{
-		Now:             result.StartedAt,
-		QuorumCaveat:    obs.TransferQuestion(),
-		CorruptAlarm:    len(obs.CorruptAlarmMembers) > 0,
-		VotersUnknown:   len(obs.Voters) == 0,
-		ScanComplete:    obs.KeyScan.Complete,
-		ScanStale:       obs.KeyScan.ComparedAtOldRevision,
-		MonitorComplete: obs.MonitorDuration >= revisionSkewConfirmTime || isMetadataConclusive(obs),
+		Now:                    result.StartedAt,
+		QuorumCaveat:           obs.SnapshotTransferDoubt(),
+		CorruptAlarm:           len(obs.CorruptAlarmMembers) > 0,
+		VotersUnknown:          len(obs.Voters) == 0,
+		ScanComplete:           obs.KeyScan.Complete,
+		ScanMissedRecentWrites: obs.KeyScan.ComparedAtOldRevision,
+		MonitorComplete:        obs.MonitorDuration >= revisionSkewConfirmTime || isMetadataConclusive(obs),
 	}
 
 	// The times of the transfers are unknown, so each one may have carried any
@@ -216,7 +216,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		wasSkipped := m.Reachable && slices.Contains(obs.KeyScan.SkippedMembers, m.ID)
 		if wasSkipped || slices.Contains(obs.KeyScan.DisconnectedMembers, m.ID) {
 			state.ScanComplete = false
-			state.Unreadable = append(state.Unreadable, m.ID)
+			state.UnreadableMembers = append(state.UnreadableMembers, m.ID)
 		}
 		state.Members = append(state.Members, m)
 	}
@@ -228,10 +228,10 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		if observed.Rule == verify.RuleMembership {
 			continue
 		}
-		d := repair.Divergence{Subject: cmp.Or(observed.Key, observed.Subject, "revisions")}
+		d := repair.Divergence{Subject: cmp.Or(observed.DisplayKey, observed.Subject, "revisions")}
 		d.ValueHashes = map[repair.ID]string{}
 		for _, group := range observed.Groups {
-			d.Groups = append(d.Groups, slices.Clone(group.Members))
+			d.AgreeingGroups = append(d.AgreeingGroups, slices.Clone(group.Members))
 			if group.Record == nil {
 				continue
 			}

@@ -32,7 +32,7 @@ var (
 type temporaryError struct{ error }
 
 // IsTemporary reports whether it is worth observing the cluster again after an
-// [Outcome] was blocked by err.
+// [PlanResult] was blocked by err.
 func IsTemporary(err error) bool {
 	_, ok := errors.AsType[temporaryError](err)
 	return ok
@@ -40,39 +40,39 @@ func IsTemporary(err error) bool {
 
 // plan turns the result of a diagnosis into an outcome. A plan takes the place
 // of the result's own next steps. The error is a usage error.
-func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*Outcome, error) {
+func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanResult, error) {
 	if s.mayHaveCrashedKeptMember(result) {
 		// The members' status may predate the crash, and every step of a repair
 		// begins with another scan. The report already says what to do.
-		return &Outcome{Report: result.Report(), Blocked: errMemberCrashed}, nil
+		return &PlanResult{Report: result.Report(), BlockedErr: errMemberCrashed}, nil
 	}
 
-	outcome := &Outcome{Blocked: s.loadErr}
+	outcome := &PlanResult{BlockedErr: s.loadErr}
 	if s.loadErr == nil {
-		outcome.Blocked = s.planIfNeeded(ctx, result, isKubernetes, outcome)
+		outcome.BlockedErr = s.planIfNeeded(ctx, result, isKubernetes, outcome)
 	}
-	if usageErr, ok := errors.AsType[cli.ExitError](outcome.Blocked); ok {
+	if usageErr, ok := errors.AsType[cli.ExitError](outcome.BlockedErr); ok {
 		return nil, usageErr
 	}
 
 	conclusion := &result.Conclusion
 	switch {
 	case outcome.Plan != nil:
-	case outcome.IsResolved:
+	case outcome.RepairUnnecessary:
 		conclusion.Warnings = append(conclusion.Warnings, report.Noticef(report.CodeRepairEnded,
 			"The repair is no longer needed, because the members agree again."))
-	case outcome.Blocked == nil:
+	case outcome.BlockedErr == nil:
 		conclusion.NextSteps = append(conclusion.NextSteps, s.opts.suggestReplacingDownMembers(result.Observations)...)
 	case (s.loadErr != nil || s.state != nil) && conclusion.Verdict != verify.Divergent:
 		// The unfinished repair may have removed a member without replacing it,
 		// so the cluster must not be reported as consistent.
 		conclusion.Verdict = verify.Inconclusive
 		conclusion.InconclusiveReasons = append(conclusion.InconclusiveReasons,
-			report.Noticef(report.CodeRepairBlocked, "An earlier repair may be unfinished: %v.", outcome.Blocked))
+			report.Noticef(report.CodeRepairBlocked, "An earlier repair may be unfinished: %v.", outcome.BlockedErr))
 	default:
 		conclusion.NextSteps = nil
 		conclusion.Warnings = append(conclusion.Warnings,
-			report.Noticef(report.CodeRepairBlocked, "Parallax cannot plan a repair yet: %v.", outcome.Blocked))
+			report.Noticef(report.CodeRepairBlocked, "Parallax cannot plan a repair yet: %v.", outcome.BlockedErr))
 	}
 	outcome.Report = result.Report()
 	s.addPlanToReport(outcome)
@@ -89,9 +89,9 @@ func (s *Session) mayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 	})
 }
 
-// planWithoutMembers continues a repair when no member is reachable, for
+// planWhileUnreachable continues a repair when no member is reachable, for
 // example after a power failure. It plans from the last known member list.
-func (s *Session) planWithoutMembers(ctx context.Context, cause etcdclient.UnreachableError) (*Outcome, error) {
+func (s *Session) planWhileUnreachable(ctx context.Context, cause etcdclient.UnreachableError) (*PlanResult, error) {
 	observed := repair.ClusterState{Now: time.Now(), Members: s.state.Progress.LastKnownMembers()}
 	r := report.New(observed.Now)
 	r.Cluster.ID = s.state.ClusterID.String()
@@ -109,14 +109,14 @@ func (s *Session) planWithoutMembers(ctx context.Context, cause etcdclient.Unrea
 			observed.Members[i].AwaitingLeader = true
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
 				"%s accepts connections, but probably will not respond until the cluster has a leader.",
-				displayName(m.Name, m.ID)).About(m.ID.String()))
+				displayName(m.Name, m.ID)).WithMembers(m.ID.String()))
 		}
 	}
 	if ctx.Err() != nil {
-		return &Outcome{Report: r, Blocked: errInterrupted}, nil
+		return &PlanResult{Report: r, BlockedErr: errInterrupted}, nil
 	}
 
-	outcome := &Outcome{Report: r}
+	outcome := &PlanResult{Report: r}
 	if err := s.callPlanner(s.state, observed, outcome); err != nil {
 		return nil, err
 	}
@@ -170,7 +170,7 @@ func displayName(name string, id quorum.MemberID) string {
 // data, need another procedure and do not by themselves lead to a plan. An error
 // explains why no step can be recommended.
 func (s *Session) planIfNeeded(
-	ctx context.Context, result *diagnosis.Result, isKubernetes bool, outcome *Outcome,
+	ctx context.Context, result *diagnosis.Result, isKubernetes bool, outcome *PlanResult,
 ) error {
 	c, obs := s.cluster, &result.Observations
 	if obs.Interrupted {
@@ -182,7 +182,7 @@ func (s *Session) planIfNeeded(
 			"belong to cluster %x; run this command again", obs.ClusterID, currentID)}
 	}
 	state := cmp.Or(s.state, s.newState(result))
-	if err := s.advanceRaftIndex(state, obs.Members); err != nil {
+	if err := s.advanceCommitIndex(state, obs.Members); err != nil {
 		return err
 	}
 
@@ -206,7 +206,7 @@ func (s *Session) planIfNeeded(
 			return nil
 		}
 		if verdict == verify.Consistent && observed.IsResolvedWithoutRepair() {
-			outcome.IsResolved = true
+			outcome.RepairUnnecessary = true
 			return nil
 		}
 	}
@@ -228,26 +228,26 @@ func (s *Session) planIfNeeded(
 // newState returns the unsaved state of a repair that begins with result.
 func (s *Session) newState(result *diagnosis.Result) *State {
 	state := &State{Schema: stateSchema, ClusterID: result.Observations.ClusterID, StartedAt: result.StartedAt}
-	for _, e := range s.givenSeeds {
+	for _, e := range s.configuredEndpoints {
 		state.Endpoints = append(state.Endpoints, e.String())
 	}
 	return state
 }
 
-// advanceRaftIndex raises state.RaftIndex to the highest commit index of
-// members. It returns an error if the leader's commit index is lower, which
-// suggests that the cluster was rebuilt with the same IDs.
-func (s *Session) advanceRaftIndex(state *State, members []diagnosis.Member) error {
+// advanceCommitIndex raises state.HighestCommitIndex to the highest commit
+// index of members. It returns an error if the leader's commit index is lower,
+// which suggests that the cluster was rebuilt with the same IDs.
+func (s *Session) advanceCommitIndex(state *State, members []diagnosis.Member) error {
 	for _, m := range members {
-		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < state.RaftIndex {
+		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < state.HighestCommitIndex {
 			return fmt.Errorf("%w: the leader's raft index (%d) is lower than earlier in this repair (%d); run this "+
 				"command again, and if this message persists, the cluster was rebuilt with the same IDs and you "+
 				"should move %s and its .bak copy to another directory",
-				ErrStateForeign, m.CommitIndex, state.RaftIndex, s.opts.Store.statePath(state.ClusterID))
+				ErrStateForeign, m.CommitIndex, state.HighestCommitIndex, s.opts.Store.statePath(state.ClusterID))
 		}
 	}
 	for _, m := range members {
-		state.RaftIndex = max(state.RaftIndex, m.CommitIndex)
+		state.HighestCommitIndex = max(state.HighestCommitIndex, m.CommitIndex)
 	}
 	return nil
 }
@@ -283,7 +283,7 @@ func checkPlanPreconditions(
 // callPlanner plans the next step from what was observed, the operator's flags,
 // and the progress in state. It stores the plan in outcome, and makes state,
 // with the new progress, the repair of this session. The error is a usage error.
-func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcome *Outcome) (err error) {
+func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcome *PlanResult) (err error) {
 	o := s.opts
 	observed.Keep, err = o.resolveKeepFlag(observed.Members)
 	if err != nil {
@@ -295,9 +295,9 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 			return cli.UsageErrorf("--stopped: %s is not a member ID; pass the hexadecimal ID from the plan",
 				endpoint.QuoteRedacted(arg))
 		}
-		observed.Stopped = append(observed.Stopped, id)
+		observed.StoppedMembers = append(observed.StoppedMembers, id)
 	}
-	observed.ConfirmedStep = o.ConfirmedStep
+	observed.DoneStepNumber = o.DoneStepNumber
 	observed.Progress = state.Progress
 	if state.Installation.Installer == "" && s.cluster != nil {
 		state.Installation = s.cluster.LocalInstallation()
@@ -305,7 +305,7 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 
 	state.Platform = cmp.Or(o.Platform, state.Platform)
 	observed.InStatefulSet = state.Platform.isStatefulSet(slices.Concat(observed.Members, state.Progress.KnownMembers))
-	observed.HostsRestoreConfig = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
+	observed.StartRestoresConfig = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
 
 	plan, progress, err := repair.NewPlan(observed)
 	if err != nil {

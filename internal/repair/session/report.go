@@ -14,9 +14,9 @@ import (
 // run, and that a printed command therefore does not repeat.
 var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "stopped", "done", "yes", "dry-run"}
 
-// omitFlags returns the flags to omit from a command other than repair next,
+// flagsToOmit returns the flags to omit from a command other than repair next,
 // followed by more.
-func omitFlags(more ...string) []string {
+func flagsToOmit(more ...string) []string {
 	return slices.Concat(perRunFlags, []string{"platform"}, more)
 }
 
@@ -27,8 +27,8 @@ func (o *Options) nextCommand() string { return o.CommandLine("repair next", per
 // may suggest. They repeat the connection flags of this run.
 func (o *Options) suggestedCommands() diagnosis.SuggestedCommands {
 	return diagnosis.SuggestedCommands{
-		Check: o.CommandLine("check", omitFlags("state-dir")...),
-		Collect: o.CommandLine("collect", omitFlags("state-dir", "redact-keys", "show-secret-names")...) +
+		Check: o.CommandLine("check", flagsToOmit("state-dir")...),
+		Collect: o.CommandLine("collect", flagsToOmit("state-dir", "redact-keys", "show-secret-names")...) +
 			" /var/tmp/etcd-incident",
 		RunbookVariables: o.RunbookShellSetup,
 	}
@@ -46,10 +46,10 @@ func (s *Session) environment() repairtext.Environment {
 				omitted = append(omitted, "redact-keys", "show-secret-names")
 			}
 			return o.PortableCommandLine(urls, subcommand,
-				omitFlags(omitted...)...)
+				flagsToOmit(omitted...)...)
 		},
 		NextCommand:     o.nextCommand(),
-		LostKeysCommand: o.CommandLine("repair lost-keys", omitFlags()...),
+		LostKeysCommand: o.CommandLine("repair lost-keys", flagsToOmit()...),
 		StateDir:        o.Store.ClusterDir(s.state.ClusterID),
 	}
 	files := []string{o.TLSOptions.CACert, o.TLSOptions.Cert, o.TLSOptions.Key}
@@ -61,7 +61,7 @@ func (s *Session) environment() repairtext.Environment {
 }
 
 // addPlanToReport adds the plan of outcome, if there is one, to its report.
-func (s *Session) addPlanToReport(outcome *Outcome) {
+func (s *Session) addPlanToReport(outcome *PlanResult) {
 	if outcome.Plan == nil {
 		return
 	}

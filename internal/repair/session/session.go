@@ -39,9 +39,9 @@ type Options struct {
 	// StoppedMembers holds the IDs of members that the operator confirms will
 	// not restart on their own.
 	StoppedMembers []string
-	// ConfirmedStep is the number of the step that the operator confirms to have
+	// DoneStepNumber is the number of the step that the operator confirms to have
 	// performed, or zero.
-	ConfirmedStep int
+	DoneStepNumber int
 	// Platform overrides the detection of how the members are run.
 	Platform Platform
 }
@@ -76,9 +76,9 @@ type Session struct {
 	redactor *redact.Redactor
 	progress *cli.Progress
 
-	// givenSeeds holds the endpoints that the operator has configured.
+	// configuredEndpoints holds the endpoints that the operator has configured.
 	// opts.Seeds changes to the members that are kept.
-	givenSeeds []endpoint.Endpoint
+	configuredEndpoints []endpoint.Endpoint
 	// state is the repair in progress, or nil. Observe updates it in memory.
 	state *State
 	// loadErr explains why a repair that may be in progress cannot be resumed.
@@ -101,12 +101,12 @@ func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, er
 	if err := o.Store.Resolve(o.System); err != nil {
 		return nil, cli.UsageErrorf("--state-dir: %w", err)
 	}
-	s := &Session{opts: o, redactor: redactor, progress: progress, givenSeeds: o.Seeds}
-	s.setLoaded(s.findState(ctx))
+	s := &Session{opts: o, redactor: redactor, progress: progress, configuredEndpoints: o.Seeds}
+	s.setLoadedState(s.findState(ctx))
 	return s, nil
 }
 
-func (s *Session) setLoaded(state *State, err error) {
+func (s *Session) setLoadedState(state *State, err error) {
 	s.state, s.loadErr = state, err
 	if err != nil {
 		s.state = nil
@@ -195,7 +195,7 @@ func (s *Session) findState(ctx context.Context) (*State, error) {
 		switch {
 		case state == nil:
 			readErr = errors.Join(readErr, err)
-		case !slices.ContainsFunc(s.givenSeeds, state.mentionsEndpoint):
+		case !slices.ContainsFunc(s.configuredEndpoints, state.mentionsEndpoint):
 		case view != nil && !sharesPeerURL(view, state):
 			// The endpoint now leads to an unrelated cluster, as the local end
 			// of a tunnel can.
@@ -215,7 +215,7 @@ func (s *Session) findState(ctx context.Context) (*State, error) {
 func (s *Session) identifyCluster(ctx context.Context) *cluster.View {
 	ctx, cancel := context.WithTimeout(ctx, identifyTimeout)
 	defer cancel()
-	c := s.opts.TryConnect(ctx, s.givenSeeds...)
+	c := s.opts.TryConnect(ctx, s.configuredEndpoints...)
 	if c == nil {
 		return nil
 	}
@@ -235,9 +235,9 @@ func sharesPeerURL(view *cluster.View, state *State) bool {
 	return false
 }
 
-// hasDecided reports whether a repair is in progress and the members to keep
-// have been chosen.
-func (s *Session) hasDecided() bool {
+// hasChosenKeptMembers reports whether a repair is in progress and the members
+// to keep have been chosen.
+func (s *Session) hasChosenKeptMembers() bool {
 	return s.state != nil && (len(s.state.Progress.ToReplace) > 0 || len(s.opts.KeepMembers) > 0)
 }
 
@@ -246,7 +246,7 @@ func (s *Session) hasDecided() bool {
 func (s *Session) connect(ctx context.Context) (err error) {
 	s.disconnect()
 	o := s.opts
-	if s.hasDecided() {
+	if s.hasChosenKeptMembers() {
 		if err := s.useEndpointsOf(s.state.Progress.KnownMembers, s.state.Progress.ToReplace); err != nil {
 			return err
 		}
@@ -263,7 +263,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 		}
 		s.cluster, err = o.Connect(ctx, s.progress)
 	}
-	if err == nil && s.hasDecided() {
+	if err == nil && s.hasChosenKeptMembers() {
 		s.addTunnels(ctx)
 		if !o.Flags.Changed("wait") {
 			s.waitForRunningMembers(ctx)
@@ -278,7 +278,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 // member or its successor would otherwise appear to be down.
 func (s *Session) addTunnels(ctx context.Context) {
 	o, view := s.opts, s.cluster.View()
-	tunnels := slices.DeleteFunc(slices.Clone(s.givenSeeds), func(e endpoint.Endpoint) bool {
+	tunnels := slices.DeleteFunc(slices.Clone(s.configuredEndpoints), func(e endpoint.Endpoint) bool {
 		isInUse := slices.ContainsFunc(view.Members, func(m *cluster.Member) bool { return m.URL == e.String() })
 		return isInUse || !o.AcceptsConnections(ctx, e.String())
 	})

@@ -92,7 +92,7 @@ func TestHasKubernetesData_RequiresSystemNamespace(t *testing.T) {
 
 func TestPlanIfNeeded_RejectsInterruptedRun(t *testing.T) {
 	result := diagnosis.Result{Observations: diagnosis.Observations{Interrupted: true}}
-	var outcome Outcome
+	var outcome PlanResult
 	if err := new(Session).planIfNeeded(t.Context(), &result, false, &outcome); outcome.Plan != nil || err == nil {
 		t.Errorf("got plan %v and error %v, want only an error", outcome.Plan, err)
 	}

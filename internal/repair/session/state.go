@@ -66,10 +66,10 @@ type State struct {
 	// the members' client URLs, they identify the repair while no member is
 	// reachable.
 	Endpoints []string `json:"endpoints"`
-	// RaftIndex is the highest commit index seen during the repair. Every later
-	// leader of the same cluster has the log up to that index.
-	RaftIndex uint64          `json:"raft_index"`
-	Progress  repair.Progress `json:"progress"`
+	// HighestCommitIndex is the highest commit index seen during the repair. Every
+	// later leader of the same cluster has the log up to that index.
+	HighestCommitIndex uint64          `json:"raft_index"`
+	Progress           repair.Progress `json:"progress"`
 	// Installation describes how etcd is installed on the local host. It is
 	// saved because it may not be detected once a step has stopped etcd.
 	Installation config.LocalInstallation `json:"installation"`
@@ -109,9 +109,9 @@ type Store struct {
 	// Dir is the path of the state directory.
 	Dir string
 
-	// hiddenDir is root's default state directory if it exists but the current
-	// user cannot read it, and no directory was chosen explicitly.
-	hiddenDir string
+	// unreadableRootDir is root's default state directory if it exists but the
+	// current user cannot read it, and no directory was chosen explicitly.
+	unreadableRootDir string
 	// lockedDir is the open subdirectory on which the lock is held, or nil.
 	lockedDir *os.File
 }
@@ -154,19 +154,19 @@ func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
 		st.Dir = dirOfRoot
 	}
 	if mayExist(dirOfRoot) && st.Dir != dirOfRoot {
-		st.hiddenDir = dirOfRoot
+		st.unreadableRootDir = dirOfRoot
 	}
 	return nil
 }
 
-// CheckRootState returns an error if root may have begun a repair that the
+// CheckRootUserState returns an error if root may have begun a repair that the
 // current user's state directory does not show.
-func (st *Store) CheckRootState() error {
-	if st.hiddenDir == "" {
+func (st *Store) CheckRootUserState() error {
+	if st.unreadableRootDir == "" {
 		return nil
 	}
 	return fmt.Errorf("%w: root may have a repair in progress in %s; run this command with sudo, or pass "+
-		"--state-dir if you know that there is none", ErrStateUnreadable, st.hiddenDir)
+		"--state-dir if you know that there is none", ErrStateUnreadable, st.unreadableRootDir)
 }
 
 // ClusterDir returns the path of a cluster's subdirectory.
@@ -251,9 +251,9 @@ func parseState(content []byte) (*State, error) {
 	return state, nil
 }
 
-// readIfValid returns the state in the file at path, or nil if that is not a
-// valid state of the given cluster.
-func readIfValid(path string, id cluster.ID) *State {
+// readStateIfValid returns the state in the file at path, or nil if that is not
+// a valid state of the given cluster.
+func readStateIfValid(path string, id cluster.ID) *State {
 	content, _, _ := readStateFile(path) // Without content, parsing fails.
 	state, err := parseState(content)
 	if err != nil || state.ClusterID != id {
@@ -269,7 +269,7 @@ const adviceStartOver = "to start a new repair, move the files " + stateFileName
 // recoveryAdvice says how to continue without a usable state file.
 func (st *Store) recoveryAdvice(id cluster.ID) string {
 	path := st.statePath(id)
-	if readIfValid(path+backupSuffix, id) == nil {
+	if readStateIfValid(path+backupSuffix, id) == nil {
 		return adviceStartOver
 	}
 	return fmt.Sprintf("to continue the repair from the intact copy of that file, run: cp -p %s %s",
@@ -313,7 +313,7 @@ func (st *Store) LastFinishedSnapshot(id cluster.ID) string {
 		if _, err := time.Parse(finishedFileLayout, entry.Name()); err != nil {
 			continue
 		}
-		state := readIfValid(filepath.Join(st.ClusterDir(id), entry.Name()), id)
+		state := readStateIfValid(filepath.Join(st.ClusterDir(id), entry.Name()), id)
 		if state == nil || !mayExist(state.Progress.SnapshotDir) {
 			return ""
 		}

@@ -25,7 +25,7 @@ func TestStore_ResolvesDirectoryIndependentlyOfWorkingDirectory(t *testing.T) {
 	} {
 		store := Store{Dir: tt.flag}
 		err := store.resolve(etcdclient.System{Environ: tt.environ, RootDir: root}, tt.isRoot)
-		if err != nil || store.Dir != tt.want || store.CheckRootState() != nil {
+		if err != nil || store.Dir != tt.want || store.CheckRootUserState() != nil {
 			t.Errorf("%+v: got %s, %v", tt, store.Dir, err)
 		}
 	}
@@ -38,7 +38,7 @@ func TestStore_ReportsStateOfRootToOtherUsers(t *testing.T) {
 	}
 	for flag, want := range map[string]error{"": ErrStateUnreadable, "/chosen": nil} {
 		store := Store{Dir: flag}
-		if err := errors.Join(store.resolve(system, false), store.CheckRootState()); !errors.Is(err, want) {
+		if err := errors.Join(store.resolve(system, false), store.CheckRootUserState()); !errors.Is(err, want) {
 			t.Errorf("--state-dir=%q: got %v, want %v", flag, err, want)
 		}
 	}

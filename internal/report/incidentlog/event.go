@@ -32,13 +32,13 @@ type Renderer struct {
 	DiagnoseFlags []string
 }
 
-// Status returns a report on the current state of the incident. It is divergent
-// while an incident is open, and otherwise consistent: the caller has to add the
-// reasons, if any, why the members have not been fully compared.
+// StatusReport returns a report on the current state of the incident. It is
+// divergent while an incident is open, and otherwise consistent: the caller has
+// to add the reasons, if any, why the members have not been fully compared.
 //
 // members lists all members, each with the status ok or unreachable. It is not
 // modified.
-func (r Renderer) Status(s incident.Snapshot, members []report.Member) *report.Report {
+func (r Renderer) StatusReport(s incident.Snapshot, members []report.Member) *report.Report {
 	out := r.newReport(s, members)
 	if !s.IsOpen() {
 		out.Summary = "no divergence has been confirmed"
@@ -54,10 +54,10 @@ func (r Renderer) Status(s incident.Snapshot, members []report.Member) *report.R
 	return out
 }
 
-// Event returns the report for one line of the divergence log. It is small
-// enough to be passed to [Encoder], and lists the first [NumKeys] of e.Keys.
-// members is as for [Renderer.Status].
-func (r Renderer) Event(e incident.Event, members []report.Member) *report.Report {
+// EventReport returns the report for one line of the divergence log. It is
+// small enough to be passed to [LineEncoder], and lists the first
+// [NumListedKeys] of e.Keys. members is as for [Renderer.StatusReport].
+func (r Renderer) EventReport(e incident.Event, members []report.Member) *report.Report {
 	if !e.IsOpen() && e.Closure.Cause.Kind == incident.CauseClusterReplaced {
 		members = nil // they belong to the new cluster
 	}
@@ -148,17 +148,17 @@ func markAllUnverified(out *report.Report) {
 func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) {
 	out.Status = report.StatusDivergent
 	out.Summary = r.summarizeOpenIncident(s)
-	out.DifferenceCounts = convertCounts(s.Totals, s.TotalsAreLowerBound)
+	out.DifferenceCounts = convertCounts(s.DivergenceTotals, s.TotalsAreLowerBound)
 	out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
 	out.Incident = convertIncident(s)
 
 	if len(s.Members) == incident.MaxMembersPerEvent {
 		markAllUnverified(out) // further members may have diverged
 	}
-	for _, id := range s.MustScan {
+	for _, id := range s.MembersToScan {
 		markUnverified(out.Member(id.String()))
 	}
-	for _, id := range s.Conflicting {
+	for _, id := range s.ConflictingMembers {
 		if m := out.Member(id.String()); m != nil {
 			m.Status = report.MemberConflicting
 		}
@@ -167,7 +167,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	var notDrained []incident.MemberRef
 	for _, summary := range s.Members {
 		if summary.IsUnattributed() {
-			out.Warn(noMajorityNotice().About(formatIDs(s.Conflicting[:min(len(s.Conflicting), maxNoticeIDs)])...))
+			out.Warn(noMajorityNotice().WithMembers(formatIDs(s.ConflictingMembers[:min(len(s.ConflictingMembers), maxNoticeIDs)])...))
 			continue
 		}
 		m := findOrAddMember(out, summary.MemberRef)
@@ -191,7 +191,7 @@ func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot
 
 	if closure.Reason == incident.ReasonAbandoned {
 		var reason report.Notice
-		out.Summary, reason = describeAbandonment(closure.Cause)
+		out.Summary, reason = describeUnverifiedClosure(closure.Cause)
 		out.MarkInconclusive(reason)
 		markAllUnverified(out)
 		return
@@ -231,8 +231,8 @@ func convertIncident(s incident.Snapshot) *report.Incident {
 	return out
 }
 
-func convertCounts(counts incident.Counts, isLowerBound bool) report.Counts {
-	out := report.Counts{IsLowerBound: isLowerBound}
+func convertCounts(counts incident.Counts, isLowerBound bool) report.DifferenceCounts {
+	out := report.DifferenceCounts{IsLowerBound: isLowerBound}
 	for c := range incident.NumCategories {
 		out.Add(categories[c].differenceType, *counts.Field(c))
 	}
@@ -257,17 +257,17 @@ func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
 	for _, g := range key.Groups {
 		record := convertRecord(g.State)
 		difference.Groups = append(difference.Groups,
-			report.Group{MemberIDs: memberIDs(g.Members), Description: report.DescribeRecord(record), Record: record})
+			report.AgreeingGroup{MemberIDs: memberIDs(g.Members), Description: report.DescribeKeyMetadata(record), Record: record})
 	}
 	return difference
 }
 
 // convertRecord returns the stored key of a group, or nil if it has none.
-func convertRecord(state verify.State) *report.Record {
+func convertRecord(state verify.State) *report.KeyMetadata {
 	if state.KV == nil {
 		return nil
 	}
-	record := &report.Record{
+	record := &report.KeyMetadata{
 		ValueBytes:     state.Digest.Size,
 		ValueHash:      hex.EncodeToString(state.Digest.Hash[:]),
 		CreateRevision: state.KV.CreateRevision,
@@ -283,14 +283,14 @@ func convertRecord(state verify.State) *report.Record {
 // metadataDifferences describes the differences that do not concern a key.
 func metadataDifferences(s incident.Snapshot) []report.Difference {
 	var differences []report.Difference
-	for _, d := range s.Metadata {
+	for _, d := range s.MetadataDivergences {
 		difference := report.Difference{
 			Type:      categories[d.Category].differenceType,
 			Subject:   d.Subject,
 			MemberIDs: memberIDs(d.Minority),
 		}
 		for _, g := range d.Groups {
-			group := report.Group{MemberIDs: memberIDs(g.Members), Description: describe.State(d.Rule, g.State)}
+			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members), Description: describe.State(d.Rule, g.State)}
 			if d.Rule == verify.RuleRevision {
 				group.Revision = g.Revision
 			}
@@ -298,7 +298,7 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		}
 		differences = append(differences, difference)
 	}
-	if len(s.Metadata) > 0 && s.Metadata[0].Category == incident.RevisionGap {
+	if len(s.MetadataDivergences) > 0 && s.MetadataDivergences[0].Category == incident.RevisionGap {
 		return differences
 	}
 

@@ -65,9 +65,9 @@ func TestEveryRule_HasOwnCounter(t *testing.T) {
 			verify.RuleLease:      report.LeaseMismatch,
 			verify.RuleMembership: report.MemberListMismatch,
 		}[info.Rule]
-		var wantCounts report.Counts
+		var wantCounts report.DifferenceCounts
 		wantCounts.Add(wantType, 1)
-		got := reporttest.Decode(t, report.JSONLine(Renderer{}.Status(snapshot, nil)))
+		got := reporttest.Decode(t, report.JSONLine(Renderer{}.StatusReport(snapshot, nil)))
 		if len(got.Differences) != 1 || got.Differences[0].Type != wantType || got.DifferenceCounts != wantCounts ||
 			got.Member("1").DifferenceCounts != wantCounts || got.Member("1").Status != report.MemberDivergent {
 			t.Errorf("%s: want one difference of type %q on member 1: %s", info.Rule, wantType, report.JSONLine(got))
@@ -131,14 +131,14 @@ func (f *fixture) scan(ids ...quorum.MemberID) {
 }
 
 // next returns the event that is due, which must have the given type and status.
-func (f *fixture) next(wantEvent report.Event, wantStatus report.Status) *report.Report {
+func (f *fixture) next(wantEvent report.EventType, wantStatus report.Status) *report.Report {
 	f.t.Helper()
 	event, _ := f.NextEvent(f.now)
 	if event == nil {
 		f.t.Fatalf("no event is due, want %s", wantEvent)
 	}
 	f.lastState = event.State()
-	line := Encoder(Renderer{}.Event(*event, reachable(event.ClusterMembers)))(1, true)
+	line := LineEncoder(Renderer{}.EventReport(*event, reachable(event.ClusterMembers)))(1, true)
 	got := incidentlogtest.RequireValidLine(f.t, line)
 	if got.Event != wantEvent || got.Status != wantStatus {
 		f.t.Fatalf("want event %s with status %s, got %s", wantEvent, wantStatus, line)
@@ -214,7 +214,7 @@ func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 		name        string
 		end         func(*fixture)
 		wantStatus  report.Status
-		wantCode    report.Code
+		wantCode    report.NoticeCode
 		wantMembers string
 	}{
 		{"member not scanned", func(f *fixture) {
@@ -251,7 +251,7 @@ func TestEvent_CountsEachKeyOnce(t *testing.T) {
 	f.setMembers(1, 1, 2, 3, 4, 5)
 	f.compare("x", "x", "x", "", "")
 	got := f.next(report.EventOpened, report.StatusDivergent)
-	if got.DifferenceCounts != (report.Counts{MissingKeys: 1}) ||
+	if got.DifferenceCounts != (report.DifferenceCounts{MissingKeys: 1}) ||
 		memberStatuses(got) != "ok ok ok divergent divergent" {
 		t.Errorf("want one key that is missing on two members, got %s", report.JSONLine(got))
 	}
@@ -269,7 +269,7 @@ func TestEvent_NoMajority(t *testing.T) {
 func TestEncoder_WarnsUntilSynced(t *testing.T) {
 	f := newFixture(t)
 	f.compare("x", "x", "")
-	encode := Encoder(f.next(report.EventOpened, report.StatusDivergent))
+	encode := LineEncoder(f.next(report.EventOpened, report.StatusDivergent))
 	for _, synced := range []bool{false, true} {
 		if line := encode(1, synced); reporttest.Decode(t, line).HasCode(report.CodeLogNotDurable) == synced {
 			t.Errorf("synced is %t, but the line is %s", synced, line)
@@ -281,7 +281,7 @@ func TestStatus_DescribesCurrentState(t *testing.T) {
 	f := newFixture(t)
 	status := func() *report.Report {
 		s := f.Status(f.now)
-		return reporttest.Decode(t, report.JSONLine(Renderer{}.Status(s, reachable(s.ClusterMembers))))
+		return reporttest.Decode(t, report.JSONLine(Renderer{}.StatusReport(s, reachable(s.ClusterMembers))))
 	}
 	if got := status(); got.Status != report.StatusConsistent || got.Incident != nil {
 		t.Errorf("want a consistent report without an incident, got %s", report.JSONLine(got))
@@ -336,7 +336,7 @@ func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
 				if event == nil {
 					return
 				}
-				encode := Encoder(renderer.Event(*event, reachable(event.ClusterMembers)))
+				encode := LineEncoder(renderer.EventReport(*event, reachable(event.ClusterMembers)))
 				got := incidentlogtest.RequireValidLine(t, encode(now.UnixMilli(), rapid.Bool().Draw(t, "synced")))
 				if len(got.Members) != len(event.ClusterMembers) && !got.HasCode(report.CodeMembersOmitted) {
 					t.Fatalf("the event lists %d of %d members", len(got.Members), len(event.ClusterMembers))
@@ -424,14 +424,14 @@ func TestEvent_StaysValidWithHostileNames(t *testing.T) {
 		}
 
 		event, _ := tracker.NextEvent(now)
-		line := Encoder(renderer.Event(*event, reachable(members)))(1<<52, false)
+		line := LineEncoder(renderer.EventReport(*event, reachable(members)))(1<<52, false)
 		if got := incidentlogtest.RequireValidLine(t, line); len(got.Members) == 0 {
 			t.Errorf("%s: event lists no members: %s", name, line)
 		}
 		for key := range renderer.KeysJSON(tracker.DivergentKeys()) {
 			// Embed the line in a report, so that it is validated against the schema.
 			embedded := fmt.Appendf(nil, `"differences":[%s]`, key)
-			empty := report.JSONLine(renderer.Status(incident.Snapshot{Closure: &incident.Closure{}}, nil))
+			empty := report.JSONLine(renderer.StatusReport(incident.Snapshot{Closure: &incident.Closure{}}, nil))
 			got := reporttest.Decode(t, bytes.Replace(empty, []byte(`"differences":[]`), embedded, 1))
 			if len(got.Differences) != 1 || len(got.Differences[0].Groups) != 2 {
 				t.Errorf("%s: want a difference with two groups: %s", name, key)

@@ -29,10 +29,11 @@ const (
 // maxNoticeIDs limits the number of member IDs in a notice.
 const maxNoticeIDs = 15
 
-// Encoder returns a function that encodes a result of [Renderer.Event] as a
-// newline-terminated line with the given sequence number. If synced is false,
-// the line has a warning that it is not on disk yet.
-func Encoder(event *report.Report) func(seq int64, synced bool) []byte {
+// LineEncoder returns a function that encodes a result of
+// [Renderer.EventReport] as a newline-terminated line with the given sequence
+// number. If synced is false, the line has a warning that it is not on disk
+// yet.
+func LineEncoder(event *report.Report) func(seq int64, synced bool) []byte {
 	return func(seq int64, synced bool) []byte {
 		line := *event
 		line.Seq = seq
@@ -45,8 +46,8 @@ func Encoder(event *report.Report) func(seq int64, synced bool) []byte {
 	}
 }
 
-// NumKeys returns the number of keys that an event lists.
-func NumKeys(event *report.Report) int {
+// NumListedKeys returns the number of keys that an event lists.
+func NumListedKeys(event *report.Report) int {
 	n := 0
 	for _, d := range event.Differences {
 		if d.Type.IsKey() {
@@ -56,21 +57,21 @@ func NumKeys(event *report.Report) int {
 	return n
 }
 
-// spareBytes returns how many bytes can be added to the longest encoding of
-// event. It is negative if the event is too large.
-func spareBytes(event *report.Report) int {
-	return maxLineBytes - 1 - len(Encoder(event)(maxSeq, false))
+// remainingLineBytes returns how many bytes can be added to the longest
+// encoding of event. It is negative if the event is too large.
+func remainingLineBytes(event *report.Report) int {
+	return maxLineBytes - 1 - len(LineEncoder(event)(maxSeq, false))
 }
 
 // fitIntoLine shortens event to the size of a line if necessary, and then adds as
 // many of the differences as there is room for, without their groups.
 func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 	event.Cluster.Name = truncate(event.Cluster.Name, maxNameLen)
-	if spareBytes(event) < 0 {
+	if remainingLineBytes(event) < 0 {
 		shortenMembers(event)
 	}
 
-	spare := spareBytes(event)
+	spare := remainingLineBytes(event)
 	takeWhileFitting := func(differences []report.Difference) []report.Difference {
 		var taken []report.Difference
 		for _, d := range differences {
@@ -106,19 +107,19 @@ func shortenMembers(event *report.Report) {
 			DifferenceCounts: m.DifferenceCounts,
 		}
 	}
-	if spareBytes(event) >= 0 {
+	if remainingLineBytes(event) >= 0 {
 		return
 	}
 	for i, m := range event.Members {
 		event.Members[i].Name = truncate(m.Name, maxShortNameLen)
 	}
-	if spareBytes(event) >= 0 {
+	if remainingLineBytes(event) >= 0 {
 		return
 	}
 
 	event.Warn(report.Noticef(report.CodeMembersOmitted,
 		`Not all of the %d members fit into this log line. Run "parallax status" to list them.`, len(event.Members)))
-	for len(event.Members) > 0 && spareBytes(event) < 0 {
+	for len(event.Members) > 0 && remainingLineBytes(event) < 0 {
 		i := slices.IndexFunc(event.Members, func(m report.Member) bool { return m.Status != report.MemberDivergent })
 		i = max(i, 0)
 		event.Members = slices.Delete(event.Members, i, i+1)

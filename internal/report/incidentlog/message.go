@@ -14,12 +14,12 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
-// A categoryInfo defines how reports present one [incident.Category].
-type categoryInfo struct {
+// A categoryWording defines how reports present one [incident.Category].
+type categoryWording struct {
 	differenceType report.DifferenceType
 
-	// unit is what is counted, as a singular noun with a regular plural.
-	unit string
+	// countedNoun is what is counted, as a singular noun with a regular plural.
+	countedNoun string
 
 	// memberFormat follows the name of a member, and noMajorityFormat follows "no
 	// majority of the members agrees on". Their %s receives the count and unit.
@@ -29,7 +29,7 @@ type categoryInfo struct {
 // categories is indexed by [incident.Category]. The wording must not imply that
 // the minority is wrong: in etcd #18667, the minority is the member whose state
 // matches the response that the client received.
-var categories = []categoryInfo{
+var categories = []categoryWording{
 	{report.MissingKey, "key", "is missing %s", "the existence of %s"},
 	{report.ChangedKey, "key", "has different content for %s", "the content of %s"},
 	{report.ExtraKey, "extra key", "has %s", "the existence of %s"},
@@ -72,13 +72,13 @@ func (r Renderer) describeMember(m incident.DivergentMember) string {
 			continue
 		}
 
-		amount := report.Plural(max(count, -count), categories[c].unit)
+		amount := report.Plural(max(count, -count), categories[c].countedNoun)
 		isLowerBound := slices.Contains(m.LowerBounds, c)
 		if isLowerBound {
 			amount = "at least " + amount
 		}
 		if key, ok := m.FirstKeys[c]; ok && !hasExample {
-			amount += " (" + r.describeExample(key, count == 1 && !isLowerBound) + ")"
+			amount += " (" + r.describeExampleKey(key, count == 1 && !isLowerBound) + ")"
 			hasExample = true
 		}
 
@@ -106,9 +106,9 @@ func describeOffset(offset int64) string {
 	return report.FormatCount(offset) + " higher"
 }
 
-// describeExample names a key. If the key is the only one of its kind and has no
-// majority, it also names the members that do not have it.
-func (r Renderer) describeExample(key incident.DivergentKey, isOnlyKey bool) string {
+// describeExampleKey names a key. If the key is the only one of its kind and
+// has no majority, it also names the members that do not have it.
+func (r Renderer) describeExampleKey(key incident.DivergentKey, isOnlyKey bool) string {
 	name := truncate(r.redactedName(key), maxExampleKeyLen)
 	if !isOnlyKey {
 		return "including " + name
@@ -175,9 +175,9 @@ func describeCause(c incident.CloseCause) string {
 	return ""
 }
 
-// describeAbandonment returns the summary and the inconclusive reason of an
-// incident whose members can no longer be compared.
-func describeAbandonment(c incident.CloseCause) (summary string, reason report.Notice) {
+// describeUnverifiedClosure returns the summary and the inconclusive reason of
+// an incident whose members can no longer be compared.
+func describeUnverifiedClosure(c incident.CloseCause) (summary string, reason report.Notice) {
 	const prefix = "the incident was closed without verifying a repair, because "
 	if c.Kind == incident.CauseClusterReplaced {
 		id := formatID(c.NewClusterID)
@@ -198,14 +198,14 @@ func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {
 	return report.Noticef(report.CodeMajorityUnverified,
 		"Parallax does not move clients away from %s, because it could not read etcd's /metrics to verify the "+
 			"majority. One member of the majority may have copied bad data from another in a raft snapshot.",
-		joinNames(members)).About(memberIDs(members)...)
+		joinNames(members)).WithMembers(memberIDs(members)...)
 }
 
 func notScannedNotice(members []incident.MemberRef) report.Notice {
 	ids := memberIDs(members)
 	return report.Noticef(report.CodeMemberNotCompared,
 		"The full scan that closed this incident did not cover %s.",
-		joinNames(members)).About(ids[:min(len(ids), maxNoticeIDs)]...)
+		joinNames(members)).WithMembers(ids[:min(len(ids), maxNoticeIDs)]...)
 }
 
 func voterMissingNotice(c *incident.Closure) report.Notice {

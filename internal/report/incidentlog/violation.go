@@ -21,7 +21,7 @@ const maxEndpointLen = 300
 // of its warning, and its topic in the runbook.
 var guaranteeTexts = map[guarantee.Name]struct {
 	summary      string
-	code         report.Code
+	code         report.NoticeCode
 	runbookTopic string
 }{
 	guarantee.Durability: {
@@ -39,8 +39,8 @@ var guaranteeTexts = map[guarantee.Name]struct {
 }
 
 // ViolationEvent returns the line of the divergence log for a violation. It is
-// small enough to be passed to [Encoder]. clusterID is 0 if it is unknown, and
-// members is used only to look up the name of the member that was involved.
+// small enough to be passed to [LineEncoder]. clusterID is 0 if it is unknown,
+// and members is used only to look up the name of the member that was involved.
 //
 // The report contains nothing about the incident. It is inconclusive, so that a
 // reader that looks only at the status mistakes it neither for a divergence nor
@@ -79,7 +79,7 @@ func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event)
 			e.Time.UTC().Format(time.DateTime), texts.summary, report.Plural(e.Count, "violation"),
 			violation.Message, texts.runbookTopic)
 		if violation.MemberID != "" {
-			warning = warning.About(violation.MemberID)
+			warning = warning.WithMembers(violation.MemberID)
 		}
 		status.Warn(warning)
 	}

@@ -28,7 +28,7 @@ func TestViolationEvent_ExplainsEveryReason(t *testing.T) {
 	for _, name := range guarantee.Names {
 		for _, reason := range guarantee.Reasons[name] {
 			event := Renderer{}.ViolationEvent(newViolationEvent(name, reason, ""), 7, members)
-			incidentlogtest.RequireValidLine(t, Encoder(event)(1, true))
+			incidentlogtest.RequireValidLine(t, LineEncoder(event)(1, true))
 			if message := event.Violation.Message; strings.Contains(message, string(reason)) {
 				t.Errorf("%s has only the generic message %q", reason, message)
 			}
@@ -48,7 +48,7 @@ func TestViolationEvent_FitsIntoLine(t *testing.T) {
 		e := newViolationEvent(guarantee.WatchOrder, guarantee.ReasonEarlyProgressNotification, text)
 		e.Revision, e.ExpectedRevision, e.Count = math.MinInt64, math.MinInt64, math.MaxInt64
 		event := Renderer{ClusterName: text}.ViolationEvent(e, 7, []report.Member{{ID: "1", Name: text}})
-		incidentlogtest.RequireValidLine(t, Encoder(event)(maxSeq, true))
+		incidentlogtest.RequireValidLine(t, LineEncoder(event)(maxSeq, true))
 	}
 }
 
@@ -56,7 +56,7 @@ func TestViolations_RedactKeys(t *testing.T) {
 	r := Renderer{RedactKey: redact.New(nil, false).Key}
 	e := newViolationEvent(guarantee.Durability, "reason", "/registry/secrets/default/token-bbbb")
 	status := report.New(e.Time)
-	status.Monitoring = &report.Monitoring{}
+	status.Monitoring = &report.MonitoringStatus{}
 	r.AddViolations(status, []guarantee.Event{e})
 
 	for _, out := range []*report.Report{status, r.ViolationEvent(e, 7, nil)} {
@@ -79,7 +79,7 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 	} {
 		e := newViolationEvent(guarantee.WatchOrder, test.reason, "/a")
 		status := report.New(e.Time.Add(test.age))
-		status.Monitoring = &report.Monitoring{}
+		status.Monitoring = &report.MonitoringStatus{}
 		status.Members = []report.Member{{ID: "1", Status: report.MemberOK}}
 		Renderer{}.AddViolations(status, []guarantee.Event{e})
 

@@ -83,7 +83,7 @@ func newTestCluster(numMembers int, platform Platform) *testCluster {
 // diverge gives each group of members its own value for each key.
 func (c *testCluster) diverge(keys []string, groups ...[]repair.ID) {
 	for _, key := range keys {
-		d := repair.Divergence{Subject: key, Groups: groups, ValueHashes: map[repair.ID]string{}}
+		d := repair.Divergence{Subject: key, AgreeingGroups: groups, ValueHashes: map[repair.ID]string{}}
 		for i, group := range groups {
 			for _, id := range group {
 				d.ValueHashes[id] = fmt.Sprint(i)
@@ -102,7 +102,7 @@ func (c *testCluster) plan(t *testing.T) (repair.Plan, *report.RepairPlan) {
 	}
 	c.Progress = progress
 	described := Describe(plan, c.ClusterState, c.env)
-	c.Keep, c.Stopped, c.ConfirmedStep = nil, nil, 0
+	c.Keep, c.StoppedMembers, c.DoneStepNumber = nil, nil, 0
 	return plan, described
 }
 
@@ -123,7 +123,7 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 			plans = append(plans, Describe(plan, c.ClusterState, c.env))
 		}
 		c.perform(plan.NextStep)
-		if start := plan.PairedStart(); start != nil {
+		if start := plan.QuorumRestoringStep(); start != nil {
 			c.perform(*start)
 		}
 	}
@@ -134,13 +134,13 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 func (c *testCluster) perform(step repair.Step) {
 	i := slices.IndexFunc(c.Members, func(m repair.Member) bool { return m.ID == step.Member })
 	if step.NeedsConfirmation {
-		c.ConfirmedStep = step.Number
+		c.DoneStepNumber = step.Number
 	}
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors:
 		for _, choice := range step.Choices {
-			if len(choice.Keep) >= len(c.Keep) {
-				c.Keep = choice.Keep
+			if len(choice.MembersToKeep) >= len(c.Keep) {
+				c.Keep = choice.MembersToKeep
 			}
 		}
 	case repair.ActionSaveSnapshot:
@@ -153,7 +153,7 @@ func (c *testCluster) perform(step repair.Step) {
 		c.Rebootstrapped = nil
 		if i >= 0 {
 			c.Members[i].Reachable, c.Members[i].IsLeader = false, false
-			c.Stopped = []repair.ID{step.Member}
+			c.StoppedMembers = []repair.ID{step.Member}
 		}
 		c.forgetDivergencesOf(step.Member)
 	case repair.ActionStart, repair.ActionStartLearner:
@@ -201,13 +201,13 @@ func (c *testCluster) forgetDivergencesOf(id repair.ID) {
 	var remaining []repair.Divergence
 	for _, d := range c.Divergences {
 		var groups [][]repair.ID
-		for _, group := range d.Groups {
+		for _, group := range d.AgreeingGroups {
 			group = slices.DeleteFunc(slices.Clone(group), func(other repair.ID) bool { return other == id })
 			if len(group) > 0 {
 				groups = append(groups, group)
 			}
 		}
-		if d.Groups = groups; len(groups) > 1 {
+		if d.AgreeingGroups = groups; len(groups) > 1 {
 			remaining = append(remaining, d)
 		}
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// ongoingLoss warns of members that may still be acknowledging writes that the
-// other members reject. It returns "" if there are none.
-func (d *describer) ongoingLoss() string {
+// ongoingDataLossWarning warns of members that may still be acknowledging
+// writes that the other members reject. It returns "" if there are none.
+func (d *planDescriber) ongoingDataLossWarning() string {
 	running := slices.Clone(d.state.Rebootstrapped)
 	for _, m := range d.state.Members {
 		isRunningVoter := !m.IsLearner && (m.Reachable || m.IsLeader)
@@ -23,7 +23,7 @@ func (d *describer) ongoingLoss() string {
 	switch {
 	case len(running) > 0:
 		return fmt.Sprintf("%s may be acknowledging writes that will be lost, for as long as %s.",
-			joinNames(running), byNumber(len(running), "it runs", "they run"))
+			joinNames(running), singularOrPlural(len(running), "it runs", "they run"))
 	case d.awaitsDecision() && !d.rejectsWrites():
 		return "Until you decide, members may be acknowledging writes that will be lost."
 	}
@@ -31,31 +31,32 @@ func (d *describer) ongoingLoss() string {
 }
 
 // rejectsWrites reports whether no member of the cluster can acknowledge a write.
-func (d *describer) rejectsWrites() bool { return d.plan.Outage != nil || d.state.CorruptAlarm }
+func (d *planDescriber) rejectsWrites() bool { return d.plan.Outage != nil || d.state.CorruptAlarm }
 
 // dataAtRisk describes the data that the whole repair discards.
-func (d *describer) dataAtRisk() string {
+func (d *planDescriber) dataAtRisk() string {
 	var sentences []string
 	if members := slices.DeleteFunc(d.replacedMembers(), d.isWiped); len(members) > 0 {
-		sentences = append(sentences, d.discardedValues(members))
+		sentences = append(sentences, d.describeDiscardedValues(members))
 	}
 	if len(d.state.Progress.Wiped) > 0 {
 		sentences = append(sentences, "Writes that a member accepted after it lost its data and started a "+
 			"cluster of its own are not in this cluster.")
 	}
-	return strings.Join(append(sentences, d.overwrittenWarnings()...), " ")
+	return strings.Join(append(sentences, d.overwrittenMemberWarnings()...), " ")
 }
 
-func (d *describer) isWiped(m repair.Member) bool {
+func (d *planDescriber) isWiped(m repair.Member) bool {
 	return slices.Contains(d.state.Progress.Wiped, m.ID)
 }
 
-// discardedValues describes the values that only the given replaced members
-// have. The planner's keys are no measure of the loss: a scan may have been
-// partial, a running member accepts further writes, and a value may merely be
-// outdated. They are therefore shown only until lost-keys has a final result.
-func (d *describer) discardedValues(members []repair.Member) string {
-	holders := anyOf(members)
+// describeDiscardedValues describes the values that only the given replaced
+// members have. The planner's keys are no measure of the loss: a scan may have
+// been partial, a running member accepts further writes, and a value may merely
+// be outdated. They are therefore shown only until lost-keys has a final
+// result.
+func (d *planDescriber) describeDiscardedValues(members []repair.Member) string {
+	holders := joinNamesWithOr(members)
 	if d.plan.NextStep.Action == repair.ActionDone {
 		return "The cluster no longer has any value that only " + holders + " had. Such values can be the right " +
 			"ones (etcd #18667), and are recoverable from the old data."
@@ -65,13 +66,14 @@ func (d *describer) discardedValues(members []repair.Member) string {
 	}
 	return fmt.Sprintf("So far, %s has a value that no kept member has for %s (%s). The final list can be longer "+
 		"or shorter. %s", holders, report.Plural(int64(len(d.plan.LostKeys)), "key"),
-		listSubjects(d.plan.LostKeys), minorityMayBeRight)
+		formatKeyList(d.plan.LostKeys), minorityMayBeRight)
 }
 
 const minorityMayBeRight = "Continue even if such a value may be right (etcd #18667): it stays on disk."
 
-// anyOf returns the names of members as alternatives, such as "cp1 or cp2".
-func anyOf(members []repair.Member) string {
+// joinNamesWithOr returns the names of members as alternatives, such as "cp1 or
+// cp2".
+func joinNamesWithOr(members []repair.Member) string {
 	var names []string
 	for _, m := range members {
 		names = append(names, displayName(m))
@@ -80,7 +82,7 @@ func anyOf(members []repair.Member) string {
 }
 
 // stepDataLoss describes the data that the cluster loses with the member of step.
-func (d *describer) stepDataLoss(step repair.Step) string {
+func (d *planDescriber) stepDataLoss(step repair.Step) string {
 	members := slices.DeleteFunc(d.replacedMembers(), d.isWiped)
 	m := d.member(step.Member)
 	switch {
@@ -96,11 +98,11 @@ func (d *describer) stepDataLoss(step repair.Step) string {
 	return "Any value that only " + displayName(m) + " has. " + minorityMayBeRight
 }
 
-// overwrittenWarnings reports kept members whose data a replaced member has
-// overwritten.
-func (d *describer) overwrittenWarnings() []string {
+// overwrittenMemberWarnings reports kept members whose data a replaced member
+// has overwritten.
+func (d *planDescriber) overwrittenMemberWarnings() []string {
 	var warnings []string
-	for _, id := range d.plan.Overwritten {
+	for _, id := range d.plan.OverwrittenMembers {
 		warnings = append(warnings, fmt.Sprintf("%[1]s was to be kept, but a divergent member has overwritten its "+
 			"database with a raft snapshot. Data that only %[1]s had survives in the saved snapshot or in the copy "+
 			`of its data directory (copy.%[2]s). Run "parallax check-snapshot" on that file with --endpoints to `+
@@ -109,8 +111,9 @@ func (d *describer) overwrittenWarnings() []string {
 	return warnings
 }
 
-// listSubjects names as many keys as fit on part of a line, and counts the rest.
-func listSubjects(subjects []string) string {
+// formatKeyList names as many keys as fit on part of a line, and counts the
+// rest.
+func formatKeyList(subjects []string) string {
 	const maxWidth = 50
 	first := []rune(subjects[0])
 	if len(first) > maxWidth {
@@ -132,7 +135,7 @@ func listSubjects(subjects []string) string {
 
 // lostKeysCommands returns a command for each replaced member that is running,
 // or whose data directory has been moved aside.
-func (d *describer) lostKeysCommands() []report.LostKeysCommand {
+func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 	var commands []report.LostKeysCommand
 	members := slices.DeleteFunc(d.replacedMembers(), func(m repair.Member) bool {
 		return d.isWiped(m) && !d.wasStopped(m)
@@ -150,7 +153,7 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 			if d.env.LostKeysCommand == "" {
 				command.Command = d.portableCommand(m, "repair lost-keys"+d.lostKeysFlags(m))
 			}
-		case d.wasMovedAside(m):
+		case d.wasDataMovedAside(m):
 			command = d.platform.lostKeysCommand(d, m)
 			keys += " (add --save-values FILE to save their values)"
 		default:
@@ -165,7 +168,7 @@ func (d *describer) lostKeysCommands() []report.LostKeysCommand {
 
 // lostKeysFlags returns the flags with which lost-keys compares m with the kept
 // members. Without a majority, it has to be told which members those are.
-func (d *describer) lostKeysFlags(m repair.Member) string {
+func (d *planDescriber) lostKeysFlags(m repair.Member) string {
 	flags := " --id " + m.ID.String()
 	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool { return !d.member(id).Reachable })
 	voters := slices.DeleteFunc(slices.Clone(d.state.Members), func(m repair.Member) bool { return m.IsLearner })
@@ -176,19 +179,20 @@ func (d *describer) lostKeysFlags(m repair.Member) string {
 }
 
 // wasStopped reports whether a completed step has stopped the member with m's ID.
-func (d *describer) wasStopped(m repair.Member) bool {
+func (d *planDescriber) wasStopped(m repair.Member) bool {
 	return slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
 		return step.Action == repair.ActionStop && step.Member == m.ID
 	})
 }
 
-// wasMovedAside reports whether a completed step has moved the data of m aside.
-func (d *describer) wasMovedAside(m repair.Member) bool {
+// wasDataMovedAside reports whether a completed step has moved the data of m
+// aside.
+func (d *planDescriber) wasDataMovedAside(m repair.Member) bool {
 	return d.wasStopped(m) || findStep(d.plan.CompletedSteps, repair.ActionStartLearner, m.PeerURL) != nil
 }
 
-// leftBehind lists the files that remain after the repair.
-func (d *describer) leftBehind() []string {
+// leftoverFiles lists the files that remain after the repair.
+func (d *planDescriber) leftoverFiles() []string {
 	var items []string
 	if path := d.state.Progress.SnapshotDir; path != "" {
 		items = append(items, "On this host: the snapshot, in "+path)

@@ -41,8 +41,8 @@ type Environment struct {
 	StateDir string
 }
 
-// A describer holds the inputs of [Describe].
-type describer struct {
+// A planDescriber holds the inputs of [Describe].
+type planDescriber struct {
 	plan     repair.Plan
 	state    repair.ClusterState
 	env      Environment
@@ -52,14 +52,14 @@ type describer struct {
 // Describe returns plan with its explanations and commands. state is the input
 // of [repair.NewPlan], with Progress replaced by the one that NewPlan returned.
 func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *report.RepairPlan {
-	d := &describer{plan: plan, state: state, env: env, platform: platformFor(env)}
+	d := &planDescriber{plan: plan, state: state, env: env, platform: platformFor(env)}
 	p := &report.RepairPlan{
 		StateDir:         env.StateDir,
 		Summary:          d.summary(),
-		Progress:         d.progress(),
+		Progress:         d.describeProgress(),
 		ClusterStatus:    d.clusterStatus(),
-		Outage:           d.outage(),
-		Warning:          d.ongoingLoss(),
+		Outage:           d.describeOutage(),
+		Warning:          d.ongoingDataLossWarning(),
 		KeepMemberIDs:    formatIDs(plan.Keep),
 		ReplaceMemberIDs: formatIDs(plan.Replace),
 		KeysAtRisk:       plan.LostKeys,
@@ -68,7 +68,7 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 		NextStep:         d.describeStep(plan.NextStep),
 	}
 	if plan.NextStep.Action == repair.ActionDone {
-		p.LeftBehind = d.leftBehind()
+		p.LeftBehind = d.leftoverFiles()
 	} else {
 		p.ContinueCommand = env.NextCommand
 	}
@@ -78,7 +78,7 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 	for _, step := range plan.LaterSteps {
 		p.LaterSteps = append(p.LaterSteps, d.outlineStep(step))
 	}
-	if start := plan.PairedStart(); start != nil {
+	if start := plan.QuorumRestoringStep(); start != nil {
 		p.LaterSteps[0] = d.describeStep(*start)
 		p.LaterSteps[0].NextCommand = p.NextStep.NextCommand
 	}
@@ -86,12 +86,12 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 }
 
 // summary says which members are replaced and which are kept.
-func (d *describer) summary() string {
+func (d *planDescriber) summary() string {
 	replaced := d.replacedNames()
 	switch {
 	case d.awaitsDecision():
 		return "no majority agrees, so you have to decide which members to keep"
-	case replaced == "" && len(d.state.Progress.Unresolved) > 0:
+	case replaced == "" && len(d.state.Progress.UnresolvedDivergences) > 0:
 		return "no majority agrees, and no member has been chosen for replacement yet"
 	case replaced == "":
 		return "no member has to be replaced"
@@ -105,11 +105,12 @@ func (d *describer) summary() string {
 	if len(kept) == 0 {
 		return "replace " + replaced
 	}
-	return fmt.Sprintf("replace %s; keep %s", replaced, d.names(kept))
+	return fmt.Sprintf("replace %s; keep %s", replaced, d.joinNamesByID(kept))
 }
 
-// progress says what the repair is doing and how many steps are complete.
-func (d *describer) progress() string {
+// describeProgress says what the repair is doing and how many steps are
+// complete.
+func (d *planDescriber) describeProgress() string {
 	replaced := d.replacedNames()
 	if d.plan.NextStep.Action == repair.ActionDone {
 		if replaced == "" {
@@ -127,7 +128,7 @@ func (d *describer) progress() string {
 	return fmt.Sprintf("Replacing %s: %d of %d steps complete", replaced, len(d.plan.CompletedSteps), total)
 }
 
-func (d *describer) clusterStatus() string {
+func (d *planDescriber) clusterStatus() string {
 	var numVoters, numUp int
 	var learners string
 	leader := "no leader"
@@ -153,14 +154,14 @@ func (d *describer) clusterStatus() string {
 	return status
 }
 
-// outage describes a loss of quorum, or returns nil if there is none.
-func (d *describer) outage() []string {
+// describeOutage describes a loss of quorum, or returns nil if there is none.
+func (d *planDescriber) describeOutage() []string {
 	outage := d.plan.Outage
 	if outage == nil {
 		return nil
 	}
 	lines := []string{fmt.Sprintf("etcd has no quorum and rejects writes, with %d of %d voters down (%s).",
-		len(outage.Down), outage.NumVoters, joinNames(outage.Down))}
+		len(outage.DownVoters), outage.NumVoters, joinNames(outage.DownVoters))}
 	for _, m := range outage.FailedToStart {
 		lines = append(lines, fmt.Sprintf("%s is still down. If you have already started it, it has failed, and "+
 			"repeating the step will not help. For the cause, %s.", displayName(m), d.platform.logLocation(m)))
@@ -168,7 +169,7 @@ func (d *describer) outage() []string {
 	if len(outage.FailedToStart) > 0 {
 		return lines
 	}
-	for _, m := range outage.Down {
+	for _, m := range outage.DownVoters {
 		if !slices.Contains(d.plan.Replace, m.ID) {
 			lines = append(lines, fmt.Sprintf("To find out why %s is down, %s.",
 				displayName(m), d.platform.logLocation(m)))
@@ -179,12 +180,12 @@ func (d *describer) outage() []string {
 
 // awaitsDecision reports whether the plan cannot continue until the operator has
 // chosen the members to keep.
-func (d *describer) awaitsDecision() bool {
+func (d *planDescriber) awaitsDecision() bool {
 	action := d.plan.NextStep.Action
 	return action == repair.ActionInspectDataDir || action == repair.ActionChooseSurvivors
 }
 
-func (d *describer) remainingSteps() []repair.Step {
+func (d *planDescriber) remainingSteps() []repair.Step {
 	return append([]repair.Step{d.plan.NextStep}, d.plan.LaterSteps...)
 }
 
@@ -199,9 +200,10 @@ func findStep(steps []repair.Step, action repair.Action, peerURL string) *repair
 	return nil
 }
 
-// removalDeadline returns a clause such as "cp1 is removed (step 4)" for the
-// member of step. Until then, a stopped member can start again with its data.
-func (d *describer) removalDeadline(step repair.Step) string {
+// describeRemovalStep returns a clause such as "cp1 is removed (step 4)" for
+// the member of step. Until then, a stopped member can start again with its
+// data.
+func (d *planDescriber) describeRemovalStep(step repair.Step) string {
 	name := displayName(d.stepMember(step))
 	if removal := findStep(d.plan.LaterSteps, repair.ActionRemove, step.PeerURL); removal != nil {
 		return fmt.Sprintf("%s is removed (step %d)", name, removal.Number)
@@ -211,7 +213,7 @@ func (d *describer) removalDeadline(step repair.Step) string {
 
 // member returns the current or former member with the given ID. If there is
 // none, only the ID of the result is set.
-func (d *describer) member(id repair.ID) repair.Member {
+func (d *planDescriber) member(id repair.ID) repair.Member {
 	for _, m := range slices.Concat(d.state.Members, d.state.Rebootstrapped, d.state.Progress.KnownMembers) {
 		if m.ID == id {
 			return m
@@ -222,7 +224,7 @@ func (d *describer) member(id repair.ID) repair.Member {
 
 // stepMember returns the member that step applies to. A learner that has never
 // started has no name, so it gets the name of its predecessor.
-func (d *describer) stepMember(step repair.Step) repair.Member {
+func (d *planDescriber) stepMember(step repair.Step) repair.Member {
 	m := repair.Member{ID: step.Member, Name: step.Name, PeerURL: step.PeerURL}
 	for _, known := range d.state.Progress.KnownMembers {
 		if known.PeerURL == m.PeerURL {
@@ -233,7 +235,7 @@ func (d *describer) stepMember(step repair.Step) repair.Member {
 }
 
 // replacedMembers returns the voters that the repair replaces or has replaced.
-func (d *describer) replacedMembers() []repair.Member {
+func (d *planDescriber) replacedMembers() []repair.Member {
 	var members []repair.Member
 	for _, id := range d.state.Progress.ToReplace {
 		if m := d.member(id); !m.IsLearner {
@@ -245,7 +247,7 @@ func (d *describer) replacedMembers() []repair.Member {
 
 // replacedNames lists the members that the repair replaces or has replaced,
 // including learners. Successive members at one peer URL count as one.
-func (d *describer) replacedNames() string {
+func (d *planDescriber) replacedNames() string {
 	var members []repair.Member
 	for _, id := range d.state.Progress.ToReplace {
 		m := d.member(id)
@@ -256,8 +258,8 @@ func (d *describer) replacedNames() string {
 	return joinNames(members)
 }
 
-// names returns the names of the given members as an English list.
-func (d *describer) names(ids []repair.ID) string {
+// joinNamesByID returns the names of the given members as an English list.
+func (d *planDescriber) joinNamesByID(ids []repair.ID) string {
 	var members []repair.Member
 	for _, id := range ids {
 		members = append(members, d.member(id))
@@ -309,8 +311,8 @@ func formatIDs(ids []repair.ID) []string {
 	return texts
 }
 
-// byNumber returns singular if n is 1, and plural otherwise.
-func byNumber(n int, singular, plural string) string {
+// singularOrPlural returns singular if n is 1, and plural otherwise.
+func singularOrPlural(n int, singular, plural string) string {
 	if n == 1 {
 		return singular
 	}

@@ -84,14 +84,14 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
-		step := repair.Step{Choices: []repair.Choice{{Outcome: outcome, Members: memberIDs(2), Stopped: 1}}}
+		step := repair.Step{Choices: []repair.OutcomeChoice{{Outcome: outcome, Members: memberIDs(2), StoppedMember: 1}}}
 		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.Choices[0].Condition)
 	}
 	for _, problem := range plannerConstants[repair.KeepProblem](t, "KeepProblem") {
 		err := &repair.KeepError{Problem: problem, Member: memberID(1), Subject: testKeys[0]}
 		record("error", string(problem), DescribeError(err, oneOfThree(PlatformKubeadm).ClusterState))
 	}
-	record("error", "not_pending", DescribeError(&repair.ConfirmError{Number: 3}, repair.ClusterState{}))
+	record("error", "not_pending", DescribeError(&repair.DoneFlagError{StepNumber: 3}, repair.ClusterState{}))
 	checkGolden(t, "codes", golden.String())
 }
 
@@ -108,12 +108,12 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{
 			Number: 1, Action: repair.ActionStop, Reason: repair.ReasonReplacedMayRestart,
 			AllowsQuorumLoss: true, CanRollBack: true,
-			Choices: []repair.Choice{{Outcome: repair.OutcomeMemberStopped, Stopped: memberID(3)}},
+			Choices: []repair.OutcomeChoice{{Outcome: repair.OutcomeMemberStopped, StoppedMember: memberID(3)}},
 		},
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
 			SkipCorruptCheck: true, Warnings: overwritten,
-			Choices: []repair.Choice{{Outcome: repair.OutcomeStartFailed, Keep: memberIDs(2)}},
+			Choices: []repair.OutcomeChoice{{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)}},
 		},
 	} {
 		golden += FormatStep(describeAsNextStep(t, step)) + "\n"
@@ -154,7 +154,7 @@ func TestDescribe_VendorPlatformsGetNoCommands(t *testing.T) {
 func TestDescribe_TalosNeverLinksKeptMemberToNodeRemoval(t *testing.T) {
 	for _, p := range oneDivergentOneDown(PlatformTalos).repair(t) {
 		for _, step := range append(p.LaterSteps, p.NextStep) {
-			if step.MemberName != "cp1" && step.ProcedureURL == vendors[PlatformTalos].replaceURL {
+			if step.MemberName != "cp1" && step.ProcedureURL == vendors[PlatformTalos].replaceMemberDocURL {
 				t.Errorf("step %s of the kept member %s links to node removal", step.Action, step.MemberName)
 			}
 		}

@@ -16,18 +16,18 @@ import (
 // FormatOverview returns the part of the output of "parallax diagnose" that
 // describes the plan: the data at risk, one line per step, and how to continue.
 func FormatOverview(p *report.RepairPlan) string {
-	var w writer
-	w.outage(p)
+	var w planWriter
+	w.writeOutage(p)
 	if p.NextStep.Action == report.ActionDone {
 		w.line(p.Progress + ".")
-		w.result(p)
+		w.writeRepairResult(p)
 		return w.String()
 	}
 	if p.Warning != "" {
 		w.paragraph("WARNING: ", p.Warning)
 	}
 	if p.DataAtRisk != "" {
-		w.dataLoss("Data at risk: ", p.DataAtRisk, p.LostKeysCommands)
+		w.writeDataLoss("Data at risk: ", p.DataAtRisk, p.LostKeysCommands)
 	}
 	w.blankLine()
 
@@ -64,24 +64,24 @@ func FormatOverview(p *report.RepairPlan) string {
 // FormatStep returns the output of "parallax repair next" for the next step. If
 // Parallax performs the step, the request for confirmation has to follow.
 func FormatStep(p *report.RepairPlan) string {
-	var w writer
+	var w planWriter
 	step := p.NextStep
-	w.outage(p)
+	w.writeOutage(p)
 	w.line(p.Progress + ". Cluster: " + p.ClusterStatus + ".")
 	if step.Action == report.ActionDone {
-		w.result(p)
+		w.writeRepairResult(p)
 		return w.String()
 	}
-	w.step(p, step, "")
+	w.writeStep(p, step, "")
 	isPaired := len(p.LaterSteps) > 0 && p.LaterSteps[0].Instruction != ""
 	if isPaired {
 		w.blankLine()
-		w.step(p, p.LaterSteps[0], fmt.Sprintf(
+		w.writeStep(p, p.LaterSteps[0], fmt.Sprintf(
 			"Do this as soon as step %d has succeeded, to end the outage. Do NOT do it if step %[1]d failed.",
 			step.Number))
 		w.blankLine()
 	}
-	w.followUp(step, isPaired)
+	w.writeFollowUp(step, isPaired)
 	return w.String()
 }
 
@@ -89,19 +89,19 @@ func FormatStep(p *report.RepairPlan) string {
 // are never wrapped, so that they can be copied.
 const lineWidth = 100
 
-// A writer builds text for a terminal. Its methods escape their arguments.
-type writer struct{ strings.Builder }
+// A planWriter builds text for a terminal. Its methods escape their arguments.
+type planWriter struct{ strings.Builder }
 
-func (w *writer) line(text string) { w.WriteString(escape.Text(text) + "\n") }
+func (w *planWriter) line(text string) { w.WriteString(escape.Text(text) + "\n") }
 
 // blankLine ends a section, unless nothing has been written yet.
-func (w *writer) blankLine() {
+func (w *planWriter) blankLine() {
 	if w.Len() > 0 && !strings.HasSuffix(w.String(), "\n\n") {
 		w.WriteString("\n")
 	}
 }
 
-func (w *writer) command(indent, command string) {
+func (w *planWriter) command(indent, command string) {
 	for line := range strings.Lines(command) {
 		w.line(indent + strings.TrimSuffix(line, "\n"))
 	}
@@ -113,7 +113,7 @@ var wordPattern = regexp.MustCompile(`(?:"[^"]*"|\S)+`)
 
 // paragraph writes label and text, and aligns continuation lines with the start
 // of text. It writes nothing if text is empty.
-func (w *writer) paragraph(label, text string) {
+func (w *planWriter) paragraph(label, text string) {
 	line, isEmpty := label, true
 	for _, word := range wordPattern.FindAllString(escape.Text(text), -1) {
 		switch {
@@ -131,7 +131,7 @@ func (w *writer) paragraph(label, text string) {
 	}
 }
 
-func (w *writer) outage(p *report.RepairPlan) {
+func (w *planWriter) writeOutage(p *report.RepairPlan) {
 	label := "OUTAGE: "
 	for _, text := range p.Outage {
 		w.paragraph(label, text)
@@ -140,9 +140,9 @@ func (w *writer) outage(p *report.RepairPlan) {
 	w.blankLine()
 }
 
-// dataLoss writes a description of lost data, followed by the commands that list
-// the keys.
-func (w *writer) dataLoss(label, text string, commands []report.LostKeysCommand) {
+// writeDataLoss writes a description of lost data, followed by the commands
+// that list the keys.
+func (w *planWriter) writeDataLoss(label, text string, commands []report.LostKeysCommand) {
 	indent := strings.Repeat(" ", len(label))
 	for _, c := range commands {
 		w.paragraph(label, text+" "+c.Instruction)
@@ -152,9 +152,9 @@ func (w *writer) dataLoss(label, text string, commands []report.LostKeysCommand)
 	w.paragraph(label, text)
 }
 
-// step writes the explanation of step and how to perform it. If timing is not
-// empty, it precedes the instruction.
-func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing string) {
+// writeStep writes the explanation of step and how to perform it. If timing is
+// not empty, it precedes the instruction.
+func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, timing string) {
 	switch {
 	case step.Number == 0:
 		w.line("Before the next step: " + step.Description)
@@ -177,7 +177,7 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	}
 	w.paragraph("  Why:       ", step.Reason)
 	w.paragraph("  Risk:      ", step.Risk)
-	w.dataLoss("  Data loss: ", step.DataLoss, lostKeys)
+	w.writeDataLoss("  Data loss: ", step.DataLoss, lostKeys)
 	w.paragraph("  Rollback:  ", step.Rollback)
 	for _, warning := range step.Warnings {
 		w.paragraph("  WARNING:   ", warning)
@@ -205,8 +205,9 @@ func (w *writer) step(p *report.RepairPlan, step report.RepairStep, timing strin
 	}
 }
 
-// followUp writes the commands with which the operator continues after step.
-func (w *writer) followUp(step report.RepairStep, isPaired bool) {
+// writeFollowUp writes the commands with which the operator continues after
+// step.
+func (w *planWriter) writeFollowUp(step report.RepairStep, isPaired bool) {
 	choices := step.Choices
 	switch {
 	case step.Automatic:
@@ -233,12 +234,12 @@ func (w *writer) followUp(step report.RepairStep, isPaired bool) {
 	}
 }
 
-// result writes the outcome of a complete repair.
-func (w *writer) result(p *report.RepairPlan) {
+// writeRepairResult writes the outcome of a complete repair.
+func (w *planWriter) writeRepairResult(p *report.RepairPlan) {
 	w.line(p.NextStep.Reason)
 	if p.DataAtRisk != "" {
 		w.blankLine()
-		w.dataLoss("Data loss: ", p.DataAtRisk, p.LostKeysCommands)
+		w.writeDataLoss("Data loss: ", p.DataAtRisk, p.LostKeysCommands)
 	}
 	if len(p.LeftBehind) == 0 {
 		return

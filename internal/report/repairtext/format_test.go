@@ -18,7 +18,7 @@ var testKeys = []string{
 func oneOfThree(platform Platform) *testCluster {
 	c := newTestCluster(3, platform)
 	c.HasKubernetesData = platform != PlatformSystemd
-	c.HostsRestoreConfig = platform == PlatformSystemd
+	c.StartRestoresConfig = platform == PlatformSystemd
 	c.QuorumCaveat = "unknown"
 	c.diverge(testKeys, memberIDs(1), memberIDs(2, 3))
 	return c
@@ -86,7 +86,7 @@ func TestFormat_OutageIsTheHeadline(t *testing.T) {
 		plan, _ := c.plan(t)
 		down := []repair.Member{c.Members[0], c.Members[2]}
 		for _, failed := range [][]repair.Member{nil, down[1:]} {
-			plan.Outage = &repair.Outage{NumVoters: 3, Down: down, FailedToStart: failed}
+			plan.Outage = &repair.Outage{NumVoters: 3, DownVoters: down, FailedToStart: failed}
 			p := Describe(plan, c.ClusterState, c.env)
 			headline, _, _ := strings.Cut(FormatStep(p), "\n\n")
 			golden += fmt.Sprintf("# platform %q, %d failed to start\n%s\n\n", platform, len(failed), headline)

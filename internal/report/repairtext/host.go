@@ -27,9 +27,9 @@ var hostSubcommands = map[repair.Action]string{
 	repair.ActionRestoreConfig:  "restore-config",
 }
 
-func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	if step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers {
-		p.instructControllers(d, step, out)
+		p.addControllerInstructions(d, step, out)
 		return
 	}
 	subcommand, ok := hostSubcommands[step.Action]
@@ -51,7 +51,7 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 	out.Host = hostname(m.PeerURL)
 	out.Instruction = "On " + nameAndHost(m) + ", as root:"
 	out.Command = d.portableCommand(m, args)
-	out.Prerequisite = d.prerequisite(step)
+	out.Prerequisite = d.describeFilesToCopy(step)
 
 	switch step.Action {
 	case repair.ActionBackUpDataDir:
@@ -61,14 +61,14 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
 		if step.CanRollBack {
-			out.Rollback = "Until " + d.removalDeadline(step) + ": the command that stop-member prints."
+			out.Rollback = "Until " + d.describeRemovalStep(step) + ": the command that stop-member prints."
 		}
 		if p.isKubeadm && step.Reason != repair.ReasonRebootstrapped {
 			out.Risk += " The kube-apiserver on " + displayName(m) + " is unavailable until the promotion."
 		}
 	case repair.ActionRestoreConfig:
 		if !p.isKubeadm {
-			out.Reason = d.expand("If etcd is a kubeadm static Pod on {member}, an earlier step changed its "+
+			out.Reason = d.expandPlaceholders("If etcd is a kubeadm static Pod on {member}, an earlier step changed its "+
 				"manifest. If it is a systemd unit, there is nothing to undo: skip the command and confirm the "+
 				"step.", step)
 		}
@@ -83,13 +83,13 @@ func (p hostPlatform) instruct(d *describer, step repair.Step, out *report.Repai
 	if step.SkipCorruptCheck {
 		out.Notes = append(out.Notes, "The command lists its temporary changes to etcd's configuration first.")
 	}
-	note := diskSpace("This needs about %s of free space on etcd's disk.", step)
+	note := formatRequiredDiskSpace("This needs about %s of free space on etcd's disk.", step)
 	if note != "" && !step.HasWarning(repair.WarningAlreadyRequested) {
 		out.Notes = append(out.Notes, note)
 	}
 }
 
-func (p hostPlatform) instructControllers(d *describer, step repair.Step, out *report.RepairStep) {
+func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
 	if step.Action == repair.ActionStartControllers {
 		command = "parallax repair start-controllers"
@@ -101,7 +101,7 @@ func (p hostPlatform) instructControllers(d *describer, step repair.Step, out *r
 	if !p.isKubeadm {
 		out.Instruction = fmt.Sprintf("%s With kubeadm, run %q as root on each node. If no Kubernetes control "+
 			"plane uses this etcd cluster, do nothing, and only confirm the step.",
-			controllersTask(step.Action), command)
+			describeControllersStep(step.Action), command)
 		return
 	}
 	out.Instruction, out.Command = instruction, command
@@ -115,9 +115,9 @@ func (p hostPlatform) instructControllers(d *describer, step repair.Step, out *r
 		"the kube-apiserver of their own node.")
 }
 
-// prerequisite says what to copy to the host of step, or returns "" if an earlier
-// step has said so.
-func (d *describer) prerequisite(step repair.Step) string {
+// describeFilesToCopy says what to copy to the host of step, or returns "" if
+// an earlier step has said so.
+func (d *planDescriber) describeFilesToCopy(step repair.Step) string {
 	if slices.ContainsFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
 		return hostSubcommands[earlier.Action] != "" && earlier.PeerURL == step.PeerURL
 	}) {
@@ -136,7 +136,7 @@ func (d *describer) prerequisite(step repair.Step) string {
 
 // portableCommand returns a command line for the host of target. It connects to
 // the kept members that are reachable, or else to any other member.
-func (d *describer) portableCommand(target repair.Member, args string) string {
+func (d *planDescriber) portableCommand(target repair.Member, args string) string {
 	var kept, others, all []string
 	for _, m := range d.state.Members {
 		if m.ClientURL == "" {
@@ -176,7 +176,7 @@ func (p hostPlatform) logLocation(m repair.Member) string {
 	return `run "journalctl -u etcd" on ` + nameAndHost(m) + ", or with kubeadm, " + staticPodLog + " there"
 }
 
-func (hostPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand {
+func (hostPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand {
 	return report.LostKeysCommand{
 		Instruction: "on " + nameAndHost(m) + ", as root:",
 		Host:        hostname(m.PeerURL),
@@ -184,7 +184,7 @@ func (hostPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKe
 	}
 }
 
-func (hostPlatform) leftBehind(d *describer) []string {
+func (hostPlatform) leftBehind(d *planDescriber) []string {
 	var items []string
 	for _, id := range d.state.Progress.ToReplace {
 		m := d.member(id)

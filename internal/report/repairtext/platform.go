@@ -27,14 +27,14 @@ const (
 type platform interface {
 	// instruct tells the operator how to perform step. It is called last, for
 	// every step, and may change any field of out.
-	instruct(d *describer, step repair.Step, out *report.RepairStep)
+	instruct(d *planDescriber, step repair.Step, out *report.RepairStep)
 	// logLocation returns a clause such as `run "journalctl -u etcd" on cp1`.
 	logLocation(m repair.Member) string
 	// lostKeysCommand returns the command that reads the data of m after m has
 	// been stopped. Its Instruction continues the words "To list the lost keys, run".
-	lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand
+	lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand
 	// leftBehind lists the data directories that remain after the repair.
-	leftBehind(d *describer) []string
+	leftBehind(d *planDescriber) []string
 }
 
 func platformFor(env Environment) platform {
@@ -47,9 +47,9 @@ func platformFor(env Environment) platform {
 	return hostPlatform{isKubeadm: env.Platform == PlatformKubeadm}
 }
 
-// controllersTask says what has to be achieved in a step that stops or starts the
-// Kubernetes controllers, where Parallax has no command for it.
-func controllersTask(action repair.Action) string {
+// describeControllersStep says what has to be achieved in a step that stops or
+// starts the Kubernetes controllers, where Parallax has no command for it.
+func describeControllersStep(action repair.Action) string {
 	if action == repair.ActionStopControllers {
 		return "On every control plane node, stop kube-controller-manager and kube-scheduler so that they do not " +
 			`restart on their own. See "parallax runbook kubernetes".`

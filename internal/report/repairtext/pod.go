@@ -95,8 +95,9 @@ func parsePodName(name string) (pod, bool) {
 	return pod{name: name, statefulSet: match[1]}, true
 }
 
-// expand replaces the placeholders {kubectl}, {pod} and {set} in text.
-func (p pod) expand(text string) string {
+// expandPlaceholders replaces the placeholders {kubectl}, {pod} and {set} in
+// text.
+func (p pod) expandPlaceholders(text string) string {
 	namespace := p.namespace
 	if namespace == "" {
 		// The shell refuses to run the command if the variable is not set. The

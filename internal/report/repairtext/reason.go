@@ -11,7 +11,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// reasonTexts explains each reason. See [describer.expand] for the placeholders.
+// reasonTexts explains each reason. See [planDescriber.expandPlaceholders] for
+// the placeholders.
 var reasonTexts = map[repair.Reason]string{
 	repair.ReasonRebootstrapped: "{member} lost its data and started a separate cluster. Writes that it " +
 		"acknowledges never reach this cluster.",
@@ -74,13 +75,13 @@ var reasonTexts = map[repair.Reason]string{
 	repair.ReasonAllAgree: "All members are running, are voters, and have the same data.",
 }
 
-// expand replaces the placeholders in text: {member} by the name of the step's
-// member, {log} by the location of its log, and {unresolved} by the keys on
-// which no majority agrees.
-func (d *describer) expand(text string, step repair.Step) string {
+// expandPlaceholders replaces the placeholders in text: {member} by the name of
+// the step's member, {log} by the location of its log, and {unresolved} by the
+// keys on which no majority agrees.
+func (d *planDescriber) expandPlaceholders(text string, step repair.Step) string {
 	unresolved := "the differences that an earlier run found"
-	if len(d.plan.Unresolved) > 0 {
-		unresolved = listSubjects(d.plan.Unresolved)
+	if len(d.plan.UnresolvedSubjects) > 0 {
+		unresolved = formatKeyList(d.plan.UnresolvedSubjects)
 	}
 	m := d.stepMember(step)
 	return strings.NewReplacer(
@@ -89,8 +90,8 @@ func (d *describer) expand(text string, step repair.Step) string {
 }
 
 // addWarning adds the text for one of the planner's warnings to out.
-func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.RepairStep) {
-	warn := func(text string) { out.Warnings = append(out.Warnings, d.expand(text, step)) }
+func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *report.RepairStep) {
+	warn := func(text string) { out.Warnings = append(out.Warnings, d.expandPlaceholders(text, step)) }
 	switch w {
 	case repair.WarningMinimalQuorum:
 		out.Risk = d.minimalQuorumRisk(step)
@@ -111,7 +112,7 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 				"its data. Whatever only {member} had would then survive only in this snapshot.")
 			return
 		}
-		out.DataLoss = d.expand("If {member} is far behind, the leader overwrites its database. Whatever only "+
+		out.DataLoss = d.expandPlaceholders("If {member} is far behind, the leader overwrites its database. Whatever only "+
 			"{member} had then survives only in the copy of its data directory.", step)
 	case repair.WarningScanFailed:
 		warn("The previous attempt to compare all keys failed too. Fix the problem that it reported first. " +
@@ -132,15 +133,15 @@ func (d *describer) addWarning(w repair.Warning, step repair.Step, out *report.R
 // DescribeError explains an error from [repair.NewPlan] for the given state. The
 // result is escaped.
 func DescribeError(err error, state repair.ClusterState) string {
-	if confirmErr, ok := errors.AsType[*repair.ConfirmError](err); ok {
+	if confirmErr, ok := errors.AsType[*repair.DoneFlagError](err); ok {
 		return fmt.Sprintf("--done: step %d is not waiting for your confirmation; run the command without --done "+
-			"to see the current step", confirmErr.Number)
+			"to see the current step", confirmErr.StepNumber)
 	}
 	keepErr, ok := errors.AsType[*repair.KeepError](err)
 	if !ok {
 		return escape.Text(err.Error())
 	}
-	d := &describer{state: state}
+	d := &planDescriber{state: state}
 	name := displayName(d.member(keepErr.Member))
 	text := keepErr.Error()
 	switch keepErr.Problem {

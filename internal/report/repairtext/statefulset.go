@@ -21,9 +21,9 @@ const (
 )
 
 // These are the commands for a StatefulSet. In addition to the placeholders of
-// [pod.expand], {id} is the short ID of the member that is being replaced, {db}
-// is the copy of its data, and {saved} is the file that holds the original
-// StatefulSet.
+// [pod.expandPlaceholders], {id} is the short ID of the member that is being
+// replaced, {db} is the copy of its data, and {saved} is the file that holds
+// the original StatefulSet.
 const (
 	// A member's successor has the same Pod and claim names, so commands that are
 	// pasted again later would act on it. replacePodCommands therefore label the
@@ -81,17 +81,18 @@ if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
 {kubectl} label sts {set} parallax-{id}-spec=already-restored`
 )
 
-// A statefulSetText holds the wording of an action in a StatefulSet. Empty fields
-// keep the general wording. An action has either commands or a task.
-type statefulSetText struct {
+// A statefulSetActionText holds the wording of an action in a StatefulSet.
+// Empty fields keep the general wording. An action has either commands or a
+// task.
+type statefulSetActionText struct {
 	description, risk, dataLoss, rollback, note string
 
 	commands string
-	// task says what to achieve if no commands are safe for every chart.
-	task string
+	// manualTask says what to achieve if no commands are safe for every chart.
+	manualTask string
 }
 
-var statefulSetTexts = map[repair.Action]statefulSetText{
+var statefulSetTexts = map[repair.Action]statefulSetActionText{
 	repair.ActionStop: {
 		description: "Stop etcd in the Pod {pod} by giving it an image that cannot be pulled",
 		commands:    stopPodCommands,
@@ -117,22 +118,22 @@ var statefulSetTexts = map[repair.Action]statefulSetText{
 	repair.ActionInspectDataDir: {
 		risk: "Do not let {pod} start: the leader could overwrite its database, which is the only independent " +
 			"evidence.",
-		task: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). Compare the copy " +
+		manualTask: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). Compare the copy " +
 			`with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
 	},
-	repair.ActionBackUpDataDir: {task: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
+	repair.ActionBackUpDataDir: {manualTask: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
 	repair.ActionStart: {
 		note: "If the Pod is already starting, or only a port-forward to it has ended, wait or forward " +
 			"again instead.",
-		task: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
+		manualTask: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
 	},
 }
 
-func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	m := d.stepMember(step)
 	p, isKnown := findPod(m)
 	if step.Action == repair.ActionRemove && isKnown {
-		warnOfStartScript(d, step, p, out)
+		addPodRestartWarning(d, step, p, out)
 	}
 	text, ok := statefulSetTexts[step.Action]
 	if !ok {
@@ -144,19 +145,19 @@ func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.
 		return
 	}
 
-	out.Description = cmp.Or(p.expand(text.description), out.Description)
-	out.Risk = cmp.Or(p.expand(text.risk), out.Risk)
+	out.Description = cmp.Or(p.expandPlaceholders(text.description), out.Description)
+	out.Risk = cmp.Or(p.expandPlaceholders(text.risk), out.Risk)
 	out.DataLoss = cmp.Or(text.dataLoss, out.DataLoss)
 	out.Rollback = cmp.Or(text.rollback, out.Rollback)
 	if text.note != "" {
 		out.Notes = append(out.Notes, text.note)
 	}
-	if text.task != "" {
+	if text.manualTask != "" {
 		if step.SkipCorruptCheck {
 			out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
 				"enabled, disable it for this start, and enable it again after the repair."
 		}
-		out.Instruction = p.expand(text.task) + " See " + statefulSetRunbook + "."
+		out.Instruction = p.expandPlaceholders(text.manualTask) + " See " + statefulSetRunbook + "."
 		return
 	}
 
@@ -168,7 +169,7 @@ func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.
 		out.Instruction = "Set NAMESPACE to the namespace of the StatefulSet. " + out.Instruction
 	}
 	script, variables := "/resourceVersion:/d; /- --initial-cluster-state=/d", ""
-	if peers := d.initialCluster(m); peers != "" {
+	if peers := d.initialClusterValue(m); peers != "" {
 		script += "; /- --initial-cluster=/d"
 		variables = " \\\n  ETCD_INITIAL_CLUSTER=" + peers
 	}
@@ -184,29 +185,29 @@ func (statefulSetPlatform) instruct(d *describer, step repair.Step, out *report.
 			id = earlier.Member
 		}
 	}
-	out.Command = p.expand(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
-		"{db}", databaseCopy(p, m), "{saved}", d.savedStatefulSet(p, step), "{script}", script,
+	out.Command = p.expandPlaceholders(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
+		"{db}", databaseCopyDir(p, m), "{saved}", d.statefulSetBackupPath(p, step), "{script}", script,
 		"{variables}", variables).Replace(text.commands))
-	addStatefulSetCircumstances(d, step, p, out)
+	addStatefulSetStateText(d, step, p, out)
 }
 
-// addStatefulSetCircumstances adds the wording that depends on the state of the
+// addStatefulSetStateText adds the wording that depends on the state of the
 // cluster to a step that has commands.
-func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *report.RepairStep) {
+func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
 		out.Risk = strings.Replace(out.Risk, " Open a root shell on both hosts before you begin.", "", 1)
 		if step.CanRollBack {
-			out.Rollback = p.expand(
+			out.Rollback = p.expandPlaceholders(
 				"Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
 		}
 	case repair.ActionCopyDatabase:
-		out.Command += "\n" + d.lostKeysInCopy(p, d.stepMember(step))
+		out.Command += "\n" + d.lostKeysCommandForCopy(p, d.stepMember(step))
 		out.DataLoss, out.Rollback = "", "" // Both are implied by the risk, and the step is long.
 		if d.wasStopped(d.stepMember(step)) &&
 			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
 			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
-				p.expand("{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
+				p.expandPlaceholders("{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
 		}
 	case repair.ActionPrepareStatefulSet:
 		out.DataLoss = ""
@@ -223,9 +224,9 @@ func addStatefulSetCircumstances(d *describer, step repair.Step, p pod, out *rep
 	}
 }
 
-// warnOfStartScript warns before the removal of a voter whose Pod can still
+// addPodRestartWarning warns before the removal of a voter whose Pod can still
 // restart.
-func warnOfStartScript(d *describer, step repair.Step, p pod, out *report.RepairStep) {
+func addPodRestartWarning(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	m := d.member(step.Member)
 	if m.IsLearner || findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil {
 		return
@@ -236,19 +237,19 @@ func warnOfStartScript(d *describer, step repair.Step, p pod, out *report.Repair
 		advice = "Take a snapshot of the volume of {pod} first."
 	}
 	out.Warnings = append(out.Warnings,
-		p.expand("Some start scripts, such as Bitnami's, delete the data of a removed member. "+advice))
+		p.expandPlaceholders("Some start scripts, such as Bitnami's, delete the data of a removed member. "+advice))
 }
 
 // plainURL matches URLs that need no quoting, and contain no character that
 // Kubernetes or etcd's list syntax would interpret.
 var plainURL = regexp.MustCompile(`^https?://[A-Za-z0-9._:-]+$`)
 
-// initialCluster returns the value of --initial-cluster with which joining can
-// join. It must match the member list exactly, which the StatefulSet's value
-// does not while other members are missing. The result is "" if only one member
-// is replaced, or if a name or URL is unsafe in a command line. In the latter
-// case, etcd refuses to join and says why.
-func (d *describer) initialCluster(joining repair.Member) string {
+// initialClusterValue returns the value of --initial-cluster with which joining
+// can join. It must match the member list exactly, which the StatefulSet's
+// value does not while other members are missing. The result is "" if only one
+// member is replaced, or if a name or URL is unsafe in a command line. In the
+// latter case, etcd refuses to join and says why.
+func (d *planDescriber) initialClusterValue(joining repair.Member) string {
 	if !slices.ContainsFunc(d.state.Progress.KnownMembers, func(m repair.Member) bool {
 		isListed := slices.ContainsFunc(d.state.Members, func(listed repair.Member) bool { return listed.ID == m.ID })
 		return m.PeerURL != joining.PeerURL && !isListed
@@ -270,14 +271,14 @@ func (d *describer) initialCluster(joining repair.Member) string {
 // shortID abbreviates id for use in the names of files and labels.
 func shortID(id repair.ID) string { return fmt.Sprintf("%.6s", id) }
 
-// databaseCopy returns the directory to which the database and the write-ahead
-// log of m are copied.
-func databaseCopy(p pod, m repair.Member) string { return "~/" + p.name + "." + shortID(m.ID) }
+// databaseCopyDir returns the directory to which the database and the
+// write-ahead log of m are copied.
+func databaseCopyDir(p pod, m repair.Member) string { return "~/" + p.name + "." + shortID(m.ID) }
 
-// savedStatefulSet returns the file that holds the original StatefulSet. It is
-// named after the member for which the StatefulSet was first changed. That
-// member has been removed for good, so no other repair uses the same name.
-func (d *describer) savedStatefulSet(p pod, step repair.Step) string {
+// statefulSetBackupPath returns the file that holds the original StatefulSet.
+// It is named after the member for which the StatefulSet was first changed.
+// That member has been removed for good, so no other repair uses the same name.
+func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 	id := step.Member
 	if i := slices.IndexFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
 		return earlier.Action == repair.ActionPrepareStatefulSet
@@ -287,10 +288,10 @@ func (d *describer) savedStatefulSet(p pod, step repair.Step) string {
 	return "~/" + p.statefulSet + "." + shortID(id) + ".yaml"
 }
 
-// lostKeysInCopy returns the command that lists the lost keys in the copy of the
-// database of m.
-func (d *describer) lostKeysInCopy(p pod, m repair.Member) string {
-	args := d.lostKeysFlags(m) + " --file " + databaseCopy(p, m)
+// lostKeysCommandForCopy returns the command that lists the lost keys in the
+// copy of the database of m.
+func (d *planDescriber) lostKeysCommandForCopy(p pod, m repair.Member) string {
+	args := d.lostKeysFlags(m) + " --file " + databaseCopyDir(p, m)
 	if d.env.LostKeysCommand == "" {
 		return d.portableCommand(m, "repair lost-keys") + args
 	}
@@ -302,10 +303,10 @@ func (statefulSetPlatform) logLocation(m repair.Member) string {
 	if !ok {
 		return "read the log of the Pod that runs " + displayName(m)
 	}
-	return p.expand(`run "{kubectl} describe pod {pod}" and "{kubectl} logs {pod}"`)
+	return p.expandPlaceholders(`run "{kubectl} describe pod {pod}" and "{kubectl} logs {pod}"`)
 }
 
-func (statefulSetPlatform) lostKeysCommand(d *describer, m repair.Member) report.LostKeysCommand {
+func (statefulSetPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand {
 	p, ok := findPod(m)
 	wasCopied := slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
 		return step.Action == repair.ActionCopyDatabase && step.Member == m.ID
@@ -313,10 +314,10 @@ func (statefulSetPlatform) lostKeysCommand(d *describer, m repair.Member) report
 	if !ok || !wasCopied {
 		return report.LostKeysCommand{Instruction: "the commands of the later step that copies its database."}
 	}
-	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysInCopy(p, m)}
+	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysCommandForCopy(p, m)}
 }
 
-func (statefulSetPlatform) leftBehind(d *describer) []string {
+func (statefulSetPlatform) leftBehind(d *planDescriber) []string {
 	var items []string
 	for _, step := range d.plan.CompletedSteps {
 		m := d.stepMember(step)
@@ -326,15 +327,15 @@ func (statefulSetPlatform) leftBehind(d *describer) []string {
 		case !ok:
 			continue
 		case step.Action == repair.ActionCopyDatabase:
-			item = "The copy of the old database of {pod}, in " + databaseCopy(p, m)
+			item = "The copy of the old database of {pod}, in " + databaseCopyDir(p, m)
 		case step.Action == repair.ActionRetainVolume:
 			item = `The old volume of {pod}, which "kubectl get pv" lists as Released`
 		case step.Action == repair.ActionPrepareStatefulSet:
-			item = "The saved StatefulSet, in " + d.savedStatefulSet(p, step)
+			item = "The saved StatefulSet, in " + d.statefulSetBackupPath(p, step)
 		default:
 			continue
 		}
-		if item = p.expand(item); !slices.Contains(items, item) {
+		if item = p.expandPlaceholders(item); !slices.Contains(items, item) {
 			items = append(items, item)
 		}
 	}

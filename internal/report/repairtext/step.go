@@ -14,7 +14,7 @@ import (
 )
 
 // An actionText holds the wording of an action that does not depend on the state
-// of the cluster. See [describer.expand] for the placeholders.
+// of the cluster. See [planDescriber.expandPlaceholders] for the placeholders.
 type actionText struct {
 	description, risk, dataLoss, rollback, note string
 
@@ -168,7 +168,7 @@ var actionTexts = map[repair.Action]actionText{
 }
 
 // outlineStep returns step without explanations and commands.
-func (d *describer) outlineStep(step repair.Step) report.RepairStep {
+func (d *planDescriber) outlineStep(step repair.Step) report.RepairStep {
 	full := d.describeStep(step)
 	return report.RepairStep{
 		Number:               full.Number,
@@ -186,41 +186,42 @@ func (d *describer) outlineStep(step repair.Step) report.RepairStep {
 }
 
 // describeStep returns step with everything that is needed to perform it.
-func (d *describer) describeStep(step repair.Step) report.RepairStep {
+func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 	text := actionTexts[step.Action]
 	out := report.RepairStep{
 		Number:               step.Number,
 		Action:               report.RepairAction(step.Action),
-		Description:          d.expand(cmp.Or(text.description, string(step.Action)), step),
+		Description:          d.expandPlaceholders(cmp.Or(text.description, string(step.Action)), step),
 		MemberName:           d.stepMember(step).Name,
 		PeerURL:              step.PeerURL,
 		Automatic:            text.isAutomatic,
 		PausesWrites:         step.PausesWrites,
 		SkipsCorruptionCheck: step.SkipCorruptCheck,
 		ReasonCode:           string(step.Reason),
-		Reason:               d.expand(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
-		Risk:                 d.expand(text.risk, step),
+		Reason:               d.expandPlaceholders(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
+		Risk:                 d.expandPlaceholders(text.risk, step),
 		DataLoss:             text.dataLoss,
-		Rollback:             d.expand(text.rollback, step),
+		Rollback:             d.expandPlaceholders(text.rollback, step),
 	}
 	if step.Member != 0 {
 		out.MemberID = step.Member.String()
 	}
 	if text.note != "" {
-		out.Notes = append(out.Notes, d.expand(text.note, step))
+		out.Notes = append(out.Notes, d.expandPlaceholders(text.note, step))
 	}
-	d.addCircumstances(step, &out)
+	d.addStateDependentText(step, &out)
 	for _, w := range step.Warnings {
 		d.addWarning(w, step, &out)
 	}
-	d.addFollowUp(step, &out)
+	d.addFollowUpCommands(step, &out)
 	d.platform.instruct(d, step, &out)
 	return out
 }
 
-// addCircumstances adds the wording that depends on the state of the cluster.
-func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
-	note := func(text string) { out.Notes = append(out.Notes, d.expand(text, step)) }
+// addStateDependentText adds the wording that depends on the state of the
+// cluster.
+func (d *planDescriber) addStateDependentText(step repair.Step, out *report.RepairStep) {
+	note := func(text string) { out.Notes = append(out.Notes, d.expandPlaceholders(text, step)) }
 	switch step.Action {
 	case repair.ActionFullScan:
 		if step.Reason == repair.ReasonElectionPending {
@@ -235,7 +236,7 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 		}
 	case repair.ActionSaveSnapshot:
 		out.Notes = append(out.Notes, fmt.Sprintf("The file is saved in %s%s. If this host runs an etcd member, "+
-			"copy the file to another host too.", d.env.StateDir, diskSpace(" and needs about %s", step)))
+			"copy the file to another host too.", d.env.StateDir, formatRequiredDiskSpace(" and needs about %s", step)))
 	case repair.ActionStop:
 		if step.Reason == repair.ReasonReplacedRunning && d.rejectsWrites() {
 			out.Reason = "This member has divergent data, and has to be stopped before clients can write again."
@@ -251,10 +252,10 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 	case repair.ActionStart:
 		if findStep(d.plan.CompletedSteps, repair.ActionBackUpDataDir, step.PeerURL) != nil ||
 			findStep(d.remainingSteps(), repair.ActionBackUpDataDir, step.PeerURL) != nil {
-			out.Description = d.expand("Start etcd on {member} with its existing data", step)
+			out.Description = d.expandPlaceholders("Start etcd on {member} with its existing data", step)
 		}
 		if step.SkipCorruptCheck {
-			out.Risk = d.expand("etcd's startup corruption check is disabled for now, because it would keep "+
+			out.Risk = d.expandPlaceholders("etcd's startup corruption check is disabled for now, because it would keep "+
 				"{member} from starting while members differ.", step)
 		}
 		if step.Reason == repair.ReasonVoteNeeded {
@@ -274,8 +275,9 @@ func (d *describer) addCircumstances(step repair.Step, out *report.RepairStep) {
 	}
 }
 
-// diskSpace formats the disk space that step needs, or returns "" if unknown.
-func diskSpace(format string, step repair.Step) string {
+// formatRequiredDiskSpace formats the disk space that step needs, or returns ""
+// if unknown.
+func formatRequiredDiskSpace(format string, step repair.Step) string {
 	if step.RequiredDiskBytes == 0 {
 		return ""
 	}
@@ -284,7 +286,7 @@ func diskSpace(format string, step repair.Step) string {
 
 // remainingVoters returns the voters other than the member of step: how many
 // there are, and the names of those that a quorum can rely on.
-func (d *describer) remainingVoters(step repair.Step) (total int, active []string) {
+func (d *planDescriber) remainingVoters(step repair.Step) (total int, active []string) {
 	for _, m := range d.state.Members {
 		if m.IsLearner || m.ID == step.Member {
 			continue
@@ -298,7 +300,7 @@ func (d *describer) remainingVoters(step repair.Step) (total int, active []strin
 }
 
 // minimalQuorumRisk describes a step after which no further voter may fail.
-func (d *describer) minimalQuorumRisk(step repair.Step) string {
+func (d *planDescriber) minimalQuorumRisk(step repair.Step) string {
 	total, active := d.remainingVoters(step)
 	// With more voters, removing the member can already restore some tolerance.
 	promotion := findStep(d.plan.LaterSteps, repair.ActionPromoteLearner, step.PeerURL)
@@ -310,7 +312,7 @@ func (d *describer) minimalQuorumRisk(step repair.Step) string {
 }
 
 // restartRisk says what a restart of the member of step means for the quorum.
-func (d *describer) restartRisk(step repair.Step) string {
+func (d *planDescriber) restartRisk(step repair.Step) string {
 	others, active := d.remainingVoters(step)
 	switch {
 	case step.AllowsQuorumLoss:
@@ -321,7 +323,7 @@ func (d *describer) restartRisk(step repair.Step) string {
 	return "Another failure during that time can lose quorum."
 }
 
-func (d *describer) removalRisk(step repair.Step) string {
+func (d *planDescriber) removalRisk(step repair.Step) string {
 	if d.member(step.Member).IsLearner {
 		return "None. A learner does not count toward quorum."
 	}
@@ -334,8 +336,9 @@ func (d *describer) removalRisk(step repair.Step) string {
 		report.Plural(int64(total), "voter"), quorumSize)
 }
 
-// addFollowUp adds the commands with which the operator continues after step.
-func (d *describer) addFollowUp(step repair.Step, out *report.RepairStep) {
+// addFollowUpCommands adds the commands with which the operator continues after
+// step.
+func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors, repair.ActionRestore, repair.ActionDone:
 	default:
@@ -353,48 +356,48 @@ func (d *describer) addFollowUp(step repair.Step, out *report.RepairStep) {
 	}
 }
 
-func (d *describer) describeChoice(step repair.Step, c repair.Choice) report.RepairChoice {
+func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice) report.RepairChoice {
 	out := report.RepairChoice{
 		Outcome:   report.RepairOutcome(c.Outcome),
-		Condition: d.condition(step, c),
+		Condition: d.describeChoiceCondition(step, c),
 		MemberIDs: formatIDs(c.Members),
-		Keep:      formatIDs(c.Keep),
+		Keep:      formatIDs(c.MembersToKeep),
 	}
-	if c.Stopped != 0 {
-		out.Stopped = c.Stopped.String()
+	if c.StoppedMember != 0 {
+		out.Stopped = c.StoppedMember.String()
 		out.Command = d.env.NextCommand + " --stopped " + out.Stopped
 		return out
 	}
 
-	out.Command = d.env.NextCommand + " " + d.keepFlag(c.Keep)
+	out.Command = d.env.NextCommand + " " + d.keepFlag(c.MembersToKeep)
 	replaced := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
-		return slices.Contains(c.Keep, id)
+		return slices.Contains(c.MembersToKeep, id)
 	})
 	out.Replace = formatIDs(replaced)
-	out.Consequence = "This keeps " + d.names(c.Keep)
+	out.Consequence = "This keeps " + d.joinNamesByID(c.MembersToKeep)
 	if len(replaced) > 0 {
-		out.Consequence += ", and DISCARDS the data of " + d.names(replaced)
+		out.Consequence += ", and DISCARDS the data of " + d.joinNamesByID(replaced)
 	}
 	out.Consequence += "."
 	return out
 }
 
-// condition describes the outcome to which c applies.
-func (d *describer) condition(step repair.Step, c repair.Choice) string {
-	name, members := displayName(d.stepMember(step)), d.names(c.Members)
+// describeChoiceCondition describes the outcome to which c applies.
+func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.OutcomeChoice) string {
+	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.Members)
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch c.Outcome {
 	case repair.OutcomeFileMatches:
 		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
-		decision := fmt.Sprintf("you decide that %s %s correct", members, byNumber(len(c.Members), "is", "are"))
+		decision := fmt.Sprintf("you decide that %s %s correct", members, singularOrPlural(len(c.Members), "is", "are"))
 		if isInspection {
 			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}
 		return "If " + decision
 	case repair.OutcomeKeysRewritten:
 		condition := "If the running members agree only because the differing keys were written again on purpose"
-		if isInspection && !slices.Contains(c.Keep, step.Member) {
+		if isInspection && !slices.Contains(c.MembersToKeep, step.Member) {
 			condition += ", and " + name + " is lost"
 		}
 		return condition
@@ -406,7 +409,7 @@ func (d *describer) condition(step repair.Step, c repair.Choice) string {
 	return string(c.Outcome)
 }
 
-func (d *describer) keepFlag(ids []repair.ID) string {
+func (d *planDescriber) keepFlag(ids []repair.ID) string {
 	var names []string
 	for _, id := range ids {
 		names = append(names, d.commandLineName(id))
@@ -416,7 +419,7 @@ func (d *describer) keepFlag(ids []repair.ID) string {
 
 // commandLineName returns the member's name if that identifies it and needs no
 // quoting in a comma-separated flag value, and its ID otherwise.
-func (d *describer) commandLineName(id repair.ID) string {
+func (d *planDescriber) commandLineName(id repair.ID) string {
 	name := d.member(id).Name
 	isAmbiguous := slices.ContainsFunc(d.state.Members, func(m repair.Member) bool {
 		return m.ID != id && (m.Name == name || m.ID.String() == name)

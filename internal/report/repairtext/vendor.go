@@ -7,16 +7,16 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A vendor is a Kubernetes distribution that starts and stops etcd itself.
-// Parallax has no commands for it, so a step says what has to be achieved and
-// links to the vendor's documentation.
-type vendor struct {
+// A vendorPlatform is a Kubernetes distribution that starts and stops etcd
+// itself. Parallax has no commands for it, so a step says what has to be
+// achieved and links to the vendor's documentation.
+type vendorPlatform struct {
 	name Platform
-	// replaceURL documents how to replace a member, or how to join a server if
-	// the vendor has no such procedure.
-	replaceURL string
-	// log says where etcd's log is, without naming the host.
-	log string
+	// replaceMemberDocURL documents how to replace a member, or how to join a
+	// server if the vendor has no such procedure.
+	replaceMemberDocURL string
+	// etcdLogLocation says where etcd's log is, without naming the host.
+	etcdLogLocation string
 }
 
 const (
@@ -24,7 +24,7 @@ const (
 	talosBackupURL = talosDocs + "build-and-extend-talos/cluster-operations-and-maintenance/disaster-recovery"
 )
 
-var vendors = map[Platform]vendor{
+var vendors = map[Platform]vendorPlatform{
 	PlatformK3s:  {PlatformK3s, "https://docs.k3s.io/datastore/ha-embedded", `run "journalctl -u k3s" on`},
 	PlatformRKE2: {PlatformRKE2, "https://docs.rke2.io/install/ha", staticPodLog + " on"},
 	PlatformOpenShift: {
@@ -54,7 +54,7 @@ var vendorTasks = map[repair.Action]string{
 	repair.ActionRestoreConfig: "undo any change that you made to etcd's configuration for this repair.",
 }
 
-func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep) {
+func (v vendorPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	switch {
 	case step.Action == repair.ActionStopControllers && v.name == PlatformK3s:
 		out.Instruction = "On k3s, skip this step. The controllers run in the same process as etcd, so stopping " +
@@ -65,7 +65,7 @@ func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep)
 			"the server is ready before you continue with the next one."
 		return
 	case step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers:
-		out.Instruction = controllersTask(step.Action)
+		out.Instruction = describeControllersStep(step.Action)
 		return
 	case step.Action == repair.ActionRestore:
 		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore-distribution".`
@@ -73,7 +73,7 @@ func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep)
 	}
 
 	task := vendorTasks[step.Action]
-	out.ProcedureURL = v.replaceURL
+	out.ProcedureURL = v.replaceMemberDocURL
 	if v.name == PlatformTalos {
 		task = adaptToTalos(step, task, out)
 	}
@@ -89,7 +89,7 @@ func (v vendor) instruct(d *describer, step repair.Step, out *report.RepairStep)
 		v.name, nameAndHost(m), task)
 	switch {
 	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
-		out.Rollback = "Until " + d.removalDeadline(step) + ": move the directory back, and start etcd."
+		out.Rollback = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
 		out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
 			"enabled, disable it for this start."
@@ -124,9 +124,11 @@ func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string 
 	return task
 }
 
-func (v vendor) logLocation(m repair.Member) string { return v.log + " " + nameAndHost(m) }
+func (v vendorPlatform) logLocation(m repair.Member) string {
+	return v.etcdLogLocation + " " + nameAndHost(m)
+}
 
-func (vendor) lostKeysCommand(_ *describer, m repair.Member) report.LostKeysCommand {
+func (vendorPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.LostKeysCommand {
 	return report.LostKeysCommand{
 		Instruction: `"parallax repair lost-keys --file FILE" with --endpoints, where FILE is the old database ` +
 			"(member/snap/db) of " + nameAndHost(m) + ".",
@@ -134,7 +136,7 @@ func (vendor) lostKeysCommand(_ *describer, m repair.Member) report.LostKeysComm
 	}
 }
 
-func (vendor) leftBehind(d *describer) []string {
+func (vendorPlatform) leftBehind(d *planDescriber) []string {
 	if len(d.state.Progress.ToReplace) == 0 {
 		return nil
 	}

@@ -29,7 +29,7 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 		}
 	}
 	if isProxy && AreEndpointsOutdated(decision) {
-		notices = append(notices, report.Noticef(report.CodeEndpointsOutdated, "%s", DescribeSuggestion(decision)))
+		notices = append(notices, report.Noticef(report.CodeEndpointsOutdated, "%s", DescribeSuggestedEndpoints(decision)))
 	}
 	return notices
 }
@@ -49,14 +49,14 @@ func ExclusionNotice(e routing.Exclusion, pinned routing.Cluster) report.Notice 
 	if e.Refusal.Reason == routing.RefusalPrevious {
 		code = report.CodePreviousClusterReappeared
 	}
-	condition, advice := describeCondition(e, pinned)
+	condition, advice := describeExclusion(e, pinned)
 	return report.Noticef(code, "Parallax %s since %s, because %s. %s",
 		fmt.Sprintf(action, e.Endpoint), e.Since.UTC().Format(time.RFC3339), condition, advice)
 }
 
-// describeCondition returns a clause that states why e is out of rotation, and
+// describeExclusion returns a clause that states why e is out of rotation, and
 // complete sentences that say what happens next or what the operator can do.
-func describeCondition(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
+func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
 	s := e.Status
 	member := "it"
 	if s.MemberID != 0 {
@@ -103,7 +103,7 @@ func describeCondition(e routing.Exclusion, pinned routing.Cluster) (condition, 
 	}
 }
 
-// describeForeignEndpoint is describeCondition for an endpoint that belongs to
+// describeForeignEndpoint is describeExclusion for an endpoint that belongs to
 // another cluster.
 func describeForeignEndpoint(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
 	condition = fmt.Sprintf("it last responded as member %s of %s, whereas Parallax uses %s",
@@ -114,7 +114,7 @@ func describeForeignEndpoint(e routing.Exclusion, pinned routing.Cluster) (condi
 		sentences = append(sentences, "The two have the same IDs but different raft logs.")
 	}
 	if e.Refusal.Reason != "" {
-		sentences = append(sentences, describeRefusal(e, pinned), fmt.Sprintf(
+		sentences = append(sentences, describeSwitchRefusal(e, pinned), fmt.Sprintf(
 			"If that cluster has the data that clients should use, set --accept-cluster=%s; "+
 				"clients then no longer see data that only the current cluster has.", e.Refusal.AcceptToken))
 	}
@@ -122,9 +122,9 @@ func describeForeignEndpoint(e routing.Exclusion, pinned routing.Cluster) (condi
 	return condition, strings.Join(sentences, " ")
 }
 
-// describeRefusal returns a sentence that says why the endpoint's cluster has
-// not replaced the pinned one.
-func describeRefusal(e routing.Exclusion, pinned routing.Cluster) string {
+// describeSwitchRefusal returns a sentence that says why the endpoint's cluster
+// has not replaced the pinned one.
+func describeSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
 	const refused = "Parallax will not switch to that cluster automatically, because "
 	switch e.Refusal.Reason {
 	case routing.RefusalPrevious:
@@ -163,8 +163,9 @@ func describeCluster(c routing.Cluster) string {
 	return fmt.Sprintf("cluster %s (%s; revision %d)", cluster.FormatID(c.ID), list, c.Revision)
 }
 
-// DescribeSwitch explains why another cluster has replaced the pinned one.
-func DescribeSwitch(change routing.Switch) string {
+// DescribeClusterSwitch explains why another cluster has replaced the pinned
+// one.
+func DescribeClusterSwitch(change routing.ClusterSwitch) string {
 	var reason string
 	switch change.Reason {
 	case routing.SwitchRestored:
@@ -195,9 +196,9 @@ func AreEndpointsOutdated(decision routing.Decision) bool {
 	return decision.SuggestedEndpoints != nil
 }
 
-// DescribeSuggestion says how to use the voters that are not in --endpoints.
-// decision.SuggestedEndpoints must not be empty.
-func DescribeSuggestion(decision routing.Decision) string {
+// DescribeSuggestedEndpoints says how to use the voters that are not in
+// --endpoints. decision.SuggestedEndpoints must not be empty.
+func DescribeSuggestedEndpoints(decision routing.Decision) string {
 	var urls []string
 	for _, ep := range decision.SuggestedEndpoints {
 		urls = append(urls, ep.String())

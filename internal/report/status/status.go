@@ -25,20 +25,20 @@ import (
 // An Observation is the state of a running instance, apart from its incident.
 type Observation struct {
 	// Mode indicates whether the instance relays client traffic.
-	Mode report.Mode
+	Mode report.ServeMode
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]string
 	// Checks is nil if the consistency checks are disabled.
-	Checks *Checks
+	Checks *CheckState
 }
 
-// Checks is the state of the consistency checks.
-type Checks struct {
+// CheckState is the state of the consistency checks.
+type CheckState struct {
 	// IsPaused is true if an operator has paused all key reads.
 	IsPaused bool
-	// HasMismatch is true if members have returned different responses, even if
-	// no divergence has been confirmed.
-	HasMismatch bool
+	// HasResponseMismatch is true if members have returned different responses,
+	// even if no divergence has been confirmed.
+	HasResponseMismatch bool
 	// Alarms holds the names of the active etcd alarms of each member.
 	Alarms map[quorum.MemberID][]string
 	// Coverage records which members the revision, lease and membership checks can
@@ -47,8 +47,8 @@ type Checks struct {
 	// QuarantinedRanges describes each key range that is not read because reading
 	// it may crash a member.
 	QuarantinedRanges []string
-	// Writes counts the recent client writes, and those that were verified.
-	Writes sampler.RecentWrites
+	// RecentWrites counts the recent client writes, and those that were verified.
+	RecentWrites sampler.RecentWrites
 
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
@@ -65,16 +65,16 @@ type RangeFormatter func(first, end []byte) (from, to string)
 
 // ObserveChecks returns the current state of a detector whose periodic scans
 // have the given interval. It does not block.
-func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange RangeFormatter) *Checks {
-	checks := &Checks{
-		IsPaused:          d.IsPaused(),
-		HasMismatch:       d.Incident().HasMismatch(),
-		Alarms:            d.Alarms(),
-		Coverage:          d.RuleCoverage(),
-		QuarantinedRanges: d.Quarantine().Describe(quoteRange),
-		Writes:            d.Sampler().RecentWrites(),
-		ScanInterval:      scanInterval,
-		Scan:              d.ScrubStatus(),
+func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange RangeFormatter) *CheckState {
+	checks := &CheckState{
+		IsPaused:            d.IsPaused(),
+		HasResponseMismatch: d.Incident().HasMismatch(),
+		Alarms:              d.Alarms(),
+		Coverage:            d.RuleCoverage(),
+		QuarantinedRanges:   d.Quarantine().Describe(quoteRange),
+		RecentWrites:        d.Sampler().RecentWrites(),
+		ScanInterval:        scanInterval,
+		Scan:                d.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -93,10 +93,10 @@ func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange RangeFormatter
 	return redacted
 }
 
-// Complete turns r into a status report. On entry, r must list the members as
+// FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
-func Complete(r *report.Report, obs Observation) {
-	r.Monitoring = &report.Monitoring{Mode: obs.Mode, Coverage: describeCoverage(obs)}
+func FillReport(r *report.Report, obs Observation) {
+	r.Monitoring = &report.MonitoringStatus{Mode: obs.Mode, Coverage: describeCoverage(obs)}
 	addClusterHealth(r, obs)
 	if obs.Checks == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
@@ -106,7 +106,7 @@ func Complete(r *report.Report, obs Observation) {
 		addAlarms(r, obs.Checks.Alarms)
 		addCheckProblems(r, obs.Checks)
 		addFullScan(r, obs.Checks)
-		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Checks.Writes)
+		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Checks.RecentWrites)
 	}
 
 	switch r.Status {
@@ -130,7 +130,7 @@ func addClusterHealth(r *report.Report, obs Observation) {
 		problem, isUnreachable := obs.MemberProblems[m.ID]
 		if isUnreachable {
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
-				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).About(m.ID))
+				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).WithMembers(m.ID))
 		}
 		if m.Role != report.RoleLearner {
 			numVoters++
@@ -177,7 +177,7 @@ const minVerificationValidity = 10 * time.Minute
 
 // addCheckProblems reports everything, other than an unreachable member or an
 // unfinished scan, that keeps the checks from verifying the members.
-func addCheckProblems(r *report.Report, checks *Checks) {
+func addCheckProblems(r *report.Report, checks *CheckState) {
 	if len(r.Members) == 1 {
 		r.MarkInconclusive(report.Noticef(report.CodeTooFewMembers,
 			"The cluster has only one member, so there is nothing to compare it with."))
@@ -191,7 +191,7 @@ func addCheckProblems(r *report.Report, checks *Checks) {
 	for _, description := range checks.QuarantinedRanges {
 		r.MarkInconclusive(report.Noticef(report.CodeRangeQuarantined, "A key range is quarantined: %s.", description))
 	}
-	if checks.HasMismatch && r.Status != report.StatusDivergent {
+	if checks.HasResponseMismatch && r.Status != report.StatusDivergent {
 		r.MarkInconclusive(report.Noticef(report.CodeMismatchUnconfirmed,
 			"Members returned different responses. Parallax is comparing them again to confirm the difference."))
 	}
@@ -207,10 +207,10 @@ func addCheckProblems(r *report.Report, checks *Checks) {
 		switch age := r.Time.Sub(m.LastVerifiedAt.Time); {
 		case m.LastVerifiedAt.IsZero():
 			markUnverified(r, report.Noticef(report.CodeMemberNotCompared,
-				"No key has been verified on %s since Parallax connected to it.", m.DisplayName()).About(m.ID))
+				"No key has been verified on %s since Parallax connected to it.", m.DisplayName()).WithMembers(m.ID))
 		case age > maxAge:
 			markUnverified(r, report.Noticef(report.CodeMemberNotCompared,
-				"No key has been verified on %s for %v.", m.DisplayName(), age.Round(time.Minute)).About(m.ID))
+				"No key has been verified on %s for %v.", m.DisplayName(), age.Round(time.Minute)).WithMembers(m.ID))
 		}
 	}
 
@@ -221,7 +221,7 @@ func addCheckProblems(r *report.Report, checks *Checks) {
 			continue
 		}
 		markUnverified(r, report.Noticef(report.CodeCheckSkipped, "Parallax cannot compare %s on %s: %s.",
-			monitor.InfoFor(c.Rule).ComparedData, m.DisplayName(), c.SkipReason).About(m.ID))
+			monitor.InfoFor(c.Rule).ComparedData, m.DisplayName(), c.SkipReason).WithMembers(m.ID))
 	}
 }
 
@@ -231,7 +231,7 @@ const minScanValidity = 3 * 24 * time.Hour
 
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
-func addFullScan(r *report.Report, checks *Checks) {
+func addFullScan(r *report.Report, checks *CheckState) {
 	if checks.ScanInterval == 0 {
 		return
 	}
@@ -239,7 +239,7 @@ func addFullScan(r *report.Report, checks *Checks) {
 	if scan == nil {
 		scan = &scrub.Status{Verdict: verify.Inconclusive}
 	}
-	r.Monitoring.FullScan = &report.FullScan{
+	r.Monitoring.FullScan = &report.FullScanStatus{
 		InProgress:    scan.Verdict == verify.Inconclusive,
 		Progress:      min(1, scan.Progress),
 		VerifiedSince: report.Time{Time: scan.OldestComparisonAt},
@@ -259,7 +259,7 @@ func addFullScan(r *report.Report, checks *Checks) {
 		m := r.Member(skipped.ID.String())
 		if m != nil && m.Status != report.MemberUnreachable {
 			markUnverified(r, report.Noticef(report.CodeMemberNotCompared, "The full scan is skipping %s: %s.",
-				m.DisplayName(), skipped.Reason.Message()).About(m.ID))
+				m.DisplayName(), skipped.Reason.Message()).WithMembers(m.ID))
 		}
 	}
 

@@ -31,7 +31,7 @@ func newFixture() *fixture {
 	f := &fixture{report.New(now), Observation{
 		Mode:           report.ModeProxy,
 		MemberProblems: map[string]string{},
-		Checks: &Checks{
+		Checks: &CheckState{
 			ScanInterval: 24 * time.Hour,
 			Scan:         &scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
 		},
@@ -58,14 +58,14 @@ func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
 // complete returns the status report after validating it against the schema.
 func (f *fixture) complete(t *testing.T) *report.Report {
 	t.Helper()
-	Complete(f.Report, f.Observation)
+	FillReport(f.Report, f.Observation)
 	return reporttest.Decode(t, report.JSONLine(f.Report))
 }
 
 // An incomplete comparison must not be reported as consistent, and an open
 // incident takes precedence over any reason to be inconclusive.
 func TestComplete_DecidesStatus(t *testing.T) {
-	type codes = []report.Code
+	type codes = []report.NoticeCode
 	const consistent, inconclusive = report.StatusConsistent, report.StatusInconclusive
 	for _, tt := range []struct {
 		name       string
@@ -78,11 +78,11 @@ func TestComplete_DecidesStatus(t *testing.T) {
 		{"open incident", func(f *fixture) {
 			f.Status, f.Summary = report.StatusDivergent, "m2 is missing 1 key"
 			f.Member("2").Status = report.MemberDivergent
-			f.Checks.HasMismatch = true
+			f.Checks.HasResponseMismatch = true
 			f.disconnect("3")
 		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
 		{"unconfirmed mismatch", func(f *fixture) {
-			f.Checks.HasMismatch = true
+			f.Checks.HasResponseMismatch = true
 		}, inconclusive, codes{report.CodeMismatchUnconfirmed}, ""},
 		{"no members", func(f *fixture) {
 			f.Members = nil
@@ -177,7 +177,7 @@ func TestComplete_DecidesStatus(t *testing.T) {
 // Only gRPC calls through the proxy are sampled, so the coverage must not claim
 // the keys of other clients.
 func TestComplete_CoverageNamesUnsampledClients(t *testing.T) {
-	for mode, want := range map[report.Mode]string{
+	for mode, want := range map[report.ServeMode]string{
 		report.ModeProxy:    "JSON gateway, and clients that bypass the proxy, are not sampled",
 		report.ModeObserver: "Client requests are not sampled",
 	} {

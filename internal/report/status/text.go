@@ -61,7 +61,7 @@ func SummaryLines(r *report.Report) []string {
 	return append(lines, string(r.Status)+": "+r.Summary)
 }
 
-func describeConfiguration(m *report.Monitoring) []string {
+func describeConfiguration(m *report.MonitoringStatus) []string {
 	lines := append([]string{}, m.Coverage...)
 	if m.DivergenceLog != "" {
 		lines = append(lines, m.DivergenceLog)
@@ -69,7 +69,7 @@ func describeConfiguration(m *report.Monitoring) []string {
 	return lines
 }
 
-func describeFullScan(scan *report.FullScan) string {
+func describeFullScan(scan *report.FullScanStatus) string {
 	text := "No full scan has completed yet."
 	if !scan.VerifiedSince.IsZero() {
 		text = "Last full scan: " + formatTime(scan.VerifiedSince) + "."

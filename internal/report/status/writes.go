@@ -9,8 +9,8 @@ import (
 )
 
 // recentWrites converts the sampler's counts for display.
-func recentWrites(mode report.Mode, c sampler.RecentWrites) *report.RecentWrites {
-	writes := &report.RecentWrites{
+func recentWrites(mode report.ServeMode, c sampler.RecentWrites) *report.RecentWriteCounts {
+	writes := &report.RecentWriteCounts{
 		WindowSeconds: int64(c.Window / time.Second),
 		Observed:      c.Observed,
 		Verified:      c.Verified,

@@ -20,7 +20,8 @@
 //   - Recent lines are kept in memory, so readers never wait for the disk.
 //
 // Transient lines are the exception to all of this. They do not describe the
-// writer's state, and are only copied to the output. See [Log.AppendTransient].
+// writer's state, and are only copied to the output. See
+// [Log.AppendOutputOnly].
 package eventlog
 
 import (
@@ -96,17 +97,17 @@ type Log struct {
 	appendMu sync.Mutex
 
 	// mu guards the following fields. It is never held during I/O.
-	mu            sync.Mutex
-	entries       []entry       // recent lines, in order of sequence number
-	bufferedBytes int           // total size of the lines in entries
-	transient     []entry       // transient lines that StreamTo has not taken yet
-	lastSeq       int64         // highest sequence number that has been assigned
-	publishedSeq  int64         // highest sequence number that readers may see
-	syncedSeq     int64         // sequence number of the line on disk
-	recoveredSeq  int64         // sequence number of the line that was recovered from disk
-	saveErr       error         // why the newest line could not be persisted, or nil
-	nextSaveDone  chan struct{} // closed when the next save attempt has finished
-	published     chan struct{} // closed and replaced when there is a new line to read
+	mu                sync.Mutex
+	entries           []entry       // recent lines, in order of sequence number
+	bufferedBytes     int           // total size of the lines in entries
+	outputOnlyEntries []entry       // transient lines that StreamTo has not taken yet
+	lastSeq           int64         // highest sequence number that has been assigned
+	publishedSeq      int64         // highest sequence number that readers may see
+	syncedSeq         int64         // sequence number of the line on disk
+	recoveredSeq      int64         // sequence number of the line that was recovered from disk
+	saveErr           error         // why the newest line could not be persisted, or nil
+	nextSaveDone      chan struct{} // closed when the next save attempt has finished
+	published         chan struct{} // closed and replaced when there is a new line to read
 }
 
 // An entry is one line of the log together with its sequence number.
@@ -189,7 +190,7 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 	return seq
 }
 
-// AppendTransient adds a line that only [Log.StreamTo] receives, in order with
+// AppendOutputOnly adds a line that only [Log.StreamTo] receives, in order with
 // the other lines. It is neither saved nor served over HTTP, and has a separate
 // buffer, so it never displaces a line that was passed to [Log.Append]. If the
 // output falls far behind, the oldest transient lines are dropped.
@@ -197,7 +198,7 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 // Like Append, it can wait for the disk. encode is called once, with synced set
 // to true. Because the sequence number is not saved, a later process can reuse
 // it if the clock is set back.
-func (l *Log) AppendTransient(encode func(seq int64, synced bool) []byte) {
+func (l *Log) AppendOutputOnly(encode func(seq int64, synced bool) []byte) {
 	l.appendMu.Lock()
 	defer l.appendMu.Unlock()
 	l.requestSaveAndWait() // waits for the saved line to be recovered, as in Append
@@ -205,10 +206,10 @@ func (l *Log) AppendTransient(encode func(seq int64, synced bool) []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastSeq = max(l.lastSeq+1, time.Now().UnixMilli())
-	if len(l.transient) == maxTransientLines {
-		l.transient = slices.Delete(l.transient, 0, 1)
+	if len(l.outputOnlyEntries) == maxTransientLines {
+		l.outputOnlyEntries = slices.Delete(l.outputOnlyEntries, 0, 1)
 	}
-	l.transient = append(l.transient, entry{seq: l.lastSeq, line: encode(l.lastSeq, true)})
+	l.outputOnlyEntries = append(l.outputOnlyEntries, entry{seq: l.lastSeq, line: encode(l.lastSeq, true)})
 	l.wakeReaders()
 }
 

@@ -35,7 +35,7 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	out := &retryingWriter{ctx: ctx, w: w, reopenCh: l.reopenCh, onError: onError}
 	var lastWrittenSeq int64
 	for {
-		lines, lastSeq, more := l.takeOutput(lastWrittenSeq)
+		lines, lastSeq, more := l.takeOutputLines(lastWrittenSeq)
 		for _, line := range lines {
 			if err := out.writeWithRetry(line); err != nil {
 				return err
@@ -60,16 +60,16 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	}
 }
 
-// takeOutput is like [Log.Since], but also removes the transient lines from
-// their buffer and merges them into the result. It skips the recovered line,
-// which belongs to the previous process.
-func (l *Log) takeOutput(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
+// takeOutputLines is like [Log.Since], but also removes the transient lines
+// from their buffer and merges them into the result. It skips the recovered
+// line, which belongs to the previous process.
+func (l *Log) takeOutputLines(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	entries, lastSeq := l.entriesSince(max(seq, l.recoveredSeq))
-	entries = slices.Concat(entries, l.transient)
-	l.transient = nil
+	entries = slices.Concat(entries, l.outputOnlyEntries)
+	l.outputOnlyEntries = nil
 	slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.seq, b.seq) })
 	return visibleLines(entries), lastSeq, l.published
 }

@@ -171,15 +171,15 @@ func (l *runningLog) streamedTexts() []string {
 func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLogOnFakeDisk(t, disk)
-		l.AppendTransient(recordEncoder("a"))
+		l.AppendOutputOnly(recordEncoder("a"))
 		l.appendText("b")
-		l.AppendTransient(recordEncoder("c"))
+		l.AppendOutputOnly(recordEncoder("c"))
 		if got, want := l.streamedTexts(), []string{"a", "b", "c"}; !slices.Equal(got, want) {
 			t.Errorf("got lines %q, want %q", got, want)
 		}
 
-		_, _, more := l.takeOutput(0)
-		l.AppendTransient(recordEncoder("d"))
+		_, _, more := l.takeOutputLines(0)
+		l.AppendOutputOnly(recordEncoder("d"))
 		if !isClosed(more) {
 			t.Error("a transient line does not wake up the output")
 		}
@@ -194,7 +194,7 @@ func TestAppendTransient_NeverDisplacesOtherLines(t *testing.T) {
 		l := startLog(t, Options{Dir: "/data", storage: &fakeStorage{fakeDisk: disk}, maxBufferedBytes: 500})
 		l.appendText("incident")
 		for range 2 * maxTransientLines {
-			l.AppendTransient(recordEncoder("violation"))
+			l.AppendOutputOnly(recordEncoder("violation"))
 		}
 		l.assertPublished("incident")
 		if got := l.streamedTexts(); len(got) != 1+maxTransientLines || got[0] != "incident" {

@@ -28,7 +28,7 @@ func Facts(r *report.Report) []string {
 	var facts []string
 	addf := func(format string, args ...any) { facts = append(facts, fmt.Sprintf(format, args...)) }
 
-	addf("divergent_keys=%d", r.DifferenceCounts.Keys())
+	addf("divergent_keys=%d", r.DifferenceCounts.TotalKeys())
 	if r.Scan != nil {
 		addf("keys_compared=%d", r.Scan.KeysCompared)
 		addf("revision=%d", r.Scan.Revision)

@@ -389,7 +389,7 @@ func (v *verdictAuditor) reportViolations(t *testing.T) {
 // statusReport returns the report that /v1/status would serve now.
 func (h *harness) statusReport() *report.Report {
 	r := h.incidentReport()
-	status.Complete(r, status.Observation{
+	status.FillReport(r, status.Observation{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),
 		Checks:         status.ObserveChecks(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),

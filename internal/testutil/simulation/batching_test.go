@@ -138,7 +138,7 @@ func TestBatch_FatalKeyCrashesTwoMembersAtMost(t *testing.T) {
 		}
 		h.putBurst()
 		h.expectDown(t, "after the first batch", "m1")
-		if got := quarantine.Interruptions(); len(got) != 1 || got[0].NumOtherKeys == 0 {
+		if got := quarantine.Interruptions(); len(got) != 1 || got[0].NumOtherKeysInBatch == 0 {
 			t.Fatalf("the interruptions are %+v, want one batch", got)
 		}
 		restartAfterCrash(members[0])

@@ -282,11 +282,11 @@ func (f finding) blamesOtherThan(name string) bool {
 // incident is audited and is not a finding.
 func (h *harness) collectEvents(ctx context.Context) error {
 	return h.detector.EmitEvents(ctx, func(e incident.Event) {
-		event := renderer.Event(e, status.Members(h.tracker))
-		if _, err := reporttest.Parse(incidentlog.Encoder(event)(1, true)); err != nil {
+		event := renderer.EventReport(e, status.Members(h.tracker))
+		if _, err := reporttest.Parse(incidentlog.LineEncoder(event)(1, true)); err != nil {
 			panic(fmt.Sprintf("invalid event: %v: %s", err, report.JSONLine(event)))
 		}
-		h.incidents.MarkReported(e.Keys[:incidentlog.NumKeys(event)])
+		h.incidents.MarkReported(e.Keys[:incidentlog.NumListedKeys(event)])
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		if e.IsOpen() {
@@ -310,12 +310,12 @@ func (h *harness) takeFindings() []finding {
 // incidentStatus returns the current state of the incident.
 func (h *harness) incidentStatus() finding {
 	s := h.incidents.Status(time.Now())
-	return newFinding(s, renderer.Status(s, status.Members(h.tracker)))
+	return newFinding(s, renderer.StatusReport(s, status.Members(h.tracker)))
 }
 
 // incidentReport returns the current state of the incident as a report.
 func (h *harness) incidentReport() *report.Report {
-	return renderer.Status(h.incidents.Status(time.Now()), status.Members(h.tracker))
+	return renderer.StatusReport(h.incidents.Status(time.Now()), status.Members(h.tracker))
 }
 
 // A divergentKey is an [incident.DivergentKey] in a form that is easy to compare.

@@ -48,7 +48,7 @@ type replayer struct {
 // An unconfirmedViolation is a revision violation that needs a newer sample
 // from each of its two members before it can be confirmed.
 type unconfirmedViolation struct {
-	monitor.Violation
+	monitor.RevisionMismatch
 	observedAt time.Time
 	// aheadSample and behindSample are nil until they have been received.
 	aheadSample  *monitor.StatusSample
@@ -144,7 +144,7 @@ func (r *replayer) replayStatus(call recordedRPC, resp *pb.StatusResponse) {
 	r.lastStatusAt[id] = call.completedAt
 
 	for _, violation := range r.revisionChecker.Observe(sample) {
-		r.unconfirmed = append(r.unconfirmed, &unconfirmedViolation{Violation: violation, observedAt: call.completedAt})
+		r.unconfirmed = append(r.unconfirmed, &unconfirmedViolation{RevisionMismatch: violation, observedAt: call.completedAt})
 	}
 	r.confirmViolations(call, sample)
 
@@ -174,7 +174,7 @@ func (r *replayer) confirmViolations(call recordedRPC, sample monitor.StatusSamp
 		if v.aheadSample == nil || v.behindSample == nil {
 			return false
 		}
-		if divergence, ok := r.revisionChecker.Confirm(v.Violation, *v.aheadSample, *v.behindSample); ok {
+		if divergence, ok := r.revisionChecker.Confirm(v.RevisionMismatch, *v.aheadSample, *v.behindSample); ok {
 			r.recordDivergence(divergence)
 		}
 		return true

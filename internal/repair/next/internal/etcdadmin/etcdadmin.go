@@ -51,7 +51,7 @@ type Client struct {
 	clusterID   uint64
 	memberID    quorum.MemberID
 	credentials *cluster.Credentials // nil if no user is configured
-	token       string               // empty if not logged in
+	authToken   string               // empty if not logged in
 	onRetry     func(reason string)
 }
 
@@ -114,7 +114,7 @@ func (c *Client) Close() { _ = c.conn.Close() }
 
 // AddLearner adds a learner with the given peer URLs, and returns its ID.
 func (c *Client) AddLearner(ctx context.Context, peerURLs []string) (id quorum.MemberID, err error) {
-	err = c.change(ctx, func(ctx context.Context) error {
+	err = c.sendWithRetry(ctx, func(ctx context.Context) error {
 		resp, err := pb.NewClusterClient(c.conn).MemberAdd(ctx,
 			&pb.MemberAddRequest{PeerURLs: peerURLs, IsLearner: true})
 		id = quorum.MemberID(resp.GetMember().GetID())
@@ -125,7 +125,7 @@ func (c *Client) AddLearner(ctx context.Context, peerURLs []string) (id quorum.M
 
 // Promote makes a learner a voter.
 func (c *Client) Promote(ctx context.Context, id quorum.MemberID) error {
-	return c.change(ctx, func(ctx context.Context) error {
+	return c.sendWithRetry(ctx, func(ctx context.Context) error {
 		_, err := pb.NewClusterClient(c.conn).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: uint64(id)})
 		return err
 	})
@@ -133,7 +133,7 @@ func (c *Client) Promote(ctx context.Context, id quorum.MemberID) error {
 
 // Remove removes a member from the member list.
 func (c *Client) Remove(ctx context.Context, id quorum.MemberID) error {
-	return c.change(ctx, func(ctx context.Context) error {
+	return c.sendWithRetry(ctx, func(ctx context.Context) error {
 		_, err := pb.NewClusterClient(c.conn).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: uint64(id)})
 		return err
 	})
@@ -142,7 +142,7 @@ func (c *Client) Remove(ctx context.Context, id quorum.MemberID) error {
 // MoveLeader transfers leadership to the given member. The client must be
 // connected to the current leader.
 func (c *Client) MoveLeader(ctx context.Context, to quorum.MemberID) error {
-	return c.change(ctx, func(ctx context.Context) error {
+	return c.sendWithRetry(ctx, func(ctx context.Context) error {
 		_, err := pb.NewMaintenanceClient(c.conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: uint64(to)})
 		return err
 	})
@@ -151,7 +151,7 @@ func (c *Client) MoveLeader(ctx context.Context, to quorum.MemberID) error {
 // DisarmCorruptAlarms disarms the CORRUPT alarm of every member. It leaves other
 // alarms, such as NOSPACE, active.
 func (c *Client) DisarmCorruptAlarms(ctx context.Context) error {
-	return c.change(ctx, func(ctx context.Context) error {
+	return c.sendWithRetry(ctx, func(ctx context.Context) error {
 		maintenance := pb.NewMaintenanceClient(c.conn)
 		active, err := maintenance.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_GET})
 		if err != nil {
@@ -172,13 +172,13 @@ func (c *Client) DisarmCorruptAlarms(ctx context.Context) error {
 	})
 }
 
-// change calls send, and repeats it for up to retryTimeout while etcd refuses
-// the request for a temporary reason. A request that timed out is not repeated,
-// because it may have taken effect.
-func (c *Client) change(ctx context.Context, send func(context.Context) error) error {
+// sendWithRetry calls send, and repeats it for up to retryTimeout while etcd
+// refuses the request for a temporary reason. A request that timed out is not
+// repeated, because it may have taken effect.
+func (c *Client) sendWithRetry(ctx context.Context, send func(context.Context) error) error {
 	deadline := time.Now().Add(retryTimeout)
 	for {
-		err := c.attempt(ctx, send)
+		err := c.sendOnce(ctx, send)
 		if err == nil || errors.Is(err, ErrWrongMember) {
 			return err
 		}
@@ -195,16 +195,16 @@ func (c *Client) change(ctx context.Context, send func(context.Context) error) e
 	}
 }
 
-// attempt logs in if necessary, verifies the identity of the member, and calls
+// sendOnce logs in if necessary, verifies the identity of the member, and calls
 // send once.
-func (c *Client) attempt(ctx context.Context, send func(context.Context) error) error {
+func (c *Client) sendOnce(ctx context.Context, send func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	if err := c.logIn(ctx); err != nil {
 		return err
 	}
-	if c.token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.token)
+	if c.authToken != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.authToken)
 	}
 
 	resp, err := pb.NewMaintenanceClient(c.conn).Status(ctx, &pb.StatusRequest{})
@@ -222,7 +222,7 @@ func (c *Client) attempt(ctx context.Context, send func(context.Context) error) 
 // logIn obtains a token, unless there is one already, no user is configured, or
 // the cluster has authentication disabled.
 func (c *Client) logIn(ctx context.Context) error {
-	if c.credentials == nil || c.token != "" {
+	if c.credentials == nil || c.authToken != "" {
 		return nil
 	}
 	password, err := c.credentials.ReadPassword()
@@ -234,7 +234,7 @@ func (c *Client) logIn(ctx context.Context) error {
 	if isEtcdError(err, rpctypes.ErrGRPCAuthNotEnabled) {
 		return nil
 	}
-	c.token = resp.GetToken()
+	c.authToken = resp.GetToken()
 	return err
 }
 
