@@ -42,7 +42,10 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	// The member applies the same deadline, and may be the first to report it,
 	// with another code.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
-		state.readProbe = readProbeState{consecutiveTimeouts: state.readProbe.consecutiveTimeouts + 1, probesUntilSteady: steadyProbes}
+		state.readProbe = readProbeState{
+			consecutiveTimeouts: state.readProbe.consecutiveTimeouts + 1,
+			probesUntilSteady:   steadyProbes,
+		}
 		return
 	}
 	remaining := max(state.readProbe.probesUntilSteady-1, 0)

@@ -49,10 +49,11 @@ func TestDurability_ReportsRestoreAcrossRestart(t *testing.T) {
 				p := parallax.StartT(t, opts)
 				write(key, 1)
 				var got map[string]int
-				err := p.WaitMetrics(t.Context(), "a record of the latest write", func(samples map[string]float64) bool {
+				hasRecord := func(samples map[string]float64) bool {
 					got = parallax.GuaranteeCounts(samples, parallax.GuaranteeViolationsMetric)
 					return parallax.Sum(samples, "parallax_durability_record_revision") == float64(revision)
-				})
+				}
+				err := p.WaitMetrics(t.Context(), "a record of the latest write", hasRecord)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -113,7 +113,8 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 
 	var withLeader, leaderless []candidateCluster
 	slices.SortStableFunc(candidates, func(a, b candidateCluster) int {
-		return cmp.Or(cmp.Compare(b.maxWritesSinceCreation(), a.maxWritesSinceCreation()), cmp.Compare(len(b.VoterIDs), len(a.VoterIDs)))
+		return cmp.Or(cmp.Compare(b.maxWritesSinceCreation(), a.maxWritesSinceCreation()),
+			cmp.Compare(len(b.VoterIDs), len(a.VoterIDs)))
 	})
 	for _, c := range candidates {
 		if len(c.VoterIDs) == 0 { // the members returned no list

@@ -213,7 +213,8 @@ func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, 
 		if s.Cluster().wasRestored() {
 			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
-		responding[i].wasSeenRestored = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] && !s.IsLoadBalancer
+		responding[i].wasSeenRestored = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] &&
+			!s.IsLoadBalancer
 	}
 	return epochs, responding
 }
@@ -252,7 +253,8 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberEpochs[s.Endpoint] && !s.IsLoadBalancer
+		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberEpochs[s.Endpoint] &&
+			!s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countShared(listed, pinned.VoterIDs) == len(listed)
 		if isSameProcess && isPinnedVoter && s.Cluster().isContinuationOf(pinned) && (hasOnlyShrunk || !isConfirmed) {

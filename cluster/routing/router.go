@@ -467,7 +467,8 @@ func (r *Router) exclusionReason(
 func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pastIndex uint64) {
 	var index uint64
 	for _, s := range statuses {
-		if r.pinOrBestCandidate().affiliationOf(s) == inPinnedCluster && s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
+		if r.pinOrBestCandidate().affiliationOf(s) == inPinnedCluster &&
+			s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
 			index = max(index, s.CommitIndex)
 		}
 	}

@@ -219,7 +219,8 @@ func (o *Options) checkCluster(
 		backup = newBackupComparison(file, diffs, o.ListChanges)
 	}
 	o.compareMembers(ctx, client, res, backup, progress)
-	res.textHeading = fmt.Sprintf("Using %s at %s (%s)", strings.TrimSpace(client.LocalInstallation().Installer+" etcd"),
+	res.textHeading = fmt.Sprintf("Using %s at %s (%s)",
+		strings.TrimSpace(client.LocalInstallation().Installer+" etcd"),
 		o.formatEndpoints(), report.Plural(int64(len(res.Members)), "member"))
 
 	membersDiverged := !res.diffs.isEmpty()

@@ -326,8 +326,8 @@ func sumKeyCounts(a, b report.DifferenceCounts) report.DifferenceCounts {
 // differences returns up to maxListed keys, most important first, followed by
 // the differences that do not concern keys.
 func (s *diffSet) differences() []report.Difference {
-	keys := slices.Concat(s.listedByType[report.MissingKey], s.listedByType[report.ExtraKey], s.listedByType[report.ChangedKey],
-		s.listedByType[report.KeyRevisionMismatch])
+	keys := slices.Concat(s.listedByType[report.MissingKey], s.listedByType[report.ExtraKey],
+		s.listedByType[report.ChangedKey], s.listedByType[report.KeyRevisionMismatch])
 	if s.maxListed > 0 {
 		keys = keys[:min(s.maxListed, len(keys))]
 	}

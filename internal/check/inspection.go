@@ -61,7 +61,8 @@ func (r *reportBuilder) formatTiebreakText(verbose bool) string {
 	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	text := r.formatText(verbose) + "\n"
 	finding, choice := r.tiebreak.conclusion()
-	if len(r.tiebreak.matchingMembers) > 0 && len(r.Snapshots) > 0 && r.Snapshots[0].Status == report.SnapshotUnverified {
+	if len(r.tiebreak.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
+		r.Snapshots[0].Status == report.SnapshotUnverified {
 		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
 	}
 	return text + "CONCLUSION: " + escape.Text(finding) + "\n" +

@@ -291,7 +291,8 @@ func (c *memberComparison) addScanToResult() {
 	res.addMembersWithoutMetadata()
 	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
 
-	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared && res.Scan.Scope == "" {
+	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&
+		res.Scan.Scope == "" {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}

@@ -147,7 +147,9 @@ func groupFiles[State comparable](
 
 // addIfFilesDisagree records a difference if there is more than one group.
 // numFiles includes the files that are in no group.
-func (s *diffSet) addIfFilesDisagree(t report.DifferenceType, subject string, groups []report.AgreeingGroup, numFiles int) {
+func (s *diffSet) addIfFilesDisagree(
+	t report.DifferenceType, subject string, groups []report.AgreeingGroup, numFiles int,
+) {
 	if len(groups) < 2 {
 		return
 	}

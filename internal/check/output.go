@@ -254,7 +254,9 @@ func (r *reportBuilder) formatText(verbose bool) string {
 	var details []string
 	if !r.unconfirmedDiffs.isEmpty() {
 		unconfirmed := report.Report{
-			Snapshots: r.Snapshots, Differences: r.unconfirmedDiffs.differences(), DifferenceCounts: r.unconfirmedDiffs.counts,
+			Snapshots:        r.Snapshots,
+			Differences:      r.unconfirmedDiffs.differences(),
+			DifferenceCounts: r.unconfirmedDiffs.counts,
 		}
 		details = slices.Concat([]string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(verbose))
 	}
@@ -275,7 +277,8 @@ func (r *reportBuilder) formatText(verbose bool) string {
 		if len(details) > 0 {
 			details = append(details, "")
 		}
-		title := "Known bugs in etcd " + etcdbugs.FormatMemberVersions(r.Report) + " (listed by version, not found by this check):"
+		title := "Known bugs in etcd " + etcdbugs.FormatMemberVersions(r.Report) +
+			" (listed by version, not found by this check):"
 		details = slices.Concat(details, etcdbugs.Describe(r.Report, title, r.KnownBugs.Bugs), r.KnownBugs.Caveats)
 	}
 

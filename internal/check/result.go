@@ -152,7 +152,9 @@ func (r *reportBuilder) addMetadataDivergence(
 	for _, g := range divergence.Groups {
 		memberIDs, _ := r.diffs.splitSources(view, g.Members)
 		d.Groups = append(d.Groups,
-			report.AgreeingGroup{MemberIDs: memberIDs, Description: g.StateDescription + nameSuffix, Revision: g.Revision})
+			report.AgreeingGroup{
+				MemberIDs: memberIDs, Description: g.StateDescription + nameSuffix, Revision: g.Revision,
+			})
 	}
 	r.diffs.add(d)
 }

@@ -165,7 +165,9 @@ func checkAgreementPrecedesRemoval(o *simulatedOperator, s *ClusterState, plan P
 // checkDecisionIsPossible checks that the operator is not asked to choose among
 // the running members while there is none and one could be started.
 func checkDecisionIsPossible(_ *simulatedOperator, s *ClusterState, plan Plan) string {
-	canStart := s.hasMember(func(m Member) bool { return s.isKept(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID) })
+	canStart := s.hasMember(func(m Member) bool {
+		return s.isKept(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID)
+	})
 	isAnyRunning := s.hasMember(func(m Member) bool { return !m.isDown() })
 	if isDecision(plan.NextStep) && canStart && !isAnyRunning {
 		return "the operator has to decide while no member is running"
@@ -212,7 +214,8 @@ func checkOutage(o *simulatedOperator, s *ClusterState, plan Plan) string {
 		return "the plan does not report the loss of quorum"
 	}
 	hasFailed := hasID(o.lastFailedStart)
-	if slices.ContainsFunc(plan.Outage.DownVoters, hasFailed) && !slices.ContainsFunc(plan.Outage.FailedToStart, hasFailed) {
+	if slices.ContainsFunc(plan.Outage.DownVoters, hasFailed) &&
+		!slices.ContainsFunc(plan.Outage.FailedToStart, hasFailed) {
 		return "the plan does not name the member that failed to start"
 	}
 	return ""

@@ -450,7 +450,9 @@ func (c *clusterModel) findDivergences(readable []*dataDir, isShortRun bool) []D
 // and others do not. Even writes create a key. Odd writes update one, so that
 // the others have a different value.
 func divergenceOfWrite(n int, holders, others []ID) Divergence {
-	d := Divergence{Subject: fmt.Sprint("write ", n), AgreeingGroups: [][]ID{holders, others}, ValueHashes: map[ID]string{}}
+	d := Divergence{
+		Subject: fmt.Sprint("write ", n), AgreeingGroups: [][]ID{holders, others}, ValueHashes: map[ID]string{},
+	}
 	for _, id := range holders {
 		d.ValueHashes[id] = "written"
 	}

@@ -188,7 +188,9 @@ func (s *ClusterState) unresolvedSubjects() []string {
 // that no kept member has. That is the case if it has not been fully scanned,
 // or if a key is known to be at risk.
 func (s *ClusterState) replacedMayHaveUniqueData() bool {
-	if s.hasMember(func(m Member) bool { return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScannedMembers, m.ID) }) {
+	if s.hasMember(func(m Member) bool {
+		return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScannedMembers, m.ID)
+	}) {
 		return true
 	}
 	return slices.ContainsFunc(s.Divergences, s.replacementLosesValue)
@@ -326,7 +328,8 @@ func (s *ClusterState) survivorChoices(step Step) []OutcomeChoice {
 			}
 			withInspected = append(withInspected, matches)
 		}
-		withoutInspected = append(withoutInspected, OutcomeChoice{Outcome: OutcomeMembersCorrect, Members: ids, MembersToKeep: ids})
+		withoutInspected = append(withoutInspected,
+			OutcomeChoice{Outcome: OutcomeMembersCorrect, Members: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
@@ -344,7 +347,9 @@ func (s *ClusterState) agreeingKeptGroups() [][]ID {
 		}
 		signature := ""
 		for _, d := range s.Progress.UnresolvedDivergences {
-			groupIndex := slices.IndexFunc(d.AgreeingGroups, func(group []ID) bool { return slices.Contains(group, m.ID) })
+			groupIndex := slices.IndexFunc(d.AgreeingGroups, func(group []ID) bool {
+				return slices.Contains(group, m.ID)
+			})
 			signature += fmt.Sprint(groupIndex, " ")
 		}
 		i := slices.Index(signatures, signature)

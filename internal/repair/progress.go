@@ -105,7 +105,9 @@ func (s *ClusterState) recordCompleted(step Step) {
 	case ActionStartControllers:
 		p.Controllers = ControllersRestarted
 	case ActionRestoreConfig:
-		p.ChangedConfigPeerURLs = filterOut(p.ChangedConfigPeerURLs, func(peerURL string) bool { return peerURL == step.PeerURL })
+		p.ChangedConfigPeerURLs = filterOut(p.ChangedConfigPeerURLs, func(peerURL string) bool {
+			return peerURL == step.PeerURL
+		})
 	}
 }
 

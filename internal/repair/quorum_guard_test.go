@@ -58,7 +58,9 @@ func TestNewPlan_GuardsQuorumAgainstOutOfSyncMembers(t *testing.T) {
 				}
 			}
 			if len(state.Progress.ToReplace) > 0 {
-				state.Divergences = []Divergence{{Subject: "a key", AgreeingGroups: [][]ID{kept, state.Progress.ToReplace}}}
+				state.Divergences = []Divergence{
+					{Subject: "a key", AgreeingGroups: [][]ID{kept, state.Progress.ToReplace}},
+				}
 			}
 			plan, _, err := NewPlan(state)
 			if err != nil {

@@ -363,7 +363,9 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 	// member could not be started.
 	pending := s.Progress.PendingStep
 	if pending != nil && pending.Action == ActionStart && !s.isInKeepFlag(pending.Member) {
-		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool { return id == pending.Member })
+		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool {
+			return id == pending.Member
+		})
 		s.Progress.StoppedMembers = append(s.Progress.StoppedMembers, pending.Member)
 	}
 
@@ -410,7 +412,9 @@ func (s *ClusterState) validateKeepFlag(minority []ID) error {
 func (s *ClusterState) membersDisagreeingWithKeepFlag() (map[ID]bool, error) {
 	disagreeing := map[ID]bool{}
 	for _, d := range s.Divergences {
-		otherGroups := filterOut(d.AgreeingGroups, func(group []ID) bool { return slices.ContainsFunc(group, s.isInKeepFlag) })
+		otherGroups := filterOut(d.AgreeingGroups, func(group []ID) bool {
+			return slices.ContainsFunc(group, s.isInKeepFlag)
+		})
 		numKeptGroups := len(d.AgreeingGroups) - len(otherGroups)
 		if numKeptGroups > 1 {
 			return nil, &KeepError{Problem: KeepMembersDisagree, Subject: d.Subject}

@@ -189,7 +189,8 @@ func (s *ClusterState) requestFullScan() *Step {
 	// new scan can cover the recent writes.
 	canScanRecentWrites := s.Progress.ScanMissedRecentWrites && !s.ScanMissedRecentWrites
 	unscanned := s.findMember(func(m Member) bool {
-		return s.isKeptAndReachable(m) && (canScanRecentWrites || !slices.Contains(s.Progress.FullyScannedMembers, m.ID))
+		return s.isKeptAndReachable(m) &&
+			(canScanRecentWrites || !slices.Contains(s.Progress.FullyScannedMembers, m.ID))
 	})
 	if unscanned == nil {
 		return nil

@@ -289,7 +289,8 @@ func changedField(groups []AgreeingGroup) string {
 		return len(values) > 1
 	}
 	switch {
-	case differs(func(r *KeyMetadata) any { return r.ValueHash }), differs(func(r *KeyMetadata) any { return r.ValueBytes }):
+	case differs(func(r *KeyMetadata) any { return r.ValueHash }),
+		differs(func(r *KeyMetadata) any { return r.ValueBytes }):
 		return "value"
 	case differs(func(r *KeyMetadata) any { return r.Lease }):
 		return "lease"

@@ -51,7 +51,12 @@ func parseSections() []section {
 			group = heading[1]
 			continue
 		}
-		s := section{parentHeading: group, topic: heading[2], title: heading[3], body: joinWrappedLines(strings.TrimSpace(bodies[i]))}
+		s := section{
+			parentHeading: group,
+			topic:         heading[2],
+			title:         heading[3],
+			body:          joinWrappedLines(strings.TrimSpace(bodies[i])),
+		}
 		if match := alertPattern.FindStringSubmatch(s.body); match != nil {
 			s.alertName = match[1]
 		}

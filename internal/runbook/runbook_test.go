@@ -82,7 +82,9 @@ func TestRun_ListsTopics(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range parseSections() {
-		for _, want := range []string{s.parentHeading + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alertName} {
+		for _, want := range []string{
+			s.parentHeading + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alertName,
+		} {
 			if !strings.Contains(text, want) {
 				t.Errorf("the list does not contain %q:\n%s", want, text)
 			}

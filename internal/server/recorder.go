@@ -168,7 +168,9 @@ func (r *recorder) start(ctx context.Context) {
 	})
 
 	r.eventLog.ReopenOutput()
-	r.startTask(ctx, func(ctx context.Context) error { return r.eventLog.StreamTo(ctx, r.output, r.logOutputHealthChange) })
+	r.startTask(ctx, func(ctx context.Context) error {
+		return r.eventLog.StreamTo(ctx, r.output, r.logOutputHealthChange)
+	})
 
 	r.startTask(ctx, r.eventLog.Run)
 }

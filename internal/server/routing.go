@@ -56,7 +56,8 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	}
 
 	suggestion, hasNoEndpoint := decision.SuggestedEndpoints, status.AreEndpointsOutdated(decision)
-	if suggestion == nil || slices.Equal(suggestion, l.lastSuggestedEndpoints) && hasNoEndpoint == l.hadNoUsableEndpoint {
+	if suggestion == nil ||
+		slices.Equal(suggestion, l.lastSuggestedEndpoints) && hasNoEndpoint == l.hadNoUsableEndpoint {
 		return
 	}
 	l.lastSuggestedEndpoints, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint

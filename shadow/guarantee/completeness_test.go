@@ -52,7 +52,8 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 			if got.firstMissingEvent != nil {
 				missing = formatEntries(*got.firstMissingEvent)
 			}
-			if missing != tc.wantMissing || got.numCoveredRevisions != tc.wantCovered || got.hasUnexpectedEvent != tc.wantConflict {
+			if missing != tc.wantMissing || got.numCoveredRevisions != tc.wantCovered ||
+				got.hasUnexpectedEvent != tc.wantConflict {
 				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numCoveredRevisions,
 					got.hasUnexpectedEvent, tc.wantMissing, tc.wantCovered, tc.wantConflict)
 			}
@@ -104,7 +105,8 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			}
 			wantDiscarded := len(rule.suspects) == 0 && !tc.wantViolation
 			if isDiscarded := len(rule.referenceEvents.entries) == 0; isDiscarded != wantDiscarded {
-				t.Errorf("the ring has %d entries, with %d suspects", len(rule.referenceEvents.entries), len(rule.suspects))
+				t.Errorf("the ring has %d entries, with %d suspects",
+					len(rule.referenceEvents.entries), len(rule.suspects))
 			}
 		})
 	}

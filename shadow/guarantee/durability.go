@@ -112,7 +112,9 @@ type checkpointVerdict struct {
 // confirmedLoss reports whether a majority of voters contradicted a checkpoint
 // in both rounds, each within one connection epoch. It also returns the highest
 // revision at which those voters responded in the second round.
-func confirmedLoss(first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID) (revision int64, ok bool) {
+func confirmedLoss(
+	first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID,
+) (revision int64, ok bool) {
 	numConfirmed := 0
 	for _, id := range voters {
 		a, b := first[id], second[id]

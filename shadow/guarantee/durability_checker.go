@@ -171,7 +171,9 @@ func (d *durabilityChecker) verifyRevision(ctx context.Context, view *cluster.Vi
 	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, ExpectedRevision: expected}
 	d.verify(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
 		resp := d.checker.cfg.Reader.LinearizableRevision(ctx, m)
-		result := checkpointVerdict{epoch: resp.Epoch, revision: resp.Revision, contradictsCheckpoint: resp.Revision < expected}
+		result := checkpointVerdict{
+			epoch: resp.Epoch, revision: resp.Revision, contradictsCheckpoint: resp.Revision < expected,
+		}
 		return result, resp.Revision > 0
 	})
 }
@@ -192,7 +194,8 @@ func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View
 			resp = d.readKey(ctx, m, record.Key, revision)
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
-		return checkpointVerdict{epoch: resp.Epoch, revision: revision, contradictsCheckpoint: contradicts}, hasKeyState(resp)
+		verdict := checkpointVerdict{epoch: resp.Epoch, revision: revision, contradictsCheckpoint: contradicts}
+		return verdict, hasKeyState(resp)
 	})
 }
 
@@ -277,7 +280,9 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 // verifyRecords makes one attempt to verify records. It reports whether they
 // may be replaced, which is the case if all of them passed, or if this was the
 // last of maxRecordAttempts inconclusive attempts.
-func (d *durabilityChecker) verifyRecords(records []KeyRecord, verify func(KeyRecord) verificationResult) (mayReplace bool) {
+func (d *durabilityChecker) verifyRecords(
+	records []KeyRecord, verify func(KeyRecord) verificationResult,
+) (mayReplace bool) {
 	isConclusive := true
 	for _, record := range records {
 		switch verify(record) {

@@ -43,20 +43,30 @@ func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 		wantConfirmed bool
 		wantSkip      SkipReason
 	}{
-		"stale read":            {func(*staleReadEvidence) {}, true, ""},
-		"third member is down":  {func(e *staleReadEvidence) { e.epochs[other] = 0 }, true, ""},
-		"source reconnected":    {func(e *staleReadEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
-		"server is down":        {func(e *staleReadEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
-		"source was removed":    {func(e *staleReadEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
-		"status of other epoch": {func(e *staleReadEvidence) { e.statusRevisions[server] = at(14, 10) }, false, SkipMemberChanged},
-		"source went back":      {func(e *staleReadEvidence) { e.statusRevisions[source] = at(11, 9) }, false, SkipMemberChanged},
-		"server went back":      {func(e *staleReadEvidence) { e.statusRevisions[server] = at(12, 8) }, false, SkipMemberChanged},
-		"known skew":            {func(e *staleReadEvidence) { e.hasRevisionSkew = true }, false, SkipRevisionSkew},
-		"source runs ahead":     {func(e *staleReadEvidence) { e.revisionsAtIndex[source] = at(11, 11) }, false, SkipRevisionSkew},
-		"server runs behind":    {func(e *staleReadEvidence) { e.revisionsAtIndex[server] = at(12, 9) }, false, SkipRevisionSkew},
-		"source is silent":      {func(e *staleReadEvidence) { delete(e.statusRevisions, source) }, false, ""},
-		"server is silent":      {func(e *staleReadEvidence) { delete(e.statusRevisions, server) }, false, ""},
-		"no common log index":   {func(e *staleReadEvidence) { e.revisionsAtIndex = nil }, false, ""},
+		"stale read":           {func(*staleReadEvidence) {}, true, ""},
+		"third member is down": {func(e *staleReadEvidence) { e.epochs[other] = 0 }, true, ""},
+		"source reconnected":   {func(e *staleReadEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
+		"server is down":       {func(e *staleReadEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
+		"source was removed":   {func(e *staleReadEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
+		"status of other epoch": {
+			func(e *staleReadEvidence) { e.statusRevisions[server] = at(14, 10) }, false, SkipMemberChanged,
+		},
+		"source went back": {
+			func(e *staleReadEvidence) { e.statusRevisions[source] = at(11, 9) }, false, SkipMemberChanged,
+		},
+		"server went back": {
+			func(e *staleReadEvidence) { e.statusRevisions[server] = at(12, 8) }, false, SkipMemberChanged,
+		},
+		"known skew": {func(e *staleReadEvidence) { e.hasRevisionSkew = true }, false, SkipRevisionSkew},
+		"source runs ahead": {
+			func(e *staleReadEvidence) { e.revisionsAtIndex[source] = at(11, 11) }, false, SkipRevisionSkew,
+		},
+		"server runs behind": {
+			func(e *staleReadEvidence) { e.revisionsAtIndex[server] = at(12, 9) }, false, SkipRevisionSkew,
+		},
+		"source is silent":    {func(e *staleReadEvidence) { delete(e.statusRevisions, source) }, false, ""},
+		"server is silent":    {func(e *staleReadEvidence) { delete(e.statusRevisions, server) }, false, ""},
+		"no common log index": {func(e *staleReadEvidence) { e.revisionsAtIndex = nil }, false, ""},
 		"equal only below the floor": {
 			func(e *staleReadEvidence) {
 				e.revisionsAtIndex = cluster.RevisionsAtIndex{source: at(11, 9), server: at(12, 9)}

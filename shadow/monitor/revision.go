@@ -259,7 +259,9 @@ func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uin
 // Confirm returns false if either member has reconnected or gone back to an
 // earlier state. Otherwise, restoring a healthy cluster from a backup could
 // cause a false positive.
-func (c *RevisionChecker) Confirm(v RevisionMismatch, aheadStatus, behindStatus StatusSample) (verify.Divergence, bool) {
+func (c *RevisionChecker) Confirm(
+	v RevisionMismatch, aheadStatus, behindStatus StatusSample,
+) (verify.Divergence, bool) {
 	ahead, behind := c.incarnations[v.AheadID], c.incarnations[v.BehindID]
 	if ahead == nil || behind == nil {
 		return verify.Divergence{}, false

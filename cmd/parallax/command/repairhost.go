@@ -38,7 +38,11 @@ type hostCommandBuilder struct {
 
 // newHostCommandBuilder adds the confirmation flags to cmd.
 func newHostCommandBuilder(cmd *cobra.Command, system etcdclient.System, stdout io.Writer) *hostCommandBuilder {
-	c := &hostCommandBuilder{cmd: cmd, system: system, host: host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout}}
+	c := &hostCommandBuilder{
+		cmd:    cmd,
+		system: system,
+		host:   host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout},
+	}
 	c.host.Confirm.AddFlags(cmd.Flags())
 	cmd.Args = rejectArgs
 	return c
@@ -46,7 +50,8 @@ func newHostCommandBuilder(cmd *cobra.Command, system etcdclient.System, stdout 
 
 // addMemberFlags adds --id, and the flags that locate etcd on the host.
 func (c *hostCommandBuilder) addMemberFlags() {
-	c.memberIDFlag = c.cmd.Flags().String("id", "", "hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
+	c.memberIDFlag = c.cmd.Flags().String("id", "",
+		"hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
 	c.host.AddFlags(c.cmd.Flags())
 }
 

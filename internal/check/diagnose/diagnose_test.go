@@ -65,10 +65,13 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
-	divergent.Divergences = []diagnosis.Divergence{{Rule: "revision", MinRevisionGap: 1, Groups: []diagnosis.AgreeingGroup{
-		{Members: []quorum.MemberID{0x1a, 0x3c}, StateDescription: "revision 62", Revision: 62},
-		{Members: []quorum.MemberID{0x2b}, StateDescription: "revision 61", Revision: 61},
-	}}}
+	divergent.Divergences = []diagnosis.Divergence{{
+		Rule: "revision", MinRevisionGap: 1,
+		Groups: []diagnosis.AgreeingGroup{
+			{Members: []quorum.MemberID{0x1a, 0x3c}, StateDescription: "revision 62", Revision: 62},
+			{Members: []quorum.MemberID{0x2b}, StateDescription: "revision 61", Revision: 61},
+		},
+	}}
 	divergent.Hashes = []diagnosis.MemberHash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, CompactRevision: 12},
 		{Member: 0x2b, FailureReason: "permission denied"}}
 

@@ -256,7 +256,10 @@ var analyzeTests = []struct {
 			obs.Divergences = []Divergence{{
 				Rule: verify.RuleKey, Subject: `"a" (value)`,
 				Groups: []AgreeingGroup{
-					{Members: memberIDs{1, 2}, StateDescription: "mod_revision 5", Record: &report.KeyMetadata{ModRevision: 5}},
+					{
+						Members: memberIDs{1, 2}, StateDescription: "mod_revision 5",
+						Record: &report.KeyMetadata{ModRevision: 5},
+					},
 					{Members: memberIDs{3}, StateDescription: "absent"},
 				},
 			}}

@@ -332,7 +332,8 @@ func TestCollect_ReturnsPromptlyWhenCanceled(t *testing.T) {
 
 	select {
 	case obs := <-result:
-		if got := Analyze(obs); !obs.Interrupted || got.Verdict != verify.Inconclusive || obs.KeyScan.NumKeysCompared == 0 {
+		if got := Analyze(obs); !obs.Interrupted || got.Verdict != verify.Inconclusive ||
+			obs.KeyScan.NumKeysCompared == 0 {
 			t.Errorf("got %+v, want an interrupted, inconclusive diagnosis that has compared keys", obs)
 		}
 	case <-time.After(2 * time.Second):

@@ -152,7 +152,8 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 			reason = problem.Message
 		}
 		scan.SkipReasons = append(scan.SkipReasons, report.Noticef(report.CodeMemberNotCompared,
-			"The keys of %s were not fully compared: %s.", c.observations.memberNames(id), reason).WithMembers(id.String()))
+			"The keys of %s were not fully compared: %s.",
+			c.observations.memberNames(id), reason).WithMembers(id.String()))
 	}
 
 	for _, skipped := range result.SkippedRanges {
@@ -257,8 +258,9 @@ func (c *collector) newRecord(kv *verify.KV) *report.KeyMetadata {
 // into the same groups, have the key and its newest write in the same groups,
 // and either both or neither differ only in revisions.
 func sameDisagreementPattern(a, b Divergence) bool {
-	return a.OnlyRevisionsDiffer == b.OnlyRevisionsDiffer && slices.EqualFunc(a.Groups, b.Groups, func(x, y AgreeingGroup) bool {
-		return x.HasNewerWrite == y.HasNewerWrite && (x.Record == nil) == (y.Record == nil) &&
-			slices.Equal(x.Members, y.Members)
-	})
+	return a.OnlyRevisionsDiffer == b.OnlyRevisionsDiffer &&
+		slices.EqualFunc(a.Groups, b.Groups, func(x, y AgreeingGroup) bool {
+			return x.HasNewerWrite == y.HasNewerWrite && (x.Record == nil) == (y.Record == nil) &&
+				slices.Equal(x.Members, y.Members)
+		})
 }

@@ -136,7 +136,8 @@ func TestRecordKeyDivergence_LabelsGroupWithDifferentValue(t *testing.T) {
 	})
 	for i, g := range c.observations.Divergences[0].Groups {
 		if wantLabel := i == 1; strings.HasPrefix(g.StateDescription, "a different value") != wantLabel {
-			t.Errorf("group %d has state %q, want it labeled as a different value: %v", i, g.StateDescription, wantLabel)
+			t.Errorf("group %d has state %q, want it labeled as a different value: %v",
+				i, g.StateDescription, wantLabel)
 		}
 	}
 }

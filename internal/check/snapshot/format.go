@@ -36,7 +36,8 @@ const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
 
 // openPGP has no magic bytes in its binary form; see isOpenPGPMessage.
 var openPGP = containerFormat{
-	description: "encrypted with OpenPGP", unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
+	description:  "encrypted with OpenPGP",
+	unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
 }
 
 // unknownFormatError returns the error for a file that is not a bbolt database.

@@ -31,7 +31,8 @@ func TestOpen_NamesContainerFormats(t *testing.T) {
 		}
 		_, err := Open(t.Context(), path, nil)
 		fileErr, ok := errors.AsType[*Error](err)
-		if !ok || fileErr.NeedsUnpacking != (tc.wantCommand != "") || !strings.Contains(fileErr.Message, tc.wantCommand) {
+		if !ok || fileErr.NeedsUnpacking != (tc.wantCommand != "") ||
+			!strings.Contains(fileErr.Message, tc.wantCommand) {
 			t.Errorf("header %q: error = %#v, want the command %q", tc.header, err, tc.wantCommand)
 		}
 	}

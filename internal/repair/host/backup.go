@@ -124,7 +124,9 @@ func (t fileTree) equal(other fileTree) bool {
 
 // backUp returns the change that copies the member's data, and the directory of
 // the copy. There is no change if the latest copy is still current.
-func (inv *dataInventory) backUp(id quorum.MemberID, source dataPaths) (changes []hostChange, copyDir string, err error) {
+func (inv *dataInventory) backUp(
+	id quorum.MemberID, source dataPaths,
+) (changes []hostChange, copyDir string, err error) {
 	dataDir := filepath.Dir(inv.livePaths.memberDir)
 	base := filepath.Join(dataDir, "copy")
 	copies, err := listGenerations(inv.sys, base, id)

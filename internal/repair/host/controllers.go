@@ -95,7 +95,8 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		}
 		if pod.state == configHeld {
 			description := fmt.Sprintf("Move %s back to %s/.", pod.heldManifestPath(), manifestDir)
-			s.changes = append(s.changes, hostChange{description, func(context.Context) error { return pod.activate() }})
+			s.changes = append(s.changes,
+				hostChange{description, func(context.Context) error { return pod.activate() }})
 		}
 	}
 	s.await = func(ctx context.Context) (string, error) {

@@ -226,7 +226,8 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 		// data can be that of a cluster that it bootstrapped by accident.
 		return dataPaths{}, fmt.Errorf("the data of member %s was moved aside more than once, most recently to %s. "+
 			"Rename the directory with which it last ran in this cluster to %s, with its WAL in %s, and run the "+
-			"command again", status.describeMember(id), inv.lastMovedDir(id), inv.livePaths.memberDir, inv.livePaths.walDir())
+			"command again", status.describeMember(id), inv.lastMovedDir(id),
+			inv.livePaths.memberDir, inv.livePaths.walDir())
 	}
 
 	paths := dataPaths{inv.lastMovedDir(id), inv.livePaths.separateWALDir}

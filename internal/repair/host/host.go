@@ -113,7 +113,9 @@ type step struct {
 const continueRepair = `return to the host where you run "parallax repair next", and follow its instructions.`
 
 func (s *step) hasSameChanges(other *step) bool {
-	return slices.EqualFunc(s.changes, other.changes, func(a, b hostChange) bool { return a.description == b.description })
+	return slices.EqualFunc(s.changes, other.changes, func(a, b hostChange) bool {
+		return a.description == b.description
+	})
 }
 
 // perform computes a step with plan, which must not change anything, and

@@ -29,7 +29,8 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 		nextStepAdvice: "if the step lists a lost-keys command, run it here now. Then " + continueRepair,
 	}
 	if allowQuorumLoss {
-		s.nextStepAdvice = "if a start-member step was printed with this one, do it now to end the outage. Then " + continueRepair
+		s.nextStepAdvice = "if a start-member step was printed with this one, do it now to end the outage. Then " +
+			continueRepair
 	}
 
 	var moves []hostChange
@@ -39,7 +40,8 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 		moves, destination = data.moveAside()
 		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", destination)
 	case owner != 0 && data.hasMovedData(id):
-		s.resultMessage = fmt.Sprintf("the data of member %s is in %s. This host now has member %s, which was left alone.",
+		s.resultMessage = fmt.Sprintf(
+			"the data of member %s is in %s. This host now has member %s, which was left alone.",
 			id, data.lastMovedDir(id), status.describeMember(owner))
 		return s, nil
 	case data.hasMovedData(id):
@@ -89,10 +91,12 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 		}
 		database = paths.databasePath()
 		s := &step{
-			title:          fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members", id),
-			risk:           "The member stays down, even after a reboot, until a later step starts it.",
-			rollbackAdvice: "Once the comparison is no longer needed: " + h.commandLine("start-member", "--id", id.String()),
-			resultMessage:  "etcd is kept stopped.",
+			title: fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members",
+				id),
+			risk: "The member stays down, even after a reboot, until a later step starts it.",
+			rollbackAdvice: "Once the comparison is no longer needed: " +
+				h.commandLine("start-member", "--id", id.String()),
+			resultMessage: "etcd is kept stopped.",
 		}
 		if isStopped, err := etcd.isStopped(ctx); isStopped || err != nil {
 			return s, err

@@ -57,7 +57,8 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 
 	// Directories from earlier repairs are never deleted, so they may still exist.
 	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
-		return r.replacedID == 0 && len(r.repairProgress.ToReplace) > 0 && !slices.Contains(r.repairProgress.ToReplace, m.MemberID)
+		return r.replacedID == 0 && len(r.repairProgress.ToReplace) > 0 &&
+			!slices.Contains(r.repairProgress.ToReplace, m.MemberID)
 	})
 	if len(moved) > 1 {
 		var choices []string
@@ -117,7 +118,8 @@ func (r *run) chooseMembers(ctx context.Context) error {
 	// cluster, may be from an earlier repair. The operator then probably means the
 	// member that differs now.
 	notify := r.report.Warn
-	if r.MemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.ToReplace) == 0 && r.client.View().Member(r.replacedID) == nil {
+	if r.MemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.ToReplace) == 0 &&
+		r.client.View().Member(r.replacedID) == nil {
 		notify = r.report.MarkInconclusive
 	}
 	for _, m := range r.report.Members {

@@ -57,7 +57,9 @@ func (r referenceHistory) compactedRanges() []*compactedRange {
 	var gaps []*compactedRange
 	add := func(after, upTo int64) {
 		if after < upTo {
-			gaps = append(gaps, &compactedRange{afterRevision: after, upToRevision: upTo, firstCommonRevisionAfter: math.MaxInt64})
+			gaps = append(gaps, &compactedRange{
+				afterRevision: after, upToRevision: upTo, firstCommonRevisionAfter: math.MaxInt64,
+			})
 		}
 	}
 	if r.earlier == nil {
@@ -97,7 +99,8 @@ func (g *compactedRange) addCommonWrite(a commonWrite) {
 // An anchor can be false, if a client wrote the same value to each side at
 // different times, so the revision numbers have to agree with the anchors.
 func (g *compactedRange) mayOverlap(first, last int64) bool {
-	return last > min(g.lastCommonRevisionBefore, g.afterRevision) && first <= max(g.firstCommonRevisionAfter, g.upToRevision)
+	return last > min(g.lastCommonRevisionBefore, g.afterRevision) &&
+		first <= max(g.firstCommonRevisionAfter, g.upToRevision)
 }
 
 // A historyComparer holds the temporary state of compare.
@@ -121,7 +124,9 @@ func compare(replaced *history, ref referenceHistory) comparison {
 
 	// The gaps can be located only now that all anchors are known.
 	for w, l := range c.losses {
-		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool { return g.mayOverlap(l.firstIdenticalRevision, w.revision) }) {
+		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool {
+			return g.mayOverlap(l.firstIdenticalRevision, w.revision)
+		}) {
 			l.isConfirmed = true
 			c.losses[w] = l
 		}

@@ -350,7 +350,8 @@ func readKeptValues(ctx context.Context, c comparison, current *database) (map[s
 	kept := map[string]*KeptValue{}
 	err := current.Scan(ctx, func(rec snapshot.Record) {
 		w := fingerprint(rec)
-		if !rec.IsTombstone && (wanted[w] || c.keysOnlyInReference[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
+		if !rec.IsTombstone &&
+			(wanted[w] || c.keysOnlyInReference[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
 			kept[string(rec.Key)] = &KeptValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})

@@ -81,7 +81,9 @@ type runner struct {
 // o.Target. It returns nil if it did so, or if there is nothing to repair.
 // Otherwise, the error carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	r := &runner{Options: o, waitProgress: cli.NewProgress(stderr), statusLine: cli.NewProgress(stderr), textOutput: stdout}
+	r := &runner{
+		Options: o, waitProgress: cli.NewProgress(stderr), statusLine: cli.NewProgress(stderr), textOutput: stdout,
+	}
 	r.statusLine.StatusLineOnly = true
 	if o.OutputFormat == "json" {
 		r.textOutput = stderr
@@ -233,7 +235,8 @@ func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 		} else {
 			waitStartedAt = cmp.Or(waitStartedAt, time.Now())
 			if time.Since(waitStartedAt) > wait.timeout {
-				return r.stillWaitingError(fmt.Sprintf("Parallax gave up after %s of %s", wait.timeout, wait.progressMessage))
+				return r.stillWaitingError(
+					fmt.Sprintf("Parallax gave up after %s of %s", wait.timeout, wait.progressMessage))
 			}
 			fullScan = false
 		}

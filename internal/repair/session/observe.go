@@ -108,7 +108,9 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		Commands:    s.opts.suggestedCommands(),
 	}
 	if opts.MonitorDuration == 0 {
-		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool { return s.hasEnoughToPlan(obs, opts.FullScan) }
+		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool {
+			return s.hasEnoughToPlan(obs, opts.FullScan)
+		}
 	}
 	observations := diagnosis.Collect(ctx, collectOpts)
 	addConnectionProblems(c, &observations)

@@ -167,7 +167,8 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	var notDrained []incident.MemberRef
 	for _, summary := range s.Members {
 		if summary.IsUnattributed() {
-			out.Warn(noMajorityNotice().WithMembers(formatIDs(s.ConflictingMembers[:min(len(s.ConflictingMembers), maxNoticeIDs)])...))
+			out.Warn(noMajorityNotice().WithMembers(
+				formatIDs(s.ConflictingMembers[:min(len(s.ConflictingMembers), maxNoticeIDs)])...))
 			continue
 		}
 		m := findOrAddMember(out, summary.MemberRef)
@@ -257,7 +258,9 @@ func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
 	for _, g := range key.Groups {
 		record := convertRecord(g.State)
 		difference.Groups = append(difference.Groups,
-			report.AgreeingGroup{MemberIDs: memberIDs(g.Members), Description: report.DescribeKeyMetadata(record), Record: record})
+			report.AgreeingGroup{
+				MemberIDs: memberIDs(g.Members), Description: report.DescribeKeyMetadata(record), Record: record,
+			})
 	}
 	return difference
 }

@@ -84,7 +84,9 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
-		step := repair.Step{Choices: []repair.OutcomeChoice{{Outcome: outcome, Members: memberIDs(2), StoppedMember: 1}}}
+		step := repair.Step{Choices: []repair.OutcomeChoice{
+			{Outcome: outcome, Members: memberIDs(2), StoppedMember: 1},
+		}}
 		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.Choices[0].Condition)
 	}
 	for _, problem := range plannerConstants[repair.KeepProblem](t, "KeepProblem") {

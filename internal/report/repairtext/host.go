@@ -68,9 +68,10 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 		}
 	case repair.ActionRestoreConfig:
 		if !p.isKubeadm {
-			out.Reason = d.expandPlaceholders("If etcd is a kubeadm static Pod on {member}, an earlier step changed its "+
-				"manifest. If it is a systemd unit, there is nothing to undo: skip the command and confirm the "+
-				"step.", step)
+			out.Reason = d.expandPlaceholders(
+				"If etcd is a kubeadm static Pod on {member}, an earlier step changed its "+
+					"manifest. If it is a systemd unit, there is nothing to undo: skip the command and confirm the "+
+					"step.", step)
 		}
 	case repair.ActionInspectDataDir:
 		option := "systemd.mask=etcd.service (with kubeadm, systemd.mask=kubelet.service)"

@@ -112,8 +112,9 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 				"its data. Whatever only {member} had would then survive only in this snapshot.")
 			return
 		}
-		out.DataLoss = d.expandPlaceholders("If {member} is far behind, the leader overwrites its database. Whatever only "+
-			"{member} had then survives only in the copy of its data directory.", step)
+		out.DataLoss = d.expandPlaceholders(
+			"If {member} is far behind, the leader overwrites its database. Whatever only "+
+				"{member} had then survives only in the copy of its data directory.", step)
 	case repair.WarningScanFailed:
 		warn("The previous attempt to compare all keys failed too. Fix the problem that it reported first. " +
 			`"parallax check" shows it again.`)

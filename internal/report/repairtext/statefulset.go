@@ -118,8 +118,8 @@ var statefulSetTexts = map[repair.Action]statefulSetActionText{
 	repair.ActionInspectDataDir: {
 		risk: "Do not let {pod} start: the leader could overwrite its database, which is the only independent " +
 			"evidence.",
-		manualTask: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). Compare the copy " +
-			`with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
+		manualTask: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). " +
+			`Compare the copy with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
 	},
 	repair.ActionBackUpDataDir: {manualTask: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
 	repair.ActionStart: {
@@ -207,7 +207,8 @@ func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *rep
 		if d.wasStopped(d.stepMember(step)) &&
 			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
 			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
-				p.expandPlaceholders("{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
+				p.expandPlaceholders(
+					"{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
 		}
 	case repair.ActionPrepareStatefulSet:
 		out.DataLoss = ""

@@ -255,8 +255,9 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 			out.Description = d.expandPlaceholders("Start etcd on {member} with its existing data", step)
 		}
 		if step.SkipCorruptCheck {
-			out.Risk = d.expandPlaceholders("etcd's startup corruption check is disabled for now, because it would keep "+
-				"{member} from starting while members differ.", step)
+			out.Risk = d.expandPlaceholders(
+				"etcd's startup corruption check is disabled for now, because it would keep "+
+					"{member} from starting while members differ.", step)
 		}
 		if step.Reason == repair.ReasonVoteNeeded {
 			note(`If every member that is down has lost its data, quorum cannot return. See ` +

@@ -29,7 +29,8 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 		}
 	}
 	if isProxy && AreEndpointsOutdated(decision) {
-		notices = append(notices, report.Noticef(report.CodeEndpointsOutdated, "%s", DescribeSuggestedEndpoints(decision)))
+		notices = append(notices,
+			report.Noticef(report.CodeEndpointsOutdated, "%s", DescribeSuggestedEndpoints(decision)))
 	}
 	return notices
 }

@@ -37,7 +37,9 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 		routing.RefusalPrevious,
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
-		exclusion.Refusal = routing.SwitchRefusal{Reason: reason, AcceptToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1}
+		exclusion.Refusal = routing.SwitchRefusal{
+			Reason: reason, AcceptToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1,
+		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}
 

@@ -24,7 +24,9 @@ func TestWriteText_StatesShareOfVerifiedWrites(t *testing.T) {
 	} {
 		f := newFixture()
 		f.Mode = tt.mode
-		f.Checks.RecentWrites = sampler.RecentWrites{Window: 5 * time.Minute, Observed: tt.observed, Verified: tt.verified}
+		f.Checks.RecentWrites = sampler.RecentWrites{
+			Window: 5 * time.Minute, Observed: tt.observed, Verified: tt.verified,
+		}
 		r := f.complete(t)
 		w := r.Monitoring.RecentWrites
 		if w.Observed != tt.observed || w.Verified != tt.verified || w.WindowSeconds != 300 {

@@ -144,7 +144,8 @@ func (r *replayer) replayStatus(call recordedRPC, resp *pb.StatusResponse) {
 	r.lastStatusAt[id] = call.completedAt
 
 	for _, violation := range r.revisionChecker.Observe(sample) {
-		r.unconfirmed = append(r.unconfirmed, &unconfirmedViolation{RevisionMismatch: violation, observedAt: call.completedAt})
+		r.unconfirmed = append(r.unconfirmed,
+			&unconfirmedViolation{RevisionMismatch: violation, observedAt: call.completedAt})
 	}
 	r.confirmViolations(call, sample)
 
