@@ -52,7 +52,7 @@ type Outage struct {
 	NumVoters int `json:"num_voters"`
 	// DownVoters lists the voters that are not running.
 	DownVoters []Member `json:"down"`
-	// FailedToStart lists the members of Down that an earlier run already
+	// FailedToStart lists the members of DownVoters that an earlier run already
 	// instructed the operator to start. Unless the operator has yet to do so,
 	// their logs explain the outage.
 	FailedToStart []Member `json:"failed_to_start,omitempty"`
@@ -83,8 +83,10 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 
 	plan := Plan{Outage: s.outage(), NextStep: s.nextStep(rules)}
 	next := &plan.NextStep
-	// A step can be needed again although its effect is visible. For example, a
-	// member is down, but the operator has not confirmed that it stays down.
+	// Record the outstanding step as completed only if it is not also the next
+	// step. A step can still be needed although its effect is visible, for
+	// example if a member is down but the operator has not confirmed that it
+	// stays down.
 	if isPerformed && (outstanding.Action != next.Action || outstanding.Member != next.Member) {
 		s.recordCompleted(*outstanding)
 		outstanding = nil
@@ -96,7 +98,8 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	plan.CompletedSteps = s.Progress.CompletedSteps
 	plan.LaterSteps = s.predictLaterSteps(rules, next)
 	for i, step := range plan.LaterSteps {
-		// A learner that has yet to be added has only a placeholder ID.
+		// Clear the ID of a learner that has yet to be added, because the
+		// prediction gave it only a placeholder.
 		if !slices.ContainsFunc(s.Progress.KnownMembers, hasID(step.Member)) {
 			plan.LaterSteps[i].Member = 0
 		}

@@ -67,7 +67,8 @@ func (s *ClusterState) isCompleted(step Step) bool {
 	case ActionStart, ActionStartLearner:
 		return m != nil && !m.isDown()
 	case ActionDisarmAlarm:
-		// Only a reachable member can show that the alarm is off.
+		// Require a reachable member, because CorruptAlarm is also false if no
+		// member could be asked.
 		return !s.CorruptAlarm && s.hasMember(Member.isReachable)
 	case ActionRemove:
 		return m == nil
@@ -85,8 +86,9 @@ func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
 	if wasPromoted {
 		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, learner)
 	}
-	// The command removes the learner if it finds any divergence. That may be
-	// one among the voters, so they all have to be scanned again.
+	// The promotion command removes the learner if it finds any divergence, even
+	// one among the voters. If the learner is gone, require another full scan of
+	// all members, unless this run has just completed one.
 	if !s.ScanComplete && !s.hasMember(hasID(learner)) {
 		s.Progress.FullyScannedMembers = nil
 	}
@@ -150,7 +152,8 @@ func (s *ClusterState) recordStepShown(step Step) {
 		if step.Member != p.JoiningLearner {
 			p.JoiningLearner, p.LearnerRestartRequestedAt = step.Member, time.Time{}
 		}
-		// A member has no name in the member list until it has run.
+		// A member has no name in the member list until it has started, so a name
+		// shows that this step restarts the learner.
 		hasRun := s.hasMember(func(m Member) bool { return m.ID == step.Member && m.Name != "" })
 		if hasRun && p.LearnerRestartRequestedAt.IsZero() {
 			p.LearnerRestartRequestedAt = s.Now
@@ -159,7 +162,8 @@ func (s *ClusterState) recordStepShown(step Step) {
 
 	changesConfig := step.Action == ActionStartLearner || step.SkipCorruptCheck
 	if s.InStatefulSet {
-		// All Pods share one configuration, which is restored only once.
+		// All Pods share one configuration, which is restored only once, so record
+		// only the first change to it.
 		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigPeerURLs) == 0
 	}
 	if changesConfig && !slices.Contains(p.ChangedConfigPeerURLs, step.PeerURL) {

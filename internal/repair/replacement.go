@@ -43,7 +43,8 @@ func (s *ClusterState) selectReplacements() error {
 	}
 
 	s.recordUnresolved()
-	// The snapshot file has to hold the data that is kept.
+	// If the snapshot was saved from a member that is now marked for replacement,
+	// forget it, so that the plan saves a new one with the data that is kept.
 	if s.isMarkedForReplacement(s.Progress.SnapshotSource) && s.hasMember(s.isReplaced) {
 		s.Progress.SnapshotDir = ""
 		s.Progress.SnapshotSource = 0

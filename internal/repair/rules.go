@@ -130,9 +130,11 @@ func (s *ClusterState) stopEarly() *Step {
 	if step == nil || !s.keptHaveQuorum() {
 		return nil
 	}
-	// Members that are out of sync count here, so that guardQuorum waits for
-	// them instead of leaving the turn to a rule that takes longer. Unreadable
-	// members do not count, because the scan that follows could crash them.
+	// Require a quorum of reachable voters without the member to stop. Voters
+	// that are out of sync count toward it, so that guardQuorum waits for them to
+	// catch up; otherwise, a rule that takes longer would be chosen instead.
+	// Unreadable members do not count, because the scan that follows could crash
+	// them.
 	unreliable := slices.Concat(s.UnreadableMembers, s.Progress.UnreadableMembers, []ID{step.Member})
 	if !s.isQuorum(func(m Member) bool { return m.isVoter() && m.Reachable && !slices.Contains(unreliable, m.ID) }) {
 		return nil
@@ -143,7 +145,8 @@ func (s *ClusterState) stopEarly() *Step {
 	return step
 }
 
-// beforeEarlyStop restricts a rule to the states in which stopEarly applies.
+// beforeEarlyStop returns a rule that calls proposeStep only if stopEarly would
+// propose a step, and that proposes nothing otherwise.
 func beforeEarlyStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
 	return func(s *ClusterState) *Step {
 		if s.stopEarly() == nil {
@@ -236,7 +239,9 @@ func (s *ClusterState) inspectDownMember() *Step {
 		return newStep(ActionInspectDataDir, m, ReasonTiebreaker)
 	}
 
-	// A member that was stopped for one divergence may be right about another.
+	// Otherwise, inspect a replaced member that was stopped before it could be
+	// compared on an unresolved divergence. Although it was wrong about one
+	// divergence, it may be right about this one.
 	missedComparison := func(m Member) bool {
 		return s.canRestartReplaced(m) && slices.ContainsFunc(s.Divergences, func(d Divergence) bool {
 			return s.isUnresolved(d) && !d.involves(m.ID)
@@ -284,7 +289,8 @@ func (s *ClusterState) saveSnapshot() *Step {
 
 	step := newStep(ActionSaveSnapshot, source, ReasonNoSnapshot)
 	if s.isQuorum(s.isReplaced) {
-		// If source restarts, the replaced members can elect a leader without it.
+		// The replaced members are a quorum. If source restarts, they can elect a
+		// leader without it, and that leader may overwrite its data.
 		step.addWarning(WarningMayBeOverwritten)
 	}
 	return step
@@ -420,8 +426,9 @@ func (s *ClusterState) startKept() *Step {
 	}
 	step := newStep(ActionStart, m, ReasonKeptMemberDown)
 	step.addWarning(WarningMayBeOverwritten)
-	// If a running member has diverged unnoticed, the corruption check would keep
-	// m from starting, and m would be taken for the faulty one.
+	// Skip etcd's initial corruption check if a running member may have diverged
+	// unnoticed. The check would then keep m from starting, and m would be
+	// mistaken for the faulty member.
 	step.SkipCorruptCheck = s.hasMember(func(other Member) bool {
 		if other.IsLearner {
 			return other.Reachable

@@ -42,7 +42,8 @@ func (s *ClusterState) withStatefulSetSteps(next Step) Step {
 func (s *ClusterState) membersInJoinOrder() []Member {
 	members := slices.Clone(s.Progress.KnownMembers)
 	if s.InStatefulSet {
-		// The peer URLs differ only in the ordinal.
+		// The peer URLs differ only in the ordinal, so sorting them by length and
+		// then as strings puts the ordinals in numeric order.
 		slices.SortStableFunc(members, func(a, b Member) int {
 			return cmp.Or(cmp.Compare(len(a.PeerURL), len(b.PeerURL)), cmp.Compare(a.PeerURL, b.PeerURL))
 		})

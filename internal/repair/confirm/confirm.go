@@ -30,7 +30,7 @@ type Options struct {
 	// AssumeYes confirms the step without asking.
 	AssumeYes bool
 	// DryRun makes a command describe its step without performing it. It takes
-	// precedence over Yes.
+	// precedence over AssumeYes.
 	DryRun bool
 	// Input supplies the operator's answers. If nil, standard input is used.
 	Input io.Reader

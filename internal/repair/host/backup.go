@@ -74,12 +74,14 @@ func (t fileTree) add(sys OS, name, path string) error {
 		return err
 	}
 	for _, entry := range entries {
-		// Temporary files hold no data. For those of the WAL, see isPreallocated.
+		// Skip temporary files, which hold no data. Those in the WAL directory are
+		// listed anyway; isPreallocated explains why.
 		if filepath.Ext(entry.Name()) == ".tmp" && name != "wal" {
 			continue
 		}
-		// A link could expose any file on the host to etcd's user. Operators do use
-		// one to put the WAL on another disk.
+		// Refuse to copy a symbolic link, because it could expose any file on the
+		// host to etcd's user. The WAL directory is exempt, because operators use a
+		// link to put it on another disk.
 		childName, childPath := filepath.Join(name, entry.Name()), filepath.Join(path, entry.Name())
 		if entry.Type()&fs.ModeSymlink != 0 && childName != "wal" {
 			return fmt.Errorf("%w: %s is a symbolic link. Copy the data yourself, and pass --skip-copy to "+
@@ -99,7 +101,8 @@ func readTree(sys OS, paths dataPaths) (fileTree, error) {
 	if err := t.add(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
 		return t, err
 	}
-	// etcd ignores a WAL that is left in the member directory.
+	// etcd uses the separate WAL directory, and ignores a WAL that is left in the
+	// member directory. List the former in place of the latter.
 	maps.DeleteFunc(t, func(name string, _ sourceFile) bool { return filepath.Dir(name) == "wal" })
 	return t, t.add(sys, "wal", paths.separateWALDir)
 }
@@ -155,7 +158,8 @@ func (inv *dataInventory) backUp(
 	if err != nil {
 		return nil, "", err
 	}
-	// etcd needs as much space again if the leader sends it a snapshot.
+	// Require twice the size of the data: once for the copy, and once for a
+	// snapshot that the leader may send to etcd.
 	if needed := 2 * files.size(); needed > free+partial.size() {
 		return nil, "", fmt.Errorf("%w: %s has %s free, but needs %s. Free some space, or copy %s to another disk "+
 			"yourself and pass --skip-copy to start-member",
@@ -182,8 +186,8 @@ var (
 
 // copyData replaces dir with a copy of the data at source.
 func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir string) error {
-	// An etcd that is restarted meanwhile waits for this lock before it changes
-	// anything.
+	// Hold a shared lock on the database during the copy. If etcd is restarted in
+	// the meantime, it waits for the lock before it changes anything.
 	unlock, err := tryLock(inv.sys, source.databasePath(), lockShared)
 	if err == nil {
 		defer unlock()
@@ -201,7 +205,8 @@ func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir st
 	if err := inv.sys.Mkdir(dir, files["."].FileInfo); err != nil {
 		return err
 	}
-	// A directory sorts before its contents.
+	// Copy in sorted order, so that each directory is created before its
+	// contents.
 	for _, name := range slices.Sorted(maps.Keys(files)) {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -225,8 +230,9 @@ func (inv *dataInventory) copyFile(source sourceFile, path string) error {
 		return err
 	}
 	defer f.Close()
-	// The copy gets the owner of the file that was listed, so it must not get the
-	// content of another.
+	// Verify that the opened file is the one that was listed earlier. The copy
+	// gets the owner of the listed file, who must not gain access to the content
+	// of a different file.
 	opened, err := f.Stat()
 	if err != nil {
 		return err

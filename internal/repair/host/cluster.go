@@ -109,7 +109,9 @@ func assessStopRisk(
 	isOwnCluster := status != nil && status.ID == etcd.data.liveOwner.clusterID
 	var unavailable []string
 	for _, m := range status.members() {
-		// A member that has lost its data can have bootstrapped a new cluster.
+		// The cluster also counts as this host's own if it lists this host's peer
+		// URL. The cluster IDs can differ in that case, because a member that lost
+		// its data may have bootstrapped a new cluster.
 		isOwnCluster = isOwnCluster || m.advertises(etcd.settings.peerURLs())
 		if !m.IsLearner {
 			numVoters++
@@ -169,7 +171,8 @@ func (l LiveCluster) Status(ctx context.Context) (*ClusterStatus, error) {
 	}
 	c, err := target.Connect(ctx, cli.NewProgress(io.Discard))
 	if err != nil {
-		// The exit code of the step does not depend on that of Connect.
+		// Return only the message, on one line. Wrapping err would make the exit
+		// code that it carries the exit code of the step.
 		return nil, errors.New(strings.Join(strings.Fields(err.Error()), " "))
 	}
 	defer c.Close()
@@ -214,7 +217,9 @@ func currentMemberList(ctx context.Context, m *cluster.Member) []*pb.Member {
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	// etcd checks permissions only after it has caught up with the leader.
+	// A read that fails with PermissionDenied also shows that m is up to date,
+	// because etcd checks permissions only after it has caught up with the
+	// leader.
 	read := m.LinearizableRevision(ctx)
 	if read.IDMismatch || read.Err != nil && grpcstatus.Code(read.Err) != codes.PermissionDenied {
 		return nil

@@ -144,12 +144,15 @@ func (h *Host) restartableAPIServer(ctx context.Context) (string, error) {
 	if !hasManifest {
 		return "", err
 	}
-	// An error means that systemd does not run the kubelet, or cannot tell.
+	// An error means that systemd does not run the kubelet, or cannot report its
+	// state. Both cases are treated like an inactive kubelet.
 	kubelet, _ := readUnitProperties(ctx, h.OS, "kubelet.service")
 	if !slices.Contains(kubelet["ActiveState"], "active") {
 		return "", nil
 	}
-	// A second container would be that of a cluster that is hosted in this one.
+	// Require exactly one container. If there are more, the others belong to
+	// Kubernetes clusters that are hosted in this one, and must not be restarted
+	// by mistake.
 	containers, err := h.apiServerContainers(ctx)
 	if len(containers) != 1 {
 		return "", err

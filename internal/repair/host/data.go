@@ -81,8 +81,8 @@ func lastSequenceNumber(generations []dataGeneration, id quorum.MemberID) (numbe
 type dataInventory struct {
 	sys OS
 
-	// livePaths is where etcd looks for its data, and owner is the member whose WAL
-	// is there.
+	// livePaths is where etcd looks for its data, and liveOwner is the member
+	// whose WAL is there.
 	livePaths    dataPaths
 	liveOwner    walIdentity
 	hasMemberDir bool
@@ -113,8 +113,10 @@ func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
 		return inv, nil
 	}
 
-	// An etcd that failed to join leaves no WAL, and a small database without
-	// members (tried with 3.4 to 3.7). Any other database has a WAL somewhere.
+	// No WAL identifies the data. Accept that only if the database is missing, or
+	// is small and lists no members, which is what etcd leaves after it fails to
+	// join (tested with 3.4 to 3.7). Any other database belongs to a member whose
+	// WAL is elsewhere or lost.
 	database, err := readFile(sys, live.databasePath())
 	if len(database) == maxFileSize || bytes.Contains(database, []byte(`"peerURLs"`)) {
 		return nil, fmt.Errorf("%s belongs to a member, but there is no WAL in %s to identify it. If the WAL is "+
@@ -187,7 +189,9 @@ func (inv *dataInventory) moveAside() (changes []hostChange, destination string)
 	lastDir, lastWAL := lastSequenceNumber(inv.movedDirs, id), lastSequenceNumber(inv.movedWALs, id)
 	g := dataGeneration{id, max(lastDir, lastWAL) + 1}
 	if !inv.hasMemberDir && lastDir > lastWAL {
-		g.sequenceNumber = lastDir // an earlier run was interrupted between the two moves
+		// An earlier run moved the member directory, but was interrupted before it
+		// moved the WAL. Give the WAL the same sequence number.
+		g.sequenceNumber = lastDir
 	}
 
 	destination = inv.livePaths.memberDir + g.dirSuffix()
@@ -222,8 +226,10 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 		return dataPaths{}, fmt.Errorf("%s has no WAL, and is in the way of %s; rename it, and run the command again",
 			inv.livePaths.memberDir, inv.lastMovedDir(id))
 	case last > 1:
-		// With older data, the member would forget votes that it has cast. Newer
-		// data can be that of a cluster that it bootstrapped by accident.
+		// Leave the choice between the moved directories to the operator, because
+		// neither is always safe. With older data, the member would forget votes
+		// that it has cast. Newer data may belong to a cluster that the member
+		// bootstrapped by accident.
 		return dataPaths{}, fmt.Errorf("the data of member %s was moved aside more than once, most recently to %s. "+
 			"Rename the directory with which it last ran in this cluster to %s, with its WAL in %s, and run the "+
 			"command again", status.describeMember(id), inv.lastMovedDir(id),

@@ -141,7 +141,8 @@ func (h *Host) perform(ctx context.Context, plan func(context.Context) (*step, e
 	}
 	defer unlock()
 
-	// The question may have been open for a long time.
+	// The operator may have taken a long time to confirm, so plan the step again,
+	// and refuse to continue if its changes are now different.
 	current, err := plan(ctx)
 	if err != nil {
 		return refusalError(ctx, err)

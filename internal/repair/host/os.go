@@ -124,7 +124,8 @@ func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) err
 		return err
 	}
 	defer root.Close()
-	// Truncating an existing file would also truncate the target of a link.
+	// Remove an existing file instead of truncating it. If the file is a link,
+	// truncating it would destroy the content of the link's target.
 	if err := root.Remove(name); ignoreNotExist(err) != nil {
 		return err
 	}

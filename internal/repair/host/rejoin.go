@@ -35,7 +35,8 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 	case err != nil:
 		return nil, fmt.Errorf("failed to read the member list: %w\nPass the other members with --endpoints", err)
 	case !status.hasQuorum():
-		// The member list could be out of date.
+		// Refuse to join, because without a quorum the member list could be out of
+		// date.
 		return nil, errors.New(`the cluster has no quorum; run "parallax repair next" for the current step`)
 	case !status.hasMember(id):
 		return nil, fmt.Errorf(`%w (ID %s); run "parallax repair next" for the current step`, errNotListed, id)
@@ -91,7 +92,9 @@ func (h *Host) checkMayJoin(
 
 	switch peerURLs := etcd.settings.peerURLs(); {
 	case !learner.IsLearner || !hasJoined && slices.Contains(residents, id):
-		// Without its data, a member would forget what it has acknowledged.
+		// A voter, or a learner that has run before, must not start with an empty
+		// data directory, because it would forget the log entries that it has
+		// acknowledged.
 		reason := errNotLearner
 		if learner.IsLearner {
 			reason = errors.New("the learner has run before")

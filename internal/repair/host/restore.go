@@ -37,7 +37,9 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 		return nil, fmt.Errorf("%w: etcd is kept stopped on this host until start-member or rejoin-member starts it. "+
 			"Run \"parallax repair next\" for the current step", errTooEarly)
 	case id == 0:
-		// On kubeadm's first node, --initial-cluster lists only that node.
+		// Keep the temporary settings until etcd has joined. On kubeadm's first
+		// node, the original --initial-cluster lists only that node, so an etcd
+		// without data would bootstrap a new cluster.
 		return nil, fmt.Errorf("%w: etcd has no data yet, so with the original settings it could bootstrap a new "+
 			"cluster. Run rejoin-member again", errTooEarly)
 	}

@@ -30,7 +30,8 @@ const (
 // etcdConfig is what can be read from etcd's manifest or unit.
 type etcdConfig struct {
 	state configState
-	// settings excludes the temporary changes.
+	// settings holds etcd's original settings, without the temporary changes that
+	// a repair step has made.
 	settings etcdSettings
 	// dataDir and walDir are paths on the host. They are empty if unknown.
 	dataDir, walDir string
@@ -123,7 +124,9 @@ func (h *Host) resolvePaths(config *etcdConfig) (dataPaths, error) {
 		paths.separateWALDir = filepath.Clean(walDir)
 	}
 
-	// An override must not pair the service of one etcd with the data of another.
+	// If --data-dir names a different directory than etcd's configuration does,
+	// and the configured one holds data, both must lead to the same data.
+	// Otherwise, a step could stop one etcd and move the data of another.
 	if config.dataDir == "" || config.dataDir == dataDir {
 		return paths, nil
 	}

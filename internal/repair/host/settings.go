@@ -79,7 +79,9 @@ func (s etcdSettings) peerURLs() []string {
 }
 
 func isTrue(value string) bool {
-	enabled, _ := strconv.ParseBool(value) // etcd would reject an invalid value
+	// An invalid value is treated as false. etcd would not start with such a
+	// value.
+	enabled, _ := strconv.ParseBool(value)
 	return enabled
 }
 
@@ -87,7 +89,9 @@ func isTrue(value string) bool {
 // initial corruption check. The result is empty if the check is not enabled.
 func (s etcdSettings) withoutCorruptCheck() etcdSettings {
 	changed := etcdSettings{}
-	const flag = "experimental-initial-corrupt-check" // before etcd 3.6
+	// Before etcd 3.6, this flag enables the check. Later versions use the
+	// feature gate that is handled below.
+	const flag = "experimental-initial-corrupt-check"
 	if isTrue(s[flag]) {
 		changed[flag] = "false"
 	}

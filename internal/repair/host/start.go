@@ -42,7 +42,8 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if err != nil {
 		return nil, err
 	}
-	// The cluster may be entirely down, which is no reason to refuse.
+	// Ignore the error, because a member must be able to start even if the whole
+	// cluster is down. status is nil in that case.
 	status, _ := h.Cluster.Status(ctx)
 	source, err := etcd.data.locateStartableData(id, status)
 	if err != nil {
@@ -110,7 +111,8 @@ func (h *Host) addStartChanges(
 	if err != nil {
 		return err
 	}
-	// An etcd that is down may be restarted at any time, unless it is held.
+	// Stop etcd unless it is already held and has exited. An etcd that is merely
+	// down may be restarted by systemd or the kubelet at any time.
 	isStopped, err := etcd.isStopped(ctx)
 	if err != nil {
 		return err
@@ -135,7 +137,9 @@ func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) 
 	if etcd.state == configTemporary && !etcd.restoreRestartsEtcd() {
 		s.risk, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
 		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
-			return nil // completeStart makes this change
+			// This entry only announces the change. completeStart restores the
+			// configuration once etcd is running.
+			return nil
 		}}}
 	}
 	return s
@@ -155,7 +159,8 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 	result, err := h.awaitStart(ctx, svc, &dataInventory{sys: h.OS, livePaths: paths}, id)
 	switch {
 	case errors.Is(err, errWrongIdentity):
-		// It would accept writes that never reach the real cluster.
+		// etcd has started as a different member than expected. Stop it, because it
+		// would accept writes that never reach the real cluster.
 		return "", errors.Join(err, svc.hold(nil).apply(ctx))
 	case errors.Is(err, errTimeout):
 		return "", fmt.Errorf("%w: etcd has not caught up within %v. If it is still receiving data, run the "+
@@ -206,7 +211,8 @@ func (h *Host) awaitStart(ctx context.Context, svc service, data *dataInventory,
 				h.commandLine("stop-member", "--id", owner.memberID.String()))
 		}
 		status, _ := h.Cluster.Status(ctx)
-		// A voter must also catch up, because the next step may stop another.
+		// If the cluster has a quorum, wait until a voter has also caught up,
+		// because the next step may stop another voter and rely on this one.
 		switch m := status.member(id); {
 		case m.IsServing && (m.InSync || m.IsLearner || !status.hasQuorum()):
 			result = fmt.Sprintf("member %s is running and responds.", status.describeMember(id))

@@ -24,7 +24,8 @@ type staticPod struct {
 	sys       OS
 	component string
 	state     configState
-	// originalManifest is the content of the original manifest, wherever it is.
+	// originalManifest is the content of the unmodified manifest, whether that
+	// file is at activeManifestPath or at heldManifestPath.
 	originalManifest []byte
 }
 
@@ -93,7 +94,8 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 		if path == p.activeManifestPath() && entry.Type()&fs.ModeSymlink != 0 {
 			return fmt.Errorf("%s is a symbolic link; replace it with the file that it points to", path)
 		}
-		// The kubelet reads every file that is not hidden, whatever its extension.
+		// Look for a second manifest of the same Pod, such as a backup copy. The
+		// kubelet reads every file that is not hidden, whatever its extension.
 		if path == p.activeManifestPath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
 			continue
 		}
@@ -108,7 +110,8 @@ func (p *staticPod) checkMovable(ctx context.Context) error {
 		}
 	}
 
-	// Without the label, the Pod would appear to have stopped while it still runs.
+	// Require the label "component", by which sandboxIDs finds the Pod. Without
+	// it, the Pod would appear to have stopped while it is still running.
 	var manifest struct {
 		Metadata struct{ Labels map[string]string }
 	}
@@ -164,7 +167,8 @@ func (p *staticPod) activate() error {
 func (p *staticPod) awaitSandboxes(ctx context.Context, goal string, isDone func(ids string) bool) error {
 	var lastErr error
 	err := poll(ctx, stopTimeout, func() (bool, error) {
-		// A runtime that does not respond says nothing about the Pod.
+		// Keep polling if the container runtime returns an error, because the state
+		// of the Pod is then unknown.
 		var ids string
 		ids, lastErr = p.sandboxIDs(ctx)
 		return lastErr == nil && isDone(ids), nil

@@ -133,8 +133,9 @@ func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error
 		return nil
 	}
 
-	// The unit's configuration does not prove which data it uses, and a host
-	// can have members of two clusters.
+	// The unit's configuration does not prove that it uses this data, and a host
+	// can run members of two clusters. Accept the unit only if Parallax already
+	// holds it stopped, or if one of its processes has the database open.
 	if u.state == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
@@ -216,7 +217,8 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 		if err := configure(ctx); err != nil {
 			return err
 		}
-		// etcd does not report that it has started until it has a leader.
+		// Do not wait for the start job, because etcd does not notify systemd that
+		// it is ready until it has a leader.
 		return u.systemctl(ctx, "start", "--no-block", u.name)
 	}}, nil
 }
@@ -234,7 +236,8 @@ func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings
 	for _, name := range changed.names() {
 		variables = append(variables, envVarForFlag(name))
 	}
-	// Of two occurrences of a flag, etcd uses the last.
+	// Append the changed flags to the original command. They override the
+	// original ones, because etcd uses the last occurrence of a flag.
 	return u.writeDropIn(ctx,
 		"[Service]",
 		"TimeoutStartSec=infinity", // receiving the leader's snapshot can take long
@@ -267,7 +270,8 @@ func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 
 func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bool, error) {
 	properties, err := readUnitProperties(ctx, u.sys, u.name)
-	// The state of an earlier failure remains until the start job has run.
+	// Ignore the state "failed" during the first second, because systemd keeps
+	// reporting an earlier failure until it has run the start job.
 	isFailed := downtime > time.Second && slices.Contains(properties["ActiveState"], "failed")
 	return isFailed || downtime > unitStartDelay, err
 }
@@ -292,7 +296,8 @@ func (u *systemdUnit) removeDropIn(ctx context.Context) error {
 
 func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
 	if strings.Contains(u.property("ExecStart"), flagsVariable) {
-		// An earlier run removed the drop-in, but systemd still has it loaded.
+		// An earlier run deleted the drop-in, but systemd still has it loaded.
+		// Repeat the removal, which reloads systemd's configuration.
 		return u.removeDropIn(ctx)
 	}
 	return u.removeAuxiliaryFiles()

@@ -45,7 +45,7 @@ func (u *systemdUnit) readConfig() error {
 	}
 	switch {
 	case program == "":
-		// A masked unit has no command.
+		// The unit has no command to examine, as is the case if it is masked.
 	case !isEtcd:
 		u.manualReason = fmt.Sprintf("%s starts etcd through %s", u.name, program)
 	default:
@@ -66,7 +66,8 @@ func (u *systemdUnit) absolutePath(path string) string {
 	case filepath.IsAbs(path):
 		return filepath.Clean(path)
 	}
-	// The prefix marks a directory that may be missing.
+	// Strip the prefix with which systemd marks a working directory that is
+	// allowed to be missing.
 	return filepath.Join("/", strings.TrimLeft(u.property("WorkingDirectory"), "!-"), path)
 }
 
@@ -158,16 +159,18 @@ func (u *systemdUnit) readExecStart() error {
 		if ignoreNotExist(err) != nil {
 			return err
 		}
-		// The parser of go-systemd rejects a comment within a continued line,
-		// which is how operators disable a flag. systemd replaces the backslash
-		// of such a line with a space.
+		// Parse the file here instead of with go-systemd, whose parser rejects a
+		// comment within a continued line. Operators use such comments to disable a
+		// flag. Like systemd, replace the backslash of a continued line with a
+		// space.
 		for _, line := range logicalLines(strings.ReplaceAll(string(content), "\\\n", " \\\n")) {
 			if name, value, _ := strings.Cut(line, "="); strings.TrimSpace(name) == "ExecStart" {
 				u.execStart = strings.TrimSpace(value)
 			}
 		}
 	}
-	// The prefix ":" disables the expansion of variables.
+	// The temporary flags are passed in a variable, so they cannot be added if
+	// the command has systemd's prefix ":", which disables variable expansion.
 	if prefixes, _, _ := strings.Cut(u.execStart, "/"); u.execStart == "" || strings.Contains(prefixes, ":") {
 		u.manualReason = fmt.Sprintf("flags cannot be added to the ExecStart line of %s", u.name)
 	}

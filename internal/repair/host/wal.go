@@ -32,7 +32,9 @@ func readWALIdentity(sys OS, dir string) (walIdentity, error) {
 		}
 		hasSegments = true
 		segment, err := readFile(sys, filepath.Join(dir, entry.Name()))
-		if ignoreNotExist(err) != nil { // a running etcd purges old segments
+		// Skip a segment that has disappeared since it was listed, because a
+		// running etcd purges old segments.
+		if ignoreNotExist(err) != nil {
 			return walIdentity{}, err
 		}
 		if id := parseWALIdentity(segment); id.memberID != 0 {

@@ -22,8 +22,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
 )
 
-// loadRepairProgress sets r.repair. The command also works without the state of
-// the repair, so one that cannot be used is only a warning.
+// loadRepairProgress sets r.repairProgress. The command also works without the
+// state of the repair, so an unusable state file causes only a warning.
 func (r *run) loadRepairProgress() {
 	id := cluster.ID(r.client.View().ClusterID)
 	switch state, err := r.Store.Load(id); {
@@ -36,8 +36,8 @@ func (r *run) loadRepairProgress() {
 	}
 }
 
-// chooseDatabaseFile sets r.path and r.walDir if the replaced member's database
-// is on this host.
+// chooseDatabaseFile sets r.databasePath and r.walDir if the replaced member's
+// database is on this host.
 func (r *run) chooseDatabaseFile(ctx context.Context) error {
 	if r.DatabasePath != "" {
 		r.databasePath = snapshot.ResolveDataDir(r.DatabasePath)
@@ -45,7 +45,9 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 		return nil
 	}
 	if r.Overrides == (host.Overrides{}) && r.inStatefulSet() {
-		return nil // The data of a Pod is never moved aside.
+		// Do not search this host, because a repair never moves the data directory
+		// of a StatefulSet's Pod aside.
+		return nil
 	}
 	moved, err := host.FindMovedData(ctx, r.RootDir, r.replacedID, r.Overrides)
 	if err != nil {
@@ -55,7 +57,9 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 		return nil
 	}
 
-	// Directories from earlier repairs are never deleted, so they may still exist.
+	// Directories from earlier repairs are never deleted. Unless a member has
+	// been specified, ignore those of members that the current repair does not
+	// replace.
 	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
 		return r.replacedID == 0 && len(r.repairProgress.ToReplace) > 0 &&
 			!slices.Contains(r.repairProgress.ToReplace, m.MemberID)
@@ -114,9 +118,11 @@ func (r *run) chooseMembers(ctx context.Context) error {
 			"pass the ID of a replaced member with --id", r.replacedID)
 	}
 
-	// A directory that was found without any hint, and whose member has left the
-	// cluster, may be from an earlier repair. The operator then probably means the
-	// member that differs now.
+	// Report every other divergent member. That is normally a warning, but it
+	// makes the result inconclusive if neither a flag nor a repair in progress
+	// selected the replaced member, and that member has left the cluster. Its
+	// directory may then be from an earlier repair, and the operator probably
+	// means the member that is divergent now.
 	notify := r.report.Warn
 	if r.MemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.ToReplace) == 0 &&
 		r.client.View().Member(r.replacedID) == nil {
@@ -182,11 +188,14 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	winner := -1
 	switch {
 	case len(v.groups) > 1:
-		// Members that have copied their data from each other count as one vote.
+		// Look for a group that is a majority. Tally counts members as one vote if
+		// one of them received its data from the other in a snapshot.
 		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
 	case len(v.groups) == 0:
 	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repairProgress.ToReplace) > 0:
-		// A repair may already have chosen members that are not a majority.
+		// All members that were hashed agree. Accept them if they are a majority,
+		// or if a repair is in progress, because it may have chosen to keep members
+		// that are not a majority.
 		winner = 0
 	}
 	if winner < 0 {

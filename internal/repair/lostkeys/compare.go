@@ -26,10 +26,10 @@ type comparison struct {
 	losses map[write]lostWrite
 
 	// keysOnlyInReference holds the reference's latest write to each key of which
-	// the replaced member has no record, provided that this member has compacted
-	// its history. It may have deleted such a key and compacted the tombstone, if
-	// the key's create revision in the reference is at most
-	// maxDeletedCreateRevision.
+	// the replaced member has no record. It is filled only if the replaced member
+	// has compacted its history. That member may have deleted such a key and then
+	// compacted the tombstone, but only if the key's create revision in the
+	// reference is at most maxDeletedCreateRevision.
 	keysOnlyInReference      map[write]bool
 	maxDeletedCreateRevision int64
 }
@@ -71,9 +71,10 @@ func (r referenceHistory) compactedRanges() []*compactedRange {
 	return gaps
 }
 
-// A commonWrite is a write that both sides applied, with its revision on each.
-// Both apply the same raft log, so what precedes an anchor on one side also
-// precedes it on the other, whatever the offset between their revisions.
+// A commonWrite, also called an anchor, is a write that both the replaced
+// member and the reference applied, with its revision on each. Both apply the
+// same raft log, so a write that precedes an anchor on one member also precedes
+// it on the other, whatever the offset between their revisions.
 type commonWrite struct{ replacedRevision, referenceRevision int64 }
 
 // A compactedRange is a range of the reference's revisions that it has
@@ -81,7 +82,7 @@ type commonWrite struct{ replacedRevision, referenceRevision int64 }
 type compactedRange struct {
 	afterRevision, upToRevision int64
 	// These are the replaced member's revisions of the nearest anchors on either
-	// side of the gap.
+	// side of the range (see commonWrite).
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
@@ -95,9 +96,11 @@ func (g *compactedRange) addCommonWrite(a commonWrite) {
 }
 
 // mayOverlap reports whether a write that the replaced member applied between
-// two of its revisions could be in the gap if the kept members applied it too.
-// An anchor can be false, if a client wrote the same value to each side at
-// different times, so the revision numbers have to agree with the anchors.
+// its revisions first and last could lie in the compacted range g, if the kept
+// members applied it too. An anchor (see commonWrite) can be false if a client
+// wrote the same value to each side at different times. The write is therefore
+// ruled out only if both the anchors and the revision numbers place it outside
+// g.
 func (g *compactedRange) mayOverlap(first, last int64) bool {
 	return last > min(g.lastCommonRevisionBefore, g.afterRevision) &&
 		first <= max(g.firstCommonRevisionAfter, g.upToRevision)
@@ -122,7 +125,9 @@ func compare(replaced *history, ref referenceHistory) comparison {
 		c.compareKey(key, writes)
 	}
 
-	// The gaps can be located only now that all anchors are known.
+	// Confirm each loss that cannot lie in a range that the reference has
+	// compacted. This needs a second pass, because the ranges are located by the
+	// common writes of all keys.
 	for w, l := range c.losses {
 		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool {
 			return g.mayOverlap(l.firstIdenticalRevision, w.revision)
@@ -147,8 +152,9 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 	}
 	ourCounts, theirCounts := countByContentHash(ours), countByContentHash(theirs)
 
-	// The reference has compacted none of the writes that follow one that it
-	// retains. completeAfter is its revision of such a common write.
+	// completeAfter is the reference's revision of the earliest common write to
+	// this key that the reference still retains. Compaction removes older writes
+	// first, so the reference has every write to the key that it applied later.
 	var completeAfter int64 = math.MaxInt64
 	// firstRevisions holds the first revision of each content since the last
 	// anchor.
@@ -159,7 +165,9 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 		switch {
 		case match != unmatched:
 			if w.contentHash == tombstone || ourCounts[w.contentHash] > 1 || theirCounts[w.contentHash] > 1 {
-				continue // The pair may consist of two different writes.
+				// Do not use the pair as an anchor. Deletions and repeated values are
+				// not unique, so the pair may consist of two different writes.
+				continue
 			}
 			clear(firstRevisions)
 			revision := theirs[match].revision
@@ -168,9 +176,11 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 				completeAfter = min(completeAfter, revision)
 			}
 		case w.contentHash == currentContent:
-			// The key is now in the state that this write asked for.
+			// The write does not count as lost, because the key's current state on
+			// the kept members is the one that the write would have produced.
 		case i > 0 && w.contentHash == ours[i-1].contentHash:
-			// The write changed nothing.
+			// The write does not count as lost, because it only repeats the replaced
+			// member's previous write to the key.
 		default:
 			c.losses[w] = lostWrite{
 				kind:                   classifyLoss(w, ours[len(ours)-1], currentContent),
@@ -204,7 +214,8 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 		c.lastCommonWrite = a
 	}
 	if a.replacedRevision >= c.replaced.compactRevision {
-		// A key whose tombstone was compacted had been created before this anchor.
+		// This common write is not older than the replaced member's compaction, so
+		// any key whose tombstone that member has compacted was created before it.
 		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.referenceRevision-1)
 	}
 }

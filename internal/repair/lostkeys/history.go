@@ -22,7 +22,7 @@ type write struct {
 	revision    int64
 }
 
-// tombstone is the content of a deletion.
+// tombstone is the contentHash of a write that deletes a key.
 const tombstone = 0
 
 // hashSeed is random, so clients cannot choose values whose hashes collide.
@@ -125,7 +125,8 @@ func (h *history) isEarlierStateOf(later *history) bool {
 		}
 	}
 	for key, writes := range h.keys() {
-		// If later has not compacted the last write, it must have it.
+		// The last write that h has for each key must also be in later, unless it
+		// is old enough for later to have compacted it.
 		last := writes[len(writes)-1]
 		if last.revision > later.compactRevision && !slices.Contains(later.writesTo(key), last) {
 			return false

@@ -96,7 +96,8 @@ type run struct {
 	// the snapshot of the last finished repair may be set.
 	repairProgress repair.Progress
 	// replacedID is zero until the member is known, which it may never be for a
-	// file. path is its database file, or empty to read the running member.
+	// file. databasePath is its database file, or empty to read the running
+	// member.
 	replacedID   quorum.MemberID
 	databasePath string
 	// walDir is the directory of the write-ahead log that belongs to path.
@@ -205,14 +206,17 @@ func (r *run) findLostKeys(ctx context.Context) error {
 }
 
 // checkStoppedMember examines the write-ahead log that belongs to db, which was
-// read from r.path, and learns the member's ID from it. It reports whether db
-// is known to hold every write that the member will ever have acknowledged.
+// read from r.databasePath, and learns the member's ID from it. It reports
+// whether db is known to hold every write that the member will ever have
+// acknowledged.
 func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
 		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
 			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err)
-		// A snapshot has no log, but a log that cannot be read may hold lost writes.
+		// A missing log is only a warning, because a snapshot file has none. A log
+		// that exists but cannot be read may hold lost writes, so it makes the
+		// result inconclusive.
 		if errors.Is(err, fs.ErrNotExist) {
 			r.report.Warn(notice)
 		} else {
@@ -304,7 +308,7 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 }
 
 // listKeys reads the databases again to find the keys and values of the lost
-// writes, and passes these to r.values.
+// writes, and passes the writes to r.valuesFile, if there is one.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
 	list := lostKeyList{redactor: r.redactor, valuesFile: r.valuesFile, byKey: map[string]*lostKeyEntry{}}
 	if r.valuesFile != nil {
@@ -363,7 +367,8 @@ type lostKeyList struct {
 	redactor   *redact.Redactor
 	valuesFile *valuesFile
 	byKey      map[string]*lostKeyEntry
-	// keptValues holds the current values of the keys. It is set only if values is.
+	// keptValues holds the current values of the keys. It is set only if
+	// valuesFile is not nil.
 	keptValues map[string]*KeptValue
 }
 

@@ -65,8 +65,9 @@ type hashBallot struct {
 }
 
 func voteOnce(ctx context.Context, members []*cluster.Member) hashVote {
-	// After a second linearizable read, a healthy member has reached every
-	// revision that another healthy member reported in the first.
+	// Read the revisions twice, so that replication lag is not mistaken for
+	// divergence. By the second linearizable read, a healthy member has reached
+	// every revision that another healthy member reported in the first.
 	first, _ := askAll(ctx, members, readRevisionStatus)
 	second, failures := askAll(ctx, members, readRevisionStatus)
 
@@ -122,7 +123,8 @@ func castBallot(ctx context.Context, m *cluster.Member, revision int64, p revisi
 	return b, nil
 }
 
-// A revisionStatus is a member's revision.
+// A revisionStatus holds a member's current revision, and whether the member
+// was up to date when it reported that revision.
 type revisionStatus struct {
 	revision int64
 	// isCaughtUp is true if the member has applied every entry that was committed

@@ -67,7 +67,9 @@ func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
 			continue
 		}
 		if firstIndex <= consistentIndex {
-			segments = nil // The database includes all earlier segments.
+			// Skip the earlier segments, because the database already includes all of
+			// their entries.
+			segments = nil
 		}
 		segments = append(segments, filepath.Join(dir, file.Name()))
 	}

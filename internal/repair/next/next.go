@@ -68,8 +68,8 @@ const (
 type runner struct {
 	*Options
 	session *session.Session
-	// waitProgress announces a wait. status shows routine activity, and leaves
-	// nothing on the screen.
+	// waitProgress prints a message when the command has to wait. statusLine
+	// shows routine activity, and leaves nothing on the screen.
 	waitProgress, statusLine *cli.Progress
 	// textOutput receives the output for the operator.
 	textOutput io.Writer
@@ -117,7 +117,8 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 // error of the command.
 func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
 	if r.lastOutcome == nil {
-		// The result has the same exit code as runErr, but not its message.
+		// Return runErr instead of the error from WriteFailureReport, which has the
+		// same exit code but lacks the message.
 		_ = cli.WriteFailureReport(stdout, "json", report.CodeRepairBlocked, runErr)
 		return runErr
 	}
@@ -209,7 +210,7 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 
 // observeUntilReady observes the cluster until the next step is neither a full
 // scan nor a wait, both of which it performs itself. If it returns nil,
-// r.outcome has a numbered or final step, or no repair is needed.
+// r.lastOutcome has a numbered or final step, or no repair is needed.
 func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
@@ -254,13 +255,13 @@ type waitReason struct {
 	// progressMessage describes the wait in a progress message.
 	progressMessage string
 	// needsFullScan is true if the next observation has to compare all keys.
-	// Otherwise, limit is how long to keep trying.
+	// Otherwise, timeout is how long to keep trying.
 	needsFullScan bool
 	timeout       time.Duration
 }
 
-// nextWait returns what r.outcome requires before the repair can continue, or
-// nil if there is nothing to wait for.
+// nextWait returns what r.lastOutcome requires before the repair can continue,
+// or nil if there is nothing to wait for.
 func (r *runner) nextWait(numFullScans int) *waitReason {
 	fullScan := &waitReason{progressMessage: fullScanActivity, needsFullScan: true}
 	o := r.lastOutcome
@@ -270,7 +271,9 @@ func (r *runner) nextWait(numFullScans int) *waitReason {
 	case o.BlockedErr != nil:
 		return nil
 	case o.Plan == nil:
-		// The divergence may be among the keys that a short scan did not reach.
+		// If the time-limited scan was incomplete, compare all keys once before
+		// concluding that no repair is needed. A divergence may be among the keys
+		// that the scan did not reach.
 		if numFullScans == 0 && o.Report.HasCode(report.CodeScanIncomplete) {
 			return fullScan
 		}
@@ -306,8 +309,8 @@ func (r *runner) stillWaitingError(reason string) error {
 }
 
 // endAfterConfirmation records --done without going on to a step that changes
-// the cluster. An operator who passes --done and --yes means the step that is
-// over, and has not seen the warnings of the next one.
+// the cluster. If the operator passes both --done and --yes, the --yes must not
+// confirm the next step, whose warnings the operator has not seen yet.
 func (r *runner) endAfterConfirmation() error {
 	if r.Confirm.DryRun {
 		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.DoneStepNumber))
@@ -409,8 +412,9 @@ func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err
 // compares all keys.
 func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 	if r.Confirm.AssumeYes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
-		// No time has passed since the observation, these steps risk nothing, and
-		// the divergent member is still serving clients.
+		// Skip the second observation. With --yes, no time has passed since the
+		// first, and these two steps risk nothing. Observing again would only
+		// prolong the time for which the divergent member serves clients.
 		return nil
 	}
 	confirmed := r.lastOutcome.Plan

@@ -75,7 +75,8 @@ func (r *runner) checkPermission(ctx context.Context) error {
 // operator can choose another directory without leaving a repair behind in this
 // one.
 func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
-	// The directory may not exist yet.
+	// The snapshot directory may not exist yet, so check the free space of its
+	// nearest existing ancestor.
 	dir := r.session.SnapshotDir()
 	for _, err := os.Stat(dir); err != nil && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)

@@ -54,7 +54,7 @@ type PlanResult struct {
 	// Report describes the findings. It includes the plan, if there is one, or
 	// the reason why there is none.
 	Report *report.Report
-	// Plan is nil if no repair is needed, or if Blocked is set.
+	// Plan is nil if no repair is needed, or if BlockedErr is set.
 	Plan *repair.Plan
 	// Cluster is the input from which Plan was computed, with the resulting
 	// progress.
@@ -81,8 +81,9 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 	}
 	c := s.cluster
 	if id := cluster.ID(c.View().ClusterID); s.state == nil || s.state.ClusterID != id {
-		// The cluster responded too slowly for findState, or is not the one that
-		// it expected.
+		// Load the state for the cluster that actually responded. Either it
+		// responded too slowly for findState to identify it, or it is not the
+		// cluster whose state findState chose.
 		s.opts.Store.unlock()
 		if err := s.checkNotWipedMember(c.View()); err != nil {
 			s.setLoadedState(nil, err)
@@ -91,7 +92,8 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		}
 	}
 
-	// This read comes first, so that the diagnosis notices if it crashes a member.
+	// Read the Kubernetes marker keys before the diagnosis starts, so that the
+	// diagnosis notices if this read crashes a member.
 	isKubernetes := hasKubernetesData(ctx, c)
 
 	collectOpts := diagnosis.Options{
@@ -141,9 +143,13 @@ func (s *Session) hasEnoughToPlan(obs *diagnosis.Observations, isFullScan bool) 
 	case obs.MonitorDuration < minMonitorDuration:
 		return false
 	case s.state == nil && len(s.opts.KeepMembers) == 0 && len(obs.Divergences) == 0:
-		return false // This is an ordinary diagnosis.
+		// There is no repair and no sign that one is needed, so monitor for the
+		// full duration.
+		return false
 	case s.state != nil && obs.Leader() == 0:
-		return true // Without a leader, nothing more can be confirmed.
+		// Stop monitoring, because without a leader no further divergence can be
+		// confirmed.
+		return true
 	case isFullScan || !s.hasChosenKeptMembers():
 		return isMetadataConclusive(obs)
 	}
@@ -170,8 +176,9 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 			continue
 		}
 		m.SkipReason = c.DescribeError(problem)
-		// An endpoint that leads to another cluster affects the conclusion, so
-		// it is also listed as unusable below.
+		// The problem is now reported with its member, so it need not be listed as
+		// an unusable endpoint below. An endpoint that leads to another cluster is
+		// listed there anyway, because it affects the conclusion.
 		isAccountedFor[problem.URL] = problem.Kind != cluster.ProblemForeignCluster
 	}
 
@@ -206,8 +213,9 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		MonitorComplete:        obs.MonitorDuration >= revisionSkewConfirmTime || isMetadataConclusive(obs),
 	}
 
-	// The times of the transfers are unknown, so each one may have carried any
-	// of the divergences.
+	// Pass all snapshot transfers to the planner without a time, because it is
+	// unknown when they happened. Each one must be assumed to have copied any of
+	// the divergences.
 	for _, t := range obs.SnapshotTransfers {
 		state.SnapshotTransfers = append(state.SnapshotTransfers,
 			quorum.SnapshotTransfer{From: t.From, To: t.To})

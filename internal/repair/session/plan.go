@@ -42,8 +42,9 @@ func IsTemporary(err error) bool {
 // of the result's own next steps. The error is a usage error.
 func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanResult, error) {
 	if s.mayHaveCrashedKeptMember(result) {
-		// The members' status may predate the crash, and every step of a repair
-		// begins with another scan. The report already says what to do.
+		// Do not plan a step. The members' status may predate the crash, and every
+		// step of a repair begins with another scan, which could crash the member
+		// again. The report already tells the operator what to do.
 		return &PlanResult{Report: result.Report(), BlockedErr: errMemberCrashed}, nil
 	}
 
@@ -147,8 +148,9 @@ func (o *Options) suggestReplacingDownMembers(obs diagnosis.Observations) []stri
 		return nil
 	}
 
-	// A member that seems to be down may have been wiped, and be accepting
-	// writes as a new cluster.
+	// Suggest no replacement if an endpoint leads to another cluster. A member
+	// that appears to be down may then have been wiped, and be accepting writes
+	// as a new cluster.
 	isForeign := func(e diagnosis.UnusableEndpoint) bool { return e.ErrorKind == cluster.ProblemForeignCluster }
 	if slices.ContainsFunc(obs.UnusableEndpoints, isForeign) {
 		return nil
@@ -176,7 +178,9 @@ func (s *Session) planIfNeeded(
 	if obs.Interrupted {
 		return errInterrupted
 	}
-	// The cluster ID changes during a run if a wiped member responded first.
+	// Do not plan from this observation if the cluster ID has changed since it
+	// began. That happens if a wiped member, which runs a new cluster, was the
+	// first to respond.
 	if currentID := c.View().ClusterID; cluster.ID(currentID) != obs.ClusterID {
 		return temporaryError{fmt.Errorf("the members that responded first belong to cluster %s, but the others "+
 			"belong to cluster %x; run this command again", obs.ClusterID, currentID)}
@@ -219,7 +223,8 @@ func (s *Session) planIfNeeded(
 		observed.Members[i].AwaitingLeader = !hasLeader && !m.Reachable && s.opts.AcceptsConnections(ctx, m.ClientURL)
 	}
 	if ctx.Err() != nil {
-		// The canceled probes would make running members appear to be down.
+		// Do not plan after a cancellation, because the canceled connection
+		// attempts above would make running members appear to be down.
 		return errInterrupted
 	}
 	return s.callPlanner(state, observed, outcome)

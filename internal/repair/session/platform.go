@@ -64,7 +64,9 @@ func (s *State) usesSystemd(hasKubernetesData bool) bool {
 	switch s.hostPlatform() {
 	case "kubespray":
 		return true
-	case repairtext.PlatformSystemd: // This also stands for an unknown platform.
+	case repairtext.PlatformSystemd:
+		// PlatformSystemd also stands for an unknown platform, so s.Platform has to
+		// show whether the operator chose systemd explicitly.
 		return s.Platform == PlatformSystemd || !hasKubernetesData && !s.Progress.HasKubernetesData
 	}
 	return false

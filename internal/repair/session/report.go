@@ -42,7 +42,9 @@ func (s *Session) environment() repairtext.Environment {
 		Platform: s.state.hostPlatform(),
 		PortableCommand: func(urls []string, subcommand string) string {
 			omitted := []string{"state-dir", "wait"}
-			if !strings.HasPrefix(subcommand, "repair lost-keys") { // Only that command prints keys.
+			// Omit the flags that control how keys are printed, except for lost-keys,
+			// which is the only one of these commands that prints keys.
+			if !strings.HasPrefix(subcommand, "repair lost-keys") {
 				omitted = append(omitted, "redact-keys", "show-secret-names")
 			}
 			return o.PortableCommandLine(urls, subcommand,
@@ -83,7 +85,7 @@ func setRepairStatus(r *report.Report, isComplete bool) {
 	case r.Status == report.StatusDivergent:
 	case isComplete:
 		// The planner has verified the cluster over several observations, so the
-		// gaps in this one do not affect the status.
+		// reasons why this one is inconclusive become mere warnings.
 		r.Status = report.StatusConsistent
 		r.Summary = "the repair is complete"
 		r.Warnings = append(r.Warnings, r.InconclusiveReasons...)

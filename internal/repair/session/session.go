@@ -160,9 +160,10 @@ func (s *Session) SnapshotDir() string {
 // RecordSnapshot notes in memory that the snapshot has been saved at path.
 func (s *Session) RecordSnapshot(path string) { s.state.Progress.SnapshotDir = path }
 
-// RejectLearner notes in memory that a learner differs from the voters, so that
-// the next plan removes it. The planner does so by itself only if the voters
-// are known to be an independent majority.
+// RejectLearner marks a learner that differs from the voters for replacement,
+// in memory only, so that the next plan removes it. Without this call, the
+// planner removes such a learner only if the voters are known to be a majority
+// whose members did not copy their data from each other.
 func (s *Session) RejectLearner(id quorum.MemberID) {
 	if progress := &s.state.Progress; !slices.Contains(progress.ToReplace, id) {
 		progress.ToReplace = append(slices.Clone(progress.ToReplace), id)
@@ -197,14 +198,15 @@ func (s *Session) findState(ctx context.Context) (*State, error) {
 			readErr = errors.Join(readErr, err)
 		case !slices.ContainsFunc(s.configuredEndpoints, state.mentionsEndpoint):
 		case view != nil && !sharesPeerURL(view, state):
-			// The endpoint now leads to an unrelated cluster, as the local end
-			// of a tunnel can.
+			// Skip this repair, because its endpoint now leads to an unrelated
+			// cluster. That can happen if the local port of a tunnel is reused.
 		case newest == nil || state.StartedAt.After(newest.StartedAt):
 			newest, newestErr = state, err
 		}
 	}
 	if newest == nil && view == nil {
-		// A file that cannot be read may be the one for this cluster.
+		// The cluster could not be identified, so report any state file that could
+		// not be read: it may be the one for this cluster.
 		return nil, readErr
 	}
 	return newest, newestErr
@@ -256,8 +258,9 @@ func (s *Session) connect(ctx context.Context) (err error) {
 	}
 	s.cluster, err = o.Connect(ctx, s.progress)
 	if _, ok := errors.AsType[etcdclient.UnreachableError](err); ok && s.state != nil {
-		// Any other member may still be reachable. Wiped members are omitted,
-		// because they may have bootstrapped a new cluster.
+		// Try again with the endpoints of all last known members, one of which may
+		// still be reachable. Wiped members are omitted, because they may have
+		// bootstrapped a new cluster.
 		if err := s.useEndpointsOf(s.state.Progress.LastKnownMembers(), s.state.Progress.Wiped); err != nil {
 			return err
 		}
@@ -294,9 +297,12 @@ func (s *Session) addTunnels(ctx context.Context) {
 	o.Seeds = keptSeeds
 	switch {
 	case err != nil:
-		// The existing connections still reach the kept members.
+		// Ignore the error and keep the existing connections, which still reach the
+		// kept members.
 	case c.View().ClusterID != view.ClusterID:
-		c.Close() // A wiped member responded first.
+		// The new connections lead to another cluster, because a wiped member
+		// responded first. Keep the existing ones.
+		c.Close()
 	default:
 		s.disconnect()
 		s.cluster = c

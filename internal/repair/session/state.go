@@ -150,7 +150,8 @@ func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
 	case filepath.IsAbs(home):
 		st.Dir = filepath.Join(home, ".local", "state", "parallax", "repair")
 	default:
-		// A container may have no home directory, but can still run diagnose.
+		// A container may have no home directory. Fall back to root's directory
+		// instead of failing, so that diagnose still works there.
 		st.Dir = dirOfRoot
 	}
 	if mayExist(dirOfRoot) && st.Dir != dirOfRoot {

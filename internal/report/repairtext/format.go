@@ -163,7 +163,8 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 	default:
 		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
 	}
-	// For these reasons, the step itself gives the plan's warning.
+	// Omit the plan's warning if the step has one of the following two reason
+	// codes, because the explanation of such a step already includes it.
 	reason := repair.Reason(step.ReasonCode)
 	explainsLoss := reason == repair.ReasonReplacedRunning || reason == repair.ReasonRebootstrapped
 	if !explainsLoss && timing == "" {

@@ -55,7 +55,9 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 
 	switch step.Action {
 	case repair.ActionBackUpDataDir:
-		out.Command = "parallax " + args // It does not connect to etcd.
+		// This subcommand does not connect to etcd, so it needs no connection
+		// flags.
+		out.Command = "parallax " + args
 	case repair.ActionStop:
 		if !step.PausesWrites && !step.AllowsQuorumLoss {
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command

@@ -96,8 +96,9 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	case repair.WarningMinimalQuorum:
 		out.Risk = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
-		// The snapshot and the stop carry this warning too, but nothing may delay
-		// them.
+		// Show the warning only for the removal. The steps that save the snapshot
+		// and stop the member carry it too, but they are too urgent to wait for a
+		// search of the logs.
 		if step.Action == repair.ActionRemove {
 			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
 				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a ` +

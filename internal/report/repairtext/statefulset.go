@@ -25,9 +25,11 @@ const (
 // replaced, {db} is the copy of its data, and {saved} is the file that holds
 // the original StatefulSet.
 const (
-	// A member's successor has the same Pod and claim names, so commands that are
-	// pasted again later would act on it. replacePodCommands therefore label the
-	// StatefulSet, after which this command fails, because it lacks --overwrite.
+	// unlessReplaced is a guard that fails once the member has been replaced. The
+	// successor has the same Pod and claim names, so commands that are pasted
+	// again later would otherwise act on it. replacePodCommands sets this label
+	// on the StatefulSet, after which the guard fails because it lacks
+	// --overwrite.
 	unlessReplaced = `{kubectl} label sts {set} parallax-{id}=check --dry-run=client >/dev/null &&`
 
 	// The image is one of the few fields of a Pod that can be changed, and the
@@ -37,9 +39,11 @@ const (
 	stopPodCommands = unlessReplaced + "\n" + stopPodCommand + ` &&
 {kubectl} wait pod/{pod} --for=condition=Ready=false --timeout=2m`
 
-	// etcd's image may have no shell, and the data directory is not known. The
-	// copy of the Pod has the same volumes, but no labels, so that it belongs to
-	// neither the StatefulSet nor a Service.
+	// copyDatabaseCommands copies the database and the WAL out of a busybox copy
+	// of the Pod, because etcd's image may have no shell. It searches for them,
+	// because the data directory is not known. The copy of the Pod has the same
+	// volumes, but no labels, so that it belongs to neither the StatefulSet nor a
+	// Service.
 	copyDatabaseCommands = unlessReplaced + `
 {kubectl} debug {pod} --copy-to={pod}-data --same-node --profile=baseline -c etcd --image=busybox \
   -- sleep 3600 && {kubectl} wait pod/{pod}-data --for=condition=Ready --timeout=5m &&
@@ -47,18 +51,22 @@ mkdir -p -m 700 {db} && for d in snap wal; do {kubectl} exec {pod}-data -- \
   sh -c 'tar -cC "$(find / -type d -name $0 2>/dev/null)/.." $0' $d | tar -xC {db}; done
 {kubectl} delete pod {pod}-data`
 
-	// Unless there is exactly one claim template, the name of the claim is invalid,
-	// and nothing is changed.
+	// retainVolumeCommands makes the Pod's volume outlive its claim, and labels
+	// the claim. Unless the StatefulSet has exactly one claim template, the
+	// derived claim name is invalid, so the commands fail before they change
+	// anything.
 	retainVolumeCommands = unlessReplaced + `
 claim=$({kubectl} get sts {set} -o jsonpath='{.spec.volumeClaimTemplates[*].metadata.name}') &&
 volume=$({kubectl} get pvc "$claim-{pod}" -o jsonpath='{.spec.volumeName}') &&
 kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}' &&
 {kubectl} label pvc "$claim-{pod}" parallax-retained={id} --overwrite`
 
-	// etcd refuses to start if a setting is given both as a flag and as a variable,
-	// so {script} deletes such flags. Bitnami's start script would
-	// replace the learner with a voter, and its hook would remove the new member
-	// when the original StatefulSet is restored.
+	// prepareStatefulSetCommands saves the StatefulSet, and changes it so that
+	// new Pods join the existing cluster. etcd refuses to start if a setting is
+	// given both as a flag and as a variable, so {script} deletes such flags. The
+	// last command disables Bitnami's start script, which would replace the
+	// learner with a voter, and its hook, which would remove the new member when
+	// the original StatefulSet is restored.
 	prepareStatefulSetCommands = unlessReplaced + `
 (test -s {saved} || {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved}) &&
 {kubectl} patch sts {set} -p '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}' &&
@@ -67,14 +75,18 @@ kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"
 if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
   '{"spec":{"template":{"spec":{"containers":[{"name":"etcd","command":["etcd"],"lifecycle":null}]}}}}'; fi`
 
-	// Only a claim whose volume is retained has the label. A second run therefore
-	// finds no claim, and leaves the new Pod alone.
+	// replacePodCommands deletes the member's claim and Pod. It selects the claim
+	// by the label that retainVolumeCommands sets, which the new claim lacks. A
+	// second run therefore finds no claim, and stops before it deletes the new
+	// Pod.
 	replacePodCommands = `{kubectl} label sts {set} {replaced} --overwrite &&
 {kubectl} delete pvc -l parallax-retained={id} --wait=false | grep deleted &&
 {kubectl} delete pod {pod}`
 
-	// Once it has succeeded, this refuses to run, because it would also undo later
-	// changes, such as an upgrade or an increase in the number of replicas.
+	// restoreStatefulSetCommands restores the saved StatefulSet. The last command
+	// sets a label that makes the first one fail from then on, because a second
+	// run would also undo later changes, such as an upgrade or an increase in the
+	// number of replicas.
 	restoreStatefulSetCommands = `{kubectl} label sts {set} parallax-{id}-spec=check --dry-run=client >/dev/null &&
 {kubectl} patch sts {set} --type=merge --patch-file {saved} &&
 {kubectl} rollout status sts/{set} --timeout=10m &&
@@ -178,7 +190,8 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 		switch {
 		case step.Action == repair.ActionStartLearner && earlier.Action == repair.ActionRetainVolume &&
 			earlier.PeerURL == step.PeerURL:
-			// There are several predecessors if an earlier learner was removed.
+			// Add a label for each earlier member of this Pod, and use the ID of the
+			// latest. There is more than one if an earlier learner was removed.
 			id = earlier.Member
 			labels = append(labels, "parallax-"+shortID(id)+"=already-replaced")
 		case step.Action == repair.ActionRestoreConfig && earlier.Action == repair.ActionPrepareStatefulSet:
@@ -203,7 +216,9 @@ func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *rep
 		}
 	case repair.ActionCopyDatabase:
 		out.Command += "\n" + d.lostKeysCommandForCopy(p, d.stepMember(step))
-		out.DataLoss, out.Rollback = "", "" // Both are implied by the risk, and the step is long.
+		// Omit the data loss and the rollback to shorten this long step. The
+		// description of the risk implies both.
+		out.DataLoss, out.Rollback = "", ""
 		if d.wasStopped(d.stepMember(step)) &&
 			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
 			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
@@ -219,7 +234,8 @@ func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *rep
 		if step.AllowsQuorumLoss || len(d.replacedMembers()) == 1 {
 			out.Risk += d.restartRisk(step)
 		} else {
-			// Without a readiness probe, the restarts can overlap.
+			// Several Pods restart, and without a readiness probe their restarts can
+			// overlap, so give only a general warning.
 			out.Risk += "Another failure during that time can lose quorum."
 		}
 	}

@@ -303,7 +303,9 @@ func (d *planDescriber) remainingVoters(step repair.Step) (total int, active []s
 // minimalQuorumRisk describes a step after which no further voter may fail.
 func (d *planDescriber) minimalQuorumRisk(step repair.Step) string {
 	total, active := d.remainingVoters(step)
-	// With more voters, removing the member can already restore some tolerance.
+	// Name the promotion as the end of the risk only if at most two voters
+	// remain. With more voters, removing the member can already let the cluster
+	// tolerate a failure again.
 	promotion := findStep(d.plan.LaterSteps, repair.ActionPromoteLearner, step.PeerURL)
 	if total <= 2 && promotion != nil {
 		return fmt.Sprintf("Until step %d, losing %s means losing quorum.",
