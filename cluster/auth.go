@@ -281,7 +281,8 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 		if voter := s.pool.awaitVoterForLogin(ctx); voter != nil {
 			resp, err = pb.NewAuthClient(voter).Authenticate(ctx, req)
 		} else {
-			// The learner's error would count as a rejection of the credentials.
+			// Replace the learner's error with Unavailable, because it would otherwise
+			// count as a rejection of the credentials.
 			err = status.Error(codes.Unavailable, "a learner cannot log users in, and no voter has a leader")
 		}
 	}
@@ -353,8 +354,8 @@ func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
 	case status.Code(err) == codes.PermissionDenied:
 		return ProblemRejected, message + "; this etcd version requires a user with the root role"
 	case status.Code(err) == codes.Unimplemented:
-		// With TLS, a URL that serves only HTTP responds with status 404, which
-		// gRPC converts to this code.
+		// With TLS, a URL that serves only HTTP responds with status 404, which gRPC
+		// converts to Unimplemented. Add advice for that case.
 		return ProblemRejected, message + "; " + httpOnlyAdvice
 	case status.Code(err) == codes.Aborted:
 		// interceptUnary returns this code if a busy member does not complete the

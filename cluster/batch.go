@@ -57,7 +57,9 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(gate))
 	if gate.hasBlockedSend.Load() {
-		resp.Err = ErrBatchUnsupported // gRPC has converted it to a status
+		// gRPC has converted the gate's error to a status error. Restore the
+		// original, so that the caller can recognize it.
+		resp.Err = ErrBatchUnsupported
 	}
 	return resp
 }

@@ -480,8 +480,9 @@ func (m *monitoredConn) recordError(err error) {
 	if err == nil {
 		return
 	}
-	// Count the break first. Otherwise, a read that starts after the epoch has
-	// ended could see the count change, and be blamed for the break.
+	// Increment numBroken before ending the epoch. Otherwise, a read that starts
+	// after the epoch has ended could see numBroken change, and be blamed for
+	// breaking the connection.
 	isBroken := m.receivedHTTP2.Load() && !errors.Is(err, net.ErrClosed)
 	if isBroken && m.countedBroken.CompareAndSwap(false, true) {
 		m.owner.numBroken.Add(1)

@@ -27,8 +27,9 @@ const loadBalancerTestConns = 3
 // connection also discards an auth token that makes requests hang.
 const missedProbesBeforeRedial = 5
 
-// steadyProbes is the number of successful probes after a Status timeout until
-// an endpoint counts as steady again. See probeState.isStalled.
+// steadyProbes is the number of successful probes that must follow a Status
+// timeout before an endpoint counts as steady again. A steady endpoint is
+// evidence that the cluster is not slow as a whole; see probeState.isStalled.
 const steadyProbes = 10
 
 // probeState holds what the probes and member list requests have shown about an
@@ -42,7 +43,9 @@ type probeState struct {
 	// consecutiveStatusTimeouts counts the consecutive probes whose Status request
 	// timed out.
 	consecutiveStatusTimeouts int
-	// probesUntilSteady counts down from steadyProbes after a Status timeout.
+	// probesUntilSteady is the number of successful probes that are still needed
+	// before the endpoint counts as free of recent timeouts. A Status timeout
+	// resets it to steadyProbes.
 	probesUntilSteady int
 	// isProbeRefused reports whether the endpoint refuses Status or the login, and
 	// is not expected to stop doing so without an operator's action.
@@ -50,11 +53,14 @@ type probeState struct {
 	// isCertRejected reports whether the endpoint is alive, but a certificate
 	// error prevents the connection on which Status is sent.
 	isCertRejected bool
-	// readProbe holds the results of probeRead.
+	// readProbe holds the results of the anonymous reads that probeRead sends to
+	// detect a stalled member when Parallax has no user.
 	readProbe readProbeState
 
-	health       healthResult // the result of the last health check
-	isNotServing bool         // see recordHealth
+	health healthResult // the result of the last health check
+	// isNotServing is true if the last health check returned NOT_SERVING, and
+	// either Status failed or the previous health check returned NOT_SERVING too.
+	isNotServing bool
 	// lastContactAt is when the endpoint last responded to Status or to the
 	// health check. If it never has, it is the start of the first probe.
 	lastContactAt      time.Time
@@ -175,8 +181,9 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 		s.consecutiveMisses = 0
 	}
 
-	// A login that does not complete is not a timeout by itself, because it says
-	// nothing about clients. It does not end a series of timeouts either: a
+	// Aborted means that the login did not complete. It does not start a series of
+	// timeouts, because it does not show whether clients are served. It does
+	// continue an existing series, unless the endpoint refuses probes, because a
 	// defragmentation also blocks the login that follows a redial.
 	switch code := status.Code(s.err); {
 	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.isProbeRefused:
@@ -204,12 +211,14 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 // recordHealth updates s from the result of a health check. s.err must already
 // hold the result of the Status request that was sent with it.
 func (s *probeState) recordHealth(health healthResult) {
-	// If Status succeeded after a single NOT_SERVING, the defragmentation was
-	// short and is already over.
+	// Ignore a first NOT_SERVING result if Status succeeded, because the
+	// defragmentation that caused it was short and is already over.
 	s.isNotServing = health == healthNotServing && (s.err != nil || s.health == healthNotServing)
 	s.health = health
 	if s.err == nil {
-		return // recordStatus takes the role and the leader from the response
+		// Status succeeded, so recordStatus takes the member's role and leader from
+		// that response instead of from the health check.
+		return
 	}
 
 	switch health {
@@ -219,15 +228,17 @@ func (s *probeState) recordHealth(health healthResult) {
 	case healthLearner:
 		s.isLearner = true
 	case healthNoResponse, healthUnsupported, healthTLSRejected:
-		// These results show neither the role nor the leader.
+		// These results reveal neither the member's role nor whether it has a leader,
+		// so the previous values are kept.
 	}
 }
 
 // recordRefusal updates state.isCertRejected and state.isProbeRefused after a
 // probe.
 func (c *endpointConn) recordRefusal(state *probeState) {
-	// A rejected certificate sometimes shows up as a reset connection, so any
-	// connection error continues an earlier rejection.
+	// A rejected certificate sometimes shows up as a reset connection. Once a
+	// certificate has been rejected, any connection error is therefore treated as
+	// another rejection.
 	stillRejected := state.isCertRejected && c.connectErr.Load() != nil
 	state.isCertRejected = state.err != nil && state.health != healthNoResponse &&
 		(state.health == healthTLSRejected || stillRejected || c.hasCertificateError())

@@ -264,7 +264,8 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 		p.Message = "the server closed the connection during the TLS handshake; " +
 			"if it does not use TLS, use an http:// URL"
 	case closedByServer:
-		// A URL from --listen-client-http-urls closes gRPC connections too.
+		// The server may require TLS, but a URL from --listen-client-http-urls also
+		// closes gRPC connections. Give advice for both causes.
 		p.Message = suggestHTTPS + "; " + httpOnlyAdvice
 	case errors.As(p.Err, &dnsErr):
 		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + "); " +

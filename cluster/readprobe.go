@@ -18,19 +18,21 @@ import (
 // a defragmenting member as soon as any client writes to the cluster.
 type readProbeState struct {
 	consecutiveTimeouts int // consecutive probes whose read timed out
-	// probesUntilSteady counts down from steadyProbes after a read or a Status
-	// request has timed out.
+	// probesUntilSteady is the number of reads that must still complete without a
+	// timeout before isSteady can be true. It is reset to steadyProbes when a read
+	// or a Status request times out.
 	probesUntilSteady int
 	isSteady          bool // the read was answered, and none has timed out recently
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
-// Status for lack of a user, and updates state.reads. state must already hold
-// the results of the health check and of the Status request.
+// Status for lack of a user, and updates state.readProbe. state must already
+// hold the results of the health check and of the Status request.
 func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
-		// An overloaded member may not get as far as the read. That must not make
-		// it count as steady as soon as it answers one.
+		// No read is sent, so clear the results but keep the countdown, and restart
+		// it if Status timed out. An overloaded member may fail the probe before a
+		// read is sent, and must not count as steady as soon as it answers one read.
 		state.readProbe = readProbeState{probesUntilSteady: state.readProbe.probesUntilSteady}
 		if state.consecutiveStatusTimeouts > 0 {
 			state.readProbe.probesUntilSteady = steadyProbes
@@ -39,8 +41,9 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	}
 
 	_, err := pb.NewKVClient(c.client).Range(ctx, &pb.RangeRequest{Key: []byte(nonexistentKey), CountOnly: true})
-	// The member applies the same deadline, and may be the first to report it,
-	// with another code.
+	// Any error after ctx has ended also counts as a timeout. The member applies
+	// the same deadline, and may be the first to report it, with a code other than
+	// DeadlineExceeded.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
 		state.readProbe = readProbeState{
 			consecutiveTimeouts: state.readProbe.consecutiveTimeouts + 1,

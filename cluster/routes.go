@@ -209,13 +209,16 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 		status.LeaderlessFor = observedDuration(state.leaderlessSince, state.leaderlessProbes)
 	}
 	if state.isProbeRefused && state.statusEpoch != c.epoch.Load() {
-		// The member may have been restored or replaced since it last identified
-		// itself. Its old identity must not keep clients away indefinitely.
+		// Clear the member's identity and progress. It has not identified itself on
+		// this connection, so it may have been restored or replaced. It refuses
+		// probes, so an outdated identity could otherwise keep it out of rotation
+		// indefinitely.
 		status.ClusterID, status.MemberID, status.Voters, status.IsClone = 0, 0, nil, false
 		status.CommitIndex, status.AppliedIndex, status.Revision = 0, 0, 0
 	}
 
-	// A single missed probe is tolerated.
+	// The endpoint counts as unreachable or slow only after two consecutive failed
+	// probes, so that one missed probe does not affect routing.
 	switch {
 	case state.probesSinceContact >= 2:
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
@@ -227,7 +230,8 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 		status.IsSlow = true
 		status.IsStalled = state.isStalled(conns)
 	case state.err != nil && !isNoResponse(state.err):
-		status.StatusRejected = true // the login has not completed yet
+		// Status failed because Parallax's login has not completed yet.
+		status.StatusRejected = true
 	}
 	return status
 }

@@ -113,7 +113,8 @@ func (w *Watch) cancellationError(reason string) error {
 		return fmt.Errorf("the member canceled the watch: %q", reason)
 	}
 	if problem := w.member.conn.auth.loginProblem.Load(); problem != nil {
-		// The request was not made as the configured user.
+		// Report the login failure instead of ErrWatchDenied, because the watch was
+		// not requested as the configured user.
 		return errors.New(problem.Message)
 	}
 	return ErrWatchDenied

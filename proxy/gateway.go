@@ -101,7 +101,8 @@ func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
 	if err != nil {
 		return err
 	}
-	// The deferred cancel also closes the connection.
+	// Close the connection when ctx ends, which happens at the timeout or, through
+	// the deferred cancel, when this function returns.
 	context.AfterFunc(ctx, func() { _ = member.Close() })
 
 	// A failed write is ignored, because the read that follows tells more about

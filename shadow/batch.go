@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// maxConfirmationsPerBatch limits the differing keys that are checked
-	// individually before the next batch starts. They can all be checked at once,
-	// so the next batch waits for about the duration of one check.
+	// maxConfirmationsPerBatch limits how many of a batch's differing keys are
+	// checked individually before the next batch starts. That many checks can run
+	// concurrently, so the next batch waits for about the duration of one check.
 	maxConfirmationsPerBatch = maxConcurrentChecks
 	// maxLagChecksPerBatch limits the tasks of one batch that are queued for an
 	// individual check because a member is lagging. A few are enough to find out
@@ -95,10 +95,10 @@ func compareTasks(a, b *sampler.Task) int {
 	return cmp.Or(bytes.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
 }
 
-// requeueInterrupted queues the tasks whose keys were being read when a member
-// disconnected for an individual check, and returns the others. A second
-// interruption blocks its keys until an operator releases them, so it must not
-// affect a whole batch.
+// requeueInterrupted finds the tasks whose keys were being read when a member
+// disconnected, queues them for individual checks, and returns the other tasks.
+// A second interrupted read quarantines all keys of the request until an
+// operator releases them, so these keys must not be read in a batch again.
 func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) []*sampler.Task {
 	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
 		wasInterrupted := c.checker.Quarantine.WasInterrupted(task.Range)
@@ -134,13 +134,15 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 		return true
 	}
 	if ctx.Err() != nil {
-		// The reads were canceled, so their errors are not the members' fault.
+		// Discard the results. The reads were canceled, so their errors must not be
+		// attributed to the members.
 		return false
 	}
 	sizer.recordResponses(results[0].Responses)
 
-	// Individual checks decide whether a member is lagging or stuck. Once that
-	// is known, one check per batch is enough to notice a change.
+	// Only an individual check can decide whether a member is lagging or stuck, so
+	// several tasks get one if a member is unexpectedly behind. If the member is
+	// already known to lag, one check per batch is enough to notice a change.
 	numLagChecks := 1
 	if c.hasUnexpectedLag(results[0]) {
 		numLagChecks = maxLagChecksPerBatch
@@ -228,7 +230,8 @@ func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []
 			return results, err
 		}
 
-		// A transaction fails as a whole, so the first key represents all.
+		// A transaction fails as a whole, so the result of the first key is enough to
+		// decide whether to retry the batch.
 		switch {
 		case compactionRetries < maxCompactionRetries && needsNewerRevision(results[0], compactionRetries > 0):
 			compactionRetries++

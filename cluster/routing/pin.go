@@ -197,13 +197,17 @@ func (p ClusterPin) affiliationOf(s EndpointStatus) clusterAffiliation {
 	case s.ClusterID != p.ClusterID || s.IsClone:
 		return inForeignCluster
 	case s.Voters == nil:
-		return inPinnedCluster // without a list, the cluster ID is the only evidence
+		// The member returned no member list, so the matching cluster ID is the only
+		// evidence.
+		return inPinnedCluster
 	case !containsMajority(listed, pinned) && (s.IsLearner || slices.Contains(listed, id)):
 		return inForeignCluster
 	case s.IsLearner || slices.Contains(pinned, id):
 		return inPinnedCluster
 	case quorum.IsMajority(len(listed)-countShared(listed, pinned), len(listed)):
-		return inForeignCluster // its cluster can commit writes without any pinned voter
+		// The voters that are not pinned form a majority of the member's list, so its
+		// cluster can commit writes without any pinned voter.
+		return inForeignCluster
 	}
 	return notInMemberList
 }

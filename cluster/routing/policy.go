@@ -78,9 +78,9 @@ type pinState struct {
 	pin ClusterPin
 	// bestCandidate is the best candidate while no cluster is pinned.
 	bestCandidate Cluster
-	// bestCandidateMayBeWiped reports whether favorite is neither pinned nor
-	// preferred, because the real cluster may be at the endpoints that reject the
-	// probes.
+	// bestCandidateMayBeWiped reports whether bestCandidate may be a wiped member,
+	// while the real cluster is at the endpoints that reject the probes. If so,
+	// bestCandidate is neither pinned nor preferred for routing.
 	bestCandidateMayBeWiped bool
 	// pinnedMemberEpochs holds the connection epoch in which each endpoint last
 	// responded as a member of the pinned cluster.
@@ -149,14 +149,17 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 			pin.PreviousCluster = &change.From
 		}
 		if change.Reason == SwitchContinued {
-			// The data is the same, so the other clusters still lack part of it.
+			// The new cluster continues the data of the old one, so the clusters that
+			// were disqualified still lack part of that data and stay disqualified.
 			pin.Disqualified = state.pin.Disqualified
 		}
 		state = state.withNewPin(pin).followPinnedCluster(in).disqualifyCandidates(in)
 	}
 
-	// A single voter may be a wiped member whose real cluster has not responded
-	// yet, whereas several voters do not form a cluster by accident as easily.
+	// Keep the pin provisional only while the cluster has a single voter and some
+	// configured endpoint is not responding or has no leader. A single voter may
+	// be a wiped member whose real cluster has not responded yet, whereas several
+	// voters are less likely to form a cluster by accident.
 	state.pin.IsProvisional = state.pin.IsProvisional && len(state.pin.Voters) == 1 &&
 		in.anyConfigured(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
 
@@ -179,8 +182,9 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	best := candidates[0].Cluster
 	st.bestCandidate = best
 
-	// Wiping a member also disables authentication on it. It may then be the only
-	// member that accepts probes, which is no reason to send it all clients.
+	// Do not pin a single-voter or empty cluster while a configured endpoint
+	// rejects the probes. Wiping a member also disables authentication on it, so a
+	// wiped member may be the only one that accepts probes.
 	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
 		in.anyConfigured(func(s EndpointStatus) bool { return s.StatusRejected })
 	if st.bestCandidateMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
@@ -200,9 +204,10 @@ func (st pinState) withNewPin(pin ClusterPin) pinState {
 }
 
 // rememberRestores returns the next value of st.restoreSeenEpochs, and a copy
-// of in.responding in which the restored members are marked. Logins and leases
-// add raft entries but no revisions, so the proof of a restore can disappear
-// while the old cluster's grace period is still running.
+// of in.responding in which the restored members are marked. A restore is
+// proved by a revision above the raft index. That proof has to be remembered,
+// because logins and leases add raft entries but no revisions, so it can
+// disappear while the old cluster's grace period is still running.
 func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
@@ -245,11 +250,14 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 			slices.Contains(sortedIDs(s.Voters), uint64(s.MemberID))
 	})
 
-	// Several removals between two probes can leave a list without a majority of
-	// the pinned voters. Wiping a member, restoring it and --force-new-cluster all
-	// require a restart, so a list that shrank over an unbroken connection is a
-	// membership change. The removed members may not know it yet, so they cannot
-	// contradict it. They can contradict a list that also has new voters.
+	// Several removals between two probes can leave a member list without a
+	// majority of the pinned voters, which makes the member look foreign. Accept
+	// such a list if it arrives over an unbroken connection, because wiping a
+	// member, restoring it and --force-new-cluster all require a restart. A list
+	// that has only shrunk is accepted even if a majority of the pinned voters
+	// still report a leader (isConfirmed), because they may not know yet that they
+	// were removed. A list that also has new voters is accepted only if there is
+	// no such majority.
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
@@ -284,7 +292,8 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	records := map[endpoint.Endpoint]SwitchDisqualification{}
 	maps.Copy(records, st.pin.Disqualified)
 	for _, s := range in.responding {
-		// Without its member list, a wiped member looks like a pinned one.
+		// Drop the record only if the member returned its member list. Without the
+		// list, a wiped member looks like a member of the pinned cluster.
 		if s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
 			delete(records, s.Endpoint)
 		}
@@ -312,9 +321,11 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 			}
 			concurrentSince[token] = since
 
-			// A short overlap is normal during a recovery: a minority notices only
-			// after an election timeout that it has lost its leader, and a member
-			// started with --force-new-cluster can make its former peers exit.
+			// Unless the conflict is certain, disqualify c only after both clusters have
+			// had a leader for the grace period. A short overlap is normal during a
+			// recovery: a minority notices only after an election timeout that it has
+			// lost its leader, and a member started with --force-new-cluster can make
+			// its former peers exit.
 			isCertain := c.wasRestoredIndependentlyOf(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
 			if !isCertain && in.now.Sub(since) < in.gracePeriod {
 				continue
@@ -427,17 +438,22 @@ func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
 	for _, s := range filterEndpoints(in.statuses, func(s EndpointStatus) bool { return s.Configured }) {
 		switch {
 		case s.IsLoadBalancer:
-			return nil // it may lead to every voter
+			// Suggest nothing, because the load balancer may already reach every voter.
+			return nil
 		case s.isResponding() && p.affiliationOf(s) == inPinnedCluster:
 			usable = append(usable, s)
 		case !p.IsForeign(s) && s.UnreachableFor < in.gracePeriod:
-			return nil // it may recover
+			// Suggest nothing yet, because the endpoint may still recover within the
+			// grace period.
+			return nil
 		case !s.isResponding():
 			hasUnreachable = true
 		}
 	}
 	if hasUnreachable && len(usable) > 0 {
-		return nil // clients are served, and the list would omit a member that is merely down
+		// Suggest nothing, because clients are being served, and the suggested list
+		// would omit a member that is merely down.
+		return nil
 	}
 
 	numConfigured := len(usable)

@@ -373,8 +373,9 @@ func (r *Router) groupByPriority(
 		firstFallbackGroup = 2
 	)
 	groups = make([][]endpoint.Endpoint, len(reasonStrings)+1)
-	// If the members refuse the probes, no endpoint can be identified, and
-	// clients are drained to the endpoints that are alive.
+	// If the members refuse the probes, no endpoint can be identified, so none is
+	// in rotation. In that case, the loop accepts an endpoint that is alive but
+	// rejects Status as a target for drained clients.
 	anyInRotation := len(r.exclusions) < len(configured)
 	for _, s := range configured {
 		reason := r.exclusions[s.Endpoint].Reason
@@ -410,7 +411,9 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	}
 	if current.Refusal.Reason != "" && (current.Refusal.Reason != s.Refusal.Reason ||
 		current.Refusal.AcceptToken != s.Refusal.AcceptToken) {
-		s.drainReported = false // the operator needs different advice
+		// Report the drain again, because the refusal has changed and the operator
+		// needs different advice.
+		s.drainReported = false
 	}
 	s.Exclusion = current
 	return s

@@ -81,7 +81,9 @@ func (t *Tap) readFlaglessDataFrames(dir Direction, p *frameParser, b []byte) (n
 	if p.inPayload || p.headerLen > 0 || !p.sawFirstFrame || p.headers.streamID != 0 {
 		return 0
 	}
-	var s *stream // the stream of the previous frame; such frames never end a stream
+	// s caches the stream of the previous frame. It stays valid, because a frame
+	// without flags never ends a stream.
+	var s *stream
 	var streamID uint32
 	for len(b)-n >= frameHeaderLen {
 		header := b[n : n+frameHeaderLen]

@@ -45,7 +45,9 @@ type CallInspector interface {
 // call.
 type callInspection struct {
 	inspector CallInspector
-	readers   [2]messageReader // indexed by Direction; they never capture
+	// readers is indexed by Direction. The readers only track message boundaries,
+	// and never copy a message body.
+	readers [2]messageReader
 }
 
 // hasPartialMessage reports whether either direction is in the middle of a

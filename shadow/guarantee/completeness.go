@@ -29,19 +29,23 @@ const (
 	maxSpanWait = 3 * time.Second
 	// maxQueuedSpanBytes limits the memory of the spans that are waiting.
 	maxQueuedSpanBytes = 16 << 20
-	// queuedSpanOverhead covers a queuedSpan and the spare capacity of the queue.
+	// queuedSpanOverhead is the number of bytes that are charged for a queuedSpan
+	// struct and its share of the queue's spare capacity.
 	queuedSpanOverhead = 384
 	// maxComparisonsPerSecond limits the ring entries that are compared with
 	// spans, because a client can open many watches that each span the whole ring.
 	maxComparisonsPerSecond = 10_000_000
 
-	// suspectHoldTime is how long a missing event is withheld at least, so that
-	// the other checks can find that the members' histories differ.
+	// suspectHoldTime is the minimum delay before a missing event is reported as a
+	// violation. It gives the other checks time to find that the members'
+	// histories differ, which would explain the missing event.
 	suspectHoldTime = 2 * time.Second
-	// maxSuspectAge is how long a missing event waits for the probes that confirm
-	// the lineage.
+	// maxSuspectAge is how long the report of a missing event waits for probes to
+	// confirm that the members are still the same processes. After that, the
+	// report is dropped and the check counts as skipped.
 	maxSuspectAge = 30 * time.Second
-	// maxSuspects limits the missing events that are withheld.
+	// maxSuspects limits the number of missing events that are awaiting
+	// confirmation before they are reported.
 	maxSuspects = 1024
 )
 
@@ -122,9 +126,10 @@ type completenessRule struct {
 
 	// queueMu is separate from mu, because the relay goroutines must not wait
 	// while spans are being checked.
-	queueMu     sync.Mutex
-	queue       []queuedSpan
-	queuedBytes int // includes the spans in waiting
+	queueMu sync.Mutex
+	queue   []queuedSpan
+	// queuedBytes is the memory of the spans in queue and in deferredSpans.
+	queuedBytes int
 
 	mu              sync.Mutex
 	lineage         processLineage
@@ -256,7 +261,8 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 		}
 		r.suspects = append(r.suspects, suspectedViolation{Violation: v, foundAt: now})
 	}
-	// Revision 1 is the empty store, which has no event.
+	// Count the span as skipped if the ring lacks any of its revisions. Revision 1
+	// is not expected, because it is the empty store and has no event.
 	if verdict.numCoveredRevisions < span.to-max(span.from, 1) {
 		return skipNotCovered
 	}
@@ -277,8 +283,10 @@ func (r *completenessRule) observeDeliveryLag(span *queuedSpan) {
 	}
 }
 
-// reportSuspects reports each suspect for which the lineage has been confirmed,
-// and drops a suspect that has waited too long. r.mu must be held.
+// reportSuspects reports each suspected violation once later probes have
+// confirmed that the members are still processes of the lineage. It drops a
+// suspected violation that is older than maxSuspectAge, and counts it as
+// skipped. r.mu must be held.
 func (r *completenessRule) reportSuspects(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {

@@ -75,13 +75,17 @@ func (r KeyRecord) isContradictedBy(state KeyState, revision int64) bool {
 	case revision == r.Revision:
 		return state != r.State
 	case state == KeyState{} || state.CreateRevision > r.Revision:
-		// The key may have been deleted since.
+		// The key may have been deleted, and possibly created again, after
+		// r.Revision. That is consistent with any record.
 		return false
 	case state.ModRevision <= r.Revision:
-		// The key has not changed since r.Revision.
+		// The key has not changed since r.Revision, so its state must equal the
+		// recorded one.
 		return state != r.State
 	}
-	// The key has existed since r.Revision, and each put increments its version.
+	// The key has existed since r.Revision and was modified later. It must
+	// therefore have the recorded create revision and, because each put increments
+	// the version, a higher version.
 	return state.CreateRevision != r.State.CreateRevision || state.Version <= r.State.Version
 }
 

@@ -23,7 +23,8 @@ const (
 	// records after which they may be replaced anyway. Their key may have been
 	// quarantined, for example.
 	maxRecordAttempts = 12
-	// maxRecordKeyBytes limits the size of a checkpoint.
+	// maxRecordKeyBytes is the length of the longest key that is recorded in a
+	// checkpoint. It keeps the checkpoint small.
 	maxRecordKeyBytes = 4 << 10
 )
 
@@ -47,12 +48,14 @@ type durabilityChecker struct {
 	connections       cluster.ConnectionWatcher
 	// nextRecordRenewalAt is the earliest time at which the records are read again.
 	nextRecordRenewalAt time.Time
-	// verifyAttemptsLeft is positive while the records have to be verified.
+	// verifyAttemptsLeft is the number of attempts that remain to verify the
+	// checkpoint's records after a member has reconnected or an attempt was
+	// inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
 	// lastChangeLookupRevision is the latest revision whose change was requested.
 	lastChangeLookupRevision int64
-	// numChangeLookups counts those requests, so that they rotate among the
-	// members.
+	// numChangeLookups counts the requests for a revision's change. It is used to
+	// send them to the members in turn.
 	numChangeLookups int
 }
 
@@ -94,7 +97,8 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	view, pinned := members.View(), members.RoutingDecision()
 	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.Cluster.VoterIDs, uint64(id)) }
 	if view.ClusterID != pinned.Cluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
-		// The voters are unknown, or the view has yet to follow a switch of clusters.
+		// Skip this poll, because the voters are unknown, or the view still describes
+		// the cluster that was pinned before a switch.
 		return
 	}
 	checkpoint := *d.checkpoint.Load()
@@ -209,9 +213,10 @@ const (
 	verificationFailed
 )
 
-// verify applies test, which reports false if it has no result, to the voters.
-// If a quorum contradicts the checkpoint twice, verify reports violation and
-// adopts the new history.
+// verify calls test for each available voter. test returns false if it has no
+// result for that member. If a quorum contradicts the checkpoint in two
+// consecutive rounds, verify reports violation and resets the checkpoint, so
+// that later checks use the cluster's new history.
 func (d *durabilityChecker) verify(
 	view *cluster.View, violation Violation, test func(*cluster.Member) (checkpointVerdict, bool),
 ) verificationResult {
@@ -247,8 +252,9 @@ func (d *durabilityChecker) verify(
 	return verificationFailed
 }
 
-// needsNewerRecords reports whether a change that is newer than the records may
-// be available, given that a quorum has reached the revision.
+// needsNewerRecords reports whether reached, which is the revision that a
+// quorum has reached, may have a change that is newer than the checkpoint's
+// records and has not been looked up yet.
 func (d *durabilityChecker) needsNewerRecords(reached int64) bool {
 	const emptyRevision = 1
 	return reached > max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
@@ -319,8 +325,9 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 		return kvcheck.KeyChange{}, false
 	}
 	d.lastChangeLookupRevision = revision
-	// A member that is further ahead would load all of its later changes too, and
-	// etcd blocks writes while it does so.
+	// Ask only a member that is exactly at this revision. A member that is further
+	// ahead would load all of its later changes too, and etcd blocks writes while
+	// it does so.
 	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
 	d.numChangeLookups++
 	change, found := reader.ChangeAt(ctx, voters[d.numChangeLookups%len(voters)], revision)

@@ -33,8 +33,8 @@ type kvCall struct {
 	isRequestComplete bool
 
 	// responsePrefix[:responsePrefixLen] collects the start of a response message
-	// that arrives in several parts. isPrefixParsed is true for the rest of that
-	// message.
+	// that arrives in several parts. isPrefixParsed is true from the time that
+	// this prefix has been parsed until the message ends.
 	responsePrefix    [maxHeaderPrefixLen]byte
 	responsePrefixLen int
 	isPrefixParsed    bool
@@ -91,7 +91,8 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) bool {
 		var hasHeader bool
 		data, hasHeader = unwrapRangeStreamResponse(data)
 		if !hasHeader {
-			// Only the last message of the stream has a header.
+			// Only the last message of a RangeStream has a header, so skip the rest of
+			// this message and wait for the next one.
 			call.responsePrefixLen, call.isPrefixParsed = 0, !isLast
 			return true
 		}

@@ -23,7 +23,8 @@ func judgeRead(watermarks []int64, server int, revision int64) (source int, skip
 	}
 	if revision < watermarks[server] {
 		// The revision of a running process never decreases, however stale its reads
-		// are. The response comes from a restored member or a copy of the cluster.
+		// are. The response must therefore come from a restored member or a copy of
+		// the cluster, and is not judged as a stale read.
 		return -1, SkipMemberChanged
 	}
 
@@ -103,6 +104,9 @@ func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirm
 	if revision != evidence.revisionsAtIndex[read.readResponse.memberID].Revision {
 		return false, SkipRevisionSkew
 	}
-	// Equal revisions below the floor do not exclude a skew that arose later.
+	// The two members have the same revision at the same log index. That confirms
+	// the stale read only if this revision is at least that of the earlier
+	// response. Otherwise, their revisions may have diverged after that index, and
+	// more evidence is needed.
 	return revision >= read.earlierResponse.revision, ""
 }

@@ -118,7 +118,9 @@ func (s *rangeRequestScanner) scan(data []byte) bool {
 		}
 
 		if s.varintShift == 63 && b > 1 {
-			return false // decoders disagree about a varint that overflows
+			// Reject a varint that overflows 64 bits, because protobuf decoders
+			// interpret it in different ways.
+			return false
 		}
 		s.varint |= uint64(b&0x7f) << s.varintShift
 		s.varintShift += 7

@@ -159,7 +159,8 @@ func (r *completenessRule) watchReferenceMember(ctx context.Context, source *clu
 		case r.checker.cfg.Guard.IsPaused():
 			return errReferencePaused
 		case !r.canWatch(source):
-			// This also keeps the stream from delaying a member's shutdown.
+			// Give up the watch. Closing its stream also keeps it from delaying the
+			// shutdown of the source member.
 			return errSourceLost
 		case stall.isStalled(position.Load(), sample, time.Now()):
 			return errReferenceStalled
@@ -205,8 +206,9 @@ func (r *completenessRule) receiveEvents(ctx context.Context, source *cluster.Me
 	}
 }
 
-// addEvents adds events to the ring. It returns false, and adds nothing, if the
-// process that sent them is not in the lineage.
+// addEvents adds events from the reference watch to r.referenceEvents. It
+// returns false, and adds nothing, if the etcd process that sent them, which id
+// and epoch identify, is not in r.lineage.
 func (r *completenessRule) addEvents(id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -17,7 +17,8 @@ import (
 // because a restored cluster needs a majority of new processes.
 type processLineage struct {
 	processes map[quorum.MemberID]lineageProcess
-	// startedAt is the time by which its first processes had all been connected.
+	// startedAt is the time by which Parallax had connected to all of the
+	// processes that the lineage started with.
 	startedAt time.Time
 }
 
@@ -89,7 +90,8 @@ func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
 }
 
 // isServedByMember reports whether the span came directly from a member of this
-// cluster. An intermediary can mix the responses of several processes.
+// cluster. Other spans cannot be checked, because an intermediary can mix the
+// responses of several processes.
 func (s clusterSample) isServedByMember(span *watchSpan) bool {
 	m := s.view.MemberAt(span.endpoint)
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID

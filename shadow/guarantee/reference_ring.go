@@ -11,8 +11,9 @@ import (
 const (
 	// maxRingBytes limits the memory of the events that are kept for comparison.
 	maxRingBytes = 32 << 20
-	// ringEntryOverhead covers a referenceEvent, the spare capacity of the slice
-	// that holds it, and the rounding of its key's allocation.
+	// ringEntryOverhead is the number of bytes that are charged for each entry in
+	// addition to its key. It accounts for the referenceEvent, the spare capacity
+	// of the slice that holds it, and the rounding of the key's allocation.
 	ringEntryOverhead = 128
 )
 

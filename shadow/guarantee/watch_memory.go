@@ -13,21 +13,24 @@ const (
 	maxStreamBytes = 8 << 20
 	// maxWatchRequestSize limits a request, and thereby the keys of one watch.
 	maxWatchRequestSize = 16 << 10
-	// maxSpanEvents limits the events of a response, including all of its
-	// fragments, for which a span is produced.
+	// maxSpanEvents is the maximum number of events in a response, including all
+	// of its fragments, that is checked for completeness. A response with more
+	// events produces no span.
 	maxSpanEvents = 4096
 	// maxIdleEvents limits the capacity that an eventBuffer retains between
 	// responses.
 	maxIdleEvents = 8
 
-	// streamOverhead covers a watchStream, its smallest map, and the two key
-	// buffers of its scanner.
+	// streamOverhead is the number of bytes that are reserved for a watchStream
+	// struct, its map at the smallest size, and the two key buffers of its
+	// scanner.
 	streamOverhead = 3 << 10
-	// watchOverhead covers a watch, its list element and its selector, except
-	// for the keys.
+	// watchOverhead is the number of bytes that are reserved for a watch struct,
+	// its list element and its selector, not counting the selector's keys.
 	watchOverhead = 256
-	// mapEntryOverhead covers an entry of watchStream.watches. A map does not
-	// shrink, so this memory stays reserved until the stream ends.
+	// mapEntryOverhead is the number of bytes that are reserved for an entry of
+	// watchStream.watches. A map does not shrink, so this memory stays reserved
+	// until the stream ends.
 	mapEntryOverhead = 64
 
 	watchEventSize = int(unsafe.Sizeof(watchEvent{}))

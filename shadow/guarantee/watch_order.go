@@ -41,14 +41,19 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 		v = orderViolation{ReasonEarlyProgressNotification, lowest, p.earlyNotifiedRevision + 1}
 	}
 
-	// The header's revision is not used, because it may be ahead of events that
-	// are still to come.
+	// Advance the position to the revision of the last event. The header's
+	// revision is not used, because it may be ahead of events that are still to
+	// come.
 	complete := r.lastRevision
 	if r.isFragment {
-		complete-- // the next fragment may continue the last revision
+		// The last revision is not complete yet, because the next fragment may have
+		// more of its events.
+		complete--
 	}
 	p.deliveredRevision = max(p.deliveredRevision, complete)
-	p.earlyNotifiedRevision = 0 // the race is reported once, however many responses it affects
+	// Forget the early progress notification, so that it is reported only once,
+	// however many later responses have events that it covered.
+	p.earlyNotifiedRevision = 0
 	return p, v
 }
 

@@ -20,9 +20,10 @@ type watchResponse struct {
 	lastRevision int64
 	// lowestRevision is the lowest revision of any event.
 	lowestRevision int64
-	// revisionBeforeDecrease and revisionAfterDecrease are the revisions of the
-	// first two adjacent events that are in descending order. Both are 0 if there
-	// are none.
+	// revisionBeforeDecrease and revisionAfterDecrease describe the first place
+	// where an event has a lower revision than the event before it. They are the
+	// revisions of the earlier and the later event, or 0 if there is no such
+	// place.
 	revisionBeforeDecrease, revisionAfterDecrease int64
 }
 
@@ -70,8 +71,9 @@ var varintIndexes = [messageKindCount][8]uint8{
 	inKeyValue: {3: modRevisionVarint},
 }
 
-// unusualTagBits are the bits of a tag's first byte that are set if the tag is
-// longer than that, or if its wire type is neither varint nor length-delimited.
+// unusualTagBits is a mask for the first byte of a tag. One of its bits is set
+// if the tag is longer than one byte, or if the wire type is neither varint nor
+// length-delimited.
 const unusualTagBits = 0x80 | (7 &^ uint64(protowire.BytesType))
 
 // maxFieldPrefixSize is the maximum size of a tag and the varint that follows
@@ -103,7 +105,8 @@ type watchScanner struct {
 	fieldBytesLeft int
 	isInKey        bool
 
-	// partialFieldPrefix holds a field prefix that the previous part ended in.
+	// partialFieldPrefix holds the start of a field prefix (a tag and the varint
+	// after it) that was cut off by the end of the previous part of the message.
 	partialFieldPrefix     [maxFieldPrefixSize]byte
 	partialFieldPrefixSize int
 
@@ -122,8 +125,8 @@ func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 		s.response, s.varints = watchResponse{}, [varintCount]uint64{}
 		s.messageEndOffsets[inResponse] = size
 	}
-	// Complete a divided prefix one byte at a time, so that nothing which follows
-	// it is copied.
+	// If the previous part ended inside a field prefix, complete that prefix one
+	// byte at a time, so that the data after it is not copied.
 	for ; s.partialFieldPrefixSize > 0 && len(data) > 0; data = data[1:] {
 		prefix := append(s.partialFieldPrefix[:s.partialFieldPrefixSize], data[0])
 		s.partialFieldPrefixSize = 0
@@ -218,7 +221,8 @@ func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
 	case protowire.Fixed64Type:
 		return tag, 8, n
 	default:
-		// etcd's messages have no groups.
+		// The remaining wire types are invalid or belong to protobuf groups, which
+		// etcd's messages do not use. Treat them as malformed.
 		return 0, 0, -1
 	}
 }

@@ -56,7 +56,8 @@ type watch struct {
 	selector            *watchSelector
 	lastSpanEndRevision int64
 
-	rotationElement *list.Element // in watchStream.progressRotation
+	// rotationElement is the watch's element in watchStream.progressRotation.
+	rotationElement *list.Element
 }
 
 // reservedBytes returns the memory that is reserved for w.
@@ -90,8 +91,9 @@ type watchStream struct {
 	// pendingCreates holds the watches whose create requests have no response yet.
 	// It omits the watches that were skipped because of a memory limit.
 	pendingCreates list.List
-	// watches holds the watches that are being checked, by ID. rotation holds the
-	// same watches, and the next stream-wide notification starts at its front.
+	// watches holds the watches that are being checked, by ID. progressRotation
+	// holds the same watches, in the order in which the next stream-wide progress
+	// notification is applied to them.
 	watches          map[int64]*watch
 	progressRotation list.List
 	// peakWatchCount is the highest number of entries that watches has had.
@@ -187,8 +189,9 @@ func (s *watchStream) handleRequest(message []byte) bool {
 	case *pb.WatchRequest_CreateRequest:
 		return s.handleCreateRequest(union.CreateRequest)
 	case *pb.WatchRequest_CancelRequest:
-		// The watch ends at the request, because a stream-wide notification that
-		// no longer covers it can overtake the response.
+		// Stop checking the watch now instead of at the cancel response, because a
+		// stream-wide notification that no longer covers the watch can overtake that
+		// response.
 		id := union.CancelRequest.WatchId
 		s.highestCanceledID = max(s.highestCanceledID, id)
 		s.remove(id)
@@ -200,8 +203,8 @@ func (s *watchStream) handleRequest(message []byte) bool {
 
 func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 	if req.WatchId == streamWideID {
-		// etcd accepts this ID, and the watch's own progress notifications would
-		// be indistinguishable from stream-wide ones.
+		// Stop checking the stream. etcd accepts this ID, and the watch's own
+		// progress notifications would be indistinguishable from stream-wide ones.
 		return s.stop(SkipMalformed)
 	}
 	s.createRequests++
@@ -214,8 +217,8 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
-		// The stream continues to be checked, because the shortage may be brief and
-		// may have been caused by another client.
+		// Skip only this watch and keep checking the stream, because the memory
+		// shortage may be brief and may have been caused by another client.
 		s.checker.recordWatchSkipped(SkipOversized)
 		return true
 	}
@@ -286,18 +289,22 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	s.createResponses++
 	oldest := s.pendingCreates.Front()
 	if oldest == nil || oldest.Value.(*watch).createNumber != s.createResponses {
-		return // the watch was skipped when it was requested
+		// This response is for a watch that handleCreateRequest has skipped.
+		return
 	}
 	w := s.pendingCreates.Remove(oldest).(*watch)
 	if r.isCanceled {
-		// The member rejected the request. The response may have the ID of an
+		// The member rejected the create request, so release the memory of w.
+		// s.watches is left unchanged, because the response may have the ID of an
 		// existing watch, which continues.
 		s.budget.release(w.reservedBytes())
 		return
 	}
-	// A watch that reuses the ID of a canceled watch can receive the responses
-	// that were still queued for that watch. Only a cancel request frees an ID,
-	// and such a request may also have been sent for this watch already.
+	// Skip the watch if its start revision is negative, or if its ID may have
+	// appeared in a cancel request, which is the only way to free an ID. A watch
+	// that reuses the ID of a canceled watch can receive the responses that were
+	// still queued for that watch. The cancel request may also have been meant for
+	// this watch itself.
 	if r.watchID <= s.highestCanceledID || w.position.startRevision < 0 {
 		s.budget.release(w.reservedBytes())
 		s.checker.recordWatchSkipped(SkipUnsupportedWatch)
@@ -316,9 +323,9 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	w.lastNotificationCount = s.notificationCount
 	w.lastSpanEndRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
-		// The member may read the header's revision after it has registered the
-		// watch. Events up to that revision are therefore allowed, but only later
-		// ones are required.
+		// Start the first span after the header's revision. The member may read that
+		// revision after it has registered the watch, so events up to it are allowed,
+		// but only later ones are required.
 		w.lastSpanEndRevision = r.revision
 	}
 	w.rotationElement = s.progressRotation.PushBack(w)
@@ -354,7 +361,8 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
 			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastRevision)
 		case !slices.IsSortedFunc(s.events.events, compareRevisions):
-			// This violates watch_order, and cannot be described by a span.
+			// Events that are out of order violate watch_order, and a span cannot
+			// describe them. Exclude their revisions from the completeness check.
 			w.lastSpanEndRevision = max(w.lastSpanEndRevision, w.position.deliveredRevision)
 		default:
 			s.submitSpan(w, r.lastRevision, s.events.events)
@@ -384,9 +392,11 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 		return
 	}
 	w.lastNotificationCount = s.notificationCount
-	// A create response can overtake a notification that the member queued for
-	// an earlier progress request. Such a notification precedes the watch's own
-	// responses, and its revision is not above that of the create response.
+	// Determine whether the member may have generated the notification before it
+	// created w. That can happen because a create response can overtake a
+	// notification that the member queued for an earlier progress request. Such a
+	// notification precedes the watch's own responses, and its revision is not
+	// above that of the create response.
 	mayBeEarly := s.notificationCount <= w.priorProgressRequests && !w.hasResponse &&
 		s.notifiedRevision <= w.createdRevision
 	s.applyProgress(w, s.notifiedRevision, mayBeEarly)

@@ -201,8 +201,9 @@ func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
 
 // totalCounts counts each divergence once, under its most severe category.
 func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
-	// It is unknown whether the untracked divergences of two members have the
-	// same subjects, so only the higher of their counts is certain.
+	// For each category, take the highest count of any member instead of the sum.
+	// The subjects of untracked divergences are not stored, so the counts of two
+	// members may refer to the same divergences.
 	for key, count := range t.untracked {
 		if key.category == RevisionGap {
 			continue
@@ -237,8 +238,9 @@ func (t *Tracker) conflictingMembers() []quorum.MemberID {
 		}
 	}
 	for key, count := range t.untracked {
-		// The groups of untracked divergences are not stored, but their members
-		// also have to be scanned.
+		// It is not recorded which members an untracked divergence involves. They are
+		// among the members that have to be scanned, so count all of those as
+		// conflicting.
 		if key.memberID == unattributed && count.amount != 0 {
 			add(t.membersToScan())
 			if t.mustScanAll {

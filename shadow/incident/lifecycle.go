@@ -11,9 +11,10 @@ import (
 // lifecycle records whether an incident is open and what has been reported
 // about it.
 type lifecycle struct {
-	isOpen        bool
-	incidentID    uint64    // preserved if the incident reopens within reopenWindow
-	firstOpenedAt time.Time // preserved like incidentID
+	isOpen     bool
+	incidentID uint64 // preserved if the incident reopens within reopenWindow
+	// firstOpenedAt is also preserved if the incident reopens within reopenWindow.
+	firstOpenedAt time.Time
 	lastOpenedAt  time.Time
 	closedAt      time.Time
 

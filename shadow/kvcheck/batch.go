@@ -138,7 +138,8 @@ func isValidBatchResponse(body *pb.TxnResponse, keys []Range) bool {
 		return false
 	}
 	for k, op := range body.GetResponses() {
-		// Only the header of the transaction is complete.
+		// etcd fills in only the transaction's header completely, so validate each
+		// range response with that header instead of its own.
 		resp := op.GetResponseRange()
 		withHeader := &pb.RangeResponse{Header: body.GetHeader(), Kvs: resp.GetKvs(), Count: resp.GetCount()}
 		if resp == nil || !isValidResponse(withHeader, keys[k], 0) {

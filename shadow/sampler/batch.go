@@ -21,10 +21,11 @@ const (
 	maxBatchedKeyBytes = 1 << 10
 	// maxPreferredAge is the age up to which batched tasks are served in order of
 	// arrival. That order gives a lagging member time to apply their revisions.
-	// Older tasks remain queued until the load drops.
+	// Older tasks are served only after the younger ones, so they remain queued
+	// until the load drops.
 	maxPreferredAge = 3 * time.Second
-	// batchBacklog is the number of tasks waiting for a batch that counts as a
-	// backlog.
+	// batchBacklog is the length of the batch queue at which the sampler starts to
+	// capture fewer reads and watch events. See Sampler.hasBacklog.
 	batchBacklog = 8 * MaxBatchSize
 )
 

@@ -99,8 +99,10 @@ func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 	}
 }
 
-// chargeUnbatchedCall takes the additional tokens for a call that has no task
-// in a batch. Such writes would otherwise be captured faster than is useful.
+// chargeUnbatchedCall takes additional tokens from the capture limiter if a
+// write produced no task that can be batched. The capture rate for writes
+// assumes batching, so such writes would otherwise be captured faster than is
+// useful.
 func (l *captureLimiters) chargeUnbatchedCall(trigger Trigger) {
 	if trigger == TriggerWrite {
 		l.charge(trigger, unbatchedWritePenaltyTokens)

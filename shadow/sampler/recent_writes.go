@@ -96,8 +96,9 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 			sum.add(bucket.writeCounts)
 		}
 	}
-	// A request is offered when it starts, but its outcome is attributed to the
-	// time of its response, so the window may contain only the outcome.
+	// Clamp the results. A request is counted as offered when it starts, but as a
+	// no-op or as verified at the time of its response, so the window may contain
+	// the outcome of a request without its start.
 	observed := max(0, sum.offered-sum.noop)
 	return RecentWrites{
 		Window:   recentWindowSeconds * time.Second,

@@ -82,7 +82,8 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 // processReferenceTasks, or drops them if the buffer is full.
 func (s *Sampler) bufferReferenceTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
-	// Half of the memory stays available for proxied calls.
+	// Drop the tasks if the buffers would be more than half full, so that the
+	// other half stays available for proxied calls.
 	if s.bufferedBytes.Add(size) > maxBufferedCallBytes/2 {
 		s.bufferedBytes.Add(-size)
 		s.cfg.Metrics.RecordDrop(DropMemoryLimit)
@@ -112,7 +113,8 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 			return
 		case tasks := <-s.referenceTasks:
 			if remaining := referenceDelay - time.Since(tasks[0].ObservedAt); remaining > 0 {
-				// The minimum keeps a busy cluster from costing a timer per write.
+				// Wait for at least writeDelay, so that several revisions become due
+				// together and a busy cluster does not need a timer for each write.
 				select {
 				case <-ctx.Done():
 					return

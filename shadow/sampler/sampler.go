@@ -205,8 +205,9 @@ func (s *Sampler) processCalls(ctx context.Context, calls <-chan Call, delay tim
 		case <-ctx.Done():
 			return
 		case call := <-calls:
-			// Sleeping for the whole delay makes all calls that are buffered by now
-			// due as well, so that a busy cluster does not cost a timer per call.
+			// Sleep for the whole delay instead of only the remainder. All calls that
+			// are buffered by now are then due as well, so a busy cluster does not need
+			// a timer for each call.
 			if time.Since(call.observedAt) < delay {
 				select {
 				case <-ctx.Done():
