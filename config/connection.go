@@ -86,8 +86,9 @@ func LoadConnection(flags *pflag.FlagSet, environ []string) (cfg *Config, isSet 
 		return nil, nil, err
 	}
 
-	// These commands make the same kind of requests as the consistency checks
-	// of serve, so they prefer the same certificate.
+	// Use shadow-cert and shadow-key, if they are set, in place of cert and key.
+	// The commands other than serve make the same kind of requests as the
+	// consistency checks of serve, so they prefer the same certificate.
 	for _, name := range []string{"cert", "key"} {
 		if shadow := l.options.Lookup("shadow-" + name); shadow.Changed {
 			option := l.options.Lookup(name)
@@ -161,6 +162,8 @@ func (l *loader) resolveCredentials() {
 	case l.Password != "" && (passwordSource > sourceEtcdctlEnv || inlinePassword != ""):
 		l.addConflictf("a password is set without a user name; pass the name with --user")
 	default:
-		l.Password = "" // ETCDCTL_PASSWORD alone has no effect in etcdctl either
+		// Discard a password that has no user instead of reporting an error. etcdctl
+		// also ignores ETCDCTL_PASSWORD if no user is set.
+		l.Password = ""
 	}
 }

@@ -64,8 +64,8 @@ func (f *unparsedFlag) Set(arg string) error {
 	return nil
 }
 
-// IsBoolFlag lets pflag omit the default of a boolean flag from the help text
-// if it is false.
+// IsBoolFlag reports whether the flag is a boolean. pflag calls it when it
+// formats the help text, and omits a boolean flag's default of false.
 func (f *unparsedFlag) IsBoolFlag() bool { return f.Type() == "bool" }
 
 // An optionSource is a place where options are set. Greater values take
@@ -157,7 +157,9 @@ func (l *loader) readFlags(flags *pflag.FlagSet) {
 	l.options.VisitAll(func(option *pflag.Flag) {
 		flag := flags.Lookup(option.Name)
 		if flag == nil {
-			return // only serve has a flag for every option
+			// This command has no flag for the option. Only serve has a flag for every
+			// option.
+			return
 		}
 		raw, ok := flag.Value.(*unparsedFlag)
 		if !ok || len(raw.args) == 0 {

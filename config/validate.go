@@ -96,7 +96,8 @@ func (l *loader) validatePasswordIsSet() {
 	switch {
 	case l.User == "" || l.Password != "" || l.PasswordFile != "":
 	case l.sourceByOption["user"] == sourceEtcdctlEnv:
-		// The variable was exported for etcdctl, which prompts for the password.
+		// Ignore the user instead of refusing to start. ETCDCTL_USER was exported for
+		// etcdctl, which can prompt for the password.
 		l.warnf("ignoring ETCDCTL_USER because there is no password for it; set --password-file to use this user")
 		l.User = ""
 	default:
@@ -151,7 +152,8 @@ func (l *loader) validateHTTPEndpoints() {
 		case l.isOwnListener(httpEndpoint):
 			l.addConflictf("%s is in both --http-endpoints and --listen-client-urls, so Parallax would connect to "+
 				"itself; point --http-endpoints at etcd, or listen on a different port", httpEndpoint)
-		case httpEndpoint == paired: // this member serves both protocols on one URL
+		case httpEndpoint == paired:
+			// The pairing is valid: the member serves gRPC and HTTP on one URL.
 		case slices.Contains(l.Endpoints, httpEndpoint),
 			!hasSameHost(paired) && slices.ContainsFunc(l.Endpoints, hasSameHost):
 			l.addConflictf("--http-endpoints pairs %s with %s, but it matches another URL in --endpoints; list the "+
@@ -185,7 +187,7 @@ func (l *loader) validateClientAuth() {
 	}
 
 	if len(problems) > 0 && l.sourceByOption["cert"] == sourceEtcdctlEnv {
-		// The variable was exported for etcdctl and not for Parallax, so drop the
+		// ETCDCTL_CERT was exported for etcdctl and not for Parallax, so ignore the
 		// certificate instead of refusing to start.
 		l.warnf("ignoring ETCDCTL_CERT because clients that are not authenticated would get the etcd permissions "+
 			"of %s; to use it, require client certificates with --trusted-ca-file, listen on a private Unix socket, "+

@@ -20,8 +20,10 @@ import (
 func (b *backupComparison) reportAgainstCluster(
 	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder, printRestoreCommands bool,
 ) {
-	// If the members disagree with each other, the summary counts only those keys.
-	// The findings about the file then get a line of their own.
+	// If the live members disagree with each other, describe that divergence in
+	// the summary now, so that it does not count the keys in which only the
+	// snapshot file differs. The findings about the file are then printed on a
+	// separate line.
 	if !res.diffs.isEmpty() {
 		res.summaryOverride = res.describeDivergence()
 	}
@@ -130,8 +132,8 @@ type backupReporter struct {
 	view    *cluster.View
 	builder *reportBuilder
 
-	// targetName names the cluster or newer file that the snapshot was compared
-	// with.
+	// targetName names what the snapshot was compared with: either the live
+	// cluster or a newer snapshot file.
 	targetName string
 }
 
@@ -263,7 +265,8 @@ func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
 			"%s was taken from %s, which differs from the majority", r.file.Name, r.memberNames(matching))
 	}
 
-	// List the keys on which the members disagreed at the file's revision.
+	// If the members agree now, the report has none of their differences yet, so
+	// add the keys on which they disagreed at the file's revision.
 	if membersAgreeNow {
 		diffs.merge(r.conflicts)
 	}

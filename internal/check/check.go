@@ -276,9 +276,10 @@ func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, mem
 		res.advice = append(res.advice, "To resume the check, run: "+res.NextCommand)
 	}
 
-	// A file without a checksum is the database of a stopped member, for which
-	// backupComparison.addFindings gives different advice. After a crash, diagnose
-	// would repeat the read that caused it.
+	// Suggest "parallax diagnose" if the members have diverged, with two
+	// exceptions. A file without a checksum is the database of a stopped member,
+	// for which backupComparison.addFindings gives different advice. And if a read
+	// may have crashed a member, diagnose would repeat that read.
 	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.mayHaveCrashedMember {
 		res.NextCommand = o.CommandLine("diagnose", "changes", "from-key", "keys", "limit", "output", "prefix",
 			"rate", "restore-commands", "verbose", "wait") + " --duration=30s"

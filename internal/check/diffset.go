@@ -57,7 +57,8 @@ type diffSet struct {
 	minorities map[string]bool
 	// lastMajority is the majority in the most recent difference that had one.
 	lastMajority report.AgreeingGroup
-	// lastKeyMajority is the same for keys only, in the form of member IDs.
+	// lastKeyMajority holds the member IDs of the majority for the most recent
+	// divergent key that had a majority.
 	lastKeyMajority []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
@@ -164,7 +165,9 @@ func (s *diffSet) newKeyDifference(
 				d.Type = report.ExtraKey
 			}
 			s.addDeletionRevision(&group, g.Members, diff.Key)
-		case g.KV.CreateRevision == 0: // Only values were compared.
+		case g.KV.CreateRevision == 0:
+			// The key has no revisions because only values were compared, so describe
+			// just the size and hash of the value.
 			group.Description = fmt.Sprintf("%s, hash %.8s",
 				report.Plural(int64(group.Record.ValueBytes), "byte"), group.Record.ValueHash)
 		}

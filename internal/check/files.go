@@ -49,7 +49,8 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 		res.setScope(o.Selection, nil)
 	}
 
-	// Unconfirmed keys are listed only if there are no confirmed ones.
+	// Add the unconfirmed differences to the report only if no key is confirmed to
+	// differ.
 	if c.unconfirmedDiffs != nil && diffs.numKeys() == 0 {
 		res.unconfirmedDiffs.merge(c.unconfirmedDiffs)
 	}
@@ -66,8 +67,9 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
 			"whether a raft snapshot transfer copied one member's data, including any damage, to another.")
 	}
-	// If there is a headline, backupComparison.addFindings has already handled the
-	// case of no keys.
+	// The result is inconclusive if no keys were compared. Skip this if
+	// summaryOverride is set, because backupComparison.addFindings has then
+	// already handled a comparison without keys.
 	if res.Scan.KeysCompared == 0 && res.summaryOverride == "" && res.isConsistent() {
 		res.inconclusivef(report.CodeNoKeysSelected, "The snapshots contain no keys to compare. Make sure that they "+
 			"are the right files, and that any --prefix or --from-key is correct.")

@@ -13,7 +13,8 @@ import (
 // A tiebreakResult is the result of comparing a stopped member's database with
 // the running members. The zero value means that they could not be compared.
 type tiebreakResult struct {
-	// matchingMembers and conflictingMembers hold member names.
+	// matchingMembers and conflictingMembers hold the names of the running members
+	// that agree and disagree with the database, respectively.
 	matchingMembers, conflictingMembers []string
 	membersDiverged                     bool
 	revision                            int64
@@ -32,8 +33,9 @@ func (b *backupComparison) breakTie(view *cluster.View, membersDiverged bool) ti
 	}
 }
 
-// conclusion returns the finding, and the choice of the repair plan that it
-// supports.
+// conclusion returns a sentence that says which running members the database
+// agrees with, and advice on which of the repair plan's follow-up commands the
+// operator should therefore choose.
 func (t tiebreakResult) conclusion() (finding, choice string) {
 	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
 	matching, conflicting := report.JoinWords(t.matchingMembers), report.JoinWords(t.conflictingMembers)

@@ -72,7 +72,8 @@ func (o *Options) compareMembers(
 	case ctx.Err() != nil:
 		res.markInterrupted()
 	case errors.Is(c.scanErr, scrub.ErrSuspended) && len(client.Quarantine.Interruptions()) > 0:
-		// addScanToResult reports the member and the key range.
+		// The scan was suspended because a member disconnected during a read. Add no
+		// reason here: addScanToResult reports that member and the key range.
 	case c.scanErr != nil:
 		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
 	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
@@ -220,8 +221,9 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	revisions := &failureTrackingSource{RevisionSource: &c.metadata}
 	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
 	if !revisions.hasFailed.Load() {
-		// The scan takes a lower revision for lag, but every member was read at the
-		// same raft index, so none of them was missing any writes.
+		// Do not count members with a lower revision as skipped. The scanner assumes
+		// that such a member is lagging, but every member was read at the same raft
+		// index, so none of them was missing any writes.
 		rescan.SkippedMembers = slices.DeleteFunc(rescan.SkippedMembers, func(m scrub.SkippedMember) bool {
 			return m.ComparedAtOldRevision
 		})
@@ -230,8 +232,10 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	// The two scans saw mostly the same keys, so their counts are not added.
 	first.Keys = max(first.Keys, rescan.Keys)
 
-	// At a common revision, the members with higher revisions appear to be missing
-	// the latest writes. Drop such artifacts if the second scan saw everything.
+	// The first scan read all members at the same revision, which makes the
+	// members with higher revisions appear to be missing the latest writes. If the
+	// second scan covered all keys and members, keep only its differences, in
+	// order to drop those false ones.
 	if complete && len(rescan.SkippedMembers) == 0 && c.backup == nil {
 		res.diffs = rescanDiffs
 	} else if firstScanFoundKeys {
@@ -261,8 +265,10 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	return complete
 }
 
-// A failureTrackingSource records whether its source ever failed to find a
-// common raft index. A scan then reads the members at the lowest revision.
+// A failureTrackingSource wraps a [scrub.RevisionSource], and records whether
+// it ever failed to find the members' revisions at a common raft index. After
+// such a failure, the scan falls back to reading all members at the lowest of
+// their revisions.
 type failureTrackingSource struct {
 	scrub.RevisionSource
 	hasFailed atomic.Bool

@@ -28,7 +28,8 @@ func (r *reportBuilder) checkMemberList(file *snapshotFile) {
 			file.Name, strings.Join(names, ", "), advice)
 	}
 
-	// A healthy cluster can be in this state, so the status does not change.
+	// Only warn about these members, without making the report inconclusive,
+	// because a healthy cluster can have them too.
 	if names := mismatches.PossiblyRemoved; names != nil {
 		r.warnf(report.CodeStaleMemberList, "%s lists members that are not in its raft configuration "+
 			"(confState): %s. This is harmless if they joined when the cluster was restored from a snapshot. "+

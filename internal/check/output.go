@@ -109,7 +109,9 @@ func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
 
 // summarize returns the sentence that follows the status on the last line.
 func (r *reportBuilder) summarize() string {
-	// Good news about one file must not hide a difference between others.
+	// If the summary says that one snapshot matches although differences were
+	// found, move that statement to the details, so that the summary reports the
+	// differences instead.
 	if r.summaryReportsMatch && !r.diffs.isEmpty() {
 		r.addDetailf("%s.", r.summaryOverride)
 		r.summaryOverride = ""
@@ -184,7 +186,8 @@ func (r *reportBuilder) describeComparison() string {
 	case len(r.comparedMemberIDs) == len(r.Members):
 		text += " on " + report.Plural(int64(len(r.Members)), "member")
 	case len(r.comparedMemberIDs) < 2:
-		return text // No two members were compared to the end.
+		// Fewer than two members were fully compared, so name no members.
+		return text
 	default:
 		text += " on " + report.JoinWords(slices.Sorted(slices.Values(r.MemberNames(r.comparedMemberIDs))))
 		metadataLead = ", whose "
@@ -208,7 +211,8 @@ func (r *reportBuilder) describeDivergence() string {
 		}
 		subjects = append(subjects, keys)
 	} else if diffs.revisionOffset() != nil {
-		// An offset usually accompanies divergent keys, so it is mentioned only alone.
+		// Mention a revision offset only if no keys differ. An offset usually
+		// accompanies divergent keys, so it would add little to them.
 		subjects = append(subjects, "the store revision")
 	}
 	if n := diffs.counts.LeaseMismatches; n > 0 {
@@ -236,7 +240,8 @@ func (r *reportBuilder) describeDivergence() string {
 	}
 	slices.Sort(names)
 	text := report.JoinWords(names) + singularOrPlural(len(names), " differs", " differ") + " from the majority"
-	// With several minorities, the majority is not the same for every difference.
+	// Name the members of the majority only if the same sources were in the
+	// minority every time. Otherwise the majority varies between differences.
 	if len(diffs.minorities) == 1 {
 		majority := append(r.MemberNames(diffs.lastMajority.MemberIDs), diffs.lastMajority.SnapshotNames...)
 		text += " (" + strings.Join(majority, ", ") + ")"

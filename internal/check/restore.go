@@ -29,7 +29,8 @@ var clusterResetCommands = map[string]string{
 func (b *backupComparison) addRestoreAdvice(res *reportBuilder, client *etcdclient.Cluster, printCommands bool) {
 	if n := b.file.Comparison.KeysAffectedByRestore; n > 0 {
 		affected := report.Plural(n, "key")
-		// A restore also affects the keys that were not compared.
+		// If only some keys were compared, the count is a lower bound, because a
+		// restore also affects the keys that were not compared.
 		if res.Scan.Scope != "" || len(res.Scan.SkippedRanges) > 0 {
 			affected = "at least " + affected
 		}

@@ -102,8 +102,9 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
 			r.matchingMetadataKinds = append(r.matchingMetadataKinds, check.Subject)
 		}
-		// Revisions need no further details. An offset or a member that stays behind
-		// is already reported, and if writes are too frequent to compare Status
+		// For the revision check, record at most one offset, and ignore the reasons
+		// why the check was inconclusive. An offset or a member that stays behind is
+		// already reported, and if writes were too frequent to compare Status
 		// responses, the key scan has still compared the revisions of every key.
 		if check.Rule == verify.RuleRevision {
 			if len(check.Divergences) > 0 && r.diffs.revisionOffset() == nil {
@@ -172,7 +173,9 @@ func (r *reportBuilder) addCluster(client *etcdclient.Cluster) {
 		r.Warn(r.AlarmNotice(alarm, memberIDs...))
 	}
 
-	// With endpoints of two clusters, it is unclear which the user meant.
+	// Make the report inconclusive for each endpoint that is unreachable and is
+	// not a member, or that belongs to another cluster. If the endpoints belong to
+	// two clusters, it is unclear which one the user meant to check.
 	problems := client.UnreachableNonMembers()
 	for _, endpoint := range client.Endpoints() {
 		if problem := client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
@@ -199,7 +202,9 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 		id := quorum.MemberID(listed.GetID())
 		member, skipped, problem := r.Member(id.String()), skippedByID[id], client.MemberProblem(id)
 		if member == nil {
-			continue // The member was added a moment ago, which is reported separately.
+			// Skip a member that was added after the report's member list was built. The
+			// change of membership is reported separately.
+			continue
 		}
 		isReachable := member.Status != report.MemberUnreachable
 
@@ -227,7 +232,8 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 		if isReachable {
 			numReachableVoters++
 		}
-		// A member that was skipped only because it is behind did respond.
+		// Count a member toward the quorum even if it was skipped because its
+		// revision is behind, since it did respond.
 		if isCompared || skipped.Reason == kvcheck.FutureRevision.Reason() {
 			numUsableVoters++
 		}

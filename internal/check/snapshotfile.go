@@ -20,8 +20,9 @@ type snapshotFile struct {
 	// LogPosition is set only for a file in a diagnostic bundle.
 	bundle.LogPosition
 
-	// reader is nil if the file cannot be compared. problem then explains why, in
-	// words that follow the file's name, and unusableCode classifies the reason.
+	// reader is nil if the file cannot be compared. unusableReason then explains
+	// why, as the rest of a sentence that starts with the file's name, and
+	// unusableCode classifies the reason.
 	reader         *snapshot.File
 	unusableReason string
 	unusableCode   report.NoticeCode

@@ -33,7 +33,8 @@ func WriteFailureReport(stdout io.Writer, format string, code report.NoticeCode,
 		writeErr = r.WriteText(stdout, report.TextOptions{Color: UseColor()})
 	}
 	if writeErr != nil {
-		// Without the report, stderr is the only place for the explanation.
+		// The report could not be written, so include err in the result to have it
+		// printed on stderr instead.
 		return ExitError{Code: ExitInconclusive, Err: err}
 	}
 	return ExitError{Code: ExitInconclusive}

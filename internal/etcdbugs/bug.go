@@ -98,8 +98,9 @@ func (b *Bug) canExplain(r *report.Report) bool {
 	if r.Status != report.StatusDivergent && cause != report.CauseMemberLost {
 		return false
 	}
-	// Incorrectly applied entries look like storage corruption once the members'
-	// revisions are equal again, which can happen with etcd #11651.
+	// A bug that applies entries incorrectly also matches a diagnosis of storage
+	// corruption. The two look alike once the members' revisions are equal again,
+	// which can happen with etcd #11651.
 	return slices.Contains(b.PossibleDiagnoses, cause) ||
 		cause == report.CauseStorage && slices.Contains(b.PossibleDiagnoses, report.CauseApply)
 }

@@ -42,8 +42,9 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 	resolved := t.settings.ConnectionFlags()
 	t.Flags.VisitAll(func(f *pflag.Flag) {
 		if option := resolved.Lookup(f.Name); option != nil {
-			// The connection flags only record their arguments, which may
-			// include a password. The resolved values do not reveal it.
+			// Use the resolved value of a connection flag. The flag itself holds the
+			// unparsed argument, which may include a password, whereas the resolved
+			// value never prints the password.
 			f = &pflag.Flag{Name: f.Name, Value: option.Value, DefValue: f.DefValue, Changed: f.Changed}
 		}
 		if f.Hidden || f.Name == "password" || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {

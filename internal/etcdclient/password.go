@@ -23,7 +23,8 @@ func promptForPassword(user string) (string, error) {
 		return "", errMissing // standard input is not a terminal
 	}
 
-	// A signal does not interrupt ReadPassword, which would leave echo off.
+	// Catch signals in order to restore the terminal. ReadPassword turns echo off
+	// and does not return on a signal, so echo would otherwise stay off.
 	interrupted := make(chan os.Signal, 1)
 	signal.Notify(interrupted, os.Interrupt, syscall.SIGTERM)
 	defer signal.Stop(interrupted)

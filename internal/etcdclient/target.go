@@ -124,7 +124,8 @@ func (t *Target) resolve() error {
 		if isSet("command-timeout") {
 			t.WaitTimeout = s.CommandTimeout
 		}
-		if isSet("dial-timeout") { // leave time for one connection attempt
+		if isSet("dial-timeout") {
+			// Wait at least as long as one connection attempt may take.
 			t.WaitTimeout = max(t.WaitTimeout, s.DialTimeout)
 		}
 	}

@@ -102,9 +102,10 @@ type RepairPlan struct {
 	KeepMemberIDs List[string] `json:"keep_member_ids"`
 	// ReplaceMemberIDs lists the current members that are to be replaced.
 	ReplaceMemberIDs List[string] `json:"replace_member_ids"`
-	// KeysAtRisk lists the keys found so far for which a member to be replaced has
-	// a value that no kept member has, which may merely be outdated. It is an early
-	// finding; "parallax repair lost-keys" lists what is lost.
+	// KeysAtRisk lists the keys found so far for which a member that is to be
+	// replaced has a value that none of the kept members has. Such a value may
+	// merely be outdated. The list is preliminary; "parallax repair lost-keys"
+	// lists the writes that are actually lost.
 	KeysAtRisk List[string] `json:"keys_at_risk"`
 	// DataAtRisk describes the data that the repair discards.
 	DataAtRisk string `json:"data_at_risk,omitempty"`
@@ -121,9 +122,10 @@ type RepairPlan struct {
 	CompletedSteps List[RepairStep] `json:"completed_steps"`
 	// NextStep is the step to perform now.
 	NextStep RepairStep `json:"next_step"`
-	// LaterSteps predicts the remaining steps. If the first one has a command, it
-	// ends a write outage: run it as soon as the command of the next step has
-	// succeeded, and only then the follow-up command.
+	// LaterSteps predicts the steps that follow the next step. If the first of
+	// them has a command, that command ends a write outage. In that case, run the
+	// command of the next step, then this command as soon as that has succeeded,
+	// and only then the next step's follow-up command.
 	LaterSteps List[RepairStep] `json:"later_steps"`
 }
 
@@ -199,8 +201,9 @@ type RepairStep struct {
 	// Parallax has no commands.
 	ProcedureURL string `json:"procedure_url,omitempty"`
 	// NextCommand is the complete follow-up command. Run it once the step has
-	// succeeded, on the host that printed the plan. It is absent if one of the
-	// choices has to be made, and if the repair cannot continue.
+	// succeeded, on the host that printed the plan. It is absent if the operator
+	// has to pick one of the commands in choices instead, or if the repair cannot
+	// continue.
 	NextCommand string `json:"next_command,omitempty"`
 	// Choices lists the follow-up commands for outcomes that only the operator can
 	// observe. At most one applies, and their order is not a recommendation.

@@ -13,8 +13,9 @@ type Difference struct {
 	// Subject identifies what differs if it is not a key: a lease ID, the ID of a
 	// member list entry, or an authentication setting.
 	Subject string `json:"subject,omitempty"`
-	// Revision is the revision at which the key was compared. It is absent if
-	// every member has since been at a lower revision, as after a restore.
+	// Revision is the revision at which the key was compared. It is absent if the
+	// revisions of all members have since dropped below that revision, as they do
+	// after a restore from a backup.
 	Revision int64 `json:"revision,omitempty"`
 	// MemberIDs lists the members that differ from the majority. It is empty if
 	// there is no majority, or if only snapshot files differ.

@@ -114,7 +114,8 @@ const (
 	CodeChecksPaused NoticeCode = "checks_paused"
 	// CodeChecksDisabled means that Parallax runs with --shadow=false.
 	CodeChecksDisabled NoticeCode = "checks_disabled"
-	// CodeEndpointExcluded means that an endpoint is out of rotation.
+	// CodeEndpointExcluded means that an endpoint is out of rotation: Parallax
+	// does not route new client connections to it.
 	CodeEndpointExcluded NoticeCode = "endpoint_excluded"
 	// CodeProbesRefused means that the members refuse the Status probes, so
 	// clients are balanced over the endpoints that are alive.

@@ -233,7 +233,9 @@ func (r *Report) describeProblem(d Difference) string {
 			return "missing on " + cmp.Or(r.sourcesWithoutKey(d), "some members")
 		case d.Type == ExtraKey:
 			return "extra key"
-		case len(d.Groups) > 2: // Some divergent members have another version of the key.
+		case len(d.Groups) > 2:
+			// Some divergent members do not have the key, and others have a different
+			// version of it.
 			return "missing on " + r.sourcesWithoutKey(d) + ", different on the others"
 		}
 		return "missing"
@@ -257,8 +259,9 @@ func (r *Report) describeProblem(d Difference) string {
 	return "differs"
 }
 
-// describeOffset describes a confirmed revision offset. It was measured after the
-// same raft entries, so the member will not catch up.
+// describeOffset describes a confirmed revision offset. The revisions were
+// measured after the members had applied the same raft entries, so the offset
+// is not replication lag and will not go away by itself.
 func describeOffset(offset int64) string {
 	direction := "higher"
 	if offset < 0 {

@@ -100,7 +100,8 @@ func Run(w io.Writer, args []string) error {
 			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
 	}
 
-	// The reader may see only this output, so it has to define the variables.
+	// If the text uses the runbook's shell variables, append the "shell" section
+	// that defines them, because the reader may see only this output.
 	if shell := lookUp(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
 		text += "\n" + shell
 	}

@@ -40,8 +40,8 @@ type checkpointFile struct {
 // checkpointFileContent is the format of the checkpoint file.
 type checkpointFileContent struct {
 	Checkpoint json.RawMessage `json:"checkpoint"`
-	// Checksum is the CRC-32 of Checkpoint. A single changed digit would
-	// otherwise be reported as a rollback.
+	// Checksum is the CRC-32 of Checkpoint. Without it, a single corrupted digit
+	// in the file could be reported as a rollback of the cluster.
 	Checksum uint32 `json:"crc32"`
 }
 
@@ -54,7 +54,8 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log}
 	checker := s.detector.Guarantees()
 
-	// After a timeout, the function keeps running, so its results must not be read.
+	// Use checkpoint and err only if the read finishes in time. After a timeout,
+	// the read continues in the background and may still assign to them.
 	var checkpoint guarantee.Checkpoint
 	var err error
 	if s.withDiskTimeout(f.path, func() { checkpoint, err = readCheckpointFile(f.path) }) {

@@ -29,20 +29,22 @@ import (
 type clusterFile struct {
 	path      string // empty if --data-dir is not set
 	latestPin atomic.Pointer[routing.ClusterPin]
-	// notices holds the warning that the file was ignored, if it was. It is set
-	// before the admin server starts.
+	// notices holds a warning if the file was damaged or unreadable at startup,
+	// and is empty otherwise. It is set before the admin server starts.
 	notices []report.Notice
 }
 
 // clusterFileContent is the format of the cluster file.
 type clusterFileContent struct {
 	Pin json.RawMessage `json:"pin"`
-	// Checksum is the CRC-32 of Pin without white space. A single changed digit in
-	// an ID would otherwise make every member look foreign.
+	// Checksum is the CRC-32 of Pin without white space. Without it, a single
+	// corrupted digit in an ID would make every member appear to belong to another
+	// cluster.
 	Checksum uint32 `json:"crc32"`
 }
 
-// maxClusterFileSize is far more than the pin of any real cluster needs.
+// maxClusterFileSize limits the size of the cluster file, in bytes. It is far
+// more than any real cluster needs.
 const maxClusterFileSize = 1 << 20
 
 // loadClusterFile passes the pin that a previous run saved to the cluster
@@ -55,7 +57,8 @@ func (s *server) loadClusterFile() {
 	path := filepath.Join(s.cfg.DataDir, "cluster.json")
 	s.clusterFile.path = path
 
-	// After a timeout, the function keeps running, so its results must not be read.
+	// Use pin and readErr only if the read finishes in time. After a timeout, the
+	// read continues in the background and may still assign to them.
 	var pin routing.ClusterPin
 	var readErr error
 	err := errors.New("timed out reading the file")

@@ -34,7 +34,8 @@ var (
 
 // An incidentCollector exports the state of an incident as metrics.
 type incidentCollector struct {
-	// snapshot is [incident.Tracker.Status].
+	// snapshot returns the current state of the incident. It is set to
+	// [incident.Tracker.Status].
 	snapshot func(now time.Time) incident.Snapshot
 }
 
@@ -71,8 +72,9 @@ func (c incidentCollector) Collect(out chan<- prometheus.Metric) {
 	gauge(incidentOpenDesc, oneIf(snapshot.IsOpen()))
 	gauge(noMajorityDesc, oneIf(lacksMajority))
 	for _, m := range members {
-		// The name comes from etcd, and ends up in the text of alerts. Escaping
-		// also makes it valid UTF-8, which a label value must be.
+		// Escape the member's name, because it comes from etcd and ends up in the
+		// text of alerts. Escaping also makes it valid UTF-8, which a label value
+		// must be.
 		id := m.ID.String()
 		name := cmp.Or(escape.Text(m.Name), id)
 

@@ -117,8 +117,8 @@ func (s *server) loadHashKey() []byte {
 func diagnoseFlags(cfg *config.Config) []string {
 	flags := diagnoseTLSFlags(cfg)
 	if cfg.User != "" {
-		// Without a password file, diagnose takes the password from the
-		// environment or prompts for it.
+		// Never put the password on the command line. Without a password file,
+		// diagnose takes it from the environment or prompts for it.
 		flags = append(flags, "--user="+cfg.User)
 	}
 	if cfg.PasswordFile != "" {
@@ -240,9 +240,10 @@ func (r *recorder) writeEvent(event incident.Event) {
 	r.logEvent(rendered)
 }
 
-// writeViolation appends a violation to the divergence log, and repeats it in
-// the operational log. The line is transient, because clients can provoke
-// violations, and must not be able to displace the record of an incident.
+// writeViolation writes a violation to the output of the divergence log, and
+// repeats it in the operational log. The line is neither saved nor served over
+// HTTP, because clients can provoke violations, and must not be able to
+// displace the record of an incident.
 func (r *recorder) writeViolation(event guarantee.Event) {
 	members := r.server.members
 	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
@@ -357,7 +358,8 @@ func (r *recorder) restoreIncident(line, encodedState []byte) {
 		return
 	}
 
-	// Repeat the findings so that this run's log is complete by itself.
+	// If the incident is still open, log its divergent members again, so that the
+	// operational log of this process can be understood without the previous one.
 	var event report.Report
 	if state.IsOpen && json.Unmarshal(line, &event) == nil && event.Incident != nil {
 		r.server.log.Warn("resuming an incident that was open when Parallax last stopped",

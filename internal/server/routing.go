@@ -15,15 +15,19 @@ import (
 // concurrent use.
 type routingLogger struct {
 	log *slog.Logger
-	// isProxy is false in observer mode, where only the choice of the cluster
-	// matters.
+	// isProxy is false in observer mode. No clients are routed then, so only the
+	// decisions about which cluster to follow are logged.
 	isProxy bool
 
 	lastSuggestedEndpoints []endpoint.Endpoint
-	hadNoUsableEndpoint    bool // whether lastSuggestedEndpoints was made while all clients were refused
+	// hadNoUsableEndpoint is true if no configured endpoint could receive clients
+	// when lastSuggestedEndpoints was logged.
+	hadNoUsableEndpoint bool
 }
 
-// logDecision logs what decision has changed.
+// logDecision logs the changes that a routing decision makes: a switch to
+// another cluster, endpoints that leave or rejoin the rotation, and new
+// suggestions for --endpoints.
 func (l *routingLogger) logDecision(decision routing.Decision) {
 	if change := decision.Switch; change != nil {
 		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.Endpoints,

@@ -86,7 +86,8 @@ Exit codes:
 			if f.prefix != "" || f.fromKey != "" {
 				return cli.UsageErrorf("--keys cannot be combined with --prefix or --from-key; use only one of them")
 			}
-			// After an interruption, RunCluster prints the inconclusive report.
+			// Ignore a read error if the command was interrupted. RunCluster then
+			// notices the canceled context and prints an inconclusive report.
 			f.Selection.Ranges, err = check.ReadKeysFile(cmd.Context(), keysFile)
 			if err != nil && cmd.Context().Err() == nil {
 				return err

@@ -67,8 +67,9 @@ Exit codes:
 		if duration < minMonitorDuration || duration > maxMonitorDuration {
 			return cli.UsageErrorf("--duration must be between 1s and 10m, but is %s", duration)
 		}
-		// Without the flag, Run chooses the duration. It is shorter if that is
-		// enough for a repair plan.
+		// Pass the duration only if --duration was given. Otherwise diagnose.Run uses
+		// the default duration, or a shorter one if that is enough to produce a
+		// repair plan.
 		if cmd.Flags().Changed("duration") {
 			o.MonitorDuration = duration
 		}

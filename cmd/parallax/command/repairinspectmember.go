@@ -49,7 +49,8 @@ Exit codes:
 		database, err := c.host.HoldForInspection(ctx, c.memberID)
 		exitErr, _ := errors.AsType[cli.ExitError](err)
 		if exitErr.Code == cli.ExitInconclusive && f.OutputFormat == "json" {
-			// The report would list each line of the message as a separate reason.
+			// Join the lines of the error message, because WriteFailureReport would list
+			// each line as a separate inconclusive reason.
 			err = errors.New(strings.ReplaceAll(err.Error(), "\n", ". "))
 			return cli.WriteFailureReport(stdout, f.OutputFormat, report.CodeSnapshotUnreadable, err)
 		}

@@ -56,7 +56,9 @@ Exit codes:
 			return cli.UsageErrorf("--done must be the number of a step, but is %d", o.DoneStepNumber)
 		}
 		if input := cmd.InOrStdin(); input != os.Stdin {
-			o.Confirm.Input = input // set by a test
+			// A test has replaced standard input. Read confirmations from the
+			// replacement.
+			o.Confirm.Input = input
 		}
 		return next.Run(cmd.Context(), &o, stdout, stderr)
 	}

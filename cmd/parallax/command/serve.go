@@ -64,7 +64,9 @@ Exit codes:
 			return err
 		}
 		if cmd.Flags().Changed("output") {
-			_ = cmd.Flags().Set("log-format", format) // this only records the value
+			// --output is an alias of --log-format. Set cannot fail, because it only
+			// records the argument, which config.Load parses later.
+			_ = cmd.Flags().Set("log-format", format)
 		}
 		loadConfig := func() (*config.Config, error) { return config.Load(cmd.Flags(), environ) }
 		return server.Run(cmd.Context(), loadConfig, stdout, stderr)

@@ -76,7 +76,8 @@ func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding strin
 		report.StatusDivergent:    "the consistency check found differences between the members",
 		report.StatusInconclusive: "the consistency check could not compare everything",
 	}[saved.Status]
-	// Times in a report are truncated to milliseconds.
+	// Find out whether the saved check predates this run. Times in a report are
+	// truncated to milliseconds, so truncate startedAt in the same way.
 	if saved.Time.Before(startedAt.Truncate(time.Millisecond)) {
 		return finding + " in an earlier run (" + cli.FormatTime(saved.Time.Time) + ")"
 	}
@@ -166,8 +167,9 @@ func formatText(r *report.Report, interrupted bool) string {
 			"The differences are listed in "+filepath.Join(r.Bundle.Path, bundle.CheckResultFileName)+".")
 	}
 
-	// The table of snapshots is for files that have been compared, and the
-	// differences are described above.
+	// Print a copy of the report without its snapshots and difference counts. The
+	// table of snapshots is meant for files that have been compared, and
+	// opts.Details already describes the differences.
 	text := *r
 	text.Snapshots, text.DifferenceCounts = nil, report.DifferenceCounts{}
 	_ = text.WriteText(&b, opts) // A strings.Builder never fails.

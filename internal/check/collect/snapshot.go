@@ -39,7 +39,8 @@ func SaveSnapshot(
 	defer b.Close()
 	defer progress.Clear()
 
-	// Collect replaces each entry with the one in the manifest.
+	// Keep the slice in a variable and read the outcome from it afterwards,
+	// because b.Collect replaces each element with the manifest's entry.
 	entries := new(Options).snapshotEntries(client, members[i:i+1], b.Path, progress, snapshotSources{})
 	if err := b.Collect(ctx, entries); err != nil {
 		return "", err

@@ -65,7 +65,8 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		outcome.Report.Warn(report.Noticef(report.CodeRepairBlocked, "This report may be incomplete, because %v.", err))
 	}
 	if outcome.Plan != nil && len(o.KeepMembers) > 0 {
-		// This command does not save the choice, so the next one has to repeat it.
+		// diagnose does not save which members the operator chose to keep, so repeat
+		// --keep in the command that continues the repair.
 		plan := outcome.Report.Diagnosis.Repair
 		plan.ContinueCommand += " --keep=" + cli.ShellQuote(strings.Join(o.KeepMembers, ","))
 	}

@@ -37,8 +37,10 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	return cli.ExitErrorFor(r, err)
 }
 
-// rewordSnapshotTransferWarning rewords the warning about raft snapshots if the
-// plan removes a member, so that checking it does not delay the stop.
+// rewordSnapshotTransferWarning rewords the warning that one member of the
+// majority may have received its data from another in a raft snapshot, if the
+// plan removes a member. The new text tells the operator to stop the divergent
+// member first, and to investigate the warning afterwards.
 func rewordSnapshotTransferWarning(r *report.Report) {
 	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
 	removesMember := slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval)
@@ -58,7 +60,8 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 	case opts.Verbose:
 		sections = append(sections, knownBugLines(r, true), raftTable(r))
 	case planText != "":
-		// The plan needs the room, and upgrading has to wait until after the repair.
+		// Summarize the known bugs in one line. The repair plan needs the space on
+		// the screen, and etcd should not be upgraded until after the repair.
 		sections[0] = append(sections[0], knownBugSummary(r)...)
 	default:
 		sections = append(sections, knownBugLines(r, false))

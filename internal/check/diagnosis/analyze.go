@@ -83,9 +83,11 @@ func Analyze(obs Observations) Conclusion {
 	return c
 }
 
-// storageOrTxnSummary explains keys that differ at equal revisions on a version
-// with etcd #18667. A client that retries the rejected transaction on the same
-// member makes the revisions equal again, which hides the usual sign of that bug.
+// storageOrTxnSummary is the explanation for keys that differ between members
+// with equal revisions, if a member runs a version that has etcd #18667. That
+// bug usually leaves the members at different revisions, but it cannot be ruled
+// out here: a client that retries the rejected transaction on the same member
+// makes the revisions equal again.
 const storageOrTxnSummary = "keys differ although the revisions are equal, so either the members applied a " +
 	"transaction differently (etcd #18667), or the index or database file of a member is corrupt"
 

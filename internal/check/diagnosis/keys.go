@@ -144,7 +144,10 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 			scan.SkippedMembers = append(scan.SkippedMembers, id)
 		}
 		if skipped.Reason == kvcheck.FutureRevision.Reason() {
-			continue // See keyScanGaps and the revision check.
+			// The member's revision was behind the others. Add no reason here, because
+			// keyScanGaps reports lagging members, and the revision check reports
+			// revision offsets.
+			continue
 		}
 		reason := skipped.Reason.Message()
 		// A permanent problem, such as a rejected login, is the better explanation.

@@ -36,7 +36,9 @@ func (c *collector) runMonitor(ctx context.Context) {
 		monitorCtx, cancel := context.WithTimeout(ctx, c.MonitorDuration)
 		defer cancel()
 		mon.RunUntil(monitorCtx, func(monitor.Summary) bool {
-			// Evaluate a copy, because the results can be recorded only once.
+			// Record the results so far in a copy of the collector. recordMonitorResults
+			// appends to the observations, so it can be called only once on c itself,
+			// after monitoring has ended.
 			trial := *c
 			trial.observations.Members = slices.Clone(c.observations.Members)
 			trial.observations.MonitorDuration = time.Since(startedAt)

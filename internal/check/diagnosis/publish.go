@@ -215,7 +215,8 @@ func (o *Observations) quorumWarnings() []report.Notice {
 	return nil
 }
 
-// summarize returns the sentence that follows the verdict.
+// summarize returns the report's summary, which is the sentence that is printed
+// after the status on the last line of the output.
 func (o *Observations) summarize(c *Conclusion, counts report.DifferenceCounts) string {
 	switch {
 	case c.Verdict == verify.Divergent:

@@ -219,7 +219,8 @@ func (o *Observations) keyScanGaps() []report.Notice {
 	for _, m := range o.Members {
 		isAboutMember := func(n report.Notice) bool { return slices.Contains(n.MemberIDs, m.ID.String()) }
 		if m.SkipReason != "" {
-			// The member is already reported as unreachable.
+			// Drop the notices about this member, because it is already reported as
+			// unreachable.
 			gaps = slices.DeleteFunc(gaps, isAboutMember)
 		} else if slices.Contains(o.KeyScan.SkippedMembers, m.ID) && !slices.ContainsFunc(gaps, isAboutMember) {
 			gaps = append(gaps, report.Noticef(report.CodeMemberLagging,
@@ -250,7 +251,8 @@ func (o *Observations) memberWarnings() []report.Notice {
 				name).WithMembers(m.ID.String()))
 		}
 		for _, failure := range m.FailedChecks {
-			// If the check is inconclusive, its reasons include the failure.
+			// Warn about the failure unless the check is inconclusive. In that case, the
+			// inconclusive reasons already include the failure.
 			if o.hasDivergence(failure.Rule) || o.inconclusiveReasons(failure.Rule) == nil {
 				warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
 					"The %s check failed on %s: %s.", failure.Rule, name, failure.Reason).WithMembers(m.ID.String()))

@@ -45,12 +45,15 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 	return "Parallax cannot determine " + formatSnapshotTransferDoubt(memberNames, processStartTimes) + transferAdvice
 }
 
-// transferAdvice ends the caveat with what the operator can do about it.
+// transferAdvice is the end of the warning that [FormatTransferCaveat] returns.
+// It tells the operator when and how to check for a raft snapshot transfer.
 const transferAdvice = ". The majority is usually correct, so do not delay stopping the divergent member. Check " +
 	`this afterwards, before you remove it, as described in "parallax runbook sides"`
 
-// formatSnapshotTransferDoubt returns the part of the caveat that starts with
-// "whether".
+// formatSnapshotTransferDoubt returns the clause "whether <members> agree only
+// because one received its data from another in a raft snapshot", followed by
+// the reason why etcd's metrics cannot rule that out. The arguments are those
+// of [FormatTransferCaveat].
 func formatSnapshotTransferDoubt(memberNames string, processStartTimes []time.Time) string {
 	caveat := "whether " + memberNames +
 		" agree only because one received its data from another in a raft snapshot"
@@ -88,8 +91,9 @@ func (o *Observations) TransferCaveat() string {
 	return ""
 }
 
-// SnapshotTransferDoubt returns the part of [Observations.TransferCaveat] that
-// starts with "whether".
+// SnapshotTransferDoubt returns a clause of the form "whether <members> agree
+// only because one received its data from another in a raft snapshot".
+// [Observations.TransferCaveat] turns that clause into a complete warning.
 func (o *Observations) SnapshotTransferDoubt() string {
 	isInAnyMinority := func(id quorum.MemberID) bool {
 		return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {

@@ -8,10 +8,12 @@ import (
 // A containerFormat is an archive, compression or encryption format in which
 // backups are commonly stored.
 type containerFormat struct {
-	// magic identifies the format if the file has it at offset.
+	// A file has this format if it contains the bytes in magic at the offset
+	// magicOffset.
 	magicOffset int
 	magic       string
-	// description follows the word "is".
+	// description completes the sentence "the file is ...", for example with "a
+	// tar archive".
 	description string
 	// unpackAction and unpackCommand explain how to obtain the snapshot.
 	unpackAction, unpackCommand string
@@ -34,7 +36,8 @@ var containerFormats = []containerFormat{
 
 const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
 
-// openPGP has no magic bytes in its binary form; see isOpenPGPMessage.
+// openPGP describes a file that is encrypted with OpenPGP. The binary form has
+// no magic bytes, so isOpenPGPMessage recognizes it instead.
 var openPGP = containerFormat{
 	description:  "encrypted with OpenPGP",
 	unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
@@ -80,7 +83,8 @@ func isOpenPGPMessage(header []byte) bool {
 		return false
 	}
 
-	// The packet's version follows its length, whose size depends on the format.
+	// Find the packet's version byte, which follows the length field. The size of
+	// that field depends on whether the header has the old or the new format.
 	packetType, lengthSize := header[0]>>2&0x0f, 1<<(header[0]&3)%8
 	if header[0]&newTypeBit != 0 {
 		packetType, lengthSize = header[0]&0x3f, 1

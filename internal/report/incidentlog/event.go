@@ -59,7 +59,9 @@ func (r Renderer) StatusReport(s incident.Snapshot, members []report.Member) *re
 // [NumListedKeys] of e.Keys. members is as for [Renderer.StatusReport].
 func (r Renderer) EventReport(e incident.Event, members []report.Member) *report.Report {
 	if !e.IsOpen() && e.Closure.Cause.Kind == incident.CauseClusterReplaced {
-		members = nil // they belong to the new cluster
+		// Do not list the current members. They belong to the new cluster, whereas
+		// the incident concerns the cluster that it replaced.
+		members = nil
 	}
 	out := r.newReport(e.Snapshot, members)
 
@@ -92,7 +94,9 @@ func (r Renderer) KeysJSON(keys iter.Seq[incident.DivergentKey]) iter.Seq[[]byte
 	return func(yield func([]byte) bool) {
 		for key := range keys {
 			if len(key.Groups) < 2 {
-				continue // the members that disagreed have left the cluster
+				// Skip a key on which the remaining members agree. The members that
+				// disagreed have left the cluster.
+				continue
 			}
 			difference := r.keyDifference(key)
 			if !yield(report.JSONLine(&difference)) {
@@ -153,7 +157,9 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	out.Incident = convertIncident(s)
 
 	if len(s.Members) == incident.MaxMembersPerEvent {
-		markAllUnverified(out) // further members may have diverged
+		// The list of divergent members has reached its limit and may be truncated,
+		// so a member that it omits may have diverged too.
+		markAllUnverified(out)
 	}
 	for _, id := range s.MembersToScan {
 		markUnverified(out.Member(id.String()))
@@ -206,7 +212,8 @@ func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot
 		markUnverified(out.Member(m.ID.String()))
 	}
 	if closure.NumVoters < closure.NumVotersAtOpen {
-		// The operator must not conclude that the repair is finished.
+		// The cluster has fewer voters than when the incident opened. Warn about
+		// that, so that the operator does not conclude that the repair is finished.
 		out.Warn(voterMissingNotice(closure))
 		out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
 	}
@@ -305,7 +312,8 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		return differences
 	}
 
-	// After a restart, a revision offset is known only from the saved counts.
+	// Derive revision offsets from each member's counts, because the saved counts
+	// are the only record of an offset after Parallax has restarted.
 	for _, m := range s.Members {
 		if m.RevisionGap == 0 {
 			continue

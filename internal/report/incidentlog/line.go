@@ -20,10 +20,17 @@ const (
 // These limits, in bytes, keep the text of an event within the size of a line,
 // whatever the names of its members and keys.
 const (
-	maxKeyLen        = 1000 // for the list of differences; Kubernetes keys have at most about 700 bytes
-	maxExampleKeyLen = 120  // for a key in the summary
-	maxNameLen       = 64   // for a member name in a sentence, and for the cluster name
-	maxShortNameLen  = 16   // for the list of members, if it does not fit otherwise
+	// maxKeyLen limits a key in the list of differences. Kubernetes keys have at
+	// most about 700 bytes.
+	maxKeyLen = 1000
+	// maxExampleKeyLen limits a key that the summary names as an example.
+	maxExampleKeyLen = 120
+	// maxNameLen limits a member name in a sentence, the cluster name, and the
+	// subject of a difference.
+	maxNameLen = 64
+	// maxShortNameLen limits the names in the list of members if the event would
+	// otherwise be too large.
+	maxShortNameLen = 16
 )
 
 // maxNoticeIDs limits the number of member IDs in a notice.
@@ -78,7 +85,8 @@ func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 			d.Key = truncate(d.Key, maxKeyLen)
 			d.Subject = truncate(d.Subject, maxNameLen)
 			d.Groups = nil
-			// The trailing newline accounts for the separating comma.
+			// The size includes the newline that JSONLine appends, which stands in for
+			// the comma that separates the elements of the JSON array.
 			size := len(report.JSONLine(&d))
 			if size > spare {
 				break
@@ -89,7 +97,8 @@ func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 		return taken
 	}
 
-	// There are few other differences, and long keys must not displace them.
+	// Give the metadata differences their space first. There are few of them, and
+	// long keys must not displace them.
 	metadata = takeWhileFitting(metadata)
 	event.Differences = append(takeWhileFitting(keys), metadata...)
 }

@@ -21,8 +21,9 @@ type categoryWording struct {
 	// countedNoun is what is counted, as a singular noun with a regular plural.
 	countedNoun string
 
-	// memberFormat follows the name of a member, and noMajorityFormat follows "no
-	// majority of the members agrees on". Their %s receives the count and unit.
+	// memberFormat is the format string for the text after a member's name, and
+	// noMajorityFormat for the text after "no majority of the members agrees on".
+	// In both, %s receives the count and its noun, such as "3 keys".
 	memberFormat, noMajorityFormat string
 }
 
@@ -220,7 +221,7 @@ func describeEntry(entry incident.TimelineEntry) string {
 	case incident.EntryAllConsistent:
 		return "A full scan found all members consistent."
 	case incident.EntryReconnected:
-		// It is unknown which of the two happened.
+		// Parallax cannot tell a restart from a reconnection, so name both.
 		return displayName(entry.Member) + " restarted or reconnected."
 	case incident.EntryFirstFound:
 		if entry.Member.IsUnattributed() {

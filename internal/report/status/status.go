@@ -198,11 +198,14 @@ func addCheckProblems(r *report.Report, checks *CheckState) {
 
 	maxAge := max(minVerificationValidity, 2*checks.ScanInterval)
 	for _, m := range r.Members {
-		// A member is unverified without a reason if it is known only from a
-		// restored incident.
+		// A member that is known only from an incident restored after a restart is
+		// marked unverified, but the report has no inconclusive reason for it. Check
+		// such a member like one whose status is ok.
 		isUnexplained := m.Status == report.MemberUnverified && r.Status == report.StatusConsistent
 		if m.Status != report.MemberOK && !isUnexplained {
-			continue // there is already a reason, or a confirmed difference
+			// The report already has an inconclusive reason or a confirmed difference
+			// for this member.
+			continue
 		}
 		switch age := r.Time.Sub(m.LastVerifiedAt.Time); {
 		case m.LastVerifiedAt.IsZero():
@@ -215,7 +218,9 @@ func addCheckProblems(r *report.Report, checks *CheckState) {
 	}
 
 	for _, c := range checks.Coverage {
-		// Learners do not serve the requests that these checks need.
+		// Mark a member as unverified if the revision, lease or membership check had
+		// to skip it. Unreachable members are reported separately. Learners are
+		// exempt, because they do not serve the requests that those checks send.
 		m := r.Member(c.MemberID.String())
 		if c.SkipReason == "" || m == nil || m.Status == report.MemberUnreachable || m.Role == report.RoleLearner {
 			continue
@@ -265,7 +270,8 @@ func addFullScan(r *report.Report, checks *CheckState) {
 
 	switch age := r.Time.Sub(scan.OldestComparisonAt); {
 	case r.Status != report.StatusConsistent:
-		// Any other reason also explains why the scan has not finished.
+		// Add no reason about the scan. Whatever made the report inconclusive or
+		// divergent also explains why the scan has not finished.
 	case scan.Verdict != verify.Consistent:
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
 			"The full scan is not finished: %s.", checks.Scan.Summary(r.Time.Time)))

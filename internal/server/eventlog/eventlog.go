@@ -112,9 +112,11 @@ type Log struct {
 
 // An entry is one line of the log together with its sequence number.
 type entry struct {
-	seq   int64
-	line  []byte
-	state []byte // cleared when the next entry is appended
+	seq  int64
+	line []byte
+	// state is the state that was passed to [Log.Append] to be saved with the
+	// line. It is set to nil when the next entry is appended.
+	state []byte
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
@@ -201,7 +203,9 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 func (l *Log) AppendOutputOnly(encode func(seq int64, synced bool) []byte) {
 	l.appendMu.Lock()
 	defer l.appendMu.Unlock()
-	l.requestSaveAndWait() // waits for the saved line to be recovered, as in Append
+	// As in Append, wait until the line that the previous process saved has been
+	// recovered, so that the new sequence number is higher than that line's.
+	l.requestSaveAndWait()
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -291,7 +295,8 @@ func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
 	return l.entries[start:end], max(seq, 0)
 }
 
-// visibleLines returns the variant of each entry's line that readers see.
+// visibleLines returns the line that readers receive for each entry: its
+// unsyncedLine if it still has one, and otherwise its regular line.
 func visibleLines(entries []entry) (lines [][]byte) {
 	for _, e := range entries {
 		if e.unsyncedLine != nil {
