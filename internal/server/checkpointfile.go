@@ -10,10 +10,12 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
@@ -30,8 +32,9 @@ const (
 // the time. The checkpoint names a key, so the file has the same mode as
 // hash.key. Neither clients nor the rule wait for it to be written.
 type checkpointFile struct {
-	path string
-	log  *slog.Logger
+	path     string
+	log      *slog.Logger
+	redactor *redact.Redactor
 
 	lastSaved      guarantee.Checkpoint
 	lastSaveFailed bool
@@ -51,7 +54,7 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 	if s.cfg.DataDir == "" {
 		return
 	}
-	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log}
+	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log, redactor: s.redactor}
 	checker := s.detector.Guarantees()
 
 	// Use checkpoint and err only if the read finishes in time. After a timeout,
@@ -106,8 +109,13 @@ func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.
 }
 
 // save writes checkpoint if it has changed, and logs when writes begin to fail
-// and when they recover.
+// and when they recover. It omits the records of a redacted key, because they
+// contain its full name and a hash of its value.
 func (f *checkpointFile) save(checkpoint guarantee.Checkpoint) {
+	hasRedactedKey := func(record guarantee.KeyRecord) bool { return f.redactor.IsRedacted(string(record.Key)) }
+	if slices.ContainsFunc(checkpoint.Records, hasRedactedKey) {
+		checkpoint.Records = nil
+	}
 	if reflect.DeepEqual(checkpoint, f.lastSaved) {
 		return
 	}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -23,7 +24,7 @@ var testCheckpoint = guarantee.Checkpoint{
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
-	file := checkpointFile{path: filepath.Join(t.TempDir(), "data", "durability.json")}
+	file := checkpointFile{path: filepath.Join(t.TempDir(), "data", "durability.json"), redactor: redact.New(nil, false)}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	file.runWriter(ctx, func() guarantee.Checkpoint { return testCheckpoint })
@@ -33,6 +34,29 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 	}
 	if info, err := os.Stat(file.path); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("os.Stat() = %+v, %v; want mode 0600", info, err)
+	}
+}
+
+func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
+	for _, key := range []string{"/registry/secrets/default/token", "/private/name"} {
+		checkpoint := testCheckpoint
+		checkpoint.Records = []guarantee.KeyRecord{{Key: []byte(key), Revision: 6}, {Key: []byte(key), Revision: 7}}
+
+		// An earlier process, with other --redact-keys, has saved the records.
+		file := checkpointFile{
+			path:      filepath.Join(t.TempDir(), "durability.json"),
+			redactor:  redact.New([]string{"/private/"}, false),
+			lastSaved: checkpoint,
+		}
+		if err := writeCheckpointFile(file.path, checkpoint); err != nil {
+			t.Fatal(err)
+		}
+		file.save(checkpoint)
+
+		want := guarantee.Checkpoint{PinLineageID: checkpoint.PinLineageID, Revision: checkpoint.Revision}
+		if got, err := readCheckpointFile(file.path); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: readCheckpointFile() = %+v, %v; want %+v", key, got, err, want)
+		}
 	}
 }
 
@@ -62,8 +86,9 @@ func TestReadCheckpointFile_RejectsDamage(t *testing.T) {
 func TestCheckpointFile_RetriesAndLogsFailureOnce(t *testing.T) {
 	var log testkit.LogBuffer
 	file := checkpointFile{
-		path: filepath.Join(t.TempDir(), "durability.json"),
-		log:  slog.New(slog.NewTextHandler(&log, nil)),
+		path:     filepath.Join(t.TempDir(), "durability.json"),
+		log:      slog.New(slog.NewTextHandler(&log, nil)),
+		redactor: redact.New(nil, false),
 	}
 	if err := os.Mkdir(file.path, 0o700); err != nil {
 		t.Fatal(err)
