@@ -27,6 +27,10 @@ const (
 	// is created again. Each attempt can cost the member a login.
 	minReferenceBackoff = 100 * time.Millisecond
 	maxReferenceBackoff = 10 * time.Second
+	// maxDeniedReferenceBackoff replaces maxReferenceBackoff while etcd denies the
+	// watch. A denial lasts until an operator grants the permission, and each login
+	// adds an entry to the raft log.
+	maxDeniedReferenceBackoff = 5 * time.Minute
 )
 
 var (
@@ -75,8 +79,8 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 	cfg := &r.checker.cfg
 	var failedID quorum.MemberID
 	var wasDenied bool
-	backoff := minReferenceBackoff
-	for delay := backoff; ; {
+	var backoff time.Duration
+	for delay := minReferenceBackoff; ; {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -92,6 +96,7 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 		startedAt := time.Now()
 		err := r.watchReferenceMember(ctx, source)
 		if ctx.Err() != nil || errors.Is(err, errReferencePaused) {
+			backoff, delay = 0, minReferenceBackoff
 			continue
 		}
 		isDenied := errors.Is(err, cluster.ErrWatchDenied)
@@ -105,12 +110,23 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 		}
 		failedID, wasDenied = source.ID, isDenied
 
-		if time.Since(startedAt) > maxReferenceBackoff {
-			backoff = minReferenceBackoff
-		}
+		backoff = nextReferenceBackoff(backoff, time.Since(startedAt), isDenied)
 		delay = backoff
-		backoff = min(2*backoff, maxReferenceBackoff)
 	}
+}
+
+// nextReferenceBackoff returns the delay after a watch that failed when it had
+// lasted for watchDuration. previous is the delay after the preceding failure,
+// or 0 if there was none.
+func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) time.Duration {
+	doubled := max(2*previous, minReferenceBackoff)
+	switch {
+	case isDenied:
+		return min(doubled, maxDeniedReferenceBackoff)
+	case watchDuration > maxReferenceBackoff:
+		return minReferenceBackoff
+	}
+	return min(doubled, maxReferenceBackoff)
 }
 
 // chooseReferenceMember returns the ID of the member to watch, or 0 if there is

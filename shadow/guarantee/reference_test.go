@@ -144,6 +144,28 @@ func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
 	}
 }
 
+func TestNextReferenceBackoff_GrowsToMinutesOnlyWhileDenied(t *testing.T) {
+	for _, tt := range []struct {
+		name                    string
+		previous, watchDuration time.Duration
+		isDenied                bool
+		want                    time.Duration
+	}{
+		{"first failure", 0, 0, false, 100 * time.Millisecond},
+		{"repeated failure", 8 * time.Second, 0, false, 10 * time.Second},
+		{"first denial", 0, 0, true, 100 * time.Millisecond},
+		{"repeated denial", 8 * time.Second, 0, true, 16 * time.Second},
+		{"slow denial", time.Minute, time.Minute, true, 2 * time.Minute},
+		{"lasting denial", 5 * time.Minute, 0, true, 5 * time.Minute},
+		{"other failure after a denial", 5 * time.Minute, 0, false, 10 * time.Second},
+		{"established after a denial", 5 * time.Minute, time.Minute, false, 100 * time.Millisecond},
+	} {
+		if got := nextReferenceBackoff(tt.previous, tt.watchDuration, tt.isDenied); got != tt.want {
+			t.Errorf("%s: nextReferenceBackoff() = %v, want %v", tt.name, got, tt.want)
+		}
+	}
+}
+
 func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 	t.Parallel()
 	f := newReferenceFixture(t)
