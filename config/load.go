@@ -40,7 +40,7 @@ func RegisterFlags(flags *pflag.FlagSet) {
 	registerIgnoredEtcdctlFlags(flags)
 }
 
-// registerUnparsedFlags adds a [unparsedFlag] to flags for each of options.
+// registerUnparsedFlags adds an [unparsedFlag] to flags for each of options.
 func registerUnparsedFlags(flags, options *pflag.FlagSet) {
 	options.VisitAll(func(option *pflag.Flag) {
 		flag := flags.VarPF(&unparsedFlag{Value: option.Value}, option.Name, "", option.Usage)

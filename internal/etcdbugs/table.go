@@ -6,7 +6,7 @@ import "github.com/etcd-parallax/parallax/internal/report"
 const newestBranch = "3.7.0"
 
 // All returns the known bugs, ordered by issue number. The versions come from
-// etcd's changelogs, unless the Note of a bug names another source.
+// etcd's changelogs, unless the VersionNote of a bug names another source.
 //
 // After changing the table, run "make reference", which also updates the counts
 // in the README.

@@ -84,7 +84,7 @@ func (m Member) isRunningVoter() bool { return m.isVoter() && !m.isDown() }
 
 // Divergence describes one key, lease or revision on which members disagree. It
 // holds what a plan needs to know about a verify.Divergence. [Progress]
-// persists only its Groups.
+// persists only its AgreeingGroups.
 type Divergence struct {
 	// Subject names what the members disagree on. It may contain a key name and
 	// is therefore not persisted. It is empty if only an earlier run found the

@@ -80,8 +80,8 @@ type revisionFloor struct {
 // maxRevisionFloors limits the number of floors that are kept per member.
 const maxRevisionFloors = 64
 
-// A RevisionMismatch is a revision mismatch between two members that has not
-// yet been confirmed by [RevisionChecker.Confirm].
+// A RevisionMismatch is a disagreement between the revisions of two members
+// that has not yet been confirmed by [RevisionChecker.Confirm].
 type RevisionMismatch struct {
 	AheadID     quorum.MemberID // the member with the higher revision
 	BehindID    quorum.MemberID // the member with the lower revision

@@ -112,7 +112,7 @@ type historyComparer struct {
 	replaced        *history
 	ref             referenceHistory
 	compactedRanges []*compactedRange
-	// lastCommonWrite is the anchor that the replaced member applied last.
+	// lastCommonWrite is the common write that the replaced member applied last.
 	lastCommonWrite commonWrite
 }
 
@@ -142,8 +142,8 @@ func compare(replaced *history, ref referenceHistory) comparison {
 	return c.comparison
 }
 
-// compareKey records the losses and the anchors among the replaced member's
-// writes to one key.
+// compareKey records the losses and the common writes among the replaced
+// member's writes to one key.
 func (c *historyComparer) compareKey(key uint64, ours []write) {
 	theirs, retained := c.ref.writesTo(key), c.ref.current.writesTo(key)
 	var currentContent uint64 = tombstone
@@ -157,7 +157,7 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 	// first, so the reference has every write to the key that it applied later.
 	var completeAfter int64 = math.MaxInt64
 	// firstRevisions holds the first revision of each content since the last
-	// anchor.
+	// common write.
 	firstRevisions := map[uint64]int64{}
 	for i, match := range align(ours, theirs) {
 		w := ours[i]
@@ -221,7 +221,7 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 }
 
 // findKeysOnlyInReference sets c.keysOnlyInReference, and estimates
-// c.maxDeletedCreateRevision if no anchor has determined it.
+// c.maxDeletedCreateRevision if no common write has determined it.
 func (c *historyComparer) findKeysOnlyInReference() {
 	if c.maxDeletedCreateRevision == math.MaxInt64 {
 		offset := c.lastCommonWrite.referenceRevision - c.lastCommonWrite.replacedRevision

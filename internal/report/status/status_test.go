@@ -19,7 +19,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A fixture holds the inputs of Complete. They initially describe a healthy
+// A fixture holds the inputs of FillReport. They initially describe a healthy
 // cluster of the members m1 (the leader), m2 and m3, whose IDs are 1 to 3.
 type fixture struct {
 	*report.Report
