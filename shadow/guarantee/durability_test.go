@@ -7,7 +7,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-func TestRecord_IsContradictedBy(t *testing.T) {
+func TestKeyRecord_IsContradictedBy(t *testing.T) {
 	state := func(createRevision, modRevision, version int64, value string) KeyState {
 		return newKeyState([]kvcheck.KV{
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},

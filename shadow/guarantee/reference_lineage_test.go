@@ -23,7 +23,7 @@ func threeVoters(connected ...memberSample) clusterSample {
 	return clusterSample{members: connected, numVoters: 3}
 }
 
-func TestLineage_Update(t *testing.T) {
+func TestProcessLineage_Update(t *testing.T) {
 	for _, tc := range []struct {
 		name           string
 		next           clusterSample
@@ -48,7 +48,7 @@ func TestLineage_Update(t *testing.T) {
 	}
 }
 
-func TestLineage_IncludesOnlyStreamsOpenedSinceItStarted(t *testing.T) {
+func TestProcessLineage_IncludesOnlyStreamsOpenedSinceItStarted(t *testing.T) {
 	var l processLineage
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 30, 1)))
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 50, 1)))

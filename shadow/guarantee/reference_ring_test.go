@@ -38,7 +38,7 @@ func formatEntries(entries ...referenceEvent) string {
 	return strings.Join(fields, " ")
 }
 
-func TestEventRing_Add(t *testing.T) {
+func TestReferenceEventRing_Add(t *testing.T) {
 	const maxBytes = 3 * (ringEntryOverhead + 1)
 	for _, tc := range []struct{ name, events, want string }{
 		{"keeps gaps", "2+a 5-b", "2+a 5-b"},

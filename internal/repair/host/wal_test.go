@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestParseIdentity_ReadsSegmentOfRealEtcd(t *testing.T) {
+func TestParseWALIdentity_ReadsSegmentOfRealEtcd(t *testing.T) {
 	// These are the first two records of a WAL of etcd 3.6.16.
 	segment, err := hex.DecodeString("04000000000000840804100000000000" + "1f00000000000081080110ebfac19009" +
 		"1a1508fbfa8ba392e69eebdd01108792" + "df84a9e986c27300")
@@ -22,7 +22,7 @@ func TestParseIdentity_ReadsSegmentOfRealEtcd(t *testing.T) {
 	}
 }
 
-func TestReadIdentity_DamagedWALIsNotMissingWAL(t *testing.T) {
+func TestReadWALIdentity_DamagedWALIsNotMissingWAL(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.run(stopOld)
 		m.replaceMember()

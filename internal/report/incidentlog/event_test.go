@@ -22,7 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-func TestEvent_DocumentedExampleIsValid(t *testing.T) {
+func TestEventReport_DocumentedExampleIsValid(t *testing.T) {
 	document, err := os.ReadFile("../../../docs/reference/api.md")
 	if err != nil {
 		t.Fatal(err)
@@ -166,7 +166,7 @@ func memberStatuses(r *report.Report) string {
 	return strings.Join(statuses, " ")
 }
 
-func TestEvent_HealthyStartIsVerified(t *testing.T) {
+func TestEventReport_HealthyStartIsVerified(t *testing.T) {
 	f := newFixture(t)
 	for range 2 {
 		f.scan(1, 2, 3)
@@ -178,7 +178,7 @@ func TestEvent_HealthyStartIsVerified(t *testing.T) {
 	}
 }
 
-func TestEvent_IncidentIDIsStable(t *testing.T) {
+func TestEventReport_IncidentIDIsStable(t *testing.T) {
 	f := newFixture(t)
 	open := func() string {
 		f.compare("x", "x", "")
@@ -209,7 +209,7 @@ func TestEvent_IncidentIDIsStable(t *testing.T) {
 	}
 }
 
-func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
+func TestEventReport_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 	for _, tt := range []struct {
 		name        string
 		end         func(*fixture)
@@ -246,7 +246,7 @@ func TestEvent_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 	}
 }
 
-func TestEvent_CountsEachKeyOnce(t *testing.T) {
+func TestEventReport_CountsEachKeyOnce(t *testing.T) {
 	f := newFixture(t)
 	f.setMembers(1, 1, 2, 3, 4, 5)
 	f.compare("x", "x", "x", "", "")
@@ -257,7 +257,7 @@ func TestEvent_CountsEachKeyOnce(t *testing.T) {
 	}
 }
 
-func TestEvent_NoMajority(t *testing.T) {
+func TestEventReport_NoMajority(t *testing.T) {
 	f := newFixture(t)
 	f.compare("x", "y")
 	got := f.next(report.EventOpened, report.StatusDivergent)
@@ -266,7 +266,7 @@ func TestEvent_NoMajority(t *testing.T) {
 	}
 }
 
-func TestEncoder_WarnsUntilSynced(t *testing.T) {
+func TestLineEncoder_WarnsUntilSynced(t *testing.T) {
 	f := newFixture(t)
 	f.compare("x", "x", "")
 	encode := LineEncoder(f.next(report.EventOpened, report.StatusDivergent))
@@ -277,7 +277,7 @@ func TestEncoder_WarnsUntilSynced(t *testing.T) {
 	}
 }
 
-func TestStatus_DescribesCurrentState(t *testing.T) {
+func TestStatusReport_DescribesCurrentState(t *testing.T) {
 	f := newFixture(t)
 	status := func() *report.Report {
 		s := f.Status(f.now)
@@ -303,7 +303,7 @@ func TestStatus_DescribesCurrentState(t *testing.T) {
 
 // Every event of an incident must be a valid log line, for arbitrary member
 // names, keys and divergences.
-func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
+func TestEventReport_RandomInputsProduceValidLogLines(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		anyText := rapid.OneOf(
 			rapid.String(),
@@ -385,7 +385,7 @@ func TestEvent_RandomInputsProduceValidLogLines(t *testing.T) {
 
 // An event must be valid and within the size limit, no matter what member names
 // and keys contain.
-func TestEvent_StaysValidWithHostileNames(t *testing.T) {
+func TestEventReport_StaysValidWithHostileNames(t *testing.T) {
 	for name, hostile := range map[string]string{
 		"long":      strings.Repeat("a/", 5000),
 		"binary":    strings.Repeat("\x00\xff", 400),

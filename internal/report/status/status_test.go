@@ -64,7 +64,7 @@ func (f *fixture) complete(t *testing.T) *report.Report {
 
 // An incomplete comparison must not be reported as consistent, and an open
 // incident takes precedence over any reason to be inconclusive.
-func TestComplete_DecidesStatus(t *testing.T) {
+func TestFillReport_DecidesStatus(t *testing.T) {
 	type codes = []report.NoticeCode
 	const consistent, inconclusive = report.StatusConsistent, report.StatusInconclusive
 	for _, tt := range []struct {
@@ -176,7 +176,7 @@ func TestComplete_DecidesStatus(t *testing.T) {
 
 // Only gRPC calls through the proxy are sampled, so the coverage must not claim
 // the keys of other clients.
-func TestComplete_CoverageNamesUnsampledClients(t *testing.T) {
+func TestFillReport_CoverageNamesUnsampledClients(t *testing.T) {
 	for mode, want := range map[report.ServeMode]string{
 		report.ModeProxy:    "JSON gateway, and clients that bypass the proxy, are not sampled",
 		report.ModeObserver: "Client requests are not sampled",

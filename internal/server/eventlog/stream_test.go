@@ -189,7 +189,7 @@ func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
 
 // However many transient lines there are, the last ordinary line must remain in
 // memory, reach the output, and be recovered by the next process.
-func TestAppendTransient_NeverDisplacesOtherLines(t *testing.T) {
+func TestAppendOutputOnly_NeverDisplacesOtherLines(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLog(t, Options{Dir: "/data", storage: &fakeStorage{fakeDisk: disk}, maxBufferedBytes: 500})
 		l.appendText("incident")
