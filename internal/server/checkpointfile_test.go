@@ -24,7 +24,9 @@ var testCheckpoint = guarantee.Checkpoint{
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
-	file := checkpointFile{path: filepath.Join(t.TempDir(), "data", "durability.json"), redactor: redact.New(nil, false)}
+	file := checkpointFile{
+		path: filepath.Join(t.TempDir(), "data", "durability.json"), redactor: redact.New(nil, false),
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	file.runWriter(ctx, func() guarantee.Checkpoint { return testCheckpoint })
