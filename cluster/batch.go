@@ -11,9 +11,10 @@ import (
 	"google.golang.org/grpc"
 )
 
-// ErrBatchUnsupported is returned by [Member.PinnedBatch] if the member is not
-// known to handle read-only transactions safely. The member has read none of
-// the keys, and the caller should use [Member.PinnedRange] instead.
+// ErrBatchUnsupported is returned by [Member.ReadBatchAtRevisions] if the
+// member is not known to handle read-only transactions safely. The member has
+// read none of the keys, and the caller should use [Member.PinnedRange]
+// instead.
 var ErrBatchUnsupported = errors.New("the member is not known to handle read-only transactions safely")
 
 // A KeyAtRevision identifies one read in a batch. Key must not be empty, and
@@ -23,29 +24,30 @@ type KeyAtRevision struct {
 	Revision int64
 }
 
-// CanBatch reports whether [Member.PinnedBatch] would currently send a request.
-// That requires a Status response from the current connection epoch in which
-// the member reported that it is a voter and runs a version of etcd that a
-// read-only transaction cannot crash. CanBatch does no I/O.
-func (m *Member) CanBatch() bool { return m.canBatchIn(m.Epoch()) }
+// CanBatch reports whether [Member.ReadBatchAtRevisions] would currently send a
+// request. That requires a Status response from the current connection epoch in
+// which the member reported that it is a voter and runs a version of etcd that
+// a read-only transaction cannot crash. CanBatch does no I/O.
+func (m *Member) CanBatch() bool { return m.canBatchInEpoch(m.Epoch()) }
 
-// canBatchIn reports whether epoch is the current epoch and allows batches.
-func (m *Member) canBatchIn(epoch uint64) bool {
+// canBatchInEpoch reports whether epoch is the current epoch and allows
+// batches.
+func (m *Member) canBatchInEpoch(epoch uint64) bool {
 	return epoch != 0 && !m.IsLearner && m.conn.batchSupportEpoch.Load() == epoch && m.Epoch() == epoch
 }
 
-// PinnedBatch reads one or more keys from the member's own store in a single
-// read-only transaction, which adds no raft log entry and needs no quorum. etcd
-// returns one Range response for each read, in the same order.
+// ReadBatchAtRevisions reads one or more keys from the member's own store in a
+// single read-only transaction, which adds no raft log entry and needs no
+// quorum. etcd returns one Range response for each read, in the same order.
 //
 // The transaction fails as a whole if one revision is compacted or in the
 // future, one key is forbidden, there are more reads than the member's
 // --max-txn-ops allows, or the response exceeds [MaxResponseBytes]. The error
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
-func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
+func (m *Member) ReadBatchAtRevisions(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
 	gate := &batchEpochGate{member: m, epoch: m.Epoch()}
-	if !m.canBatchIn(gate.epoch) {
+	if !m.canBatchInEpoch(gate.epoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
 
@@ -80,7 +82,7 @@ type batchEpochGate struct {
 }
 
 func (g *batchEpochGate) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	if !g.member.canBatchIn(g.epoch) {
+	if !g.member.canBatchInEpoch(g.epoch) {
 		g.hasBlockedSend.Store(true)
 		return nil, ErrBatchUnsupported
 	}

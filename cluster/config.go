@@ -55,13 +55,13 @@ type Config struct {
 	// divergent members change. It is nil if Parallax does not serve clients.
 	OnRoutes func(endpoint.Routes)
 
-	// KeepDivergentMembers keeps members in rotation after they have diverged
+	// RouteToDivergentMembers keeps members in rotation after they have diverged
 	// from the majority. By default, their clients are drained.
-	KeepDivergentMembers bool
+	RouteToDivergentMembers bool
 
-	// OnDecision, if non-nil, is called with every routing decision, in order, so
-	// that the caller can explain it. It must not block.
-	OnDecision func(routing.Decision)
+	// OnRoutingDecision, if non-nil, is called with every routing decision, in
+	// order, so that the caller can explain it. It must not block.
+	OnRoutingDecision func(routing.Decision)
 
 	// SavePin, if non-nil, is called after each probe with the identity of the
 	// pinned cluster, once there is one. It must not block.

@@ -118,7 +118,7 @@ func (s *probeState) isStalled(conns []*endpointConn) bool {
 		if peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.err == nil && peer.probesUntilSteady == 0
+		hasSteadyPeer = hasSteadyPeer || peer.err == nil && peer.probesUntilRecovered == 0
 	}
 	return hasSteadyPeer
 }

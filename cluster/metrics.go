@@ -20,11 +20,11 @@ const staleSeriesCleanupPeriod = 10 * time.Minute
 // Metrics holds the Prometheus collectors for members and endpoints. A nil
 // *Metrics is valid and records nothing.
 type Metrics struct {
-	membersByRole      *prometheus.GaugeVec
-	unmonitoredMembers prometheus.Gauge
-	memberUp           *prometheus.GaugeVec
-	unverifiedSince    *prometheus.GaugeVec
-	excludedSince      *prometheus.GaugeVec
+	membersByRole       *prometheus.GaugeVec
+	unmonitoredMembers  prometheus.Gauge
+	memberUp            *prometheus.GaugeVec
+	dataUnverifiedSince *prometheus.GaugeVec
+	excludedSince       *prometheus.GaugeVec
 
 	mu         sync.Mutex
 	memberVecs []*prometheus.MetricVec // added by RegisterMemberVecs
@@ -49,7 +49,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		memberUp: gauge("parallax_member_up",
 			"Whether the member responded to the last health probe, even with an error (1), or was unreachable (0).",
 			"member_id"),
-		unverifiedSince: gauge("parallax_member_unverified_since_timestamp_seconds",
+		dataUnverifiedSince: gauge("parallax_member_unverified_since_timestamp_seconds",
 			"Unix time when the voting member's data last matched that of other members, "+
 				"or when this process first saw the member if it has not matched yet.",
 			"member_id"),
@@ -60,8 +60,8 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
-	r.MustRegister(m.membersByRole, m.unmonitoredMembers, m.memberUp, m.unverifiedSince, m.excludedSince)
-	m.RegisterMemberVecs(m.memberUp.MetricVec, m.unverifiedSince.MetricVec)
+	r.MustRegister(m.membersByRole, m.unmonitoredMembers, m.memberUp, m.dataUnverifiedSince, m.excludedSince)
+	m.RegisterMemberVecs(m.memberUp.MetricVec, m.dataUnverifiedSince.MetricVec)
 	return m
 }
 
@@ -117,7 +117,7 @@ func (m *Metrics) observeMember(member *Member) {
 		if since.IsZero() {
 			since = m.firstSeenAsVoterAt[member.ID]
 		}
-		m.unverifiedSince.WithLabelValues(label).Set(float64(since.Unix()))
+		m.dataUnverifiedSince.WithLabelValues(label).Set(float64(since.Unix()))
 	}
 }
 

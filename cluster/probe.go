@@ -43,10 +43,10 @@ type probeState struct {
 	// consecutiveStatusTimeouts counts the consecutive probes whose Status request
 	// timed out.
 	consecutiveStatusTimeouts int
-	// probesUntilSteady is the number of successful probes that are still needed
+	// probesUntilRecovered is the number of successful probes that are still needed
 	// before the endpoint counts as free of recent timeouts. A Status timeout
 	// resets it to steadyProbes.
-	probesUntilSteady int
+	probesUntilRecovered int
 	// isProbeRefused reports whether the endpoint refuses Status or the login, and
 	// is not expected to stop doing so without an operator's action.
 	isProbeRefused bool
@@ -55,7 +55,7 @@ type probeState struct {
 	isCertRejected bool
 	// readProbe holds the results of the anonymous reads that probeRead sends to
 	// detect a stalled member when Parallax has no user.
-	readProbe readProbeState
+	readProbe anonymousReadProbeState
 
 	health healthResult // the result of the last health check
 	// isNotServing is true if the last health check returned NOT_SERVING, and
@@ -140,7 +140,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	next.err = err
 	next.recordHealth(health)
 	next.updateMissCounts(startedAt)
-	c.recordRefusal(&next)
+	c.recordProbeRefusal(&next)
 	c.probeRead(probeCtx, &next)
 	if err != nil {
 		next.consecutiveFailures++
@@ -188,10 +188,10 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 	switch code := status.Code(s.err); {
 	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.isProbeRefused:
 		s.consecutiveStatusTimeouts++
-		s.probesUntilSteady = steadyProbes
+		s.probesUntilRecovered = steadyProbes
 	case code == codes.OK:
 		s.consecutiveStatusTimeouts = 0
-		s.probesUntilSteady = max(s.probesUntilSteady-1, 0)
+		s.probesUntilRecovered = max(s.probesUntilRecovered-1, 0)
 	default:
 		s.consecutiveStatusTimeouts = 0
 	}
@@ -233,9 +233,9 @@ func (s *probeState) recordHealth(health healthResult) {
 	}
 }
 
-// recordRefusal updates state.isCertRejected and state.isProbeRefused after a
-// probe.
-func (c *endpointConn) recordRefusal(state *probeState) {
+// recordProbeRefusal updates state.isCertRejected and state.isProbeRefused
+// after a probe.
+func (c *endpointConn) recordProbeRefusal(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection. Once a
 	// certificate has been rejected, any connection error is therefore treated as
 	// another rejection.

@@ -9,20 +9,20 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A readProbeState holds the results of the anonymous reads that detect a
-// stalled member when Parallax has no user.
+// An anonymousReadProbeState holds the results of the anonymous reads that
+// detect a stalled member when Parallax has no user.
 //
 // A member rejects an anonymous Status request at once, even during a
 // defragmentation. It rejects an anonymous linearizable read too, but only
 // after it has applied all committed entries. That read therefore times out on
 // a defragmenting member as soon as any client writes to the cluster.
-type readProbeState struct {
+type anonymousReadProbeState struct {
 	consecutiveTimeouts int // consecutive probes whose read timed out
-	// probesUntilSteady is the number of reads that must still complete without a
-	// timeout before isSteady can be true. It is reset to steadyProbes when a read
-	// or a Status request times out.
-	probesUntilSteady int
-	isSteady          bool // the read was answered, and none has timed out recently
+	// probesUntilRecovered is the number of reads that must still complete without
+	// a timeout before isReliablyAnswered can be true. It is reset to steadyProbes
+	// when a read or a Status request times out.
+	probesUntilRecovered int
+	isReliablyAnswered   bool // the read was answered, and none has timed out recently
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
@@ -33,9 +33,9 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 		// No read is sent, so clear the results but keep the countdown, and restart
 		// it if Status timed out. An overloaded member may fail the probe before a
 		// read is sent, and must not count as steady as soon as it answers one read.
-		state.readProbe = readProbeState{probesUntilSteady: state.readProbe.probesUntilSteady}
+		state.readProbe = anonymousReadProbeState{probesUntilRecovered: state.readProbe.probesUntilRecovered}
 		if state.consecutiveStatusTimeouts > 0 {
-			state.readProbe.probesUntilSteady = steadyProbes
+			state.readProbe.probesUntilRecovered = steadyProbes
 		}
 		return
 	}
@@ -45,14 +45,14 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	// the same deadline, and may be the first to report it, with a code other than
 	// DeadlineExceeded.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
-		state.readProbe = readProbeState{
-			consecutiveTimeouts: state.readProbe.consecutiveTimeouts + 1,
-			probesUntilSteady:   steadyProbes,
+		state.readProbe = anonymousReadProbeState{
+			consecutiveTimeouts:  state.readProbe.consecutiveTimeouts + 1,
+			probesUntilRecovered: steadyProbes,
 		}
 		return
 	}
-	remaining := max(state.readProbe.probesUntilSteady-1, 0)
-	state.readProbe = readProbeState{probesUntilSteady: remaining, isSteady: remaining == 0 && !isNoResponse(err)}
+	remaining := max(state.readProbe.probesUntilRecovered-1, 0)
+	state.readProbe = anonymousReadProbeState{probesUntilRecovered: remaining, isReliablyAnswered: remaining == 0 && !isNoResponse(err)}
 }
 
 // hasStalledReads is like [probeState.isStalled], for an endpoint that refuses
@@ -70,7 +70,7 @@ func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn)
 		if peer.readProbe.consecutiveTimeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.readProbe.isSteady
+		hasSteadyPeer = hasSteadyPeer || peer.readProbe.isReliablyAnswered
 	}
 	return hasSteadyPeer
 }

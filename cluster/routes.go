@@ -79,8 +79,8 @@ func (r *routeUpdater) update() {
 		r.cfg.OnRoutes(decision.Routes)
 		r.updateProbesRefused(conns)
 	}
-	if r.cfg.OnDecision != nil {
-		r.cfg.OnDecision(decision)
+	if r.cfg.OnRoutingDecision != nil {
+		r.cfg.OnRoutingDecision(decision)
 	}
 }
 
@@ -283,9 +283,9 @@ func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Loa
 // saved. It must be called before [Tracker.Run].
 func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
 
-// SetAcceptedCluster sets the value of --accept-cluster, which takes effect
+// SetAcceptClusterToken sets the value of --accept-cluster, which takes effect
 // after the next probe. See [routing.Router.AcceptClusterToken].
-func (t *Tracker) SetAcceptedCluster(token string) {
+func (t *Tracker) SetAcceptClusterToken(token string) {
 	t.routes.mu.Lock()
 	defer t.routes.mu.Unlock()
 	t.routes.router.AcceptClusterToken = token
@@ -295,9 +295,9 @@ func (t *Tracker) SetAcceptedCluster(token string) {
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
 //
-// The call has no effect if [Config.KeepDivergentMembers] is set.
+// The call has no effect if [Config.RouteToDivergentMembers] is set.
 func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
-	if !t.cfg.KeepDivergentMembers {
+	if !t.cfg.RouteToDivergentMembers {
 		t.routes.setDivergentMembers(ids)
 	}
 }

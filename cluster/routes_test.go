@@ -359,7 +359,7 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 
 func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{KeepDivergentMembers: true})
+	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{RouteToDivergentMembers: true})
 
 	divergent := c.Members[1]
 	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID})

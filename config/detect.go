@@ -174,9 +174,9 @@ func (d *detectedEtcd) connectsTo(server *detectedEtcd) bool {
 	return false
 }
 
-// read parses the source's file under root. It returns nil and no error if the
-// file does not exist.
-func (s etcdConfigFile) read(root string) (*detectedEtcd, error) {
+// readEtcdSettings parses the source's file under root. It returns nil and no
+// error if the file does not exist.
+func (s etcdConfigFile) readEtcdSettings(root string) (*detectedEtcd, error) {
 	content, err := s.readFile(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -251,10 +251,10 @@ func readTrustedFile(path string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(f, maxSize)) //nolint:wrapcheck // the error includes the path
 }
 
-// runningAPIServerSources returns the command lines of the kube-apiserver
+// runningAPIServerCmdlines returns the command lines of the kube-apiserver
 // processes on this host. It ignores processes in other PID namespaces, because
 // any user that can create a Pod can give a process that name.
-func runningAPIServerSources(root string) []etcdConfigFile {
+func runningAPIServerCmdlines(root string) []etcdConfigFile {
 	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
 	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
 
@@ -277,11 +277,11 @@ func runningAPIServerSources(root string) []etcdConfigFile {
 	return sources
 }
 
-// readSources parses those of the sources that exist under root.
-func readSources(root string, sources []etcdConfigFile) ([]*detectedEtcd, error) {
+// readEtcdConfigFiles parses those of the sources that exist under root.
+func readEtcdConfigFiles(root string, sources []etcdConfigFile) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
 	for _, source := range sources {
-		detected, err := source.read(root)
+		detected, err := source.readEtcdSettings(root)
 		if err != nil {
 			return nil, err
 		}
@@ -296,14 +296,14 @@ func readSources(root string, sources []etcdConfigFile) ([]*detectedEtcd, error)
 // there is no kube-apiserver, the etcd that an installer runs here. notes holds
 // additional messages for the operator.
 func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error) {
-	apiServers, err := readSources(root, apiServerSources)
+	apiServers, err := readEtcdConfigFiles(root, apiServerSources)
 	if err == nil && len(apiServers) == 0 {
-		apiServers, err = readSources(root, runningAPIServerSources(root))
+		apiServers, err = readEtcdConfigFiles(root, runningAPIServerCmdlines(root))
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	localEtcds, err := readSources(root, etcdSources)
+	localEtcds, err := readEtcdConfigFiles(root, etcdSources)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -33,13 +33,13 @@ func lookupEtcdctlEnv(environ []string, flag string) (name, value string) {
 	return name, value
 }
 
-// EtcdctlOptions returns the names of the options that can also be set by
-// etcdctl's environment variable for the flag of the same name.
+// EtcdctlEnvOptionNames returns the names of the options that can also be set
+// by etcdctl's environment variable for the flag of the same name.
 //
 // The other global flags of etcdctl 3.4 to 3.7 control keepalives, sizes,
 // output or DNS discovery. The auth token of etcdctl 3.7 is not supported. Its
 // absence is reported later, when a member requires authentication.
-func EtcdctlOptions() []string {
+func EtcdctlEnvOptionNames() []string {
 	return []string{
 		"endpoints", "insecure-skip-tls-verify", "insecure-transport", "cacert", "cert", "key", "user", passwordOption,
 		"dial-timeout", "command-timeout",
@@ -53,7 +53,7 @@ func (l *loader) readEtcdctlEnv(environ []string) {
 	l.rejectUnsupportedEndpointEnvVars(environ)
 
 	var applied []string
-	for _, name := range EtcdctlOptions() {
+	for _, name := range EtcdctlEnvOptionNames() {
 		option := l.options.Lookup(name)
 		envName, value := lookupEtcdctlEnv(environ, name)
 		isSet := option.Changed

@@ -60,7 +60,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	if text := readEventLog(t, d.Path); bytes.Contains(text, []byte(keys[1])) {
 		t.Errorf("the event was written although the disk is full: %s", text)
 	}
-	if event := sub.waitForEvent(t, keys[1], mentionsKey(keys[1])); !event.HasCode(report.CodeLogNotDurable) {
+	if event := sub.waitForEvent(t, keys[1], mentionsKey(keys[1])); !event.HasNotice(report.CodeLogNotDurable) {
 		t.Errorf("the unwritten event is not marked as unsynced: %s", event.raw)
 	}
 

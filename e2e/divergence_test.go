@@ -48,7 +48,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 		}
 		return harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	assertKeyReported(t, p, numberedKey("/list/", 10), report.ChangedKey, c.Members[0])
+	assertKeyReported(t, p, numberedKey("/list/", 10), report.KeyContentMismatch, c.Members[0])
 }
 
 // TestScrub_FindsColdKeysAfterMemberRestart checks that the scrub finds
@@ -70,7 +70,7 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	})
 	restartedAt := time.Now()
 	assertKeyReported(t, p, missing, report.MissingKey, c.Members[2])
-	assertKeyReported(t, p, changed, report.ChangedKey, c.Members[2])
+	assertKeyReported(t, p, changed, report.KeyContentMismatch, c.Members[2])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 	if keys, err := p.DivergentKeys(t.Context()); len(keys) != 2 || err != nil {
 		t.Errorf("got divergent keys %+v, %v; want 2 keys", keys, err)
@@ -159,7 +159,7 @@ func TestServe_ReportsRevisionOffsetOfEachMember(t *testing.T) {
 	defer cancel()
 	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
 		event := r.Decode()
-		return strings.Count(event.DivergentMemberNames(), ",") == 1 && !event.HasCode(report.CodeNoMajority) &&
+		return strings.Count(event.DivergentMemberNames(), ",") == 1 && !event.HasNotice(report.CodeNoMajority) &&
 			event.MemberNamed(ahead.Name).RevisionOffset == 2 && event.MemberNamed(behind.Name).RevisionOffset == -1
 	}); err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
@@ -213,7 +213,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			// The restart also invalidates the member's authentication tokens.
 			editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/odd", "other") })
-			assertKeyReported(t, p, "/odd", report.ChangedKey, divergent) // found by the scrub
+			assertKeyReported(t, p, "/odd", report.KeyContentMismatch, divergent) // found by the scrub
 		})
 	}
 }
@@ -276,7 +276,7 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	})
 	editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/quiet", "other") })
 	harness.Eventually(t, "the corrupted member to be reported", func() bool {
-		return lastEvent().MemberNamed(divergent.Name).DifferenceCounts.ChangedKeys == 1
+		return lastEvent().MemberNamed(divergent.Name).DifferenceCounts.KeyContentMismatches == 1
 	})
 }
 
@@ -346,7 +346,7 @@ func assertKeyReported(
 	if err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
-	if k.Type != wantKind || !slices.Equal(k.MemberIDs, []string{wantMember.HexID()}) {
+	if k.Type != wantKind || !slices.Equal(k.DivergentMemberIDs, []string{wantMember.HexID()}) {
 		t.Errorf("want %s to be %s on %s: %+v", key, wantKind, wantMember.Name, k)
 	}
 }

@@ -41,10 +41,10 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 		}
 		var keys []string
 		for _, key := range r.LostKeys.Keys {
-			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.Confirmed))
+			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.LossConfirmed))
 		}
-		if code != wantCode || r.LostKeys.Final != wantFinal || !slices.Equal(keys, wantKeys) ||
-			r.LostKeys.MemberID != m1.HexID() || r.LostKeys.ReferenceMemberID == m1.HexID() {
+		if code != wantCode || r.LostKeys.IsListFinal != wantFinal || !slices.Equal(keys, wantKeys) ||
+			r.LostKeys.ReplacedMemberID != m1.HexID() || r.LostKeys.ReferenceMemberID == m1.HexID() {
 			t.Errorf("%q: exit %d with %+v, want exit %d, final=%t and the keys %q of m1",
 				flags, code, r.LostKeys, wantCode, wantFinal, wantKeys)
 		}
@@ -93,7 +93,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(m1.Client().Put(ctx, "/only-in-wal", "v"))
 	must(nil, m1.Kill())
 	r, code := harness.RunReport(t, append(args, "--file="+m1.DataDir)...)
-	if code != 3 || !r.HasCode(report.CodeWritesOnlyInWAL) {
+	if code != 3 || !r.HasNotice(report.CodeWritesOnlyInWAL) {
 		t.Errorf("after a kill: exit %d with %+v, want 3 and %s",
 			code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
 	}

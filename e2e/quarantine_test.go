@@ -86,7 +86,7 @@ func readWithScrub(t *testing.T, c *cluster.Cluster) string {
 	t.Helper()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true})
 	harness.Eventually(t, "the scrub to suspend its reads", func() bool {
-		return harness.StatusReport(t, p).HasCode(report.CodeScanOnHold)
+		return harness.StatusReport(t, p).HasNotice(report.CodeScanOnHold)
 	})
 	return closeAndReport(t, p)
 }

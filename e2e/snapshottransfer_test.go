@@ -66,7 +66,7 @@ func TestSnapshotTransfer_ReceiverIsNotAnIndependentVote(t *testing.T) {
 			harness.Eventually(t, "Parallax to group "+receiver.Name+" with the sender", func() bool {
 				keys, err := p.DivergentKeys(t.Context())
 				return err == nil && slices.ContainsFunc(keys, func(k report.Difference) bool {
-					return slices.ContainsFunc(k.Groups, func(s report.AgreeingGroup) bool {
+					return slices.ContainsFunc(k.AgreeingGroups, func(s report.AgreeingGroup) bool {
 						return len(s.MemberIDs) == 2
 					})
 				})
@@ -120,7 +120,7 @@ func waitForKey(t *testing.T, p *parallax.Process, name string) (found report.Di
 		}
 		found = keys[i]
 		members := 0
-		for _, group := range found.Groups {
+		for _, group := range found.AgreeingGroups {
 			members += len(group.MemberIDs)
 		}
 		return members == 3
@@ -173,8 +173,8 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			if k := waitForKey(t, p, "/guarded"); len(k.MemberIDs) > 0 {
-				t.Errorf("serve blames %v for %s", k.MemberIDs, k.Key)
+			if k := waitForKey(t, p, "/guarded"); len(k.DivergentMemberIDs) > 0 {
+				t.Errorf("serve blames %v for %s", k.DivergentMemberIDs, k.Key)
 			}
 			waitForMonitorPolls(t, p)
 			for _, r := range p.Records() {
@@ -187,7 +187,7 @@ func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
 			}
 			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s", "--state-dir=" + t.TempDir()}} {
 				r, code := harness.RunReport(t, append(command, "--endpoints="+good.ClientURL)...)
-				blamesMember := func(d report.Difference) bool { return len(d.MemberIDs) > 0 }
+				blamesMember := func(d report.Difference) bool { return len(d.DivergentMemberIDs) > 0 }
 				d := r.Diagnosis
 				replacesMember := d != nil && d.Repair != nil && len(d.Repair.ReplaceMemberIDs) > 0
 				if code != 1 || slices.ContainsFunc(r.Differences, blamesMember) || replacesMember {
@@ -249,7 +249,7 @@ func TestSnapshotTransfer_NoDrainWithoutMetrics(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if event := r.Decode(); !event.HasCode(report.CodeMajorityUnverified) {
+			if event := r.Decode(); !event.HasNotice(report.CodeMajorityUnverified) {
 				t.Errorf("the report has no caveat: %s", r.Decode().Summary)
 			}
 			waitForMonitorPolls(t, p)

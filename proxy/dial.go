@@ -231,7 +231,7 @@ func dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 // one twice its share of connections.
 func (p *Proxy) nextDialOrder() []endpoint.Endpoint {
 	var order []endpoint.Endpoint
-	offset := p.roundRobin.Add(1) - 1
+	offset := p.roundRobinCounter.Add(1) - 1
 	for _, group := range p.routes.Load().Priority {
 		order = append(order, rotate(group, offset)...)
 	}
@@ -249,7 +249,7 @@ func (p *Proxy) http1DialOrder() []endpoint.Endpoint {
 	var order []endpoint.Endpoint
 	last := p.lastHTTP1Endpoint.Load()
 	for _, group := range p.routes.Load().Priority {
-		offset := p.HTTP1EndpointOffset
+		offset := p.InitialHTTP1EndpointIndex
 		if i := slices.Index(group, *last); i >= 0 {
 			offset = uint64(i)
 		}

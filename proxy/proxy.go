@@ -108,10 +108,10 @@ type Proxy struct {
 	// and metrics always refer to Endpoints.
 	HTTPEndpoints []endpoint.Endpoint
 
-	// HTTP1EndpointOffset selects, modulo the number of candidates, the member that
-	// HTTP/1.1 connections use at first. They stay with one member, so instances
-	// need different values to spread their clients.
-	HTTP1EndpointOffset uint64
+	// InitialHTTP1EndpointIndex selects, modulo the number of candidates, the
+	// member that HTTP/1.1 connections use at first. They stay with one member, so
+	// instances need different values to spread their clients.
+	InitialHTTP1EndpointIndex uint64
 
 	// MemberTLSConfig returns the TLS configuration for a connection to host that
 	// offers the given ALPN protocols. It is called on every dial, and is
@@ -168,7 +168,7 @@ type Proxy struct {
 	initOnce sync.Once
 
 	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
-	roundRobin            atomic.Uint64                   // incremented for each connection that is routed
+	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
 	routesWaitDeadline    time.Time                       // when connections stop waiting for RoutesReady
 	buffers               rawconn.BufferPool
 	tapPanicLogged        atomic.Bool // only the first tap panic is logged

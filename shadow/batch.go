@@ -38,7 +38,7 @@ const (
 
 // A batchSizer finds a number of keys per batch that the members accept.
 type batchSizer struct {
-	size int
+	keysPerBatch int
 	// nextIncreaseAt is the earliest time at which size may increase.
 	nextIncreaseAt time.Time
 }
@@ -47,7 +47,7 @@ type batchSizer struct {
 // forbidden key implies nothing about later batches, so the size may then grow
 // again as soon as that key has been isolated.
 func (s *batchSizer) recordRejection(numKeys int, err error) {
-	s.size = numKeys / 2
+	s.keysPerBatch = numKeys / 2
 	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
 		s.nextIncreaseAt = time.Now().Add(batchSizeHoldTime)
 	}
@@ -62,7 +62,7 @@ func (s *batchSizer) recordResponses(responses []kvcheck.Response) {
 		return
 	}
 	if !time.Now().Before(s.nextIncreaseAt) {
-		s.size = min(2*s.size, sampler.MaxBatchSize)
+		s.keysPerBatch = min(2*s.keysPerBatch, sampler.MaxBatchSize)
 	}
 }
 
@@ -72,13 +72,13 @@ func (s *batchSizer) recordResponses(responses []kvcheck.Response) {
 // members agree, and leaves the others to checkTask, which is the only source
 // of divergent verdicts.
 func (c *sampledChecker) runBatches(ctx context.Context) {
-	sizer := &batchSizer{size: sampler.MaxBatchSize}
+	sizer := &batchSizer{keysPerBatch: sampler.MaxBatchSize}
 	for ctx.Err() == nil {
 		c.guard.RunWithRecover(func() {
-			tasks := c.requeueInterrupted(c.sampler.NextBatch(ctx, sizer.size))
+			tasks := c.requeueInterrupted(c.sampler.NextBatch(ctx, sizer.keysPerBatch))
 			slices.SortFunc(tasks, compareTasks)
 			for len(tasks) > 0 && ctx.Err() == nil {
-				n := min(len(tasks), sizer.size)
+				n := min(len(tasks), sizer.keysPerBatch)
 				if wasRejected := c.checkBatch(ctx, tasks[:n], sizer); wasRejected {
 					// Retry with the reduced size. The loop ends because every
 					// rejection halves the size, and a single key is never rejected.

@@ -97,7 +97,7 @@ type Detector struct {
 	// scrubConfig holds the scrubber's dependencies.
 	scrubConfig scrub.Config
 
-	guarantees *guarantee.Checker
+	guaranteeChecker *guarantee.Checker
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -136,16 +136,16 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.sampled = d.newSampledChecker(cfg.Limits.Sampled)
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
-	d.guarantees = guarantee.New(guarantee.Config{
-		Reader:           d.sampled.checker,
+	d.guaranteeChecker = guarantee.New(guarantee.Config{
+		KVChecker:        d.sampled.checker,
 		Members:          tracker,
 		RevisionComparer: revisionComparer{Monitor: d.monitor, sink: d.sink},
-		Guard:            d.guard,
+		PanicGuard:       d.guard,
 		Registerer:       cfg.Registerer,
 		Logger:           cfg.Logger,
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
-		ReferenceObserver:      d.sampled.sampler,
+		ReferenceWatchObserver: d.sampled.sampler,
 		HistoriesDiffer:        d.sink.historiesDiffer,
 	})
 	return d
@@ -167,7 +167,7 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 	}
 
 	tasks := []func(context.Context) error{
-		d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run, d.guarantees.Run,
+		d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run, d.guaranteeChecker.Run,
 	}
 	var wg sync.WaitGroup
 	for _, task := range tasks {
@@ -215,8 +215,8 @@ func (d *Detector) Sampler() *sampler.Sampler { return d.sampled.sampler }
 // restore the state of a previous process.
 func (d *Detector) Incident() *incident.Tracker { return d.incident }
 
-// Guarantees returns the checker of etcd's API guarantees.
-func (d *Detector) Guarantees() *guarantee.Checker { return d.guarantees }
+// GuaranteeChecker returns the checker of etcd's API guarantees.
+func (d *Detector) GuaranteeChecker() *guarantee.Checker { return d.guaranteeChecker }
 
 // Quarantine returns the quarantine that blocks reads that may crash a member.
 func (d *Detector) Quarantine() *kvcheck.Quarantine { return d.quarantine }

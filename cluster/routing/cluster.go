@@ -67,10 +67,10 @@ func (c Cluster) isSameAs(earlier Cluster) bool {
 	return c.ID == earlier.ID && containsMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
 }
 
-// acceptToken returns the value of --accept-cluster that replaces pinned with
-// other. It depends on both clusters, so a token that is left in the
-// configuration does not apply once a different cluster is pinned.
-func acceptToken(pinned, other Cluster) string {
+// newAcceptClusterToken returns the value of --accept-cluster that replaces
+// pinned with other. It depends on both clusters, so a token that is left in
+// the configuration does not apply once a different cluster is pinned.
+func newAcceptClusterToken(pinned, other Cluster) string {
 	sum := sha256.Sum256(fmt.Append(nil, pinned.ID, pinned.VoterIDs, other.ID, other.VoterIDs))
 	return hex.EncodeToString(sum[:6])
 }

@@ -24,8 +24,8 @@ type ClusterPin struct {
 	// Revision and RaftIndex are the latest values that the voters reported.
 	Revision  int64  `json:"revision"`
 	RaftIndex uint64 `json:"raft_index"`
-	// Endpoints is the value of --endpoints that the pin applies to.
-	Endpoints []endpoint.Endpoint `json:"endpoints"`
+	// ConfiguredEndpoints is the value of --endpoints that the pin applies to.
+	ConfiguredEndpoints []endpoint.Endpoint `json:"endpoints"`
 	// LineageID identifies a cluster together with its successors, which are the
 	// clusters that were restored from it or continue it under other members. It
 	// changes when an unrelated cluster is pinned.
@@ -36,10 +36,10 @@ type ClusterPin struct {
 	IsProvisional bool `json:"provisional,omitempty"`
 	// PreviousCluster is the cluster that was pinned before this one, or nil.
 	PreviousCluster *Cluster `json:"previous,omitempty"`
-	// Disqualified holds the clusters that must not replace this one, under the
-	// endpoints where they responded. It is persisted because the evidence is
+	// DisqualifiedClusters holds the clusters that must not replace this one, under
+	// the endpoints where they responded. It is persisted because the evidence is
 	// temporary: a wiped member's revision, for example, does not stay low.
-	Disqualified map[endpoint.Endpoint]SwitchDisqualification `json:"disqualified,omitempty"`
+	DisqualifiedClusters map[endpoint.Endpoint]DisqualifiedCluster `json:"disqualified,omitempty"`
 }
 
 // A Voter is a voting member of a cluster.
@@ -52,20 +52,21 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A SwitchDisqualification records why a cluster must not replace the pinned
+// A DisqualifiedCluster records why a cluster must not replace the pinned
 // one unless the operator accepts it.
-type SwitchDisqualification struct {
+type DisqualifiedCluster struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
 	// Reason is RefusalUnrelated or RefusalConcurrent.
-	Reason RefusalReason `json:"reason"`
-	// Revision is the cluster's revision at the time it was disqualified.
-	Revision int64 `json:"revision"`
+	Reason SwitchRefusalReason `json:"reason"`
+	// DisqualifiedAtRevision is the cluster's revision at the time it was
+	// disqualified.
+	DisqualifiedAtRevision int64 `json:"revision"`
 }
 
 // appliesTo reports whether c is the disqualified cluster. One shared voter is
 // enough, so that a cluster stays disqualified when members join it.
-func (d SwitchDisqualification) appliesTo(c Cluster) bool {
+func (d DisqualifiedCluster) appliesTo(c Cluster) bool {
 	return d.ClusterID == c.ID &&
 		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
 }
@@ -87,15 +88,15 @@ func (p ClusterPin) Validate() error {
 // operator has chosen a different cluster, and the result pins no cluster.
 func (p ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
 	isKnown := func(ep endpoint.Endpoint) bool {
-		return slices.Contains(p.Endpoints, ep) ||
+		return slices.Contains(p.ConfiguredEndpoints, ep) ||
 			slices.ContainsFunc(p.Voters, func(v Voter) bool { return slices.Contains(v.Addresses, ep) })
 	}
 	if !slices.ContainsFunc(endpoints, isKnown) {
 		p = ClusterPin{}
 	}
-	p.Endpoints = slices.Clone(endpoints)
-	p.Disqualified = maps.Clone(p.Disqualified)
-	maps.DeleteFunc(p.Disqualified, func(ep endpoint.Endpoint, _ SwitchDisqualification) bool {
+	p.ConfiguredEndpoints = slices.Clone(endpoints)
+	p.DisqualifiedClusters = maps.Clone(p.DisqualifiedClusters)
+	maps.DeleteFunc(p.DisqualifiedClusters, func(ep endpoint.Endpoint, _ DisqualifiedCluster) bool {
 		return !slices.Contains(endpoints, ep)
 	})
 	return p
@@ -106,10 +107,10 @@ func (p ClusterPin) Cluster() Cluster {
 	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.Revision, RaftIndex: p.RaftIndex}
 }
 
-// pinnedTo returns a pin of c for the same configured endpoints as p. Nothing
+// newPinFor returns a pin of c for the same configured endpoints as p. Nothing
 // else is carried over.
-func (p ClusterPin) pinnedTo(c Cluster) ClusterPin {
-	next := ClusterPin{ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, Endpoints: p.Endpoints}
+func (p ClusterPin) newPinFor(c Cluster) ClusterPin {
+	next := ClusterPin{ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, ConfiguredEndpoints: p.ConfiguredEndpoints}
 	return next.withVoters(c.VoterIDs)
 }
 
@@ -204,7 +205,7 @@ func (p ClusterPin) affiliationOf(s EndpointStatus) clusterAffiliation {
 		return inForeignCluster
 	case s.IsLearner || slices.Contains(pinned, id):
 		return inPinnedCluster
-	case quorum.IsMajority(len(listed)-countShared(listed, pinned), len(listed)):
+	case quorum.IsMajority(len(listed)-countCommonVoters(listed, pinned), len(listed)):
 		// The voters that are not pinned form a majority of the member's list, so its
 		// cluster can commit writes without any pinned voter.
 		return inForeignCluster
@@ -232,8 +233,8 @@ func memberIDs(statuses []EndpointStatus) []uint64 {
 	return slices.Compact(ids)
 }
 
-// countShared returns the number of voters that are also in ids.
-func countShared(voters, ids []uint64) int {
+// countCommonVoters returns the number of voters that are also in ids.
+func countCommonVoters(voters, ids []uint64) int {
 	n := 0
 	for _, id := range voters {
 		if slices.Contains(ids, id) {
@@ -245,5 +246,5 @@ func countShared(voters, ids []uint64) int {
 
 // containsMajority reports whether ids includes a majority of voters.
 func containsMajority(ids, voters []uint64) bool {
-	return quorum.IsMajority(countShared(voters, ids), len(voters))
+	return quorum.IsMajority(countCommonVoters(voters, ids), len(voters))
 }

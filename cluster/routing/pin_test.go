@@ -13,14 +13,14 @@ import (
 func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	endpoints := []endpoint.Endpoint{httpEndpoint("10.0.0.1:2379"), httpEndpoint("[::1]:2379")}
 	want := ClusterPin{
-		ClusterID:       1 << 63,
-		Revision:        1000,
-		Endpoints:       endpoints,
-		Voters:          []Voter{{ID: 2, Addresses: endpoints[:1]}},
-		RaftIndex:       1200,
-		PreviousCluster: &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
-		Disqualified: map[endpoint.Endpoint]SwitchDisqualification{
-			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated, Revision: 1},
+		ClusterID:           1 << 63,
+		Revision:            1000,
+		ConfiguredEndpoints: endpoints,
+		Voters:              []Voter{{ID: 2, Addresses: endpoints[:1]}},
+		RaftIndex:           1200,
+		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
+		DisqualifiedClusters: map[endpoint.Endpoint]DisqualifiedCluster{
+			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated, DisqualifiedAtRevision: 1},
 		},
 	}
 	encoded, err := json.Marshal(want)

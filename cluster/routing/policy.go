@@ -34,39 +34,39 @@ const (
 
 // A ClusterSwitch describes the replacement of the pinned cluster.
 type ClusterSwitch struct {
-	From, To  Cluster
-	Endpoints []endpoint.Endpoint // where To responds
-	Reason    SwitchReason
+	From, To            Cluster
+	NewClusterEndpoints []endpoint.Endpoint // where To responds
+	Reason              SwitchReason
 }
 
-// A RefusalReason explains why a foreign cluster does not replace the pinned
-// one. The values are persisted as part of a [ClusterPin].
-type RefusalReason string
+// A SwitchRefusalReason explains why a foreign cluster does not replace the
+// pinned one. The values are persisted as part of a [ClusterPin].
+type SwitchRefusalReason string
 
 const (
 	// RefusalPinnedActive means that the pinned cluster may still be running.
-	RefusalPinnedActive RefusalReason = "pinned_active"
+	RefusalPinnedActive SwitchRefusalReason = "pinned_active"
 	// RefusalNoLeader means that the foreign cluster has no leader.
-	RefusalNoLeader RefusalReason = "no_leader"
+	RefusalNoLeader SwitchRefusalReason = "no_leader"
 	// RefusalUnrelated means that the foreign cluster is not known to have been
 	// restored, and has another ID or had less than half of the revision. A
 	// cluster that started empty looks like this.
-	RefusalUnrelated RefusalReason = "unrelated"
+	RefusalUnrelated SwitchRefusalReason = "unrelated"
 	// RefusalConcurrent means that both clusters had a leader at the same time,
 	// so the foreign one may lack writes that the pinned one has acknowledged.
-	RefusalConcurrent RefusalReason = "concurrent"
+	RefusalConcurrent SwitchRefusalReason = "concurrent"
 	// RefusalPrevious means that the foreign cluster was pinned before the
 	// current one, and is responding again.
-	RefusalPrevious RefusalReason = "previous"
+	RefusalPrevious SwitchRefusalReason = "previous"
 )
 
 // A SwitchRefusal describes a foreign cluster that responds at a configured
 // endpoint. The zero value means that there is no such cluster.
 type SwitchRefusal struct {
-	Reason RefusalReason
-	// AcceptToken is the value of --accept-cluster that switches to the cluster
-	// as soon as it has a leader.
-	AcceptToken string
+	Reason SwitchRefusalReason
+	// AcceptClusterToken is the value of --accept-cluster that switches to the
+	// cluster as soon as it has a leader.
+	AcceptClusterToken string
 	// DisqualifiedAtRevision is the revision that the cluster had when Reason
 	// was first observed. It is set for RefusalUnrelated and RefusalConcurrent.
 	DisqualifiedAtRevision int64
@@ -88,9 +88,9 @@ type pinState struct {
 	// restoreSeenEpochs holds the connection epoch in which each endpoint last
 	// proved that its cluster was restored.
 	restoreSeenEpochs map[endpoint.Endpoint]uint64
-	// bothHaveLeaderSince holds, by accept token, the time since which a foreign
+	// concurrentLeadersSince holds, by accept token, the time since which a foreign
 	// cluster and the pinned one have both had a leader.
-	bothHaveLeaderSince map[string]time.Time
+	concurrentLeadersSince map[string]time.Time
 }
 
 // A pinInput holds the observations and settings for one call of choosePin.
@@ -99,9 +99,9 @@ type pinInput struct {
 	statuses           []EndpointStatus
 	responding         []EndpointStatus // the statuses for which isResponding is true
 	acceptClusterToken string
-	// gracePeriod is how long the pinned voters must be unreachable before
+	// switchGracePeriod is how long the pinned voters must be unreachable before
 	// another cluster can replace them.
-	gracePeriod time.Duration
+	switchGracePeriod time.Duration
 }
 
 // candidates ranks the clusters that respond at those configured endpoints for
@@ -112,8 +112,9 @@ func (in pinInput) candidates(include func(EndpointStatus) bool) []candidateClus
 	}))
 }
 
-// anyConfigured reports whether match is true for some configured endpoint.
-func (in pinInput) anyConfigured(match func(EndpointStatus) bool) bool {
+// anyConfiguredEndpoint reports whether match is true for some configured
+// endpoint.
+func (in pinInput) anyConfiguredEndpoint(match func(EndpointStatus) bool) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool { return s.Configured && match(s) })
 }
 
@@ -127,18 +128,18 @@ type pinOutcome struct {
 // state. It is a pure function: it does not modify its arguments, and its result
 // depends on nothing else.
 func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
-	state.restoreSeenEpochs, in.responding = state.rememberRestores(in)
+	state.restoreSeenEpochs, in.responding = state.markRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
 	if state.pin.ClusterID == 0 {
 		return state, pinOutcome{}
 	}
-	state = state.followPinnedCluster(in).disqualifyCandidates(in)
+	state = state.refreshPin(in).disqualifyCandidates(in)
 
 	outcome := pinOutcome{clusterSwitch: state.findSwitch(in), refusals: map[endpoint.Endpoint]SwitchRefusal{}}
 	if change := outcome.clusterSwitch; change != nil {
-		pin := state.pin.pinnedTo(change.To)
+		pin := state.pin.newPinFor(change.To)
 		pin.LineageID = in.now.UnixNano()
 		if change.Reason == SwitchRestored || change.Reason == SwitchContinued {
 			pin.LineageID = state.pin.LineageID
@@ -151,9 +152,9 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 		if change.Reason == SwitchContinued {
 			// The new cluster continues the data of the old one, so the clusters that
 			// were disqualified still lack part of that data and stay disqualified.
-			pin.Disqualified = state.pin.Disqualified
+			pin.DisqualifiedClusters = state.pin.DisqualifiedClusters
 		}
-		state = state.withNewPin(pin).followPinnedCluster(in).disqualifyCandidates(in)
+		state = state.withNewPin(pin).refreshPin(in).disqualifyCandidates(in)
 	}
 
 	// Keep the pin provisional only while the cluster has a single voter and some
@@ -161,11 +162,11 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	// be a wiped member whose real cluster has not responded yet, whereas several
 	// voters are less likely to form a cluster by accident.
 	state.pin.IsProvisional = state.pin.IsProvisional && len(state.pin.Voters) == 1 &&
-		in.anyConfigured(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
+		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
 
 	for _, c := range in.candidates(state.pin.IsForeign) {
 		for _, ep := range c.endpoints() {
-			outcome.refusals[ep] = state.refusalOf(c, in)
+			outcome.refusals[ep] = state.switchRefusalFor(c, in)
 		}
 	}
 	return state, outcome
@@ -186,12 +187,12 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	// rejects the probes. Wiping a member also disables authentication on it, so a
 	// wiped member may be the only one that accepts probes.
 	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
-		in.anyConfigured(func(s EndpointStatus) bool { return s.StatusRejected })
-	if st.bestCandidateMayBeWiped || in.anyConfigured(func(s EndpointStatus) bool { return !s.Probed }) {
+		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected })
+	if st.bestCandidateMayBeWiped || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.Probed }) {
 		return st
 	}
 
-	pin := st.pin.pinnedTo(best)
+	pin := st.pin.newPinFor(best)
 	pin.LineageID = in.now.UnixNano()
 	pin.IsProvisional = true
 	return st.withNewPin(pin)
@@ -203,12 +204,12 @@ func (st pinState) withNewPin(pin ClusterPin) pinState {
 	return pinState{pin: pin, restoreSeenEpochs: st.restoreSeenEpochs}
 }
 
-// rememberRestores returns the next value of st.restoreSeenEpochs, and a copy
-// of in.responding in which the restored members are marked. A restore is
+// markRestoredMembers returns the next value of st.restoreSeenEpochs, and a
+// copy of in.responding in which the restored members are marked. A restore is
 // proved by a revision above the raft index. That proof has to be remembered,
 // because logins and leases add raft entries but no revisions, so it can
 // disappear while the old cluster's grace period is still running.
-func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
+func (st pinState) markRestoredMembers(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
 		epochs[s.Endpoint] = st.restoreSeenEpochs[s.Endpoint]
@@ -224,9 +225,9 @@ func (st pinState) rememberRestores(in pinInput) (map[endpoint.Endpoint]uint64, 
 	return epochs, responding
 }
 
-// followPinnedCluster updates the voters, addresses and progress of the pinned
+// refreshPin updates the voters, addresses and progress of the pinned
 // cluster.
-func (st pinState) followPinnedCluster(in pinInput) pinState {
+func (st pinState) refreshPin(in pinInput) pinState {
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
 	st.pin = st.pin.withAddresses(in.responding).withRevisionAndIndex(in.responding)
 
@@ -264,7 +265,7 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberEpochs[s.Endpoint] &&
 			!s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
-		hasOnlyShrunk := countShared(listed, pinned.VoterIDs) == len(listed)
+		hasOnlyShrunk := countCommonVoters(listed, pinned.VoterIDs) == len(listed)
 		if isSameProcess && isPinnedVoter && s.Cluster().isContinuationOf(pinned) && (hasOnlyShrunk || !isConfirmed) {
 			return listed
 		}
@@ -289,8 +290,8 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 // pinned one later. A record is dropped when its endpoint rejoins the pinned
 // cluster, because a future restore on that host may produce the same IDs.
 func (st pinState) disqualifyCandidates(in pinInput) pinState {
-	records := map[endpoint.Endpoint]SwitchDisqualification{}
-	maps.Copy(records, st.pin.Disqualified)
+	records := map[endpoint.Endpoint]DisqualifiedCluster{}
+	maps.Copy(records, st.pin.DisqualifiedClusters)
 	for _, s := range in.responding {
 		// Drop the record only if the member returned its member list. Without the
 		// list, a wiped member looks like a member of the pinned cluster.
@@ -298,7 +299,7 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 			delete(records, s.Endpoint)
 		}
 	}
-	st.pin.Disqualified = records
+	st.pin.DisqualifiedClusters = records
 
 	pinned := st.pin.Cluster()
 	votersWithLeader := memberIDs(st.pin.votersWithLeader(in.responding))
@@ -310,12 +311,12 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 		case !c.hasLeader:
 			continue
 		case successorReason(c.Cluster, pinned) == "":
-			record = SwitchDisqualification{Reason: RefusalUnrelated, Revision: c.Revision}
+			record = DisqualifiedCluster{Reason: RefusalUnrelated, DisqualifiedAtRevision: c.Revision}
 		case len(votersWithLeader) == 0:
 			continue
 		default:
-			token := acceptToken(pinned, c.Cluster)
-			since, ok := st.bothHaveLeaderSince[token]
+			token := newAcceptClusterToken(pinned, c.Cluster)
+			since, ok := st.concurrentLeadersSince[token]
 			if !ok {
 				since = in.now
 			}
@@ -327,10 +328,10 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 			// lost its leader, and a member started with --force-new-cluster can make
 			// its former peers exit.
 			isCertain := c.wasRestoredIndependentlyOf(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
-			if !isCertain && in.now.Sub(since) < in.gracePeriod {
+			if !isCertain && in.now.Sub(since) < in.switchGracePeriod {
 				continue
 			}
-			record = SwitchDisqualification{Reason: RefusalConcurrent, Revision: c.Revision}
+			record = DisqualifiedCluster{Reason: RefusalConcurrent, DisqualifiedAtRevision: c.Revision}
 		}
 		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
 		for _, ep := range c.endpoints() {
@@ -339,24 +340,24 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	}
 
 	if len(records) == 0 {
-		st.pin.Disqualified = nil
+		st.pin.DisqualifiedClusters = nil
 	}
-	st.bothHaveLeaderSince = concurrentSince
+	st.concurrentLeadersSince = concurrentSince
 	return st
 }
 
 // disqualificationOf returns the record that prevents c from replacing the
 // pinned cluster, if there is one. A cluster that started empty qualifies again
 // once it has been restored from a snapshot.
-func (p ClusterPin) disqualificationOf(c Cluster) (SwitchDisqualification, bool) {
+func (p ClusterPin) disqualificationOf(c Cluster) (DisqualifiedCluster, bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
-	for _, ep := range slices.SortedFunc(maps.Keys(p.Disqualified), byURL) {
-		record := p.Disqualified[ep]
+	for _, ep := range slices.SortedFunc(maps.Keys(p.DisqualifiedClusters), byURL) {
+		record := p.DisqualifiedClusters[ep]
 		if record.appliesTo(c) && (record.Reason != RefusalUnrelated || !c.wasRestored()) {
 			return record, true
 		}
 	}
-	return SwitchDisqualification{}, false
+	return DisqualifiedCluster{}, false
 }
 
 // successorReason returns why c can take the place of pinned, or "" if nothing
@@ -382,34 +383,35 @@ func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
 		switch {
 		case !c.hasLeader:
 			continue
-		case in.acceptClusterToken == acceptToken(pinned, c.Cluster):
+		case in.acceptClusterToken == newAcceptClusterToken(pinned, c.Cluster):
 			reason = SwitchAccepted
 		case st.pin.IsProvisional && c.maxWritesSinceCreation() > pinned.maxWritesSinceCreation():
 			reason = SwitchMoreWrites
-		case st.refusalOf(c, in).Reason == "":
+		case st.switchRefusalFor(c, in).Reason == "":
 			reason = successorReason(c.Cluster, pinned)
 		case in.acceptClusterToken == AcceptAny && !st.pin.mayHaveLiveVoter(in):
 			reason = SwitchAccepted
 		default:
 			continue
 		}
-		return &ClusterSwitch{From: pinned, To: c.Cluster, Endpoints: c.endpoints(), Reason: reason}
+		return &ClusterSwitch{From: pinned, To: c.Cluster, NewClusterEndpoints: c.endpoints(), Reason: reason}
 	}
 	return nil
 }
 
-// refusalOf returns why c does not replace the pinned cluster automatically. The
-// Reason is empty if it does. Permanent reasons take precedence, so that the
-// operator is not told to wait for a switch that will never happen.
-func (st pinState) refusalOf(c candidateCluster, in pinInput) SwitchRefusal {
+// switchRefusalFor returns why c does not replace the pinned cluster
+// automatically. The Reason is empty if it does. Permanent reasons take
+// precedence, so that the operator is not told to wait for a switch that will
+// never happen.
+func (st pinState) switchRefusalFor(c candidateCluster, in pinInput) SwitchRefusal {
 	pinned := st.pin.Cluster()
-	refusal := SwitchRefusal{AcceptToken: acceptToken(pinned, c.Cluster)}
+	refusal := SwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
 	record, isDisqualified := st.pin.disqualificationOf(c.Cluster)
 	switch {
 	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
 	case isDisqualified:
-		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.Revision
+		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.DisqualifiedAtRevision
 	case successorReason(c.Cluster, pinned) == "":
 		refusal.Reason, refusal.DisqualifiedAtRevision = RefusalUnrelated, c.Revision
 	case !c.hasLeader:
@@ -426,7 +428,7 @@ func (st pinState) refusalOf(c candidateCluster, in pinInput) SwitchRefusal {
 // not, so there is no wait once that is true of all endpoints.
 func (p ClusterPin) mayHaveLiveVoter(in pinInput) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
-		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.gracePeriod
+		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.switchGracePeriod
 	})
 }
 
@@ -442,7 +444,7 @@ func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
 			return nil
 		case s.isResponding() && p.affiliationOf(s) == inPinnedCluster:
 			usable = append(usable, s)
-		case !p.IsForeign(s) && s.UnreachableFor < in.gracePeriod:
+		case !p.IsForeign(s) && s.UnreachableFor < in.switchGracePeriod:
 			// Suggest nothing yet, because the endpoint may still recover within the
 			// grace period.
 			return nil

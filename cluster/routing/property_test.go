@@ -159,7 +159,7 @@ func (p *proxyInstance) updateAndCheck() string {
 		}
 		ep := server.Endpoint
 		isNewlyRemoved := isDrainedOrExcluded(decision, ep) && !isDrainedOrExcluded(prev, ep)
-		if isNewlyRemoved && !p.exclusions[ep].drainReported {
+		if isNewlyRemoved && !p.exclusions[ep].isDrainReasonReported {
 			return ep.String() + " is drained without being reported"
 		}
 	}

@@ -93,7 +93,7 @@ type EndpointStatus struct {
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	wasSeenRestored bool // set by pinState.rememberRestores
+	wasSeenRestored bool // set by pinState.markRestoredMembers
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation. The reasons
@@ -178,17 +178,17 @@ type Exclusion struct {
 	DrainClients bool
 	// Status holds the observations that led to Reason.
 	Status EndpointStatus
-	// Refusal explains why the endpoint's cluster does not replace the pinned
+	// SwitchRefusal explains why the endpoint's cluster does not replace the pinned
 	// one. It is set only while a voter of a foreign cluster responds there.
-	Refusal SwitchRefusal
+	SwitchRefusal SwitchRefusal
 }
 
 // A Decision is the result of [Router.Update].
 type Decision struct {
 	endpoint.Routes
 	Exclusions []Exclusion
-	// Cluster describes the pinned cluster. Its ID is zero if there is none.
-	Cluster Cluster
+	// PinnedCluster describes the pinned cluster. Its ID is zero if there is none.
+	PinnedCluster Cluster
 	// LineageID is the [ClusterPin.LineageID] of that cluster.
 	LineageID int64
 	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
@@ -197,13 +197,13 @@ type Decision struct {
 
 	// The remaining fields describe what has changed since the previous decision.
 
-	// Switch is non-nil if another cluster has replaced the pinned one.
-	Switch *ClusterSwitch
+	// ClusterSwitch is non-nil if another cluster has replaced the pinned one.
+	ClusterSwitch *ClusterSwitch
 	// NewDrains holds the exclusions whose clients have begun to be drained or
 	// refused, or for which the reason has changed.
 	NewDrains []Exclusion
-	// Recovered holds the drained endpoints that are back in rotation.
-	Recovered []endpoint.Endpoint
+	// BackInRotation holds the drained endpoints that are back in rotation.
+	BackInRotation []endpoint.Endpoint
 }
 
 // maxLagSeconds is how far a member may be behind the commit index and stay in
@@ -225,8 +225,8 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
-	// AcceptClusterToken is a [SwitchRefusal.AcceptToken], [AcceptAny] or empty. It
-	// may be changed between calls to Update.
+	// AcceptClusterToken is a [SwitchRefusal.AcceptClusterToken], [AcceptAny] or
+	// empty. It may be changed between calls to Update.
 	AcceptClusterToken string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
@@ -244,9 +244,9 @@ type Router struct {
 // rotation.
 type exclusionState struct {
 	Exclusion
-	commitIndexAtDrain uint64 // the cluster's commit index when draining started
-	drainReported      bool   // a decision has listed the current reason in NewDrains
-	wasDrained         bool   // a decision has listed any reason in NewDrains
+	commitIndexAtDrain    uint64 // the cluster's commit index when draining started
+	isDrainReasonReported bool   // a decision has listed the current reason in NewDrains
+	wasDrained            bool   // a decision has listed any reason in NewDrains
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -270,7 +270,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		statuses:           statuses,
 		responding:         filterEndpoints(statuses, EndpointStatus.isResponding),
 		acceptClusterToken: r.AcceptClusterToken,
-		gracePeriod:        r.seconds(unreachableGraceSeconds),
+		switchGracePeriod:  r.seconds(unreachableGraceSeconds),
 	}
 	var outcome pinOutcome
 	r.pinState.pin = r.Pin
@@ -278,10 +278,10 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.pinState.pin
 
 	decision := Decision{
-		Cluster:            r.Pin.Cluster(),
+		PinnedCluster:      r.Pin.Cluster(),
 		LineageID:          r.Pin.LineageID,
 		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
-		Switch:             outcome.clusterSwitch,
+		ClusterSwitch:      outcome.clusterSwitch,
 	}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
@@ -297,13 +297,13 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 			continue
 		}
 		current := Exclusion{
-			Endpoint:     s.Endpoint,
-			MemberID:     s.MemberID,
-			Reason:       reason,
-			Since:        now,
-			DrainClients: drain,
-			Status:       s,
-			Refusal:      outcome.refusals[s.Endpoint],
+			Endpoint:      s.Endpoint,
+			MemberID:      s.MemberID,
+			Reason:        reason,
+			Since:         now,
+			DrainClients:  drain,
+			Status:        s,
+			SwitchRefusal: outcome.refusals[s.Endpoint],
 		}
 		state := r.exclusions[s.Endpoint].updatedWith(current, r.latestCommitIndex())
 		exclusions[s.Endpoint] = state
@@ -323,7 +323,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		state, excluded := r.exclusions[s.Endpoint]
 		if !excluded {
 			if prevExclusions[s.Endpoint].wasDrained {
-				decision.Recovered = append(decision.Recovered, s.Endpoint)
+				decision.BackInRotation = append(decision.BackInRotation, s.Endpoint)
 			}
 			continue
 		}
@@ -336,9 +336,9 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		default:
 			state.DrainClients = false
 		}
-		if state.DrainClients && !state.drainReported {
+		if state.DrainClients && !state.isDrainReasonReported {
 			decision.NewDrains = append(decision.NewDrains, state.Exclusion)
-			state.drainReported, state.wasDrained = true, true
+			state.isDrainReasonReported, state.wasDrained = true, true
 			r.exclusions[s.Endpoint] = state
 		}
 		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
@@ -350,7 +350,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 // running, a pin of the best candidate so far.
 func (r *Router) pinOrBestCandidate() ClusterPin {
 	if r.Pin.ClusterID == 0 && !r.pinState.bestCandidateMayBeWiped {
-		return r.Pin.pinnedTo(r.pinState.bestCandidate)
+		return r.Pin.newPinFor(r.pinState.bestCandidate)
 	}
 	return r.Pin
 }
@@ -409,11 +409,11 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
 		s.commitIndexAtDrain = commitIndex
 	}
-	if current.Refusal.Reason != "" && (current.Refusal.Reason != s.Refusal.Reason ||
-		current.Refusal.AcceptToken != s.Refusal.AcceptToken) {
+	if current.SwitchRefusal.Reason != "" && (current.SwitchRefusal.Reason != s.SwitchRefusal.Reason ||
+		current.SwitchRefusal.AcceptClusterToken != s.SwitchRefusal.AcceptClusterToken) {
 		// Report the drain again, because the refusal has changed and the operator
 		// needs different advice.
-		s.drainReported = false
+		s.isDrainReasonReported = false
 	}
 	s.Exclusion = current
 	return s

@@ -122,7 +122,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "accept":
 		s.AcceptClusterToken = d.CmdArgs[0].Vals[0]
 		if s.AcceptClusterToken != AcceptAny {
-			s.AcceptClusterToken = s.exclusions[httpEndpoint(s.AcceptClusterToken)].Refusal.AcceptToken
+			s.AcceptClusterToken = s.exclusions[httpEndpoint(s.AcceptClusterToken)].SwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -270,14 +270,14 @@ func (s *scenario) updateRouter() Decision {
 // writeChanges writes what has changed since the previous decision.
 func (s *scenario) writeChanges(out *strings.Builder, decision Decision) {
 	elapsed := s.now.Sub(s.startedAt)
-	if change := decision.Switch; change != nil {
+	if change := decision.ClusterSwitch; change != nil {
 		fmt.Fprintf(out, "%v: switched from %s to %s (%s)\n",
 			elapsed, formatCluster(change.From), formatCluster(change.To), change.Reason)
 	}
 	for _, e := range decision.NewDrains {
 		fmt.Fprintf(out, "%v: reported %s as %s\n", elapsed, e.Endpoint.Address, formatReason(e))
 	}
-	for _, ep := range decision.Recovered {
+	for _, ep := range decision.BackInRotation {
 		fmt.Fprintf(out, "%v: %s is back in rotation\n", elapsed, ep.Address)
 	}
 }
@@ -292,10 +292,10 @@ func formatCluster(c Cluster) string {
 }
 
 func formatReason(e Exclusion) string {
-	if e.Refusal.Reason == "" {
+	if e.SwitchRefusal.Reason == "" {
 		return e.Reason.String()
 	}
-	return fmt.Sprintf("%s (%s)", e.Reason, e.Refusal.Reason)
+	return fmt.Sprintf("%s (%s)", e.Reason, e.SwitchRefusal.Reason)
 }
 
 // writeDecision writes decision in the output format of the scenario files.

@@ -100,7 +100,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 
 func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 	stdout, code := runStatus(t, "127.0.0.1:1", "-o", "json")
-	if r := reporttest.Decode(t, stdout); !r.HasCode(report.CodeInstanceUnreachable) || code != cli.ExitInconclusive {
+	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeInstanceUnreachable) || code != cli.ExitInconclusive {
 		t.Errorf("got exit code %d and report %s, want an inconclusive result", code, stdout)
 	}
 }

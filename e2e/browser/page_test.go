@@ -119,7 +119,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts(highlightedMemberCells)
 	tab.waitForTexts("#next-section, #differences-section, #reasons-section, #history li")
 	tab.waitForTexts("#history-note", "No incidents have been recorded.")
-	tab.waitForSubstring("#last-scan", b.currentStatus().Monitoring.FullScan.VerifiedSince.UTC().Format("15:04:05 MST"))
+	tab.waitForSubstring("#last-scan", b.currentStatus().Monitoring.FullScan.AllKeysVerifiedSince.UTC().Format("15:04:05 MST"))
 	tab.waitForTexts("#recent-writes", b.currentStatus().Monitoring.RecentWrites.Message)
 	checkLayouts(t, tab, "healthy")
 	tab.assertNoBrowserErrors()
@@ -132,7 +132,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r.Member(etcd1).Revision -= 2
 	r.Member(etcd1).RevisionOffset = -2
 	r.Member(etcd1).LastVerifiedAt = ago(4 * time.Minute)
-	r.Monitoring.FullScan.InProgress, r.Monitoring.FullScan.Progress = true, 0.42
+	r.Monitoring.FullScan.InProgress, r.Monitoring.FullScan.FractionCompared = true, 0.42
 	b.publish(report.EventOpened, r)
 
 	tab.open(b.url)
@@ -158,9 +158,9 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 
 func testMemberDownLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	old := divergentReport(missingKey("/registry/configmaps/default/old"))
-	old.Time, old.Incident.OpenedAt = ago(50*time.Hour), ago(50*time.Hour)
+	old.CreatedAt, old.Incident.OpenedAt = ago(50*time.Hour), ago(50*time.Hour)
 	resolved := resolvedReport(old, report.ResolutionConsistent)
-	resolved.Time = ago(49 * time.Hour)
+	resolved.CreatedAt = ago(49 * time.Hour)
 	b.logEvent(report.EventOpened, old)
 	b.logEvent(report.EventResolved, resolved)
 	b.setStatus(memberDownReport())
@@ -214,7 +214,7 @@ func testViolations(_ *testing.T, tab *browserTab, b *fakeBackend) {
 }
 
 func testHeadlines(_ *testing.T, tab *browserTab, b *fakeBackend) {
-	offset := report.Difference{Type: report.RevisionOffset, MemberIDs: []string{etcd1}}
+	offset := report.Difference{Type: report.RevisionOffset, DivergentMemberIDs: []string{etcd1}}
 	unnamedKeys := divergentReport(missingKey("/a"))
 	unnamedKeys.Differences = nil
 	paused := consistentReport()
@@ -239,7 +239,7 @@ func testHeadlines(_ *testing.T, tab *browserTab, b *fakeBackend) {
 
 	// Without a majority, the page must not blame either member.
 	conflict := changedKey("/registry/configmaps/shop/prices")
-	conflict.MemberIDs, conflict.Groups[0].MemberIDs = nil, []string{etcd0}
+	conflict.DivergentMemberIDs, conflict.AgreeingGroups[0].MemberIDs = nil, []string{etcd0}
 	r := divergentReport(conflict)
 	r.Member(etcd0).Status, r.Member(etcd1).Status = report.MemberConflicting, report.MemberConflicting
 	b.setStatus(r)
@@ -258,7 +258,7 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r.Cluster.Name, r.Summary, r.NextCommand = markup, markup, markup
 	r.Member(etcd1).Name = markup + "\u202e"
 	r.Incident.Timeline[0].Message = markup
-	r.Monitoring.Coverage[0] = markup
+	r.Monitoring.CoverageDescriptions[0] = markup
 	r.Warn(r.AlarmNotice(markup, etcd1))
 	b.publish(report.EventOpened, r)
 
@@ -281,7 +281,7 @@ func testDetailsSurviveRefresh(t *testing.T, tab *browserTab, b *fakeBackend) {
 	// These revisions would be equal if they were parsed as floating-point
 	// numbers.
 	d := revisionMismatch("/a")
-	d.Groups[0].Record.ModRevision, d.Groups[1].Record.ModRevision = 1<<53+1, 1<<53
+	d.AgreeingGroups[0].Record.ModRevision, d.AgreeingGroups[1].Record.ModRevision = 1<<53+1, 1<<53
 	b.publish(report.EventOpened, divergentReport(d))
 	tab.open(b.url)
 	tab.expandFirstDifference()
@@ -321,7 +321,7 @@ func testCopyButton(_ *testing.T, tab *browserTab, b *fakeBackend) {
 func testHistory(_ *testing.T, tab *browserTab, b *fakeBackend) {
 	logOpened := func(id string, age time.Duration) *report.Report {
 		r := divergentReport(missingKey("/" + id))
-		r.Time, r.Incident.ID, r.Incident.OpenedAt = ago(age), id, ago(age)
+		r.CreatedAt, r.Incident.ID, r.Incident.OpenedAt = ago(age), id, ago(age)
 		b.logEvent(report.EventOpened, r)
 		return r
 	}

@@ -285,7 +285,7 @@ func (d *demo) showParallaxReport(
 
 	event := record.Decode()
 	key, _ := event.FindKey(checkoutKey)
-	if names := event.MemberNames(key.MemberIDs); !slices.Equal(names, []string{divergent.Name}) {
+	if names := event.MemberNames(key.DivergentMemberIDs); !slices.Equal(names, []string{divergent.Name}) {
 		return 0, fmt.Errorf("the key %s is missing on member %s, but Parallax attributed the difference to %q",
 			checkoutKey, divergent.Name, names)
 	}

@@ -86,8 +86,8 @@ func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member strin
 	if !found {
 		return false
 	}
-	unattributed := len(reported.MemberIDs) == 0 && event.DivergentMemberNames() == ""
-	if !unattributed && !slices.Equal(event.MemberNames(reported.MemberIDs), []string{member}) {
+	unattributed := len(reported.DivergentMemberIDs) == 0 && event.DivergentMemberNames() == ""
+	if !unattributed && !slices.Equal(event.MemberNames(reported.DivergentMemberIDs), []string{member}) {
 		return false
 	}
 	return len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, reported.Type)
@@ -108,7 +108,7 @@ func nonzeroCategories(counts report.DifferenceCounts, hasRevisionOffset bool) [
 			categories = append(categories, category)
 		}
 	}
-	add("keys", counts.MissingKeys+counts.ExtraKeys+counts.ChangedKeys != 0)
+	add("keys", counts.MissingKeys+counts.ExtraKeys+counts.KeyContentMismatches != 0)
 	add("revisions", counts.KeyRevisionMismatches != 0)
 	add("revision_offset", hasRevisionOffset)
 	add("leases", counts.LeaseMismatches != 0)

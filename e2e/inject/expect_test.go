@@ -32,7 +32,7 @@ func decodeEvent(t *testing.T, line string) parallax.IncidentEvent {
 }
 
 func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
-	wantKey := ExpectKeys(editedPrefix, report.ChangedKey)
+	wantKey := ExpectKeys(editedPrefix, report.KeyContentMismatch)
 	wantGap := ExpectRevisionGap(RevisionDetectionTarget)
 	wantLeases := ExpectLeases()
 

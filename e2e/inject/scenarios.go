@@ -78,7 +78,7 @@ func keyScenarios() []Scenario {
 			ID:           "value",
 			Description:  "a record's value changed",
 			Prefix:       editedPrefix,
-			Expectations: expectKey(report.ChangedKey),
+			Expectations: expectKey(report.KeyContentMismatch),
 			beforeStop:   writeEditedKey,
 			editDB:       func(_ *injection, db string) error { return fault.ChangeValue(db, editedKey, "other") },
 		},

@@ -55,7 +55,7 @@ func testMissingNode(
 	if err != nil {
 		return "", err
 	}
-	if !slices.Equal(reported.MemberIDs, []string{divergent.HexID()}) {
+	if !slices.Equal(reported.DivergentMemberIDs, []string{divergent.HexID()}) {
 		return "", fmt.Errorf("want only %s to be reported as divergent, got %+v", divergent.Name, reported)
 	}
 

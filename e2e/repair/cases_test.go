@@ -186,7 +186,7 @@ var repairCases = []repairCase{
 			// Parallax cannot tell that the disks are lost, so it may still offer
 			// to start a member as well.
 			plan := planOf(r)
-			return plan != nil && len(plan.Outage) > 0 &&
+			return plan != nil && len(plan.QuorumLossDetails) > 0 &&
 				strings.Contains(repairtext.FormatStep(plan), "parallax runbook restore")
 		},
 		setup: func(env *environment) {
@@ -198,7 +198,7 @@ var repairCases = []repairCase{
 			}
 		}},
 	{name: "one restored alone while the others run",
-		isFinal: func(r *report.Report) bool { return planOf(r) == nil && r.HasCode(report.CodeRepairBlocked) },
+		isFinal: func(r *report.Report) bool { return planOf(r) == nil && r.HasNotice(report.CodeRepairBlocked) },
 		setup: func(env *environment) {
 			host := env.hosts[0]
 			snapshot := env.saveSnapshot(host)
@@ -296,7 +296,7 @@ func failToStartKeptMember(env *environment) {
 		if !slices.Contains(op.actions, report.ActionStop) {
 			return
 		}
-		if len(plan.Outage) == 0 || !strings.HasPrefix(text, "OUTAGE") || !strings.Contains(text, "journalctl") {
+		if len(plan.QuorumLossDetails) == 0 || !strings.HasPrefix(text, "OUTAGE") || !strings.Contains(text, "journalctl") {
 			env.Errorf("the output must begin with the outage, and name the member's log:\n%s", text)
 		}
 		host.SetBroken(false)

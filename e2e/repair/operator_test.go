@@ -177,7 +177,7 @@ func (op *operator) repair() {
 		}
 
 		step := plan.NextStep
-		if step.Automatic && strings.Contains(next, " --done") {
+		if step.PerformedByParallax && strings.Contains(next, " --done") {
 			next = plan.ContinueCommand // this run only recorded the previous step
 			continue
 		}
@@ -187,7 +187,7 @@ func (op *operator) repair() {
 		}
 		for _, c := range plan.LostKeysCommands {
 			if c.Host != "" {
-				op.lostKeysCommands[c.MemberID] = c
+				op.lostKeysCommands[c.ReplacedMemberID] = c
 			}
 		}
 		if step.Action == report.ActionDone {
@@ -257,7 +257,7 @@ func (op *operator) runNext(command string) (*report.Report, result) {
 	if !op.testCase.readsText {
 		out := op.confirm(op.console, command+" -o json")
 		r := reporttest.Decode(op.T, out.stdout)
-		if plan := planOf(r); plan != nil && plan.Progress != "" {
+		if plan := planOf(r); plan != nil && plan.ProgressSummary != "" {
 			out.stdout = repairtext.FormatStep(plan)
 			op.Log(out.stdout)
 			op.read(out, maxStepLines)
@@ -293,8 +293,8 @@ func missingCommands(plan *report.RepairPlan, text string) []string {
 	}
 	step := plan.NextStep
 	commands := []string{step.Command, step.LostKeysCommand}
-	if !step.Automatic {
-		commands = append(commands, step.NextCommand)
+	if !step.PerformedByParallax {
+		commands = append(commands, step.FollowUpCommand)
 	}
 	if len(plan.LaterSteps) > 0 {
 		commands = append(commands, plan.LaterSteps[0].Command)
@@ -304,7 +304,7 @@ func missingCommands(plan *report.RepairPlan, text string) []string {
 			commands = append(commands, c.Command)
 		}
 	}
-	for _, choice := range step.Choices {
+	for _, choice := range step.OutcomeChoices {
 		commands = append(commands, choice.Command)
 	}
 	return slices.DeleteFunc(commands, func(command string) bool { return strings.Contains(text, command) })
@@ -328,7 +328,7 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 		if !op.runOnHosts(step) {
 			return cmp.Or(op.giveUpOnStart(step), plan.ContinueCommand)
 		}
-		next = step.NextCommand
+		next = step.FollowUpCommand
 	}
 	op.completeStep(step)
 
@@ -343,7 +343,7 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 // giveUpOnStart returns the command for a member that can never be started, or
 // "" if the operator should try again.
 func (op *operator) giveUpOnStart(step report.RepairStep) (next string) {
-	for _, choice := range step.Choices {
+	for _, choice := range step.OutcomeChoices {
 		if choice.Outcome == report.OutcomeStartFailed && op.testCase.hasLostDisks {
 			return choice.Command
 		}
@@ -395,9 +395,9 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 			}
 		}
 	}
-	for _, choice := range step.Choices {
+	for _, choice := range step.OutcomeChoices {
 		isMatch := func(id string) bool { return slices.Contains(matchingIDs, id) }
-		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.MemberIDs, isMatch) {
+		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.OutcomeMemberIDs, isMatch) {
 			return choice.Command
 		}
 	}
@@ -411,12 +411,12 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 // command. In the cases that need one, the first member is correct.
 func (op *operator) decide(step report.RepairStep) (next string) {
 	op.Helper()
-	for _, choice := range step.Choices {
-		if choice.Outcome == report.OutcomeMembersCorrect && slices.Contains(choice.MemberIDs, op.Members[0].HexID()) {
+	for _, choice := range step.OutcomeChoices {
+		if choice.Outcome == report.OutcomeMembersCorrect && slices.Contains(choice.OutcomeMemberIDs, op.Members[0].HexID()) {
 			return choice.Command
 		}
 	}
-	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.Choices)
+	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.OutcomeChoices)
 	return ""
 }
 
@@ -426,7 +426,7 @@ func (op *operator) listLostKeys() {
 	for _, c := range op.lostKeysCommands {
 		host := op.hostNamed(c.Host)
 		waitForText := op.start(op.ctx, host, c.Command)
-		op.lostKeys[c.MemberID] = op.finalLostKeys(op.ctx, host, c.Command)
+		op.lostKeys[c.ReplacedMemberID] = op.finalLostKeys(op.ctx, host, c.Command)
 		op.read(waitForText(), maxDiagnoseLines)
 	}
 }
@@ -436,7 +436,7 @@ func (op *operator) listLostKeys() {
 func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, command string) []string {
 	env.Helper()
 	r := env.runReport(ctx, host, command)
-	if r.LostKeys == nil || !r.LostKeys.Final {
+	if r.LostKeys == nil || !r.LostKeys.IsListFinal {
 		env.Logf("lost-keys gave no final list: %s", r.Summary)
 	}
 	return keysOf(r)
@@ -444,7 +444,7 @@ func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, c
 
 // keysOf returns the keys in a report of lost-keys.
 func keysOf(r *report.Report) (keys []string) {
-	for _, key := range cmp.Or(r.LostKeys, &report.LostKeys{}).Keys {
+	for _, key := range cmp.Or(r.LostKeys, &report.LostKeysResult{}).Keys {
 		keys = append(keys, key.Key)
 	}
 	return keys

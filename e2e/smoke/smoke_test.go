@@ -160,8 +160,8 @@ func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantK
 	if err != nil {
 		t.Fatalf("%v; metrics %v", err, harness.Metrics(t, p))
 	}
-	if reported.Type != wantKind || len(reported.MemberIDs) != 1 {
+	if reported.Type != wantKind || len(reported.DivergentMemberIDs) != 1 {
 		t.Fatalf("want the key to be %s on exactly one member, got %+v", wantKind, reported)
 	}
-	return reported.MemberIDs[0]
+	return reported.DivergentMemberIDs[0]
 }

@@ -43,7 +43,7 @@ func (f *fixture) repair() {
 		}
 		plan := reporttest.Decode(f.T, []byte(stdout)).Diagnosis.Repair
 		step := plan.NextStep
-		if step.Automatic && strings.Contains(command, " --done") {
+		if step.PerformedByParallax && strings.Contains(command, " --done") {
 			command = plan.ContinueCommand // this run only recorded the previous step
 			continue
 		}
@@ -53,12 +53,12 @@ func (f *fixture) repair() {
 			f.pasteAgain(performed)
 			return
 		}
-		if !step.Automatic {
+		if !step.PerformedByParallax {
 			f.perform(step)
 			performed = append(performed, step.Command)
 		}
 		actions = append(actions, step.Action)
-		command = step.NextCommand
+		command = step.FollowUpCommand
 	}
 	f.Fatalf("the repair is not complete after %d runs", maxRuns)
 }

@@ -121,7 +121,7 @@ func allTestCases() []testCase {
 		fixedVersion: binary.Etcd34,
 		enableAuth:   true,
 		reproduce:    reproduce11651WithEqualRevisions,
-		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, report.ChangedKey)),
+		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, report.KeyContentMismatch)),
 		checkPrefix:  maskedPrefix,
 	}, binary.Etcd343)
 

@@ -149,7 +149,7 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 	err := poll(waitCtx, func() (bool, error) {
 		for _, record := range t.Parallax.Violations() {
 			violation := record.Decode().Violation
-			if string(violation.Guarantee) == scenario.guarantee && violation.Reason == scenario.reason {
+			if string(violation.Guarantee) == scenario.guarantee && violation.ReasonCode == scenario.reason {
 				t.detections = []timedDetection{{latency: max(0, record.ReceivedAt.Sub(t.detectableAt))}}
 				return true, nil
 			}

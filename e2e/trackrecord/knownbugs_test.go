@@ -15,7 +15,7 @@ func TestAllTestCases_MatchShownBugs(t *testing.T) {
 	isShown := make(map[string]bool)
 	for _, bug := range etcdbugs.All() {
 		issue := strconv.Itoa(bug.Issue)
-		isShown[issue] = isShown[issue] || bug.Detection == report.DetectionShown
+		isShown[issue] = isShown[issue] || bug.Detectability == report.DetectionShown
 		for _, tc := range allTestCases() {
 			if tc.etcdIssue != issue {
 				continue

@@ -279,7 +279,7 @@ func (b *backupComparison) confirmConflicts(
 					confirmedBy[string(key)] = append(confirmedBy[string(key)], group.Members...)
 				}
 			}
-			b.conflicts.addKeys(&viewWithFile, diff)
+			b.conflicts.addKeyDivergences(&viewWithFile, diff)
 		}
 	}
 	return confirmedBy, nil
@@ -359,8 +359,8 @@ func (b *backupComparison) recordChanges(pages []memberPage) {
 		// file have diverged from the others.
 		b.minorityMatchingFile = append(b.minorityMatchingFile, matchingMembers[key]...)
 		b.file.Comparison.KeysAffectedByRestore++
-		if b.listChanges && (maxListed <= 0 || len(b.file.Comparison.Changes) < maxListed) {
-			b.file.Comparison.Changes = append(b.file.Comparison.Changes, b.newKeyChange(key, responses[0]))
+		if b.listChanges && (maxListed <= 0 || len(b.file.Comparison.ChangesSinceSnapshot) < maxListed) {
+			b.file.Comparison.ChangesSinceSnapshot = append(b.file.Comparison.ChangesSinceSnapshot, b.newKeyChange(key, responses[0]))
 		}
 	}
 }

@@ -242,7 +242,7 @@ func TestCheckBackup_ComparesSnapshotWithCluster(t *testing.T) {
 		run := runCheckSnapshot(t, "--endpoints", clitest.StartClusterWith(t, divergent, healthy, healthy), "--rate",
 			"0",
 			"--changes", "-ojson", writeSnapshotFile(t, "backup.db", base))
-		got := run.expectFacts(t, 1, "backup.db affected_by_restore=1").Snapshots[0].Comparison.Changes
+		got := run.expectFacts(t, 1, "backup.db affected_by_restore=1").Snapshots[0].Comparison.ChangesSinceSnapshot
 		if want := (report.KeyChange{Key: "/new", Type: report.KeyCreated}); len(got) != 1 || got[0] != want {
 			t.Errorf("changes = %v, want only %v", got, want)
 		}

@@ -70,7 +70,7 @@ func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclien
 		return maxRevision >= b.file.Revision
 	})
 
-	b.maxMemberRevision = max(maxRevision, res.Scan.Revision)
+	b.maxMemberRevision = max(maxRevision, res.Scan.MaxComparedRevision)
 	if maxRevision >= b.file.Revision {
 		return
 	}
@@ -132,9 +132,9 @@ type backupReporter struct {
 	view    *cluster.View
 	builder *reportBuilder
 
-	// targetName names what the snapshot was compared with: either the live
+	// comparedWithName names what the snapshot was compared with: either the live
 	// cluster or a newer snapshot file.
-	targetName string
+	comparedWithName string
 }
 
 // addFindings adds the outcome of the comparison to res. targetName names what
@@ -143,12 +143,12 @@ type backupReporter struct {
 func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, targetName string) (restorable bool) {
 	members := b.classifyMembers(view)
 	stats, closest := b.file.Comparison, members.closestHistory
-	stats.UnchangedKeys = closest.NumEqual
-	stats.ModifiedKeys = closest.NumChanged + closest.NumDeleted
-	stats.ModifiedKeysVerified = closest.NumEqualAtFileRevision
-	stats.MatchingMemberIDs, _ = res.diffs.splitSources(view, members.matching)
+	stats.NumUnchangedKeys = closest.NumEqual
+	stats.NumKeysModifiedSince = closest.NumChanged + closest.NumDeleted
+	stats.NumModifiedKeysVerified = closest.NumEqualAtFileRevision
+	stats.MatchingMemberIDs, _ = res.diffs.splitMembersAndFiles(view, members.matching)
 
-	reporter := &backupReporter{backupComparison: b, members: members, view: view, builder: res, targetName: targetName}
+	reporter := &backupReporter{backupComparison: b, members: members, view: view, builder: res, comparedWithName: targetName}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
 		res.inconclusivef(report.CodeMismatchUnconfirmed, "Some keys appear to differ from the snapshot, but could "+
@@ -178,11 +178,11 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 	switch {
 	case r.fileErr != nil:
 		res.inconclusivef(report.CodeSnapshotUnreadable, "%s %v", name, r.fileErr)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.targetName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparedWithName)
 		return true
 	case !hasMatching && !hasConflicting:
 		res.inconclusivef(report.CodeSnapshotNotCompared, "No member could be fully compared with %s.", name)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.targetName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparedWithName)
 		return true
 	case hasMatching && hasConflicting:
 		return r.reportMatchWithSomeMembers()
@@ -208,7 +208,7 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 // summary of the report. It adds a line of details instead if the summary is
 // needed for a divergence between members, or for the outcome of comparing other
 // files. The description must start with the name of a file.
-func (r *backupReporter) concludef(result report.ComparisonResult, format string, args ...any) {
+func (r *backupReporter) concludef(result report.SnapshotComparisonResult, format string, args ...any) {
 	r.file.Comparison.Result = result
 	res, text := r.builder, fmt.Sprintf(format, args...)
 	comparedOtherFiles := r.newerFile != nil && res.Scan.KeysCompared > 0
@@ -216,7 +216,7 @@ func (r *backupReporter) concludef(result report.ComparisonResult, format string
 		res.addDetailf("%s.", text)
 		return
 	}
-	res.summaryOverride, res.summaryReportsMatch = text, result == report.ComparisonMatches
+	res.summaryOverride, res.summarySaysSnapshotMatches = text, result == report.ComparisonMatches
 }
 
 func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
@@ -227,18 +227,18 @@ func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
 // quorum on the revision, if exactly these members have reached the file's
 // revision. The file must then come from one of them. Otherwise it returns nil.
 func (r *backupReporter) skewedSourceMembers() []string {
-	offset := r.builder.diffs.revisionOffset()
+	offset := r.builder.diffs.revisionOffsetDifference()
 	if offset == nil {
 		return nil
 	}
 	var reachedFileRevision []string
-	for _, group := range offset.Groups {
-		if group.Revision >= r.file.Revision {
+	for _, group := range offset.AgreeingGroups {
+		if group.StoreRevision >= r.file.Revision {
 			reachedFileRevision = append(reachedFileRevision, group.MemberIDs...)
 		}
 	}
 	slices.Sort(reachedFileRevision)
-	if !slices.Equal(reachedFileRevision, slices.Sorted(slices.Values(offset.MemberIDs))) {
+	if !slices.Equal(reachedFileRevision, slices.Sorted(slices.Values(offset.DivergentMemberIDs))) {
 		return nil
 	}
 	return reachedFileRevision
@@ -300,9 +300,9 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 		return false
 	}
 
-	r.file.Comparison.ForkRevision = forkRevision
+	r.file.Comparison.LastCommonRevision = forkRevision
 	r.concludef(report.ComparisonForked, "%s and %s have different histories after revision %d",
-		name, r.targetName, forkRevision)
+		name, r.comparedWithName, forkRevision)
 	if r.newerFile != nil {
 		res.inconclusivef(report.CodeHistoryForked, "%s",
 			describeFork(r.newerFile, r.file, forkRevision, r.revisionOffsets.Dominant()))
@@ -318,11 +318,11 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 func (r *backupReporter) reportConflictingKeys() {
 	history := r.members.closestHistory
 	r.concludef(report.ComparisonConflicts, "%s differs from %s in %s",
-		r.file.Name, r.targetName, report.Plural(history.NumConflicts, "key"))
+		r.file.Name, r.comparedWithName, report.Plural(history.NumConflicts, "key"))
 	if history.MayHaveForked() && history.NumConflicts > 1 {
 		r.builder.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
 			"cluster may have been restored from an older snapshot before these keys were written again.",
-			history.LastCommonRevision(), r.file.Name, r.targetName)
+			history.LastCommonRevision(), r.file.Name, r.comparedWithName)
 	}
 	r.builder.diffs.merge(r.conflicts)
 }
@@ -331,22 +331,22 @@ func (r *backupReporter) reportConflictingKeys() {
 // inconclusive if not a single key of the file could be verified.
 func (r *backupReporter) reportMatchWithAllMembers() {
 	res, stats, name := r.builder, r.file.Comparison, r.file.Name
-	numKeys := stats.UnchangedKeys + stats.ModifiedKeys
-	numVerified := stats.UnchangedKeys + stats.ModifiedKeysVerified
+	numKeys := stats.NumUnchangedKeys + stats.NumKeysModifiedSince
+	numVerified := stats.NumUnchangedKeys + stats.NumModifiedKeysVerified
 	switch {
 	case numKeys == 0:
 		r.concludef(report.ComparisonIncomplete, "%s contains no keys to compare", name)
 		res.inconclusivef(report.CodeNoKeysSelected, "No keys of the snapshot were compared. Make sure that it is "+
 			"the right file, and that any --prefix or --from-key is correct.")
 	case numVerified == 0:
-		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.targetName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.comparedWithName)
 		res.inconclusivef(report.CodeSnapshotNotCompared, "Every key in %s has changed since the snapshot was "+
 			"taken, and the earlier versions are no longer available for comparison.", name)
 	case numVerified == numKeys:
 		r.concludef(report.ComparisonMatches, "%s matches %s at revision %d (%s compared)",
-			name, r.targetName, r.file.Revision, report.Plural(numKeys, "key"))
+			name, r.comparedWithName, r.file.Revision, report.Plural(numKeys, "key"))
 	default:
 		r.concludef(report.ComparisonMatches, "%s matches %s in %s of %s; the rest have changed since it was taken",
-			name, r.targetName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
+			name, r.comparedWithName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
 	}
 }

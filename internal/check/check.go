@@ -199,7 +199,7 @@ func (o *Options) checkCluster(
 	}
 	res := newReportBuilder(diffs)
 	if file != nil {
-		res.files, res.SnapshotCheck = []*snapshotFile{file}, &report.SnapshotCheck{}
+		res.files, res.SnapshotCheck = []*snapshotFile{file}, &report.SnapshotCheckResult{}
 	}
 
 	client, err := o.Connect(ctx, progress)
@@ -280,7 +280,7 @@ func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, mem
 	// exceptions. A file without a checksum is the database of a stopped member,
 	// for which backupComparison.addFindings gives different advice. And if a read
 	// may have crashed a member, diagnose would repeat that read.
-	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.mayHaveCrashedMember {
+	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.memberLostDuringRead {
 		res.NextCommand = o.CommandLine("diagnose", "changes", "from-key", "keys", "limit", "output", "prefix",
 			"rate", "restore-commands", "verbose", "wait") + " --duration=30s"
 		res.advice = append(res.advice, "Do not restart any member. For a repair plan, run: "+res.NextCommand)

@@ -220,16 +220,16 @@ func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 	run.expect(t, 3)
 
 	res := run.decodeReport(t)
-	if len(res.InconclusiveReasons) != 1 || !res.HasCode(report.CodeInterrupted) {
+	if len(res.InconclusiveReasons) != 1 || !res.HasNotice(report.CodeInterrupted) {
 		t.Errorf("want an inconclusive result whose only reason is the interruption:\n%s", run.stdout)
 	}
 	if res.Scan.KeysCompared == 0 || res.Scan.KeysCompared >= 1000 {
 		t.Errorf("compared %d of 1000 keys, want a partial scan", res.Scan.KeysCompared)
 	}
 	wantResumeKey := fmt.Sprintf("/k/%04d", res.Scan.KeysCompared-1)
-	if res.Scan.ResumeKey != wantResumeKey || res.Scan.Scope != "keys up to "+wantResumeKey {
+	if res.Scan.ResumeKey != wantResumeKey || res.Scan.KeySelection != "keys up to "+wantResumeKey {
 		t.Errorf("resume key = %q and scope = %q, want both to name %s",
-			res.Scan.ResumeKey, res.Scan.Scope, wantResumeKey)
+			res.Scan.ResumeKey, res.Scan.KeySelection, wantResumeKey)
 	}
 }
 

@@ -55,11 +55,11 @@ type diffSet struct {
 	// minorities identifies each distinct set of sources that differed from a
 	// majority.
 	minorities map[string]bool
-	// lastMajority is the majority in the most recent difference that had one.
-	lastMajority report.AgreeingGroup
-	// lastKeyMajority holds the member IDs of the majority for the most recent
+	// lastMajorityGroup is the majority in the most recent difference that had one.
+	lastMajorityGroup report.AgreeingGroup
+	// lastKeyMajorityIDs holds the member IDs of the majority for the most recent
 	// divergent key that had a majority.
-	lastKeyMajority []quorum.MemberID
+	lastKeyMajorityIDs []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
 	sharedVoteNotes map[string]bool
@@ -114,9 +114,9 @@ func (s *diffSet) quorumConfig(view *cluster.View) verify.QuorumConfig {
 	return verify.QuorumConfig{Config: s.tracker.QuorumConfig(view)}
 }
 
-// addKeys records keys that differ between the members of view. Keys that have
-// already been recorded are ignored.
-func (s *diffSet) addKeys(view *cluster.View, diffs ...verify.Divergence) {
+// addKeyDivergences records keys that differ between the members of view. Keys
+// that have already been recorded are ignored.
+func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergence) {
 	if len(diffs) == 0 {
 		return
 	}
@@ -131,7 +131,7 @@ func (s *diffSet) addKeys(view *cluster.View, diffs ...verify.Divergence) {
 
 		attribution := verify.Attribute(diff, config)
 		if attribution.Outcome == verify.Attributed {
-			s.lastKeyMajority = attribution.Majority()
+			s.lastKeyMajorityIDs = attribution.Majority()
 		}
 		for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
 			s.sharedVoteNotes[note] = true
@@ -145,19 +145,19 @@ func (s *diffSet) newKeyDifference(
 	view *cluster.View, diff verify.Divergence, minority []quorum.MemberID,
 ) report.Difference {
 	d := report.Difference{
-		Type:     report.ChangedKey,
-		Key:      cli.FormatKey([]byte(s.redactor.Key(string(diff.Key), diff.MaxCreateRevision()))),
-		Revision: diff.Revision,
+		Type:               report.KeyContentMismatch,
+		Key:                cli.FormatKey([]byte(s.redactor.Key(string(diff.Key), diff.MaxCreateRevision()))),
+		ComparedAtRevision: diff.Revision,
 	}
 	if diff.DiffersOnlyInRevisions() {
 		d.Type = report.KeyRevisionMismatch
 	}
-	d.MemberIDs, d.SnapshotNames = s.splitSources(view, minority)
+	d.DivergentMemberIDs, d.DivergentSnapshotNames = s.splitMembersAndFiles(view, minority)
 
 	for _, g := range diff.Groups {
-		group := report.AgreeingGroup{Record: s.newRecord(g.KV)}
-		group.MemberIDs, group.SnapshotNames = s.splitSources(view, g.Members)
-		group.Description = report.DescribeKeyMetadata(group.Record)
+		group := report.AgreeingGroup{Record: s.newKeyMetadata(g.KV)}
+		group.MemberIDs, group.SnapshotNames = s.splitMembersAndFiles(view, g.Members)
+		group.StateDescription = report.DescribeKeyMetadata(group.Record)
 		switch {
 		case g.KV == nil:
 			d.Type = report.MissingKey
@@ -168,10 +168,10 @@ func (s *diffSet) newKeyDifference(
 		case g.KV.CreateRevision == 0:
 			// The key has no revisions because only values were compared, so describe
 			// just the size and hash of the value.
-			group.Description = fmt.Sprintf("%s, hash %.8s",
-				report.Plural(int64(group.Record.ValueBytes), "byte"), group.Record.ValueHash)
+			group.StateDescription = fmt.Sprintf("%s, hash %.8s",
+				report.Plural(int64(group.Record.ValueSizeBytes), "byte"), group.Record.ValueHash)
 		}
-		d.Groups = append(d.Groups, group)
+		d.AgreeingGroups = append(d.AgreeingGroups, group)
 	}
 	return d
 }
@@ -186,13 +186,13 @@ func (s *diffSet) addDeletionRevision(group *report.AgreeingGroup, ids []quorum.
 		group.DeletionRevision = max(group.DeletionRevision, s.deletionRevision(id, key))
 	}
 	if group.DeletionRevision > 0 {
-		group.Description = fmt.Sprintf("key was deleted at revision %d", group.DeletionRevision)
+		group.StateDescription = fmt.Sprintf("key was deleted at revision %d", group.DeletionRevision)
 	}
 }
 
-// splitSources divides members of view into live members and snapshot files.
-// Both lists are sorted by name.
-func (s *diffSet) splitSources(view *cluster.View, ids []quorum.MemberID) (memberIDs, fileNames []string) {
+// splitMembersAndFiles divides members of view into live members and snapshot
+// files. Both lists are sorted by name.
+func (s *diffSet) splitMembersAndFiles(view *cluster.View, ids []quorum.MemberID) (memberIDs, fileNames []string) {
 	ids = slices.SortedStableFunc(slices.Values(ids), func(a, b quorum.MemberID) int {
 		return strings.Compare(etcdclient.MemberName(view, a), etcdclient.MemberName(view, b))
 	})
@@ -206,17 +206,17 @@ func (s *diffSet) splitSources(view *cluster.View, ids []quorum.MemberID) (membe
 	return memberIDs, fileNames
 }
 
-// newRecord describes a stored key, and returns nil if kv is nil. The value is
-// replaced by its size and an HMAC, which shows whether two values are equal but
-// does not allow short values to be guessed (the confidentiality guarantee in
-// docs/design/guarantees.md).
-func (s *diffSet) newRecord(kv *kvcheck.KV) *report.KeyMetadata {
+// newKeyMetadata describes a stored key, and returns nil if kv is nil. The
+// value is replaced by its size and an HMAC, which shows whether two values are
+// equal but does not allow short values to be guessed (the confidentiality
+// guarantee in docs/design/guarantees.md).
+func (s *diffSet) newKeyMetadata(kv *kvcheck.KV) *report.KeyMetadata {
 	if kv == nil {
 		return nil
 	}
 	digest := verify.DigestValue(kv.Value, s.hmacKey)
 	record := &report.KeyMetadata{
-		ValueBytes:     digest.Size,
+		ValueSizeBytes: digest.Size,
 		ValueHash:      hex.EncodeToString(digest.Hash[:]),
 		CreateRevision: kv.CreateRevision,
 		ModRevision:    kv.ModRevision,
@@ -233,9 +233,9 @@ func (s *diffSet) add(d report.Difference) {
 	s.counts.Add(d.Type, 1)
 	s.listIfBelowLimit(d)
 
-	minority := toSources(d.MemberIDs, d.SnapshotNames)
+	minority := toSources(d.DivergentMemberIDs, d.DivergentSnapshotNames)
 	if len(minority) == 0 {
-		s.markConflicting(d.Groups)
+		s.markSourcesWithoutMajority(d.AgreeingGroups)
 		return
 	}
 	s.minorities[fmt.Sprintf("%q", minority)] = true
@@ -243,26 +243,27 @@ func (s *diffSet) add(d report.Difference) {
 	isMinority := func(g report.AgreeingGroup) bool {
 		return slices.Contains(minority, toSources(g.MemberIDs, g.SnapshotNames)[0])
 	}
-	for _, g := range d.Groups {
+	for _, g := range d.AgreeingGroups {
 		if !isMinority(g) {
-			s.lastMajority = g
+			s.lastMajorityGroup = g
 		}
 	}
-	for _, g := range d.Groups {
+	for _, g := range d.AgreeingGroups {
 		if !isMinority(g) {
 			continue
 		}
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			counts := s.divergentSources[src]
-			counts.Add(groupDifferenceType(d.Type, g, s.lastMajority), 1)
+			counts.Add(groupDifferenceType(d.Type, g, s.lastMajorityGroup), 1)
 			s.divergentSources[src] = counts
 		}
 	}
 }
 
-// markConflicting records the sources of a difference without a majority. Live
-// members that disagree only with a snapshot file are not marked.
-func (s *diffSet) markConflicting(groups []report.AgreeingGroup) {
+// markSourcesWithoutMajority records the sources of a difference without a
+// majority. Live members that disagree only with a snapshot file are not
+// marked.
+func (s *diffSet) markSourcesWithoutMajority(groups []report.AgreeingGroup) {
 	numMemberGroups := 0
 	for _, g := range groups {
 		if len(g.MemberIDs) > 0 {
@@ -289,7 +290,7 @@ func groupDifferenceType(t report.DifferenceType, group, majority report.Agreein
 	case a.ValueHash == b.ValueHash && a.Version == b.Version && a.Lease == b.Lease:
 		return report.KeyRevisionMismatch
 	}
-	return report.ChangedKey
+	return report.KeyContentMismatch
 }
 
 func (s *diffSet) listIfBelowLimit(d report.Difference) {
@@ -310,7 +311,7 @@ func (s *diffSet) merge(other *diffSet) {
 		s.divergentSources[src] = sumKeyCounts(s.divergentSources[src], counts)
 	}
 	if len(s.minorities) == 0 {
-		s.lastMajority = other.lastMajority
+		s.lastMajorityGroup = other.lastMajorityGroup
 	}
 	maps.Copy(s.sourcesWithoutMajority, other.sourcesWithoutMajority)
 	maps.Copy(s.minorities, other.minorities)
@@ -321,7 +322,7 @@ func (s *diffSet) merge(other *diffSet) {
 func sumKeyCounts(a, b report.DifferenceCounts) report.DifferenceCounts {
 	a.MissingKeys += b.MissingKeys
 	a.ExtraKeys += b.ExtraKeys
-	a.ChangedKeys += b.ChangedKeys
+	a.KeyContentMismatches += b.KeyContentMismatches
 	a.KeyRevisionMismatches += b.KeyRevisionMismatches
 	return a
 }
@@ -330,7 +331,7 @@ func sumKeyCounts(a, b report.DifferenceCounts) report.DifferenceCounts {
 // the differences that do not concern keys.
 func (s *diffSet) differences() []report.Difference {
 	keys := slices.Concat(s.listedByType[report.MissingKey], s.listedByType[report.ExtraKey],
-		s.listedByType[report.ChangedKey], s.listedByType[report.KeyRevisionMismatch])
+		s.listedByType[report.KeyContentMismatch], s.listedByType[report.KeyRevisionMismatch])
 	if s.maxListed > 0 {
 		keys = keys[:min(s.maxListed, len(keys))]
 	}
@@ -343,9 +344,9 @@ func (s *diffSet) numKeys() int64 { return s.counts.TotalKeys() }
 
 func (s *diffSet) isEmpty() bool { return len(s.listedByType) == 0 }
 
-// revisionOffset returns the difference between the sources' store revisions, or
-// nil if none has been confirmed.
-func (s *diffSet) revisionOffset() *report.Difference {
+// revisionOffsetDifference returns the difference between the sources' store
+// revisions, or nil if none has been confirmed.
+func (s *diffSet) revisionOffsetDifference() *report.Difference {
 	if listed := s.listedByType[report.RevisionOffset]; len(listed) > 0 {
 		return &listed[0]
 	}

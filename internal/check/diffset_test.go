@@ -31,7 +31,7 @@ func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 
 	diffs := newDiffSet(0, []byte("key"), redact.New(nil, false))
 	diffs.tracker = tracker
-	diffs.addKeys(tracker.View(), verify.Divergence{
+	diffs.addKeyDivergences(tracker.View(), verify.Divergence{
 		Key:      []byte("/new"),
 		Revision: 12,
 		Fields:   verify.FieldModRevision,
@@ -40,7 +40,7 @@ func TestDiffSet_SnapshotTransferAffectsVoteOnLaterWrites(t *testing.T) {
 			{Members: []quorum.MemberID{3}, State: verify.State{KV: &kvcheck.KV{ModRevision: 12}}},
 		},
 	})
-	if blamed := diffs.differences()[0].MemberIDs; len(blamed) > 0 {
+	if blamed := diffs.differences()[0].DivergentMemberIDs; len(blamed) > 0 {
 		t.Errorf("check blames %v, want no majority", blamed)
 	}
 }

@@ -35,7 +35,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	diffs.comparesOnlyFiles = true
 
 	res := newReportBuilder(diffs)
-	res.files, res.SnapshotCheck = files, &report.SnapshotCheck{}
+	res.files, res.SnapshotCheck = files, &report.SnapshotCheckResult{}
 	c := &fileComparison{opts: o, files: readableFiles(files), diffs: diffs, builder: res}
 	switch {
 	case len(files) == 1 && len(c.files) == 0:
@@ -46,7 +46,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 		res.inconclusivef(report.CodeSnapshotNotCompared, "A comparison requires at least two readable snapshots.")
 	default:
 		err = c.compare(ctx)
-		res.setScope(o.Selection, nil)
+		res.setKeySelection(o.Selection, nil)
 	}
 
 	// Add the unconfirmed differences to the report only if no key is confirmed to
@@ -134,7 +134,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	if err == nil {
 		err = c.compareAtCommonRevisions(ctx, byRevision)
 	}
-	c.builder.noteOlderFiles(byRevision)
+	c.builder.noteLowerRevisionFiles(byRevision)
 	if err != nil {
 		return err
 	}
@@ -148,7 +148,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	}
 
 	switch {
-	case c.diffs.revisionOffset() != nil:
+	case c.diffs.revisionOffsetDifference() != nil:
 		// The confirmed revision skew already explains any difference.
 	case c.diffs.numKeys() > 0:
 		return c.detectForks(ctx, newest)
@@ -179,16 +179,16 @@ func (c *fileComparison) compareAtCommonRevisions(ctx context.Context, byRevisio
 	return nil
 }
 
-// noteOlderFiles adds a note that names the files whose revision is below the
-// highest compared revision. Such a file was either taken earlier, or comes
-// from a member that skipped a write.
-func (r *reportBuilder) noteOlderFiles(files []*snapshotFile) {
-	if r.diffs.revisionOffset() != nil {
+// noteLowerRevisionFiles adds a note that names the files whose revision is
+// below the highest compared revision. Such a file was either taken earlier, or
+// comes from a member that skipped a write.
+func (r *reportBuilder) noteLowerRevisionFiles(files []*snapshotFile) {
+	if r.diffs.revisionOffsetDifference() != nil {
 		return
 	}
 	var olderFiles []string
 	for _, file := range files {
-		if file.Revision < r.Scan.Revision {
+		if file.Revision < r.Scan.MaxComparedRevision {
 			olderFiles = append(olderFiles, fmt.Sprintf("%s ends at revision %d", file.Name, file.Revision))
 		}
 	}
@@ -235,7 +235,7 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 	return func(page kvcheck.Result) {
 		numKeys += int64(page.NumKeys())
 		res.Scan.KeysCompared = max(res.Scan.KeysCompared, numKeys)
-		res.Scan.Revision = max(res.Scan.Revision, page.Range.Revision)
+		res.Scan.MaxComparedRevision = max(res.Scan.MaxComparedRevision, page.Range.Revision)
 		for _, resp := range page.Responses {
 			res.Scan.BytesRead += int64(resp.Bytes)
 		}
@@ -243,7 +243,7 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 {
 			return files[id-1].reader.DeletionRevision(key)
 		}
-		diffs.addKeys(view, page.Differences...)
+		diffs.addKeyDivergences(view, page.Differences...)
 	}
 }
 
@@ -253,7 +253,7 @@ func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) 
 func (c *fileComparison) compareValuesOnly(ctx context.Context, a, b *snapshotFile) error {
 	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.Selection.keyRange(), true,
 		c.newPageRecorder(c.files, c.diffs))
-	c.builder.Scan.Revision = 0
+	c.builder.Scan.MaxComparedRevision = 0
 	c.builder.SnapshotCheck.ComparedValuesOnly = true
 	c.builder.warnf(report.CodeDifferentClusters, "%s and %s have no member in common, so they come from different "+
 		"clusters, or the cluster was restored between them. Only the current values of their keys were compared.",
@@ -334,7 +334,7 @@ func partitionFiles(files []*snapshotFile, matches func(a, b *snapshotFile) bool
 func groupByRevision(files []*snapshotFile) []report.AgreeingGroup {
 	revisionOf := func(file *snapshotFile) (int64, bool) { return file.Revision, true }
 	return groupFiles(files, revisionOf, func(revision int64) report.AgreeingGroup {
-		return report.AgreeingGroup{Revision: revision, Description: fmt.Sprintf("revision %d", revision)}
+		return report.AgreeingGroup{StoreRevision: revision, StateDescription: fmt.Sprintf("revision %d", revision)}
 	})
 }
 
@@ -370,7 +370,7 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 func describeUnconfirmedOffset(groups []report.AgreeingGroup, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
-		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.Revision))
+		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.StoreRevision))
 	}
 	text := fmt.Sprintf("The snapshots all end at raft log entry %d, but have different revisions (%s). Unless "+
 		"the cluster was restored between the snapshots, a member skipped a log entry or applied one twice.",

@@ -26,7 +26,7 @@ func TestCheck_KeysFlagAcceptsOnlyJSON(t *testing.T) {
 	for _, content := range []string{firstRun.stdout, differenceLines} {
 		got := runCheck(t, append(args, "--keys", clitest.WriteFile(t, "keys", content))...).
 			expectFacts(t, 1, "changed_key /k/0007 on C", "divergent_keys=2", "keys_compared=2")
-		if got.HasCode(report.CodeDifferentClusters) {
+		if got.HasNotice(report.CodeDifferentClusters) {
 			t.Errorf("unexpected warnings: %v", got.Warnings)
 		}
 	}

@@ -115,7 +115,7 @@ func (s KeySelection) scanRanges() []kvcheck.Range {
 
 // RecordResult implements [scrub.Sink] by collecting the divergent keys.
 func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
-	c.builder.diffs.addKeys(view, page.Differences...)
+	c.builder.diffs.addKeyDivergences(view, page.Differences...)
 }
 
 // scanKeys compares the selected keys once, and displays its progress.
@@ -133,7 +133,7 @@ func (c *memberComparison) scanKeys(ctx context.Context) {
 		c.scanReport, c.scanErr = c.scanner.ScanAllPages(ctx, ranges, sink)
 	}
 	c.progress.RunWithUpdates(scan, c.updateProgress)
-	c.builder.Scan.Revision = c.scanReport.MaxRevision
+	c.builder.Scan.MaxComparedRevision = c.scanReport.MaxRevision
 }
 
 func (c *memberComparison) updateProgress() {
@@ -178,7 +178,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 	// missing during the scan have not been compared yet.
 	wasBehind := hasLaggingMember || !c.client.CaughtUp
 	targetRevision := c.client.CatchUpTarget.GetHeader().GetRevision()
-	if !wasBehind || c.builder.diffs.revisionOffset() != nil || c.scanReport.MinRevision >= targetRevision {
+	if !wasBehind || c.builder.diffs.revisionOffsetDifference() != nil || c.scanReport.MinRevision >= targetRevision {
 		return true
 	}
 	if c.backup != nil {
@@ -193,7 +193,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 // again. Otherwise it briefly waits for lagging members. It reports whether the
 // second comparison was complete, or all members have caught up.
 func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
-	if groups, _ := c.metadata.RevisionSkew(); groups != nil {
+	if groups, _ := c.metadata.RevisionOffsetGroups(); groups != nil {
 		return c.rescanWithRevisionSkew(ctx)
 	}
 
@@ -215,10 +215,10 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	firstScanFoundKeys := res.diffs.numKeys() > 0
 	rescanDiffs := res.diffs.newEmptyCopy()
 	sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, _ time.Time) {
-		res.diffs.addKeys(view, page.Differences...)
-		rescanDiffs.addKeys(view, page.Differences...)
+		res.diffs.addKeyDivergences(view, page.Differences...)
+		rescanDiffs.addKeyDivergences(view, page.Differences...)
 	})
-	revisions := &failureTrackingSource{RevisionSource: &c.metadata}
+	revisions := &trackedRevisionSource{RevisionSource: &c.metadata}
 	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
 	if !revisions.hasFailed.Load() {
 		// Do not count members with a lower revision as skipped. The scanner assumes
@@ -240,7 +240,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		res.diffs = rescanDiffs
 	} else if firstScanFoundKeys {
 		res.addDetailf("Keys that already differed at revision %d are shown as they were at that revision.",
-			res.Scan.Revision)
+			res.Scan.MaxComparedRevision)
 	}
 
 	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
@@ -265,17 +265,17 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	return complete
 }
 
-// A failureTrackingSource wraps a [scrub.RevisionSource], and records whether
+// A trackedRevisionSource wraps a [scrub.RevisionSource], and records whether
 // it ever failed to find the members' revisions at a common raft index. After
 // such a failure, the scan falls back to reading all members at the lowest of
 // their revisions.
-type failureTrackingSource struct {
+type trackedRevisionSource struct {
 	scrub.RevisionSource
 	hasFailed atomic.Bool
 }
 
 // RevisionsAtIndex implements [scrub.RevisionSource].
-func (s *failureTrackingSource) RevisionsAtIndex(
+func (s *trackedRevisionSource) RevisionsAtIndex(
 	ctx context.Context, members []*cluster.Member,
 ) cluster.RevisionsAtIndex {
 	revisions := s.RevisionSource.RevisionsAtIndex(ctx, members)
@@ -295,10 +295,10 @@ func (c *memberComparison) addScanToResult() {
 	res.addCluster(c.client)
 	res.addSkippedMembers(c.client, c.scanReport)
 	res.addMembersWithoutMetadata()
-	res.setScope(c.opts.Selection, c.scanReport.ResumeKey)
+	res.setKeySelection(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&
-		res.Scan.Scope == "" {
+		res.Scan.KeySelection == "" {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}

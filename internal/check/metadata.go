@@ -10,9 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// checkMemberList makes the report inconclusive if the member list in a
+// checkSnapshotMemberList makes the report inconclusive if the member list in a
 // snapshot file contradicts the file's raft configuration.
-func (r *reportBuilder) checkMemberList(file *snapshotFile) {
+func (r *reportBuilder) checkSnapshotMemberList(file *snapshotFile) {
 	mismatches := file.reader.MembershipMismatches()
 	advice := ""
 	if strings.HasPrefix(file.reader.ClusterVersion, "3.5.") {
@@ -96,9 +96,9 @@ func compareFileLeases(diffs *diffSet, files []*snapshotFile, reportMissing bool
 	}
 	newGroup := func(state leaseState) report.AgreeingGroup {
 		if state.exists {
-			return report.AgreeingGroup{Description: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
+			return report.AgreeingGroup{StateDescription: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
 		}
-		return report.AgreeingGroup{Description: "does not have the lease"}
+		return report.AgreeingGroup{StateDescription: "does not have the lease"}
 	}
 	for _, id := range slices.Sorted(maps.Keys(leaseIDs)) {
 		stateOf := func(file *snapshotFile) (leaseState, bool) {
@@ -115,9 +115,9 @@ func compareFileAuth(diffs *diffSet, files []*snapshotFile) {
 	stateOf := func(file *snapshotFile) (enabled, ok bool) { return file.reader.AuthEnabled, true }
 	newGroup := func(enabled bool) report.AgreeingGroup {
 		if enabled {
-			return report.AgreeingGroup{Description: "authentication is enabled"}
+			return report.AgreeingGroup{StateDescription: "authentication is enabled"}
 		}
-		return report.AgreeingGroup{Description: "authentication is disabled, so any client has full access"}
+		return report.AgreeingGroup{StateDescription: "authentication is disabled, so any client has full access"}
 	}
 	diffs.addIfFilesDisagree(report.AuthMismatch, "", groupFiles(files, stateOf, newGroup), len(files))
 }
@@ -159,5 +159,5 @@ func (s *diffSet) addIfFilesDisagree(
 		nameGroups = append(nameGroups, group.SnapshotNames)
 	}
 	minority := minorityFileNames(nameGroups, numFiles)
-	s.add(report.Difference{Type: t, Subject: subject, SnapshotNames: minority, Groups: groups})
+	s.add(report.Difference{Type: t, NonKeySubject: subject, DivergentSnapshotNames: minority, AgreeingGroups: groups})
 }

@@ -109,7 +109,7 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 			snapshottest.Write(t, "other.db", tc.second)
 
 			got := runCheckSnapshot(t, "-ojson", "one.db", "other.db").expectFacts(t, tc.wantExitCode, tc.wantFact)
-			if code := report.CodeOrphanedLeaseKeys; got.HasCode(code) && tc.wantFact != string(code) {
+			if code := report.CodeOrphanedLeaseKeys; got.HasNotice(code) && tc.wantFact != string(code) {
 				t.Errorf("unexpected reasons: %v", got.InconclusiveReasons)
 			}
 		})

@@ -33,8 +33,8 @@ func (o *Options) print(r *reportBuilder, w io.Writer) error {
 // finish adds the differences to the report, and derives its status, the status
 // of each member and file, and its summary.
 func (r *reportBuilder) finish() {
-	r.Time.Time = time.Now()
-	r.Scan.DurationSeconds = r.Time.Sub(r.startedAt).Round(time.Millisecond).Seconds()
+	r.CreatedAt.Time = time.Now()
+	r.Scan.DurationSeconds = r.CreatedAt.Sub(r.startedAt).Round(time.Millisecond).Seconds()
 	r.Differences, r.DifferenceCounts = r.diffs.differences(), r.diffs.counts
 	if !r.diffs.isEmpty() {
 		r.Status = report.StatusDivergent
@@ -68,16 +68,16 @@ func (r *reportBuilder) finish() {
 // revisionOffsetOf returns the revision of a member minus that of the majority,
 // or 0 if no such difference has been confirmed.
 func (r *reportBuilder) revisionOffsetOf(memberID string) int64 {
-	d := r.diffs.revisionOffset()
-	if d == nil || !slices.Contains(d.MemberIDs, memberID) {
+	d := r.diffs.revisionOffsetDifference()
+	if d == nil || !slices.Contains(d.DivergentMemberIDs, memberID) {
 		return 0
 	}
 	var offset int64
-	for _, g := range d.Groups {
+	for _, g := range d.AgreeingGroups {
 		if slices.Contains(g.MemberIDs, memberID) {
-			offset += g.Revision
-		} else if !slices.Contains(d.MemberIDs, g.MemberIDs[0]) {
-			offset -= g.Revision
+			offset += g.StoreRevision
+		} else if !slices.Contains(d.DivergentMemberIDs, g.MemberIDs[0]) {
+			offset -= g.StoreRevision
 		}
 	}
 	return offset
@@ -86,7 +86,7 @@ func (r *reportBuilder) revisionOffsetOf(memberID string) int64 {
 func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
 	src := memberOrFile{fileName: file.Name}
 	_, isDivergent := r.diffs.divergentSources[src]
-	var result report.ComparisonResult
+	var result report.SnapshotComparisonResult
 	if file.Comparison != nil {
 		result = file.Comparison.Result
 	}
@@ -112,7 +112,7 @@ func (r *reportBuilder) summarize() string {
 	// If the summary says that one snapshot matches although differences were
 	// found, move that statement to the details, so that the summary reports the
 	// differences instead.
-	if r.summaryReportsMatch && !r.diffs.isEmpty() {
+	if r.summarySaysSnapshotMatches && !r.diffs.isEmpty() {
 		r.addDetailf("%s.", r.summaryOverride)
 		r.summaryOverride = ""
 	}
@@ -120,12 +120,12 @@ func (r *reportBuilder) summarize() string {
 	if summary == "" {
 		summary = r.describeComparison()
 	}
-	foundNothing := r.diffs.isEmpty() && (r.summaryReportsMatch || r.summaryOverride == "" && r.Scan.KeysCompared > 0)
+	foundNothing := r.diffs.isEmpty() && (r.summarySaysSnapshotMatches || r.summaryOverride == "" && r.Scan.KeysCompared > 0)
 	if foundNothing && r.Status == report.StatusInconclusive {
 		summary = r.describeInconclusiveReason() + ", but " + summary
 	}
-	if r.Scan.Scope != "" {
-		summary += " (limited to " + r.Scan.Scope + ")"
+	if r.Scan.KeySelection != "" {
+		summary += " (limited to " + r.Scan.KeySelection + ")"
 	}
 
 	var damaged []string
@@ -210,7 +210,7 @@ func (r *reportBuilder) describeDivergence() string {
 			keys += " (" + report.FormatCount(numRevisionOnly) + " of them only in revision numbers)"
 		}
 		subjects = append(subjects, keys)
-	} else if diffs.revisionOffset() != nil {
+	} else if diffs.revisionOffsetDifference() != nil {
 		// Mention a revision offset only if no keys differ. An offset usually
 		// accompanies divergent keys, so it would add little to them.
 		subjects = append(subjects, "the store revision")
@@ -243,7 +243,7 @@ func (r *reportBuilder) describeDivergence() string {
 	// Name the members of the majority only if the same sources were in the
 	// minority every time. Otherwise the majority varies between differences.
 	if len(diffs.minorities) == 1 {
-		majority := append(r.MemberNames(diffs.lastMajority.MemberIDs), diffs.lastMajority.SnapshotNames...)
+		majority := append(r.MemberNames(diffs.lastMajorityGroup.MemberIDs), diffs.lastMajorityGroup.SnapshotNames...)
 		text += " (" + strings.Join(majority, ", ") + ")"
 	}
 	return text + " in " + what
@@ -266,7 +266,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 		details = slices.Concat([]string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(verbose))
 	}
 	for _, file := range readableFiles(r.files) {
-		if changes := file.formatChangedKeys(); changes != nil {
+		if changes := file.formatChangesSinceSnapshot(); changes != nil {
 			details = append(append(details, changes...), "")
 		}
 		if verbose || len(r.files) == 1 {
@@ -289,7 +289,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 
 	// Writing to a strings.Builder never fails.
 	_ = r.WriteText(&text, report.TextOptions{
-		Verbose: verbose, Color: cli.UseColor(), Details: details, Advice: append(r.MoveClientsAdvice(), r.advice...),
+		Verbose: verbose, Color: cli.UseColor(), DetailLines: details, AdviceLines: append(r.MoveClientsAdvice(), r.advice...),
 	})
 	return text.String()
 }

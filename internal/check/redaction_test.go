@@ -73,7 +73,7 @@ func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.Scan.KeysCompared = 1
 	skipped := []scrub.SkippedRange{{From: first, To: second}, {From: second}}
 	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped})
-	res.setScope(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
+	res.setKeySelection(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
 
 	wantRanges := []report.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
 	if !slices.Equal(res.Scan.SkippedRanges, wantRanges) {

@@ -39,16 +39,17 @@ type reportBuilder struct {
 	// matchingMetadataKinds names the kinds of metadata, such as "leases", that
 	// were found to be the same on all compared members.
 	matchingMetadataKinds []string
-	// metadataSkippedIDs lists the members that did not respond while the metadata
-	// was compared.
-	metadataSkippedIDs []string
-	// mayHaveCrashedMember is true if a member disconnected during a read.
-	mayHaveCrashedMember bool
+	// memberIDsWithoutMetadata lists the members that did not respond while the
+	// metadata was compared.
+	memberIDsWithoutMetadata []string
+	// memberLostDuringRead is true if a member disconnected during a read.
+	memberLostDuringRead bool
 
-	// summaryOverride, if set, replaces the usual summary. summaryReportsMatch is
-	// true if it states that a snapshot agrees with what it was compared with.
-	summaryOverride     string
-	summaryReportsMatch bool
+	// summaryOverride, if set, replaces the usual summary.
+	// summarySaysSnapshotMatches is true if it states that a snapshot agrees with
+	// what it was compared with.
+	summaryOverride            string
+	summarySaysSnapshotMatches bool
 	// textHeading, details and advice appear only in the text output.
 	textHeading     string
 	details, advice []string
@@ -95,7 +96,7 @@ func (r *reportBuilder) markInterrupted() {
 func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Observations) {
 	for _, m := range obs.Members {
 		if m.SkipReason != "" {
-			r.metadataSkippedIDs = append(r.metadataSkippedIDs, m.ID.String())
+			r.memberIDsWithoutMetadata = append(r.memberIDsWithoutMetadata, m.ID.String())
 		}
 	}
 	for _, check := range obs.MetadataResults() {
@@ -107,7 +108,7 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 		// already reported, and if writes were too frequent to compare Status
 		// responses, the key scan has still compared the revisions of every key.
 		if check.Rule == verify.RuleRevision {
-			if len(check.Divergences) > 0 && r.diffs.revisionOffset() == nil {
+			if len(check.Divergences) > 0 && r.diffs.revisionOffsetDifference() == nil {
 				r.addMetadataDivergence(view, obs, check.Divergences[0])
 			}
 			continue
@@ -133,7 +134,7 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 func (r *reportBuilder) addMetadataDivergence(
 	view *cluster.View, obs *diagnosis.Observations, divergence diagnosis.Divergence,
 ) {
-	d := report.Difference{Type: report.LeaseMismatch, Subject: divergence.Subject}
+	d := report.Difference{Type: report.LeaseMismatch, NonKeySubject: divergence.Subject}
 	var nameSuffix string
 	switch divergence.Rule {
 	case verify.RuleRevision:
@@ -142,19 +143,19 @@ func (r *reportBuilder) addMetadataDivergence(
 		d.Type = report.MemberListMismatch
 		for _, m := range obs.Members {
 			for _, listed := range m.MemberList {
-				if listed.ID.String() == d.Subject && listed.Name != "" {
+				if listed.ID.String() == d.NonKeySubject && listed.Name != "" {
 					nameSuffix = " (member name: " + listed.Name + ")"
 				}
 			}
 		}
 	}
 
-	d.MemberIDs, _ = r.diffs.splitSources(view, obs.Minority(divergence))
+	d.DivergentMemberIDs, _ = r.diffs.splitMembersAndFiles(view, obs.Minority(divergence))
 	for _, g := range divergence.Groups {
-		memberIDs, _ := r.diffs.splitSources(view, g.Members)
-		d.Groups = append(d.Groups,
+		memberIDs, _ := r.diffs.splitMembersAndFiles(view, g.Members)
+		d.AgreeingGroups = append(d.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs, Description: g.StateDescription + nameSuffix, Revision: g.Revision,
+				MemberIDs: memberIDs, StateDescription: g.StateDescription + nameSuffix, StoreRevision: g.Revision,
 			})
 	}
 	r.diffs.add(d)
@@ -169,7 +170,7 @@ func (r *reportBuilder) addCluster(client *etcdclient.Cluster) {
 
 	alarms := monitor.ReportedAlarms(view)
 	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
-		memberIDs, _ := r.diffs.splitSources(view, alarms[alarm])
+		memberIDs, _ := r.diffs.splitMembersAndFiles(view, alarms[alarm])
 		r.Warn(r.AlarmNotice(alarm, memberIDs...))
 	}
 
@@ -244,7 +245,7 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 // addMembersWithoutMetadata records the members whose keys were compared, but
 // that did not respond while the metadata was compared.
 func (r *reportBuilder) addMembersWithoutMetadata() {
-	for _, id := range r.metadataSkippedIDs {
+	for _, id := range r.memberIDsWithoutMetadata {
 		if slices.Contains(r.comparedMemberIDs, id) {
 			r.matchingMetadataKinds = nil
 			r.markMemberSkipped(r.Member(id), "it did not respond while revisions, leases and member lists "+
@@ -294,7 +295,7 @@ func (r *reportBuilder) addSnapshotTransferWarnings(client *etcdclient.Cluster, 
 	}
 
 	caveat := metadata.TransferCaveat()
-	if majority := r.diffs.lastKeyMajority; majority != nil {
+	if majority := r.diffs.lastKeyMajorityIDs; majority != nil {
 		var startTimes []time.Time
 		for _, id := range majority {
 			startTimes = append(startTimes, client.ProcessStartTime(id))
@@ -318,7 +319,7 @@ func (r *reportBuilder) addInterruptedReads(interruptions []kvcheck.Interruption
 			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).WithMembers(interruption.MemberID.String()))
 	}
 	r.Scan.ResumeKey = ""
-	r.mayHaveCrashedMember = true
+	r.memberLostDuringRead = true
 	r.advice = append(r.advice, diagnosis.InterruptionWarning)
 }
 
@@ -331,7 +332,7 @@ func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
 	for i, skipped := range scan.SkippedRanges {
 		from, to := formatRange(skipped.From, skipped.To)
 		message := skipped.Reason.Message()
-		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges, report.SkippedRange{From: from, To: to, Message: message})
+		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges, report.SkippedRange{From: from, To: to, Reason: message})
 		if i < maxDescribed {
 			r.inconclusivef(report.CodeRangeSkipped, "The key range starting at %s was not compared: %s",
 				cli.ShellQuote(from), message)
@@ -343,11 +344,12 @@ func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
 	}
 }
 
-// setScope records which part of the key space was compared. resumeKey is the
-// key before which an unfinished scan stopped, or nil if the scan finished.
-func (r *reportBuilder) setScope(selection KeySelection, resumeKey []byte) {
+// setKeySelection records which part of the key space was compared. resumeKey
+// is the key before which an unfinished scan stopped, or nil if the scan
+// finished.
+func (r *reportBuilder) setKeySelection(selection KeySelection, resumeKey []byte) {
 	if selection.Ranges != nil {
-		r.Scan.Scope = "the keys listed in the --keys file"
+		r.Scan.KeySelection = "the keys listed in the --keys file"
 		return
 	}
 	formatBound := func(key []byte) string {
@@ -367,7 +369,7 @@ func (r *reportBuilder) setScope(selection KeySelection, resumeKey []byte) {
 		limits += " up to " + cli.ShellQuote(r.Scan.ResumeKey)
 	}
 	if limits != "" {
-		r.Scan.Scope = "keys" + limits
+		r.Scan.KeySelection = "keys" + limits
 	}
 }
 
@@ -382,7 +384,7 @@ func (r *reportBuilder) handleEmptyCluster() {
 	if r.Scan.KeysCompared > 0 || !r.isConsistent() {
 		return
 	}
-	if r.Scan.Scope != "" {
+	if r.Scan.KeySelection != "" {
 		r.summaryOverride = "no keys match the selection"
 		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, "+
 			"--from-key or --keys, or omit the flag to compare all keys.")

@@ -27,7 +27,7 @@ func TestReportBuilder_MemberThatStopsAfterKeyScanIsInconclusive(t *testing.T) {
 	})
 	r.addMembersWithoutMetadata()
 	r.finish()
-	if r.Status != report.StatusInconclusive || !r.HasCode(report.CodeMemberNotCompared) ||
+	if r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeMemberNotCompared) ||
 		!strings.HasPrefix(r.Summary, "m3 ") || strings.Contains(r.Summary, "match") {
 		t.Errorf("got %s", report.JSONLine(r.Report))
 	}

@@ -52,14 +52,14 @@ func (f *snapshotFile) describe() string {
 	return text
 }
 
-// formatChangedKeys returns a table of the keys that have changed since the
-// snapshot was taken, or nil if none were listed.
-func (f *snapshotFile) formatChangedKeys() []string {
+// formatChangesSinceSnapshot returns a table of the keys that have changed
+// since the snapshot was taken, or nil if none were listed.
+func (f *snapshotFile) formatChangesSinceSnapshot() []string {
 	if f.Comparison == nil {
 		return nil
 	}
 	var rows [][]string
-	for _, change := range f.Comparison.Changes {
+	for _, change := range f.Comparison.ChangesSinceSnapshot {
 		rows = append(rows, []string{string(change.Type), change.Key})
 	}
 	lines := report.FormatTable([]string{"SINCE SNAPSHOT", "KEY"}, rows)
@@ -122,7 +122,7 @@ func (o *Options) openFile(
 		Name:             path,
 		SizeBytes:        reader.Size,
 		Revision:         reader.Revision,
-		Keys:             reader.CountKeys(allKeys),
+		NumKeys:          reader.CountKeys(allKeys),
 		ChecksumVerified: reader.HasChecksum,
 	}}
 	file.firstOrphanedLeaseKey, file.numOrphanedLeaseKeys = reader.OrphanedLeaseKeys(o.Selection.keyRange())
@@ -156,7 +156,7 @@ func (r *reportBuilder) checkFileIntegrity() {
 		if !file.ChecksumVerified {
 			withoutChecksum = append(withoutChecksum, file.Name)
 		}
-		r.checkMemberList(file)
+		r.checkSnapshotMemberList(file)
 		r.checkOrphanedLeaseKeys(file)
 	}
 	if len(withoutChecksum) > 0 {

@@ -42,13 +42,13 @@ type Bug struct {
 	// order. A branch that is newer than all listed ones has inherited the fix,
 	// and any other branch never received it. It is empty if there is no fix.
 	FixedIn []string
-	// Detection is whether Parallax detects the bug. It is "shown" exactly if
+	// Detectability is whether Parallax detects the bug. It is "shown" exactly if
 	// e2e/trackrecord has a test case for the issue.
-	Detection report.BugDetectability
+	Detectability report.BugDetectability
 	// DetectingRules lists the rules that detect the bug.
 	DetectingRules []string
-	// PossibleDiagnoses lists the diagnoses that the bug can lead to.
-	PossibleDiagnoses []report.FailureCause
+	// FailureCauses lists the diagnoses that the bug can lead to.
+	FailureCauses []report.FailureCause
 	// VersionNote documents versions that do not follow from etcd's changelogs
 	// alone.
 	VersionNote string
@@ -89,8 +89,8 @@ func (b *Bug) firstFixFor(etcdVersion string) string {
 	return ""
 }
 
-// canExplain reports whether the bug can lead to the diagnosis in r.
-func (b *Bug) canExplain(r *report.Report) bool {
+// matchesSymptoms reports whether the bug can lead to the diagnosis in r.
+func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	if r.Diagnosis == nil {
 		return false
 	}
@@ -101,8 +101,8 @@ func (b *Bug) canExplain(r *report.Report) bool {
 	// A bug that applies entries incorrectly also matches a diagnosis of storage
 	// corruption. The two look alike once the members' revisions are equal again,
 	// which can happen with etcd #11651.
-	return slices.Contains(b.PossibleDiagnoses, cause) ||
-		cause == report.CauseStorage && slices.Contains(b.PossibleDiagnoses, report.CauseApply)
+	return slices.Contains(b.FailureCauses, cause) ||
+		cause == report.CauseStorage && slices.Contains(b.FailureCauses, report.CauseApply)
 }
 
 // A version is a parsed version of etcd 3 or later.

@@ -61,7 +61,7 @@ In the last three cases, the report includes a caveat.
 func formatCounts() string {
 	counts := make(map[report.BugDetectability]int)
 	for _, bug := range All() {
-		counts[bug.Detection]++
+		counts[bug.Detectability]++
 	}
 	return fmt.Sprintf(countsFormat, len(All()),
 		counts[report.DetectionShown], counts[report.DetectionInferred], counts[report.DetectionUndetected])
@@ -79,7 +79,7 @@ func formatPage() string {
 		}
 		fmt.Fprintf(&page, "| [%d](%s) | %s | %s | %s | %s | %s |\n", bug.Issue, issueURL(bug.Issue), bug.Description,
 			cmp.Or(strings.Join(bug.IntroducedIn, ", "), "unknown"),
-			cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**"), bug.Detection, rules)
+			cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**"), bug.Detectability, rules)
 		if bug.VersionNote != "" {
 			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.VersionNote)
 		}
@@ -115,7 +115,7 @@ func TestGeneratedDocs_AreUpToDate(t *testing.T) {
 }
 
 func TestRunbook_ListsEveryBugThatExplainsADiagnosis(t *testing.T) {
-	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.PossibleDiagnoses) == 0 }) {
+	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.FailureCauses) == 0 }) {
 		if !strings.Contains(docs.Runbook, fmt.Sprintf("ssue %d](%s)", bug.Issue, issueURL(bug.Issue))) {
 			t.Errorf("docs/runbook.md does not list issue %d", bug.Issue)
 		}

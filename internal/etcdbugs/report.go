@@ -19,13 +19,13 @@ func AddToReport(r *report.Report) {
 	r.KnownBugs = &report.KnownBugs{Caveats: versionCaveats(r)}
 	for _, bug := range All() {
 		known := report.KnownBug{
-			Issue: bug.Issue, Description: bug.Description, Detection: bug.Detection, Rules: bug.DetectingRules,
-			MatchesSymptoms: bug.canExplain(r),
+			Issue: bug.Issue, Description: bug.Description, Detectability: bug.Detectability, DetectingRules: bug.DetectingRules,
+			MatchesSymptoms: bug.matchesSymptoms(r),
 		}
 		var fixes []string
 		for _, m := range r.Members {
 			if bug.Affects(m.Version) {
-				known.MemberIDs = append(known.MemberIDs, m.ID)
+				known.AffectedMemberIDs = append(known.AffectedMemberIDs, m.ID)
 				fixes = append(fixes, bug.firstFixFor(m.Version))
 			}
 		}
@@ -34,7 +34,7 @@ func AddToReport(r *report.Report) {
 				known.FixedIn = append(known.FixedIn, fix)
 			}
 		}
-		if len(known.MemberIDs) > 0 {
+		if len(known.AffectedMemberIDs) > 0 {
 			r.KnownBugs.Bugs = append(r.KnownBugs.Bugs, known)
 		}
 	}
@@ -65,8 +65,8 @@ func Describe(r *report.Report, title string, bugs []report.KnownBug) []string {
 	lines := []string{title}
 	for _, bug := range bugs {
 		state := describeFix(bug)
-		if len(bug.MemberIDs) < len(r.Members) {
-			state += "; affects " + report.JoinWords(r.MemberNames(bug.MemberIDs))
+		if len(bug.AffectedMemberIDs) < len(r.Members) {
+			state += "; affects " + report.JoinWords(r.MemberNames(bug.AffectedMemberIDs))
 		}
 		lines = append(lines, fmt.Sprintf("  - %s (%s): %s", issueURL(bug.Issue), state, bug.Description))
 	}

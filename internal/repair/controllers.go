@@ -29,9 +29,9 @@ func (s *ClusterState) updateControllerState() {
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
 	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0
 
-	mayHaveRestarted := p.Controllers == ControllersStartRequested || p.Controllers == ControllersRestarted
+	mayHaveRestarted := p.KubeControllers == ControllersStartRequested || p.KubeControllers == ControllersRestarted
 	if mayHaveRestarted && (s.hasMember(s.isReplaced) || s.hasUnresolvedDivergence()) {
-		p.Controllers = ControllersStopRequested
+		p.KubeControllers = ControllersStopRequested
 	}
 }
 
@@ -44,11 +44,11 @@ func (s *ClusterState) stopControllers() *Step {
 	if !p.HasKubernetesData || !p.DivergenceSeen || s.InStatefulSet {
 		return nil
 	}
-	if p.Controllers != "" && p.Controllers != ControllersStopRequested {
+	if p.KubeControllers != "" && p.KubeControllers != ControllersStopRequested {
 		return nil
 	}
 
-	isDue := len(p.ToReplace) > 0 && s.stopReplaced() == nil && s.reachableKeptHaveQuorum()
+	isDue := len(p.MembersToReplace) > 0 && s.stopReplaced() == nil && s.reachableKeptHaveQuorum()
 	if s.hasUnresolvedDivergence() {
 		stopAwaitsScan := s.stopReplaced() != nil && s.requestFullScan() != nil
 		isDue = !stopAwaitsScan && s.startToRegainLeader() == nil
@@ -63,7 +63,7 @@ func (s *ClusterState) stopControllers() *Step {
 // data in its cache, and then starts the controllers. It is the last rule, so
 // that the controllers return to a cluster that is completely repaired.
 func (s *ClusterState) startControllers() *Step {
-	if !s.Progress.Controllers.MayBeStopped() {
+	if !s.Progress.KubeControllers.MayBeStopped() {
 		return nil
 	}
 	return &Step{Action: ActionStartControllers, Reason: ReasonControllersStopped}

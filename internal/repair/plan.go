@@ -11,9 +11,9 @@ import (
 // Plan describes a repair: the steps that are done, the single next step, and
 // the steps that are expected to follow.
 type Plan struct {
-	// Outage is set if the cluster has no quorum. It takes precedence over
+	// QuorumLoss is set if the cluster has no quorum. It takes precedence over
 	// everything else in the plan, and should be shown first.
-	Outage *Outage `json:"outage,omitempty"`
+	QuorumLoss *QuorumLoss `json:"outage,omitempty"`
 
 	// Keep lists the voters that remain in the cluster with their data.
 	Keep []ID `json:"keep,omitempty"`
@@ -28,9 +28,9 @@ type Plan struct {
 	// succeeds and nothing else happens.
 	LaterSteps []Step `json:"later_steps,omitempty"`
 
-	// UnresolvedSubjects lists the subjects of the divergences on which kept
-	// members disagree, as far as the current run found them.
-	UnresolvedSubjects []string `json:"unresolved,omitempty"`
+	// UnresolvedDivergenceSubjects lists the subjects of the divergences on which
+	// kept members disagree, as far as the current run found them.
+	UnresolvedDivergenceSubjects []string `json:"unresolved,omitempty"`
 
 	// LostKeys lists the keys found so far on which a replaced member has a
 	// value that no kept member has. Revisions play no part, because they are
@@ -45,9 +45,9 @@ type Plan struct {
 	OverwrittenMembers []ID `json:"overwritten,omitempty"`
 }
 
-// An Outage describes a cluster in which too few voters are running to form a
-// quorum.
-type Outage struct {
+// A QuorumLoss describes a cluster in which too few voters are running to form
+// a quorum.
+type QuorumLoss struct {
 	// NumVoters is the number of voters in the member list.
 	NumVoters int `json:"num_voters"`
 	// DownVoters lists the voters that are not running.
@@ -68,7 +68,7 @@ func NewPlan(state ClusterState) (Plan, Progress, error) {
 // planWithRules implements [NewPlan]. Tests call it with modified rules.
 func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
-	if err := s.applyConfirmation(); err != nil {
+	if err := s.applyDoneFlag(); err != nil {
 		return Plan{}, s.Progress, err
 	}
 	if err := s.selectReplacements(); err != nil {
@@ -81,7 +81,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		s.recordPromotionCheck(outstanding.Member, isPerformed)
 	}
 
-	plan := Plan{Outage: s.outage(), NextStep: s.nextStep(rules)}
+	plan := Plan{QuorumLoss: s.quorumLoss(), NextStep: s.nextStep(rules)}
 	next := &plan.NextStep
 	// Record the outstanding step as completed only if it is not also the next
 	// step. A step can still be needed although its effect is visible, for
@@ -106,7 +106,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	}
 	plan.numberSteps()
 	s.addOperatorGuidance(next)
-	plan.UnresolvedSubjects = s.unresolvedSubjects()
+	plan.UnresolvedDivergenceSubjects = s.unresolvedDivergenceSubjects()
 	s.reportDataLoss(&plan)
 	s.recordPendingSteps(&plan, outstanding)
 	for _, m := range s.Members {
@@ -124,23 +124,23 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 // get no number.
 func (p *Plan) numberSteps() {
 	number := len(p.CompletedSteps) + 1
-	if p.NextStep.Action.isNumbered() {
+	if p.NextStep.Action.getsStepNumber() {
 		p.NextStep.Number = number
 		number++
 	}
-	p.LaterSteps = filterOut(p.LaterSteps, func(step Step) bool { return !step.Action.isNumbered() })
+	p.LaterSteps = filterOut(p.LaterSteps, func(step Step) bool { return !step.Action.getsStepNumber() })
 	for i := range p.LaterSteps {
 		p.LaterSteps[i].Number = number + i
 	}
 }
 
-// outage describes the loss of quorum. It returns nil if the cluster has a
+// quorumLoss describes the loss of quorum. It returns nil if the cluster has a
 // leader, or if enough voters are running to elect one.
-func (s *ClusterState) outage() *Outage {
+func (s *ClusterState) quorumLoss() *QuorumLoss {
 	if s.hasLeader() || s.isQuorum(Member.isRunningVoter) {
 		return nil
 	}
-	outage := &Outage{NumVoters: s.numVoters()}
+	outage := &QuorumLoss{NumVoters: s.numVoters()}
 	for _, m := range s.Members {
 		if !m.isVoter() || !m.isDown() {
 			continue
@@ -175,9 +175,9 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	}
 }
 
-// unresolvedSubjects returns the distinct subjects of the unresolved
+// unresolvedDivergenceSubjects returns the distinct subjects of the unresolved
 // divergences that the current run found.
-func (s *ClusterState) unresolvedSubjects() []string {
+func (s *ClusterState) unresolvedDivergenceSubjects() []string {
 	var subjects []string
 	for _, d := range s.Divergences {
 		if s.isUnresolved(d) && !d.isRestored && !slices.Contains(subjects, d.Subject) {
@@ -196,12 +196,12 @@ func (s *ClusterState) replacedMayHaveUniqueData() bool {
 	}) {
 		return true
 	}
-	return slices.ContainsFunc(s.Divergences, s.replacementLosesValue)
+	return slices.ContainsFunc(s.Divergences, s.replacementLosesUniqueValue)
 }
 
-// replacementLosesValue reports whether a member that is marked for replacement
-// has a value for the key of d that no other member has.
-func (s *ClusterState) replacementLosesValue(d Divergence) bool {
+// replacementLosesUniqueValue reports whether a member that is marked for
+// replacement has a value for the key of d that no other member has.
+func (s *ClusterState) replacementLosesUniqueValue(d Divergence) bool {
 	isPreserved := map[string]bool{}
 	for id, hash := range d.ValueHashes {
 		isPreserved[hash] = isPreserved[hash] || !s.isMarkedForReplacement(id)
@@ -213,7 +213,7 @@ func (s *ClusterState) replacementLosesValue(d Divergence) bool {
 // overwritten members.
 func (s *ClusterState) reportDataLoss(plan *Plan) {
 	for _, d := range s.Divergences {
-		if s.replacementLosesValue(d) {
+		if s.replacementLosesUniqueValue(d) {
 			plan.LostKeys = append(plan.LostKeys, d.Subject)
 		}
 	}
@@ -264,7 +264,7 @@ func (s *ClusterState) canRollBack(step Step) bool {
 func (s *ClusterState) choicesFor(step Step) []OutcomeChoice {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
-		return append(s.survivorChoices(step), s.manualFixChoices(step)...)
+		return append(s.keptGroupChoices(step), s.manualFixChoices(step)...)
 	case ActionStop:
 		return s.confirmStopChoices(step)
 	case ActionStart:
@@ -299,7 +299,7 @@ func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	choice := OutcomeChoice{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
-	trial.Progress.ToReplace = slices.Clone(s.Progress.ToReplace)
+	trial.Progress.MembersToReplace = slices.Clone(s.Progress.MembersToReplace)
 	trial.Progress.PendingStep = &step
 	for _, m := range s.Members {
 		if s.isKept(m) && m.ID != step.Member {
@@ -317,22 +317,22 @@ func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	return []OutcomeChoice{choice}
 }
 
-// survivorChoices returns one choice for each set of running kept members that
+// keptGroupChoices returns one choice for each set of running kept members that
 // agree with each other. If step inspects a database file, each set is offered
 // twice: for a file that matches and for one that does not. The inspected
 // member is kept if its file matches, unless it is known to have diverged.
-func (s *ClusterState) survivorChoices(step Step) []OutcomeChoice {
+func (s *ClusterState) keptGroupChoices(step Step) []OutcomeChoice {
 	var withInspected, withoutInspected []OutcomeChoice
 	for _, ids := range s.agreeingKeptGroups() {
 		if step.Action == ActionInspectDataDir {
-			matches := OutcomeChoice{Outcome: OutcomeFileMatches, Members: ids, MembersToKeep: ids}
+			matches := OutcomeChoice{Outcome: OutcomeFileMatches, MembersConcerned: ids, MembersToKeep: ids}
 			if !s.isMarkedForReplacement(step.Member) {
 				matches.MembersToKeep = unionIDs(ids, step.Member)
 			}
 			withInspected = append(withInspected, matches)
 		}
 		withoutInspected = append(withoutInspected,
-			OutcomeChoice{Outcome: OutcomeMembersCorrect, Members: ids, MembersToKeep: ids})
+			OutcomeChoice{Outcome: OutcomeMembersCorrect, MembersConcerned: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
@@ -381,7 +381,7 @@ func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
 		}
 	}
 
-	onlyReachable := OutcomeChoice{Outcome: OutcomeKeysRewritten, Members: reachable, MembersToKeep: reachable}
+	onlyReachable := OutcomeChoice{Outcome: OutcomeKeysRewritten, MembersConcerned: reachable, MembersToKeep: reachable}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
 		return []OutcomeChoice{onlyReachable}
 	}
@@ -431,7 +431,7 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 	if i := slices.IndexFunc(s.Members, hasID(step.Member)); i >= 0 {
 		m = &s.Members[i]
 	}
-	if step.NeedsConfirmation {
+	if step.NeedsDoneFlag {
 		s.recordCompleted(step)
 	}
 

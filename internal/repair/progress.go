@@ -19,19 +19,19 @@ func (e *DoneFlagError) Error() string {
 // outstandingStep returns the numbered step that the operator was last
 // instructed to perform, or nil if that step has been recorded as completed.
 func (p *Progress) outstandingStep() *Step {
-	if p.PendingStep != nil && p.PendingStep.Action.isNumbered() {
+	if p.PendingStep != nil && p.PendingStep.Action.getsStepNumber() {
 		return p.PendingStep
 	}
 	return p.SuspendedStep
 }
 
-// applyConfirmation completes the step that the operator has confirmed.
-func (s *ClusterState) applyConfirmation() error {
+// applyDoneFlag completes the step that the operator has confirmed.
+func (s *ClusterState) applyDoneFlag() error {
 	if 0 <= s.DoneStepNumber && s.DoneStepNumber <= len(s.Progress.CompletedSteps) {
 		return nil
 	}
 	step := s.Progress.outstandingStep()
-	if step == nil || step.Number != s.DoneStepNumber || !step.NeedsConfirmation {
+	if step == nil || step.Number != s.DoneStepNumber || !step.NeedsDoneFlag {
 		return &DoneFlagError{StepNumber: s.DoneStepNumber}
 	}
 	s.recordCompleted(*step)
@@ -42,9 +42,9 @@ func (s *ClusterState) applyConfirmation() error {
 	return nil
 }
 
-// isConfirmed reports whether the operator has confirmed a step that applied
+// isMarkedDone reports whether the operator has confirmed a step that applied
 // action to the given member.
-func (s *ClusterState) isConfirmed(action Action, id ID) bool {
+func (s *ClusterState) isMarkedDone(action Action, id ID) bool {
 	return slices.ContainsFunc(s.Progress.CompletedSteps, func(step Step) bool {
 		return step.Action == action && step.Member == id
 	})
@@ -103,11 +103,11 @@ func (s *ClusterState) recordCompleted(step Step) {
 
 	switch step.Action {
 	case ActionStopControllers:
-		p.Controllers = ControllersStopped
+		p.KubeControllers = ControllersStopped
 	case ActionStartControllers:
-		p.Controllers = ControllersRestarted
+		p.KubeControllers = ControllersRestarted
 	case ActionRestoreConfig:
-		p.ChangedConfigPeerURLs = filterOut(p.ChangedConfigPeerURLs, func(peerURL string) bool {
+		p.TemporaryConfigPeerURLs = filterOut(p.TemporaryConfigPeerURLs, func(peerURL string) bool {
 			return peerURL == step.PeerURL
 		})
 	}
@@ -122,7 +122,7 @@ func (s *ClusterState) recordPendingSteps(plan *Plan, outstanding *Step) {
 	s.Progress.PendingStep = &pending
 
 	s.Progress.SuspendedStep = nil
-	if !pending.Action.isNumbered() {
+	if !pending.Action.getsStepNumber() {
 		s.Progress.SuspendedStep = outstanding
 	}
 
@@ -143,9 +143,9 @@ func (s *ClusterState) recordStepShown(step Step) {
 	case ActionSaveSnapshot:
 		p.SnapshotSource = step.Member
 	case ActionStopControllers:
-		p.Controllers = ControllersStopRequested
+		p.KubeControllers = ControllersStopRequested
 	case ActionStartControllers:
-		p.Controllers = ControllersStartRequested
+		p.KubeControllers = ControllersStartRequested
 	case ActionStart:
 		p.MembersAwaitingStart = unionIDs(p.MembersAwaitingStart, step.Member)
 	case ActionStartLearner:
@@ -164,9 +164,9 @@ func (s *ClusterState) recordStepShown(step Step) {
 	if s.InStatefulSet {
 		// All Pods share one configuration, which is restored only once, so record
 		// only the first change to it.
-		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.ChangedConfigPeerURLs) == 0
+		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.TemporaryConfigPeerURLs) == 0
 	}
-	if changesConfig && !slices.Contains(p.ChangedConfigPeerURLs, step.PeerURL) {
-		p.ChangedConfigPeerURLs = append(slices.Clone(p.ChangedConfigPeerURLs), step.PeerURL)
+	if changesConfig && !slices.Contains(p.TemporaryConfigPeerURLs, step.PeerURL) {
+		p.TemporaryConfigPeerURLs = append(slices.Clone(p.TemporaryConfigPeerURLs), step.PeerURL)
 	}
 }

@@ -52,14 +52,14 @@ func TestNewPlan_GuardsQuorumAgainstOutOfSyncMembers(t *testing.T) {
 				m.OutOfSync = has("cut")
 				state.Members = append(state.Members, m)
 				if has("out") {
-					state.Progress.ToReplace = append(state.Progress.ToReplace, m.ID)
+					state.Progress.MembersToReplace = append(state.Progress.MembersToReplace, m.ID)
 				} else {
 					kept = append(kept, m.ID)
 				}
 			}
-			if len(state.Progress.ToReplace) > 0 {
+			if len(state.Progress.MembersToReplace) > 0 {
 				state.Divergences = []Divergence{
-					{Subject: "a key", AgreeingGroups: [][]ID{kept, state.Progress.ToReplace}},
+					{Subject: "a key", AgreeingGroups: [][]ID{kept, state.Progress.MembersToReplace}},
 				}
 			}
 			plan, _, err := NewPlan(state)

@@ -177,8 +177,8 @@ type KeepError struct {
 	Problem KeepProblem
 	// Member is set for KeepUnknownMember and KeepOverrulesMajority.
 	Member ID
-	// Subject is the [Divergence.Subject] for KeepMembersDisagree.
-	Subject string
+	// DivergenceSubject is the [Divergence.Subject] for KeepMembersDisagree.
+	DivergenceSubject string
 }
 
 // Error returns the problem's code. Use repairtext.DescribeError for operators.

@@ -178,7 +178,7 @@ type ClusterState struct {
 	StoppedMembers []ID
 	// DoneStepNumber is the number of the step that the operator confirms to
 	// have performed (--done), or zero. It must be the pending step, and that
-	// step must have NeedsConfirmation set. Confirming a completed step again
+	// step must have NeedsDoneFlag set. Confirming a completed step again
 	// has no effect.
 	DoneStepNumber int
 
@@ -205,8 +205,8 @@ type Progress struct {
 	// LastMemberList is the member list from the last run that reached a
 	// member.
 	LastMemberList []ID `json:"last_member_list,omitempty"`
-	// ToReplace lists the members that are marked for replacement.
-	ToReplace []ID `json:"to_replace,omitempty"`
+	// MembersToReplace lists the members that are marked for replacement.
+	MembersToReplace []ID `json:"to_replace,omitempty"`
 	// MembersMissingWrites lists the members that were down when the cluster last
 	// had a leader. They may receive a snapshot when they start.
 	MembersMissingWrites []ID `json:"missed_writes,omitempty"`
@@ -249,11 +249,11 @@ type Progress struct {
 	// rebootstrapped member. It is false if the repair only replaces members
 	// that are down.
 	DivergenceSeen bool `json:"divergence_seen,omitempty"`
-	// Controllers is the state of the Kubernetes controllers.
-	Controllers KubeControllerState `json:"controllers,omitempty"`
-	// ChangedConfigPeerURLs lists the peer URLs of the hosts whose manifest or unit
-	// may contain temporary changes.
-	ChangedConfigPeerURLs []string `json:"changed_configs,omitempty"`
+	// KubeControllers is the state of the Kubernetes controllers.
+	KubeControllers KubeControllerState `json:"controllers,omitempty"`
+	// TemporaryConfigPeerURLs lists the peer URLs of the hosts whose manifest or
+	// unit may contain temporary changes.
+	TemporaryConfigPeerURLs []string `json:"changed_configs,omitempty"`
 	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
 	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
@@ -315,7 +315,7 @@ func (s *ClusterState) IsResolvedWithoutRepair() bool {
 	if !s.ScanComplete || len(s.Divergences) > 0 {
 		return false
 	}
-	if s.Progress.Controllers.MayBeStopped() || len(s.Progress.ChangedConfigPeerURLs) > 0 {
+	if s.Progress.KubeControllers.MayBeStopped() || len(s.Progress.TemporaryConfigPeerURLs) > 0 {
 		return false
 	}
 	preliminary := []Action{
@@ -396,15 +396,16 @@ const (
 	ActionDone Action = "done"
 )
 
-// isNumbered reports whether a step with this action is listed and counted in a
-// plan. Scans and waits change nothing, and the caller performs them itself.
-func (a Action) isNumbered() bool {
+// getsStepNumber reports whether a step with this action is listed and counted
+// in a plan. Scans and waits change nothing, and the caller performs them
+// itself.
+func (a Action) getsStepNumber() bool {
 	return a != ActionFullScan && a != ActionWaitForSync && a != ActionDone
 }
 
-// needsConfirmation reports whether only the operator knows whether a step with
+// needsDoneFlag reports whether only the operator knows whether a step with
 // this action has been performed.
-func (a Action) needsConfirmation() bool {
+func (a Action) needsDoneFlag() bool {
 	switch a {
 	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig,
 		ActionCopyDatabase, ActionRetainVolume, ActionPrepareStatefulSet:
@@ -444,9 +445,9 @@ type Step struct {
 	// RisksDataOrQuorum is true if the step can lose data or quorum, so that
 	// the operator has to confirm it by typing the member's name.
 	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
-	// NeedsConfirmation is true if the effect of the step cannot be observed.
+	// NeedsDoneFlag is true if the effect of the step cannot be observed.
 	// The step is complete once [ClusterState.DoneStepNumber] names it.
-	NeedsConfirmation bool `json:"needs_confirmation,omitempty"`
+	NeedsDoneFlag bool `json:"needs_confirmation,omitempty"`
 
 	// The remaining fields are set only for the next step.
 
@@ -473,9 +474,9 @@ func (s *Step) addWarning(w Warning) {
 // that outcome to the next run.
 type OutcomeChoice struct {
 	Outcome Outcome
-	// Members lists the running members that the outcome is about. It is empty if
-	// the outcome is about the step's member.
-	Members []ID
+	// MembersConcerned lists the running members that the outcome is about. It is
+	// empty if the outcome is about the step's member.
+	MembersConcerned []ID
 	// MembersToKeep lists the members to pass to --keep.
 	MembersToKeep []ID
 	// StoppedMember, if not zero, is the member to pass to --stopped instead.

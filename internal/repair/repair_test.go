@@ -36,13 +36,13 @@ func TestIsResolvedWithoutRepair(t *testing.T) {
 		"the controllers may be stopped": {
 			state: ClusterState{
 				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, Controllers: ControllersStopRequested},
+				Progress: Progress{KnownMembers: all, KubeControllers: ControllersStopRequested},
 			},
 		},
 		"a configuration may have been changed": {
 			state: ClusterState{
 				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, ChangedConfigPeerURLs: []string{e3.PeerURL}},
+				Progress: Progress{KnownMembers: all, TemporaryConfigPeerURLs: []string{e3.PeerURL}},
 			},
 		},
 		"a divergence remains": {

@@ -30,10 +30,10 @@ func (s *ClusterState) selectReplacements() error {
 	s.restoreUnresolved()
 	s.inferSnapshotTransfers()
 
-	// This call can remove members from ToReplace, so it has to come first.
+	// This call can remove members from MembersToReplace, so it has to come first.
 	minority := s.attributeDivergences()
-	previouslyMarked := s.Progress.ToReplace
-	s.Progress.ToReplace = unionIDs(s.Progress.ToReplace, minority...)
+	previouslyMarked := s.Progress.MembersToReplace
+	s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, minority...)
 	s.markWiped()
 	s.markSnapshotReceivers(previouslyMarked)
 	if len(s.Keep) > 0 {
@@ -142,7 +142,7 @@ func (s *ClusterState) unmarkIfAllAgree() {
 	if !s.allMembersAgree() || !s.MonitorComplete {
 		return
 	}
-	s.Progress.ToReplace = filterOut(s.Progress.ToReplace, func(id ID) bool { return s.hasMember(hasID(id)) })
+	s.Progress.MembersToReplace = filterOut(s.Progress.MembersToReplace, func(id ID) bool { return s.hasMember(hasID(id)) })
 }
 
 // restoreUnresolved adds the unresolved divergences of earlier runs to
@@ -270,13 +270,13 @@ func (s *ClusterState) attributeDivergences() []ID {
 
 	if !s.hasQuorumWithout(outvoted) {
 		if s.ScanComplete && s.keptHaveQuorum() {
-			s.Progress.ToReplace = filterOut(s.Progress.ToReplace, func(id ID) bool {
+			s.Progress.MembersToReplace = filterOut(s.Progress.MembersToReplace, func(id ID) bool {
 				return s.hasMember(func(m Member) bool { return m.ID == id && m.Reachable })
 			})
 		}
 		return nil
 	}
-	if !s.hasQuorumWithout(unionIDs(s.Progress.ToReplace, minority...)) {
+	if !s.hasQuorumWithout(unionIDs(s.Progress.MembersToReplace, minority...)) {
 		return nil
 	}
 	return minority
@@ -304,7 +304,7 @@ func (s *ClusterState) markWiped() {
 	for _, rebootstrapped := range s.Rebootstrapped {
 		for _, m := range append(slices.Clone(s.Members), rebootstrapped) {
 			if m.PeerURL == rebootstrapped.PeerURL && !m.Reachable && m.isVoter() {
-				s.Progress.ToReplace = unionIDs(s.Progress.ToReplace, m.ID)
+				s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, m.ID)
 				s.Progress.Wiped = unionIDs(s.Progress.Wiped, m.ID)
 			}
 		}
@@ -339,7 +339,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 				// it again when another kept member is reachable.
 				continue
 			}
-			s.Progress.ToReplace = unionIDs(s.Progress.ToReplace, transfer.To)
+			s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, transfer.To)
 		}
 		s.Progress.SnapshotTransfers = append(s.Progress.SnapshotTransfers, transfer)
 	}
@@ -358,7 +358,7 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 		return err
 	}
 
-	s.Progress.ToReplace = slices.DeleteFunc(s.Progress.ToReplace, s.isInKeepFlag)
+	s.Progress.MembersToReplace = slices.DeleteFunc(s.Progress.MembersToReplace, s.isInKeepFlag)
 
 	// If the operator was instructed to start a member and now omits it, the
 	// member could not be started.
@@ -375,7 +375,7 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 			continue
 		}
 		if !m.Reachable || disagreesWithKept[m.ID] {
-			s.Progress.ToReplace = unionIDs(s.Progress.ToReplace, m.ID)
+			s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, m.ID)
 		}
 	}
 	return nil
@@ -418,7 +418,7 @@ func (s *ClusterState) membersDisagreeingWithKeepFlag() (map[ID]bool, error) {
 		})
 		numKeptGroups := len(d.AgreeingGroups) - len(otherGroups)
 		if numKeptGroups > 1 {
-			return nil, &KeepError{Problem: KeepMembersDisagree, Subject: d.Subject}
+			return nil, &KeepError{Problem: KeepMembersDisagree, DivergenceSubject: d.Subject}
 		}
 		if numKeptGroups == 0 {
 			continue

@@ -19,10 +19,10 @@ type rule struct {
 // needed, a test omits one at a time and expects a simulated repair to fail.
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
-	{"confirm that divergence persists", (*ClusterState).confirmDivergence},
-	{"save snapshot before early stop", beforeEarlyStop((*ClusterState).saveSnapshot)},
-	{"move leader before early stop", beforeEarlyStop((*ClusterState).moveLeader)},
-	{"stop replaced member early", (*ClusterState).stopEarly},
+	{"confirm that divergence persists", (*ClusterState).requestLongerObservation},
+	{"save snapshot before early stop", onlyIfStoppingEarly((*ClusterState).saveSnapshot)},
+	{"move leader before early stop", onlyIfStoppingEarly((*ClusterState).moveLeader)},
+	{"stop replaced member early", (*ClusterState).stopReplacedMemberEarly},
 	{"stop controllers", (*ClusterState).stopControllers},
 	{"request full scan", (*ClusterState).requestFullScan},
 	{"start member to regain a leader", (*ClusterState).startToRegainLeader},
@@ -53,17 +53,17 @@ var repairRules = []rule{
 func (s *ClusterState) nextStep(rules []rule) Step {
 	for _, r := range rules {
 		if step := r.proposeStep(s); step != nil {
-			return s.withConfirmationFlags(s.guardQuorum(s.withStatefulSetSteps(*step)))
+			return s.withConfirmationRequirements(s.guardQuorum(s.statefulSetPrerequisiteOr(*step)))
 		}
 	}
 
 	return s.guardQuorum(Step{Action: ActionDone, Reason: ReasonAllAgree})
 }
 
-// withConfirmationFlags returns step with the fields set that specify what the
-// operator has to confirm, before and after performing it.
-func (s *ClusterState) withConfirmationFlags(step Step) Step {
-	step.NeedsConfirmation = step.Action.needsConfirmation()
+// withConfirmationRequirements returns step with the fields set that specify
+// what the operator has to confirm, before and after performing it.
+func (s *ClusterState) withConfirmationRequirements(step Step) Step {
+	step.NeedsDoneFlag = step.Action.needsDoneFlag()
 	switch step.Action {
 	case ActionStop:
 		step.AllowsQuorumLoss = !s.hasActiveQuorumWithout(step.Member)
@@ -106,10 +106,10 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// confirmDivergence requests a longer run if all keys are now equal, but the
-// run was too short to determine whether a replaced member still diverges in
-// revisions or leases.
-func (s *ClusterState) confirmDivergence() *Step {
+// requestLongerObservation requests a longer run if all keys are now equal, but
+// the run was too short to determine whether a replaced member still diverges
+// in revisions or leases.
+func (s *ClusterState) requestLongerObservation() *Step {
 	m := s.findMember(s.isReplaced)
 	if m == nil || !s.allMembersAgree() || s.MonitorComplete {
 		return nil
@@ -117,15 +117,16 @@ func (s *ClusterState) confirmDivergence() *Step {
 	return newStep(ActionFullScan, m, ReasonKeysNowEqual)
 }
 
-// stopEarly stops a replaced member if the cluster keeps its quorum without it.
-// Every write that the member acknowledges may be lost, so the rule does not
-// wait for a full scan, the controllers, or a decision about other members.
+// stopReplacedMemberEarly stops a replaced member if the cluster keeps its
+// quorum without it. Every write that the member acknowledges may be lost, so
+// the rule does not wait for a full scan, the controllers, or a decision about
+// other members.
 //
 // The later scan may show that the kept members disagree too. No data is lost
 // by then: the stopped member's database serves as a tiebreaker, and nothing is
 // removed until the disagreement is resolved. If a disagreement is known
 // already, the scan comes first, because it may reverse the attribution.
-func (s *ClusterState) stopEarly() *Step {
+func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	step := s.stopReplaced()
 	if step == nil || !s.keptHaveQuorum() {
 		return nil
@@ -145,11 +146,12 @@ func (s *ClusterState) stopEarly() *Step {
 	return step
 }
 
-// beforeEarlyStop returns a rule that calls proposeStep only if stopEarly would
-// propose a step, and that proposes nothing otherwise.
-func beforeEarlyStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
+// onlyIfStoppingEarly returns a rule that calls proposeStep only if
+// stopReplacedMemberEarly would propose a step, and that proposes nothing
+// otherwise.
+func onlyIfStoppingEarly(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
 	return func(s *ClusterState) *Step {
-		if s.stopEarly() == nil {
+		if s.stopReplacedMemberEarly() == nil {
 			return nil
 		}
 		return proposeStep(s)
@@ -373,7 +375,7 @@ func (s *ClusterState) backUpDataDir() *Step {
 		return nil
 	}
 	m := s.findMember(func(m Member) bool {
-		return s.isKeptAndUnreachable(m) && !s.isConfirmed(ActionBackUpDataDir, m.ID)
+		return s.isKeptAndUnreachable(m) && !s.isMarkedDone(ActionBackUpDataDir, m.ID)
 	})
 	if m == nil {
 		return nil
@@ -544,7 +546,7 @@ func (s *ClusterState) restoreConfig() *Step {
 	if s.StartRestoresConfig {
 		return nil
 	}
-	for _, peerURL := range s.Progress.ChangedConfigPeerURLs {
+	for _, peerURL := range s.Progress.TemporaryConfigPeerURLs {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
 			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)
 		}

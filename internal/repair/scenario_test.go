@@ -239,7 +239,7 @@ func optionalIDsArg(t *testing.T, d *datadriven.TestData, key string) []ID {
 // performNextStep applies the effect of the next step. Unlike the planner's
 // prediction, it gives a new learner a permanent ID.
 func (s *scenario) performNextStep() {
-	if s.nextStep.NeedsConfirmation {
+	if s.nextStep.NeedsDoneFlag {
 		s.state.DoneStepNumber = s.nextStep.Number
 		return
 	}
@@ -262,7 +262,7 @@ func (s *scenario) planAndFormat() string {
 	s.state.StoppedMembers = nil
 	s.state.DoneStepNumber = 0
 	if keepErr, ok := errors.AsType[*KeepError](err); ok {
-		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.Subject)
+		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.DivergenceSubject)
 		return strings.Join(strings.Fields(words), " ") + "\n"
 	}
 	if err != nil {
@@ -276,15 +276,15 @@ func (s *scenario) planAndFormat() string {
 // It contains only codes, so that rewording does not affect the scenarios.
 func formatPlan(plan Plan) string {
 	var b strings.Builder
-	if o := plan.Outage; o != nil {
+	if o := plan.QuorumLoss; o != nil {
 		fmt.Fprintf(&b, "OUTAGE: %s down of %d voters", formatMembers(o.DownVoters), o.NumVoters)
 		if len(o.FailedToStart) > 0 {
 			fmt.Fprintf(&b, ", %s failed to start", formatMembers(o.FailedToStart))
 		}
 		b.WriteString("\n")
 	}
-	if len(plan.UnresolvedSubjects) > 0 {
-		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.UnresolvedSubjects, ", "))
+	if len(plan.UnresolvedDivergenceSubjects) > 0 {
+		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.UnresolvedDivergenceSubjects, ", "))
 	}
 	if len(plan.LostKeys) > 0 {
 		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.LostKeys, ", "))
@@ -304,7 +304,7 @@ func formatPlan(plan Plan) string {
 		if c.StoppedMember != 0 {
 			flag = "--stopped=" + formatIDs(c.StoppedMember)
 		}
-		fmt.Fprintf(&b, "        if %s: %s\n", strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.Members...)), flag)
+		fmt.Fprintf(&b, "        if %s: %s\n", strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.MembersConcerned...)), flag)
 	}
 	for _, step := range plan.LaterSteps {
 		fmt.Fprintf(&b, "later %s\n", formatStep(step))
@@ -327,7 +327,7 @@ func formatStep(step Step) string {
 	if step.RisksDataOrQuorum {
 		text += " risky"
 	}
-	if step.NeedsConfirmation {
+	if step.NeedsDoneFlag {
 		text += " needs-confirmation"
 	}
 	return text

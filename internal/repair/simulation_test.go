@@ -244,7 +244,7 @@ func (o *simulatedOperator) letTimePass() {
 // observeForPlanning returns the state that a run would pass to the planner.
 // needsRepair is false if no repair is in progress and the run found nothing.
 func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepair bool) {
-	isShortRun := !o.fullScanRequested && (len(o.progress.ToReplace) > 0 || o.oneIn(2))
+	isShortRun := !o.fullScanRequested && (len(o.progress.MembersToReplace) > 0 || o.oneIn(2))
 	o.fullScanRequested = false
 	state = o.observeState(isShortRun)
 	if o.progress.PendingStep == nil && len(state.Divergences) == 0 && len(state.Rebootstrapped) == 0 {
@@ -327,7 +327,7 @@ func (o *simulatedOperator) advanceCrashLoops() {
 // performStep carries out step, and reports the outcome with --keep or
 // --stopped if the step offers a choice that applies.
 func (o *simulatedOperator) performStep(state ClusterState, step Step) {
-	if step.NeedsConfirmation {
+	if step.NeedsDoneFlag {
 		// The operator may forget to confirm the step.
 		if o.performUnobservableStep(step) && !o.isDisturbedOneIn(4) {
 			o.confirmedStep = step.Number
@@ -532,7 +532,7 @@ func (o *simulatedOperator) survivorCandidates(state ClusterState, inspectFiles 
 				data = h.data
 			}
 		}
-		if data != nil && m.isVoter() && !slices.Contains(o.progress.ToReplace, m.ID) {
+		if data != nil && m.isVoter() && !slices.Contains(o.progress.MembersToReplace, m.ID) {
 			candidates = append(candidates, data)
 		}
 	}
@@ -741,14 +741,14 @@ func TestNewPlan_KeepsStepNumbersStable(t *testing.T) {
 			for _, step := range listedSteps(plan) {
 				current = append(current, fmt.Sprint(step.Number, " ", step.Action, " ", step.PeerURL))
 			}
-			isExpected := len(o.progress.ToReplace) == numToReplace && len(o.progress.UnresolvedDivergences) == 0
+			isExpected := len(o.progress.MembersToReplace) == numToReplace && len(o.progress.UnresolvedDivergences) == 0
 			if previous != nil && isExpected {
 				numCompared++
 				if !slices.Equal(current, previous) {
 					t.Fatalf("seed %d: the steps changed from\n%q to\n%q", seed, previous, current)
 				}
 			}
-			previous, numToReplace = current, len(o.progress.ToReplace)
+			previous, numToReplace = current, len(o.progress.MembersToReplace)
 			if len(o.progress.UnresolvedDivergences) > 0 || len(o.failedStarts) > 0 {
 				previous = nil
 			}

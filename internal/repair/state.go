@@ -23,7 +23,7 @@ func (s *ClusterState) isReplaced(m Member) bool {
 }
 
 func (s *ClusterState) isMarkedForReplacement(id ID) bool {
-	return slices.Contains(s.Progress.ToReplace, id)
+	return slices.Contains(s.Progress.MembersToReplace, id)
 }
 
 // canRestartReplaced reports whether m is a replaced member that is down but,
@@ -66,7 +66,7 @@ func (s *ClusterState) hasQuorumWithout(ids []ID) bool {
 
 // keptHaveQuorum reports whether the kept members, running or not, are a quorum
 // of the current voters.
-func (s *ClusterState) keptHaveQuorum() bool { return s.hasQuorumWithout(s.Progress.ToReplace) }
+func (s *ClusterState) keptHaveQuorum() bool { return s.hasQuorumWithout(s.Progress.MembersToReplace) }
 
 // reachableKeptHaveQuorum reports whether the kept members that are reachable
 // are a quorum of the current voters. If they are not, another kept member has

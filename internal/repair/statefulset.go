@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// withStatefulSetSteps returns the step that has to precede next in a
+// statefulSetPrerequisiteOr returns the step that has to precede next in a
 // StatefulSet, or else next itself.
 //
 // A Pod cannot move its data aside or change its own flags, so a learner gets
@@ -13,7 +13,7 @@ import (
 // for that come before the learner is added, so that the time which they take
 // does not count toward the learner's start timeout. They are repeated for a
 // learner that was removed, because it has used the new volume.
-func (s *ClusterState) withStatefulSetSteps(next Step) Step {
+func (s *ClusterState) statefulSetPrerequisiteOr(next Step) Step {
 	if !s.InStatefulSet || next.Action != ActionAddLearner {
 		return next
 	}
@@ -26,11 +26,11 @@ func (s *ClusterState) withStatefulSetSteps(next Step) Step {
 	predecessor.Name = cmp.Or(predecessor.Name, next.Name)
 
 	switch {
-	case predecessor.isVoter() && !s.isConfirmed(ActionCopyDatabase, predecessor.ID):
+	case predecessor.isVoter() && !s.isMarkedDone(ActionCopyDatabase, predecessor.ID):
 		return *newStep(ActionCopyDatabase, &predecessor, ReasonVolumeWillDetach)
-	case !s.isConfirmed(ActionRetainVolume, predecessor.ID):
+	case !s.isMarkedDone(ActionRetainVolume, predecessor.ID):
 		return *newStep(ActionRetainVolume, &predecessor, ReasonVolumeMayBeDeleted)
-	case !s.isConfirmed(ActionPrepareStatefulSet, predecessor.ID):
+	case !s.isMarkedDone(ActionPrepareStatefulSet, predecessor.ID):
 		return *newStep(ActionPrepareStatefulSet, &predecessor, ReasonPodMustJoin)
 	}
 	return next

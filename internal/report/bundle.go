@@ -1,7 +1,8 @@
 package report
 
-// A Bundle describes the diagnostic bundle that "parallax collect" has written.
-type Bundle struct {
+// A DiagnosticBundle describes the diagnostic bundle that "parallax collect"
+// has written.
+type DiagnosticBundle struct {
 	// Path is the directory that holds the bundle.
 	Path string `json:"path"`
 	// Complete is true if every file has been collected.

@@ -54,16 +54,17 @@ type MemberDetails struct {
 	LeaderID string `json:"leader_id,omitempty"`
 	// RaftTerm is the member's current raft term.
 	RaftTerm int64 `json:"raft_term"`
-	// RaftIndex is the index of the member's last committed raft log entry.
-	RaftIndex int64 `json:"raft_index"`
+	// RaftCommitIndex is the index of the member's last committed raft log entry.
+	RaftCommitIndex int64 `json:"raft_index"`
 	// RaftAppliedIndex is the index of the last entry that the member has applied.
 	RaftAppliedIndex int64 `json:"raft_applied_index"`
 	// DBSizeBytes is the size of the database file in bytes.
 	DBSizeBytes int64 `json:"db_size_bytes"`
 	// DBSizeInUseBytes is the part of the database file that is in use, in bytes.
 	DBSizeInUseBytes int64 `json:"db_size_in_use_bytes"`
-	// Leases is the number of leases. It is absent if the member did not list them.
-	Leases *int `json:"leases,omitempty"`
+	// NumLeases is the number of leases. It is absent if the member did not list
+	// them.
+	NumLeases *int `json:"leases,omitempty"`
 	// HashKV is the member's response to HashKV, if --hash was set and the request
 	// succeeded.
 	HashKV *HashKV `json:"hash_kv,omitempty"`
@@ -88,16 +89,16 @@ type RepairPlan struct {
 	StateDir string `json:"state_dir"`
 	// Summary says which members are replaced and which are kept.
 	Summary string `json:"summary"`
-	// Progress says how far the repair has advanced.
-	Progress string `json:"progress"`
-	// ClusterStatus describes the members' availability and the leader.
-	ClusterStatus string `json:"cluster_status"`
-	// Outage is empty unless the cluster has no quorum. It then describes the
-	// outage, and where to find the logs of the members that failed.
-	Outage List[string] `json:"outage"`
-	// Warning is present while a member may be acknowledging writes that will be
-	// lost.
-	Warning string `json:"warning,omitempty"`
+	// ProgressSummary says how far the repair has advanced.
+	ProgressSummary string `json:"progress"`
+	// AvailabilitySummary describes the members' availability and the leader.
+	AvailabilitySummary string `json:"cluster_status"`
+	// QuorumLossDetails is empty unless the cluster has no quorum. It then
+	// describes the outage, and where to find the logs of the members that failed.
+	QuorumLossDetails List[string] `json:"outage"`
+	// WriteLossWarning is present while a member may be acknowledging writes that
+	// will be lost.
+	WriteLossWarning string `json:"warning,omitempty"`
 	// KeepMemberIDs lists the voting members that keep their data.
 	KeepMemberIDs List[string] `json:"keep_member_ids"`
 	// ReplaceMemberIDs lists the current members that are to be replaced.
@@ -107,14 +108,14 @@ type RepairPlan struct {
 	// merely be outdated. The list is preliminary; "parallax repair lost-keys"
 	// lists the writes that are actually lost.
 	KeysAtRisk List[string] `json:"keys_at_risk"`
-	// DataAtRisk describes the data that the repair discards.
-	DataAtRisk string `json:"data_at_risk,omitempty"`
+	// DataLossDescription describes the data that the repair discards.
+	DataLossDescription string `json:"data_at_risk,omitempty"`
 	// LostKeysCommands holds, for each replaced member whose data can be read, the
 	// command that lists the values that the repair discards.
 	LostKeysCommands List[LostKeysCommand] `json:"lost_keys_commands"`
-	// LeftBehind lists the snapshot and the data directories that remain on disk.
-	// It is empty until the repair is complete.
-	LeftBehind List[string] `json:"left_behind"`
+	// LeftoverFiles lists the snapshot and the data directories that remain on
+	// disk. It is empty until the repair is complete.
+	LeftoverFiles List[string] `json:"left_behind"`
 	// ContinueCommand is the "parallax repair next" command line that performs or
 	// shows the next step. It is absent once the repair is complete.
 	ContinueCommand string `json:"continue_command,omitempty"`
@@ -131,8 +132,8 @@ type RepairPlan struct {
 
 // A LostKeysCommand is a "parallax repair lost-keys" command line.
 type LostKeysCommand struct {
-	// MemberID is the ID that the replaced member had.
-	MemberID string `json:"member_id"`
+	// ReplacedMemberID is the ID that the replaced member had.
+	ReplacedMemberID string `json:"member_id"`
 	// Instruction says where to run the command.
 	Instruction string `json:"instruction"`
 	// Host is the host on which the command must run. It is absent while the member
@@ -159,8 +160,9 @@ type RepairStep struct {
 	MemberName string `json:"member_name,omitempty"`
 	// PeerURL holds the peer URLs of that member, separated by commas.
 	PeerURL string `json:"peer_url,omitempty"`
-	// Automatic is true if "parallax repair next" performs the step itself.
-	Automatic bool `json:"automatic"`
+	// PerformedByParallax is true if "parallax repair next" performs the step
+	// itself.
+	PerformedByParallax bool `json:"automatic"`
 	// PausesWrites is true if the cluster has no quorum from this step until the
 	// following one is done.
 	PausesWrites bool `json:"pauses_writes,omitempty"`
@@ -171,12 +173,13 @@ type RepairStep struct {
 	ReasonCode string `json:"reason_code,omitempty"`
 	// Reason explains why the step is needed.
 	Reason string `json:"reason,omitempty"`
-	// Risk describes what can go wrong during or after the step.
-	Risk string `json:"risk,omitempty"`
-	// DataLoss describes the data that the step removes from the cluster.
-	DataLoss string `json:"data_loss,omitempty"`
-	// Rollback describes how to undo the step.
-	Rollback string `json:"rollback,omitempty"`
+	// RiskDescription describes what can go wrong during or after the step.
+	RiskDescription string `json:"risk,omitempty"`
+	// DataLossDescription describes the data that the step removes from the
+	// cluster.
+	DataLossDescription string `json:"data_loss,omitempty"`
+	// UndoInstructions describes how to undo the step.
+	UndoInstructions string `json:"rollback,omitempty"`
 	// Warnings lists what the operator must know before the step is performed.
 	Warnings List[string] `json:"warnings"`
 	// Notes gives additional information.
@@ -197,56 +200,59 @@ type RepairStep struct {
 	// host, right after Command has stopped the member. It is absent if the cluster
 	// may have no quorum then.
 	LostKeysCommand string `json:"lost_keys_command,omitempty"`
-	// ProcedureURL links to the vendor's documentation, on a platform for which
+	// VendorDocsURL links to the vendor's documentation, on a platform for which
 	// Parallax has no commands.
-	ProcedureURL string `json:"procedure_url,omitempty"`
-	// NextCommand is the complete follow-up command. Run it once the step has
+	VendorDocsURL string `json:"procedure_url,omitempty"`
+	// FollowUpCommand is the complete follow-up command. Run it once the step has
 	// succeeded, on the host that printed the plan. It is absent if the operator
 	// has to pick one of the commands in choices instead, or if the repair cannot
 	// continue.
-	NextCommand string `json:"next_command,omitempty"`
-	// Choices lists the follow-up commands for outcomes that only the operator can
-	// observe. At most one applies, and their order is not a recommendation.
-	Choices List[RepairChoice] `json:"choices"`
+	FollowUpCommand string `json:"next_command,omitempty"`
+	// OutcomeChoices lists the follow-up commands for outcomes that only the
+	// operator can observe. At most one applies, and their order is not a
+	// recommendation.
+	OutcomeChoices List[RepairOutcomeChoice] `json:"choices"`
 }
 
-// A RepairChoice is a follow-up command that reports an outcome of a step.
-type RepairChoice struct {
+// A RepairOutcomeChoice is a follow-up command that reports an outcome of a
+// step.
+type RepairOutcomeChoice struct {
 	// Outcome identifies the outcome to which the choice applies.
-	Outcome RepairOutcome `json:"outcome"`
-	// Condition describes the outcome.
-	Condition string `json:"condition"`
+	Outcome RepairStepOutcome `json:"outcome"`
+	// OutcomeDescription describes the outcome.
+	OutcomeDescription string `json:"condition"`
 	// Consequence says which members the choice keeps, and whose data it discards.
 	Consequence string `json:"consequence,omitempty"`
-	// MemberIDs lists the running members that the outcome is about. It is empty if
-	// the outcome is about the member of the step.
-	MemberIDs List[string] `json:"member_ids"`
-	// Keep lists the IDs of the members that the command passes to --keep.
-	Keep List[string] `json:"keep"`
-	// Replace lists the IDs of the members that are replaced as a result.
-	Replace List[string] `json:"replace"`
-	// Stopped is the member ID that the command passes to --stopped, if any.
-	Stopped string `json:"stopped,omitempty"`
+	// OutcomeMemberIDs lists the running members that the outcome is about. It is
+	// empty if the outcome is about the member of the step.
+	OutcomeMemberIDs List[string] `json:"member_ids"`
+	// KeepMemberIDs lists the IDs of the members that the command passes to --keep.
+	KeepMemberIDs List[string] `json:"keep"`
+	// ReplaceMemberIDs lists the IDs of the members that are replaced as a result.
+	ReplaceMemberIDs List[string] `json:"replace"`
+	// StoppedMemberID is the member ID that the command passes to --stopped, if
+	// any.
+	StoppedMemberID string `json:"stopped,omitempty"`
 	// Command is the complete command line.
 	Command string `json:"command"`
 }
 
-// A RepairOutcome is a result of a step that only the operator can observe.
-type RepairOutcome string
+// A RepairStepOutcome is a result of a step that only the operator can observe.
+type RepairStepOutcome string
 
 const (
 	// OutcomeFileMatches means that the inspected database agrees with the members.
-	OutcomeFileMatches RepairOutcome = "file_matches"
+	OutcomeFileMatches RepairStepOutcome = "file_matches"
 	// OutcomeMembersCorrect means that the operator has decided that the members
 	// have the correct data.
-	OutcomeMembersCorrect RepairOutcome = "members_correct"
+	OutcomeMembersCorrect RepairStepOutcome = "members_correct"
 	// OutcomeKeysRewritten means that the members agree because the divergent keys
 	// have been rewritten.
-	OutcomeKeysRewritten RepairOutcome = "keys_rewritten"
+	OutcomeKeysRewritten RepairStepOutcome = "keys_rewritten"
 	// OutcomeMemberStopped means that the member will not restart on its own.
-	OutcomeMemberStopped RepairOutcome = "member_stopped"
+	OutcomeMemberStopped RepairStepOutcome = "member_stopped"
 	// OutcomeStartFailed means that the member cannot be started.
-	OutcomeStartFailed RepairOutcome = "start_failed"
+	OutcomeStartFailed RepairStepOutcome = "start_failed"
 )
 
 // A RepairAction identifies what a repair step does.

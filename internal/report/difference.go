@@ -10,22 +10,22 @@ type Difference struct {
 	// parts are replaced by a placeholder such as "<redacted, created at revision
 	// 812>".
 	Key string `json:"key,omitempty"`
-	// Subject identifies what differs if it is not a key: a lease ID, the ID of a
-	// member list entry, or an authentication setting.
-	Subject string `json:"subject,omitempty"`
-	// Revision is the revision at which the key was compared. It is absent if the
-	// revisions of all members have since dropped below that revision, as they do
-	// after a restore from a backup.
-	Revision int64 `json:"revision,omitempty"`
-	// MemberIDs lists the members that differ from the majority. It is empty if
-	// there is no majority, or if only snapshot files differ.
-	MemberIDs List[string] `json:"member_ids"`
-	// SnapshotNames lists the snapshot files that differ from the majority or
-	// from the cluster.
-	SnapshotNames List[string] `json:"snapshot_names"`
-	// Groups divides the members or files into groups that agree with each other.
-	// It is empty in the divergence log, to keep lines short.
-	Groups List[AgreeingGroup] `json:"groups"`
+	// NonKeySubject identifies what differs if it is not a key: a lease ID, the ID
+	// of a member list entry, or an authentication setting.
+	NonKeySubject string `json:"subject,omitempty"`
+	// ComparedAtRevision is the revision at which the key was compared. It is
+	// absent if the revisions of all members have since dropped below that
+	// revision, as they do after a restore from a backup.
+	ComparedAtRevision int64 `json:"revision,omitempty"`
+	// DivergentMemberIDs lists the members that differ from the majority. It is
+	// empty if there is no majority, or if only snapshot files differ.
+	DivergentMemberIDs List[string] `json:"member_ids"`
+	// DivergentSnapshotNames lists the snapshot files that differ from the majority
+	// or from the cluster.
+	DivergentSnapshotNames List[string] `json:"snapshot_names"`
+	// AgreeingGroups divides the members or files into groups that agree with each
+	// other. It is empty in the divergence log, to keep lines short.
+	AgreeingGroups List[AgreeingGroup] `json:"groups"`
 }
 
 // A DifferenceType says what differs between members.
@@ -38,8 +38,8 @@ const (
 	// ExtraKey means that the divergent member has a key that the majority does
 	// not have.
 	ExtraKey DifferenceType = "extra_key"
-	// ChangedKey means that the key's value, version or lease differs.
-	ChangedKey DifferenceType = "changed_key"
+	// KeyContentMismatch means that the key's value, version or lease differs.
+	KeyContentMismatch DifferenceType = "changed_key"
 	// KeyRevisionMismatch means that only the key's create or mod revision
 	// differs. This happens to every key that is written while a member has a
 	// revision offset.
@@ -59,7 +59,7 @@ const (
 
 // IsKey reports whether differences of type t concern a key.
 func (t DifferenceType) IsKey() bool {
-	return t == MissingKey || t == ExtraKey || t == ChangedKey || t == KeyRevisionMismatch
+	return t == MissingKey || t == ExtraKey || t == KeyContentMismatch || t == KeyRevisionMismatch
 }
 
 // An AgreeingGroup is a set of members or snapshot files that agree on the
@@ -69,24 +69,24 @@ type AgreeingGroup struct {
 	MemberIDs List[string] `json:"member_ids"`
 	// SnapshotNames lists the snapshot files in the group.
 	SnapshotNames List[string] `json:"snapshot_names"`
-	// Description says in words what the group holds. Its wording may change
+	// StateDescription says in words what the group holds. Its wording may change
 	// between releases.
-	Description string `json:"description"`
+	StateDescription string `json:"description"`
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.
 	Record *KeyMetadata `json:"record,omitempty"`
 	// DeletionRevision is the revision at which the key was deleted. It is known
 	// only for snapshot files that have not compacted the deletion.
 	DeletionRevision int64 `json:"deletion_revision,omitempty"`
-	// Revision is the group's store revision, in a difference of type
+	// StoreRevision is the group's store revision, in a difference of type
 	// revision_offset.
-	Revision int64 `json:"revision,omitempty"`
+	StoreRevision int64 `json:"revision,omitempty"`
 }
 
 // A KeyMetadata is a stored key without its value.
 type KeyMetadata struct {
-	// ValueBytes is the size of the value in bytes.
-	ValueBytes int `json:"value_bytes"`
+	// ValueSizeBytes is the size of the value in bytes.
+	ValueSizeBytes int `json:"value_bytes"`
 	// ValueHash is a keyed hash of the value, in hexadecimal. Hashes are
 	// comparable only within one run of a command, or among runs of "parallax
 	// serve" that use the same data directory.
@@ -109,8 +109,8 @@ type DifferenceCounts struct {
 	MissingKeys int64 `json:"missing_keys"`
 	// ExtraKeys counts differences of type extra_key.
 	ExtraKeys int64 `json:"extra_keys"`
-	// ChangedKeys counts differences of type changed_key.
-	ChangedKeys int64 `json:"changed_keys"`
+	// KeyContentMismatches counts differences of type changed_key.
+	KeyContentMismatches int64 `json:"changed_keys"`
 	// KeyRevisionMismatches counts differences of type key_revision_mismatch.
 	KeyRevisionMismatches int64 `json:"key_revision_mismatches"`
 	// LeaseMismatches counts differences of type lease_mismatch.
@@ -129,8 +129,8 @@ func (c *DifferenceCounts) Add(t DifferenceType, n int64) {
 		c.MissingKeys += n
 	case ExtraKey:
 		c.ExtraKeys += n
-	case ChangedKey:
-		c.ChangedKeys += n
+	case KeyContentMismatch:
+		c.KeyContentMismatches += n
 	case KeyRevisionMismatch:
 		c.KeyRevisionMismatches += n
 	case LeaseMismatch:
@@ -142,5 +142,5 @@ func (c *DifferenceCounts) Add(t DifferenceType, n int64) {
 
 // TotalKeys returns the number of keys that differ in any way.
 func (c DifferenceCounts) TotalKeys() int64 {
-	return c.MissingKeys + c.ExtraKeys + c.ChangedKeys + c.KeyRevisionMismatches
+	return c.MissingKeys + c.ExtraKeys + c.KeyContentMismatches + c.KeyRevisionMismatches
 }

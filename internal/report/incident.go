@@ -1,23 +1,23 @@
 package report
 
-// An EventType is the type of a line in the divergence log.
-type EventType string
+// A LogEventType is the type of a line in the divergence log.
+type LogEventType string
 
 const (
 	// EventOpened means that a divergence was confirmed while no incident was
 	// open.
-	EventOpened EventType = "opened"
+	EventOpened LogEventType = "opened"
 	// EventUpdated means that the open incident has changed.
-	EventUpdated EventType = "updated"
+	EventUpdated LogEventType = "updated"
 	// EventResolved means that the incident was closed.
-	EventResolved EventType = "resolved"
+	EventResolved LogEventType = "resolved"
 	// EventVerified means that the first full scan after startup found all
 	// members consistent, and no incident was open.
-	EventVerified EventType = "verified"
+	EventVerified LogEventType = "verified"
 	// EventViolation means that a response violated one of etcd's API guarantees.
 	// Unlike the other events, it does not describe the state of the incident, and
 	// its status is always inconclusive.
-	EventViolation EventType = "violation"
+	EventViolation LogEventType = "violation"
 )
 
 // An Incident is a period during which the members of a cluster are divergent. A

@@ -21,12 +21,12 @@ type KnownBug struct {
 	// FixedIn lists the oldest fixed release that each affected member can be
 	// upgraded to, without duplicates. It is empty if no fix is known.
 	FixedIn List[string] `json:"fixed_in"`
-	// MemberIDs lists the members that run an affected version.
-	MemberIDs List[string] `json:"member_ids"`
-	// Detection is whether Parallax detects the effects of the bug.
-	Detection BugDetectability `json:"detection"`
-	// Rules lists the rules that detect the bug.
-	Rules List[string] `json:"rules"`
+	// AffectedMemberIDs lists the members that run an affected version.
+	AffectedMemberIDs List[string] `json:"member_ids"`
+	// Detectability is whether Parallax detects the effects of the bug.
+	Detectability BugDetectability `json:"detection"`
+	// DetectingRules lists the rules that detect the bug.
+	DetectingRules List[string] `json:"rules"`
 	// MatchesSymptoms is true if the bug can cause the kind of failure that was
 	// diagnosed. That does not prove that it did. It is always false in a report
 	// without a diagnosis.

@@ -1,28 +1,29 @@
 package report
 
-// LostKeys lists the writes that a repair discards, because only the replaced
-// member applied them. The report's status is consistent if nothing is lost,
-// even if the member has diverged in other ways. It is divergent if keys are
-// listed, and inconclusive if the list may be incomplete.
-type LostKeys struct {
-	// MemberID identifies the replaced member. It is absent if a file was read
-	// whose member is unknown.
-	MemberID string `json:"member_id,omitempty"`
-	// MemberName is the name of the replaced member, if it is known.
-	MemberName string `json:"member_name,omitempty"`
-	// Path is the database file that was read. It is absent if the running member
-	// was read.
-	Path string `json:"path,omitempty"`
+// LostKeysResult lists the writes that a repair discards, because only the
+// replaced member applied them. The report's status is consistent if nothing is
+// lost, even if the member has diverged in other ways. It is divergent if keys
+// are listed, and inconclusive if the list may be incomplete.
+type LostKeysResult struct {
+	// ReplacedMemberID identifies the replaced member. It is absent if a file was
+	// read whose member is unknown.
+	ReplacedMemberID string `json:"member_id,omitempty"`
+	// ReplacedMemberName is the name of the replaced member, if it is known.
+	ReplacedMemberName string `json:"member_name,omitempty"`
+	// DatabasePath is the database file that was read. It is absent if the running
+	// member was read.
+	DatabasePath string `json:"path,omitempty"`
 	// ReferenceMemberID identifies the kept member with whose history the replaced
 	// member was compared.
 	ReferenceMemberID string `json:"reference_member_id"`
-	// Final is true if the member has stopped and its database holds every write
-	// that it acknowledged, so that the list cannot grow.
-	Final bool `json:"final"`
+	// IsListFinal is true if the member has stopped and its database holds every
+	// write that it acknowledged, so that the list cannot grow.
+	IsListFinal bool `json:"final"`
 	// Keys lists every key that has a lost write. Confirmed losses come first.
 	Keys List[LostKey] `json:"keys"`
-	// ValuesFile is the file to which --save-values has written the lost writes.
-	ValuesFile string `json:"values_file,omitempty"`
+	// SavedValuesPath is the file to which --save-values has written the lost
+	// writes.
+	SavedValuesPath string `json:"values_file,omitempty"`
 }
 
 // A LostKey is a key to which the replaced member applied writes that are not
@@ -32,33 +33,33 @@ type LostKey struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
 	// Type says what is lost.
-	Type LossType `json:"type"`
-	// Confirmed is false if a compaction has removed the history that would show
-	// whether the write is lost.
-	Confirmed bool `json:"confirmed"`
+	Type LostWriteType `json:"type"`
+	// LossConfirmed is false if a compaction has removed the history that would
+	// show whether the write is lost.
+	LossConfirmed bool `json:"confirmed"`
 	// Revision is the revision of the write on the replaced member. It is absent
 	// for a deletion that this member has compacted.
 	Revision int64 `json:"revision,omitempty"`
-	// Writes counts the lost writes to this key, whether or not they are
+	// NumLostWrites counts the lost writes to this key, whether or not they are
 	// confirmed.
-	Writes int64 `json:"writes"`
+	NumLostWrites int64 `json:"writes"`
 }
 
-// A LossType says what kind of write is lost.
-type LossType string
+// A LostWriteType says what kind of write is lost.
+type LostWriteType string
 
 const (
 	// LossExtraKey means that the replaced member has a key that the kept members
 	// do not have.
-	LossExtraKey LossType = "extra_key"
+	LossExtraKey LostWriteType = "extra_key"
 	// LossDifferentValue means that the key has another value or lease on the kept
 	// members.
-	LossDifferentValue LossType = "different_value"
+	LossDifferentValue LostWriteType = "different_value"
 	// LossOverwrittenValue means that the lost value was later overwritten or
 	// deleted on the replaced member too.
-	LossOverwrittenValue LossType = "overwritten_value"
+	LossOverwrittenValue LostWriteType = "overwritten_value"
 	// LossDeletion means that only the replaced member deleted the key.
-	LossDeletion LossType = "deletion"
+	LossDeletion LostWriteType = "deletion"
 )
 
 // These codes are reported by "parallax repair lost-keys".

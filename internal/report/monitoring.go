@@ -4,8 +4,9 @@ package report
 type MonitoringStatus struct {
 	// Mode says whether the instance relays client traffic.
 	Mode ServeMode `json:"mode"`
-	// Coverage describes, in sentences, which data is and is not being compared.
-	Coverage List[string] `json:"coverage"`
+	// CoverageDescriptions describes, in sentences, which data is and is not being
+	// compared.
+	CoverageDescriptions List[string] `json:"coverage"`
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
@@ -17,8 +18,9 @@ type MonitoringStatus struct {
 	// Violations lists the latest logged violation of each guarantee and reason
 	// since the instance started. Violations do not affect the status.
 	Violations List[Violation] `json:"violations"`
-	// DivergenceLog says in a sentence where the divergence log is stored.
-	DivergenceLog string `json:"divergence_log,omitempty"`
+	// DivergenceLogDescription says in a sentence where the divergence log is
+	// stored.
+	DivergenceLogDescription string `json:"divergence_log,omitempty"`
 }
 
 // A ServeMode says whether an instance relays client traffic.
@@ -38,13 +40,13 @@ type FullScanStatus struct {
 	// InProgress is true while some keys have not been compared since startup, or
 	// since an event such as a member restart made a new scan necessary.
 	InProgress bool `json:"in_progress"`
-	// Progress estimates the fraction of the keys, from 0 to 1, that have been
-	// compared since that event.
-	Progress float64 `json:"progress"`
-	// VerifiedSince is the time of the last full scan: every key has been compared
-	// on every member at or after this time. It is absent until a scan has covered
-	// all keys.
-	VerifiedSince Time `json:"verified_since,omitzero"`
+	// FractionCompared estimates the fraction of the keys, from 0 to 1, that have
+	// been compared since that event.
+	FractionCompared float64 `json:"progress"`
+	// AllKeysVerifiedSince is the time of the last full scan: every key has been
+	// compared on every member at or after this time. It is absent until a scan has
+	// covered all keys.
+	AllKeysVerifiedSince Time `json:"verified_since,omitzero"`
 	// SkippedRanges lists up to 100 key ranges that could not be compared.
 	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
 }
@@ -69,13 +71,14 @@ type RecentWriteCounts struct {
 // TrafficCounts counts client requests, and the comparisons that they
 // triggered.
 type TrafficCounts struct {
-	// Relayed is the number of gRPC calls that were relayed to etcd.
-	Relayed int64 `json:"relayed"`
+	// RelayedCalls is the number of gRPC calls that were relayed to etcd.
+	RelayedCalls int64 `json:"relayed"`
 	// Sampled is the number of calls and watch responses that were selected for
 	// comparison.
 	Sampled int64 `json:"sampled"`
-	// Compared is the number of comparisons that were completed.
-	Compared int64 `json:"compared"`
-	// Dropped is the number of samples that were discarded without a comparison.
-	Dropped int64 `json:"dropped"`
+	// CompletedComparisons is the number of comparisons that were completed.
+	CompletedComparisons int64 `json:"compared"`
+	// DroppedSamples is the number of samples that were discarded without a
+	// comparison.
+	DroppedSamples int64 `json:"dropped"`
 }

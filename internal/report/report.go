@@ -31,16 +31,16 @@ const Schema = "parallax.report/v1"
 // A Report describes whether the members of an etcd cluster, or a set of
 // snapshot files, hold the same data.
 type Report struct {
-	// Schema is the version of the format: "parallax.report/v1".
-	Schema string `json:"schema"`
-	// Seq is the sequence number of an event in the divergence log. It always
+	// SchemaVersion is the version of the format: "parallax.report/v1".
+	SchemaVersion string `json:"schema"`
+	// EventSeq is the sequence number of an event in the divergence log. It always
 	// increases, but may have gaps.
-	Seq int64 `json:"seq,omitempty"`
+	EventSeq int64 `json:"seq,omitempty"`
 	// Event is the type of an event in the divergence log. Other reports do not
 	// have it.
-	Event EventType `json:"event,omitempty"`
-	// Time is when the report was created.
-	Time Time `json:"time"`
+	Event LogEventType `json:"event,omitempty"`
+	// CreatedAt is when the report was created.
+	CreatedAt Time `json:"time"`
 	// Cluster identifies the etcd cluster.
 	Cluster Cluster `json:"cluster"`
 	// Status is the overall result.
@@ -77,7 +77,7 @@ type Report struct {
 	Snapshots List[Snapshot] `json:"snapshots"`
 	// SnapshotCheck holds further results of "parallax check-snapshot". Other
 	// reports do not have it.
-	SnapshotCheck *SnapshotCheck `json:"snapshot_check,omitempty"`
+	SnapshotCheck *SnapshotCheckResult `json:"snapshot_check,omitempty"`
 	// Monitoring describes the state of a running "parallax serve". Only status
 	// reports have it.
 	Monitoring *MonitoringStatus `json:"monitoring,omitempty"`
@@ -87,16 +87,16 @@ type Report struct {
 	// Diagnosis is the analysis and repair plan of "parallax diagnose".
 	Diagnosis *Diagnosis `json:"diagnosis,omitempty"`
 	// Bundle describes the directory that "parallax collect" has written.
-	Bundle *Bundle `json:"bundle,omitempty"`
+	Bundle *DiagnosticBundle `json:"bundle,omitempty"`
 	// LostKeys is the result of "parallax repair lost-keys". It is absent if the
 	// comparison failed.
-	LostKeys *LostKeys `json:"lost_keys,omitempty"`
+	LostKeys *LostKeysResult `json:"lost_keys,omitempty"`
 }
 
 // New returns an empty report for the given time. Its status is consistent until
 // a difference or an inconclusive reason is added.
 func New(now time.Time) *Report {
-	return &Report{Schema: Schema, Time: Time{now}, Status: StatusConsistent}
+	return &Report{SchemaVersion: Schema, CreatedAt: Time{now}, Status: StatusConsistent}
 }
 
 // MarkInconclusive records why something could not be compared. A consistent
@@ -113,8 +113,9 @@ func (r *Report) Warn(warning Notice) {
 	r.Warnings = append(r.Warnings, warning)
 }
 
-// HasCode reports whether r has a warning or inconclusive reason with the code.
-func (r *Report) HasCode(code NoticeCode) bool {
+// HasNotice reports whether r has a warning or inconclusive reason with the
+// code.
+func (r *Report) HasNotice(code NoticeCode) bool {
 	hasCode := func(n Notice) bool { return n.Code == code }
 	return slices.ContainsFunc(r.Warnings, hasCode) || slices.ContainsFunc(r.InconclusiveReasons, hasCode)
 }

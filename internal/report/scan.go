@@ -2,15 +2,16 @@ package report
 
 // A ScanSummary describes a one-time comparison of keys.
 type ScanSummary struct {
-	// Scope describes the keys that were selected. It is absent if all keys were.
-	Scope string `json:"scope,omitempty"`
+	// KeySelection describes the keys that were selected. It is absent if all keys
+	// were.
+	KeySelection string `json:"scope,omitempty"`
 	// KeysCompared is the number of keys that were compared.
 	KeysCompared int64 `json:"keys_compared"`
 	// BytesRead is the total size of the data that was read, in bytes.
 	BytesRead int64 `json:"bytes_read"`
-	// Revision is the highest revision at which keys were compared. Different
-	// parts of the key space may be compared at different revisions.
-	Revision int64 `json:"revision,omitempty"`
+	// MaxComparedRevision is the highest revision at which keys were compared.
+	// Different parts of the key space may be compared at different revisions.
+	MaxComparedRevision int64 `json:"revision,omitempty"`
 	// DurationSeconds is how long the command ran, in seconds.
 	DurationSeconds float64 `json:"duration_seconds"`
 	// SkippedRanges lists up to 100 key ranges that could not be compared.
@@ -26,8 +27,8 @@ type SkippedRange struct {
 	// To is the exclusive end of the range. It is absent if the range extends to
 	// the end of the key space.
 	To string `json:"to,omitempty"`
-	// Message explains why the range was skipped.
-	Message string `json:"message"`
+	// Reason explains why the range was skipped.
+	Reason string `json:"message"`
 }
 
 // A Snapshot describes an etcd snapshot or database file.
@@ -41,8 +42,8 @@ type Snapshot struct {
 	SizeBytes int64 `json:"size_bytes,omitempty"`
 	// Revision is the latest revision in the file, if it is known.
 	Revision int64 `json:"revision,omitempty"`
-	// Keys is the number of keys in the file, if they were counted.
-	Keys int64 `json:"keys,omitempty"`
+	// NumKeys is the number of keys in the file, if they were counted.
+	NumKeys int64 `json:"keys,omitempty"`
 	// ChecksumVerified is true if the file ends with a checksum that matches its
 	// content. Database files from a data directory have no checksum.
 	ChecksumVerified bool `json:"checksum_verified"`

@@ -1,8 +1,8 @@
 package report
 
-// A SnapshotCheck holds the results of "parallax check-snapshot" that do not
-// belong to a single file.
-type SnapshotCheck struct {
+// A SnapshotCheckResult holds the results of "parallax check-snapshot" that do
+// not belong to a single file.
+type SnapshotCheckResult struct {
 	// ComparedValuesOnly is true if the files come from different clusters, so
 	// that their current values were compared and their revisions were ignored.
 	ComparedValuesOnly bool `json:"compared_values_only"`
@@ -20,50 +20,51 @@ type SnapshotCheck struct {
 // to a newer file in which the snapshot's revision has been compacted.
 type SnapshotComparison struct {
 	// Result classifies the outcome.
-	Result ComparisonResult `json:"result"`
+	Result SnapshotComparisonResult `json:"result"`
 	// MatchingMemberIDs lists the members whose data agrees with the snapshot.
 	MatchingMemberIDs List[string] `json:"matching_member_ids"`
-	// UnchangedKeys counts the keys in the snapshot that are still identical.
-	UnchangedKeys int64 `json:"unchanged_keys"`
-	// ModifiedKeys counts the keys in the snapshot that have since been updated or
-	// deleted.
-	ModifiedKeys int64 `json:"modified_keys"`
-	// ModifiedKeysVerified counts the modified keys that were found to be identical
-	// at the snapshot's revision.
-	ModifiedKeysVerified int64 `json:"modified_keys_verified"`
+	// NumUnchangedKeys counts the keys in the snapshot that are still identical.
+	NumUnchangedKeys int64 `json:"unchanged_keys"`
+	// NumKeysModifiedSince counts the keys in the snapshot that have since been
+	// updated or deleted.
+	NumKeysModifiedSince int64 `json:"modified_keys"`
+	// NumModifiedKeysVerified counts the modified keys that were found to be
+	// identical at the snapshot's revision.
+	NumModifiedKeysVerified int64 `json:"modified_keys_verified"`
 	// KeysAffectedByRestore counts the compared keys that restoring the snapshot
 	// would create, update or delete.
 	KeysAffectedByRestore int64 `json:"keys_affected_by_restore"`
-	// ForkRevision is the last revision that both sides have in common. It is
+	// LastCommonRevision is the last revision that both sides have in common. It is
 	// present only if their histories have forked.
-	ForkRevision int64 `json:"fork_revision,omitempty"`
-	// Changes lists the keys that have changed since the snapshot was taken, up to
+	LastCommonRevision int64 `json:"fork_revision,omitempty"`
+	// ChangesSinceSnapshot lists the keys that have changed since the snapshot was
+	// taken, up to
 	// --limit. It is empty unless --changes is set.
-	Changes List[KeyChange] `json:"changes"`
+	ChangesSinceSnapshot List[KeyChange] `json:"changes"`
 }
 
-// A ComparisonResult classifies how a snapshot relates to the cluster.
-type ComparisonResult string
+// A SnapshotComparisonResult classifies how a snapshot relates to the cluster.
+type SnapshotComparisonResult string
 
 const (
 	// ComparisonMatches means that the snapshot agrees with all compared members.
-	ComparisonMatches ComparisonResult = "matches"
+	ComparisonMatches SnapshotComparisonResult = "matches"
 	// ComparisonMatchesSomeMembers means that the snapshot agrees with some members
 	// and conflicts with others.
-	ComparisonMatchesSomeMembers ComparisonResult = "matches_some_members"
+	ComparisonMatchesSomeMembers SnapshotComparisonResult = "matches_some_members"
 	// ComparisonMatchesDivergentMember means that the snapshot has the data of a
 	// member that differs from the majority, and should not be restored.
-	ComparisonMatchesDivergentMember ComparisonResult = "matches_divergent_member"
+	ComparisonMatchesDivergentMember SnapshotComparisonResult = "matches_divergent_member"
 	// ComparisonConflicts means that the snapshot conflicts with all members.
-	ComparisonConflicts ComparisonResult = "conflicts"
+	ComparisonConflicts SnapshotComparisonResult = "conflicts"
 	// ComparisonForked means that both sides have used the same revisions for
 	// different writes, as happens after a restore from an older snapshot.
-	ComparisonForked ComparisonResult = "forked"
+	ComparisonForked SnapshotComparisonResult = "forked"
 	// ComparisonOtherCluster means that the snapshot appears to come from another
 	// cluster, or that the cluster has been recreated since.
-	ComparisonOtherCluster ComparisonResult = "other_cluster"
+	ComparisonOtherCluster SnapshotComparisonResult = "other_cluster"
 	// ComparisonIncomplete means that the snapshot's keys could not be verified.
-	ComparisonIncomplete ComparisonResult = "incomplete"
+	ComparisonIncomplete SnapshotComparisonResult = "incomplete"
 )
 
 // A KeyChange is a key that has changed since a snapshot was taken.
@@ -71,19 +72,19 @@ type KeyChange struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
 	// Type describes how the key has changed.
-	Type ChangeType `json:"type"`
+	Type KeyChangeType `json:"type"`
 }
 
-// A ChangeType describes how a key has changed since a snapshot was taken.
-type ChangeType string
+// A KeyChangeType describes how a key has changed since a snapshot was taken.
+type KeyChangeType string
 
 const (
 	// KeyCreated means that the key is not in the snapshot.
-	KeyCreated ChangeType = "created"
+	KeyCreated KeyChangeType = "created"
 	// KeyUpdated means that the key has been written again.
-	KeyUpdated ChangeType = "updated"
+	KeyUpdated KeyChangeType = "updated"
 	// KeyDeleted means that the key no longer exists.
-	KeyDeleted ChangeType = "deleted"
+	KeyDeleted KeyChangeType = "deleted"
 )
 
 // These codes describe snapshot files, and the clusters that they are compared

@@ -26,12 +26,12 @@ type TextOptions struct {
 	Brief bool
 	// Color highlights statuses with ANSI escape sequences.
 	Color bool
-	// Details holds lines that are specific to the command. They are printed
+	// DetailLines holds lines that are specific to the command. They are printed
 	// after the tables.
-	Details []string
-	// Advice holds lines that tell the operator what to do next. They are printed
-	// directly before the verdict.
-	Advice []string
+	DetailLines []string
+	// AdviceLines holds lines that tell the operator what to do next. They are
+	// printed directly before the verdict.
+	AdviceLines []string
 }
 
 // WriteText writes r for an operator. Alarms and a lost quorum come first, then
@@ -48,9 +48,9 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 		r.memberTable(opts.Color),
 		r.snapshotTable(opts.Color),
 		r.differenceLines(opts),
-		escapeAll(opts.Details),
+		escapeAll(opts.DetailLines),
 		notices,
-		append(escapeAll(opts.Advice), verdict),
+		append(escapeAll(opts.AdviceLines), verdict),
 	} {
 		if len(lines) > 0 {
 			paragraphs = append(paragraphs, strings.Join(lines, "\n")+"\n")
@@ -92,7 +92,7 @@ func (r *Report) snapshotTable(color bool) []string {
 	var rows [][]string
 	for _, s := range r.Snapshots {
 		status := colorize(string(s.Status), string(s.Status), color)
-		rows = append(rows, []string{escape.Text(s.Name), numberOrDash(s.Revision), numberOrDash(s.Keys), status})
+		rows = append(rows, []string{escape.Text(s.Name), numberOrDash(s.Revision), numberOrDash(s.NumKeys), status})
 	}
 	return FormatTable([]string{"SNAPSHOT", "REVISION", "KEYS", "STATUS"}, rows)
 }
@@ -107,7 +107,7 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 func (r *Report) differenceLines(opts TextOptions) []string {
 	const maxBriefDifferences = 3
 	verbose := opts.Verbose
-	listed := r.selectDifferences(verbose)
+	listed := r.differencesToList(verbose)
 	if opts.Brief && !verbose {
 		listed = listed[:min(len(listed), maxBriefDifferences)]
 	}
@@ -121,7 +121,7 @@ func (r *Report) differenceLines(opts TextOptions) []string {
 		if !d.Type.IsKey() {
 			header[0] = "ITEM"
 		}
-		sources := cmp.Or(r.joinSources(d.MemberIDs, d.SnapshotNames), "(no majority)")
+		sources := cmp.Or(r.joinMemberAndFileNames(d.DivergentMemberIDs, d.DivergentSnapshotNames), "(no majority)")
 		rows = append(rows, escapeAll([]string{describeSubject(d), sources, r.describeProblem(d)}))
 	}
 
@@ -132,15 +132,15 @@ func (r *Report) differenceLines(opts TextOptions) []string {
 		if i == 0 || !verbose {
 			continue
 		}
-		for _, g := range listed[i-1].Groups {
-			lines = append(lines, escape.Text("    "+r.joinSources(g.MemberIDs, g.SnapshotNames)+": "+g.Description))
+		for _, g := range listed[i-1].AgreeingGroups {
+			lines = append(lines, escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.StateDescription))
 		}
 	}
 	return append(lines, r.omittedDifferenceLines(listed, verbose)...)
 }
 
-// selectDifferences returns the differences to list, most important first.
-func (r *Report) selectDifferences(verbose bool) []Difference {
+// differencesToList returns the differences to list, most important first.
+func (r *Report) differencesToList(verbose bool) []Difference {
 	rank := func(d Difference) int {
 		switch {
 		case d.Type == KeyRevisionMismatch:
@@ -194,8 +194,8 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 	return lines
 }
 
-// joinSources lists the names of members and snapshot files.
-func (r *Report) joinSources(memberIDs, snapshotNames []string) string {
+// joinMemberAndFileNames lists the names of members and snapshot files.
+func (r *Report) joinMemberAndFileNames(memberIDs, snapshotNames []string) string {
 	return strings.Join(append(r.MemberNames(memberIDs), snapshotNames...), ", ")
 }
 
@@ -204,11 +204,11 @@ func describeSubject(d Difference) string {
 	case RevisionOffset:
 		return "store revision"
 	case LeaseMismatch:
-		return "lease " + d.Subject
+		return "lease " + d.NonKeySubject
 	case MemberListMismatch:
-		return "member list entry " + d.Subject
+		return "member list entry " + d.NonKeySubject
 	case AuthMismatch:
-		return strings.TrimSpace("authentication " + d.Subject)
+		return strings.TrimSpace("authentication " + d.NonKeySubject)
 	}
 	return QuoteIfResemblesVerdict(d.Key)
 }
@@ -225,44 +225,44 @@ func QuoteIfResemblesVerdict(key string) string {
 
 // describeProblem says in a few words how the divergent members differ.
 func (r *Report) describeProblem(d Difference) string {
-	hasMajority := len(d.MemberIDs)+len(d.SnapshotNames) > 0
+	hasMajority := len(d.DivergentMemberIDs)+len(d.DivergentSnapshotNames) > 0
 	switch d.Type {
 	case MissingKey, ExtraKey:
 		switch {
 		case !hasMajority:
-			return "missing on " + cmp.Or(r.sourcesWithoutKey(d), "some members")
+			return "missing on " + cmp.Or(r.membersAndFilesWithoutKey(d), "some members")
 		case d.Type == ExtraKey:
 			return "extra key"
-		case len(d.Groups) > 2:
+		case len(d.AgreeingGroups) > 2:
 			// Some divergent members do not have the key, and others have a different
 			// version of it.
-			return "missing on " + r.sourcesWithoutKey(d) + ", different on the others"
+			return "missing on " + r.membersAndFilesWithoutKey(d) + ", different on the others"
 		}
 		return "missing"
-	case ChangedKey:
-		return changedField(d.Groups) + " differs"
+	case KeyContentMismatch:
+		return differingFieldName(d.AgreeingGroups) + " differs"
 	case KeyRevisionMismatch:
 		return "revision numbers differ"
 	case RevisionOffset:
-		if len(d.MemberIDs) == 1 {
-			if m := r.Member(d.MemberIDs[0]); m != nil && m.RevisionOffset != 0 {
-				return describeOffset(m.RevisionOffset)
+		if len(d.DivergentMemberIDs) == 1 {
+			if m := r.Member(d.DivergentMemberIDs[0]); m != nil && m.RevisionOffset != 0 {
+				return describeRevisionOffset(m.RevisionOffset)
 			}
 		}
 		return "differs (not replication lag)"
 	}
-	for _, g := range d.Groups {
-		if hasMajority && slices.Equal(g.MemberIDs, d.MemberIDs) && slices.Equal(g.SnapshotNames, d.SnapshotNames) {
-			return g.Description
+	for _, g := range d.AgreeingGroups {
+		if hasMajority && slices.Equal(g.MemberIDs, d.DivergentMemberIDs) && slices.Equal(g.SnapshotNames, d.DivergentSnapshotNames) {
+			return g.StateDescription
 		}
 	}
 	return "differs"
 }
 
-// describeOffset describes a confirmed revision offset. The revisions were
-// measured after the members had applied the same raft entries, so the offset
-// is not replication lag and will not go away by itself.
-func describeOffset(offset int64) string {
+// describeRevisionOffset describes a confirmed revision offset. The revisions
+// were measured after the members had applied the same raft entries, so the
+// offset is not replication lag and will not go away by itself.
+func describeRevisionOffset(offset int64) string {
 	direction := "higher"
 	if offset < 0 {
 		offset, direction = -offset, "lower"
@@ -270,18 +270,20 @@ func describeOffset(offset int64) string {
 	return FormatCount(offset) + " " + direction + " than the majority (not replication lag)"
 }
 
-// sourcesWithoutKey lists the members and files that do not have the key of d.
-func (r *Report) sourcesWithoutKey(d Difference) string {
-	for _, g := range d.Groups {
+// membersAndFilesWithoutKey lists the members and files that do not have the
+// key of d.
+func (r *Report) membersAndFilesWithoutKey(d Difference) string {
+	for _, g := range d.AgreeingGroups {
 		if g.Record == nil {
-			return r.joinSources(g.MemberIDs, g.SnapshotNames)
+			return r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)
 		}
 	}
 	return ""
 }
 
-// changedField names the most significant field in which the records differ.
-func changedField(groups []AgreeingGroup) string {
+// differingFieldName names the most significant field in which the records
+// differ.
+func differingFieldName(groups []AgreeingGroup) string {
 	differs := func(field func(*KeyMetadata) any) bool {
 		values := map[any]bool{}
 		for _, g := range groups {
@@ -293,7 +295,7 @@ func changedField(groups []AgreeingGroup) string {
 	}
 	switch {
 	case differs(func(r *KeyMetadata) any { return r.ValueHash }),
-		differs(func(r *KeyMetadata) any { return r.ValueBytes }):
+		differs(func(r *KeyMetadata) any { return r.ValueSizeBytes }):
 		return "value"
 	case differs(func(r *KeyMetadata) any { return r.Lease }):
 		return "lease"

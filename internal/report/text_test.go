@@ -23,21 +23,21 @@ func newDivergentReport() *Report {
 	add := func(diffType DifferenceType, key string, majority, minority *KeyMetadata) {
 		r.DifferenceCounts.Add(diffType, 1)
 		r.Differences = append(r.Differences, Difference{
-			Type: diffType, Key: key, MemberIDs: []string{"a1"},
-			Groups: []AgreeingGroup{
-				{MemberIDs: []string{"a2", "a3"}, Record: majority, Description: DescribeKeyMetadata(majority)},
-				{MemberIDs: []string{"a1"}, Record: minority, Description: DescribeKeyMetadata(minority)},
+			Type: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
+			AgreeingGroups: []AgreeingGroup{
+				{MemberIDs: []string{"a2", "a3"}, Record: majority, StateDescription: DescribeKeyMetadata(majority)},
+				{MemberIDs: []string{"a1"}, Record: minority, StateDescription: DescribeKeyMetadata(minority)},
 			},
 		})
 	}
 	record := func(hash string, revision int64) *KeyMetadata {
-		return &KeyMetadata{ValueBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
+		return &KeyMetadata{ValueSizeBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
 	}
 	for i := range int64(20) {
 		add(KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))
 	}
 	add(MissingKey, "/registry/pods/default/web-1", record("bb", 7), nil)
-	add(ChangedKey, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
+	add(KeyContentMismatch, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
 	r.Warn(r.AlarmNotice("NOSPACE", "a2"))
 	return r
 }
@@ -54,7 +54,7 @@ func formatText(t *testing.T, r *Report, opts TextOptions) string {
 func TestWriteText_MatchesGoldenFiles(t *testing.T) {
 	r := newDivergentReport()
 	advice := []string{`Do not restart any member. Run "parallax diagnose" for a repair plan.`}
-	checkGeneratedFile(t, "testdata/divergent.golden", formatText(t, r, TextOptions{Advice: advice}))
+	checkGeneratedFile(t, "testdata/divergent.golden", formatText(t, r, TextOptions{AdviceLines: advice}))
 
 	r.Differences = r.Differences[18:]
 	checkGeneratedFile(t, "testdata/divergent-verbose.golden", formatText(t, r, TextOptions{Verbose: true}))
@@ -75,11 +75,11 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 	r.Summary = hostile
 	r.Members[0].Name = hostile
 	r.Differences[20].Key = hostile
-	r.Differences[20].Groups[0].Description = hostile
+	r.Differences[20].AgreeingGroups[0].StateDescription = hostile
 	r.Snapshots = []Snapshot{{Name: hostile, Status: SnapshotOK}}
 	r.Warn(Notice{Message: hostile})
 
-	text := formatText(t, r, TextOptions{Verbose: true, Details: []string{hostile}, Advice: []string{hostile}})
+	text := formatText(t, r, TextOptions{Verbose: true, DetailLines: []string{hostile}, AdviceLines: []string{hostile}})
 	for _, line := range strings.Split(text, "\n") {
 		if !escape.IsPrintable(line) || strings.HasPrefix(line, "CONSISTENT") {
 			t.Errorf("line is not escaped: %q", line)

@@ -52,7 +52,7 @@ func DescribeCounts(c DifferenceCounts) []string {
 	}
 	add(c.MissingKeys, "key is missing", "keys are missing")
 	add(c.ExtraKeys, "key is extra", "keys are extra")
-	add(c.ChangedKeys, "key has different content", "keys have different content")
+	add(c.KeyContentMismatches, "key has different content", "keys have different content")
 	add(c.KeyRevisionMismatches, "key differs only in revision numbers", "keys differ only in revision numbers")
 	add(c.LeaseMismatches, "lease differs", "leases differ")
 	add(c.MemberListMismatches, "member list entry differs", "member list entries differ")
@@ -100,7 +100,7 @@ func DescribeKeyMetadata(record *KeyMetadata) string {
 		return "key does not exist"
 	}
 	const hashDigits = 8
-	text := Plural(int64(record.ValueBytes), "byte")
+	text := Plural(int64(record.ValueSizeBytes), "byte")
 	if record.ValueHash != "" {
 		text += fmt.Sprintf(", hash %.*s", hashDigits, record.ValueHash)
 	}

@@ -94,7 +94,7 @@ func Run(w io.Writer, args []string) error {
 			`run "parallax runbook" to list the topics`, len(args))
 	}
 
-	text := lookUp(sections, strings.TrimPrefix(args[0], "#"))
+	text := lookUpMarkdown(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
 		return cli.UsageErrorf(`the runbook has no topic, alert or etcd issue %s; `+
 			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
@@ -102,24 +102,24 @@ func Run(w io.Writer, args []string) error {
 
 	// If the text uses the runbook's shell variables, append the "shell" section
 	// that defines them, because the reader may see only this output.
-	if shell := lookUp(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
+	if shell := lookUpMarkdown(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
 		text += "\n" + shell
 	}
 	_, err := io.WriteString(w, render(text, outputWidth(w)))
 	return err
 }
 
-// lookUp returns the Markdown for a topic, an alert name or an etcd issue
-// number, or "" if there is none. For an issue, the result is its entry in the
-// list of known bugs, followed by the section that the entry refers to.
-func lookUp(sections []section, query string) string {
+// lookUpMarkdown returns the Markdown for a topic, an alert name or an etcd
+// issue number, or "" if there is none. For an issue, the result is its entry
+// in the list of known bugs, followed by the section that the entry refers to.
+func lookUpMarkdown(sections []section, query string) string {
 	for _, s := range sections {
 		if strings.EqualFold(s.topic, query) || (s.alertName != "" && strings.EqualFold(s.alertName, query)) {
 			return s.markdown()
 		}
 		for _, match := range knownBugPattern.FindAllStringSubmatch(s.body, -1) {
 			if entry, topic := match[0], match[1]; strings.Contains(entry, "/issues/"+query+")") {
-				return strings.TrimPrefix(entry, "- ") + "\n\n" + lookUp(sections, topic)
+				return strings.TrimPrefix(entry, "- ") + "\n\n" + lookUpMarkdown(sections, topic)
 			}
 		}
 	}

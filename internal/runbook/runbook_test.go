@@ -124,7 +124,7 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 		content, err := os.ReadFile(path)
 		for _, match := range commandPattern.FindAllSubmatch(content, -1) {
 			numReferences++
-			if lookUp(sections, string(match[1])) == "" {
+			if lookUpMarkdown(sections, string(match[1])) == "" {
 				t.Errorf("%s: %q selects no section", path, match[0])
 			}
 		}

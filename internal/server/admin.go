@@ -89,17 +89,17 @@ func (s *server) statusReport() *report.Report {
 		r.Members = members
 		status.FillReport(r, obs)
 	} else {
-		obs.Checks = status.ObserveChecks(s.detector, s.cfg.ScrubInterval,
+		obs.Checks = status.ObserveDetector(s.detector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
 		r = s.recorder.incidentStatus(members)
 		status.FillReport(r, obs)
-		s.recorder.renderer.AddViolations(r, s.detector.Guarantees().LatestEvents())
+		s.recorder.renderer.AddViolations(r, s.detector.GuaranteeChecker().LatestEvents())
 
 		traffic := &r.Monitoring.Traffic
-		traffic.Sampled, traffic.Compared, traffic.Dropped = s.detector.TrafficCounts()
-		r.Monitoring.DivergenceLog = s.recorder.describeLogLocation(s.cfg.DataDir)
+		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.detector.TrafficCounts()
+		r.Monitoring.DivergenceLogDescription = s.recorder.describeLogLocation(s.cfg.DataDir)
 		if s.recorder.eventLog.Err() != nil {
-			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLog))
+			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogDescription))
 		}
 	}
 
@@ -108,7 +108,7 @@ func (s *server) statusReport() *report.Report {
 		r.Cluster.ID = cluster.FormatID(id)
 	}
 	if s.proxy != nil {
-		r.Monitoring.Traffic.Relayed = s.proxy.Metrics.TotalCalls()
+		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 	}
 	if s.members.ProbesRefused() {
 		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+

@@ -36,7 +36,7 @@ type checkpointFile struct {
 	log      *slog.Logger
 	redactor *redact.Redactor
 
-	lastSaved      guarantee.Checkpoint
+	lastSaved      guarantee.DurabilityCheckpoint
 	lastSaveFailed bool
 }
 
@@ -55,11 +55,11 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 		return
 	}
 	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log, redactor: s.redactor}
-	checker := s.detector.Guarantees()
+	checker := s.detector.GuaranteeChecker()
 
 	// Use checkpoint and err only if the read finishes in time. After a timeout,
 	// the read continues in the background and may still assign to them.
-	var checkpoint guarantee.Checkpoint
+	var checkpoint guarantee.DurabilityCheckpoint
 	var err error
 	if s.withDiskTimeout(f.path, func() { checkpoint, err = readCheckpointFile(f.path) }) {
 		switch {
@@ -76,8 +76,8 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 
 // readCheckpointFile returns the checkpoint in the file at path, or an error if
 // the file is missing, unreadable or damaged.
-func readCheckpointFile(path string) (guarantee.Checkpoint, error) {
-	var checkpoint guarantee.Checkpoint
+func readCheckpointFile(path string) (guarantee.DurabilityCheckpoint, error) {
+	var checkpoint guarantee.DurabilityCheckpoint
 	data, _, err := smallfile.Read(path, maxCheckpointFileSize)
 	if err != nil {
 		return checkpoint, err
@@ -95,7 +95,7 @@ func readCheckpointFile(path string) (guarantee.Checkpoint, error) {
 
 // runWriter periodically saves the result of latest until ctx is canceled, and
 // then once more.
-func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.Checkpoint) {
+func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.DurabilityCheckpoint) {
 	ticker := time.NewTicker(checkpointSaveInterval)
 	defer ticker.Stop()
 	for isCanceled := false; !isCanceled; {
@@ -111,10 +111,10 @@ func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.
 // save writes checkpoint if it has changed, and logs when writes begin to fail
 // and when they recover. It omits the records of a redacted key, because they
 // contain its full name and a hash of its value.
-func (f *checkpointFile) save(checkpoint guarantee.Checkpoint) {
-	hasRedactedKey := func(record guarantee.KeyRecord) bool { return f.redactor.IsRedacted(string(record.Key)) }
-	if slices.ContainsFunc(checkpoint.Records, hasRedactedKey) {
-		checkpoint.Records = nil
+func (f *checkpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
+	hasRedactedKey := func(record guarantee.QuorumKeyRecord) bool { return f.redactor.IsRedacted(string(record.Key)) }
+	if slices.ContainsFunc(checkpoint.KeyRecords, hasRedactedKey) {
+		checkpoint.KeyRecords = nil
 	}
 	if reflect.DeepEqual(checkpoint, f.lastSaved) {
 		return
@@ -134,7 +134,7 @@ func (f *checkpointFile) save(checkpoint guarantee.Checkpoint) {
 	}
 }
 
-func writeCheckpointFile(path string, checkpoint guarantee.Checkpoint) error {
+func writeCheckpointFile(path string, checkpoint guarantee.DurabilityCheckpoint) error {
 	encoded, err := json.Marshal(checkpoint)
 	if err != nil {
 		return err

@@ -17,10 +17,10 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
-var testCheckpoint = guarantee.Checkpoint{
-	PinLineageID: 1<<62 + 1,
-	Revision:     700,
-	Records:      []guarantee.KeyRecord{{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}}},
+var testCheckpoint = guarantee.DurabilityCheckpoint{
+	PinLineageID:   1<<62 + 1,
+	QuorumRevision: 700,
+	KeyRecords:     []guarantee.QuorumKeyRecord{{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}}},
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
@@ -29,7 +29,7 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	file.runWriter(ctx, func() guarantee.Checkpoint { return testCheckpoint })
+	file.runWriter(ctx, func() guarantee.DurabilityCheckpoint { return testCheckpoint })
 
 	if got, err := readCheckpointFile(file.path); err != nil || !reflect.DeepEqual(got, testCheckpoint) {
 		t.Errorf("readCheckpointFile() = %+v, %v; want %+v", got, err, testCheckpoint)
@@ -42,7 +42,7 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 	for _, key := range []string{"/registry/secrets/default/token", "/private/name"} {
 		checkpoint := testCheckpoint
-		checkpoint.Records = []guarantee.KeyRecord{{Key: []byte(key), Revision: 6}, {Key: []byte(key), Revision: 7}}
+		checkpoint.KeyRecords = []guarantee.QuorumKeyRecord{{Key: []byte(key), Revision: 6}, {Key: []byte(key), Revision: 7}}
 
 		// An earlier process, with other --redact-keys, has saved the records.
 		file := checkpointFile{
@@ -55,7 +55,7 @@ func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 		}
 		file.save(checkpoint)
 
-		want := guarantee.Checkpoint{PinLineageID: checkpoint.PinLineageID, Revision: checkpoint.Revision}
+		want := guarantee.DurabilityCheckpoint{PinLineageID: checkpoint.PinLineageID, QuorumRevision: checkpoint.QuorumRevision}
 		if got, err := readCheckpointFile(file.path); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: readCheckpointFile() = %+v, %v; want %+v", key, got, err, want)
 		}

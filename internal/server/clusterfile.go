@@ -98,9 +98,9 @@ func readClusterFile(path string) (routing.ClusterPin, error) {
 	return pin, pin.Validate()
 }
 
-// logClusterFileState logs that writes of the cluster file have begun to fail
-// with err, or that they have recovered if err is nil.
-func (s *server) logClusterFileState(err error) {
+// logClusterFileHealthChange logs that writes of the cluster file have begun to
+// fail with err, or that they have recovered if err is nil.
+func (s *server) logClusterFileHealthChange(err error) {
 	if err == nil {
 		s.log.Info("saved the cluster identity after an earlier failure", "path", s.clusterFile.path)
 		return

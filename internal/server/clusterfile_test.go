@@ -56,7 +56,7 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 			dataDir := t.TempDir()
 			file := clusterFile{path: filepath.Join(dataDir, "cluster.json")}
 			pin := routing.ClusterPin{
-				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, Revision: 10, Endpoints: c.Endpoints(),
+				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, Revision: 10, ConfiguredEndpoints: c.Endpoints(),
 			}
 			if err := errors.Join(file.write(pin), damage(file.path)); err != nil {
 				t.Fatal(err)
@@ -68,7 +68,7 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 			})
 			servingMemberID(t, servetest.NewKVClient(t, clientAddr))
 			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
-			if !reporttest.Decode(t, body).HasCode(report.CodeClusterFileIgnored) {
+			if !reporttest.Decode(t, body).HasNotice(report.CodeClusterFileIgnored) {
 				t.Errorf("the status report does not mention the file:\n%s", body)
 			}
 		})

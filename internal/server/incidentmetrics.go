@@ -82,7 +82,7 @@ func (c incidentCollector) Collect(out chan<- prometheus.Metric) {
 		gauge(revisionOffsetDesc, m.RevisionGap, id, name)
 		gauge(divergentKeysDesc, m.MissingKeys, id, name, string(report.MissingKey))
 		gauge(divergentKeysDesc, m.ExtraKeys, id, name, string(report.ExtraKey))
-		gauge(divergentKeysDesc, m.DifferentKeys, id, name, string(report.ChangedKey))
+		gauge(divergentKeysDesc, m.DifferentKeys, id, name, string(report.KeyContentMismatch))
 		gauge(divergentKeysDesc, m.RevisionOnlyKeys, id, name, string(report.KeyRevisionMismatch))
 	}
 }

@@ -33,22 +33,22 @@ func (s *server) initProxy(ctx context.Context) error {
 
 	maxConns := maxClientConns(s.cfg, openFileLimit())
 	s.proxy = &proxy.Proxy{
-		Endpoints:           s.cfg.Endpoints,
-		HTTPEndpoints:       s.cfg.HTTPEndpoints,
-		HTTP1EndpointOffset: rand.Uint64(),
-		AllowedHosts:        s.cfg.HostWhitelist,
-		MemberTLSConfig:     s.certs.member.Config,
-		MaxConnections:      maxConns,
-		MaxConnectionsPerIP: maxClientConnsPerIP(maxConns),
-		KnownMethods:        etcdGRPCMethods(),
-		IsSelfConnection:    s.members.IsSelfConnection,
-		RoutesReady:         s.members.InitialProbesDone(),
-		Logger:              s.log,
-		Metrics:             proxy.NewMetrics(s.registerer),
+		Endpoints:                 s.cfg.Endpoints,
+		HTTPEndpoints:             s.cfg.HTTPEndpoints,
+		InitialHTTP1EndpointIndex: rand.Uint64(),
+		AllowedHosts:              s.cfg.HostWhitelist,
+		MemberTLSConfig:           s.certs.member.Config,
+		MaxConnections:            maxConns,
+		MaxConnectionsPerIP:       maxClientConnsPerIP(maxConns),
+		KnownMethods:              etcdGRPCMethods(),
+		IsSelfConnection:          s.members.IsSelfConnection,
+		RoutesReady:               s.members.InitialProbesDone(),
+		Logger:                    s.log,
+		Metrics:                   proxy.NewMetrics(s.registerer),
 	}
 	if s.cfg.Shadow {
 		s.proxy.Observer = tapObserver{s.detector.Sampler()}
-		s.proxy.Inspector = tapInspector{s.detector.Guarantees()}
+		s.proxy.Inspector = tapInspector{s.detector.GuaranteeChecker()}
 	}
 	return nil
 }

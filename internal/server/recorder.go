@@ -53,8 +53,8 @@ type recorder struct {
 // A loggedDivergence identifies an entry about a divergence in the operational
 // log.
 type loggedDivergence struct {
-	memberID          string // empty for the differences that have no majority
-	namesDivergentKey bool   // the entry names a divergent key
+	memberID           string // empty for the differences that have no majority
+	includesExampleKey bool   // the entry names a divergent key
 }
 
 // newRecorder returns a recorder that, once started, continues the divergence
@@ -164,7 +164,7 @@ func (r *recorder) start(ctx context.Context) {
 	ctx = context.WithoutCancel(ctx)
 	r.startTask(ctx, func(ctx context.Context) error { return r.server.detector.EmitEvents(ctx, r.writeEvent) })
 	r.startTask(ctx, func(ctx context.Context) error {
-		return r.server.detector.Guarantees().EmitEvents(ctx, r.writeViolation)
+		return r.server.detector.GuaranteeChecker().EmitEvents(ctx, r.writeViolation)
 	})
 
 	r.eventLog.ReopenOutput()
@@ -244,7 +244,7 @@ func (r *recorder) writeEvent(event incident.Event) {
 // repeats it in the operational log. The line is neither saved nor served over
 // HTTP, because clients can provoke violations, and must not be able to
 // displace the record of an incident.
-func (r *recorder) writeViolation(event guarantee.Event) {
+func (r *recorder) writeViolation(event guarantee.ViolationEvent) {
 	members := r.server.members
 	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
 	r.eventLog.AppendOutputOnly(incidentlog.LineEncoder(rendered))
@@ -255,7 +255,7 @@ func (r *recorder) writeViolation(event guarantee.Event) {
 	}
 	r.server.log.Log(context.Background(), level, "etcd violated an API guarantee",
 		"cluster", cmp.Or(rendered.Cluster.Name, rendered.Cluster.ID),
-		"guarantee", string(event.Guarantee), "reason", string(event.Reason), "count", event.Count,
+		"guarantee", string(event.Guarantee), "reason", string(event.Reason), "count", event.TotalViolations,
 		"summary", rendered.Violation.Message, "next_command", rendered.NextCommand)
 }
 
@@ -309,7 +309,7 @@ func (r *recorder) logNewDivergences(event *report.Report, logged map[loggedDive
 			log.Error("etcd member has diverged from the majority", appendCommonFields(memberFields(m), m.ID)...)
 		}
 	}
-	if event.HasCode(report.CodeNoMajority) && markIfNew("") {
+	if event.HasNotice(report.CodeNoMajority) && markIfNew("") {
 		fields := []any{"members", strings.Join(conflicting, ",")}
 		log.Error("etcd members have different data and there is no majority", appendCommonFields(fields, "")...)
 	}
@@ -325,7 +325,7 @@ func memberFields(m report.Member) []any {
 		}
 	}
 	add("missing_keys", m.DifferenceCounts.MissingKeys)
-	add("changed_keys", m.DifferenceCounts.ChangedKeys)
+	add("changed_keys", m.DifferenceCounts.KeyContentMismatches)
 	add("extra_keys", m.DifferenceCounts.ExtraKeys)
 	add("key_revision_mismatches", m.DifferenceCounts.KeyRevisionMismatches)
 	add("revision_offset", m.RevisionOffset)
@@ -338,7 +338,7 @@ func memberFields(m report.Member) []any {
 // a key without a majority if memberID is empty. It returns "" if there is none.
 func exampleKey(event *report.Report, memberID string) string {
 	for _, d := range event.Differences {
-		if d.Type.IsKey() && (slices.Contains(d.MemberIDs, memberID) || memberID == "" && len(d.MemberIDs) == 0) {
+		if d.Type.IsKey() && (slices.Contains(d.DivergentMemberIDs, memberID) || memberID == "" && len(d.DivergentMemberIDs) == 0) {
 			return d.Key
 		}
 	}

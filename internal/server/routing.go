@@ -29,8 +29,8 @@ type routingLogger struct {
 // another cluster, endpoints that leave or rejoin the rotation, and new
 // suggestions for --endpoints.
 func (l *routingLogger) logDecision(decision routing.Decision) {
-	if change := decision.Switch; change != nil {
-		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.Endpoints,
+	if change := decision.ClusterSwitch; change != nil {
+		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.NewClusterEndpoints,
 			"cluster_id", cluster.FormatID(change.To.ID), "revision", change.To.Revision,
 			"previous_cluster_id", cluster.FormatID(change.From.ID), "previous_revision", change.From.Revision,
 			"detail", status.DescribeClusterSwitch(*change))
@@ -39,10 +39,10 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	for _, exclusion := range decision.NewDrains {
 		fields := []any{
 			"endpoint", exclusion.Endpoint, "reason", exclusion.Reason.String(),
-			"detail", status.ExclusionNotice(exclusion, decision.Cluster).Message,
+			"detail", status.ExcludedEndpointNotice(exclusion, decision.PinnedCluster).Message,
 		}
 		switch {
-		case exclusion.Refusal.Reason == routing.RefusalPrevious:
+		case exclusion.SwitchRefusal.Reason == routing.RefusalPrevious:
 			l.log.Warn("the previous cluster has reappeared", fields...)
 		case !l.isProxy && exclusion.Reason != routing.ReasonForeignCluster:
 		case slices.Contains(decision.Excluded, exclusion.Endpoint):
@@ -55,7 +55,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 		return
 	}
 
-	for _, ep := range decision.Recovered {
+	for _, ep := range decision.BackInRotation {
 		l.log.Info("endpoint is back in rotation", "endpoint", ep)
 	}
 

@@ -251,7 +251,7 @@ func TestServe_ReportsUnverifiedMajority(t *testing.T) {
 				}
 				return event != nil && event.Member("3").Status == report.MemberDivergent
 			})
-			if !event.HasCode(report.CodeMajorityUnverified) {
+			if !event.HasNotice(report.CodeMajorityUnverified) {
 				t.Errorf("the report has no caveat:\n%s", divergenceLog.String())
 			}
 		})

@@ -151,7 +151,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	}
 
 	s.members = s.newClusterTracker()
-	s.members.SetAcceptedCluster(cfg.AcceptCluster)
+	s.members.SetAcceptClusterToken(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
 		s.detector = s.newDetector()
@@ -166,16 +166,16 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 func (s *server) newClusterTracker() *cluster.Tracker {
 	buffers := &rawconn.BufferPool{}
 	cfg := cluster.Config{
-		Endpoints:       s.cfg.Endpoints,
-		DiscoverMembers: s.cfg.DiscoverMembers && s.cfg.Shadow,
-		DialTimeout:     s.cfg.DialTimeout,
-		TLSConfigFor:    s.certs.shadow.Config,
-		Logger:          s.log,
-		Metrics:         cluster.NewMetrics(s.registerer),
-		OnDecision:      (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
+		Endpoints:         s.cfg.Endpoints,
+		DiscoverMembers:   s.cfg.DiscoverMembers && s.cfg.Shadow,
+		DialTimeout:       s.cfg.DialTimeout,
+		TLSConfigFor:      s.certs.shadow.Config,
+		Logger:            s.log,
+		Metrics:           cluster.NewMetrics(s.registerer),
+		OnRoutingDecision: (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
 
-		RelayTLSConfigFor:    s.certs.member.Config,
-		KeepDivergentMembers: !s.cfg.DrainDivergent,
+		RelayTLSConfigFor:       s.certs.member.Config,
+		RouteToDivergentMembers: !s.cfg.DrainDivergent,
 
 		// rawconn.Dial finds a local port even when client connections have
 		// used up the ephemeral ports. docs/design/decisions.md has
@@ -291,7 +291,7 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	wg.Go(func() { s.watchQuorum(ctx) })
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
 	if s.clusterFile.path != "" {
-		wg.Go(func() { s.clusterFile.runWriter(ctx, s.logClusterFileState) })
+		wg.Go(func() { s.clusterFile.runWriter(ctx, s.logClusterFileHealthChange) })
 	}
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })

@@ -35,13 +35,13 @@ type Config struct {
 	// diverged. It is required by [Checker.Run].
 	RevisionComparer RevisionComparer
 
-	// Reader sends reads to the members, subject to the rate limit and the
+	// KVChecker sends reads to the members, subject to the rate limit and the
 	// quarantine. If nil, durability is not checked.
-	Reader *kvcheck.Checker
+	KVChecker *kvcheck.Checker
 
-	// Guard recovers from panics, and reports whether the shadow is paused. It
+	// PanicGuard recovers from panics, and reports whether the shadow is paused. It
 	// may be nil.
-	Guard *guard.Guard
+	PanicGuard *guard.Guard
 
 	// Registerer receives the metrics. It is required.
 	Registerer prometheus.Registerer
@@ -54,8 +54,8 @@ type Config struct {
 	// [WatchCompleteness]. [Checker.Run] then requires the next two fields.
 	CheckWatchCompleteness bool
 
-	// ReferenceObserver receives the events of the reference watch.
-	ReferenceObserver ReferenceObserver
+	// ReferenceWatchObserver receives the events of the reference watch.
+	ReferenceWatchObserver ReferenceWatchObserver
 
 	// HistoriesDiffer reports whether the members are known or suspected to have
 	// different keys or revisions. It must not do I/O.
@@ -68,11 +68,11 @@ type Checker struct {
 	cfg        Config
 	metrics    *metrics
 	violations *violationLog
-	watches    sharedWatchState
-	readRule   *readRuleState
+	watchState sharedWatchState
+	readRule   *linearizableReadState
 
-	completeness *completenessRule // nil unless it is enabled
-	durability   *durabilityChecker
+	watchCompleteness *watchCompletenessRule // nil unless it is enabled
+	durability        *durabilityChecker
 }
 
 // New returns a Checker. It does no I/O, and panics if the metrics cannot be
@@ -85,12 +85,12 @@ func New(cfg Config) *Checker {
 		cfg:        cfg,
 		metrics:    newMetrics(cfg.Registerer),
 		violations: newViolationLog(),
-		readRule:   newReadState(),
+		readRule:   newLinearizableReadState(),
 	}
-	referenceMetrics := newReferenceMetrics(cfg.Registerer)
+	referenceMetrics := newReferenceWatchMetrics(cfg.Registerer)
 	if cfg.CheckWatchCompleteness {
-		c.completeness = newCompletenessRule(c, referenceMetrics)
-		c.watches.spanSink = c.completeness
+		c.watchCompleteness = newWatchCompletenessRule(c, referenceMetrics)
+		c.watchState.spanSink = c.watchCompleteness
 	}
 	c.durability = newDurabilityChecker(c)
 	return c
@@ -136,16 +136,16 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 // Run always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
 	tasks := []func(context.Context) error{c.runReadRule}
-	if c.completeness != nil {
-		tasks = append(tasks, c.completeness.runReferenceWatch, c.completeness.runChecks)
+	if c.watchCompleteness != nil {
+		tasks = append(tasks, c.watchCompleteness.runReferenceWatch, c.watchCompleteness.runChecks)
 	}
-	if c.cfg.Reader != nil {
+	if c.cfg.KVChecker != nil {
 		tasks = append(tasks, c.durability.run)
 	}
 
 	var wg sync.WaitGroup
 	for _, task := range tasks {
-		wg.Go(func() { _ = c.cfg.Guard.Supervise(ctx, task) })
+		wg.Go(func() { _ = c.cfg.PanicGuard.Supervise(ctx, task) })
 	}
 	<-ctx.Done()
 	wg.Wait()

@@ -54,24 +54,25 @@ type spanVerdict struct {
 	// firstMissingEvent is the oldest event that the watch should have received but
 	// did not, or nil.
 	firstMissingEvent *referenceEvent
-	// numCoveredRevisions is the number of the span's revisions that the ring
+	// numComparedRevisions is the number of the span's revisions that the ring
 	// covers.
-	numCoveredRevisions int64
+	numComparedRevisions int64
 	// hasUnexpectedEvent is true if the watch received an event that the reference
 	// watch did not receive for the same revision. The two histories may then
 	// differ, so the other fields are zero.
 	hasUnexpectedEvent bool
 }
 
-// judgeSpan implements the watch_completeness rule. reference holds the ring's
-// entries for the revisions of span. Events are identified by revision and key,
-// because the ring keeps only the last event of a key in each revision.
-func judgeSpan(span *watchSpan, reference []referenceEvent) spanVerdict {
+// compareSpanToReference implements the watch_completeness rule. reference
+// holds the ring's entries for the revisions of span. Events are identified by
+// revision and key, because the ring keeps only the last event of a key in each
+// revision.
+func compareSpanToReference(span *watchSpan, reference []referenceEvent) spanVerdict {
 	var verdict spanVerdict
 	received := span.events
 	for len(reference) > 0 {
 		revision := reference[0].revision
-		verdict.numCoveredRevisions++
+		verdict.numComparedRevisions++
 
 		// isInReference has an element for each key that the watch received at this
 		// revision. It becomes true when the key is found in reference too.
@@ -117,12 +118,12 @@ type suspectedViolation struct {
 	foundAt time.Time
 }
 
-// A completenessRule checks the spans of client watches against the reference
-// watch.
-type completenessRule struct {
-	checker           *Checker
-	metrics           *referenceMetrics
-	comparisonLimiter *rate.Limiter
+// A watchCompletenessRule checks the spans of client watches against the
+// reference watch.
+type watchCompletenessRule struct {
+	checker                *Checker
+	metrics                *referenceWatchMetrics
+	eventComparisonLimiter *rate.Limiter
 
 	// queueMu is separate from mu, because the relay goroutines must not wait
 	// while spans are being checked.
@@ -138,18 +139,18 @@ type completenessRule struct {
 	suspects        []suspectedViolation
 }
 
-func newCompletenessRule(c *Checker, metrics *referenceMetrics) *completenessRule {
-	return &completenessRule{
-		checker:           c,
-		metrics:           metrics,
-		comparisonLimiter: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
-		referenceEvents:   referenceEventRing{maxBytes: maxRingBytes},
+func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watchCompletenessRule {
+	return &watchCompletenessRule{
+		checker:                c,
+		metrics:                metrics,
+		eventComparisonLimiter: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
+		referenceEvents:        referenceEventRing{maxBytes: maxRingBytes},
 	}
 }
 
 // submitSpan implements [spanSink].
-func (r *completenessRule) submitSpan(span watchSpan) {
-	if r.checker.cfg.Guard.IsPaused() {
+func (r *watchCompletenessRule) submitSpan(span watchSpan) {
+	if r.checker.cfg.PanicGuard.IsPaused() {
 		return
 	}
 	size := spanBytes(&span)
@@ -166,7 +167,7 @@ func (r *completenessRule) submitSpan(span watchSpan) {
 
 // runChecks checks the queued spans until ctx is canceled. It sends no
 // requests, and always returns nil.
-func (r *completenessRule) runChecks(ctx context.Context) error {
+func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 	cfg := &r.checker.cfg
 	ticker := time.NewTicker(completenessInterval)
 	defer ticker.Stop()
@@ -182,11 +183,11 @@ func (r *completenessRule) runChecks(ctx context.Context) error {
 
 // checkSpans updates the lineage, checks the spans that are ready, and reports
 // the missing events that have been confirmed.
-func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
+func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if isContinuous := r.lineage.update(sample); !isContinuous || historiesDiffer {
-		r.referenceEvents.discard()
+		r.referenceEvents.removeAll()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 		}
@@ -204,13 +205,13 @@ func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool
 		for i := range spans {
 			span := &spans[i]
 			_, isMemberKnown := r.lineage.processes[span.memberID]
-			isReady := isMemberKnown && span.to <= r.referenceEvents.latestRevision
+			isReady := isMemberKnown && span.throughRevision <= r.referenceEvents.latestRevision
 			if !isReady && now.Sub(span.observedAt) < maxSpanWait {
 				stillWaiting = append(stillWaiting, *span)
 				continue
 			}
 			freedBytes += spanBytes(&span.watchSpan)
-			if historiesDiffer || !sample.isServedByMember(&span.watchSpan) {
+			if historiesDiffer || !sample.isDirectFromMember(&span.watchSpan) {
 				r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 			} else if reason := r.checkSpan(span, now); reason != "" {
 				r.checker.recordSkipped(WatchCompleteness, reason)
@@ -223,24 +224,24 @@ func (r *completenessRule) checkSpans(sample clusterSample, historiesDiffer bool
 	r.queuedBytes -= freedBytes
 	r.queueMu.Unlock()
 
-	r.reportSuspects(sample, now)
+	r.reportConfirmedViolations(sample, now)
 }
 
 // checkSpan compares a span with the ring. It returns the reason if it could
 // not check all of the span's revisions. r.mu must be held.
-func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason {
+func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason {
 	if !r.lineage.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
 	}
-	reference := r.referenceEvents.between(span.from, span.to)
-	if !r.comparisonLimiter.AllowN(now, len(reference)) {
+	reference := r.referenceEvents.between(span.afterRevision, span.throughRevision)
+	if !r.eventComparisonLimiter.AllowN(now, len(reference)) {
 		return skipOverloaded
 	}
-	verdict := judgeSpan(&span.watchSpan, reference)
+	verdict := compareSpanToReference(&span.watchSpan, reference)
 	if verdict.hasUnexpectedEvent {
 		return skipUnknownHistory
 	}
-	if verdict.numCoveredRevisions > 0 {
+	if verdict.numComparedRevisions > 0 {
 		r.checker.recordChecked(WatchCompleteness)
 		r.observeDeliveryLag(span)
 	}
@@ -263,7 +264,7 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 	}
 	// Count the span as skipped if the ring lacks any of its revisions. Revision 1
 	// is not expected, because it is the empty store and has no event.
-	if verdict.numCoveredRevisions < span.to-max(span.from, 1) {
+	if verdict.numComparedRevisions < span.throughRevision-max(span.afterRevision, 1) {
 		return skipNotCovered
 	}
 	return ""
@@ -272,26 +273,26 @@ func (r *completenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason
 // observeDeliveryLag records how long after the reference watch the client
 // received the span's oldest event that it did not request as history. r.mu
 // must be held.
-func (r *completenessRule) observeDeliveryLag(span *queuedSpan) {
-	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.createdRevision })
+func (r *watchCompletenessRule) observeDeliveryLag(span *queuedSpan) {
+	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
 	if i < 0 {
 		return
 	}
 	revision := span.events[i].revision
 	if entries := r.referenceEvents.between(revision-1, revision); len(entries) > 0 {
-		r.metrics.lag.Observe(max(0, span.observedAt.Sub(entries[0].receivedAt)).Seconds())
+		r.metrics.clientDeliveryLag.Observe(max(0, span.observedAt.Sub(entries[0].receivedAt)).Seconds())
 	}
 }
 
-// reportSuspects reports each suspected violation once later probes have
-// confirmed that the members are still processes of the lineage. It drops a
-// suspected violation that is older than maxSuspectAge, and counts it as
+// reportConfirmedViolations reports each suspected violation once later probes
+// have confirmed that the members are still processes of the lineage. It drops
+// a suspected violation that is older than maxSuspectAge, and counts it as
 // skipped. r.mu must be held.
-func (r *completenessRule) reportSuspects(sample clusterSample, now time.Time) {
+func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
 		case r.lineage.isConfirmedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
-			r.checker.report(s.Violation)
+			r.checker.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 		default:

@@ -10,7 +10,7 @@ import (
 // spanOf returns a span of the revisions in (from, to] in which the watch
 // received the events in the format of parseEvents.
 func spanOf(selector watchSelector, from, to int64, received string) watchSpan {
-	span := watchSpan{selector: &selector, from: from, to: to}
+	span := watchSpan{selector: &selector, afterRevision: from, throughRevision: to}
 	for _, e := range parseEvents(received) {
 		span.events = append(span.events, watchEvent{
 			revision: e.GetKv().GetModRevision(),
@@ -47,14 +47,14 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			ring := referenceEventRing{maxBytes: maxRingBytes}
 			ring.add(parseEvents(tc.reference), time.Time{})
-			got := judgeSpan(&tc.span, ring.between(tc.span.from, tc.span.to))
+			got := compareSpanToReference(&tc.span, ring.between(tc.span.afterRevision, tc.span.throughRevision))
 			var missing string
 			if got.firstMissingEvent != nil {
 				missing = formatEntries(*got.firstMissingEvent)
 			}
-			if missing != tc.wantMissing || got.numCoveredRevisions != tc.wantCovered ||
+			if missing != tc.wantMissing || got.numComparedRevisions != tc.wantCovered ||
 				got.hasUnexpectedEvent != tc.wantConflict {
-				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numCoveredRevisions,
+				t.Errorf("got missing %q, %d covered, conflict %v; want %q, %d, %v", missing, got.numComparedRevisions,
 					got.hasUnexpectedEvent, tc.wantMissing, tc.wantCovered, tc.wantConflict)
 			}
 		})
@@ -79,7 +79,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			f := newReferenceFixture(t)
-			rule, now := f.checker.completeness, time.Now()
+			rule, now := f.checker.watchCompleteness, time.Now()
 			var sample clusterSample
 			f.waitFor("all members to join the lineage", func() bool {
 				sample = sampleCluster(f.tracker.View())
@@ -114,7 +114,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 
 func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 	f := newReferenceFixture(t)
-	rule := f.checker.completeness
+	rule := f.checker.watchCompleteness
 	span := f.spanFromSecondMember(10, 12, "12+a")
 	limit := maxQueuedSpanBytes / spanBytes(&span)
 	for range limit + 10 {

@@ -10,32 +10,34 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-// A Checkpoint holds what a quorum has shown of a cluster's history. A cluster
-// that contradicts it has lost committed writes. It contains key names that are
-// not redacted, so it must be stored privately and never be logged.
-type Checkpoint struct {
+// A DurabilityCheckpoint holds what a quorum has shown of a cluster's history.
+// A cluster that contradicts it has lost committed writes. It contains key
+// names that are not redacted, so it must be stored privately and never be
+// logged.
+type DurabilityCheckpoint struct {
 	// PinLineageID identifies the cluster and the clusters that are restored from
 	// it. It is taken from the cluster pin, and is unrelated to the lineage of
 	// processes that watch_completeness tracks, which ends at a restore.
 	PinLineageID int64 `json:"lineage"`
-	// Revision is the highest revision that a quorum has reached.
-	Revision int64 `json:"revision"`
-	// Records describes one recent change, in ascending order of revision. A put
+	// QuorumRevision is the highest revision that a quorum has reached.
+	QuorumRevision int64 `json:"revision"`
+	// KeyRecords describes one recent change, in ascending order of revision. A put
 	// takes one record. A deletion takes two, for the states before and after it,
 	// because the key may be absent from another history as well.
-	Records []KeyRecord `json:"records,omitempty"`
+	KeyRecords []QuorumKeyRecord `json:"records,omitempty"`
 }
 
 // latestRecordRevision returns the revision of the latest record, or 0.
-func (c Checkpoint) latestRecordRevision() int64 {
-	if len(c.Records) == 0 {
+func (c DurabilityCheckpoint) latestRecordRevision() int64 {
+	if len(c.KeyRecords) == 0 {
 		return 0
 	}
-	return c.Records[len(c.Records)-1].Revision
+	return c.KeyRecords[len(c.KeyRecords)-1].Revision
 }
 
-// A KeyRecord is the state that a quorum returned for one key at one revision.
-type KeyRecord struct {
+// A QuorumKeyRecord is the state that a quorum returned for one key at one
+// revision.
+type QuorumKeyRecord struct {
 	Key      []byte   `json:"key"`
 	Revision int64    `json:"revision"`
 	State    KeyState `json:"state"`
@@ -47,8 +49,8 @@ type KeyState struct {
 	CreateRevision int64 `json:"create_revision"`
 	ModRevision    int64 `json:"mod_revision"`
 	Version        int64 `json:"version"`
-	// Digest is the SHA-256 hash of the lease ID and the value.
-	Digest string `json:"digest"`
+	// ValueAndLeaseHash is the SHA-256 hash of the lease ID and the value.
+	ValueAndLeaseHash string `json:"digest"`
 }
 
 // newKeyState returns the state in the response to a read of a single key.
@@ -61,16 +63,16 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 	hash.Write(fmt.Appendf(nil, "%d:", kv.Lease))
 	hash.Write(kv.Value)
 	return KeyState{
-		CreateRevision: kv.CreateRevision,
-		ModRevision:    kv.ModRevision,
-		Version:        kv.Version,
-		Digest:         hex.EncodeToString(hash.Sum(nil)),
+		CreateRevision:    kv.CreateRevision,
+		ModRevision:       kv.ModRevision,
+		Version:           kv.Version,
+		ValueAndLeaseHash: hex.EncodeToString(hash.Sum(nil)),
 	}
 }
 
 // isContradictedBy reports whether no history can contain both r and the given
 // state of r.Key at revision, which must not be lower than r.Revision.
-func (r KeyRecord) isContradictedBy(state KeyState, revision int64) bool {
+func (r QuorumKeyRecord) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
 	case revision == r.Revision:
 		return state != r.State
@@ -106,10 +108,10 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 
 // A checkpointVerdict is the result of testing one member against a checkpoint.
 type checkpointVerdict struct {
-	// epoch is the connection epoch of the member's response.
-	epoch uint64
-	// revision is the revision at which the member responded.
-	revision              int64
+	// connectionEpoch is the connection epoch of the member's response.
+	connectionEpoch uint64
+	// memberRevision is the revision at which the member responded.
+	memberRevision        int64
 	contradictsCheckpoint bool
 }
 
@@ -122,9 +124,9 @@ func confirmedLoss(
 	numConfirmed := 0
 	for _, id := range voters {
 		a, b := first[id], second[id]
-		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.epoch == b.epoch {
+		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.connectionEpoch == b.connectionEpoch {
 			numConfirmed++
-			revision = max(revision, b.revision)
+			revision = max(revision, b.memberRevision)
 		}
 	}
 	return revision, quorum.IsMajority(numConfirmed, len(voters))

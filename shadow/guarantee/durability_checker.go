@@ -30,17 +30,19 @@ const (
 
 // Checkpoint returns the current checkpoint of the durability rule, so that it
 // can be saved. The caller must not modify it.
-func (c *Checker) Checkpoint() Checkpoint { return *c.durability.checkpoint.Load() }
+func (c *Checker) Checkpoint() DurabilityCheckpoint { return *c.durability.checkpoint.Load() }
 
 // RestoreCheckpoint sets the checkpoint that an earlier process has saved. It
 // must be called before [Checker.Run].
-func (c *Checker) RestoreCheckpoint(checkpoint Checkpoint) { c.durability.store(checkpoint) }
+func (c *Checker) RestoreCheckpoint(checkpoint DurabilityCheckpoint) {
+	c.durability.setCheckpoint(checkpoint)
+}
 
-// A durabilityChecker maintains a [Checkpoint] and tests the cluster against it.
-// All fields but checkpoint belong to the goroutine that calls run.
+// A durabilityChecker maintains a [DurabilityCheckpoint] and tests the cluster
+// against it. All fields but checkpoint belong to the goroutine that calls run.
 type durabilityChecker struct {
 	checker    *Checker
-	checkpoint atomic.Pointer[Checkpoint]
+	checkpoint atomic.Pointer[DurabilityCheckpoint]
 
 	// checkpointResetAt is when the checkpoint was last discarded. Earlier probes
 	// may describe the previous history.
@@ -61,12 +63,12 @@ type durabilityChecker struct {
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
 	d := &durabilityChecker{checker: c}
-	d.store(Checkpoint{})
+	d.setCheckpoint(DurabilityCheckpoint{})
 	c.cfg.Registerer.MustRegister(
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_revision",
 			Help: "Highest revision that a quorum has reached, below which a rollback is reported.",
-		}, func() float64 { return float64(d.checkpoint.Load().Revision) }),
+		}, func() float64 { return float64(d.checkpoint.Load().QuorumRevision) }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_record_revision",
 			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
@@ -75,7 +77,9 @@ func newDurabilityChecker(c *Checker) *durabilityChecker {
 	return d
 }
 
-func (d *durabilityChecker) store(checkpoint Checkpoint) { d.checkpoint.Store(&checkpoint) }
+func (d *durabilityChecker) setCheckpoint(checkpoint DurabilityCheckpoint) {
+	d.checkpoint.Store(&checkpoint)
+}
 
 // run polls until ctx is canceled. It always returns nil.
 func (d *durabilityChecker) run(ctx context.Context) error {
@@ -95,8 +99,8 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
 	view, pinned := members.View(), members.RoutingDecision()
-	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.Cluster.VoterIDs, uint64(id)) }
-	if view.ClusterID != pinned.Cluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
+	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.PinnedCluster.VoterIDs, uint64(id)) }
+	if view.ClusterID != pinned.PinnedCluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
 		// Skip this poll, because the voters are unknown, or the view still describes
 		// the cluster that was pinned before a switch.
 		return
@@ -108,9 +112,9 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	}
 
 	reached := quorumRevision(d.observedRevisions(view), view.VoterIDs)
-	if reached > checkpoint.Revision {
-		checkpoint.Revision = reached
-		d.store(checkpoint)
+	if reached > checkpoint.QuorumRevision {
+		checkpoint.QuorumRevision = reached
+		d.setCheckpoint(checkpoint)
 	}
 	if len(d.connections.Poll(view)) > 0 {
 		d.connections.ForgetRemoved(view)
@@ -118,9 +122,9 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	}
 
 	switch {
-	case reached == 0 || d.checker.cfg.Guard.IsPaused():
-	case reached < checkpoint.Revision:
-		d.verifyRevision(ctx, view, checkpoint.Revision)
+	case reached == 0 || d.checker.cfg.PanicGuard.IsPaused():
+	case reached < checkpoint.QuorumRevision:
+		d.verifyQuorumReached(ctx, view, checkpoint.QuorumRevision)
 	case !time.Now().Before(d.nextRecordRenewalAt) && (d.verifyAttemptsLeft > 0 || d.needsNewerRecords(reached)):
 		d.nextRecordRenewalAt = time.Now().Add(recordInterval)
 		d.renewRecords(ctx, view, reached)
@@ -136,7 +140,7 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 // resetCheckpoint discards the checkpoint and all observations that could
 // restore it, so that the cluster's current history becomes the reference.
 func (d *durabilityChecker) resetCheckpoint(lineage int64) {
-	d.store(Checkpoint{PinLineageID: lineage})
+	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: lineage})
 	d.checker.takeAcknowledged()
 	d.checkpointResetAt = time.Now()
 	d.nextRecordRenewalAt = time.Time{}
@@ -170,56 +174,57 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 	return voters
 }
 
-// verifyRevision reports a violation if a quorum is below the given revision.
-func (d *durabilityChecker) verifyRevision(ctx context.Context, view *cluster.View, expected int64) {
-	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, ExpectedRevision: expected}
-	d.verify(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
-		resp := d.checker.cfg.Reader.LinearizableRevision(ctx, m)
+// verifyQuorumReached reports a violation if a quorum is below the given
+// revision.
+func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *cluster.View, expected int64) {
+	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: expected}
+	d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
+		resp := d.checker.cfg.KVChecker.LinearizableRevision(ctx, m)
 		result := checkpointVerdict{
-			epoch: resp.Epoch, revision: resp.Revision, contradictsCheckpoint: resp.Revision < expected,
+			connectionEpoch: resp.Epoch, memberRevision: resp.Revision, contradictsCheckpoint: resp.Revision < expected,
 		}
 		return result, resp.Revision > 0
 	})
 }
 
 // verifyRecord reports a violation if a quorum contradicts record.
-func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record KeyRecord) verificationResult {
+func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record QuorumKeyRecord) durabilityResult {
 	violation := Violation{
-		Guarantee: Durability, Reason: ReasonHistoryRewritten, ExpectedRevision: record.Revision, Key: record.Key,
+		Guarantee: Durability, Reason: ReasonHistoryRewritten, MinAllowedRevision: record.Revision, Key: record.Key,
 	}
-	return d.verify(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
+	return d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
 		revision := record.Revision
 		resp := d.readKey(ctx, m, record.Key, revision)
 		if resp.Status == kvcheck.Compacted {
-			revision = d.checker.cfg.Reader.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
+			revision = d.checker.cfg.KVChecker.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
 			if revision < record.Revision {
 				return checkpointVerdict{}, false
 			}
 			resp = d.readKey(ctx, m, record.Key, revision)
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
-		verdict := checkpointVerdict{epoch: resp.Epoch, revision: revision, contradictsCheckpoint: contradicts}
+		verdict := checkpointVerdict{connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts}
 		return verdict, hasKeyState(resp)
 	})
 }
 
-// A verificationResult is the outcome of testing the cluster against a
+// A durabilityResult is the outcome of testing the cluster against a
 // checkpoint.
-type verificationResult int
+type durabilityResult int
 
 const (
-	verificationInconclusive verificationResult = iota
+	verificationInconclusive durabilityResult = iota
 	verificationPassed
 	verificationFailed
 )
 
-// verify calls test for each available voter. test returns false if it has no
-// result for that member. If a quorum contradicts the checkpoint in two
+// verifyOnQuorum calls test for each available voter. test returns false if it
+// has no result for that member. If a quorum contradicts the checkpoint in two
 // consecutive rounds, verify reports violation and resets the checkpoint, so
 // that later checks use the cluster's new history.
-func (d *durabilityChecker) verify(
+func (d *durabilityChecker) verifyOnQuorum(
 	view *cluster.View, violation Violation, test func(*cluster.Member) (checkpointVerdict, bool),
-) verificationResult {
+) durabilityResult {
 	testVoters := func() map[quorum.MemberID]checkpointVerdict {
 		results := map[quorum.MemberID]checkpointVerdict{}
 		for _, m := range availableVoters(view) {
@@ -231,7 +236,7 @@ func (d *durabilityChecker) verify(
 	}
 
 	first := testVoters()
-	agrees := func(id quorum.MemberID) bool { return first[id].revision > 0 && !first[id].contradictsCheckpoint }
+	agrees := func(id quorum.MemberID) bool { return first[id].memberRevision > 0 && !first[id].contradictsCheckpoint }
 	if isMajorityOf(view.VoterIDs, agrees) {
 		d.checker.recordChecked(Durability)
 		return verificationPassed
@@ -248,7 +253,7 @@ func (d *durabilityChecker) verify(
 	violation.Revision = revision
 	d.resetCheckpoint(lineage)
 	d.checker.recordChecked(Durability)
-	d.checker.report(violation)
+	d.checker.reportViolation(violation)
 	return verificationFailed
 }
 
@@ -264,7 +269,7 @@ func (d *durabilityChecker) needsNewerRecords(reached int64) bool {
 // change. The new records are read first. In the opposite order, a rollback
 // between the two steps would go unnoticed.
 func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, reached int64) {
-	var records []KeyRecord
+	var records []QuorumKeyRecord
 	if d.needsNewerRecords(reached) {
 		if change, found := d.findLatestChange(ctx, view); found {
 			records = d.readRecords(ctx, view, change)
@@ -272,14 +277,14 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 	}
 
 	checkpoint := *d.checkpoint.Load()
-	verify := func(record KeyRecord) verificationResult { return d.verifyRecord(ctx, view, record) }
-	if mayReplace := d.verifyRecords(checkpoint.Records, verify); !mayReplace {
+	verify := func(record QuorumKeyRecord) durabilityResult { return d.verifyRecord(ctx, view, record) }
+	if mayReplace := d.verifyRecords(checkpoint.KeyRecords, verify); !mayReplace {
 		return
 	}
 	if records != nil {
-		checkpoint.Records = records
-		checkpoint.Revision = max(checkpoint.Revision, checkpoint.latestRecordRevision())
-		d.store(checkpoint)
+		checkpoint.KeyRecords = records
+		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestRecordRevision())
+		d.setCheckpoint(checkpoint)
 	}
 }
 
@@ -287,7 +292,7 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 // may be replaced, which is the case if all of them passed, or if this was the
 // last of maxRecordAttempts inconclusive attempts.
 func (d *durabilityChecker) verifyRecords(
-	records []KeyRecord, verify func(KeyRecord) verificationResult,
+	records []QuorumKeyRecord, verify func(QuorumKeyRecord) durabilityResult,
 ) (mayReplace bool) {
 	isConclusive := true
 	for _, record := range records {
@@ -315,7 +320,7 @@ func (d *durabilityChecker) verifyRecords(
 // another crash, because the key is not known yet. Each revision is therefore
 // requested only once, and from only one member.
 func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyChange, bool) {
-	voters, reader := availableVoters(view), d.checker.cfg.Reader
+	voters, reader := availableVoters(view), d.checker.cfg.KVChecker
 	revisions := map[quorum.MemberID]int64{}
 	for i, revision := range reader.CurrentRevisions(ctx, voters, false) {
 		revisions[voters[i].ID] = revision
@@ -335,13 +340,13 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 }
 
 // readRecords returns the records of change, or nil if no quorum agrees on them.
-func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.KeyChange) []KeyRecord {
+func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.KeyChange) []QuorumKeyRecord {
 	revisions := []int64{change.Revision}
 	if change.IsDeletion {
 		revisions = []int64{change.Revision - 1, change.Revision}
 	}
 
-	var records []KeyRecord
+	var records []QuorumKeyRecord
 	for _, revision := range revisions {
 		votes := map[KeyState]int{}
 		for _, m := range availableVoters(view) {
@@ -351,7 +356,7 @@ func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View,
 		}
 		for state, n := range votes {
 			if quorum.IsMajority(n, len(view.VoterIDs)) {
-				records = append(records, KeyRecord{Key: change.Key, Revision: revision, State: state})
+				records = append(records, QuorumKeyRecord{Key: change.Key, Revision: revision, State: state})
 			}
 		}
 	}
@@ -364,7 +369,7 @@ func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View,
 func (d *durabilityChecker) readKey(
 	ctx context.Context, m *cluster.Member, key []byte, revision int64,
 ) kvcheck.Response {
-	return d.checker.cfg.Reader.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
+	return d.checker.cfg.KVChecker.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
 }
 
 // hasKeyState reports whether resp shows the state of the requested key.

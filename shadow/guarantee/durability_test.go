@@ -13,11 +13,11 @@ func TestKeyRecord_IsContradictedBy(t *testing.T) {
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
 		})
 	}
-	put := KeyRecord{Revision: 10, State: state(5, 10, 3, "a")}
-	deleted := KeyRecord{Revision: 10}
+	put := QuorumKeyRecord{Revision: 10, State: state(5, 10, 3, "a")}
+	deleted := QuorumKeyRecord{Revision: 10}
 	for _, tt := range []struct {
 		name     string
-		record   KeyRecord
+		record   QuorumKeyRecord
 		state    KeyState
 		revision int64
 		want     bool
@@ -66,9 +66,9 @@ func TestQuorumRevision_IgnoresMinority(t *testing.T) {
 
 func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 	type round = map[quorum.MemberID]checkpointVerdict
-	lost := checkpointVerdict{epoch: 1, revision: 5, contradictsCheckpoint: true}
-	reconnected := checkpointVerdict{epoch: 2, revision: 5, contradictsCheckpoint: true}
-	intact := checkpointVerdict{epoch: 1, revision: 9}
+	lost := checkpointVerdict{connectionEpoch: 1, memberRevision: 5, contradictsCheckpoint: true}
+	reconnected := checkpointVerdict{connectionEpoch: 2, memberRevision: 5, contradictsCheckpoint: true}
+	intact := checkpointVerdict{connectionEpoch: 1, memberRevision: 9}
 	for _, tt := range []struct {
 		name          string
 		first, second round
@@ -82,19 +82,19 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 		{"reconnected", round{1: lost, 2: lost}, round{1: lost, 2: reconnected}, false},
 	} {
 		revision, got := confirmedLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
-		if got != tt.want || got && revision != lost.revision {
+		if got != tt.want || got && revision != lost.memberRevision {
 			t.Errorf("%s: confirmedLoss() = %d, %v, want %v", tt.name, revision, got, tt.want)
 		}
 	}
 }
 
 func TestVerifyRecords_GivesUpOnUnreadableRecords(t *testing.T) {
-	inconclusive := func(KeyRecord) verificationResult { return verificationInconclusive }
+	inconclusive := func(QuorumKeyRecord) durabilityResult { return verificationInconclusive }
 	// A put takes one record, and a deletion takes two.
 	for _, numRecords := range []int{1, 2} {
 		var d durabilityChecker
 		for attempt := 1; attempt <= maxRecordAttempts; attempt++ {
-			got := d.verifyRecords(make([]KeyRecord, numRecords), inconclusive)
+			got := d.verifyRecords(make([]QuorumKeyRecord, numRecords), inconclusive)
 			if want := attempt == maxRecordAttempts; got != want {
 				t.Errorf("%d records, attempt %d: verifyRecords() = %v, want %v", numRecords, attempt, got, want)
 			}

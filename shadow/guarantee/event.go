@@ -13,21 +13,22 @@ import (
 // one kind of violation cannot suppress the events for another.
 const EventInterval = time.Minute
 
-// An Event reports a violation. The caller must not modify its key.
-type Event struct {
+// A ViolationEvent reports a violation. The caller must not modify its key.
+type ViolationEvent struct {
 	Violation
 
-	// Time is when the violation was detected.
-	Time time.Time
+	// DetectedAt is when the violation was detected.
+	DetectedAt time.Time
 
-	// Count is the number of violations with this guarantee and reason since the
-	// Checker was created, whether or not they produced an event.
-	Count int64
+	// TotalViolations is the number of violations with this guarantee and reason
+	// since the Checker was created, whether or not they produced an event.
+	TotalViolations int64
 }
 
-// report counts a violation, and publishes it unless that would exceed the rate
-// limit. It never waits for the consumer of events, and does not retain v.Key.
-func (c *Checker) report(v Violation) {
+// reportViolation counts a violation, and publishes it unless that would exceed
+// the rate limit. It never waits for the consumer of events, and does not
+// retain v.Key.
+func (c *Checker) reportViolation(v Violation) {
 	now := time.Now()
 	c.metrics.recordViolation(v, now)
 	c.violations.add(v, now)
@@ -36,14 +37,14 @@ func (c *Checker) report(v Violation) {
 // EmitEvents calls write with each event. Once ctx is canceled, it writes the
 // events that are still pending and returns nil. It may be called again if it
 // panics.
-func (c *Checker) EmitEvents(ctx context.Context, write func(Event)) error {
+func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) error {
 	for {
 		select {
 		case <-c.violations.wakeup:
 		case <-ctx.Done():
 		}
 		isCanceled := ctx.Err() != nil
-		for _, event := range c.violations.takePending() {
+		for _, event := range c.violations.takeUnemittedEvents() {
 			write(event)
 		}
 		if isCanceled {
@@ -55,7 +56,7 @@ func (c *Checker) EmitEvents(ctx context.Context, write func(Event)) error {
 // LatestEvents returns the latest event for each combination of guarantee and
 // reason, in the order in which the combinations first occurred. Their counts
 // include the violations that have occurred since.
-func (c *Checker) LatestEvents() []Event { return c.violations.latest() }
+func (c *Checker) LatestEvents() []ViolationEvent { return c.violations.latest() }
 
 // A violationLog holds the latest event for each combination of guarantee and
 // reason. Both are constants, so its size is bounded.
@@ -67,9 +68,9 @@ type violationLog struct {
 }
 
 type violationLogEntry struct {
-	event     Event
-	count     int64 // includes the violations that followed event
-	isPending bool  // event has not been emitted
+	event           ViolationEvent
+	totalViolations int64 // includes the violations that followed event
+	needsEmit       bool  // event has not been emitted
 }
 
 func newViolationLog() *violationLog { return &violationLog{wakeup: make(chan struct{}, 1)} }
@@ -88,29 +89,29 @@ func (l *violationLog) add(v Violation, now time.Time) {
 		l.entries = append(l.entries, violationLogEntry{})
 	}
 	entry := &l.entries[i]
-	entry.count++
-	if entry.count > 1 && now.Sub(entry.event.Time) < EventInterval {
+	entry.totalViolations++
+	if entry.totalViolations > 1 && now.Sub(entry.event.DetectedAt) < EventInterval {
 		return
 	}
 
 	v.Key = bytes.Clone(v.Key)
-	entry.event = Event{Violation: v, Time: now, Count: entry.count}
-	entry.isPending = true
+	entry.event = ViolationEvent{Violation: v, DetectedAt: now, TotalViolations: entry.totalViolations}
+	entry.needsEmit = true
 	select {
 	case l.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// takePending returns the events that it has not returned before.
-func (l *violationLog) takePending() []Event {
+// takeUnemittedEvents returns the events that it has not returned before.
+func (l *violationLog) takeUnemittedEvents() []ViolationEvent {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	var events []Event
+	var events []ViolationEvent
 	for i := range l.entries {
-		if entry := &l.entries[i]; entry.isPending {
-			entry.isPending = false
+		if entry := &l.entries[i]; entry.needsEmit {
+			entry.needsEmit = false
 			events = append(events, entry.event)
 		}
 	}
@@ -118,13 +119,13 @@ func (l *violationLog) takePending() []Event {
 }
 
 // latest implements [Checker.LatestEvents].
-func (l *violationLog) latest() []Event {
+func (l *violationLog) latest() []ViolationEvent {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	var events []Event
+	var events []ViolationEvent
 	for _, entry := range l.entries {
-		entry.event.Count = entry.count
+		entry.event.TotalViolations = entry.totalViolations
 		events = append(events, entry.event)
 	}
 	return events

@@ -11,12 +11,12 @@ import (
 )
 
 // takeEvents returns the events that c has published since the previous call.
-func takeEvents(t *testing.T, c *Checker) []Event {
+func takeEvents(t *testing.T, c *Checker) []ViolationEvent {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	var events []Event
-	if err := c.EmitEvents(ctx, func(e Event) { events = append(events, e) }); err != nil {
+	var events []ViolationEvent
+	if err := c.EmitEvents(ctx, func(e ViolationEvent) { events = append(events, e) }); err != nil {
 		t.Fatal(err)
 	}
 	return events
@@ -28,10 +28,10 @@ func TestReport_LimitsEachGuaranteeAndReasonSeparately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Config{Registerer: prometheus.NewRegistry()})
 		for revision := range int64(1000) {
-			c.report(Violation{Guarantee: WatchOrder, Reason: "a", Revision: revision + 1})
+			c.reportViolation(Violation{Guarantee: WatchOrder, Reason: "a", Revision: revision + 1})
 		}
-		c.report(Violation{Guarantee: WatchOrder, Reason: "b", Revision: 2000})
-		c.report(Violation{Guarantee: Durability, Reason: "a", Revision: 3000})
+		c.reportViolation(Violation{Guarantee: WatchOrder, Reason: "b", Revision: 2000})
+		c.reportViolation(Violation{Guarantee: Durability, Reason: "a", Revision: 3000})
 
 		var revisions []int64
 		for _, e := range takeEvents(t, c) {
@@ -48,21 +48,21 @@ func TestReport_CountsViolationsThatAreNotPublished(t *testing.T) {
 		registry := prometheus.NewRegistry()
 		c := New(Config{Registerer: registry})
 		violation := Violation{Guarantee: WatchOrder, Reason: "a"}
-		c.report(violation)
+		c.reportViolation(violation)
 		takeEvents(t, c)
 
 		<-time.After(EventInterval - time.Second)
-		c.report(violation)
+		c.reportViolation(violation)
 		if events := takeEvents(t, c); len(events) != 0 {
 			t.Errorf("got %v before the interval has passed, want no event", events)
 		}
-		if latest := c.LatestEvents(); len(latest) != 1 || latest[0].Count != 2 {
+		if latest := c.LatestEvents(); len(latest) != 1 || latest[0].TotalViolations != 2 {
 			t.Errorf("LatestEvents() = %v, want one event with a count of 2", latest)
 		}
 
 		<-time.After(time.Second)
-		c.report(violation)
-		if events := takeEvents(t, c); len(events) != 1 || events[0].Count != 3 {
+		c.reportViolation(violation)
+		if events := takeEvents(t, c); len(events) != 1 || events[0].TotalViolations != 3 {
 			t.Errorf("got %v after the interval, want one event with a count of 3", events)
 		}
 
@@ -92,13 +92,13 @@ func TestReport_CountsViolationsThatAreNotPublished(t *testing.T) {
 func TestReport_NeitherWaitsForConsumerNorRetainsKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Config{Registerer: prometheus.NewRegistry()})
-		events := make(chan Event)
-		go func() { _ = c.EmitEvents(t.Context(), func(e Event) { events <- e }) }()
+		events := make(chan ViolationEvent)
+		go func() { _ = c.EmitEvents(t.Context(), func(e ViolationEvent) { events <- e }) }()
 
 		key := make([]byte, 1)
 		for i, name := range Names {
 			key[0] = byte(i)
-			c.report(Violation{Guarantee: name, Key: key})
+			c.reportViolation(Violation{Guarantee: name, Key: key})
 			synctest.Wait()
 		}
 		for i, name := range Names {

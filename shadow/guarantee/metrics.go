@@ -8,7 +8,7 @@ import (
 
 // Reasons lists the ways in which each guarantee can be violated. The caller
 // must not modify it.
-var Reasons = map[Name][]Reason{
+var Reasons = map[APIGuarantee][]ViolationReason{
 	Durability:       {ReasonRevisionRollback, ReasonHistoryRewritten},
 	LinearizableRead: {ReasonStaleRevision},
 	WatchOrder: {
@@ -20,8 +20,8 @@ var Reasons = map[Name][]Reason{
 
 // metrics holds the Prometheus metrics that all rules share.
 type metrics struct {
-	checks          map[Name]prometheus.Counter // not modified after creation
-	skipped         *prometheus.CounterVec
+	checks          map[APIGuarantee]prometheus.Counter // not modified after creation
+	skippedChecks   *prometheus.CounterVec
 	violations      *prometheus.CounterVec
 	lastViolationAt *prometheus.GaugeVec
 }
@@ -32,8 +32,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		Help: "Total number of observations that were checked against one of etcd's API guarantees.",
 	}, []string{"guarantee"})
 	m := &metrics{
-		checks: map[Name]prometheus.Counter{},
-		skipped: prometheus.NewCounterVec(prometheus.CounterOpts{
+		checks: map[APIGuarantee]prometheus.Counter{},
+		skippedChecks: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "parallax_guarantee_skipped_total",
 			Help: "Total number of times that an etcd API guarantee could not be checked, by reason.",
 		}, []string{"guarantee", "reason"}),
@@ -51,13 +51,13 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	// Series start at zero, so that graphs show their first increment.
 	for _, name := range Names {
 		m.checks[name] = checks.WithLabelValues(string(name))
-		m.skipped.WithLabelValues(string(name), string(SkipMalformed))
+		m.skippedChecks.WithLabelValues(string(name), string(SkipMalformed))
 		for _, reason := range Reasons[name] {
 			m.violations.WithLabelValues(string(name), string(reason))
 			m.lastViolationAt.WithLabelValues(string(name), string(reason))
 		}
 	}
-	r.MustRegister(checks, m.skipped, m.violations, m.lastViolationAt)
+	r.MustRegister(checks, m.skippedChecks, m.violations, m.lastViolationAt)
 	return m
 }
 
@@ -68,9 +68,9 @@ func (m *metrics) recordViolation(v Violation, now time.Time) {
 
 // recordChecked counts an observation that was checked against a guarantee. It
 // does not allocate.
-func (c *Checker) recordChecked(name Name) { c.metrics.checks[name].Inc() }
+func (c *Checker) recordChecked(name APIGuarantee) { c.metrics.checks[name].Inc() }
 
 // recordSkipped counts a call, a watch or a poll that could not be checked.
-func (c *Checker) recordSkipped(name Name, reason SkipReason) {
-	c.metrics.skipped.WithLabelValues(string(name), string(reason)).Inc()
+func (c *Checker) recordSkipped(name APIGuarantee, reason SkipReason) {
+	c.metrics.skippedChecks.WithLabelValues(string(name), string(reason)).Inc()
 }

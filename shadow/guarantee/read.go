@@ -41,11 +41,11 @@ type RevisionComparer interface {
 	RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex
 }
 
-// A revisionWatermark is the highest revision that a member has returned, to
-// clients or to probes, in one connection epoch. Only responses to requests
+// A revisionHighWatermark is the highest revision that a member has returned,
+// to clients or to probes, in one connection epoch. Only responses to requests
 // that were sent after createdAt may raise it, because an earlier request may
 // have been served by an earlier process.
-type revisionWatermark struct {
+type revisionHighWatermark struct {
 	clusterID uint64
 	memberID  quorum.MemberID
 	epoch     uint64
@@ -53,7 +53,7 @@ type revisionWatermark struct {
 	revision  atomic.Int64 // zero until the first response
 }
 
-func (w *revisionWatermark) raise(revision int64) {
+func (w *revisionHighWatermark) raise(revision int64) {
 	for {
 		current := w.revision.Load()
 		if revision <= current || w.revision.CompareAndSwap(current, revision) {
@@ -62,29 +62,29 @@ func (w *revisionWatermark) raise(revision int64) {
 	}
 }
 
-// readRuleState is the state of the [LinearizableRead] rule.
-type readRuleState struct {
+// linearizableReadState is the state of the [LinearizableRead] rule.
+type linearizableReadState struct {
 	// watermarks holds one watermark for each connected member. The slice is
 	// replaced instead of modified, so that each call can keep the slice that was
 	// current when it started.
-	watermarks   atomic.Pointer[[]*revisionWatermark]
-	acknowledged acknowledgedWrites
-	suspects     chan suspectedRead
-	freeCalls    sync.Pool // of *kvCall
+	watermarks  atomic.Pointer[[]*revisionHighWatermark]
+	ackedWrites acknowledgedWrites
+	suspects    chan suspectedRead
+	freeCalls   sync.Pool // of *kvCall
 
 	// unconfirmedReads holds the suspected stale reads that await confirmation.
 	// Only the goroutine that polls accesses it.
-	unconfirmedReads []unconfirmedRead
+	unconfirmedReads []unconfirmedStaleRead
 }
 
-type unconfirmedRead struct {
+type unconfirmedStaleRead struct {
 	suspectedRead
 	numPolls uint // the number of polls that have examined it
 }
 
-func newReadState() *readRuleState {
-	s := &readRuleState{suspects: make(chan suspectedRead, maxSuspectedReads)}
-	s.watermarks.Store(new([]*revisionWatermark))
+func newLinearizableReadState() *linearizableReadState {
+	s := &linearizableReadState{suspects: make(chan suspectedRead, maxSuspectedReads)}
+	s.watermarks.Store(new([]*revisionHighWatermark))
 	s.freeCalls.New = func() any { return new(kvCall) }
 	return s
 }
@@ -112,9 +112,9 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 
 // updateWatermarks replaces the watermarks of the members whose connection
 // epoch has changed, and raises the others to the result of the latest probe.
-func (s *readRuleState) updateWatermarks(view *cluster.View) {
+func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
 	previous := *s.watermarks.Load()
-	var next []*revisionWatermark
+	var next []*revisionHighWatermark
 	for _, member := range view.Members {
 		epoch := member.Epoch()
 		if epoch == 0 {
@@ -123,7 +123,7 @@ func (s *readRuleState) updateWatermarks(view *cluster.View) {
 		i := indexOfWatermark(previous, view.ClusterID, member.ID)
 		if i < 0 || previous[i].epoch != epoch {
 			next = append(next,
-				&revisionWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch, createdAt: time.Now()})
+				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch, createdAt: time.Now()})
 			continue
 		}
 		mark := previous[i]
@@ -136,8 +136,8 @@ func (s *readRuleState) updateWatermarks(view *cluster.View) {
 }
 
 // indexOfWatermark returns the index of a member's watermark, or -1.
-func indexOfWatermark(marks []*revisionWatermark, clusterID uint64, memberID quorum.MemberID) int {
-	return slices.IndexFunc(marks, func(w *revisionWatermark) bool {
+func indexOfWatermark(marks []*revisionHighWatermark, clusterID uint64, memberID quorum.MemberID) int {
+	return slices.IndexFunc(marks, func(w *revisionHighWatermark) bool {
 		return w.memberID == memberID && w.clusterID == clusterID
 	})
 }
@@ -152,7 +152,7 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 			c.recordSkipped(LinearizableRead, SkipUnconfirmedRead)
 			continue
 		}
-		s.unconfirmedReads = append(s.unconfirmedReads, unconfirmedRead{suspectedRead: suspect})
+		s.unconfirmedReads = append(s.unconfirmedReads, unconfirmedStaleRead{suspectedRead: suspect})
 	}
 	if len(s.unconfirmedReads) == 0 {
 		return
@@ -167,11 +167,11 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 	}
 	evidence := c.collectReadEvidence(ctx, isQueryDue)
 
-	s.unconfirmedReads = slices.DeleteFunc(s.unconfirmedReads, func(read unconfirmedRead) bool {
+	s.unconfirmedReads = slices.DeleteFunc(s.unconfirmedReads, func(read unconfirmedStaleRead) bool {
 		isConfirmed, skipReason := confirmStaleRead(read.suspectedRead, evidence)
 		switch {
 		case isConfirmed:
-			c.report(read.violation())
+			c.reportViolation(read.violation())
 		case skipReason != "":
 			c.recordSkipped(LinearizableRead, skipReason)
 		case read.numPolls >= maxConfirmationPolls:
@@ -187,14 +187,14 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 // reads involve. It sends requests only if isQueryDue is true.
 func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) staleReadEvidence {
 	evidence := staleReadEvidence{
-		hasRevisionSkew: c.cfg.RevisionComparer.HasRevisionSkew(),
-		epochs:          map[quorum.MemberID]uint64{},
-		statusRevisions: map[quorum.MemberID]cluster.EpochRevision{},
+		hasRevisionSkew:  c.cfg.RevisionComparer.HasRevisionSkew(),
+		connectionEpochs: map[quorum.MemberID]uint64{},
+		statusRevisions:  map[quorum.MemberID]cluster.EpochRevision{},
 	}
 
 	var responded []*cluster.Member
 	for _, member := range c.cfg.Members.View().Members {
-		isInvolved := slices.ContainsFunc(c.readRule.unconfirmedReads, func(read unconfirmedRead) bool {
+		isInvolved := slices.ContainsFunc(c.readRule.unconfirmedReads, func(read unconfirmedStaleRead) bool {
 			return read.earlierResponse.memberID == member.ID || read.readResponse.memberID == member.ID
 		})
 		if !isInvolved || !isQueryDue || evidence.hasRevisionSkew {
@@ -205,13 +205,13 @@ func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) stal
 			responded = append(responded, member)
 		}
 	}
-	if len(responded) >= 2 && !c.cfg.Guard.IsPaused() {
+	if len(responded) >= 2 && !c.cfg.PanicGuard.IsPaused() {
 		evidence.revisionsAtIndex = c.cfg.RevisionComparer.RevisionsAtIndex(ctx, responded)
 	}
 
 	// The epochs are read last, because the requests may have revealed a restart.
 	for _, member := range c.cfg.Members.View().Members {
-		evidence.epochs[member.ID] = member.Epoch()
+		evidence.connectionEpochs[member.ID] = member.Epoch()
 	}
 	return evidence
 }
@@ -227,7 +227,7 @@ func (c *Checker) requestCurrentRevision(ctx context.Context, member *cluster.Me
 		return cluster.EpochRevision{}, false
 	}
 	defer release()
-	if c.cfg.Guard.IsPaused() {
+	if c.cfg.PanicGuard.IsPaused() {
 		return cluster.EpochRevision{}, false
 	}
 

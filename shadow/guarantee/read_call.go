@@ -25,9 +25,9 @@ type kvCall struct {
 	endpoint endpoint.Endpoint
 
 	// watermarks holds the watermarks that existed when the call started. For a
-	// read, revisionsAtStart holds the values that they had at that time.
-	watermarks       []*revisionWatermark
-	revisionsAtStart []int64
+	// read, watermarksAtStart holds the values that they had at that time.
+	watermarks        []*revisionHighWatermark
+	watermarksAtStart []int64
 
 	requestScanner    rangeRequestScanner
 	isRequestComplete bool
@@ -48,7 +48,7 @@ func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspect
 	call.watermarks = *c.readRule.watermarks.Load()
 	if kind != kvWrite {
 		for _, mark := range call.watermarks {
-			call.revisionsAtStart = append(call.revisionsAtStart, mark.revision.Load())
+			call.watermarksAtStart = append(call.watermarksAtStart, mark.revision.Load())
 		}
 	}
 	return call
@@ -111,7 +111,7 @@ func (call *kvCall) End(wasInterrupted bool) {
 		call.skip(SkipInterrupted)
 	}
 	freeCalls := &call.checker.readRule.freeCalls
-	*call = kvCall{revisionsAtStart: call.revisionsAtStart[:0]}
+	*call = kvCall{watermarksAtStart: call.watermarksAtStart[:0]}
 	freeCalls.Put(call)
 }
 
@@ -129,11 +129,11 @@ func (call *kvCall) observeHeader(header kvHeader) {
 		call.watermarks[server].raise(header.revision)
 	}
 	if call.kind == kvWrite {
-		c.readRule.acknowledged.record(header)
+		c.readRule.ackedWrites.record(header)
 		return
 	}
 
-	source, skipReason := judgeRead(call.revisionsAtStart, server, header.revision)
+	source, skipReason := judgeRead(call.watermarksAtStart, server, header.revision)
 	if skipReason != "" {
 		call.skip(skipReason)
 		return
@@ -147,7 +147,7 @@ func (call *kvCall) observeHeader(header kvHeader) {
 	select {
 	case c.readRule.suspects <- suspectedRead{
 		endpoint:        call.endpoint,
-		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.epoch, call.revisionsAtStart[source]},
+		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.epoch, call.watermarksAtStart[source]},
 		readResponse:    servedRevision{serverMark.memberID, serverMark.epoch, header.revision},
 	}:
 	default:
@@ -184,7 +184,7 @@ func (a *acknowledgedWrites) record(header kvHeader) {
 // previous call, and false if there is none. If several clusters have responded,
 // the result belongs to the cluster that responded last.
 func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
-	a := &c.readRule.acknowledged
+	a := &c.readRule.ackedWrites
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	highest := a.highest

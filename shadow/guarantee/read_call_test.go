@@ -85,9 +85,9 @@ func serveKVCall(c *Checker, method string, memberID quorum.MemberID, revision i
 // revision 10. Each member's epoch equals its ID.
 func newCheckerWithWatermarks() *Checker {
 	c := New(Config{Registerer: prometheus.NewRegistry()})
-	var marks []*revisionWatermark
+	var marks []*revisionHighWatermark
 	for id := range quorum.MemberID(3) {
-		mark := &revisionWatermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
+		mark := &revisionHighWatermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
 		mark.raise(10)
 		marks = append(marks, mark)
 	}
@@ -103,7 +103,7 @@ func takeSuspectedReads(c *Checker) (reads []suspectedRead) {
 }
 
 func countSkippedReads(c *Checker, reason SkipReason) int {
-	return int(testutil.ToFloat64(c.metrics.skipped.WithLabelValues(string(LinearizableRead), string(reason))))
+	return int(testutil.ToFloat64(c.metrics.skippedChecks.WithLabelValues(string(LinearizableRead), string(reason))))
 }
 
 func TestKVCall_SuspectsReadBelowEarlierResponse(t *testing.T) {

@@ -55,12 +55,12 @@ type suspectedRead struct {
 
 func (r suspectedRead) violation() Violation {
 	return Violation{
-		Guarantee:        LinearizableRead,
-		Reason:           ReasonStaleRevision,
-		Endpoint:         r.endpoint,
-		MemberID:         r.readResponse.memberID,
-		Revision:         r.readResponse.revision,
-		ExpectedRevision: r.earlierResponse.revision,
+		Guarantee:          LinearizableRead,
+		Reason:             ReasonStaleRevision,
+		Endpoint:           r.endpoint,
+		MemberID:           r.readResponse.memberID,
+		Revision:           r.readResponse.revision,
+		MinAllowedRevision: r.earlierResponse.revision,
 	}
 }
 
@@ -68,8 +68,8 @@ func (r suspectedRead) violation() Violation {
 type staleReadEvidence struct {
 	// hasRevisionSkew is true if the members' revisions are known to have diverged.
 	hasRevisionSkew bool
-	// epochs holds the current connection epoch of each member.
-	epochs map[quorum.MemberID]uint64
+	// connectionEpochs holds the current connection epoch of each member.
+	connectionEpochs map[quorum.MemberID]uint64
 	// statusRevisions holds the responses to Status requests that were sent after
 	// the read had been served. Members that did not respond are absent.
 	statusRevisions map[quorum.MemberID]cluster.EpochRevision
@@ -88,7 +88,7 @@ func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirm
 	isComplete := true
 	for _, served := range []servedRevision{read.earlierResponse, read.readResponse} {
 		status, hasResponded := evidence.statusRevisions[served.memberID]
-		if evidence.epochs[served.memberID] != served.epoch {
+		if evidence.connectionEpochs[served.memberID] != served.epoch {
 			return false, SkipMemberChanged
 		}
 		if hasResponded && (status.Epoch != served.epoch || status.Revision < served.revision) {

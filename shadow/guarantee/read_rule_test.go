@@ -44,10 +44,10 @@ func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 		wantSkip      SkipReason
 	}{
 		"stale read":           {func(*staleReadEvidence) {}, true, ""},
-		"third member is down": {func(e *staleReadEvidence) { e.epochs[other] = 0 }, true, ""},
-		"source reconnected":   {func(e *staleReadEvidence) { e.epochs[source] = 14 }, false, SkipMemberChanged},
-		"server is down":       {func(e *staleReadEvidence) { e.epochs[server] = 0 }, false, SkipMemberChanged},
-		"source was removed":   {func(e *staleReadEvidence) { delete(e.epochs, source) }, false, SkipMemberChanged},
+		"third member is down": {func(e *staleReadEvidence) { e.connectionEpochs[other] = 0 }, true, ""},
+		"source reconnected":   {func(e *staleReadEvidence) { e.connectionEpochs[source] = 14 }, false, SkipMemberChanged},
+		"server is down":       {func(e *staleReadEvidence) { e.connectionEpochs[server] = 0 }, false, SkipMemberChanged},
+		"source was removed":   {func(e *staleReadEvidence) { delete(e.connectionEpochs, source) }, false, SkipMemberChanged},
 		"status of other epoch": {
 			func(e *staleReadEvidence) { e.statusRevisions[server] = at(14, 10) }, false, SkipMemberChanged,
 		},
@@ -75,7 +75,7 @@ func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 		},
 	} {
 		evidence := staleReadEvidence{
-			epochs:           map[quorum.MemberID]uint64{source: 11, server: 12, other: 13},
+			connectionEpochs: map[quorum.MemberID]uint64{source: 11, server: 12, other: 13},
 			statusRevisions:  map[quorum.MemberID]cluster.EpochRevision{source: at(11, 10), server: at(12, 10)},
 			revisionsAtIndex: cluster.RevisionsAtIndex{source: at(11, 10), server: at(12, 10)},
 		}

@@ -32,7 +32,7 @@ func newReadFixture(t *testing.T) *readFixture {
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
-		Members: tracker, RevisionComparer: f, Guard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
+		Members: tracker, RevisionComparer: f, PanicGuard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
 	})
 
 	var wg sync.WaitGroup
@@ -121,7 +121,7 @@ func (f *readFixture) decide(wantSkip SkipReason) {
 		f.t.Fatalf("reported %+v, want one violation", events)
 	}
 	if v := events[0]; v.Guarantee != LinearizableRead || v.Reason != ReasonStaleRevision || v.MemberID != 2 ||
-		v.Endpoint != kvEndpoint || v.Revision != 10 || v.ExpectedRevision != 11 || v.Count != 1 {
+		v.Endpoint != kvEndpoint || v.Revision != 10 || v.MinAllowedRevision != 11 || v.TotalViolations != 1 {
 		f.t.Errorf("reported %+v, want revision 10 instead of 11 from member 2", v)
 	}
 }
@@ -188,7 +188,7 @@ func TestLinearizableRead_BacksOffAndDropsUnconfirmedRead(t *testing.T) {
 
 func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
 	f := newReadFixture(t)
-	f.cfg.Guard.SetPaused(true)
+	f.cfg.PanicGuard.SetPaused(true)
 	f.suspectRead()
 	f.setRevisions(11, 11)
 	if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {

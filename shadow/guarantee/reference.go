@@ -39,21 +39,21 @@ var (
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )
 
-// A ReferenceObserver receives the events of the reference watch.
-type ReferenceObserver interface {
+// A ReferenceWatchObserver receives the events of the reference watch.
+type ReferenceWatchObserver interface {
 	// ObserveReferenceEvents must not block, modify events or retain them.
 	ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event)
 }
 
-// referenceMetrics holds the metrics of the reference watch. They stay at zero
-// if it is disabled.
-type referenceMetrics struct {
-	isUp, revision prometheus.Gauge
-	lag            prometheus.Histogram
+// referenceWatchMetrics holds the metrics of the reference watch. They stay at
+// zero if it is disabled.
+type referenceWatchMetrics struct {
+	isUp, revision    prometheus.Gauge
+	clientDeliveryLag prometheus.Histogram
 }
 
-func newReferenceMetrics(r prometheus.Registerer) *referenceMetrics {
-	m := &referenceMetrics{
+func newReferenceWatchMetrics(r prometheus.Registerer) *referenceWatchMetrics {
+	m := &referenceWatchMetrics{
 		isUp: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "parallax_reference_watch_up",
 			Help: "Whether the reference watch of --check-watch-completeness is established (1) or not (0).",
@@ -62,20 +62,20 @@ func newReferenceMetrics(r prometheus.Registerer) *referenceMetrics {
 			Name: "parallax_reference_watch_revision",
 			Help: "Revision that the reference watch of --check-watch-completeness has reached.",
 		}),
-		lag: prometheus.NewHistogram(prometheus.HistogramOpts{
+		clientDeliveryLag: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "parallax_watch_lag_seconds",
 			Help: "Time by which the oldest new event of a watch response reached the client later than the " +
 				"reference watch of --check-watch-completeness.",
 			Buckets: []float64{.001, .005, .025, .1, .25, 1, 2.5, 10, 60},
 		}),
 	}
-	r.MustRegister(m.isUp, m.revision, m.lag)
+	r.MustRegister(m.isUp, m.revision, m.clientDeliveryLag)
 	return m
 }
 
 // runReferenceWatch keeps the reference watch established until ctx is
 // canceled. It always returns nil.
-func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
+func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 	cfg := &r.checker.cfg
 	var failedID quorum.MemberID
 	var wasDenied bool
@@ -88,7 +88,7 @@ func (r *completenessRule) runReferenceWatch(ctx context.Context) error {
 		}
 		view := cfg.Members.View()
 		source := view.Member(r.chooseReferenceMember(sampleCluster(view), failedID))
-		if source == nil || cfg.Guard.IsPaused() {
+		if source == nil || cfg.PanicGuard.IsPaused() {
 			delay = minReferenceBackoff
 			continue
 		}
@@ -132,7 +132,7 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // chooseReferenceMember returns the ID of the member to watch, or 0 if there is
 // none. It prefers the leader, which usually applies a write first, and chooses
 // failedID only if there is no alternative.
-func (r *completenessRule) chooseReferenceMember(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
+func (r *watchCompletenessRule) chooseReferenceMember(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
@@ -149,7 +149,7 @@ func (r *completenessRule) chooseReferenceMember(sample clusterSample, failedID 
 
 // watchReferenceMember watches source until the watch fails or has to be given
 // up, and returns the cause.
-func (r *completenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
+func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -158,7 +158,7 @@ func (r *completenessRule) watchReferenceMember(ctx context.Context, source *clu
 	var position atomic.Int64
 	wg.Go(func() {
 		defer cancel(nil) // in case of a panic
-		r.checker.cfg.Guard.RunWithRecover(func() { cancel(r.receiveEvents(ctx, source, &position)) })
+		r.checker.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveEvents(ctx, source, &position)) })
 	})
 
 	ticker := time.NewTicker(completenessInterval)
@@ -172,7 +172,7 @@ func (r *completenessRule) watchReferenceMember(ctx context.Context, source *clu
 		}
 		sample := sampleCluster(r.checker.cfg.Members.View())
 		switch {
-		case r.checker.cfg.Guard.IsPaused():
+		case r.checker.cfg.PanicGuard.IsPaused():
 			return errReferencePaused
 		case !r.canWatch(source):
 			// Give up the watch. Closing its stream also keeps it from delaying the
@@ -185,7 +185,7 @@ func (r *completenessRule) watchReferenceMember(ctx context.Context, source *clu
 }
 
 // canWatch reports whether source is responding and belongs to the lineage.
-func (r *completenessRule) canWatch(source *cluster.Member) bool {
+func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return source.LastProbe().Reachable && r.lineage.contains(source.ID, source.Epoch())
@@ -193,7 +193,7 @@ func (r *completenessRule) canWatch(source *cluster.Member) bool {
 
 // receiveEvents creates a watch on source, and passes its events to the ring and
 // the observer until it fails. It stores the revision reached in position.
-func (r *completenessRule) receiveEvents(ctx context.Context, source *cluster.Member, position *atomic.Int64) error {
+func (r *watchCompletenessRule) receiveEvents(ctx context.Context, source *cluster.Member, position *atomic.Int64) error {
 	watch, err := source.Watch(ctx)
 	if err != nil {
 		return err
@@ -217,7 +217,7 @@ func (r *completenessRule) receiveEvents(ctx context.Context, source *cluster.Me
 		if !r.addEvents(source.ID, watch.Epoch, events, time.Now()) {
 			return errSourceLost
 		}
-		r.checker.cfg.ReferenceObserver.ObserveReferenceEvents(source.ID, events)
+		r.checker.cfg.ReferenceWatchObserver.ObserveReferenceEvents(source.ID, events)
 		advanceTo(events[len(events)-1].GetKv().GetModRevision())
 	}
 }
@@ -225,7 +225,7 @@ func (r *completenessRule) receiveEvents(ctx context.Context, source *cluster.Me
 // addEvents adds events from the reference watch to r.referenceEvents. It
 // returns false, and adds nothing, if the etcd process that sent them, which id
 // and epoch identify, is not in r.lineage.
-func (r *completenessRule) addEvents(id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time) bool {
+func (r *watchCompletenessRule) addEvents(id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.lineage.contains(id, epoch) {
@@ -238,21 +238,22 @@ func (r *completenessRule) addEvents(id quorum.MemberID, epoch uint64, events []
 // A watchStallDetector notices a watch that stays open but does not keep up,
 // for example because its member hangs or has dropped events.
 type watchStallDetector struct {
-	// targetRevision is the revision that a majority had reached at targetSetAt.
-	targetRevision int64
-	targetSetAt    time.Time
+	// catchUpRevision is the revision that a majority had reached at
+	// catchUpStartedAt.
+	catchUpRevision  int64
+	catchUpStartedAt time.Time
 }
 
 // isStalled reports whether a watch that has reached position has been behind
 // the same target for longer than referenceStallTimeout.
 func (d *watchStallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
-	if position < d.targetRevision {
-		return now.Sub(d.targetSetAt) > referenceStallTimeout
+	if position < d.catchUpRevision {
+		return now.Sub(d.catchUpStartedAt) > referenceStallTimeout
 	}
-	d.targetRevision, d.targetSetAt = 0, now
+	d.catchUpRevision, d.catchUpStartedAt = 0, now
 	for _, m := range sample.members {
 		if sample.hasMajority(func(other memberSample) bool { return other.revision >= m.revision }) {
-			d.targetRevision = max(d.targetRevision, m.revision)
+			d.catchUpRevision = max(d.catchUpRevision, m.revision)
 		}
 	}
 	return false

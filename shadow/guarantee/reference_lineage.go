@@ -89,10 +89,10 @@ func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
 	return quorum.IsMajority(n, s.numVoters)
 }
 
-// isServedByMember reports whether the span came directly from a member of this
-// cluster. Other spans cannot be checked, because an intermediary can mix the
-// responses of several processes.
-func (s clusterSample) isServedByMember(span *watchSpan) bool {
+// isDirectFromMember reports whether the span came directly from a member of
+// this cluster. Other spans cannot be checked, because an intermediary can mix
+// the responses of several processes.
+func (s clusterSample) isDirectFromMember(span *watchSpan) bool {
 	m := s.view.MemberAt(span.endpoint)
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
 }

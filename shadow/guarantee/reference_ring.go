@@ -96,5 +96,5 @@ func (r *referenceEventRing) between(from, to int64) []referenceEvent {
 	return r.entries[firstAbove(from):firstAbove(max(from, to))]
 }
 
-// discard removes all entries.
-func (r *referenceEventRing) discard() { *r = referenceEventRing{maxBytes: r.maxBytes} }
+// removeAll removes all entries.
+func (r *referenceEventRing) removeAll() { *r = referenceEventRing{maxBytes: r.maxBytes} }

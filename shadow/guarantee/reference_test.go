@@ -55,7 +55,7 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 		Members:                f.tracker,
 		Registerer:             prometheus.NewRegistry(),
 		CheckWatchCompleteness: true,
-		ReferenceObserver:      f,
+		ReferenceWatchObserver: f,
 		HistoriesDiffer:        func() bool { return false },
 	})
 	t.Cleanup(f.wg.Wait)
@@ -88,8 +88,8 @@ func (f *referenceFixture) start(task func(context.Context) error) {
 
 // run starts the rule, and returns its first watch.
 func (f *referenceFixture) run() servedWatch {
-	f.start(f.checker.completeness.runChecks)
-	f.start(f.checker.completeness.runReferenceWatch)
+	f.start(f.checker.watchCompleteness.runChecks)
+	f.start(f.checker.watchCompleteness.runReferenceWatch)
 	return f.nextWatch()
 }
 
@@ -170,7 +170,7 @@ func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 	t.Parallel()
 	f := newReferenceFixture(t)
 	f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
-	f.checker.completeness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+	f.checker.watchCompleteness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 	f.waitFor("a violation", func() bool { return len(f.checker.LatestEvents()) > 0 })
 
 	got := f.checker.LatestEvents()[0]

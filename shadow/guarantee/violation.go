@@ -5,69 +5,70 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A Name identifies one of etcd's API guarantees in metrics and events.
-type Name string
+// An APIGuarantee identifies one of etcd's API guarantees in metrics and
+// events.
+type APIGuarantee string
 
 // These are the guarantees that a [Checker] checks.
 const (
-	Durability        Name = "durability"
-	LinearizableRead  Name = "linearizable_read"
-	WatchOrder        Name = "watch_order"
-	WatchCompleteness Name = "watch_completeness"
+	Durability        APIGuarantee = "durability"
+	LinearizableRead  APIGuarantee = "linearizable_read"
+	WatchOrder        APIGuarantee = "watch_order"
+	WatchCompleteness APIGuarantee = "watch_completeness"
 )
 
 // Names lists all guarantees. The caller must not modify it.
-var Names = []Name{Durability, LinearizableRead, WatchOrder, WatchCompleteness}
+var Names = []APIGuarantee{Durability, LinearizableRead, WatchOrder, WatchCompleteness}
 
-// A Reason describes how a guarantee was violated. It is used as a metric
-// label, so it must be one of the constants in this file.
-type Reason string
+// A ViolationReason describes how a guarantee was violated. It is used as a
+// metric label, so it must be one of the constants in this file.
+type ViolationReason string
 
 // ReasonEarlyProgressNotification means that a watch received a progress
 // notification before events that the notification covers, in the pattern that
 // a known race in current etcd versions produces. It is reported under
 // [WatchOrder], and fires no alert.
-const ReasonEarlyProgressNotification Reason = "early_progress_notification"
+const ReasonEarlyProgressNotification ViolationReason = "early_progress_notification"
 
 // These are the other reasons for a violation of [WatchOrder].
 const (
 	// ReasonEventBeforeStartRevision means that a watch received an event with a
 	// revision below its start revision.
-	ReasonEventBeforeStartRevision Reason = "event_before_start_revision"
+	ReasonEventBeforeStartRevision ViolationReason = "event_before_start_revision"
 
 	// ReasonEventOutOfOrder means that a watch received an event after a later
 	// event, or after a response that had completed the event's revision.
-	ReasonEventOutOfOrder Reason = "event_out_of_order"
+	ReasonEventOutOfOrder ViolationReason = "event_out_of_order"
 
 	// ReasonEventAfterProgressNotification means that a watch received an event
 	// after a progress notification that covered the event's revision.
-	ReasonEventAfterProgressNotification Reason = "event_after_progress_notification"
+	ReasonEventAfterProgressNotification ViolationReason = "event_after_progress_notification"
 
 	// ReasonStaleProgressNotification means that a watch received a progress
 	// notification for a lower revision than it had already reached.
-	ReasonStaleProgressNotification Reason = "stale_progress_notification"
+	ReasonStaleProgressNotification ViolationReason = "stale_progress_notification"
 )
 
 // ReasonStaleRevision means that a linearizable read returned a lower revision
 // than another member had returned before the read was sent. It applies to
 // [LinearizableRead].
-const ReasonStaleRevision Reason = "stale_revision"
+const ReasonStaleRevision ViolationReason = "stale_revision"
 
 // ReasonMissingEvent means that a watch advanced past a revision without
 // receiving one of its events. It is the only reason for a violation of
 // [WatchCompleteness].
-const ReasonMissingEvent Reason = "missing_event"
+const ReasonMissingEvent ViolationReason = "missing_event"
 
 // These are the reasons for a violation of [Durability].
 const (
 	// ReasonRevisionRollback means that a quorum returned Revision to
-	// linearizable reads after a quorum had reached ExpectedRevision.
-	ReasonRevisionRollback Reason = "revision_rollback"
+	// linearizable reads after a quorum had reached MinAllowedRevision.
+	ReasonRevisionRollback ViolationReason = "revision_rollback"
 
 	// ReasonHistoryRewritten means that a quorum contradicts the state that a
-	// quorum had returned for Key at ExpectedRevision. The cluster has lost that
+	// quorum had returned for Key at MinAllowedRevision. The cluster has lost that
 	// revision, and has since reused or skipped its number.
-	ReasonHistoryRewritten Reason = "history_rewritten"
+	ReasonHistoryRewritten ViolationReason = "history_rewritten"
 )
 
 // A SkipReason describes why a call or a watch was not checked. It is used as a
@@ -115,8 +116,8 @@ const (
 // A Violation describes a response that contradicts one of etcd's API
 // guarantees. Its key is not redacted, so it must not be logged as it is.
 type Violation struct {
-	Guarantee Name
-	Reason    Reason
+	Guarantee APIGuarantee
+	Reason    ViolationReason
 
 	// Endpoint is the endpoint that served the client. It is zero for
 	// [Durability], which concerns the whole cluster.
@@ -126,8 +127,8 @@ type Violation struct {
 
 	// Revision is the revision that was served, or that of the missing event.
 	Revision int64
-	// ExpectedRevision is the lowest revision that the guarantee allowed.
-	ExpectedRevision int64
+	// MinAllowedRevision is the lowest revision that the guarantee allowed.
+	MinAllowedRevision int64
 	// Key is the key of the event or record, if there is one.
 	Key []byte
 }

@@ -10,16 +10,16 @@ import (
 type watchResponse struct {
 	// These fields are from the response header.
 	clusterID, memberID uint64
-	revision            int64
+	headerRevision      int64
 
 	watchID                           int64
 	isCreated, isCanceled, isFragment bool
 
 	eventCount int
-	// lastRevision is the revision of the last event.
-	lastRevision int64
-	// lowestRevision is the lowest revision of any event.
-	lowestRevision int64
+	// lastEventRevision is the revision of the last event.
+	lastEventRevision int64
+	// lowestEventRevision is the lowest revision of any event.
+	lowestEventRevision int64
 	// revisionBeforeDecrease and revisionAfterDecrease describe the first place
 	// where an event has a lower revision than the event before it. They are the
 	// revisions of the earlier and the later event, or 0 if there is no such
@@ -86,8 +86,9 @@ const maxFieldPrefixSize = 2 * binary.MaxVarintLen64
 type watchScanner struct {
 	// response is complete once scan has accepted the last part of a message.
 	response watchResponse
-	// lowestRevisionKey is the key of the first event at response.lowestRevision.
-	// It is empty if the key is longer than maxScannedKeySize.
+	// lowestRevisionKey is the key of the first event at
+	// response.lowestEventRevision. It is empty if the key is longer than
+	// maxScannedKeySize.
 	lowestRevisionKey []byte
 
 	// events, if not nil, receives every event.
@@ -135,7 +136,7 @@ func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 		}
 	}
 	if s.fieldBytesLeft > 0 {
-		data = s.consumeContents(data)
+		data = s.consumeFieldPayload(data)
 		s.closeMessages()
 	}
 	if !s.consumeFields(data) {
@@ -146,7 +147,7 @@ func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 	}
 
 	r, v := &s.response, &s.varints
-	r.clusterID, r.memberID, r.revision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
+	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
 	isComplete := s.offset == size && s.partialFieldPrefixSize == 0
@@ -189,7 +190,7 @@ func (s *watchScanner) consumeFields(data []byte) bool {
 		case value > uint64(available):
 			return false
 		default:
-			data = s.openField(tag, int(value), data)
+			data = s.beginField(tag, int(value), data)
 		}
 		if s.offset == s.messageEndOffsets[s.currentMessage] {
 			s.closeMessages()
@@ -227,9 +228,10 @@ func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
 	}
 }
 
-// openField starts a field of the given size that is not a varint. data follows
-// the field's prefix, and the part of it that is not consumed is returned.
-func (s *watchScanner) openField(tag uint64, size int, data []byte) []byte {
+// beginField starts a field of the given size that is not a varint. data
+// follows the field's prefix, and the part of it that is not consumed is
+// returned.
+func (s *watchScanner) beginField(tag uint64, size int, data []byte) []byte {
 	switch {
 	case s.currentMessage == inResponse && tag == responseHeaderTag:
 		s.currentMessage = inHeader
@@ -245,15 +247,15 @@ func (s *watchScanner) openField(tag uint64, size int, data []byte) []byte {
 		if s.isInKey {
 			s.key, s.keySize = s.key[:0], size
 		}
-		return s.consumeContents(data)
+		return s.consumeFieldPayload(data)
 	}
 	s.messageEndOffsets[s.currentMessage] = s.offset + size
 	return data
 }
 
-// consumeContents consumes the part of the current key or skipped field that is
-// in data, and returns the rest of data.
-func (s *watchScanner) consumeContents(data []byte) []byte {
+// consumeFieldPayload consumes the part of the current key or skipped field
+// that is in data, and returns the rest of data.
+func (s *watchScanner) consumeFieldPayload(data []byte) []byte {
 	n := min(len(data), s.fieldBytesLeft)
 	if s.isInKey {
 		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
@@ -286,16 +288,16 @@ func (s *watchScanner) addEvent() {
 		s.events.add(watchEvent{revision, hashKeyPrefix(s.key, s.keySize), isDelete})
 	}
 	r := &s.response
-	if r.eventCount > 0 && revision < r.lastRevision && r.revisionBeforeDecrease == 0 {
-		r.revisionBeforeDecrease, r.revisionAfterDecrease = r.lastRevision, revision
+	if r.eventCount > 0 && revision < r.lastEventRevision && r.revisionBeforeDecrease == 0 {
+		r.revisionBeforeDecrease, r.revisionAfterDecrease = r.lastEventRevision, revision
 	}
-	if r.eventCount == 0 || revision < r.lowestRevision {
-		r.lowestRevision = revision
+	if r.eventCount == 0 || revision < r.lowestEventRevision {
+		r.lowestEventRevision = revision
 		s.lowestRevisionKey, s.key = s.key, s.lowestRevisionKey
 		if s.keySize > maxScannedKeySize {
 			s.lowestRevisionKey = s.lowestRevisionKey[:0]
 		}
 	}
-	r.lastRevision = revision
+	r.lastEventRevision = revision
 	r.eventCount++
 }

@@ -66,14 +66,14 @@ func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
 // summarizeResponse returns what a scanner must extract from resp.
 func summarizeResponse(resp *pb.WatchResponse) scanResult {
 	result := scanResult{response: watchResponse{
-		clusterID:  resp.GetHeader().GetClusterId(),
-		memberID:   resp.GetHeader().GetMemberId(),
-		revision:   resp.GetHeader().GetRevision(),
-		watchID:    resp.WatchId,
-		isCreated:  resp.Created,
-		isCanceled: resp.Canceled,
-		isFragment: resp.Fragment,
-		eventCount: len(resp.Events),
+		clusterID:      resp.GetHeader().GetClusterId(),
+		memberID:       resp.GetHeader().GetMemberId(),
+		headerRevision: resp.GetHeader().GetRevision(),
+		watchID:        resp.WatchId,
+		isCreated:      resp.Created,
+		isCanceled:     resp.Canceled,
+		isFragment:     resp.Fragment,
+		eventCount:     len(resp.Events),
 	}}
 	var revisions []int64
 	for _, event := range resp.Events {
@@ -88,13 +88,13 @@ func summarizeResponse(resp *pb.WatchResponse) scanResult {
 	result.events = result.events[:min(len(result.events), maxSpanEvents)]
 
 	r := &result.response
-	r.lastRevision, r.lowestRevision = revisions[len(revisions)-1], slices.Min(revisions)
+	r.lastEventRevision, r.lowestEventRevision = revisions[len(revisions)-1], slices.Min(revisions)
 	for i := 1; i < len(revisions) && r.revisionBeforeDecrease == 0; i++ {
 		if revisions[i] < revisions[i-1] {
 			r.revisionBeforeDecrease, r.revisionAfterDecrease = revisions[i-1], revisions[i]
 		}
 	}
-	if key := resp.Events[slices.Index(revisions, r.lowestRevision)].GetKv().GetKey(); len(key) <= maxScannedKeySize {
+	if key := resp.Events[slices.Index(revisions, r.lowestEventRevision)].GetKv().GetKey(); len(key) <= maxScannedKeySize {
 		result.lowestKey = key
 	}
 	return result

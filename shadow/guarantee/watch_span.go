@@ -13,16 +13,16 @@ import (
 // may be dropped.
 type watchSpan struct {
 	// selector is shared by all spans of a watch, and must not be modified.
-	selector *watchSelector
-	from, to int64
+	selector                       *watchSelector
+	afterRevision, throughRevision int64
 	// events is ordered by revision. Its memory is reused once
 	// [spanSink.submitSpan] has returned.
 	events []watchEvent
 
-	// createdRevision is the member's revision when it created the watch. Events
-	// up to that revision are history that the client requested, so their age
-	// does not indicate lag.
-	createdRevision int64
+	// watchCreatedRevision is the member's revision when it created the watch.
+	// Events up to that revision are history that the client requested, so their
+	// age does not indicate lag.
+	watchCreatedRevision int64
 	// streamStartedAt is when the client opened the watch stream. A stream does
 	// not survive a restart of its member, and therefore not a restore either.
 	streamStartedAt time.Time

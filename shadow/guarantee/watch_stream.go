@@ -38,26 +38,27 @@ type watch struct {
 	// createdRevision is the revision in the header of the create response.
 	createdRevision int64
 
-	// createNumber is the position of the watch's create request among those of
-	// the stream, starting at 1.
-	createNumber int64
-	// priorProgressRequests is the number of progress requests that the client sent
-	// on the stream before this watch's create request.
-	priorProgressRequests int64
-	// lastNotificationCount is the value of watchStream.notificationCount when a
-	// stream-wide notification was last applied, or when the watch was created.
-	lastNotificationCount int64
-	// hasResponse is true once an event or a progress notification with the
-	// watch's own ID has arrived.
-	hasResponse bool
+	// createRequestOrdinal is the position of the watch's create request among
+	// those of the stream, starting at 1.
+	createRequestOrdinal int64
+	// progressRequestsBeforeCreate is the number of progress requests that the
+	// client sent on the stream before this watch's create request.
+	progressRequestsBeforeCreate int64
+	// appliedStreamProgressCount is the value of watchStream.streamProgressCount
+	// when a stream-wide notification was last applied, or when the watch was
+	// created.
+	appliedStreamProgressCount int64
+	// hasOwnEventOrProgress is true once an event or a progress notification with
+	// the watch's own ID has arrived.
+	hasOwnEventOrProgress bool
 
 	// selector is nil unless spans are produced. lastSpanEndRevision is the
 	// revision after which the next span starts.
 	selector            *watchSelector
 	lastSpanEndRevision int64
 
-	// rotationElement is the watch's element in watchStream.progressRotation.
-	rotationElement *list.Element
+	// progressQueueElement is the watch's element in watchStream.progressQueue.
+	progressQueueElement *list.Element
 }
 
 // reservedBytes returns the memory that is reserved for w.
@@ -71,11 +72,11 @@ func (w *watch) reservedBytes() int {
 // A watchStream follows the requests and responses of one Watch call. It
 // implements [CallInspector].
 type watchStream struct {
-	checker   *Checker
-	endpoint  endpoint.Endpoint
-	startedAt time.Time // zero unless spans are produced
-	budget    streamMemoryBudget
-	isStopped bool
+	checker           *Checker
+	endpoint          endpoint.Endpoint
+	startedAt         time.Time // zero unless spans are produced
+	budget            streamMemoryBudget
+	isCheckingStopped bool
 	// orderChecks counts the observations for watch_order. Using it directly avoids
 	// a map lookup for each response.
 	orderChecks prometheus.Counter
@@ -85,28 +86,28 @@ type watchStream struct {
 	scanner        watchScanner
 	events         eventBuffer
 
-	// createRequests and createResponses count these messages. A member responds
-	// to each create request once, and in order.
-	createRequests, createResponses int64
+	// numCreateRequests and numCreateResponses count these messages. A member
+	// responds to each create request once, and in order.
+	numCreateRequests, numCreateResponses int64
 	// pendingCreates holds the watches whose create requests have no response yet.
 	// It omits the watches that were skipped because of a memory limit.
 	pendingCreates list.List
-	// watches holds the watches that are being checked, by ID. progressRotation
+	// watches holds the watches that are being checked, by ID. progressQueue
 	// holds the same watches, in the order in which the next stream-wide progress
 	// notification is applied to them.
-	watches          map[int64]*watch
-	progressRotation list.List
+	watches       map[int64]*watch
+	progressQueue list.List
 	// peakWatchCount is the highest number of entries that watches has had.
 	peakWatchCount int
 	// highestCanceledID is the highest ID in a cancel request, and at least -1.
 	highestCanceledID int64
 
-	// progressRequestCount counts the client's progress requests. notificationCount
-	// counts the stream-wide notifications, and notifiedRevision is the revision
-	// of the latest one.
-	progressRequestCount int64
-	notificationCount    int64
-	notifiedRevision     int64
+	// progressRequestCount counts the client's progress requests.
+	// streamProgressCount counts the stream-wide notifications, and
+	// notifiedRevision is the revision of the latest one.
+	progressRequestCount   int64
+	streamProgressCount    int64
+	streamProgressRevision int64
 
 	// isInFragmentedResponse is true if the previous response was a fragment for
 	// the watch with the ID fragmentedWatchID.
@@ -117,7 +118,7 @@ type watchStream struct {
 // startWatchStream returns the inspector for a Watch call, or nil if the memory
 // for watch streams is exhausted.
 func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
-	budget := streamMemoryBudget{allStreamsBytes: &c.watches.usedBytes}
+	budget := streamMemoryBudget{allStreamsBytes: &c.watchState.usedBytes}
 	if !budget.reserve(streamOverhead) {
 		c.recordWatchSkipped(SkipOversized)
 		return nil
@@ -125,7 +126,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
 	s.orderChecks = c.metrics.checks[WatchOrder]
 	s.events.budget = &s.budget
-	if c.watches.spanSink != nil {
+	if c.watchState.spanSink != nil {
 		s.startedAt = time.Now()
 		s.scanner.events = &s.events
 	}
@@ -136,22 +137,22 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 // either of the watch guarantees.
 func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	c.recordSkipped(WatchOrder, reason)
-	if c.watches.spanSink != nil {
+	if c.watchState.spanSink != nil {
 		c.recordSkipped(WatchCompleteness, reason)
 	}
 }
 
-// stop ends the checking of the stream. It always returns false.
-func (s *watchStream) stop(reason SkipReason) bool {
-	s.isStopped = true
+// stopChecking ends the checking of the stream. It always returns false.
+func (s *watchStream) stopChecking(reason SkipReason) bool {
+	s.isCheckingStopped = true
 	s.checker.recordWatchSkipped(reason)
 	return false
 }
 
 // End implements [CallInspector].
 func (s *watchStream) End(wasInterrupted bool) {
-	if wasInterrupted && !s.isStopped {
-		s.stop(SkipInterrupted)
+	if wasInterrupted && !s.isCheckingStopped {
+		s.stopChecking(SkipInterrupted)
 	}
 	s.budget.release(s.budget.streamBytes)
 }
@@ -159,14 +160,14 @@ func (s *watchStream) End(wasInterrupted bool) {
 // RequestData implements [CallInspector].
 func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
 	if size > maxWatchRequestSize {
-		return s.stop(SkipOversized)
+		return s.stopChecking(SkipOversized)
 	}
 	if s.partialRequest == nil && isLast {
 		return s.handleRequest(data)
 	}
 	if s.partialRequest == nil {
 		if !s.budget.reserve(size) {
-			return s.stop(SkipOversized)
+			return s.stopChecking(SkipOversized)
 		}
 		s.partialRequest = make([]byte, 0, size)
 	}
@@ -183,7 +184,7 @@ func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
 func (s *watchStream) handleRequest(message []byte) bool {
 	req, ok := decodeWatchRequest(message)
 	if !ok {
-		return s.stop(SkipMalformed)
+		return s.stopChecking(SkipMalformed)
 	}
 	switch union := req.RequestUnion.(type) {
 	case *pb.WatchRequest_CreateRequest:
@@ -194,7 +195,7 @@ func (s *watchStream) handleRequest(message []byte) bool {
 		// response.
 		id := union.CancelRequest.WatchId
 		s.highestCanceledID = max(s.highestCanceledID, id)
-		s.remove(id)
+		s.removeWatch(id)
 	case *pb.WatchRequest_ProgressRequest:
 		s.progressRequestCount++
 	}
@@ -205,15 +206,15 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 	if req.WatchId == streamWideID {
 		// Stop checking the stream. etcd accepts this ID, and the watch's own
 		// progress notifications would be indistinguishable from stream-wide ones.
-		return s.stop(SkipMalformed)
+		return s.stopChecking(SkipMalformed)
 	}
-	s.createRequests++
+	s.numCreateRequests++
 	w := &watch{
-		position:              watchPosition{startRevision: req.StartRevision},
-		createNumber:          s.createRequests,
-		priorProgressRequests: s.progressRequestCount,
+		position:                     watchPosition{startRevision: req.StartRevision},
+		createRequestOrdinal:         s.numCreateRequests,
+		progressRequestsBeforeCreate: s.progressRequestCount,
 	}
-	if s.checker.watches.spanSink != nil {
+	if s.checker.watchState.spanSink != nil {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
@@ -226,11 +227,11 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
 	return true
 }
 
-// remove stops checking the watch with the given ID, if there is one.
-func (s *watchStream) remove(id int64) {
+// removeWatch stops checking the watch with the given ID, if there is one.
+func (s *watchStream) removeWatch(id int64) {
 	if w := s.watches[id]; w != nil {
 		delete(s.watches, id)
-		s.progressRotation.Remove(w.rotationElement)
+		s.progressQueue.Remove(w.progressQueueElement)
 		s.budget.release(w.reservedBytes())
 	}
 }
@@ -238,14 +239,14 @@ func (s *watchStream) remove(id int64) {
 // ResponseData implements [CallInspector].
 func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
 	if !s.scanner.scan(data, size, isLast) {
-		return s.stop(SkipMalformed)
+		return s.stopChecking(SkipMalformed)
 	}
 	if !isLast {
 		return true
 	}
 	r := &s.scanner.response
 	if !s.isPlausibleResponse(r) {
-		return s.stop(SkipMalformed)
+		return s.stopChecking(SkipMalformed)
 	}
 	s.isInFragmentedResponse, s.fragmentedWatchID = r.isFragment, r.watchID
 
@@ -253,14 +254,14 @@ func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
 	case r.isCreated:
 		s.handleCreated(r)
 	case r.isCanceled:
-		s.remove(r.watchID)
+		s.removeWatch(r.watchID)
 	case r.eventCount > 0:
 		s.handleEvents(r)
 	case r.watchID == streamWideID:
-		s.handleStreamWideProgress(r.revision)
+		s.handleStreamWideProgress(r.headerRevision)
 	default:
 		if w := s.prepareWatchForResponse(r.watchID); w != nil {
-			s.applyProgress(w, r.revision, false)
+			s.applyProgress(w, r.headerRevision, false)
 		}
 	}
 	return true
@@ -272,23 +273,23 @@ func (s *watchStream) isPlausibleResponse(r *watchResponse) bool {
 	switch {
 	case r.eventCount > 0:
 		continuesFragments := !s.isInFragmentedResponse || r.watchID == s.fragmentedWatchID
-		return continuesFragments && r.lowestRevision > 0 && !r.isCreated && !r.isCanceled
+		return continuesFragments && r.lowestEventRevision > 0 && !r.isCreated && !r.isCanceled
 	case r.isFragment || s.isInFragmentedResponse:
 		return false
 	case r.isCreated:
-		isExpected := s.createResponses < s.createRequests
-		return isExpected && (r.isCanceled || (r.revision > 0 && s.watches[r.watchID] == nil))
+		isExpected := s.numCreateResponses < s.numCreateRequests
+		return isExpected && (r.isCanceled || (r.headerRevision > 0 && s.watches[r.watchID] == nil))
 	default:
-		return r.isCanceled || r.revision > 0
+		return r.isCanceled || r.headerRevision > 0
 	}
 }
 
 // handleCreated matches a create response with its request, and starts checking
 // the watch if that is possible.
 func (s *watchStream) handleCreated(r *watchResponse) {
-	s.createResponses++
+	s.numCreateResponses++
 	oldest := s.pendingCreates.Front()
-	if oldest == nil || oldest.Value.(*watch).createNumber != s.createResponses {
+	if oldest == nil || oldest.Value.(*watch).createRequestOrdinal != s.numCreateResponses {
 		// This response is for a watch that handleCreateRequest has skipped.
 		return
 	}
@@ -319,16 +320,16 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 		s.peakWatchCount++
 	}
 
-	w.createdRevision = r.revision
-	w.lastNotificationCount = s.notificationCount
+	w.createdRevision = r.headerRevision
+	w.appliedStreamProgressCount = s.streamProgressCount
 	w.lastSpanEndRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
 		// Start the first span after the header's revision. The member may read that
 		// revision after it has registered the watch, so events up to it are allowed,
 		// but only later ones are required.
-		w.lastSpanEndRevision = r.revision
+		w.lastSpanEndRevision = r.headerRevision
 	}
-	w.rotationElement = s.progressRotation.PushBack(w)
+	w.progressQueueElement = s.progressQueue.PushBack(w)
 	s.watches[r.watchID] = w
 }
 
@@ -338,7 +339,7 @@ func (s *watchStream) prepareWatchForResponse(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
 		s.applyStreamWideProgress(w)
-		w.hasResponse = true
+		w.hasOwnEventOrProgress = true
 	}
 	return w
 }
@@ -350,7 +351,7 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		s.orderChecks.Add(float64(r.eventCount))
 		if v.reason != "" {
 			var key []byte
-			if v.revision == r.lowestRevision && len(s.scanner.lowestRevisionKey) > 0 {
+			if v.revision == r.lowestEventRevision && len(s.scanner.lowestRevisionKey) > 0 {
 				key = s.scanner.lowestRevisionKey
 			}
 			s.report(v, key)
@@ -359,13 +360,13 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		case r.isFragment || w.selector == nil:
 		case s.events.hasOverflowed:
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
-			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastRevision)
+			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastEventRevision)
 		case !slices.IsSortedFunc(s.events.events, compareRevisions):
 			// Events that are out of order violate watch_order, and a span cannot
 			// describe them. Exclude their revisions from the completeness check.
 			w.lastSpanEndRevision = max(w.lastSpanEndRevision, w.position.deliveredRevision)
 		default:
-			s.submitSpan(w, r.lastRevision, s.events.events)
+			s.submitSpan(w, r.lastEventRevision, s.events.events)
 		}
 	}
 	if !r.isFragment {
@@ -376,11 +377,11 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 func compareRevisions(a, b watchEvent) int { return cmp.Compare(a.revision, b.revision) }
 
 func (s *watchStream) handleStreamWideProgress(revision int64) {
-	s.notificationCount++
-	s.notifiedRevision = revision
-	for range min(s.progressRotation.Len(), maxWatchesPerNotification) {
-		front := s.progressRotation.Front()
-		s.progressRotation.MoveToBack(front)
+	s.streamProgressCount++
+	s.streamProgressRevision = revision
+	for range min(s.progressQueue.Len(), maxWatchesPerNotification) {
+		front := s.progressQueue.Front()
+		s.progressQueue.MoveToBack(front)
 		s.applyStreamWideProgress(front.Value.(*watch))
 	}
 }
@@ -388,18 +389,18 @@ func (s *watchStream) handleStreamWideProgress(revision int64) {
 // applyStreamWideProgress applies the latest stream-wide notification to w,
 // unless it has been applied already or precedes the watch's creation.
 func (s *watchStream) applyStreamWideProgress(w *watch) {
-	if w.lastNotificationCount == s.notificationCount {
+	if w.appliedStreamProgressCount == s.streamProgressCount {
 		return
 	}
-	w.lastNotificationCount = s.notificationCount
+	w.appliedStreamProgressCount = s.streamProgressCount
 	// Determine whether the member may have generated the notification before it
 	// created w. That can happen because a create response can overtake a
 	// notification that the member queued for an earlier progress request. Such a
 	// notification precedes the watch's own responses, and its revision is not
 	// above that of the create response.
-	mayBeEarly := s.notificationCount <= w.priorProgressRequests && !w.hasResponse &&
-		s.notifiedRevision <= w.createdRevision
-	s.applyProgress(w, s.notifiedRevision, mayBeEarly)
+	mayBeEarly := s.streamProgressCount <= w.progressRequestsBeforeCreate && !w.hasOwnEventOrProgress &&
+		s.streamProgressRevision <= w.createdRevision
+	s.applyProgress(w, s.streamProgressRevision, mayBeEarly)
 }
 
 func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
@@ -425,28 +426,28 @@ func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) 
 	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
 		events = events[1:]
 	}
-	s.checker.watches.spanSink.submitSpan(watchSpan{
-		selector:        w.selector,
-		from:            w.lastSpanEndRevision,
-		to:              revision,
-		events:          events,
-		createdRevision: w.createdRevision,
-		streamStartedAt: s.startedAt,
-		endpoint:        s.endpoint,
-		clusterID:       s.scanner.response.clusterID,
-		memberID:        quorum.MemberID(s.scanner.response.memberID),
+	s.checker.watchState.spanSink.submitSpan(watchSpan{
+		selector:             w.selector,
+		afterRevision:        w.lastSpanEndRevision,
+		throughRevision:      revision,
+		events:               events,
+		watchCreatedRevision: w.createdRevision,
+		streamStartedAt:      s.startedAt,
+		endpoint:             s.endpoint,
+		clusterID:            s.scanner.response.clusterID,
+		memberID:             quorum.MemberID(s.scanner.response.memberID),
 	})
 	w.lastSpanEndRevision = revision
 }
 
 func (s *watchStream) report(v orderViolation, key []byte) {
-	s.checker.report(Violation{
-		Guarantee:        WatchOrder,
-		Reason:           v.reason,
-		Endpoint:         s.endpoint,
-		MemberID:         quorum.MemberID(s.scanner.response.memberID),
-		Revision:         v.revision,
-		ExpectedRevision: v.expected,
-		Key:              key,
+	s.checker.reportViolation(Violation{
+		Guarantee:          WatchOrder,
+		Reason:             v.reason,
+		Endpoint:           s.endpoint,
+		MemberID:           quorum.MemberID(s.scanner.response.memberID),
+		Revision:           v.revision,
+		MinAllowedRevision: v.minAllowedRevision,
+		Key:                key,
 	})
 }

@@ -113,7 +113,7 @@ type watchFixture struct {
 
 func newWatchFixture(tb testing.TB) *watchFixture {
 	f := &watchFixture{tb: tb, checker: New(Config{Registerer: prometheus.NewRegistry()}), partSize: 16 << 10}
-	f.checker.watches.spanSink = &f.spanRecorder
+	f.checker.watchState.spanSink = &f.spanRecorder
 	f.openStream()
 	return f
 }
@@ -157,13 +157,13 @@ func (f *watchFixture) createWatches(n int) {
 func (f *watchFixture) end() {
 	f.tb.Helper()
 	f.stream.End(false)
-	if got := f.checker.watches.usedBytes.Load(); got != 0 {
+	if got := f.checker.watchState.usedBytes.Load(); got != 0 {
 		f.tb.Errorf("%d bytes are reserved after the end of the stream", got)
 	}
 }
 
-func (f *watchFixture) skipped(name Name, reason SkipReason) float64 {
-	return testutil.ToFloat64(f.checker.metrics.skipped.WithLabelValues(string(name), string(reason)))
+func (f *watchFixture) skipped(name APIGuarantee, reason SkipReason) float64 {
+	return testutil.ToFloat64(f.checker.metrics.skippedChecks.WithLabelValues(string(name), string(reason)))
 }
 
 // formatViolations returns the first violation for each reason, in the form
@@ -171,7 +171,7 @@ func (f *watchFixture) skipped(name Name, reason SkipReason) float64 {
 func (f *watchFixture) formatViolations() string {
 	var lines []string
 	for _, e := range f.checker.LatestEvents() {
-		lines = append(lines, fmt.Sprintf("%s %d<%d", e.Reason, e.Revision, e.ExpectedRevision))
+		lines = append(lines, fmt.Sprintf("%s %d<%d", e.Reason, e.Revision, e.MinAllowedRevision))
 	}
 	return strings.Join(lines, ", ")
 }
@@ -184,7 +184,7 @@ func (f *watchFixture) formatSpans() string {
 		for _, event := range span.events {
 			revisions = append(revisions, event.revision)
 		}
-		lines = append(lines, fmt.Sprintf("%d-%d%v", span.from, span.to, revisions))
+		lines = append(lines, fmt.Sprintf("%d-%d%v", span.afterRevision, span.throughRevision, revisions))
 	}
 	return strings.Join(lines, " ")
 }
@@ -440,7 +440,7 @@ func TestWatchStream_ReportsViolations(t *testing.T) {
 				t.Fatalf("got violations %q, want %q", got, tc.want)
 			}
 			got := f.checker.LatestEvents()[0]
-			if got.Count != 1 || got.Guarantee != WatchOrder || got.Endpoint != watchEndpoint ||
+			if got.TotalViolations != 1 || got.Guarantee != WatchOrder || got.Endpoint != watchEndpoint ||
 				got.MemberID != 1<<63+2 {
 				t.Errorf("got event %+v, want one violation of watch_order with its endpoint and member", got)
 			}
@@ -486,7 +486,7 @@ func TestWatchStream_DescribesSpan(t *testing.T) {
 	if want := (watchEvent{3, hashKey([]byte("k")), true}); got.events[0] != want {
 		t.Errorf("got event %+v, want %+v", got.events[0], want)
 	}
-	if got.createdRevision != 10 || got.streamStartedAt.IsZero() || got.endpoint != watchEndpoint ||
+	if got.watchCreatedRevision != 10 || got.streamStartedAt.IsZero() || got.endpoint != watchEndpoint ||
 		got.clusterID != 1<<63+1 || got.memberID != 1<<63+2 {
 		t.Errorf("got span %+v, want the origin of the watch", got)
 	}
@@ -564,9 +564,9 @@ func TestWatchStream_BoundsWorkPerNotification(t *testing.T) {
 func TestWatchStream_SkipsSpanOfOversizedResponse(t *testing.T) {
 	f := newWatchFixture(t)
 	f.createWatches(1)
-	before := f.checker.watches.usedBytes.Load()
+	before := f.checker.watchState.usedBytes.Load()
 	f.mustFeed(fragmentResponse(0, slices.Repeat([]int64{11}, maxSpanEvents)...), eventsResponse(0, 11))
-	if got := f.checker.watches.usedBytes.Load(); got != before {
+	if got := f.checker.watchState.usedBytes.Load(); got != before {
 		t.Errorf("%d bytes are reserved after the response, want %d", got, before)
 	}
 	f.mustFeed(eventsResponse(0, 12))
@@ -589,7 +589,7 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 	const requestsPerStream = maxStreamBytes / (8 << 10)
 	flood := func(n int) { f.mustFeed(slices.Repeat(watchScript{request}, n)...) }
 	flood(2 * requestsPerStream)
-	if got := f.checker.watches.usedBytes.Load(); got > maxStreamBytes {
+	if got := f.checker.watchState.usedBytes.Load(); got > maxStreamBytes {
 		t.Errorf("one stream has reserved %d bytes, want at most %d", got, maxStreamBytes)
 	}
 	f.end()
@@ -603,7 +603,7 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 	for range (16 << 10) / streamOverhead {
 		f.openStream()
 	}
-	if got := f.checker.watches.usedBytes.Load(); got > maxWatchBytes || f.stream != nil {
+	if got := f.checker.watchState.usedBytes.Load(); got > maxWatchBytes || f.stream != nil {
 		t.Errorf("%d bytes are reserved, want at most %d and no inspector for a new stream", got, maxWatchBytes)
 	}
 }
@@ -613,8 +613,8 @@ func TestWatchStream_BoundsFloodOfCreateRequests(t *testing.T) {
 func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
 	f := newWatchFixture(t)
 	withoutMemory := func(messages ...proto.Message) {
-		f.checker.watches.usedBytes.Add(maxWatchBytes)
-		defer f.checker.watches.usedBytes.Add(-maxWatchBytes)
+		f.checker.watchState.usedBytes.Add(maxWatchBytes)
+		defer f.checker.watchState.usedBytes.Add(-maxWatchBytes)
 		f.mustFeed(messages...)
 	}
 	f.mustFeed(createRequest(3), createdResponse(0, 10), createRequest(20))
@@ -636,13 +636,13 @@ func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
 
 func TestWatchStream_ReleasesMemoryOfEndedWatches(t *testing.T) {
 	f := newWatchFixture(t)
-	before := f.checker.watches.usedBytes.Load()
+	before := f.checker.watchState.usedBytes.Load()
 	for id := int64(0); id < 300; id += 3 {
 		f.mustFeed(createRequest(0), rejectedResponse(-1), createRequest(-1), createdResponse(id, 10),
 			createRequest(0), createdResponse(id+1, 10), cancelRequest(id+1), canceledResponse(id+1),
 			createRequest(0), createdResponse(id+2, 10), canceledResponse(id+2))
 	}
-	if got := f.checker.watches.usedBytes.Load() - before; got != mapEntryOverhead {
+	if got := f.checker.watchState.usedBytes.Load() - before; got != mapEntryOverhead {
 		t.Errorf("%d bytes remain reserved, want %d", got, mapEntryOverhead)
 	}
 }
@@ -664,7 +664,7 @@ func TestWatchStream_MemoryOf10000Watches(t *testing.T) {
 			f.mustFeed(resp)
 			f.spans = nil
 		}
-		used, reserved := liveHeapBytes()-before, f.checker.watches.usedBytes.Load()
+		used, reserved := liveHeapBytes()-before, f.checker.watchState.usedBytes.Load()
 		runtime.KeepAlive(streams)
 		t.Logf("%d streams: %.1f MiB used, %.1f MiB reserved",
 			streamCount, float64(used)/(1<<20), float64(reserved)/(1<<20))
@@ -690,7 +690,7 @@ func benchmarkResponse(id, revision int64, count int) *pb.WatchResponse {
 
 func TestWatchStream_DoesNotAllocatePerResponse(t *testing.T) {
 	f := newWatchFixture(t)
-	f.checker.watches.spanSink = discardSpans{}
+	f.checker.watchState.spanSink = discardSpans{}
 	f.createWatches(1)
 	const runs = 100
 	var messages [][]byte
@@ -721,7 +721,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 	} {
 		b.Run(bc.name, func(b *testing.B) {
 			f := newWatchFixture(b)
-			f.checker.watches.spanSink = bc.spans
+			f.checker.watchState.spanSink = bc.spans
 			f.openStream()
 			f.createWatches(watchCount)
 			var messages [][]byte

@@ -223,9 +223,9 @@ func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
 	return totals, isLowerBound
 }
 
-// conflictingMembers returns the sorted IDs of the members that are part of a
-// divergence without a majority.
-func (t *Tracker) conflictingMembers() []quorum.MemberID {
+// membersWithoutMajority returns the sorted IDs of the members that are part of
+// a divergence without a majority.
+func (t *Tracker) membersWithoutMajority() []quorum.MemberID {
 	conflicting := map[quorum.MemberID]bool{}
 	add := func(ids []quorum.MemberID) {
 		for _, id := range ids {

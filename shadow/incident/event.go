@@ -57,9 +57,9 @@ type Snapshot struct {
 	DivergenceTotals    Counts
 	TotalsAreLowerBound bool
 
-	// ConflictingMembers lists the members that are part of a divergence without a
-	// majority.
-	ConflictingMembers []quorum.MemberID
+	// MembersWithoutMajority lists the members that are part of a divergence
+	// without a majority.
+	MembersWithoutMajority []quorum.MemberID
 
 	// MembersToScan lists the members that have been involved in the open incident,
 	// and that a full scan must cover before it can close.
@@ -234,9 +234,9 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 	}
 
 	s.DivergenceTotals, s.TotalsAreLowerBound = t.totalCounts()
-	s.ConflictingMembers = t.conflictingMembers()
+	s.MembersWithoutMajority = t.membersWithoutMajority()
 	s.MembersToScan = t.membersToScan()
-	s.MetadataDivergences = t.metadataForEvent()
+	s.MetadataDivergences = t.worstMetadataDivergences()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {
@@ -301,9 +301,9 @@ func (t *Tracker) keysForEvent() []*divergence {
 	return keys[:min(len(keys), maxKeysPerEvent)]
 }
 
-// metadataForEvent returns the most severe of the divergences whose subject is
-// not a key.
-func (t *Tracker) metadataForEvent() []DivergentMetadata {
+// worstMetadataDivergences returns the most severe of the divergences whose
+// subject is not a key.
+func (t *Tracker) worstMetadataDivergences() []DivergentMetadata {
 	var sample []DivergentMetadata
 	for _, info := range monitor.PeriodicRules {
 		for _, d := range t.tracked[len(t.trackedKeys()):] {

@@ -65,7 +65,7 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 			responses[k][i] = resp
 		}
 	}
-	if len(keys) > 1 && isDeniedByCluster(responses[0]) {
+	if len(keys) > 1 && isPermissionDeniedByCluster(responses[0]) {
 		return nil, ErrBatchForbidden
 	}
 
@@ -76,11 +76,11 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 	return results, nil
 }
 
-// isDeniedByCluster reports whether so many members denied permission that
-// fewer than two are left to compare. Permissions are replicated, so all
+// isPermissionDeniedByCluster reports whether so many members denied permission
+// that fewer than two are left to compare. Permissions are replicated, so all
 // members deny a forbidden key. If only one does, the cause is probably that
 // member, and splitting the batch would only slow the comparison of the others.
-func isDeniedByCluster(responses []Response) bool {
+func isPermissionDeniedByCluster(responses []Response) bool {
 	numDenied := 0
 	for _, resp := range responses {
 		if resp.Status == PermissionDenied {
@@ -111,8 +111,8 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		reads[k] = cluster.KeyAtRevision{Key: r.Key, Revision: r.Revision}
 	}
 
-	resp.Status = c.sendWhenAllowed(ctx, m, keys, false, func(ctx context.Context) ReadStatus {
-		raw := m.PinnedBatch(ctx, reads)
+	resp.Status = c.sendWithBackoff(ctx, m, keys, false, func(ctx context.Context) ReadStatus {
+		raw := m.ReadBatchAtRevisions(ctx, reads)
 		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
 			// The connection was replaced while the request was waiting.
 			return EpochChanged

@@ -262,7 +262,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		req.Limit = 0
 	}
 
-	resp.Status = c.sendWhenAllowed(ctx, m, keySet{req.Range}, req.IgnoreBackoff, func(ctx context.Context) ReadStatus {
+	resp.Status = c.sendWithBackoff(ctx, m, keySet{req.Range}, req.IgnoreBackoff, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange
 		if req.KeysOnly {
 			read = m.PinnedRangeKeysOnly
@@ -329,9 +329,9 @@ func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) Re
 	return OK
 }
 
-// sendWhenAllowed is like admitAndSend, and also backs off from m if the request
-// is slow.
-func (c *Checker) sendWhenAllowed(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+// sendWithBackoff is like admitAndSend, and also backs off from m if the
+// request is slow.
+func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	return c.admitAndSend(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
 		startedAt := time.Now()
@@ -414,7 +414,7 @@ func (c *Checker) CurrentRevisions(ctx context.Context, members []*cluster.Membe
 // currentRevision returns the current revision of m, or 0 if it is not
 // available.
 func (c *Checker) currentRevision(ctx context.Context, m *cluster.Member, ignoreBackoff bool) (revision int64) {
-	c.sendWhenAllowed(ctx, m, nil, ignoreBackoff, func(ctx context.Context) ReadStatus {
+	c.sendWithBackoff(ctx, m, nil, ignoreBackoff, func(ctx context.Context) ReadStatus {
 		resp := m.Status(ctx)
 		reported := resp.Body.GetHeader().GetRevision()
 		if resp.Err == nil && reported < 1 { // Even an empty store is at revision 1.

@@ -135,7 +135,7 @@ type Monitor struct {
 	mu                        sync.Mutex
 	revisionChecker           RevisionChecker
 	pendingRevisionMismatches map[MemberPair]RevisionMismatch // revision mismatches awaiting confirmation
-	lastWriteAt               time.Time                       // when any member's revision was last seen to change
+	revisionChangedAt         time.Time                       // when any member's revision was last seen to change
 	history                   revisionHistory
 	ruleStatuses              map[ruleMemberKey]ruleStatus
 	activeAlarms              map[alarm]bool
@@ -302,7 +302,7 @@ func (m *Monitor) currentPollInterval() time.Duration {
 func (m *Monitor) isClusterIdle() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return time.Since(m.lastWriteAt) > idleThreshold
+	return time.Since(m.revisionChangedAt) > idleThreshold
 }
 
 // poll runs one round of the revision check, and of each other check that is

@@ -532,7 +532,7 @@ func (m *Monitor) burstLimit(view *cluster.View, roundStart time.Time) int {
 	switch {
 	case allEqual || len(statuses) < 2 || len(m.pendingRevisionMismatches) > 0:
 		return 0
-	case !m.lastWriteAt.Before(roundStart):
+	case !m.revisionChangedAt.Before(roundStart):
 		return maxBurstRequests
 	case slices.ContainsFunc(statuses, func(s StatusSample) bool { return s.Revision != statuses[0].Revision }):
 		return burstBatchSize

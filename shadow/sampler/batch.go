@@ -50,7 +50,7 @@ func (c *Call) isFullyCaptured() bool {
 // because a member would otherwise have to build a response of unknown size,
 // up to 1.5 MiB for each key.
 func (t *Task) isBatchable() bool {
-	return t.isValueInCall && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
+	return t.callRevealsValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
 }
 
 // countBatchable returns the number of tasks that are batchable.
@@ -94,7 +94,7 @@ func (s *Sampler) waitForBatch(ctx context.Context, maxTasks int) bool {
 			}
 			windowEnded, wakeAtLen = time.After(remaining), maxTasks
 		}
-		if s.batchQueue.setMinLenToSignal(wakeAtLen) >= maxTasks {
+		if s.batchQueue.setMinTasksToWake(wakeAtLen) >= maxTasks {
 			return true
 		}
 		select {

@@ -40,9 +40,9 @@ type taskQueue struct {
 	// numPopped counts the tasks returned so far, and selects the list that is
 	// served next.
 	numPopped int
-	// minLenToSignal is the number of tasks below which taskAdded is not
+	// minTasksToWake is the number of tasks below which taskAdded is not
 	// signaled.
-	minLenToSignal int
+	minTasksToWake int
 }
 
 func newTaskQueue(capacity int) *taskQueue {
@@ -86,13 +86,13 @@ func (q *taskQueue) push(task *Task) (evicted []*Task) {
 	q.lists[list] = append(q.lists[list], task)
 	q.numTasks++
 	q.totalBytes += task.memoryBytes()
-	q.signal()
+	q.wakeConsumer()
 	return evicted
 }
 
-// signal wakes the consumer if there are enough tasks. q.mu must be held.
-func (q *taskQueue) signal() {
-	if q.numTasks < q.minLenToSignal {
+// wakeConsumer wakes the consumer if there are enough tasks. q.mu must be held.
+func (q *taskQueue) wakeConsumer() {
+	if q.numTasks < q.minTasksToWake {
 		return
 	}
 	select {
@@ -101,13 +101,13 @@ func (q *taskQueue) signal() {
 	}
 }
 
-// setMinLenToSignal makes q signal taskAdded only while it holds at least n
+// setMinTasksToWake makes q signal taskAdded only while it holds at least n
 // tasks, which may be the case already. It returns the current number of tasks.
-func (q *taskQueue) setMinLenToSignal(n int) int {
+func (q *taskQueue) setMinTasksToWake(n int) int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.minLenToSignal = n
-	q.signal()
+	q.minTasksToWake = n
+	q.wakeConsumer()
 	return q.numTasks
 }
 

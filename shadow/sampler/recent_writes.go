@@ -114,7 +114,7 @@ func shareUnverifiedCounter(tasks []*Task) {
 	numUnverified := new(atomic.Int32)
 	for _, task := range tasks {
 		numUnverified.Add(1)
-		task.numUnverifiedInRequest = numUnverified
+		task.unverifiedTasksInRequest = numUnverified
 	}
 }
 
@@ -125,8 +125,8 @@ func shareUnverifiedCounter(tasks []*Task) {
 // It does nothing if the task is not for a write or was recorded before. It must
 // not be called concurrently for the same task.
 func (s *Sampler) RecordVerifiedWrite(task *Task) {
-	numUnverified := task.numUnverifiedInRequest
-	task.numUnverifiedInRequest = nil
+	numUnverified := task.unverifiedTasksInRequest
+	task.unverifiedTasksInRequest = nil
 	if numUnverified != nil && numUnverified.Add(-1) == 0 {
 		s.cfg.Metrics.recordVerifiedWrite(task.ObservedAt)
 	}

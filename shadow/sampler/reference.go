@@ -27,17 +27,17 @@ const (
 	maxTasksPerRevision = 128
 )
 
-// proxiedRevisions remembers the recent revisions at which a proxied request
+// sampledRevisionSet remembers the recent revisions at which a proxied request
 // produced a task for every key that it wrote. A revision displaces the older
 // one in its slot. It is safe for concurrent use.
-type proxiedRevisions [8192]atomic.Int64
+type sampledRevisionSet [8192]atomic.Int64
 
 // add records a positive revision.
-func (p *proxiedRevisions) add(revision int64) { p[revision%int64(len(p))].Store(revision) }
+func (p *sampledRevisionSet) add(revision int64) { p[revision%int64(len(p))].Store(revision) }
 
 // take reports whether a positive revision was recorded, and forgets it,
 // because a restored cluster may use it again.
-func (p *proxiedRevisions) take(revision int64) bool {
+func (p *sampledRevisionSet) take(revision int64) bool {
 	return p[revision%int64(len(p))].CompareAndSwap(revision, 0)
 }
 
@@ -69,7 +69,7 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 			Method:               methodWatch,
 			ServedBy:             source,
 			ObservedAt:           now,
-			isValueInCall:        true,
+			callRevealsValue:     true,
 			estimatedRecordBytes: len(kv.GetKey()) + len(kv.GetValue()),
 		})
 	}
@@ -130,7 +130,7 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 // enqueueReferenceTasks queues the tasks of one revision, unless a proxied
 // request has produced tasks for the same keys.
 func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
-	if s.proxiedRevisions.take(tasks[0].Revision) {
+	if s.sampledRevisions.take(tasks[0].Revision) {
 		return
 	}
 	limiters := s.limiters.Load()

@@ -119,9 +119,9 @@ type Sampler struct {
 	referenceTasks chan []*Task
 	// bufferedBytes is the total size of the contents of these three channels.
 	bufferedBytes atomic.Int64
-	// proxiedRevisions holds the revisions that need no task from the reference
+	// sampledRevisions holds the revisions that need no task from the reference
 	// watch.
-	proxiedRevisions proxiedRevisions
+	sampledRevisions sampledRevisionSet
 
 	// queue holds the tasks that are checked individually, and batchQueue those
 	// that are checked in batches.
@@ -245,8 +245,8 @@ func (s *Sampler) processCall(call Call) {
 			task.ServedBy = cmp.Or(task.ServedBy, servingMember.ID)
 		}
 		s.cfg.OnTask(task)
-		if task.numUnverifiedInRequest != nil {
-			s.proxiedRevisions.add(task.Revision)
+		if task.unverifiedTasksInRequest != nil {
+			s.sampledRevisions.add(task.Revision)
 		}
 
 		// Every write creates a new key version, so it is never a duplicate.

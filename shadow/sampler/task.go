@@ -100,16 +100,16 @@ type Task struct {
 	// hasUnknownVersion is true if the call did not reveal the mod revision of
 	// one of the keys.
 	hasUnknownVersion bool
-	// isValueInCall is true if the call contained the value that the key has at
+	// callRevealsValue is true if the call contained the value that the key has at
 	// the task's revision, or showed that it has none.
-	isValueInCall bool
+	callRevealsValue bool
 	// estimatedRecordBytes estimates the size of the key's record. It is set only
 	// for tasks that are batched.
 	estimatedRecordBytes int
-	// numUnverifiedInRequest is shared by the tasks for the keys that one request
+	// unverifiedTasksInRequest is shared by the tasks for the keys that one request
 	// wrote, and counts those that have not been verified. It is nil for other
 	// tasks, and if the request may have written a key that has no task.
-	numUnverifiedInRequest *atomic.Int32
+	unverifiedTasksInRequest *atomic.Int32
 }
 
 // A keyVersion identifies one version of a key. It is a hash of the key and its
@@ -245,7 +245,7 @@ func tasksForRange(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(header.GetMemberId()),
 	}
-	task.isValueInCall = !req.GetKeysOnly() && !req.GetCountOnly() && !mayOmitKeys(&req)
+	task.callRevealsValue = !req.GetKeysOnly() && !req.GetCountOnly() && !mayOmitKeys(&req)
 	if !isSingleKey {
 		task.End = kvcheck.NextKey(kvs[len(kvs)-1].Key)
 	}
@@ -335,7 +335,7 @@ func tasksForWatch(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(resp.GetHeader().GetMemberId()),
 
-		isValueInCall: true,
+		callRevealsValue: true,
 	}
 	task.addKeyVersion(kv.GetKey(), kv.GetModRevision())
 	return []*Task{task}, ""

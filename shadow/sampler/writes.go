@@ -93,7 +93,7 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask := readTask
 	untakenBranchTask.Revision = 0
 	untakenBranchTask.delays = untakenBranchDelays
-	writeTask.isValueInCall = !keys.hasIgnoreValuePut
+	writeTask.callRevealsValue = !keys.hasIgnoreValuePut
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
 	if !keys.mayHaveMissedWrites && len(tasks) == len(keys.written) {

@@ -142,7 +142,7 @@ func configurationReference(t *testing.T) string {
 				defaultValue = "`" + f.DefValue + "`"
 			}
 			description := strings.ToUpper(f.Usage[:1]) + escapeCell(f.Usage[1:]) + "."
-			if slices.Contains(config.EtcdctlOptions(), f.Name) {
+			if slices.Contains(config.EtcdctlEnvOptionNames(), f.Name) {
 				description += " Also read from `ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")) +
 					"`."
 			}

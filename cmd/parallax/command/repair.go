@@ -27,14 +27,14 @@ It is safe to interrupt a step or to run it again. No step deletes a data direct
 	})
 	cmd.AddCommand(
 		NewRepairNext(system, stdout, stderr),
-		newStopMember(system, stdout),
-		newRejoinMember(system, stdout),
-		newStartMember(system, stdout),
-		newBackUpMember(system, stdout),
-		newInspectMember(system, stdout, stderr),
-		newRestoreConfig(system, stdout),
-		newStopControllers(system, stdout),
-		newStartControllers(system, stdout),
+		newStopMemberCommand(system, stdout),
+		newRejoinMemberCommand(system, stdout),
+		newStartMemberCommand(system, stdout),
+		newBackUpMemberCommand(system, stdout),
+		newInspectMemberCommand(system, stdout, stderr),
+		newRestoreConfigCommand(system, stdout),
+		newStopControllersCommand(system, stdout),
+		newStartControllersCommand(system, stdout),
 		NewLostKeys(system, stdout, stderr),
 	)
 	return cmd

@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newBackUpMember returns the "parallax repair back-up-member" command.
-func newBackUpMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newBackUpMemberCommand returns the "parallax repair back-up-member" command.
+func newBackUpMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "back-up-member --id ID",
 		Short:   "On a member's host: copy the data of a member that is down",

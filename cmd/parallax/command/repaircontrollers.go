@@ -8,8 +8,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newStopControllers returns the "parallax repair stop-controllers" command.
-func newStopControllers(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newStopControllersCommand returns the "parallax repair stop-controllers"
+// command.
+func newStopControllersCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "stop-controllers",
 		Short:   "On a kubeadm node: stop kube-controller-manager and kube-scheduler",
@@ -21,8 +22,9 @@ control plane node. It requires crictl.` + hostExitCodes,
 	return c.build(c.host.StopControllers)
 }
 
-// newStartControllers returns the "parallax repair start-controllers" command.
-func newStartControllers(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newStartControllersCommand returns the "parallax repair start-controllers"
+// command.
+func newStartControllersCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "start-controllers",
 		Short:   "On a kubeadm node: restart kube-apiserver and start the controllers again",

@@ -43,7 +43,7 @@ func newHostCommandBuilder(cmd *cobra.Command, system etcdclient.System, stdout 
 		system: system,
 		host:   host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout},
 	}
-	c.host.Confirm.AddFlags(cmd.Flags())
+	c.host.ConfirmOptions.AddFlags(cmd.Flags())
 	cmd.Args = rejectArgs
 	return c
 }

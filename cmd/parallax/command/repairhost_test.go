@@ -20,7 +20,7 @@ import (
 
 func TestHostCommands_RequireMemberID(t *testing.T) {
 	for _, args := range [][]string{nil, {"--id=cp1"}, {"--id=0"}} {
-		cmd := newStopMember(etcdclient.System{RootDir: t.TempDir()}, io.Discard)
+		cmd := newStopMemberCommand(etcdclient.System{RootDir: t.TempDir()}, io.Discard)
 		if err := clitest.Execute(t.Context(), cmd, args...); clitest.ExitCode(err) != cli.ExitUsage {
 			t.Errorf("%q: got %v, want a usage error", args, err)
 		}
@@ -54,7 +54,7 @@ func TestInspectMember_HoldsEtcdAndReportsMatchingMembers(t *testing.T) {
 	t.Setenv("PATH", root+"/bin")
 
 	var stdout strings.Builder
-	cmd := newInspectMember(etcdclient.System{RootDir: root}, &stdout, io.Discard)
+	cmd := newInspectMemberCommand(etcdclient.System{RootDir: root}, &stdout, io.Discard)
 	err = clitest.Execute(t.Context(), cmd, "--id=a1", "--yes", "-o", "json", "--endpoints", endpoint)
 	if clitest.ExitCode(err) != cli.ExitDivergent {
 		t.Fatalf("got %v, want a divergence:\n%s", err, &stdout)

@@ -15,8 +15,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// newInspectMember returns the "parallax repair inspect-member" command.
-func newInspectMember(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+// newInspectMemberCommand returns the "parallax repair inspect-member" command.
+func newInspectMemberCommand(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "inspect-member --id ID",
 		Short:   "On a member's host: keep etcd stopped, and compare its data with the running members",
@@ -54,7 +54,7 @@ Exit codes:
 			err = errors.New(strings.ReplaceAll(err.Error(), "\n", ". "))
 			return cli.WriteFailureReport(stdout, f.OutputFormat, report.CodeSnapshotUnreadable, err)
 		}
-		if err != nil || c.host.Confirm.DryRun {
+		if err != nil || c.host.ConfirmOptions.DryRun {
 			return err
 		}
 		f.IsTiebreak = true

@@ -15,7 +15,7 @@ import (
 
 // NewLostKeys returns the "parallax repair lost-keys" command.
 func NewLostKeys(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	opts := lostkeys.Options{BytesPerSecond: collect.DefaultBytesPerSecond}
+	opts := lostkeys.Options{MaxReadBytesPerSecond: collect.DefaultBytesPerSecond}
 	var id string
 	cmd := &cobra.Command{
 		Use:   "lost-keys",
@@ -58,28 +58,28 @@ Exit codes:
 	flags.StringVar(&opts.DatabasePath, "file", "", "data directory, database file or snapshot of the replaced member")
 	flags.StringSliceVar(&opts.KeepMembers, "keep", nil,
 		"names or IDs of the members whose data is kept; use this only if no majority agrees")
-	flags.StringVar(&opts.EarlierSnapshot, "snapshot", "",
+	flags.StringVar(&opts.EarlierSnapshotPath, "snapshot", "",
 		"earlier snapshot of a kept member, which supplies history that has since been compacted (default: the "+
 			"snapshot of the current or most recent repair, if it is on this host)")
 	flags.StringVar(&opts.ValuesFile, "save-values", "",
 		"new file, readable only by its owner, that receives each lost write as a line of JSON, with the value "+
 			"that the cluster kept; keys and values are in base64 and are not redacted")
-	flags.Var(config.ByteSizeValue(&opts.BytesPerSecond, 0), "rate",
+	flags.Var(config.ByteSizeValue(&opts.MaxReadBytesPerSecond, 0), "rate",
 		"maximum amount of data to read from a member per second, or 0 for no limit")
 	flags.BoolVarP(&opts.Verbose, "verbose", "v", false, "list all keys instead of the first 20")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
-	opts.Store.AddFlags(flags)
+	opts.StateStore.AddFlags(flags)
 	opts.Overrides.AddFlags(flags)
 	opts.RedactionFlags.AddFlags(flags)
 	opts.Target.AddFlags(flags, system)
 
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if flags.Changed("id") && (opts.MemberID.UnmarshalText([]byte(id)) != nil || opts.MemberID == 0) {
+		if flags.Changed("id") && (opts.ReplacedMemberID.UnmarshalText([]byte(id)) != nil || opts.ReplacedMemberID == 0) {
 			return cli.UsageErrorf("--id: %s is not a member ID; use the hexadecimal ID that \"parallax diagnose\" "+
 				"prints", endpoint.QuoteRedacted(id))
 		}
-		for _, path := range []string{opts.DatabasePath, opts.EarlierSnapshot} {
+		for _, path := range []string{opts.DatabasePath, opts.EarlierSnapshotPath} {
 			if path == "" {
 				continue
 			}

@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newRejoinMember returns the "parallax repair rejoin-member" command.
-func newRejoinMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newRejoinMemberCommand returns the "parallax repair rejoin-member" command.
+func newRejoinMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "rejoin-member --id ID",
 		Short: "On a member's host: start etcd as a learner with an empty data directory",

@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newRestoreConfig returns the "parallax repair restore-config" command.
-func newRestoreConfig(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newRestoreConfigCommand returns the "parallax repair restore-config" command.
+func newRestoreConfigCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "restore-config",
 		Short:   "On a member's host: undo the temporary changes to etcd's manifest or unit",

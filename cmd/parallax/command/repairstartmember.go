@@ -10,8 +10,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 )
 
-// newStartMember returns the "parallax repair start-member" command.
-func newStartMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newStartMemberCommand returns the "parallax repair start-member" command.
+func newStartMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "start-member --id ID",
 		Short: "On a member's host: copy its data, and start etcd with it",

@@ -9,8 +9,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newStopMember returns the "parallax repair stop-member" command.
-func newStopMember(system etcdclient.System, stdout io.Writer) *cobra.Command {
+// newStopMemberCommand returns the "parallax repair stop-member" command.
+func newStopMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "stop-member --id ID",
 		Short: "On a member's host: stop etcd and move its data aside",

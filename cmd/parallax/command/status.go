@@ -99,7 +99,7 @@ func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
 	body, err := getFromAdminAPI(ctx, urls, "/v1/status")
 	if err == nil {
 		var r report.Report
-		if json.Unmarshal(body, &r) == nil && r.Schema == report.Schema {
+		if json.Unmarshal(body, &r) == nil && r.SchemaVersion == report.Schema {
 			return &r
 		}
 		err = errors.New("the response is not a report in the format " + report.Schema)

@@ -421,8 +421,8 @@ func (b *Bundle) ReadCheckResult() (*report.Report, error) {
 	if err := json.NewDecoder(io.LimitReader(file, maxSize)).Decode(&saved); err != nil {
 		return nil, err
 	}
-	if saved.Schema != report.Schema {
-		return nil, fmt.Errorf("%s has the unknown schema %q", CheckResultFileName, saved.Schema)
+	if saved.SchemaVersion != report.Schema {
+		return nil, fmt.Errorf("%s has the unknown schema %q", CheckResultFileName, saved.SchemaVersion)
 	}
 	return &saved, nil
 }

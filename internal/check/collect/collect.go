@@ -46,7 +46,8 @@ type Options struct {
 	OutputFormat string
 }
 
-// DefaultBytesPerSecond is the recommended value for [Options.BytesPerSecond].
+// DefaultBytesPerSecond is the recommended value for
+// [Options.MaxReadBytesPerSecond].
 const DefaultBytesPerSecond = 32 << 20
 
 const (
@@ -101,7 +102,7 @@ func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) 
 		statusEntries(client, members),
 		incidentEntries,
 		o.snapshotEntries(client, members, b.Path, progress, sources),
-		[]*bundle.Entry{o.checkResultEntry(client, progress)},
+		[]*bundle.Entry{o.checkResultBundleEntry(client, progress)},
 	))
 	if err == nil {
 		err = recordLogPositions(ctx, b, sources)
@@ -432,10 +433,10 @@ func DownloadSnapshot(
 	return nil
 }
 
-// checkResultEntry returns the bundle entry for a comparison of all keys on the
-// live members. A later run does not repeat it for members that were
+// checkResultBundleEntry returns the bundle entry for a comparison of all keys
+// on the live members. A later run does not repeat it for members that were
 // unreachable, because their snapshots can be compared instead.
-func (o *Options) checkResultEntry(client *etcdclient.Cluster, progress *cli.Progress) *bundle.Entry {
+func (o *Options) checkResultBundleEntry(client *etcdclient.Cluster, progress *cli.Progress) *bundle.Entry {
 	return &bundle.Entry{Path: bundle.CheckResultFileName, WriteContent: func(ctx context.Context, w io.Writer) error {
 		return check.WriteJSON(ctx, client, w, o.BytesPerSecond, maxListedKeys, progress)
 	}}

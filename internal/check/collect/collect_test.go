@@ -192,7 +192,7 @@ func TestCollect_SecondRunAddsOnlyPreviouslyUnreachableMember(t *testing.T) {
 	c.Members[2].Restart(t)
 	_, out = runCollect(t, "--endpoints", c.URLs()[0], "--output=json", dir)
 	checkHasInitialSnapshots(t, dir)
-	if r := reporttest.Decode(t, out); !r.HasCode(report.CodeBundleResumed) || len(r.Snapshots) != 3 {
+	if r := reporttest.Decode(t, out); !r.HasNotice(report.CodeBundleResumed) || len(r.Snapshots) != 3 {
 		t.Errorf("want three snapshots and a warning that some are older:\n%s", out)
 	}
 }
@@ -214,7 +214,7 @@ func TestCollect_StatusReflectsCheckAndMissingFiles(t *testing.T) {
 		})
 		code, out := runCollect(t, "--endpoints", c.URLs()[0], "--output=json", t.TempDir())
 		r := reporttest.Decode(t, out)
-		if code != 3 || r.Status != want || !r.HasCode(report.CodeFileNotCollected) || r.Bundle.Complete ||
+		if code != 3 || r.Status != want || !r.HasNotice(report.CodeFileNotCollected) || r.Bundle.Complete ||
 			!slices.Contains(r.Bundle.MissingFiles, "A-1/snapshot.db") || strings.Contains(out, "token-") {
 			t.Errorf("exit code %d, want 3, the status %s and missing files:\n%s", code, want, out)
 		}
@@ -238,7 +238,7 @@ func TestCollect_CompleteBundleSucceedsWithStatusOfCheck(t *testing.T) {
 func TestCollect_PrintsJSONReportIfClusterIsUnreachable(t *testing.T) {
 	t.Parallel()
 	code, out := runCollect(t, "--endpoints=127.0.0.1:1", "--wait=10ms", "--output=json", t.TempDir())
-	if r := reporttest.Decode(t, out); code != 3 || !r.HasCode(report.CodeConnectionFailed) {
+	if r := reporttest.Decode(t, out); code != 3 || !r.HasNotice(report.CodeConnectionFailed) {
 		t.Errorf("exit code %d, want 3 and a connection failure:\n%s", code, out)
 	}
 }

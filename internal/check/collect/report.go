@@ -78,8 +78,8 @@ func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding strin
 	}[saved.Status]
 	// Find out whether the saved check predates this run. Times in a report are
 	// truncated to milliseconds, so truncate startedAt in the same way.
-	if saved.Time.Before(startedAt.Truncate(time.Millisecond)) {
-		return finding + " in an earlier run (" + cli.FormatTime(saved.Time.Time) + ")"
+	if saved.CreatedAt.Before(startedAt.Truncate(time.Millisecond)) {
+		return finding + " in an earlier run (" + cli.FormatTime(saved.CreatedAt.Time) + ")"
 	}
 	for _, warning := range saved.Warnings {
 		if warning.Code == report.CodeAlarmActive || warning.Code == report.CodeNoQuorum {
@@ -92,7 +92,7 @@ func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding strin
 // addFiles adds the contents of b to r, and returns a description of each
 // missing item. If all files of a member are missing, they are one item.
 func addFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing []string) {
-	r.Bundle = &report.Bundle{Path: b.Path}
+	r.Bundle = &report.DiagnosticBundle{Path: b.Path}
 	oldestSnapshotAt := startedAt
 	for _, entry := range b.Files {
 		if entry.MissingReason != "" {
@@ -158,12 +158,12 @@ func formatText(r *report.Report, interrupted bool) string {
 		cli.FormatSize(r.Bundle.SizeBytes), report.Plural(int64(len(r.Snapshots)), "snapshot"), r.Bundle.Path)))
 	b.WriteString("\nKeep this directory private: its snapshots contain every secret in the cluster.\n\n")
 
-	opts := report.TextOptions{Color: cli.UseColor(), Advice: advice(r, interrupted)}
+	opts := report.TextOptions{Color: cli.UseColor(), AdviceLines: nextStepAdvice(r, interrupted)}
 	if r.Status == report.StatusDivergent {
 		if counts := report.DescribeCounts(r.DifferenceCounts); counts != nil {
-			opts.Details = []string{"The check found that " + report.JoinWords(counts) + "."}
+			opts.DetailLines = []string{"The check found that " + report.JoinWords(counts) + "."}
 		}
-		opts.Details = append(opts.Details,
+		opts.DetailLines = append(opts.DetailLines,
 			"The differences are listed in "+filepath.Join(r.Bundle.Path, bundle.CheckResultFileName)+".")
 	}
 
@@ -176,7 +176,7 @@ func formatText(r *report.Report, interrupted bool) string {
 	return b.String()
 }
 
-func advice(r *report.Report, interrupted bool) []string {
+func nextStepAdvice(r *report.Report, interrupted bool) []string {
 	var lines []string
 	if r.NextCommand != "" {
 		lines = append(lines, "To compare the snapshots, run: "+r.NextCommand)

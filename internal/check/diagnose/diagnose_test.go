@@ -151,7 +151,7 @@ func TestDiagnose_JSONReportExplainsDownMember(t *testing.T) {
 		t.Fatalf("exit code %d (%v), want 3", got, err)
 	}
 	r := reporttest.Decode(t, out)
-	if r.Status != report.StatusInconclusive || !r.HasCode(report.CodeMemberUnreachable) || r.Cluster.ID != "64" ||
+	if r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeMemberUnreachable) || r.Cluster.ID != "64" ||
 		len(r.Members) != 3 || r.Members[0].Endpoint == "" || r.Members[2].Status != report.MemberUnreachable ||
 		!strings.Contains(fmt.Sprint(r.InconclusiveReasons), c.URLs()[2]) {
 		t.Errorf("got %s", out)
@@ -165,7 +165,7 @@ func TestDiagnose_JSONReportExplainsDownMember(t *testing.T) {
 func TestDiagnose_PrintsJSONReportIfClusterIsUnreachable(t *testing.T) {
 	t.Parallel()
 	out, err := runDiagnose(t, "--endpoints=127.0.0.1:1", "--wait=10ms", "--output=json")
-	if r := reporttest.Decode(t, out); clitest.ExitCode(err) != 3 || !r.HasCode(report.CodeConnectionFailed) {
+	if r := reporttest.Decode(t, out); clitest.ExitCode(err) != 3 || !r.HasNotice(report.CodeConnectionFailed) {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -257,7 +257,7 @@ func TestDiagnose_LongDurationScansAllKeys(t *testing.T) {
 				wantExitCode = 0
 			}
 			r := reporttest.Decode(t, out.String())
-			if clitest.ExitCode(err) != wantExitCode || r.HasCode(report.CodeScanIncomplete) == wantFullScan {
+			if clitest.ExitCode(err) != wantExitCode || r.HasNotice(report.CodeScanIncomplete) == wantFullScan {
 				t.Errorf("--duration=%s: want a full scan: %v; got %v:\n%s", duration, wantFullScan, err, out.String())
 			}
 		})

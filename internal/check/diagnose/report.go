@@ -67,14 +67,14 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 		sections = append(sections, knownBugLines(r, false))
 	}
 	for _, lines := range append(sections, hashTable(r)) {
-		if len(lines) > 0 && len(opts.Details) > 0 {
-			opts.Details = append(opts.Details, "")
+		if len(lines) > 0 && len(opts.DetailLines) > 0 {
+			opts.DetailLines = append(opts.DetailLines, "")
 		}
-		opts.Details = append(opts.Details, lines...)
+		opts.DetailLines = append(opts.DetailLines, lines...)
 	}
-	opts.Advice = append(moveClientsAdvice(r), bulleted("Next steps:", r.Diagnosis.NextSteps)...)
-	if opts.Advice != nil {
-		opts.Advice = append(opts.Advice, "")
+	opts.AdviceLines = append(moveClientsAdvice(r), bulleted("Next steps:", r.Diagnosis.NextSteps)...)
+	if opts.AdviceLines != nil {
+		opts.AdviceLines = append(opts.AdviceLines, "")
 	}
 
 	var b strings.Builder
@@ -92,7 +92,7 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 // the operator has chosen to keep one of them.
 func moveClientsAdvice(r *report.Report) []string {
 	plan := r.Diagnosis.Repair
-	if plan != nil && (plan.Warning != "" || hasStopStep(plan)) {
+	if plan != nil && (plan.WriteLossWarning != "" || hasStopStep(plan)) {
 		return nil
 	}
 	for _, m := range r.Members {
@@ -187,13 +187,13 @@ func raftTable(r *report.Report) []string {
 	for _, details := range r.Diagnosis.Members {
 		m := r.Member(details.ID)
 		leases := "-" // A learner does not serve lease requests.
-		if details.Leases != nil {
-			leases = strconv.Itoa(*details.Leases)
+		if details.NumLeases != nil {
+			leases = strconv.Itoa(*details.NumLeases)
 		}
 		leader := cmp.Or(r.MemberNames([]string{details.LeaderID})[0], "none")
 		rows = append(rows, []string{
 			escape.Text(m.DisplayName()), m.ID, escape.Text(m.Version), escape.Text(leader),
-			fmt.Sprint(details.RaftTerm), fmt.Sprint(details.RaftIndex), fmt.Sprint(details.RaftAppliedIndex),
+			fmt.Sprint(details.RaftTerm), fmt.Sprint(details.RaftCommitIndex), fmt.Sprint(details.RaftAppliedIndex),
 			cli.FormatSize(details.DBSizeBytes), cli.FormatSize(details.DBSizeInUseBytes), leases,
 			escape.Text(m.Endpoint),
 		})

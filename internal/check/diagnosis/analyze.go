@@ -124,12 +124,13 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		}
 	}
 
-	c.Warnings = o.majorityDoubtWarnings(c.DivergentMembers)
+	c.Warnings = o.unreliableMajorityWarnings(c.DivergentMembers)
 	return c
 }
 
-// majorityDoubtWarnings lists the reasons to doubt which members have diverged.
-func (o *Observations) majorityDoubtWarnings(divergent []quorum.MemberID) []report.Notice {
+// unreliableMajorityWarnings lists the reasons to doubt which members have
+// diverged.
+func (o *Observations) unreliableMajorityWarnings(divergent []quorum.MemberID) []report.Notice {
 	var warnings []report.Notice
 	if len(divergent) == 0 || !o.HasAgreeingQuorum(divergent) {
 		warnings = append(warnings, report.Noticef(report.CodeNoMajority,

@@ -591,7 +591,7 @@ var analyzeTests = []struct {
 	{
 		name:         "an idle cluster rejects linearizable reads",
 		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.UnverifiedMembers = memberIDs{1, 2} },
+		modify:       func(obs *Observations) { obs.RevisionUnverifiedMembers = memberIDs{1, 2} },
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "m1 and m2 neither applied a write nor served a linearizable read",
 	},
@@ -599,7 +599,7 @@ var analyzeTests = []struct {
 		name:    "writes are too frequent to sample members at the same index",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.UnverifiedPairs = []monitor.MemberPair{{A: 1, B: 2}}
+			obs.RevisionUnverifiedPairs = []monitor.MemberPair{{A: 1, B: 2}}
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "never observed at the same revision and raft index: m1 and m2",
@@ -608,7 +608,7 @@ var analyzeTests = []struct {
 		name:    "a learner is idle",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[2].Learner, obs.UnverifiedMembers = true, memberIDs{3}
+			obs.Members[2].Learner, obs.RevisionUnverifiedMembers = true, memberIDs{3}
 		},
 		wantVerdict: verify.Consistent,
 	},
@@ -648,7 +648,7 @@ func TestAnalyze_DeterminesVerdictAndCause(t *testing.T) {
 				t.Errorf("got %+v, want evidence that contains %q", got, tc.wantEvidence)
 			}
 			r := validReport(t, obs)
-			if tc.wantCode != "" && !r.HasCode(tc.wantCode) || string(r.Status) != fmt.Sprint(tc.wantVerdict) {
+			if tc.wantCode != "" && !r.HasNotice(tc.wantCode) || string(r.Status) != fmt.Sprint(tc.wantVerdict) {
 				t.Errorf("got %+v, want the status %s and the code %q", r, tc.wantVerdict, tc.wantCode)
 			}
 			hasWantedType := func(d report.Difference) bool { return d.Type == tc.wantType }

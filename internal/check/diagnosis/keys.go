@@ -230,7 +230,7 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 		if group.KV == nil {
 			continue
 		}
-		reported.Record = c.newRecord(group.KV)
+		reported.Record = c.newKeyMetadata(group.KV)
 		isSameValue := func(value []byte) bool { return bytes.Equal(value, group.KV.Value) }
 		if earlierValues != nil && !slices.ContainsFunc(earlierValues, isSameValue) {
 			reported.StateDescription = "a different value, " + reported.StateDescription
@@ -240,12 +240,12 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	return divergence
 }
 
-func (c *collector) newRecord(kv *verify.KV) *report.KeyMetadata {
+func (c *collector) newKeyMetadata(kv *verify.KV) *report.KeyMetadata {
 	const hashBytes = 16
 	mac := hmac.New(sha256.New, []byte(c.valueHMACKey))
 	mac.Write(kv.Value)
 	record := &report.KeyMetadata{
-		ValueBytes:     len(kv.Value),
+		ValueSizeBytes: len(kv.Value),
 		ValueHash:      hex.EncodeToString(mac.Sum(nil)[:hashBytes]),
 		CreateRevision: kv.CreateRevision,
 		ModRevision:    kv.ModRevision,

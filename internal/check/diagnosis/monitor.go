@@ -60,8 +60,8 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.sourceMonitor = mon
 	obs.Divergences = append(divergences, obs.Divergences...)
 	obs.LeasesEqual = summary.LeasesEqual
-	obs.UnverifiedMembers = slices.Clone(summary.UntrustedMembers)
-	obs.UnverifiedPairs = summary.UnverifiedPairs
+	obs.RevisionUnverifiedMembers = slices.Clone(summary.UntrustedMembers)
+	obs.RevisionUnverifiedPairs = summary.UnverifiedPairs
 	obs.recordSnapshotTransfers(c.Members)
 
 	obs.Alarms = map[string][]quorum.MemberID{}
@@ -161,10 +161,11 @@ func (o *Observations) RevisionsAtIndex(ctx context.Context, members []*cluster.
 	return o.sourceMonitor.RevisionsAtIndex(ctx, members)
 }
 
-// RevisionSkew returns the groups of members that are at different revisions
-// after applying the same raft log entries, and the members that disagree with
-// a quorum. groups is nil unless such a difference has been confirmed.
-func (o *Observations) RevisionSkew() (groups []AgreeingGroup, minority []quorum.MemberID) {
+// RevisionOffsetGroups returns the groups of members that are at different
+// revisions after applying the same raft log entries, and the members that
+// disagree with a quorum. groups is nil unless such a difference has been
+// confirmed.
+func (o *Observations) RevisionOffsetGroups() (groups []AgreeingGroup, minority []quorum.MemberID) {
 	i := slices.IndexFunc(o.Divergences, isRevisionDivergence)
 	if i < 0 {
 		return nil, nil

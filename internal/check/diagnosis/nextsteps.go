@@ -31,7 +31,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 			"Resolve the problem as described in: " + runbookCommand,
 			"Then compare all keys: " + checkCommand,
 		}
-	case o.ranOutOfTime(&c):
+	case o.isInconclusiveOnlyByTimeout(&c):
 		return []string{"Finish the comparison with a full scan, which has no time limit: " + checkCommand}
 	case c.Verdict == verify.Inconclusive:
 		return []string{"Resolve the problems that prevented the comparison, then compare all keys: " + checkCommand}

@@ -52,7 +52,7 @@ func (res *Result) Report() *report.Report {
 		r.MarkInconclusive(reason)
 	}
 	r.Summary = obs.summarize(c, r.DifferenceCounts)
-	if c.Verdict == verify.Inconclusive && obs.ranOutOfTime(c) {
+	if c.Verdict == verify.Inconclusive && obs.isInconclusiveOnlyByTimeout(c) {
 		r.NextCommand = obs.Commands.Check
 	}
 	etcdbugs.AddToReport(r)
@@ -92,7 +92,7 @@ func (o *Observations) memberStatus(m Member, c *Conclusion) report.MemberStatus
 		return report.MemberUnreachable
 	case !o.hasMembersToCompare(), o.Interrupted, o.KeyScan.NumKeysCompared == 0 && !o.KeyScan.Complete,
 		slices.Contains(o.KeyScan.SkippedMembers, m.ID), slices.Contains(o.KeyScan.DisconnectedMembers, m.ID),
-		!m.Learner && slices.Contains(o.UnverifiedMembers, m.ID):
+		!m.Learner && slices.Contains(o.RevisionUnverifiedMembers, m.ID):
 		return report.MemberUnverified
 	}
 	return report.MemberOK
@@ -102,11 +102,11 @@ func (o *Observations) memberDetails(m Member) report.MemberDetails {
 	details := report.MemberDetails{
 		ID:               m.ID.String(),
 		RaftTerm:         int64(m.RaftTerm),
-		RaftIndex:        int64(m.CommitIndex),
+		RaftCommitIndex:  int64(m.CommitIndex),
 		RaftAppliedIndex: int64(m.AppliedIndex),
 		DBSizeBytes:      m.DBSize,
 		DBSizeInUseBytes: m.DBSizeInUse,
-		Leases:           m.NumLeases,
+		NumLeases:        m.NumLeases,
 	}
 	if m.Leader != 0 {
 		details.LeaderID = m.Leader.String()
@@ -130,16 +130,16 @@ func (o *Observations) addDifference(r *report.Report, d Divergence) {
 	}
 	minority := o.Minority(d)
 	diff := report.Difference{
-		Type: differenceType(d, majority, d.Groups...), Key: d.ReportedKey, Revision: d.Revision,
-		MemberIDs: FormatIDs(minority),
+		Type: differenceType(d, majority, d.Groups...), Key: d.ReportedKey, ComparedAtRevision: d.Revision,
+		DivergentMemberIDs: FormatIDs(minority),
 	}
 	if d.Rule != verify.RuleKey {
-		diff.Subject = d.Subject
+		diff.NonKeySubject = d.Subject
 	}
 
 	for _, g := range d.Groups {
-		diff.Groups = append(diff.Groups, report.AgreeingGroup{
-			MemberIDs: FormatIDs(g.Members), Description: g.StateDescription, Record: g.Record, Revision: g.Revision,
+		diff.AgreeingGroups = append(diff.AgreeingGroups, report.AgreeingGroup{
+			MemberIDs: FormatIDs(g.Members), StateDescription: g.StateDescription, Record: g.Record, StoreRevision: g.Revision,
 		})
 		for _, id := range g.Members {
 			m := r.Member(id.String())
@@ -175,7 +175,7 @@ func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGro
 	case slices.ContainsFunc(groups, func(g AgreeingGroup) bool { return g.Record == nil }):
 		return report.MissingKey
 	}
-	return report.ChangedKey
+	return report.KeyContentMismatch
 }
 
 // revisionOffset returns the revision of g relative to the majority. The groups
@@ -248,7 +248,7 @@ func (o *Observations) summarizeInconclusive(c *Conclusion) string {
 		return "the members could not be compared, because fewer than two responded"
 	case len(skipped) > 0:
 		return "no divergence was found, but " + o.memberNames(skipped...) + " could not be fully compared"
-	case o.ranOutOfTime(c):
+	case o.isInconclusiveOnlyByTimeout(c):
 		return "no divergence was found, but the key scan reached its time limit after " +
 			report.Plural(o.KeyScan.NumKeysCompared, "key")
 	}

@@ -53,12 +53,13 @@ type Observations struct {
 	// lists. It is 0 if that phase did not finish.
 	MonitorDuration time.Duration
 
-	// UnverifiedMembers lists the members that neither applied a write nor served
-	// a linearizable read. Their revisions cannot be tied to a raft index.
-	UnverifiedMembers []quorum.MemberID
-	// UnverifiedPairs lists the pairs of members that were never seen at the same
-	// revision after the same raft log entry. This does not prove a divergence.
-	UnverifiedPairs []monitor.MemberPair
+	// RevisionUnverifiedMembers lists the members that neither applied a write nor
+	// served a linearizable read. Their revisions cannot be tied to a raft index.
+	RevisionUnverifiedMembers []quorum.MemberID
+	// RevisionUnverifiedPairs lists the pairs of members that were never seen at
+	// the same revision after the same raft log entry. This does not prove a
+	// divergence.
+	RevisionUnverifiedPairs []monitor.MemberPair
 	// LeasesEqual reports whether the members were found to have the same
 	// leases. See [monitor.Summary].
 	LeasesEqual bool

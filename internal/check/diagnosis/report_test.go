@@ -37,7 +37,7 @@ func TestReport_CountsKeysThatAreNotListed(t *testing.T) {
 	record(2, verify.FieldPresence, nil, current)
 
 	r := validReport(t, c.observations)
-	want := report.DifferenceCounts{MissingKeys: 50, ChangedKeys: 3, ExtraKeys: 2}
+	want := report.DifferenceCounts{MissingKeys: 50, KeyContentMismatches: 3, ExtraKeys: 2}
 	if m := r.Member("3"); r.DifferenceCounts != want || m.DifferenceCounts != want ||
 		m.Status != report.MemberDivergent || r.Member("1").Status != report.MemberOK {
 		t.Errorf("got counts %+v and members %+v, want %+v for member 3 only", r.DifferenceCounts, r.Members, want)
@@ -57,7 +57,7 @@ func TestReport_WarnsAboutLostQuorum(t *testing.T) {
 	} {
 		obs := healthyObservations("3.7.3")
 		tc.modify(&obs)
-		if got := validReport(t, obs).HasCode(report.CodeNoQuorum); got != tc.want {
+		if got := validReport(t, obs).HasNotice(report.CodeNoQuorum); got != tc.want {
 			t.Errorf("%s: warns about quorum = %t, want %t", name, got, tc.want)
 		}
 	}

@@ -89,7 +89,7 @@ func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 // at the same revision after the same raft log entry.
 func (o *Observations) revisionInconclusiveReasons() []string {
 	var reasons []string
-	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.UnverifiedMembers), func(id quorum.MemberID) bool {
+	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.RevisionUnverifiedMembers), func(id quorum.MemberID) bool {
 		m := o.member(id)
 		return m == nil || m.Learner
 	})
@@ -99,7 +99,7 @@ func (o *Observations) revisionInconclusiveReasons() []string {
 	}
 
 	var pairs []string
-	for _, pair := range o.UnverifiedPairs {
+	for _, pair := range o.RevisionUnverifiedPairs {
 		pairs = append(pairs, o.memberNames(pair.A, pair.B))
 	}
 	if len(pairs) > 0 {
@@ -206,9 +206,9 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 	return reasons, append(warnings, o.memberWarnings()...)
 }
 
-// ranOutOfTime reports whether the time limit of the key scan is the only reason
-// why c is inconclusive.
-func (o *Observations) ranOutOfTime(c *Conclusion) bool {
+// isInconclusiveOnlyByTimeout reports whether the time limit of the key scan is
+// the only reason why c is inconclusive.
+func (o *Observations) isInconclusiveOnlyByTimeout(c *Conclusion) bool {
 	return len(o.KeyScan.SkipReasons) == 0 && len(c.InconclusiveReasons) == 1 &&
 		c.InconclusiveReasons[0].Code == report.CodeScanIncomplete
 }
@@ -245,7 +245,7 @@ func (o *Observations) memberWarnings() []report.Notice {
 	var warnings []report.Notice
 	for _, m := range o.respondingMembers() {
 		name := o.memberNames(m.ID)
-		if m.Learner && slices.Contains(o.UnverifiedMembers, m.ID) {
+		if m.Learner && slices.Contains(o.RevisionUnverifiedMembers, m.ID) {
 			warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
 				"The revision of the learner %s was not compared, because it applied no write during the check.",
 				name).WithMembers(m.ID.String()))

@@ -42,7 +42,7 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	return "Parallax cannot determine " + formatSnapshotTransferDoubt(memberNames, processStartTimes) + transferAdvice
+	return "Parallax cannot determine " + formatTransferCaveatClause(memberNames, processStartTimes) + transferAdvice
 }
 
 // transferAdvice is the end of the warning that [FormatTransferCaveat] returns.
@@ -50,11 +50,11 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 const transferAdvice = ". The majority is usually correct, so do not delay stopping the divergent member. Check " +
 	`this afterwards, before you remove it, as described in "parallax runbook sides"`
 
-// formatSnapshotTransferDoubt returns the clause "whether <members> agree only
+// formatTransferCaveatClause returns the clause "whether <members> agree only
 // because one received its data from another in a raft snapshot", followed by
 // the reason why etcd's metrics cannot rule that out. The arguments are those
 // of [FormatTransferCaveat].
-func formatSnapshotTransferDoubt(memberNames string, processStartTimes []time.Time) string {
+func formatTransferCaveatClause(memberNames string, processStartTimes []time.Time) string {
 	caveat := "whether " + memberNames +
 		" agree only because one received its data from another in a raft snapshot"
 	slices.SortFunc(processStartTimes, time.Time.Compare)
@@ -85,16 +85,16 @@ func (o *Observations) DescribeSharedVotes() []string {
 // TransferCaveat returns the warning of [FormatTransferCaveat] for the majority
 // in the first divergence that has one. It returns "" if none has a majority.
 func (o *Observations) TransferCaveat() string {
-	if question := o.SnapshotTransferDoubt(); question != "" {
+	if question := o.SnapshotTransferCaveatClause(); question != "" {
 		return "Parallax cannot determine " + question + transferAdvice
 	}
 	return ""
 }
 
-// SnapshotTransferDoubt returns a clause of the form "whether <members> agree
-// only because one received its data from another in a raft snapshot".
+// SnapshotTransferCaveatClause returns a clause of the form "whether <members>
+// agree only because one received its data from another in a raft snapshot".
 // [Observations.TransferCaveat] turns that clause into a complete warning.
-func (o *Observations) SnapshotTransferDoubt() string {
+func (o *Observations) SnapshotTransferCaveatClause() string {
 	isInAnyMinority := func(id quorum.MemberID) bool {
 		return slices.ContainsFunc(o.Divergences, func(d Divergence) bool {
 			return slices.Contains(o.Minority(d), id)
@@ -118,7 +118,7 @@ func (o *Observations) SnapshotTransferDoubt() string {
 				startTimes[i] = *m.ProcessStartedAt
 			}
 		}
-		return formatSnapshotTransferDoubt(o.memberNames(majority...), startTimes)
+		return formatTransferCaveatClause(o.memberNames(majority...), startTimes)
 	}
 	return ""
 }

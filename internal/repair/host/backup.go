@@ -19,7 +19,7 @@ import (
 // BackUpMember copies the data of a member that is not running, so that
 // [Host.StartMember] does not have to. It does not use h.Cluster.
 func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) {
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		etcd, err := h.loadEtcd(ctx)
 		if err != nil {
 			return nil, err
@@ -31,14 +31,14 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 		if err := etcd.requireNotRunning(ctx); err != nil {
 			return nil, err
 		}
-		changes, copyDir, err := etcd.data.backUp(id, source)
+		changes, copyDir, err := etcd.data.planBackup(id, source)
 		return &step{
-			title:          fmt.Sprintf("Copy the data of etcd member %s", id),
-			changes:        changes,
-			risk:           "None. The copy takes at most half of the free disk space.",
-			rollbackAdvice: fmt.Sprintf("Delete %s.", copyDir),
-			resultMessage:  fmt.Sprintf("%s is a current copy of the member's data.", copyDir),
-			nextStepAdvice: continueRepair,
+			title:           fmt.Sprintf("Copy the data of etcd member %s", id),
+			changes:         changes,
+			riskDescription: "None. The copy takes at most half of the free disk space.",
+			rollbackAdvice:  fmt.Sprintf("Delete %s.", copyDir),
+			resultMessage:   fmt.Sprintf("%s is a current copy of the member's data.", copyDir),
+			nextStepAdvice:  continueRepair,
 		}, err
 	})
 }
@@ -51,11 +51,11 @@ type sourceFile struct {
 	path string
 }
 
-// isPreallocated reports whether f is the file that etcd preallocates for its
-// next WAL segment. It holds no data, but a clean shutdown removes it, so it
-// tells lost-keys that the database may lack acknowledged writes. A copy
+// isPreallocatedWAL reports whether f is the file that etcd preallocates for
+// its next WAL segment. It holds no data, but a clean shutdown removes it, so
+// it tells lost-keys that the database may lack acknowledged writes. A copy
 // therefore has an empty file of the same name.
-func (f sourceFile) isPreallocated() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
+func (f sourceFile) isPreallocatedWAL() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
 
 // add adds path and everything below it to t, under the given name.
 func (t fileTree) add(sys OS, name, path string) error {
@@ -75,7 +75,7 @@ func (t fileTree) add(sys OS, name, path string) error {
 	}
 	for _, entry := range entries {
 		// Skip temporary files, which hold no data. Those in the WAL directory are
-		// listed anyway; isPreallocated explains why.
+		// listed anyway; isPreallocatedWAL explains why.
 		if filepath.Ext(entry.Name()) == ".tmp" && name != "wal" {
 			continue
 		}
@@ -109,7 +109,7 @@ func readTree(sys OS, paths dataPaths) (fileTree, error) {
 
 func (t fileTree) size() (size int64) {
 	for _, file := range t {
-		if !file.IsDir() && !file.isPreallocated() {
+		if !file.IsDir() && !file.isPreallocatedWAL() {
 			size += file.Size()
 		}
 	}
@@ -120,19 +120,20 @@ func (t fileTree) size() (size int64) {
 // modification times.
 func (t fileTree) equal(other fileTree) bool {
 	return maps.EqualFunc(t, other, func(a, b sourceFile) bool {
-		return a.IsDir() && b.IsDir() || a.isPreallocated() && b.isPreallocated() ||
+		return a.IsDir() && b.IsDir() || a.isPreallocatedWAL() && b.isPreallocatedWAL() ||
 			a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
 	})
 }
 
-// backUp returns the change that copies the member's data, and the directory of
-// the copy. There is no change if the latest copy is still current.
-func (inv *dataInventory) backUp(
+// planBackup returns the change that copies the member's data, and the
+// directory of the copy. There is no change if the latest copy is still
+// current.
+func (inv *dataInventory) planBackup(
 	id quorum.MemberID, source dataPaths,
 ) (changes []hostChange, copyDir string, err error) {
 	dataDir := filepath.Dir(inv.livePaths.memberDir)
 	base := filepath.Join(dataDir, "copy")
-	copies, err := listGenerations(inv.sys, base, id)
+	copies, err := listSavedDataDirs(inv.sys, base, id)
 	if err != nil {
 		return nil, "", err
 	}
@@ -142,13 +143,13 @@ func (inv *dataInventory) backUp(
 	}
 	last := lastSequenceNumber(copies, id)
 	if last > 0 {
-		copyDir = base + dataGeneration{id, last}.dirSuffix()
+		copyDir = base + savedDataDir{id, last}.dirSuffix()
 		if copied, err := readTree(inv.sys, dataPaths{memberDir: copyDir}); err != nil || copied.equal(files) {
 			return nil, copyDir, err
 		}
 	}
 
-	copyDir = base + dataGeneration{id, last + 1}.dirSuffix()
+	copyDir = base + savedDataDir{id, last + 1}.dirSuffix()
 	partialDir := copyDir + ".part"
 	partial, err := readTree(inv.sys, dataPaths{memberDir: partialDir})
 	if err != nil {
@@ -222,7 +223,7 @@ func (inv *dataInventory) copyFile(source sourceFile, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
 	}
-	if source.isPreallocated() {
+	if source.isPreallocatedWAL() {
 		return inv.sys.WriteFile(path, strings.NewReader(""), source.FileInfo)
 	}
 	f, err := inv.sys.Open(source.path)

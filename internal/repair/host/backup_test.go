@@ -12,7 +12,7 @@ func TestBackUpMember_RefusesSymbolicLink(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.crash()
 		m.write("/root/secret", "secret")
-		m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(m.paths().memberDir+"/snap/link")))
+		m.must(os.Symlink(m.local.pathUnderRoot("/root/secret"), m.local.pathUnderRoot(m.paths().memberDir+"/snap/link")))
 		m.refuses(backUpOld, errUnsafeSource)
 	}, debian())
 }
@@ -25,8 +25,8 @@ func TestBackUpMember_RefusesFileReplacedDuringCopy(t *testing.T) {
 		m.write(file, "data")
 		m.before = func(operation string) error {
 			if operation == "open "+file {
-				m.must(os.Remove(m.local.path(file)))
-				m.must(os.Symlink(m.local.path("/root/secret"), m.local.path(file)))
+				m.must(os.Remove(m.local.pathUnderRoot(file)))
+				m.must(os.Symlink(m.local.pathUnderRoot("/root/secret"), m.local.pathUnderRoot(file)))
 			}
 			return nil
 		}
@@ -41,14 +41,14 @@ func TestBackUpMember_WritesOnlyInsideDataDir(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		const etcdUser = 1234
 		m.crash()
-		m.must(os.Chown(m.local.path(m.dataDir), etcdUser, etcdUser))
+		m.must(os.Chown(m.local.pathUnderRoot(m.dataDir), etcdUser, etcdUser))
 		m.write("/etc/cron.d/job", "")
 		before := m.tree("/etc")
 		snapDir := m.dataDir + "/copy." + oldID.String() + ".part/snap"
 		m.before = func(operation string) error {
 			if strings.HasPrefix(operation, "write "+snapDir) {
-				m.must(os.Remove(m.local.path(snapDir)))
-				m.must(os.Symlink(m.local.path("/etc/cron.d"), m.local.path(snapDir)))
+				m.must(os.Remove(m.local.pathUnderRoot(snapDir)))
+				m.must(os.Symlink(m.local.pathUnderRoot("/etc/cron.d"), m.local.pathUnderRoot(snapDir)))
 			}
 			return nil
 		}

@@ -106,7 +106,7 @@ func assessStopRisk(
 	etcd *localEtcd, id quorum.MemberID, status *ClusterStatus, statusErr error, allowQuorumLoss bool,
 ) (risk string, err error) {
 	numVoters, numRemaining := 0, 0
-	isOwnCluster := status != nil && status.ID == etcd.data.liveOwner.clusterID
+	isOwnCluster := status != nil && status.ID == etcd.data.liveWALIdentity.clusterID
 	var unavailable []string
 	for _, m := range status.members() {
 		// The cluster also counts as this host's own if it lists this host's peer

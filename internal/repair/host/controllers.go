@@ -34,27 +34,27 @@ func (h *Host) loadControllers() ([]*staticPod, error) {
 // StopControllers stops kube-controller-manager and kube-scheduler on this
 // kubeadm node. It does not use h.Cluster.
 func (h *Host) StopControllers(ctx context.Context) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) {
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		pods, err := h.loadControllers()
 		if err != nil {
 			return nil, err
 		}
 		s := &step{
 			title: "Stop the Kubernetes controllers on this node",
-			risk: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. Running " +
+			riskDescription: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. Running " +
 				"Pods are not affected.",
 			rollbackAdvice: "Run: parallax repair start-controllers",
 			resultMessage:  "the controllers are stopped on this node, and stay stopped after a reboot.",
 			nextStepAdvice: "repeat this on the other control plane nodes. Then " + continueRepair,
 		}
 		for _, pod := range pods {
-			if err := pod.checkMovable(ctx); err != nil {
+			if err := pod.checkManifestMovable(ctx); err != nil {
 				return nil, err
 			}
 			if pod.state != configHeld {
 				description := fmt.Sprintf("Move %s to %s/.", pod.activeManifestPath(), config.RepairDir)
 				s.changes = append(s.changes, hostChange{description, func(context.Context) error {
-					return pod.deactivate()
+					return pod.moveManifestAside()
 				}})
 			}
 		}
@@ -74,7 +74,7 @@ func (h *Host) StopControllers(ctx context.Context) error {
 // kube-apiserver, whose watch cache may hold data from a divergent member. It
 // does not use h.Cluster.
 func (h *Host) StartControllers(ctx context.Context) error {
-	return h.perform(ctx, h.planStartControllers)
+	return h.planAndApplyStep(ctx, h.planStartControllers)
 }
 
 func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
@@ -83,20 +83,20 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		return nil, err
 	}
 	s := &step{
-		title:          "Start the Kubernetes controllers on this node",
-		risk:           "The controllers act on the data that etcd has now.",
-		rollbackAdvice: "Run: parallax repair stop-controllers",
-		resultMessage:  "the controllers have been started on this node.",
-		nextStepAdvice: "repeat this on the other control plane nodes, one at a time. Then " + continueRepair,
+		title:           "Start the Kubernetes controllers on this node",
+		riskDescription: "The controllers act on the data that etcd has now.",
+		rollbackAdvice:  "Run: parallax repair stop-controllers",
+		resultMessage:   "the controllers have been started on this node.",
+		nextStepAdvice:  "repeat this on the other control plane nodes, one at a time. Then " + continueRepair,
 	}
 	for _, pod := range pods {
 		if _, err := pod.sandboxIDs(ctx); err != nil {
 			return nil, err
 		}
 		if pod.state == configHeld {
-			description := fmt.Sprintf("Move %s back to %s/.", pod.heldManifestPath(), manifestDir)
+			description := fmt.Sprintf("Move %s back to %s/.", pod.movedAsideManifestPath(), manifestDir)
 			s.changes = append(s.changes,
-				hostChange{description, func(context.Context) error { return pod.activate() }})
+				hostChange{description, func(context.Context) error { return pod.restoreManifest() }})
 		}
 	}
 	s.await = func(ctx context.Context) (string, error) {
@@ -112,14 +112,14 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		return s, nil
 	}
 
-	container, err := h.restartableAPIServer(ctx)
+	container, err := h.restartableAPIServerID(ctx)
 	if container == "" {
 		s.warnings = append(s.warnings, "Parallax cannot restart kube-apiserver here, because it or the kubelet is "+
 			"not running as kubeadm sets it up. If it does run, first restart it with \""+restartAPIServerCommand+
 			"\" to clear its cache.")
 		return s, err
 	}
-	s.risk = "This node's API server is briefly unavailable. " + s.risk
+	s.riskDescription = "This node's API server is briefly unavailable. " + s.riskDescription
 	s.changes = slices.Insert(s.changes, 0, hostChange{
 		"Restart kube-apiserver, whose watch cache may hold divergent data.",
 		func(ctx context.Context) error { return h.restartAPIServer(ctx, container) },
@@ -137,9 +137,9 @@ func (h *Host) apiServerContainers(ctx context.Context) ([]string, error) {
 	return strings.Fields(ids), err
 }
 
-// restartableAPIServer returns the ID of kube-apiserver's container if the
+// restartableAPIServerID returns the ID of kube-apiserver's container if the
 // kubelet can be relied on to replace it, and "" otherwise.
-func (h *Host) restartableAPIServer(ctx context.Context) (string, error) {
+func (h *Host) restartableAPIServerID(ctx context.Context) (string, error) {
 	hasManifest, err := exists(h.OS, manifestDir+"/kube-apiserver.yaml")
 	if !hasManifest {
 		return "", err

@@ -28,47 +28,47 @@ func (p dataPaths) walDir() string {
 	return cmp.Or(p.separateWALDir, filepath.Join(p.memberDir, "wal"))
 }
 
-// A dataGeneration is a directory that a step has created for a member's data.
+// A savedDataDir is a directory that a step has created for a member's data.
 // Its name ends in ".ID" for the first generation, and in ".ID.N" for later
 // ones. The ID is zero for the files of an etcd that never became a member.
-type dataGeneration struct {
+type savedDataDir struct {
 	memberID       quorum.MemberID
 	sequenceNumber int
 }
 
-func (g dataGeneration) dirSuffix() string {
+func (g savedDataDir) dirSuffix() string {
 	if g.sequenceNumber == 1 {
 		return "." + g.memberID.String()
 	}
 	return fmt.Sprintf(".%s.%d", g.memberID, g.sequenceNumber)
 }
 
-// listGenerations returns the generations of the directory base in ascending
+// listSavedDataDirs returns the generations of the directory base in ascending
 // order. If id is not zero, it returns only those of that member.
-func listGenerations(sys OS, base string, id quorum.MemberID) ([]dataGeneration, error) {
+func listSavedDataDirs(sys OS, base string, id quorum.MemberID) ([]savedDataDir, error) {
 	entries, err := listDir(sys, filepath.Dir(base))
 	pattern := regexp.MustCompile(`^` + regexp.QuoteMeta(filepath.Base(base)) + `\.([0-9a-f]{1,16})(?:\.(\d{1,6}))?$`)
-	var generations []dataGeneration
+	var generations []savedDataDir
 	for _, entry := range entries {
 		match := pattern.FindStringSubmatch(entry.Name())
 		if match == nil {
 			continue
 		}
 		// The pattern ensures that both numbers are valid.
-		var g dataGeneration
+		var g savedDataDir
 		_ = g.memberID.UnmarshalText([]byte(match[1]))
 		g.sequenceNumber, _ = strconv.Atoi(cmp.Or(match[2], "1"))
 		if (id == 0 || g.memberID == id) && entry.Name() == filepath.Base(base)+g.dirSuffix() {
 			generations = append(generations, g)
 		}
 	}
-	slices.SortStableFunc(generations, func(a, b dataGeneration) int { return a.sequenceNumber - b.sequenceNumber })
+	slices.SortStableFunc(generations, func(a, b savedDataDir) int { return a.sequenceNumber - b.sequenceNumber })
 	return generations, err
 }
 
 // lastSequenceNumber returns the highest generation number of a member, or
 // zero.
-func lastSequenceNumber(generations []dataGeneration, id quorum.MemberID) (number int) {
+func lastSequenceNumber(generations []savedDataDir, id quorum.MemberID) (number int) {
 	for _, g := range generations {
 		if g.memberID == id {
 			number = max(number, g.sequenceNumber)
@@ -81,15 +81,15 @@ func lastSequenceNumber(generations []dataGeneration, id quorum.MemberID) (numbe
 type dataInventory struct {
 	sys OS
 
-	// livePaths is where etcd looks for its data, and liveOwner is the member
+	// livePaths is where etcd looks for its data, and liveWALIdentity is the member
 	// whose WAL is there.
-	livePaths    dataPaths
-	liveOwner    walIdentity
-	hasMemberDir bool
+	livePaths       dataPaths
+	liveWALIdentity walIdentity
+	hasMemberDir    bool
 
-	// movedDirs and movedWALs list the member directories and separate WAL
-	// directories that have been moved aside.
-	movedDirs, movedWALs []dataGeneration
+	// movedAsideMemberDirs and movedAsideWALDirs list the member directories and
+	// separate WAL directories that have been moved aside.
+	movedAsideMemberDirs, movedAsideWALDirs []savedDataDir
 }
 
 func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
@@ -98,18 +98,18 @@ func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
 	if inv.hasMemberDir, err = exists(sys, live.memberDir); err != nil {
 		return nil, err
 	}
-	if inv.liveOwner, err = readWALIdentity(sys, live.walDir()); err != nil {
+	if inv.liveWALIdentity, err = readWALIdentity(sys, live.walDir()); err != nil {
 		return nil, err
 	}
-	if inv.movedDirs, err = listGenerations(sys, live.memberDir, 0); err != nil {
+	if inv.movedAsideMemberDirs, err = listSavedDataDirs(sys, live.memberDir, 0); err != nil {
 		return nil, err
 	}
 	if live.separateWALDir != "" {
-		if inv.movedWALs, err = listGenerations(sys, live.separateWALDir, 0); err != nil {
+		if inv.movedAsideWALDirs, err = listSavedDataDirs(sys, live.separateWALDir, 0); err != nil {
 			return nil, err
 		}
 	}
-	if inv.liveOwner.memberID != 0 {
+	if inv.liveWALIdentity.memberID != 0 {
 		return inv, nil
 	}
 
@@ -152,42 +152,44 @@ func (inv *dataInventory) awaitUnused(ctx context.Context) error {
 	return err
 }
 
-// hasMovedData reports whether any data of the member has been moved aside.
-func (inv *dataInventory) hasMovedData(id quorum.MemberID) bool {
-	return lastSequenceNumber(inv.movedDirs, id) > 0 || lastSequenceNumber(inv.movedWALs, id) > 0
+// hasMovedAsideData reports whether any data of the member has been moved
+// aside.
+func (inv *dataInventory) hasMovedAsideData(id quorum.MemberID) bool {
+	return lastSequenceNumber(inv.movedAsideMemberDirs, id) > 0 || lastSequenceNumber(inv.movedAsideWALDirs, id) > 0
 }
 
-// lastMovedDir returns the directory to which the member's data was last moved.
-func (inv *dataInventory) lastMovedDir(id quorum.MemberID) string {
-	if number := lastSequenceNumber(inv.movedDirs, id); number > 0 {
-		return inv.livePaths.memberDir + dataGeneration{id, number}.dirSuffix()
+// lastMovedAsideDir returns the directory to which the member's data was last
+// moved.
+func (inv *dataInventory) lastMovedAsideDir(id quorum.MemberID) string {
+	if number := lastSequenceNumber(inv.movedAsideMemberDirs, id); number > 0 {
+		return inv.livePaths.memberDir + savedDataDir{id, number}.dirSuffix()
 	}
-	return inv.livePaths.separateWALDir + dataGeneration{id, lastSequenceNumber(inv.movedWALs, id)}.dirSuffix()
+	return inv.livePaths.separateWALDir + savedDataDir{id, lastSequenceNumber(inv.movedAsideWALDirs, id)}.dirSuffix()
 }
 
 // wrongHostError explains that the member's data is not here, and what is.
 func (inv *dataInventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) error {
 	found := fmt.Sprintf("there is no etcd data in %s. If this is the right host, the data has been lost, and the "+
 		"member must be replaced", filepath.Dir(inv.livePaths.memberDir))
-	if owner := inv.liveOwner.memberID; owner != 0 {
+	if owner := inv.liveWALIdentity.memberID; owner != 0 {
 		found = fmt.Sprintf("%s belongs to member %s", inv.livePaths.memberDir, status.describeMember(owner))
-	} else if len(inv.movedDirs) > 0 {
-		last := inv.movedDirs[len(inv.movedDirs)-1].memberID
-		found = fmt.Sprintf("%s belongs to member %s", inv.lastMovedDir(last), status.describeMember(last))
+	} else if len(inv.movedAsideMemberDirs) > 0 {
+		last := inv.movedAsideMemberDirs[len(inv.movedAsideMemberDirs)-1].memberID
+		found = fmt.Sprintf("%s belongs to member %s", inv.lastMovedAsideDir(last), status.describeMember(last))
 	}
 	return fmt.Errorf("the data of member %s is not on this host: %s\nCheck that this is the member's host. "+
 		"If it has more than one etcd, pass --unit or --data-dir", status.describeMember(id), found)
 }
 
-// moveAside returns the changes that rename the live data, and the first path
-// that they create.
+// planMoveAside returns the changes that rename the live data, and the first
+// path that they create.
 //
 // A separate WAL stays on its own disk, because a move to another disk is a
 // copy that can be interrupted. It moves last, because it identifies the data.
-func (inv *dataInventory) moveAside() (changes []hostChange, destination string) {
-	id := inv.liveOwner.memberID
-	lastDir, lastWAL := lastSequenceNumber(inv.movedDirs, id), lastSequenceNumber(inv.movedWALs, id)
-	g := dataGeneration{id, max(lastDir, lastWAL) + 1}
+func (inv *dataInventory) planMoveAside() (changes []hostChange, destination string) {
+	id := inv.liveWALIdentity.memberID
+	lastDir, lastWAL := lastSequenceNumber(inv.movedAsideMemberDirs, id), lastSequenceNumber(inv.movedAsideWALDirs, id)
+	g := savedDataDir{id, max(lastDir, lastWAL) + 1}
 	if !inv.hasMemberDir && lastDir > lastWAL {
 		// An earlier run moved the member directory, but was interrupted before it
 		// moved the WAL. Give the WAL the same sequence number.
@@ -196,12 +198,12 @@ func (inv *dataInventory) moveAside() (changes []hostChange, destination string)
 
 	destination = inv.livePaths.memberDir + g.dirSuffix()
 	if inv.hasMemberDir {
-		changes = append(changes, inv.move(inv.livePaths.memberDir, destination))
+		changes = append(changes, inv.planMove(inv.livePaths.memberDir, destination))
 	} else if g.sequenceNumber != lastDir {
 		destination = inv.livePaths.separateWALDir + g.dirSuffix()
 	}
 	if inv.livePaths.separateWALDir != "" && id != 0 {
-		changes = append(changes, inv.move(inv.livePaths.separateWALDir, inv.livePaths.separateWALDir+g.dirSuffix()))
+		changes = append(changes, inv.planMove(inv.livePaths.separateWALDir, inv.livePaths.separateWALDir+g.dirSuffix()))
 	}
 	return changes, destination
 }
@@ -210,8 +212,8 @@ func (inv *dataInventory) moveAside() (changes []hostChange, destination string)
 // can be started with it: it is either live, or has been moved aside and not
 // been replaced.
 func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *ClusterStatus) (dataPaths, error) {
-	owner := inv.liveOwner.memberID
-	switch last := lastSequenceNumber(inv.movedDirs, id); {
+	owner := inv.liveWALIdentity.memberID
+	switch last := lastSequenceNumber(inv.movedAsideMemberDirs, id); {
 	case owner == id && inv.hasMemberDir:
 		return inv.livePaths, nil
 	case owner == id && last == 0:
@@ -221,10 +223,10 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 		return dataPaths{}, inv.wrongHostError(id, status)
 	case owner != id && owner != 0:
 		return dataPaths{}, fmt.Errorf("member %s has been replaced on this host by member %s; its data remains in %s",
-			status.describeMember(id), status.describeMember(owner), inv.lastMovedDir(id))
+			status.describeMember(id), status.describeMember(owner), inv.lastMovedAsideDir(id))
 	case inv.hasMemberDir:
 		return dataPaths{}, fmt.Errorf("%s has no WAL, and is in the way of %s; rename it, and run the command again",
-			inv.livePaths.memberDir, inv.lastMovedDir(id))
+			inv.livePaths.memberDir, inv.lastMovedAsideDir(id))
 	case last > 1:
 		// Leave the choice between the moved directories to the operator, because
 		// neither is always safe. With older data, the member would forget votes
@@ -232,13 +234,13 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 		// bootstrapped by accident.
 		return dataPaths{}, fmt.Errorf("the data of member %s was moved aside more than once, most recently to %s. "+
 			"Rename the directory with which it last ran in this cluster to %s, with its WAL in %s, and run the "+
-			"command again", status.describeMember(id), inv.lastMovedDir(id),
+			"command again", status.describeMember(id), inv.lastMovedAsideDir(id),
 			inv.livePaths.memberDir, inv.livePaths.walDir())
 	}
 
-	paths := dataPaths{inv.lastMovedDir(id), inv.livePaths.separateWALDir}
+	paths := dataPaths{inv.lastMovedAsideDir(id), inv.livePaths.separateWALDir}
 	if paths.separateWALDir != "" && owner != id {
-		paths.separateWALDir += dataGeneration{id, 1}.dirSuffix()
+		paths.separateWALDir += savedDataDir{id, 1}.dirSuffix()
 	}
 	moved, err := readWALIdentity(inv.sys, paths.walDir())
 	if err == nil && moved.memberID != id {
@@ -248,29 +250,29 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 	return paths, err
 }
 
-// moveBack returns the changes that make the data at paths live. They reverse
-// the order of moveAside.
-func (inv *dataInventory) moveBack(paths dataPaths) (changes []hostChange) {
+// planMoveBack returns the changes that make the data at paths live. They
+// reverse the order of planMoveAside.
+func (inv *dataInventory) planMoveBack(paths dataPaths) (changes []hostChange) {
 	if paths.separateWALDir != inv.livePaths.separateWALDir {
-		changes = append(changes, inv.move(paths.separateWALDir, inv.livePaths.separateWALDir))
+		changes = append(changes, inv.planMove(paths.separateWALDir, inv.livePaths.separateWALDir))
 	}
 	if paths.memberDir != inv.livePaths.memberDir {
-		changes = append(changes, inv.move(paths.memberDir, inv.livePaths.memberDir))
+		changes = append(changes, inv.planMove(paths.memberDir, inv.livePaths.memberDir))
 	}
 	return changes
 }
 
-func (inv *dataInventory) move(from, to string) hostChange {
+func (inv *dataInventory) planMove(from, to string) hostChange {
 	return hostChange{fmt.Sprintf("Move %s to %s.", from, to), func(context.Context) error {
 		return inv.sys.Rename(from, to)
 	}}
 }
 
-// MovedData locates the data that [Host.StopMember] has moved aside.
-type MovedData struct {
+// MovedAsideData locates the data that [Host.StopMember] has moved aside.
+type MovedAsideData struct {
 	MemberID quorum.MemberID
-	// Database is the path of the database file.
-	Database string
+	// DatabasePath is the path of the database file.
+	DatabasePath string
 	// WALDir is the path of the WAL directory.
 	WALDir string
 }
@@ -278,7 +280,7 @@ type MovedData struct {
 // FindMovedData returns the moved data of the given member, oldest first. If id
 // is zero, it returns that of all members. rootDir is prepended to all paths,
 // and is empty except in tests.
-func FindMovedData(ctx context.Context, rootDir string, id quorum.MemberID, o Overrides) ([]MovedData, error) {
+func FindMovedData(ctx context.Context, rootDir string, id quorum.MemberID, o Overrides) ([]MovedAsideData, error) {
 	h := &Host{OS: LocalOS{RootDir: rootDir}, Overrides: o}
 	config := &etcdConfig{}
 	if o.DataDir == "" {
@@ -295,8 +297,8 @@ func FindMovedData(ctx context.Context, rootDir string, id quorum.MemberID, o Ov
 	if err != nil {
 		return nil, err
 	}
-	generations, err := listGenerations(h.OS, live.memberDir, id)
-	var found []MovedData
+	generations, err := listSavedDataDirs(h.OS, live.memberDir, id)
+	var found []MovedAsideData
 	for _, g := range generations {
 		if g.memberID == 0 {
 			continue
@@ -305,7 +307,7 @@ func FindMovedData(ctx context.Context, rootDir string, id quorum.MemberID, o Ov
 		if live.separateWALDir != "" {
 			paths.separateWALDir = live.separateWALDir + g.dirSuffix()
 		}
-		found = append(found, MovedData{
+		found = append(found, MovedAsideData{
 			g.memberID, filepath.Join(rootDir, paths.databasePath()), filepath.Join(rootDir, paths.walDir()),
 		})
 	}

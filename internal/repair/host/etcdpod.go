@@ -99,10 +99,10 @@ func (p *etcdPod) hostPath(path string) string {
 
 func (p *etcdPod) config() *etcdConfig { return &p.etcdConfig }
 
-func (p *etcdPod) tempPath() string { return p.heldManifestPath() + ".tmp" }
+func (p *etcdPod) atomicWriteTempPath() string { return p.movedAsideManifestPath() + ".tmp" }
 
 func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
-	return p.checkMovable(ctx)
+	return p.checkManifestMovable(ctx)
 }
 
 func (p *etcdPod) hold(otherURLs []string) hostChange {
@@ -117,13 +117,13 @@ func (p *etcdPod) hold(otherURLs []string) hostChange {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
 	}
 	return hostChange{description, func(ctx context.Context) error {
-		if err := p.deactivate(); err != nil {
+		if err := p.moveManifestAside(); err != nil {
 			return err
 		}
 		if len(otherURLs) > 0 {
 			// The file only saves typing --endpoints, so a full disk must not
 			// abort the step.
-			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.tempPath(), strings.Join(otherURLs, ",")+"\n", nil)
+			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(), strings.Join(otherURLs, ",")+"\n", nil)
 		}
 		return p.awaitStopped(ctx)
 	}}
@@ -131,9 +131,9 @@ func (p *etcdPod) hold(otherURLs []string) hostChange {
 
 func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 	if len(changed) == 0 {
-		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.heldManifestPath(), manifestDir)
+		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.movedAsideManifestPath(), manifestDir)
 		return hostChange{description, func(ctx context.Context) error {
-			if err := p.activate(); err != nil {
+			if err := p.restoreManifest(); err != nil {
 				return err
 			}
 			return p.removeLeftovers(ctx)
@@ -142,14 +142,14 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 
 	manifest, err := p.temporaryManifest(changed)
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatNames(), config.RepairDir)
+		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatFlagNames(), config.RepairDir)
 	return hostChange{description, func(context.Context) error {
-		original, err := p.sys.Stat(p.heldManifestPath())
+		original, err := p.sys.Stat(p.movedAsideManifestPath())
 		if err != nil {
 			return err
 		}
 		// The kubelet must not see a partial file, so it is written elsewhere.
-		return replaceFile(p.sys, p.activeManifestPath(), p.tempPath(), manifest, original)
+		return replaceFile(p.sys, p.activeManifestPath(), p.atomicWriteTempPath(), manifest, original)
 	}}, err
 }
 
@@ -185,7 +185,7 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	if env, ok := container["env"].([]any); ok {
 		container["env"] = slices.DeleteFunc(env, func(entry any) bool {
 			variable, _ := entry.(map[string]any)
-			return slices.ContainsFunc(changed.names(), func(name string) bool {
+			return slices.ContainsFunc(changed.flagNames(), func(name string) bool {
 				return variable["name"] == envVarForFlag(name)
 			})
 		})
@@ -208,13 +208,13 @@ func (p *etcdPod) logCommand() string {
 
 func (p *etcdPod) restore() hostChange {
 	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
-		p.heldManifestPath(), manifestDir)
+		p.movedAsideManifestPath(), manifestDir)
 	return hostChange{description, func(ctx context.Context) error {
 		before, err := p.sandboxIDs(ctx)
 		if err != nil {
 			return err
 		}
-		if err := p.activate(); err != nil {
+		if err := p.restoreManifest(); err != nil {
 			return err
 		}
 		if err := p.removeLeftovers(ctx); err != nil {
@@ -229,5 +229,5 @@ func (p *etcdPod) restore() hostChange {
 func (p *etcdPod) restoreRestartsEtcd() bool { return true }
 
 func (p *etcdPod) removeLeftovers(context.Context) error {
-	return removeFilesAndEmptyDir(p.sys, config.RepairDir, p.tempPath(), config.RepairEndpointsFile)
+	return removeFilesAndEmptyDir(p.sys, config.RepairDir, p.atomicWriteTempPath(), config.RepairEndpointsFile)
 }

@@ -49,16 +49,16 @@ type Overrides struct {
 	DataDir string
 	// WALDir is etcd's WAL directory, if it is outside the data directory.
 	WALDir string
-	// Unit is the systemd unit that runs etcd. If it is set, a kubeadm manifest
-	// is ignored.
-	Unit string
+	// SystemdUnit is the systemd unit that runs etcd. If it is set, a kubeadm
+	// manifest is ignored.
+	SystemdUnit string
 }
 
 // AddFlags adds --data-dir, --wal-dir and --unit to flags.
 func (o *Overrides) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.DataDir, "data-dir", "", "etcd's data `directory` (default: from its manifest or unit)")
 	flags.StringVar(&o.WALDir, "wal-dir", "", "etcd's WAL `directory` (default: from its manifest or unit)")
-	flags.StringVar(&o.Unit, "unit", "",
+	flags.StringVar(&o.SystemdUnit, "unit", "",
 		"`name` of the systemd unit that runs etcd (default: kubeadm's static Pod, or else etcd.service)")
 }
 
@@ -73,8 +73,8 @@ type Host struct {
 	// Cluster reports the state of the members. It may be nil for the steps
 	// that say so.
 	Cluster Cluster
-	// Confirm determines how a step is confirmed.
-	Confirm confirm.Options
+	// ConfirmOptions determines how a step is confirmed.
+	ConfirmOptions confirm.Options
 	// StartTimeout is how long to wait for a started member to serve requests.
 	StartTimeout time.Duration
 	// Out receives all text, including the question.
@@ -92,11 +92,11 @@ type hostChange struct {
 // changes has already been performed, and needs no confirmation. Its await still
 // runs, and may remove auxiliary files that an interrupted run has left.
 type step struct {
-	title          string
-	changes        []hostChange
-	risk           string
-	rollbackAdvice string
-	warnings       []string
+	title           string
+	changes         []hostChange
+	riskDescription string
+	rollbackAdvice  string
+	warnings        []string
 
 	// nameToConfirm, if not empty, is what the operator has to type to confirm.
 	nameToConfirm string
@@ -118,26 +118,26 @@ func (s *step) hasSameChanges(other *step) bool {
 	})
 }
 
-// perform computes a step with plan, which must not change anything, and
-// carries it out.
-func (h *Host) perform(ctx context.Context, plan func(context.Context) (*step, error)) error {
+// planAndApplyStep computes a step with plan, which must not change anything,
+// and carries it out.
+func (h *Host) planAndApplyStep(ctx context.Context, plan func(context.Context) (*step, error)) error {
 	s, err := plan(ctx)
 	if err != nil {
-		return refusalError(ctx, err)
+		return nothingChangedError(ctx, err)
 	}
 	if len(s.changes) > 0 {
 		h.printStep(s)
-		if confirmed, err := h.ask(ctx, s); !confirmed {
+		if confirmed, err := h.confirmStep(ctx, s); !confirmed {
 			return err
 		}
-	} else if h.Confirm.DryRun {
+	} else if h.ConfirmOptions.DryRun {
 		h.printLabeled("Already done: ", s.resultMessage)
 		return nil
 	}
 
 	unlock, err := h.lock()
 	if err != nil {
-		return refusalError(ctx, err)
+		return nothingChangedError(ctx, err)
 	}
 	defer unlock()
 
@@ -145,29 +145,29 @@ func (h *Host) perform(ctx context.Context, plan func(context.Context) (*step, e
 	// and refuse to continue if its changes are now different.
 	current, err := plan(ctx)
 	if err != nil {
-		return refusalError(ctx, err)
+		return nothingChangedError(ctx, err)
 	}
 	if !current.hasSameChanges(s) {
-		return refusalError(ctx, errors.New("the state of this host has just changed; run the command again"))
+		return nothingChangedError(ctx, errors.New("the state of this host has just changed; run the command again"))
 	}
-	return h.apply(ctx, current)
+	return h.applyStep(ctx, current)
 }
 
-func (h *Host) ask(ctx context.Context, s *step) (bool, error) {
+func (h *Host) confirmStep(ctx context.Context, s *step) (bool, error) {
 	if s.nameToConfirm != "" {
-		return h.Confirm.AskForName(ctx, h.Out, s.nameToConfirm)
+		return h.ConfirmOptions.AskForName(ctx, h.Out, s.nameToConfirm)
 	}
-	return h.Confirm.Ask(ctx, h.Out, "Proceed?")
+	return h.ConfirmOptions.Ask(ctx, h.Out, "Proceed?")
 }
 
-func (h *Host) apply(ctx context.Context, s *step) error {
+func (h *Host) applyStep(ctx context.Context, s *step) error {
 	for i, c := range s.changes {
 		err := ctx.Err()
 		if err == nil {
 			err = c.apply(ctx)
 		}
 		if err != nil {
-			return failureError(ctx, err, fmt.Sprintf(
+			return errorWithConsequence(ctx, err, fmt.Sprintf(
 				"Change %d of %d is incomplete. No data was lost; run the command again to continue.",
 				i+1, len(s.changes)))
 		}
@@ -175,7 +175,7 @@ func (h *Host) apply(ctx context.Context, s *step) error {
 	if s.await != nil {
 		var err error
 		if s.resultMessage, err = s.await(ctx); err != nil {
-			return failureError(ctx, err, "No data was lost, and it is safe to run the command again.")
+			return errorWithConsequence(ctx, err, "No data was lost, and it is safe to run the command again.")
 		}
 	}
 
@@ -201,13 +201,13 @@ func (h *Host) lock() (unlock func(), err error) {
 	return unlock, err
 }
 
-func refusalError(ctx context.Context, err error) error {
-	return failureError(ctx, err, "Nothing was changed.")
+func nothingChangedError(ctx context.Context, err error) error {
+	return errorWithConsequence(ctx, err, "Nothing was changed.")
 }
 
-// failureError returns the error with which a command ends. consequence says in
-// what state the host was left.
-func failureError(ctx context.Context, err error, consequence string) error {
+// errorWithConsequence returns the error with which a command ends. consequence
+// says in what state the host was left.
+func errorWithConsequence(ctx context.Context, err error, consequence string) error {
 	switch {
 	case ctx.Err() != nil:
 		err = fmt.Errorf("interrupted: %w", ctx.Err())
@@ -225,7 +225,7 @@ func (h *Host) printStep(s *step) {
 	for _, warning := range s.warnings {
 		h.printLabeled("  Warning:  ", warning)
 	}
-	h.printLabeled("  Risk:     ", s.risk)
+	h.printLabeled("  Risk:     ", s.riskDescription)
 	h.printLabeled("  Rollback: ", s.rollbackAdvice)
 }
 
@@ -257,7 +257,7 @@ func (h *Host) printLabeled(label, text string) {
 // commandLine returns a repair command with the overrides of this run.
 func (h *Host) commandLine(subcommand string, args ...string) string {
 	words := append([]string{"parallax repair", subcommand}, args...)
-	for _, flag := range [][2]string{{"data-dir", h.DataDir}, {"wal-dir", h.WALDir}, {"unit", h.Unit}} {
+	for _, flag := range [][2]string{{"data-dir", h.DataDir}, {"wal-dir", h.WALDir}, {"unit", h.SystemdUnit}} {
 		if flag[1] != "" {
 			words = append(words, "--"+flag[0]+"="+cli.ShellQuote(flag[1]))
 		}

@@ -176,9 +176,9 @@ func TestHost_RepeatedStepChangesNothing(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		runEveryCommand(m, func(c command) {
 			m.run(c)
-			m.host.Confirm = confirm.Options{Input: strings.NewReader("no\n")}
+			m.host.ConfirmOptions = confirm.Options{Input: strings.NewReader("no\n")}
 			m.changesNothing(func() { m.run(c) })
-			m.host.Confirm = confirm.Options{AssumeYes: true}
+			m.host.ConfirmOptions = confirm.Options{AssumeYes: true}
 		})
 	})
 }
@@ -187,14 +187,14 @@ func TestHost_ChangesNothingWithoutConfirmation(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		runEveryCommand(m, func(c command) {
 			m.changesNothing(func() {
-				m.host.Confirm = confirm.Options{AssumeYes: true, DryRun: true}
+				m.host.ConfirmOptions = confirm.Options{AssumeYes: true, DryRun: true}
 				m.run(c)
-				m.host.Confirm = confirm.Options{Input: strings.NewReader("no\n")}
+				m.host.ConfirmOptions = confirm.Options{Input: strings.NewReader("no\n")}
 				if err := c(t.Context(), &m.host); err != nil && !errors.Is(err, confirm.ErrDeclined) {
 					t.Error(err)
 				}
 			})
-			m.host.Confirm = confirm.Options{AssumeYes: true}
+			m.host.ConfirmOptions = confirm.Options{AssumeYes: true}
 			m.run(c)
 		})
 	})
@@ -271,14 +271,14 @@ func (a answerAfter) Read(p []byte) (int, error) {
 
 func TestHost_ChecksAgainAfterConfirmation(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
-		m.host.Confirm = confirm.Options{
+		m.host.ConfirmOptions = confirm.Options{
 			Input: answerAfter{func() { m.members[1].InSync = false }, strings.NewReader("cp1\n")},
 		}
 		m.refuses(stopOld, errQuorumAtRisk)
 
 		// The step would now use another directory than the one that was shown.
 		m.members[1].InSync = true
-		m.host.Confirm.Input = answerAfter{
+		m.host.ConfirmOptions.Input = answerAfter{
 			func() { m.write(m.movedPaths("."+oldID.String()).databasePath(), "") }, strings.NewReader("cp1\n"),
 		}
 		m.fails(stopOld, nil)

@@ -136,7 +136,7 @@ func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 // newMachine returns a machine that runs oldID, in a healthy cluster of three.
 func newMachine(t *testing.T, l layout) *machine {
 	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded", freeSpace: 1 << 30}
-	m.host = Host{OS: m, Cluster: m, Confirm: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out}
+	m.host = Host{OS: m, Cluster: m, ConfirmOptions: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out}
 	m.members = []Member{{ID: oldID, Name: "cp1", PeerURLs: []string{ownPeerURL}}}
 	for i := 2; i <= 3; i++ {
 		m.members = append(m.members, Member{
@@ -145,7 +145,7 @@ func newMachine(t *testing.T, l layout) *machine {
 			ClientURLs: []string{fmt.Sprintf("https://10.0.0.%d:2379", i)},
 		})
 	}
-	m.must(os.MkdirAll(m.local.path("/etc/systemd/system"), 0o755))
+	m.must(os.MkdirAll(m.local.pathUnderRoot("/etc/systemd/system"), 0o755))
 	for path, content := range l.files {
 		m.write(path, content)
 	}
@@ -176,13 +176,13 @@ func (m *machine) must(err error) {
 // write creates a file with an unusual mode, so that a change of mode shows.
 func (m *machine) write(path, content string) {
 	m.t.Helper()
-	m.must(os.MkdirAll(filepath.Dir(m.local.path(path)), 0o750))
-	m.must(os.WriteFile(m.local.path(path), []byte(content), 0o640))
+	m.must(os.MkdirAll(filepath.Dir(m.local.pathUnderRoot(path)), 0o750))
+	m.must(os.WriteFile(m.local.pathUnderRoot(path), []byte(content), 0o640))
 }
 
 // read returns the content of a file, or "" if it does not exist.
 func (m *machine) read(path string) string {
-	content, _ := os.ReadFile(m.local.path(path))
+	content, _ := os.ReadFile(m.local.pathUnderRoot(path))
 	return string(content)
 }
 
@@ -202,7 +202,7 @@ func (m *machine) writeData(id walIdentity) {
 // tree returns the mode and content of everything below dir.
 func (m *machine) tree(dir string) map[string]string {
 	files := map[string]string{}
-	m.must(filepath.Walk(m.local.path(dir), func(path string, info fs.FileInfo, err error) error {
+	m.must(filepath.Walk(m.local.pathUnderRoot(dir), func(path string, info fs.FileInfo, err error) error {
 		if err == nil {
 			path = strings.TrimPrefix(path, m.local.RootDir)
 			files[path] = info.Mode().String() + " " + m.read(path)
@@ -281,7 +281,7 @@ func (m *machine) process() (args []string, env map[string]string) {
 		}
 		return pod.Spec.Containers[0].Command, env
 	}
-	for _, line := range append(logicalLines(m.read("/etc/default/etcd")), unquote(m.directive("Environment"))) {
+	for _, line := range append(joinContinuedLines(m.read("/etc/default/etcd")), unquote(m.directive("Environment"))) {
 		name, value, _ := strings.Cut(line, "=")
 		env[name] = unquote(value)
 	}

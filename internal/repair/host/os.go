@@ -52,7 +52,7 @@ type LocalOS struct {
 	RootDir string
 }
 
-func (l LocalOS) path(path string) string { return filepath.Join(l.RootDir, path) }
+func (l LocalOS) pathUnderRoot(path string) string { return filepath.Join(l.RootDir, path) }
 
 // openConfined opens the outermost directory above path that belongs to another
 // user, and returns path relative to it. If there is none, it opens the parent
@@ -77,7 +77,7 @@ func (l LocalOS) openConfined(path string) (root *os.Root, name string, err erro
 			break
 		}
 	}
-	root, err = os.OpenRoot(l.path(dir))
+	root, err = os.OpenRoot(l.pathUnderRoot(dir))
 	return root, name, err
 }
 
@@ -100,18 +100,20 @@ func (LocalOS) Run(ctx context.Context, program string, args ...string) (string,
 }
 
 // Stat implements [OS].
-func (l LocalOS) Stat(path string) (fs.FileInfo, error) { return os.Stat(l.path(path)) }
+func (l LocalOS) Stat(path string) (fs.FileInfo, error) { return os.Stat(l.pathUnderRoot(path)) }
 
 // ReadDir implements [OS].
-func (l LocalOS) ReadDir(path string) ([]fs.DirEntry, error) { return os.ReadDir(l.path(path)) }
+func (l LocalOS) ReadDir(path string) ([]fs.DirEntry, error) {
+	return os.ReadDir(l.pathUnderRoot(path))
+}
 
 // Open implements [OS].
-func (l LocalOS) Open(path string) (*os.File, error) { return os.Open(l.path(path)) }
+func (l LocalOS) Open(path string) (*os.File, error) { return os.Open(l.pathUnderRoot(path)) }
 
 // FreeSpace implements [OS].
 func (l LocalOS) FreeSpace(path string) (int64, error) {
 	var stat syscall.Statfs_t
-	if err := syscall.Statfs(l.path(path), &stat); err != nil {
+	if err := syscall.Statfs(l.pathUnderRoot(path), &stat); err != nil {
 		return 0, &fs.PathError{Op: "statfs", Path: path, Err: err}
 	}
 	return int64(stat.Bavail * uint64(stat.Bsize)), nil
@@ -172,7 +174,7 @@ func (l LocalOS) SetModTime(path string, t time.Time) error {
 
 // Rename implements [OS].
 func (l LocalOS) Rename(from, to string) error {
-	if err := os.Rename(l.path(from), l.path(to)); err != nil {
+	if err := os.Rename(l.pathUnderRoot(from), l.pathUnderRoot(to)); err != nil {
 		return err
 	}
 	return errors.Join(l.syncParent(to), l.syncParent(from))
@@ -180,14 +182,14 @@ func (l LocalOS) Rename(from, to string) error {
 
 // Remove implements [OS].
 func (l LocalOS) Remove(path string) error {
-	if err := os.Remove(l.path(path)); err != nil {
+	if err := os.Remove(l.pathUnderRoot(path)); err != nil {
 		return ignoreNotExist(err)
 	}
 	return l.syncParent(path)
 }
 
 // RemoveAll implements [OS].
-func (l LocalOS) RemoveAll(path string) error { return os.RemoveAll(l.path(path)) }
+func (l LocalOS) RemoveAll(path string) error { return os.RemoveAll(l.pathUnderRoot(path)) }
 
 func (l LocalOS) syncParent(path string) error {
 	dir, err := l.Open(filepath.Dir(path))

@@ -22,7 +22,7 @@ var (
 // keepConfig is set, the operator has configured etcd to join the cluster, and
 // its settings are left alone.
 func (h *Host) RejoinMember(ctx context.Context, id quorum.MemberID, keepConfig bool) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planRejoin(ctx, id, keepConfig) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planRejoin(ctx, id, keepConfig) })
 }
 
 func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bool) (*step, error) {
@@ -43,12 +43,12 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 	}
 
 	s := &step{
-		title:          fmt.Sprintf("Start etcd on this host as the learner %s", id),
-		risk:           "The leader sends its whole database to the learner. A learner has no effect on the quorum.",
-		rollbackAdvice: "To stop the learner: " + h.commandLine("stop-member", "--id", id.String()),
-		nextStepAdvice: continueRepair,
+		title:           fmt.Sprintf("Start etcd on this host as the learner %s", id),
+		riskDescription: "The leader sends its whole database to the learner. A learner has no effect on the quorum.",
+		rollbackAdvice:  "To stop the learner: " + h.commandLine("stop-member", "--id", id.String()),
+		nextStepAdvice:  continueRepair,
 	}
-	hasJoined := etcd.data.liveOwner.memberID == id && etcd.data.hasMemberDir
+	hasJoined := etcd.data.liveWALIdentity.memberID == id && etcd.data.hasMemberDir
 	isRunning, err := etcd.isRunning()
 	if err != nil {
 		return nil, err
@@ -62,7 +62,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 
 	var moves []hostChange
 	if !hasJoined {
-		moves, _ = etcd.data.moveAside()
+		moves, _ = etcd.data.planMoveAside()
 	}
 	var changed etcdSettings
 	if !keepConfig {
@@ -78,9 +78,9 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 func (h *Host) checkMayJoin(
 	etcd *localEtcd, id quorum.MemberID, status *ClusterStatus, hasJoined, keepConfig bool,
 ) error {
-	learner, data, owner := status.member(id), etcd.data, etcd.data.liveOwner
+	learner, data, owner := status.member(id), etcd.data, etcd.data.liveWALIdentity
 	residents := []quorum.MemberID{owner.memberID}
-	for _, g := range slices.Concat(data.movedDirs, data.movedWALs) {
+	for _, g := range slices.Concat(data.movedAsideMemberDirs, data.movedAsideWALDirs) {
 		residents = append(residents, g.memberID)
 	}
 	for _, resident := range residents {
@@ -141,7 +141,7 @@ func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *Cluster
 			entries = append(entries, name+"="+url)
 		}
 	}
-	changed := etcd.settings.forJoining(strings.Join(entries, ","))
+	changed := etcd.settings.overridesForJoining(strings.Join(entries, ","))
 	if manualReason == "" {
 		return changed, nil
 	}

@@ -133,7 +133,7 @@ func TestRejoinMember_GivesInstructionsForWrapper(t *testing.T) {
 
 func TestRestoreConfig_WaitsUntilRestartIsSafe(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
-		original, err := os.Stat(m.local.path(manifestPath))
+		original, err := os.Stat(m.local.pathUnderRoot(manifestPath))
 		m.must(err)
 		m.run(stopOld)
 		m.refuses(restore, errTooEarly)
@@ -148,7 +148,7 @@ func TestRestoreConfig_WaitsUntilRestartIsSafe(t *testing.T) {
 			t.Error("the command ended before etcd had restarted")
 		}
 		// The same file also has the same owner and extended attributes.
-		if restored, err := os.Stat(m.local.path(manifestPath)); err != nil || !os.SameFile(original, restored) {
+		if restored, err := os.Stat(m.local.pathUnderRoot(manifestPath)); err != nil || !os.SameFile(original, restored) {
 			t.Errorf("the manifest is not the original file (error %v)", err)
 		}
 	}, kubeadm())

@@ -12,7 +12,7 @@ var errTooEarly = errors.New("it is too early to restore etcd's configuration")
 // restarts etcd, the other voters must be known to be a quorum, unless
 // allowQuorumLoss is set.
 func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planRestoreConfig(ctx, allowQuorumLoss) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planRestoreConfig(ctx, allowQuorumLoss) })
 }
 
 func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*step, error) {
@@ -21,15 +21,15 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 		return nil, err
 	}
 	s := &step{
-		title:          "Restore etcd's original configuration on this host",
-		risk:           "None.",
-		rollbackAdvice: "None is needed. The temporary settings have served their purpose.",
-		resultMessage:  "etcd has its original configuration.",
-		nextStepAdvice: continueRepair,
+		title:           "Restore etcd's original configuration on this host",
+		riskDescription: "None.",
+		rollbackAdvice:  "None is needed. The temporary settings have served their purpose.",
+		resultMessage:   "etcd has its original configuration.",
+		nextStepAdvice:  continueRepair,
 	}
 	s.await = func(ctx context.Context) (string, error) { return s.resultMessage, etcd.removeLeftovers(ctx) }
 
-	id := etcd.data.liveOwner.memberID
+	id := etcd.data.liveWALIdentity.memberID
 	switch {
 	case etcd.state == configOriginal:
 		return s, nil
@@ -57,7 +57,7 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 	if err != nil {
 		return nil, err
 	}
-	s.risk = "The member is briefly down. " + risk
+	s.riskDescription = "The member is briefly down. " + risk
 	s.await = func(ctx context.Context) (string, error) {
 		result, err := h.completeStart(ctx, id)
 		return "the manifest is as it was before the repair, and " + result, err

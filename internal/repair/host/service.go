@@ -73,7 +73,7 @@ type service interface {
 }
 
 func (h *Host) loadService(ctx context.Context) (service, error) {
-	if h.Unit == "" {
+	if h.SystemdUnit == "" {
 		pod, err := loadStaticPod(h.OS, "etcd")
 		if err == nil {
 			return newEtcdPod(pod)
@@ -82,7 +82,7 @@ func (h *Host) loadService(ctx context.Context) (service, error) {
 			return nil, err
 		}
 	}
-	return loadUnit(ctx, h.OS, cmp.Or(h.Unit, "etcd"))
+	return loadUnit(ctx, h.OS, cmp.Or(h.SystemdUnit, "etcd"))
 }
 
 // A localEtcd is the etcd on this host.

@@ -28,8 +28,8 @@ func TestLoadEtcd_FindsData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		etcd, err := m.host.loadEtcd(t.Context())
 		m.must(err)
-		if etcd.data.livePaths != m.paths() || etcd.data.liveOwner != (walIdentity{oldID, clusterID}) {
-			t.Errorf("found %v in %v, want %s in %v", etcd.data.liveOwner, etcd.data.livePaths, oldID, m.paths())
+		if etcd.data.livePaths != m.paths() || etcd.data.liveWALIdentity != (walIdentity{oldID, clusterID}) {
+			t.Errorf("found %v in %v, want %s in %v", etcd.data.liveWALIdentity, etcd.data.livePaths, oldID, m.paths())
 		}
 		if isManual := m.name == "shell" || m.name == "wrapper"; isManual != (etcd.manualReason != "") {
 			t.Errorf("manualReason = %q", etcd.manualReason)

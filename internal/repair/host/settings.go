@@ -55,19 +55,19 @@ func envVarForFlag(name string) string {
 	return "ETCD_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 }
 
-func (s etcdSettings) names() []string { return slices.Sorted(maps.Keys(s)) }
+func (s etcdSettings) flagNames() []string { return slices.Sorted(maps.Keys(s)) }
 
 // commandLineArgs returns s as command-line arguments.
 func (s etcdSettings) commandLineArgs() []string {
 	var flags []string
-	for _, name := range s.names() {
+	for _, name := range s.flagNames() {
 		flags = append(flags, "--"+name+"="+s[name])
 	}
 	return flags
 }
 
-// formatNames lists the flags in s, without their values.
-func (s etcdSettings) formatNames() string { return "--" + strings.Join(s.names(), " and --") }
+// formatFlagNames lists the flags in s, without their values.
+func (s etcdSettings) formatFlagNames() string { return "--" + strings.Join(s.flagNames(), " and --") }
 
 // memberName returns the name that etcd gives itself.
 func (s etcdSettings) memberName() string { return cmp.Or(s["name"], "default") }
@@ -105,9 +105,9 @@ func (s etcdSettings) withoutCorruptCheck() etcdSettings {
 	return changed
 }
 
-// forJoining returns the settings that must change for etcd to join the given
-// cluster. etcd ignores them once it has a WAL.
-func (s etcdSettings) forJoining(initialCluster string) etcdSettings {
+// overridesForJoining returns the settings that must change for etcd to join
+// the given cluster. etcd ignores them once it has a WAL.
+func (s etcdSettings) overridesForJoining(initialCluster string) etcdSettings {
 	changed := etcdSettings{"initial-cluster": initialCluster, "initial-cluster-state": "existing"}
 	// etcd accepts only one way of finding its peers.
 	for _, name := range []string{"discovery", "discovery-srv", "discovery-token", "discovery-endpoints"} {

@@ -34,7 +34,7 @@ type StartOptions struct {
 // StartMember copies the member's data, and starts etcd with it. If
 // [Host.StopMember] has moved the data aside, it is moved back.
 func (h *Host) StartMember(ctx context.Context, id quorum.MemberID, o StartOptions) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planStart(ctx, id, o) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planStart(ctx, id, o) })
 }
 
 func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions) (*step, error) {
@@ -55,10 +55,10 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	}
 
 	s := &step{
-		title:          fmt.Sprintf("Start etcd member %s with its existing data", status.describeMember(id)),
-		risk:           "If the member is far behind, the leader overwrites its data with a snapshot.",
-		rollbackAdvice: "To stop the member again: " + h.commandLine("stop-member", "--id", id.String()),
-		nextStepAdvice: continueRepair,
+		title:           fmt.Sprintf("Start etcd member %s with its existing data", status.describeMember(id)),
+		riskDescription: "If the member is far behind, the leader overwrites its data with a snapshot.",
+		rollbackAdvice:  "To stop the member again: " + h.commandLine("stop-member", "--id", id.String()),
+		nextStepAdvice:  continueRepair,
 	}
 	var changed etcdSettings
 	if o.SkipCorruptCheck && etcd.manualReason != "" {
@@ -89,12 +89,12 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	var prepare []hostChange
 	if !o.SkipBackup {
 		var copyDir string
-		if prepare, copyDir, err = etcd.data.backUp(id, source); err != nil {
+		if prepare, copyDir, err = etcd.data.planBackup(id, source); err != nil {
 			return nil, err
 		}
-		s.risk += fmt.Sprintf(" The present data remains in %s.", copyDir)
+		s.riskDescription += fmt.Sprintf(" The present data remains in %s.", copyDir)
 	}
-	prepare = append(prepare, etcd.data.moveBack(source)...)
+	prepare = append(prepare, etcd.data.planMoveBack(source)...)
 	return s, h.addStartChanges(ctx, s, etcd, id, status, prepare, changed)
 }
 
@@ -135,7 +135,7 @@ func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) 
 	s.resultMessage = "etcd has been started."
 	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
 	if etcd.state == configTemporary && !etcd.restoreRestartsEtcd() {
-		s.risk, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
+		s.riskDescription, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
 		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
 			// This entry only announces the change. completeStart restores the
 			// configuration once etcd is running.

@@ -68,7 +68,7 @@ func TestStartMember_LeavesSpaceForEtcd(t *testing.T) {
 func TestStartMember_RefusesIncompleteData(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.run(stopOld)
-		m.must(os.RemoveAll(m.local.path(m.movedPaths("." + oldID.String()).walDir())))
+		m.must(os.RemoveAll(m.local.pathUnderRoot(m.movedPaths("." + oldID.String()).walDir())))
 		m.refuses(startOld, nil)
 	})
 }

@@ -25,7 +25,7 @@ type staticPod struct {
 	component string
 	state     configState
 	// originalManifest is the content of the unmodified manifest, whether that
-	// file is at activeManifestPath or at heldManifestPath.
+	// file is at activeManifestPath or at movedAsideManifestPath.
 	originalManifest []byte
 }
 
@@ -39,16 +39,16 @@ func (p *staticPod) activeManifestPath() string {
 	return filepath.Join(manifestDir, p.component+".yaml")
 }
 
-// heldManifestPath is where the original manifest is kept while it is not
+// movedAsideManifestPath is where the original manifest is kept while it is not
 // active.
-func (p *staticPod) heldManifestPath() string {
+func (p *staticPod) movedAsideManifestPath() string {
 	return filepath.Join(config.RepairDir, p.component+".yaml")
 }
 
 func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	p := &staticPod{sys: sys, component: component}
 	active, activeErr := readFile(sys, p.activeManifestPath())
-	held, heldErr := readFile(sys, p.heldManifestPath())
+	held, heldErr := readFile(sys, p.movedAsideManifestPath())
 	if err := errors.Join(ignoreNotExist(activeErr), ignoreNotExist(heldErr)); err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",
-			errConflictingManifest, p.activeManifestPath(), p.heldManifestPath())
+			errConflictingManifest, p.activeManifestPath(), p.movedAsideManifestPath())
 	}
 	return p, nil
 }
@@ -82,9 +82,9 @@ func isTemporaryManifest(content []byte) bool {
 	return string(header) == temporaryManifestHeader(body)
 }
 
-// checkMovable returns an error unless moving the manifest will stop the Pod,
-// and Parallax can observe that.
-func (p *staticPod) checkMovable(ctx context.Context) error {
+// checkManifestMovable returns an error unless moving the manifest will stop
+// the Pod, and Parallax can observe that.
+func (p *staticPod) checkManifestMovable(ctx context.Context) error {
 	entries, err := listDir(p.sys, manifestDir)
 	if err != nil {
 		return err
@@ -143,8 +143,8 @@ func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
 	return ids == "", err
 }
 
-// deactivate removes the manifest from the kubelet's directory.
-func (p *staticPod) deactivate() error {
+// moveManifestAside removes the manifest from the kubelet's directory.
+func (p *staticPod) moveManifestAside() error {
 	switch p.state {
 	case configHeld:
 		return nil
@@ -154,12 +154,13 @@ func (p *staticPod) deactivate() error {
 	if err := p.sys.Mkdir(config.RepairDir, nil); err != nil {
 		return err
 	}
-	return p.sys.Rename(p.activeManifestPath(), p.heldManifestPath())
+	return p.sys.Rename(p.activeManifestPath(), p.movedAsideManifestPath())
 }
 
-// activate puts the original manifest back, in place of any temporary one.
-func (p *staticPod) activate() error {
-	return p.sys.Rename(p.heldManifestPath(), p.activeManifestPath())
+// restoreManifest puts the original manifest back, in place of any temporary
+// one.
+func (p *staticPod) restoreManifest() error {
+	return p.sys.Rename(p.movedAsideManifestPath(), p.activeManifestPath())
 }
 
 // awaitSandboxes waits until the sandbox IDs satisfy isDone. goal completes the

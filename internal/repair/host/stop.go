@@ -11,7 +11,7 @@ import (
 // StopMember stops the member, keeps it stopped, and moves its data aside.
 // Unless allowQuorumLoss is set, the other voters must be known to be a quorum.
 func (h *Host) StopMember(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) error {
-	return h.perform(ctx, func(ctx context.Context) (*step, error) { return h.planStop(ctx, id, allowQuorumLoss) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planStop(ctx, id, allowQuorumLoss) })
 }
 
 func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) (*step, error) {
@@ -34,18 +34,18 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 	}
 
 	var moves []hostChange
-	switch owner, data := etcd.data.liveOwner.memberID, etcd.data; {
+	switch owner, data := etcd.data.liveWALIdentity.memberID, etcd.data; {
 	case owner == id:
 		var destination string
-		moves, destination = data.moveAside()
+		moves, destination = data.planMoveAside()
 		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", destination)
-	case owner != 0 && data.hasMovedData(id):
+	case owner != 0 && data.hasMovedAsideData(id):
 		s.resultMessage = fmt.Sprintf(
 			"the data of member %s is in %s. This host now has member %s, which was left alone.",
-			id, data.lastMovedDir(id), status.describeMember(owner))
+			id, data.lastMovedAsideDir(id), status.describeMember(owner))
 		return s, nil
-	case data.hasMovedData(id):
-		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.lastMovedDir(id))
+	case data.hasMovedAsideData(id):
+		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.lastMovedAsideDir(id))
 	case owner == 0 && status.member(id).advertises(etcd.settings.peerURLs()):
 		s.rollbackAdvice = "None. The member has no data, and must be replaced."
 	default:
@@ -57,12 +57,12 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 		return s, err
 	}
 	if isStopped {
-		s.risk = "None for the quorum, because etcd is already stopped."
-	} else if s.risk, err = assessStopRisk(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
+		s.riskDescription = "None for the quorum, because etcd is already stopped."
+	} else if s.riskDescription, err = assessStopRisk(etcd, id, status, statusErr, allowQuorumLoss); err != nil {
 		return nil, err
 	}
 	if _, isKubeadm := etcd.service.(*etcdPod); isKubeadm {
-		s.risk += " This node's kube-apiserver is unavailable until etcd runs here as a voter again."
+		s.riskDescription += " This node's kube-apiserver is unavailable until etcd runs here as a voter again."
 	}
 	if etcd.manualReason != "" {
 		s.warnings = append(s.warnings, fmt.Sprintf("Parallax cannot change etcd's settings, because %s. Before the "+
@@ -78,13 +78,13 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 // leader could then overwrite its data. It returns the path of the member's
 // database, which may have been moved aside. It does not use h.Cluster.
 func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (database string, err error) {
-	err = h.perform(ctx, func(ctx context.Context) (*step, error) {
+	err = h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		etcd, err := h.loadEtcd(ctx)
 		if err != nil {
 			return nil, err
 		}
-		paths := dataPaths{memberDir: etcd.data.lastMovedDir(id)}
-		if etcd.data.liveOwner.memberID != 0 || !etcd.data.hasMovedData(id) {
+		paths := dataPaths{memberDir: etcd.data.lastMovedAsideDir(id)}
+		if etcd.data.liveWALIdentity.memberID != 0 || !etcd.data.hasMovedAsideData(id) {
 			if paths, err = etcd.data.locateStartableData(id, nil); err != nil {
 				return nil, err
 			}
@@ -93,7 +93,7 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 		s := &step{
 			title: fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members",
 				id),
-			risk: "The member stays down, even after a reboot, until a later step starts it.",
+			riskDescription: "The member stays down, even after a reboot, until a later step starts it.",
 			rollbackAdvice: "Once the comparison is no longer needed: " +
 				h.commandLine("start-member", "--id", id.String()),
 			resultMessage: "etcd is kept stopped.",

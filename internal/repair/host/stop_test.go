@@ -14,7 +14,7 @@ import (
 
 func TestStopMember_RequiresTypingTheName(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
-		m.host.Confirm = confirm.Options{Input: strings.NewReader("y\ncp1\n")}
+		m.host.ConfirmOptions = confirm.Options{Input: strings.NewReader("y\ncp1\n")}
 		m.refuses(stopOld, confirm.ErrDeclined)
 		m.run(stopOld)
 	}, debian())
@@ -59,7 +59,7 @@ func TestStopMember_StopsMemberOfAccidentalCluster(t *testing.T) {
 func TestStopMember_HoldsMemberWithoutData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		m.crash()
-		m.must(os.RemoveAll(m.local.path(m.dataDir)))
+		m.must(os.RemoveAll(m.local.pathUnderRoot(m.dataDir)))
 		m.run(stopOld)
 		m.isBroken = false
 		if m.reboot(); m.runningAs != 0 {
@@ -74,11 +74,11 @@ func TestStopMember_KeepsEarlierData(t *testing.T) {
 		m.writeData(walIdentity{oldID, clusterID})
 		m.run(stopOld)
 
-		var want []MovedData
+		var want []MovedAsideData
 		for _, suffix := range []string{"." + oldID.String(), "." + oldID.String() + ".2"} {
 			p := m.movedPaths(suffix)
 			m.hasOldData(p)
-			want = append(want, MovedData{oldID, m.local.path(p.databasePath()), m.local.path(p.walDir())})
+			want = append(want, MovedAsideData{oldID, m.local.pathUnderRoot(p.databasePath()), m.local.pathUnderRoot(p.walDir())})
 		}
 		overrides := Overrides{DataDir: m.dataDir, WALDir: m.walDir}
 		if m.isKubeadm {
@@ -93,7 +93,7 @@ func TestStopMember_KeepsEarlierData(t *testing.T) {
 		m.refuses(rollBack, nil)
 		m.changesNothing(func() {
 			database, err := m.host.HoldForInspection(t.Context(), oldID)
-			if err != nil || m.local.path(database) != want[1].Database {
+			if err != nil || m.local.pathUnderRoot(database) != want[1].DatabasePath {
 				t.Errorf("HoldForInspection = %q, %v; want the newest database", database, err)
 			}
 		})
@@ -119,7 +119,7 @@ func TestStopMember_MovesNoDataUntilPodHasEnded(t *testing.T) {
 
 		// A runtime that stops responding does not show that the Pod has ended.
 		m.crash()
-		m.host.Confirm = confirm.Options{AssumeYes: true}
+		m.host.ConfirmOptions = confirm.Options{AssumeYes: true}
 		numCalls := 0
 		m.before = func(operation string) error {
 			if strings.HasPrefix(operation, "crictl") {
@@ -139,7 +139,7 @@ func TestStopMember_LeavesOtherEtcdAlone(t *testing.T) {
 	addProcess := func(m *machine, unit, file string) {
 		m.write("/proc/11/cgroup", "0::/system.slice/"+unit+"\n")
 		m.write("/proc/11/fd/0", "")
-		m.must(os.Symlink(m.local.path(file), m.local.path("/proc/11/fd/7")))
+		m.must(os.Symlink(m.local.pathUnderRoot(file), m.local.pathUnderRoot("/proc/11/fd/7")))
 	}
 	t.Run("the unit has other data", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {

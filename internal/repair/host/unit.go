@@ -102,8 +102,8 @@ func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.nam
 func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax-repair.conf" }
 
 // systemd ignores the following two files, which do not end in ".conf".
-func (u *systemdUnit) configCopyPath() string { return u.dropInDir() + "/parallax-repair.yaml" }
-func (u *systemdUnit) tempPath() string       { return u.dropInDir() + "/parallax-repair.tmp" }
+func (u *systemdUnit) configCopyPath() string      { return u.dropInDir() + "/parallax-repair.yaml" }
+func (u *systemdUnit) atomicWriteTempPath() string { return u.dropInDir() + "/parallax-repair.tmp" }
 
 // blockStartDirective makes every attempt to start the unit fail while the
 // drop-in exists, whether it comes from a boot, a dependency or a package
@@ -191,7 +191,7 @@ func (u *systemdUnit) writeDropIn(ctx context.Context, lines ...string) error {
 	if err := u.sys.Mkdir(u.dropInDir(), nil); err != nil {
 		return err
 	}
-	if err := replaceFile(u.sys, u.dropInPath(), u.tempPath(), content, nil); err != nil {
+	if err := replaceFile(u.sys, u.dropInPath(), u.atomicWriteTempPath(), content, nil); err != nil {
 		return err
 	}
 	return u.systemctl(ctx, "daemon-reload")
@@ -210,7 +210,7 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 			where += fmt.Sprintf(" and %s (a copy of %s)", u.configCopyPath(), u.configFile)
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
-			"without a restart.", where, changed.formatNames(), u.name)
+			"without a restart.", where, changed.formatFlagNames(), u.name)
 		configure = func(ctx context.Context) error { return u.overrideSettings(ctx, changed) }
 	}
 	return hostChange{description, func(ctx context.Context) error {
@@ -233,7 +233,7 @@ func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings
 		changed = etcdSettings{"config-file": u.configCopyPath()}
 	}
 	var variables []string
-	for _, name := range changed.names() {
+	for _, name := range changed.flagNames() {
 		variables = append(variables, envVarForFlag(name))
 	}
 	// Append the changed flags to the original command. They override the
@@ -265,7 +265,7 @@ func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	if err != nil {
 		return err
 	}
-	return replaceFile(u.sys, u.configCopyPath(), u.tempPath(), string(content), original)
+	return replaceFile(u.sys, u.configCopyPath(), u.atomicWriteTempPath(), string(content), original)
 }
 
 func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bool, error) {
@@ -304,5 +304,5 @@ func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
 }
 
 func (u *systemdUnit) removeAuxiliaryFiles() error {
-	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.configCopyPath(), u.tempPath())
+	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.configCopyPath(), u.atomicWriteTempPath())
 }

@@ -87,7 +87,7 @@ func (u *systemdUnit) environment() (map[string]string, error) {
 		if ignoreNotExist(err) != nil {
 			return nil, err
 		}
-		assignments = append(assignments, logicalLines(string(content))...)
+		assignments = append(assignments, joinContinuedLines(string(content))...)
 	}
 
 	env := map[string]string{}
@@ -100,9 +100,9 @@ func (u *systemdUnit) environment() (map[string]string, error) {
 	return env, nil
 }
 
-// logicalLines splits text into lines, drops comments, and joins each line that
-// ends in a backslash with the next.
-func logicalLines(text string) []string {
+// joinContinuedLines splits text into lines, drops comments, and joins each
+// line that ends in a backslash with the next.
+func joinContinuedLines(text string) []string {
 	var kept strings.Builder
 	for line := range strings.Lines(text) {
 		if trimmed := strings.TrimSpace(line); !strings.HasPrefix(trimmed, "#") && !strings.HasPrefix(trimmed, ";") {
@@ -163,7 +163,7 @@ func (u *systemdUnit) readExecStart() error {
 		// comment within a continued line. Operators use such comments to disable a
 		// flag. Like systemd, replace the backslash of a continued line with a
 		// space.
-		for _, line := range logicalLines(strings.ReplaceAll(string(content), "\\\n", " \\\n")) {
+		for _, line := range joinContinuedLines(strings.ReplaceAll(string(content), "\\\n", " \\\n")) {
 			if name, value, _ := strings.Cut(line, "="); strings.TrimSpace(name) == "ExecStart" {
 				u.execStart = strings.TrimSpace(value)
 			}

@@ -9,14 +9,14 @@ const unmatched = -1
 // writes to one key, and thereby its time and memory.
 const maxAlignmentCells = 1 << 22
 
-// align pairs the writes to one key on two members, so that the writes of each
-// pair have the same content and the pairs are in the same order on both sides.
-// For each of ours, it returns the index in theirs, or unmatched.
+// alignWrites pairs the writes to one key on two members, so that the writes of
+// each pair have the same content and the pairs are in the same order on both
+// sides. For each of ours, it returns the index in theirs, or unmatched.
 //
 // The order matters because contents repeat. All deletions are alike, and a
 // deletion that only one member applied must not be explained by an earlier one
 // that both applied.
-func align(ours, theirs []write) []int {
+func alignWrites(ours, theirs []writeFingerprint) []int {
 	matches := slices.Repeat([]int{unmatched}, len(ours))
 	start := 0
 	for start < min(len(ours), len(theirs)) && ours[start].contentHash == theirs[start].contentHash {
@@ -31,7 +31,7 @@ func align(ours, theirs []write) []int {
 	// them, the rest is usually the same on both sides.
 	a, b := sharedWrites(ours, theirs, start), sharedWrites(theirs, ours, start)
 	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
-		matches[a[0].index] = b[0].index
+		matches[a[0].writeIndex] = b[0].writeIndex
 		a, b = a[1:], b[1:]
 	}
 	if len(a)*len(b) <= maxAlignmentCells {
@@ -46,12 +46,12 @@ func align(ours, theirs []write) []int {
 // those to its key.
 type indexedHash struct {
 	contentHash uint64
-	index       int
+	writeIndex  int
 }
 
 // sharedWrites returns those of writes[start:] whose content is also in
 // others[start:].
-func sharedWrites(writes, others []write, start int) []indexedHash {
+func sharedWrites(writes, others []writeFingerprint, start int) []indexedHash {
 	counts := countByContentHash(others[start:])
 	var shared []indexedHash
 	for i := start; i < len(writes); i++ {
@@ -62,7 +62,7 @@ func sharedWrites(writes, others []write, start int) []indexedHash {
 	return shared
 }
 
-func countByContentHash(writes []write) map[uint64]int {
+func countByContentHash(writes []writeFingerprint) map[uint64]int {
 	counts := map[uint64]int{}
 	for _, w := range writes {
 		counts[w.contentHash]++
@@ -93,7 +93,7 @@ func matchOptimally(a, b []indexedHash, matches []int) {
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
 		case a[i].contentHash == b[j].contentHash:
-			matches[a[i].index] = b[j].index
+			matches[a[i].writeIndex] = b[j].writeIndex
 			i++
 			j++
 		case scores[(i+1)*width+j] >= scores[i*width+j+1]:
@@ -110,13 +110,13 @@ func matchOptimally(a, b []indexedHash, matches []int) {
 func matchGreedily(a, b []indexedHash, matches []int) {
 	positions := map[uint64][]int{}
 	for _, w := range b {
-		positions[w.contentHash] = append(positions[w.contentHash], w.index)
+		positions[w.contentHash] = append(positions[w.contentHash], w.writeIndex)
 	}
 	next := 0
 	for _, w := range a {
 		candidates := positions[w.contentHash]
 		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
-			matches[w.index] = candidates[i]
+			matches[w.writeIndex] = candidates[i]
 			next = candidates[i] + 1
 		}
 	}

@@ -5,10 +5,10 @@ import (
 	"testing"
 )
 
-func writesWithContents(contents string) []write {
-	var writes []write
+func writesWithContents(contents string) []writeFingerprint {
+	var writes []writeFingerprint
 	for _, content := range contents {
-		writes = append(writes, write{contentHash: uint64(content)})
+		writes = append(writes, writeFingerprint{contentHash: uint64(content)})
 	}
 	return writes
 }
@@ -26,7 +26,7 @@ func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
 		{"a\x00", "\x00a", []int{1, -1}},
 		{"xab", "abx", []int{-1, 0, 1}},
 	} {
-		if got := align(writesWithContents(test.ours), writesWithContents(test.theirs)); !slices.Equal(got, test.want) {
+		if got := alignWrites(writesWithContents(test.ours), writesWithContents(test.theirs)); !slices.Equal(got, test.want) {
 			t.Errorf("align(%q, %q) = %v, want %v", test.ours, test.theirs, got, test.want)
 		}
 	}
@@ -38,7 +38,7 @@ func TestAlign_HandlesLongHistoryOfRepeatedValues(t *testing.T) {
 	toggles := slices.Repeat(writesWithContents("ab"), numToggles)
 	ours := slices.Concat(toggles, writesWithContents("x"))
 	theirs := slices.Concat(writesWithContents("b"), toggles)
-	if got := slices.Index(align(ours, theirs), unmatched); got != len(toggles) {
+	if got := slices.Index(alignWrites(ours, theirs), unmatched); got != len(toggles) {
 		t.Errorf("the first unmatched write is number %d, want the last one", got)
 	}
 }

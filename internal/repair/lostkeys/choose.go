@@ -26,13 +26,13 @@ import (
 // state of the repair, so an unusable state file causes only a warning.
 func (r *run) loadRepairProgress() {
 	id := cluster.ID(r.client.View().ClusterID)
-	switch state, err := r.Store.Load(id); {
+	switch state, err := r.StateStore.Load(id); {
 	case err != nil:
 		r.report.Warn(report.Noticef(report.CodeRepairStateIgnored, "The repair in progress was ignored: %v.", err))
 	case state != nil:
 		r.repairProgress = state.Progress
 	default:
-		r.repairProgress.SnapshotDir = r.Store.LastFinishedSnapshot(id)
+		r.repairProgress.SnapshotDir = r.StateStore.LastRepairSnapshotPath(id)
 	}
 }
 
@@ -60,20 +60,20 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 	// Directories from earlier repairs are never deleted. Unless a member has
 	// been specified, ignore those of members that the current repair does not
 	// replace.
-	moved = slices.DeleteFunc(moved, func(m host.MovedData) bool {
-		return r.replacedID == 0 && len(r.repairProgress.ToReplace) > 0 &&
-			!slices.Contains(r.repairProgress.ToReplace, m.MemberID)
+	moved = slices.DeleteFunc(moved, func(m host.MovedAsideData) bool {
+		return r.replacedID == 0 && len(r.repairProgress.MembersToReplace) > 0 &&
+			!slices.Contains(r.repairProgress.MembersToReplace, m.MemberID)
 	})
 	if len(moved) > 1 {
 		var choices []string
 		for _, m := range moved {
-			choices = append(choices, "--file="+cli.ShellQuote(m.Database))
+			choices = append(choices, "--file="+cli.ShellQuote(m.DatabasePath))
 		}
 		return cli.UsageErrorf("this host has several data directories that were moved aside; pass one of these "+
 			"flags:\n  %s", strings.Join(choices, "\n  "))
 	}
 	if len(moved) == 1 {
-		r.replacedID, r.databasePath, r.walDir = moved[0].MemberID, moved[0].Database, moved[0].WALDir
+		r.replacedID, r.databasePath, r.walDir = moved[0].MemberID, moved[0].DatabasePath, moved[0].WALDir
 	}
 	return nil
 }
@@ -104,8 +104,8 @@ func (r *run) chooseMembers(ctx context.Context) error {
 	}
 
 	if r.replacedID == 0 && r.databasePath == "" {
-		if len(r.repairProgress.ToReplace) > 0 {
-			others = r.repairProgress.ToReplace
+		if len(r.repairProgress.MembersToReplace) > 0 {
+			others = r.repairProgress.MembersToReplace
 		}
 		if len(others) != 1 {
 			return r.ambiguousMemberError(others)
@@ -124,7 +124,7 @@ func (r *run) chooseMembers(ctx context.Context) error {
 	// directory may then be from an earlier repair, and the operator probably
 	// means the member that is divergent now.
 	notify := r.report.Warn
-	if r.MemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.ToReplace) == 0 &&
+	if r.ReplacedMemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.MembersToReplace) == 0 &&
 		r.client.View().Member(r.replacedID) == nil {
 		notify = r.report.MarkInconclusive
 	}
@@ -176,11 +176,11 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	view := r.client.View()
 	var voters []*cluster.Member
 	for _, m := range view.Members {
-		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repairProgress.ToReplace, m.ID) {
+		if !m.IsLearner && m.LastProbe().Reachable && !slices.Contains(r.repairProgress.MembersToReplace, m.ID) {
 			voters = append(voters, m)
 		}
 	}
-	v, err := takeHashVote(ctx, voters)
+	v, err := compareHashKV(ctx, voters)
 	if err != nil {
 		return nil, withCode(report.CodeNoMajority, err)
 	}
@@ -192,7 +192,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 		// one of them received its data from the other in a snapshot.
 		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
 	case len(v.groups) == 0:
-	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repairProgress.ToReplace) > 0:
+	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repairProgress.MembersToReplace) > 0:
 		// All members that were hashed agree. Accept them if they are a majority,
 		// or if a repair is in progress, because it may have chosen to keep members
 		// that are not a majority.
@@ -217,7 +217,7 @@ func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err
 	return minority, nil
 }
 
-func (r *run) noMajorityError(v hashVote) error {
+func (r *run) noMajorityError(v hashKVComparison) error {
 	var errs []error
 	for _, id := range slices.Sorted(maps.Keys(v.failures)) {
 		errs = append(errs, fmt.Errorf("failed to read %s: %s",

@@ -10,50 +10,50 @@ import (
 
 // A lostWrite is a write of the replaced member that is not in the reference.
 type lostWrite struct {
-	kind report.LossType
-	// isConfirmed is false if the kept members may have applied the write and then
-	// compacted it.
-	isConfirmed bool
-	// firstIdenticalRevision is the revision of the earliest write that the
+	kind report.LostWriteType
+	// isLossConfirmed is false if the kept members may have applied the write and
+	// then compacted it.
+	isLossConfirmed bool
+	// firstIndistinguishableRevision is the revision of the earliest write that the
 	// alignment cannot tell from this one. The reference may lack that write
 	// instead.
-	firstIdenticalRevision int64
+	firstIndistinguishableRevision int64
 }
 
 // A comparison is the result of compare.
 type comparison struct {
-	// losses holds the lost writes of the replaced member.
-	losses map[write]lostWrite
+	// lostWrites holds the lost writes of the replaced member.
+	lostWrites map[writeFingerprint]lostWrite
 
-	// keysOnlyInReference holds the reference's latest write to each key of which
+	// keysOnlyOnKeptMembers holds the reference's latest write to each key of which
 	// the replaced member has no record. It is filled only if the replaced member
 	// has compacted its history. That member may have deleted such a key and then
 	// compacted the tombstone, but only if the key's create revision in the
 	// reference is at most maxDeletedCreateRevision.
-	keysOnlyInReference      map[write]bool
+	keysOnlyOnKeptMembers    map[writeFingerprint]bool
 	maxDeletedCreateRevision int64
 }
 
-// A referenceHistory is the known history of the kept members.
-type referenceHistory struct {
+// A keptMembersHistory is the known history of the kept members.
+type keptMembersHistory struct {
 	current *history
-	// earlier is an earlier state of current, or nil. It supplies writes that
-	// current has compacted.
-	earlier *history
+	// fromEarlierSnapshot is an earlier state of current, or nil. It supplies
+	// writes that current has compacted.
+	fromEarlierSnapshot *history
 }
 
 // writesTo returns the known writes to a key, oldest first.
-func (r referenceHistory) writesTo(key uint64) []write {
+func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
 	current := r.current.writesTo(key)
-	if r.earlier == nil {
+	if r.fromEarlierSnapshot == nil {
 		return current
 	}
-	return slices.Concat(r.earlier.writesTo(key), current[countWritesUpTo(current, r.earlier.revision):])
+	return slices.Concat(r.fromEarlierSnapshot.writesTo(key), current[countWritesUpTo(current, r.fromEarlierSnapshot.revision):])
 }
 
 // compactedRanges returns the revision ranges in which the reference lacks the
 // writes that were superseded.
-func (r referenceHistory) compactedRanges() []*compactedRange {
+func (r keptMembersHistory) compactedRanges() []*compactedRange {
 	var gaps []*compactedRange
 	add := func(after, upTo int64) {
 		if after < upTo {
@@ -62,11 +62,11 @@ func (r referenceHistory) compactedRanges() []*compactedRange {
 			})
 		}
 	}
-	if r.earlier == nil {
+	if r.fromEarlierSnapshot == nil {
 		add(0, r.current.compactRevision)
 	} else {
-		add(0, r.earlier.compactRevision)
-		add(r.earlier.revision, r.current.compactRevision)
+		add(0, r.fromEarlierSnapshot.compactRevision)
+		add(r.fromEarlierSnapshot.revision, r.current.compactRevision)
 	}
 	return gaps
 }
@@ -75,7 +75,7 @@ func (r referenceHistory) compactedRanges() []*compactedRange {
 // member and the reference applied, with its revision on each. Both apply the
 // same raft log, so a write that precedes an anchor on one member also precedes
 // it on the other, whatever the offset between their revisions.
-type commonWrite struct{ replacedRevision, referenceRevision int64 }
+type commonWrite struct{ replacedRevision, keptRevision int64 }
 
 // A compactedRange is a range of the reference's revisions that it has
 // compacted.
@@ -87,10 +87,10 @@ type compactedRange struct {
 }
 
 func (g *compactedRange) addCommonWrite(a commonWrite) {
-	if a.referenceRevision <= g.afterRevision {
+	if a.keptRevision <= g.afterRevision {
 		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, a.replacedRevision)
 	}
-	if a.referenceRevision >= g.upToRevision {
+	if a.keptRevision >= g.upToRevision {
 		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, a.replacedRevision)
 	}
 }
@@ -109,8 +109,8 @@ func (g *compactedRange) mayOverlap(first, last int64) bool {
 // A historyComparer holds the temporary state of compare.
 type historyComparer struct {
 	comparison
-	replaced        *history
-	ref             referenceHistory
+	replacedHistory *history
+	keptHistory     keptMembersHistory
 	compactedRanges []*compactedRange
 	// lastCommonWrite is the common write that the replaced member applied last.
 	lastCommonWrite commonWrite
@@ -118,9 +118,9 @@ type historyComparer struct {
 
 // compare finds the writes of the replaced member that are not in ref. ref must
 // have applied every raft log entry that the replaced member has.
-func compare(replaced *history, ref referenceHistory) comparison {
-	c := historyComparer{replaced: replaced, ref: ref, compactedRanges: ref.compactedRanges()}
-	c.losses, c.keysOnlyInReference, c.maxDeletedCreateRevision = map[write]lostWrite{}, map[write]bool{}, math.MaxInt64
+func compare(replaced *history, ref keptMembersHistory) comparison {
+	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
+	c.lostWrites, c.keysOnlyOnKeptMembers, c.maxDeletedCreateRevision = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}, math.MaxInt64
 	for key, writes := range replaced.keys() {
 		c.compareKey(key, writes)
 	}
@@ -128,24 +128,24 @@ func compare(replaced *history, ref referenceHistory) comparison {
 	// Confirm each loss that cannot lie in a range that the reference has
 	// compacted. This needs a second pass, because the ranges are located by the
 	// common writes of all keys.
-	for w, l := range c.losses {
+	for w, l := range c.lostWrites {
 		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool {
-			return g.mayOverlap(l.firstIdenticalRevision, w.revision)
+			return g.mayOverlap(l.firstIndistinguishableRevision, w.revision)
 		}) {
-			l.isConfirmed = true
-			c.losses[w] = l
+			l.isLossConfirmed = true
+			c.lostWrites[w] = l
 		}
 	}
 	if replaced.compactRevision > 0 {
-		c.findKeysOnlyInReference()
+		c.findKeysOnlyOnKeptMembers()
 	}
 	return c.comparison
 }
 
 // compareKey records the losses and the common writes among the replaced
 // member's writes to one key.
-func (c *historyComparer) compareKey(key uint64, ours []write) {
-	theirs, retained := c.ref.writesTo(key), c.ref.current.writesTo(key)
+func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
+	theirs, retained := c.keptHistory.writesTo(key), c.keptHistory.current.writesTo(key)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
 		currentContent = retained[len(retained)-1].contentHash
@@ -159,7 +159,7 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 	// firstRevisions holds the first revision of each content since the last
 	// common write.
 	firstRevisions := map[uint64]int64{}
-	for i, match := range align(ours, theirs) {
+	for i, match := range alignWrites(ours, theirs) {
 		w := ours[i]
 		firstRevisions[w.contentHash] = cmp.Or(firstRevisions[w.contentHash], w.revision)
 		switch {
@@ -171,7 +171,7 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 			}
 			clear(firstRevisions)
 			revision := theirs[match].revision
-			c.addCommonWrite(commonWrite{replacedRevision: w.revision, referenceRevision: revision})
+			c.addCommonWrite(commonWrite{replacedRevision: w.revision, keptRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
 			}
@@ -182,10 +182,10 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 			// The write does not count as lost, because it only repeats the replaced
 			// member's previous write to the key.
 		default:
-			c.losses[w] = lostWrite{
-				kind:                   classifyLoss(w, ours[len(ours)-1], currentContent),
-				isConfirmed:            completeAfter < w.revision,
-				firstIdenticalRevision: firstRevisions[w.contentHash],
+			c.lostWrites[w] = lostWrite{
+				kind:                           classifyLoss(w, ours[len(ours)-1], currentContent),
+				isLossConfirmed:                completeAfter < w.revision,
+				firstIndistinguishableRevision: firstRevisions[w.contentHash],
 			}
 		}
 	}
@@ -194,7 +194,7 @@ func (c *historyComparer) compareKey(key uint64, ours []write) {
 // classifyLoss returns the type of the lost write w. last is the replaced
 // member's last write to the key, and currentContent is what the kept members
 // have now.
-func classifyLoss(w, last write, currentContent uint64) report.LossType {
+func classifyLoss(w, last writeFingerprint, currentContent uint64) report.LostWriteType {
 	switch {
 	case w.contentHash == tombstone:
 		return report.LossDeletion
@@ -213,23 +213,23 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 	if a.replacedRevision > c.lastCommonWrite.replacedRevision {
 		c.lastCommonWrite = a
 	}
-	if a.replacedRevision >= c.replaced.compactRevision {
+	if a.replacedRevision >= c.replacedHistory.compactRevision {
 		// This common write is not older than the replaced member's compaction, so
 		// any key whose tombstone that member has compacted was created before it.
-		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.referenceRevision-1)
+		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.keptRevision-1)
 	}
 }
 
-// findKeysOnlyInReference sets c.keysOnlyInReference, and estimates
+// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers, and estimates
 // c.maxDeletedCreateRevision if no common write has determined it.
-func (c *historyComparer) findKeysOnlyInReference() {
+func (c *historyComparer) findKeysOnlyOnKeptMembers() {
 	if c.maxDeletedCreateRevision == math.MaxInt64 {
-		offset := c.lastCommonWrite.referenceRevision - c.lastCommonWrite.replacedRevision
-		c.maxDeletedCreateRevision = c.replaced.compactRevision + max(offset, 0) - 1
+		offset := c.lastCommonWrite.keptRevision - c.lastCommonWrite.replacedRevision
+		c.maxDeletedCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
 	}
-	for key, writes := range c.ref.current.keys() {
-		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replaced.writesTo(key)) == 0 {
-			c.keysOnlyInReference[last] = true
+	for key, writes := range c.keptHistory.current.keys() {
+		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replacedHistory.writesTo(key)) == 0 {
+			c.keysOnlyOnKeptMembers[last] = true
 		}
 	}
 }

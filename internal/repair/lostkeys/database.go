@@ -50,7 +50,7 @@ func readDatabase(ctx context.Context, file *os.File, name string, progress *cli
 		db.close()
 		return nil, fmt.Errorf("%s %w", name, err)
 	}
-	db.history.finish(db.Revision, db.CompactRevision)
+	db.history.sortAndSetRevisions(db.Revision, db.CompactRevision)
 	return db, nil
 }
 
@@ -67,7 +67,7 @@ func (r *run) downloadDatabase(ctx context.Context, m *cluster.Member) (*databas
 		return nil, fmt.Errorf("failed to store a temporary snapshot of %s (TMPDIR selects the directory): %w",
 			name, err)
 	}
-	err = collect.DownloadSnapshot(ctx, m, file, r.BytesPerSecond, func(received int64) {
+	err = collect.DownloadSnapshot(ctx, m, file, r.MaxReadBytesPerSecond, func(received int64) {
 		r.progress.Update(fmt.Sprintf("reading a snapshot of %s: received %s of %s",
 			name, cli.FormatSize(received), cli.FormatSize(size)))
 	})

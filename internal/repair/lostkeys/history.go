@@ -10,9 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 )
 
-// A write is the fingerprint of one record. It takes 24 bytes, whatever the
-// size of the key and the value.
-type write struct {
+// A writeFingerprint is the fingerprint of one record. It takes 24 bytes,
+// whatever the size of the key and the value.
+type writeFingerprint struct {
 	// keyHash is a hash of the key.
 	keyHash uint64
 	// contentHash is a hash of the key, the value and the lease, or tombstone. It
@@ -28,8 +28,8 @@ const tombstone = 0
 // hashSeed is random, so clients cannot choose values whose hashes collide.
 var hashSeed = maphash.MakeSeed()
 
-func fingerprint(rec snapshot.Record) write {
-	w := write{keyHash: maphash.Bytes(hashSeed, rec.Key), revision: rec.ModRevision}
+func newWriteFingerprint(rec snapshot.Record) writeFingerprint {
+	w := writeFingerprint{keyHash: maphash.Bytes(hashSeed, rec.Key), revision: rec.ModRevision}
 	if rec.IsTombstone {
 		return w
 	}
@@ -50,31 +50,31 @@ const numPartitions = 256
 type history struct {
 	// writesByKeyHash holds the writes by key hash. After finish, each partition is
 	// sorted by key hash, and the writes to one key are in their original order.
-	writesByKeyHash [numPartitions][]write
+	writesByKeyHash [numPartitions][]writeFingerprint
 	// revision is the database's latest revision. Up to compactRevision, it
 	// retains only the last value of each key, and no deletions.
 	revision, compactRevision int64
 }
 
 func (h *history) add(rec snapshot.Record) {
-	w := fingerprint(rec)
+	w := newWriteFingerprint(rec)
 	partition := &h.writesByKeyHash[w.keyHash%numPartitions]
 	*partition = append(*partition, w)
 }
 
-func (h *history) finish(revision, compactRevision int64) {
+func (h *history) sortAndSetRevisions(revision, compactRevision int64) {
 	h.revision, h.compactRevision = revision, compactRevision
 	for i, partition := range h.writesByKeyHash {
-		slices.SortStableFunc(partition, func(a, b write) int { return cmp.Compare(a.keyHash, b.keyHash) })
+		slices.SortStableFunc(partition, func(a, b writeFingerprint) int { return cmp.Compare(a.keyHash, b.keyHash) })
 		h.writesByKeyHash[i] = slices.Clone(partition) // This releases the spare capacity.
 	}
 }
 
 // writesTo returns the writes to the key with the given hash, oldest first. The
 // caller must not modify them.
-func (h *history) writesTo(key uint64) []write {
+func (h *history) writesTo(key uint64) []writeFingerprint {
 	partition := h.writesByKeyHash[key%numPartitions]
-	start, _ := slices.BinarySearchFunc(partition, key, func(w write, key uint64) int {
+	start, _ := slices.BinarySearchFunc(partition, key, func(w writeFingerprint, key uint64) int {
 		return cmp.Compare(w.keyHash, key)
 	})
 	end := start
@@ -85,8 +85,8 @@ func (h *history) writesTo(key uint64) []write {
 }
 
 // keys yields the hash of each key that has a write, together with its writes.
-func (h *history) keys() iter.Seq2[uint64, []write] {
-	return func(yield func(uint64, []write) bool) {
+func (h *history) keys() iter.Seq2[uint64, []writeFingerprint] {
+	return func(yield func(uint64, []writeFingerprint) bool) {
 		for _, rest := range h.writesByKeyHash {
 			for len(rest) > 0 {
 				n := 1
@@ -137,8 +137,8 @@ func (h *history) isEarlierStateOf(later *history) bool {
 
 // countWritesUpTo returns how many of one key's writes were made at or before
 // revision.
-func countWritesUpTo(writes []write, revision int64) int {
-	n, _ := slices.BinarySearchFunc(writes, revision, func(w write, revision int64) int {
+func countWritesUpTo(writes []writeFingerprint, revision int64) int {
+	n, _ := slices.BinarySearchFunc(writes, revision, func(w writeFingerprint, revision int64) int {
 		if w.revision <= revision {
 			return -1
 		}

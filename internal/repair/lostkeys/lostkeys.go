@@ -58,24 +58,25 @@ type Options struct {
 
 	// Overrides locates etcd's data on this host.
 	Overrides host.Overrides
-	// Store is the state directory, which is only read.
-	Store session.Store
-	// MemberID identifies the replaced member. If it is zero, Run chooses the
-	// member if only one is possible.
-	MemberID quorum.MemberID
+	// StateStore is the state directory, which is only read.
+	StateStore session.StateStore
+	// ReplacedMemberID identifies the replaced member. If it is zero, Run chooses
+	// the member if only one is possible.
+	ReplacedMemberID quorum.MemberID
 	// DatabasePath is the replaced member's database file or data directory. If it
 	// is empty, Run reads the moved data directory or the running member.
 	DatabasePath string
 	// KeepMembers holds the names or IDs of the members that the operator has
 	// chosen to keep. If it is empty, the reference is a member of the majority.
 	KeepMembers []string
-	// EarlierSnapshot is a snapshot of a kept member. If it is empty, the snapshot
-	// of the current or most recent repair is used, if there is one.
-	EarlierSnapshot string
+	// EarlierSnapshotPath is a snapshot of a kept member. If it is empty, the
+	// snapshot of the current or most recent repair is used, if there is one.
+	EarlierSnapshotPath string
 	// ValuesFile is the new file that receives the lost writes, or empty.
 	ValuesFile string
-	// BytesPerSecond limits the rate of reads from a member. Zero means no limit.
-	BytesPerSecond int64
+	// MaxReadBytesPerSecond limits the rate of reads from a member. Zero means no
+	// limit.
+	MaxReadBytesPerSecond int64
 	// OutputFormat is "text" or "json".
 	OutputFormat string
 	// Verbose lists all keys in the text output.
@@ -119,10 +120,10 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err := o.Resolve(); err != nil {
 		return err
 	}
-	if err := o.Store.Resolve(o.System); err != nil {
+	if err := o.StateStore.ResolveDir(o.System); err != nil {
 		return cli.UsageErrorf("--state-dir: %w", err)
 	}
-	r := &run{Options: o, progress: cli.NewProgress(stderr), replacedID: o.MemberID}
+	r := &run{Options: o, progress: cli.NewProgress(stderr), replacedID: o.ReplacedMemberID}
 	var err error
 	if _, r.redactor, err = o.NewRedactor(); err != nil {
 		return err
@@ -150,7 +151,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	return r.print(stdout)
 }
 
-// findLostKeys sets r.report.LostKeys, unless it returns an error.
+// findLostKeys sets r.report.LostKeysResult, unless it returns an error.
 func (r *run) findLostKeys(ctx context.Context) error {
 	r.loadRepairProgress()
 	if err := r.chooseDatabaseFile(ctx); err != nil {
@@ -167,7 +168,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 			return err
 		}
 		defer replaced.close()
-		if isFinal, err = r.checkStoppedMember(replaced); err != nil {
+		if isFinal, err = r.checkStoppedMemberWAL(replaced); err != nil {
 			return err
 		}
 	}
@@ -191,25 +192,25 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return err
 	}
 	defer current.close()
-	ref := referenceHistory{current: &current.history, earlier: r.readEarlierSnapshot(ctx, &current.history)}
+	ref := keptMembersHistory{current: &current.history, fromEarlierSnapshot: r.readEarlierSnapshot(ctx, &current.history)}
 	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
 		return err
 	}
 
-	r.report.LostKeys = &report.LostKeys{
-		Path: r.databasePath, ReferenceMemberID: referenceMember.ID.String(), Final: isFinal, Keys: keys,
+	r.report.LostKeys = &report.LostKeysResult{
+		DatabasePath: r.databasePath, ReferenceMemberID: referenceMember.ID.String(), IsListFinal: isFinal, Keys: keys,
 	}
-	r.describeReplacedMember(replaced)
+	r.addReplacedMemberToReport(replaced)
 	r.saveValues()
 	return nil
 }
 
-// checkStoppedMember examines the write-ahead log that belongs to db, which was
-// read from r.databasePath, and learns the member's ID from it. It reports
+// checkStoppedMemberWAL examines the write-ahead log that belongs to db, which
+// was read from r.databasePath, and learns the member's ID from it. It reports
 // whether db is known to hold every write that the member will ever have
 // acknowledged.
-func (r *run) checkStoppedMember(db *database) (isFinal bool, err error) {
+func (r *run) checkStoppedMemberWAL(db *database) (isFinal bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
 		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
@@ -288,7 +289,7 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 // readEarlierSnapshot returns the history of the earlier snapshot. It returns
 // nil if there is none, or if it is not needed or not usable.
 func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
-	path := cmp.Or(r.EarlierSnapshot, r.repairProgress.SnapshotDir)
+	path := cmp.Or(r.EarlierSnapshotPath, r.repairProgress.SnapshotDir)
 	if path == "" || current.compactRevision == 0 {
 		return nil
 	}
@@ -317,9 +318,9 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 			return nil, fmt.Errorf("%s %w", current.displayName, err)
 		}
 	}
-	if len(c.keysOnlyInReference) > 0 {
+	if len(c.keysOnlyOnKeptMembers) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.maxDeletedCreateRevision && c.keysOnlyInReference[fingerprint(rec)] {
+			if rec.CreateRevision <= c.maxDeletedCreateRevision && c.keysOnlyOnKeptMembers[newWriteFingerprint(rec)] {
 				deletion := snapshot.Record{IsTombstone: true}
 				deletion.Key = rec.Key
 				list.add(deletion, lostWrite{kind: report.LossDeletion}, rec.CreateRevision)
@@ -329,9 +330,9 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 			return nil, fmt.Errorf("%s %w", current.displayName, err)
 		}
 	}
-	if len(c.losses) > 0 {
+	if len(c.lostWrites) > 0 {
 		err := replaced.Scan(ctx, func(rec snapshot.Record) {
-			if l, isLost := c.losses[fingerprint(rec)]; isLost {
+			if l, isLost := c.lostWrites[newWriteFingerprint(rec)]; isLost {
 				list.add(rec, l, rec.CreateRevision)
 			}
 		})
@@ -345,17 +346,17 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 // readKeptValues returns the values that current has for the keys that c may
 // list. A key that current has deleted or never had is omitted.
 func readKeptValues(ctx context.Context, c comparison, current *database) (map[string]*KeptValue, error) {
-	wanted := map[write]bool{}
-	for w := range c.losses {
+	wanted := map[writeFingerprint]bool{}
+	for w := range c.lostWrites {
 		if writes := current.history.writesTo(w.keyHash); len(writes) > 0 {
 			wanted[writes[len(writes)-1]] = true
 		}
 	}
 	kept := map[string]*KeptValue{}
 	err := current.Scan(ctx, func(rec snapshot.Record) {
-		w := fingerprint(rec)
+		w := newWriteFingerprint(rec)
 		if !rec.IsTombstone &&
-			(wanted[w] || c.keysOnlyInReference[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
+			(wanted[w] || c.keysOnlyOnKeptMembers[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
 			kept[string(rec.Key)] = &KeptValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})
@@ -385,15 +386,15 @@ func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision in
 		key = &lostKeyEntry{}
 		l.byKey[string(rec.Key)] = key
 	}
-	key.Writes++
+	key.NumLostWrites++
 	key.createRevision = cmp.Or(createRevision, key.createRevision)
-	if lost.isConfirmed || !key.Confirmed {
-		key.Type, key.Confirmed, key.Revision = lost.kind, lost.isConfirmed, rec.ModRevision
+	if lost.isLossConfirmed || !key.LossConfirmed {
+		key.Type, key.LossConfirmed, key.Revision = lost.kind, lost.isLossConfirmed, rec.ModRevision
 	}
 	if l.valuesFile != nil {
-		l.valuesFile.add(SavedWrite{
+		l.valuesFile.add(SavedLostWrite{
 			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
-			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isConfirmed,
+			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isLossConfirmed,
 			KeptValue: l.keptValues[string(rec.Key)],
 		})
 	}
@@ -409,7 +410,7 @@ func (l *lostKeyList) sorted() []report.LostKey {
 	}
 	rank := func(key report.LostKey) int {
 		switch {
-		case !key.Confirmed:
+		case !key.LossConfirmed:
 			return 2
 		case key.Type == report.LossOverwrittenValue:
 			return 1
@@ -430,5 +431,5 @@ func (r *run) saveValues() {
 		r.report.MarkInconclusive(report.Noticef(report.CodeValuesNotSaved, "The values were not saved: %v.", err))
 		return
 	}
-	r.report.LostKeys.ValuesFile = filepath.Clean(r.ValuesFile)
+	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesFile)
 }

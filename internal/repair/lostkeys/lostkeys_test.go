@@ -154,7 +154,7 @@ func TestRun_ListsLostWrites(t *testing.T) {
 			}
 			var got []string
 			for _, key := range f.expectReport(min(len(test.want), 1), args...).LostKeys.Keys {
-				got = append(got, fmt.Sprint(key.Key, " ", key.Type, map[bool]string{false: "?"}[key.Confirmed]))
+				got = append(got, fmt.Sprint(key.Key, " ", key.Type, map[bool]string{false: "?"}[key.LossConfirmed]))
 			}
 			if strings.Join(got, ", ") != test.want {
 				t.Errorf("listed %q, want %q", got, test.want)
@@ -169,7 +169,7 @@ func TestRun_NeverChoosesDivergentMemberAsReference(t *testing.T) {
 	f.expectGolden("two-divergent-members", 2)
 	for id, wantCode := range map[string]int{"1": 1, "2": 1, "3": 0} {
 		r := f.expectReport(wantCode, "--id="+id)
-		if got := r.LostKeys.ReferenceMemberID; got == id || got < "3" || !r.HasCode(report.CodeOtherMemberDiffers) {
+		if got := r.LostKeys.ReferenceMemberID; got == id || got < "3" || !r.HasNotice(report.CodeOtherMemberDiffers) {
 			t.Errorf("--id=%s: the reference is %s and the warnings are %v", id, got, r.Warnings)
 		}
 	}
@@ -193,7 +193,7 @@ func TestRun_CountsCopiesOfOneMemberAsOneVote(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, "K:a=1 R:a=2", 2, 2, 1)
 	f.members[1].Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
-	if r := f.expectReport(3); !r.HasCode(report.CodeNoMajority) {
+	if r := f.expectReport(3); !r.HasNotice(report.CodeNoMajority) {
 		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeNoMajority)
 	}
 }
@@ -203,7 +203,7 @@ func TestRun_IgnoresEarlierSnapshotOfDivergentMember(t *testing.T) {
 	for _, script := range []string{"a=1 compact K:b=1 R:b=2", "a=1 compact R:b=1", "a=1 compact R:b=1 K:c=1 K:c=2"} {
 		f := newFixture(t, script, 1, 1, 2)
 		r := f.expectReport(1, "--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), &f.model.replaced))
-		if !r.HasCode(report.CodeHistoryForked) {
+		if !r.HasNotice(report.CodeHistoryForked) {
 			t.Errorf("%s: warnings = %v, want %s", script, r.Warnings, report.CodeHistoryForked)
 		}
 	}
@@ -250,7 +250,7 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 			t.Parallel()
 			f := newFixture(t, "a=1", 1, 1, 2)
 			r := f.expectReport(3, append(prepare(f), "--save-values="+filepath.Join(f.root, "values"))...)
-			if !r.HasCode(code) || r.LostKeys != nil {
+			if !r.HasNotice(code) || r.LostKeys != nil {
 				t.Errorf("reasons = %v and result = %v, want %s and no result", r.InconclusiveReasons, r.LostKeys, code)
 			}
 			expectFileCount(t, f.root, 0)
@@ -271,7 +271,7 @@ func TestRun_LeavesNoFilesWhenInterrupted(t *testing.T) {
 		}
 	})
 	code, out := f.run(ctx, "-o=json", "--save-values="+filepath.Join(f.root, "values"))
-	if code != 3 || !reporttest.Decode(t, out).HasCode(report.CodeInterrupted) {
+	if code != 3 || !reporttest.Decode(t, out).HasNotice(report.CodeInterrupted) {
 		t.Errorf("exit code %d, want 3 and %s; output:\n%s", code, report.CodeInterrupted, out)
 	}
 	expectFileCount(t, f.root, 0)
@@ -310,7 +310,7 @@ func TestRun_ResultIsFinalOnlyForCleanlyStoppedMember(t *testing.T) {
 		f.writeMemberDir("copy-of-running", 3),
 		f.writeDatabase(filepath.Join(f.root, "without-wal/db"), &f.model.replaced),
 	} {
-		if f.expectReport(0, "--file="+path).LostKeys.Final {
+		if f.expectReport(0, "--file="+path).LostKeys.IsListFinal {
 			t.Errorf("the result for %s is final", path)
 		}
 	}
@@ -326,13 +326,13 @@ func TestRun_FindsMovedDataDirectory(t *testing.T) {
 	f.expectGolden("no-divergent-member", 2)
 
 	f.writeMemberDir("var/lib/etcd/member.9", 9)
-	if got := f.expectReport(1).LostKeys; got.MemberID != "9" || !got.Final {
+	if got := f.expectReport(1).LostKeys; got.ReplacedMemberID != "9" || !got.IsListFinal {
 		t.Errorf("result = %+v, want the final one for member 9", got)
 	}
 
 	f.writeMemberDir("var/lib/etcd/member.8", 8)
 	f.expectGolden("two-moved-directories", 2)
-	if got := f.expectReport(1, "--id=8").LostKeys; got.Path != "/var/lib/etcd/member.8/snap/db" {
+	if got := f.expectReport(1, "--id=8").LostKeys; got.DatabasePath != "/var/lib/etcd/member.8/snap/db" {
 		t.Errorf("result = %+v, want that of member 8", got)
 	}
 }
@@ -342,10 +342,10 @@ func TestRun_UsesMembersAndSnapshotOfRepair(t *testing.T) {
 	// The repair keeps only A, which is not a majority, and replaces B.
 	f := newFixture(t, "a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", 1, 2)
 	state, err := json.Marshal(session.State{Schema: "parallax.repair/v2", ClusterID: 100, Progress: repair.Progress{
-		KnownMembers:   []repair.Member{{ID: 1}, {ID: 2}},
-		LastMemberList: []repair.ID{1, 2},
-		ToReplace:      []repair.ID{2},
-		SnapshotDir:    f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier),
+		KnownMembers:     []repair.Member{{ID: 1}, {ID: 2}},
+		LastMemberList:   []repair.ID{1, 2},
+		MembersToReplace: []repair.ID{2},
+		SnapshotDir:      f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier),
 	}})
 	if err != nil {
 		t.Fatal(err)
@@ -354,12 +354,12 @@ func TestRun_UsesMembersAndSnapshotOfRepair(t *testing.T) {
 	stateDirFlag := "--state-dir=" + filepath.Join(f.root, "state")
 	writeFile(t, statePath, state)
 	f.writeMemberDir("var/lib/etcd/member.9", 9) // This is left from an earlier repair.
-	if got := f.expectReport(1, stateDirFlag).LostKeys; got.MemberID != "2" || len(got.Keys) != 1 {
+	if got := f.expectReport(1, stateDirFlag).LostKeys; got.ReplacedMemberID != "2" || len(got.Keys) != 1 {
 		t.Errorf("result = %+v, want one key of member 2", got)
 	}
 
 	writeFile(t, statePath, state[:10])
-	if r := f.expectReport(1, stateDirFlag, "--id=2", "--keep=A"); !r.HasCode(report.CodeRepairStateIgnored) {
+	if r := f.expectReport(1, stateDirFlag, "--id=2", "--keep=A"); !r.HasNotice(report.CodeRepairStateIgnored) {
 		t.Errorf("warnings = %v, want %s", r.Warnings, report.CodeRepairStateIgnored)
 	}
 
@@ -397,7 +397,7 @@ func TestRun_DamagedWALIsInconclusive(t *testing.T) {
 	f := newFixture(t, "a=1", 1, 1, 1)
 	dir := f.writeMemberDir("var/lib/etcd/member.9", 9)
 	writeFile(t, filepath.Join(dir, "wal", firstSegment), []byte("not a WAL segment"))
-	if r := f.expectReport(3); !r.HasCode(report.CodeWALNotChecked) {
+	if r := f.expectReport(3); !r.HasNotice(report.CodeWALNotChecked) {
 		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotChecked)
 	}
 }
@@ -406,7 +406,7 @@ func TestRun_DirectoryOfEarlierRepairDoesNotHideDivergentMember(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, "a=1", 1, 1, 2)
 	f.writeMemberDir("var/lib/etcd/member.9", 9)
-	if r := f.expectReport(3); !r.HasCode(report.CodeOtherMemberDiffers) {
+	if r := f.expectReport(3); !r.HasNotice(report.CodeOtherMemberDiffers) {
 		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeOtherMemberDiffers)
 	}
 	f.expectReport(0, "--id=9")

@@ -85,7 +85,7 @@ func (s *store) history() *history {
 	for _, rec := range s.retained() {
 		h.add(rec.Record)
 	}
-	h.finish(s.revision(), s.compactRevision)
+	h.sortAndSetRevisions(s.revision(), s.compactRevision)
 	return &h
 }
 
@@ -149,9 +149,9 @@ func (m *model) apply(step string) {
 }
 
 func (m *model) compare() comparison {
-	ref := referenceHistory{current: m.kept.history()}
+	ref := keptMembersHistory{current: m.kept.history()}
 	if m.earlier != nil {
-		ref.earlier = m.earlier.history()
+		ref.fromEarlierSnapshot = m.earlier.history()
 	}
 	return compare(m.replaced.history(), ref)
 }
@@ -194,8 +194,8 @@ func (s *store) has(rec modelRecord, match func(modelRecord) bool) bool {
 }
 
 func isKeyListed(c comparison, rec modelRecord) bool {
-	for w := range c.losses {
-		if w.keyHash == fingerprint(rec.Record).keyHash {
+	for w := range c.lostWrites {
+		if w.keyHash == newWriteFingerprint(rec.Record).keyHash {
 			return true
 		}
 	}
@@ -207,12 +207,12 @@ func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
 		m := drawModel(t, true)
 		c := m.compare()
 		for _, rec := range m.replaced.retained() {
-			l, isListed := c.losses[fingerprint(rec.Record)]
+			l, isListed := c.lostWrites[newWriteFingerprint(rec.Record)]
 			isOwnDeletion := func(other modelRecord) bool { return other.IsTombstone && !other.isCommon }
 			switch {
-			case isListed && !l.isConfirmed && m.kept.compactRevision == 0:
+			case isListed && !l.isLossConfirmed && m.kept.compactRevision == 0:
 				t.Fatalf("revision %d is unconfirmed without a compaction", rec.ModRevision)
-			case rec.isCommon && l.isConfirmed && (!rec.IsTombstone || !m.replaced.has(rec, isOwnDeletion)):
+			case rec.isCommon && l.isLossConfirmed && (!rec.IsTombstone || !m.replaced.has(rec, isOwnDeletion)):
 				// Deletions are alike, so one may be listed in place of another.
 				t.Fatalf("revision %d is reported as lost, but both members applied it", rec.ModRevision)
 			case rec.isCommon:

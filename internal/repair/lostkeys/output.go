@@ -64,14 +64,14 @@ func (r *run) recordFailure(ctx context.Context, err error) {
 	}
 }
 
-// describeReplacedMember adds the member's identity to the result, and warns
+// addReplacedMemberToReport adds the member's identity to the result, and warns
 // about the limits of its database.
-func (r *run) describeReplacedMember(db *database) {
+func (r *run) addReplacedMemberToReport(db *database) {
 	result, view := r.report.LostKeys, r.client.View()
 	if r.replacedID != 0 {
-		result.MemberID, result.MemberName = r.replacedID.String(), db.MemberName(r.replacedID)
+		result.ReplacedMemberID, result.ReplacedMemberName = r.replacedID.String(), db.MemberName(r.replacedID)
 		if m := view.Member(r.replacedID); m != nil {
-			result.MemberName = m.Name
+			result.ReplacedMemberName = m.Name
 		}
 	}
 	if db.IsOtherCluster(view.ClusterID, view.MemberIDs) {
@@ -86,30 +86,30 @@ func (r *run) describeReplacedMember(db *database) {
 
 // replacedMemberName returns the words with which sentences refer to the
 // replaced member.
-func replacedMemberName(result *report.LostKeys) string {
-	if result.MemberID == "" {
+func replacedMemberName(result *report.LostKeysResult) string {
+	if result.ReplacedMemberID == "" {
 		return "the replaced member"
 	}
-	return cmp.Or(result.MemberName, "member "+result.MemberID)
+	return cmp.Or(result.ReplacedMemberName, "member "+result.ReplacedMemberID)
 }
 
 // print completes the report and writes it.
 func (r *run) print(stdout io.Writer) error {
-	summarize(r.report)
+	setStatusAndSummary(r.report)
 	if r.OutputFormat == "json" {
 		return cli.ExitErrorFor(r.report, r.report.WriteJSON(stdout))
 	}
 	text := formatText(r.report, textOptions{
-		verbose:             r.Verbose,
-		referenceWasChosen:  len(r.KeepMembers) > 0 || len(r.repairProgress.ToReplace) > 0,
-		usedEarlierSnapshot: r.usedEarlierSnapshot,
+		verbose:              r.Verbose,
+		keptMembersSpecified: len(r.KeepMembers) > 0 || len(r.repairProgress.MembersToReplace) > 0,
+		usedEarlierSnapshot:  r.usedEarlierSnapshot,
 	})
 	_, err := io.WriteString(stdout, text)
 	return cli.ExitErrorFor(r.report, err)
 }
 
-// summarize sets the status and the summary of r.
-func summarize(r *report.Report) {
+// setStatusAndSummary sets the status and the summary of r.
+func setStatusAndSummary(r *report.Report) {
 	result := r.LostKeys
 	if result == nil {
 		r.Summary = "the comparison was not completed, so it is unknown whether keys are lost"
@@ -147,7 +147,7 @@ func summarize(r *report.Report) {
 func countUnconfirmed(keys []report.LostKey) int64 {
 	var n int64
 	for _, key := range keys {
-		if !key.Confirmed {
+		if !key.LossConfirmed {
 			n++
 		}
 	}
@@ -156,10 +156,10 @@ func countUnconfirmed(keys []report.LostKey) int64 {
 
 type textOptions struct {
 	verbose bool
-	// referenceWasChosen is true if the operator or the repair has chosen the kept
-	// members, which then need not be a majority.
-	referenceWasChosen  bool
-	usedEarlierSnapshot bool
+	// keptMembersSpecified is true if the operator or the repair has chosen the
+	// kept members, which then need not be a majority.
+	keptMembersSpecified bool
+	usedEarlierSnapshot  bool
 }
 
 // formatText renders a summarized report. Its last line is the verdict.
@@ -175,11 +175,11 @@ func formatText(r *report.Report, opts textOptions) string {
 	if result := r.LostKeys; result != nil {
 		heading, table, advice = formatHeading(r, opts), formatKeys(r, opts), formatAdvice(result, opts)
 		switch {
-		case r.Status == report.StatusDivergent && !result.Keys[0].Confirmed:
+		case r.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
 			verdict = "POSSIBLY LOST KEYS"
 		case r.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
-		case r.Status == report.StatusConsistent && result.Final:
+		case r.Status == report.StatusConsistent && result.IsListFinal:
 			verdict = "NO LOST KEYS"
 		case r.Status == report.StatusConsistent:
 			verdict = "NO LOST KEYS SO FAR"
@@ -202,13 +202,13 @@ func formatText(r *report.Report, opts textOptions) string {
 func formatHeading(r *report.Report, opts textOptions) []string {
 	result := r.LostKeys
 	role := "a member of the majority"
-	if opts.referenceWasChosen {
+	if opts.keptMembersSpecified {
 		role = "a member that is kept"
 	}
 	lines := []string{fmt.Sprintf("Compared the history of %s with that of %s, %s.",
 		replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
-	if result.Path != "" {
-		lines = append(lines, "Database: "+result.Path)
+	if result.DatabasePath != "" {
+		lines = append(lines, "Database: "+result.DatabasePath)
 	}
 	return lines
 }
@@ -223,7 +223,7 @@ func formatKeys(r *report.Report, opts textOptions) []string {
 	var rows [][]string
 	for _, key := range listed {
 		rows = append(rows, []string{
-			escape.Text(report.QuoteIfResemblesVerdict(key.Key)), report.FormatCount(key.Writes),
+			escape.Text(report.QuoteIfResemblesVerdict(key.Key)), report.FormatCount(key.NumLostWrites),
 			escape.Text(describeLoss(key, replaced, kept)),
 		})
 	}
@@ -247,13 +247,13 @@ func describeLoss(key report.LostKey, replaced, kept string) string {
 	case report.LossDeletion:
 		text = "the deletion of the key on " + replaced
 	}
-	if !key.Confirmed {
+	if !key.LossConfirmed {
 		return "unconfirmed: " + text
 	}
 	return text
 }
 
-func formatAdvice(result *report.LostKeys, opts textOptions) []string {
+func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
 		lines = append(lines,
@@ -270,15 +270,15 @@ func formatAdvice(result *report.LostKeys, opts textOptions) []string {
 			"of the data can decide whether restoring a value is safe.")
 	}
 	switch {
-	case result.ValuesFile != "":
-		lines = append(lines, "The lost values, which may include secrets, are in "+result.ValuesFile+".")
+	case result.SavedValuesPath != "":
+		lines = append(lines, "The lost values, which may include secrets, are in "+result.SavedValuesPath+".")
 	case len(result.Keys) > 0:
 		lines = append(lines, "To save the lost values, add --save-values FILE.")
 	}
 	switch {
-	case result.Final:
+	case result.IsListFinal:
 		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
-	case result.Path == "":
+	case result.DatabasePath == "":
 		return append(lines,
 			"This result is not final, because the member is running. The repair plan says when to repeat it.")
 	}

@@ -9,10 +9,11 @@ import (
 	"path/filepath"
 )
 
-// A SavedWrite is one line of the file that --save-values writes. The fields up
-// to Lease are encoded as in the output of "etcdctl get -w json", so the key
-// and the value are in base64. The revisions are those of the replaced member.
-type SavedWrite struct {
+// A SavedLostWrite is one line of the file that --save-values writes. The
+// fields up to Lease are encoded as in the output of "etcdctl get -w json", so
+// the key and the value are in base64. The revisions are those of the replaced
+// member.
+type SavedLostWrite struct {
 	Key            []byte `json:"key"`
 	CreateRevision int64  `json:"create_revision,omitempty"`
 	ModRevision    int64  `json:"mod_revision,omitempty"`
@@ -59,7 +60,7 @@ func createValuesFile(path string) (*valuesFile, error) {
 	return &valuesFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
 }
 
-func (f *valuesFile) add(w SavedWrite) {
+func (f *valuesFile) add(w SavedLostWrite) {
 	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
 }
 

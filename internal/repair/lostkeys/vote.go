@@ -24,24 +24,24 @@ const (
 	maxVoteRounds = 4
 )
 
-// A hashVote divides members into groups that have the same history.
-type hashVote struct {
+// A hashKVComparison divides members into groups that have the same history.
+type hashKVComparison struct {
 	// groups is sorted by the first member of each group.
 	groups []quorum.Group
 	// failures holds the reason for each member that is in no group.
 	failures map[quorum.MemberID]error
 }
 
-// takeHashVote groups members, which must be sorted by ID, by their HashKV.
+// compareHashKV groups members, which must be sorted by ID, by their HashKV.
 // That call covers overwritten values, and does not crash a member whose
 // records are missing. A compaction between two members' responses makes their
 // hashes differ, so a disagreement counts only if the next round repeats it.
-func takeHashVote(ctx context.Context, members []*cluster.Member) (hashVote, error) {
-	var previous hashVote
+func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVComparison, error) {
+	var previous hashKVComparison
 	for range maxVoteRounds {
-		v := voteOnce(ctx, members)
+		v := compareHashKVOnce(ctx, members)
 		if ctx.Err() != nil {
-			return hashVote{}, context.Cause(ctx)
+			return hashKVComparison{}, context.Cause(ctx)
 		}
 		sameMembers := func(a, b quorum.Group) bool { return slices.Equal(a.Members, b.Members) }
 		if len(v.groups) == 1 && len(v.failures) == 0 ||
@@ -50,26 +50,26 @@ func takeHashVote(ctx context.Context, members []*cluster.Member) (hashVote, err
 		}
 		previous = v
 	}
-	return hashVote{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
+	return hashKVComparison{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
 }
 
-// A hashBallot is equal for members that have the same history.
-type hashBallot struct {
+// A hashKVGroupKey is equal for members that have the same history.
+type hashKVGroupKey struct {
 	hash            uint32
 	compactRevision int64
-	// idleRevision is the member's revision if the cluster is idle, and 0 if not.
-	idleRevision int64
+	// revisionIfIdle is the member's revision if the cluster is idle, and 0 if not.
+	revisionIfIdle int64
 	// isBehind is true if the member has applied all entries, but has not reached
 	// the revision that was to be hashed.
 	isBehind bool
 }
 
-func voteOnce(ctx context.Context, members []*cluster.Member) hashVote {
+func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVComparison {
 	// Read the revisions twice, so that replication lag is not mistaken for
 	// divergence. By the second linearizable read, a healthy member has reached
 	// every revision that another healthy member reported in the first.
-	first, _ := askAll(ctx, members, readRevisionStatus)
-	second, failures := askAll(ctx, members, readRevisionStatus)
+	first, _ := queryAllMembers(ctx, members, readRevisionStatus)
+	second, failures := queryAllMembers(ctx, members, readRevisionStatus)
 
 	var revisions []int64
 	for _, p := range first {
@@ -83,14 +83,14 @@ func voteOnce(ctx context.Context, members []*cluster.Member) hashVote {
 		revision = revisions[(len(revisions)-1)/2]
 	}
 
-	ballots, failures := askAll(ctx, members, func(ctx context.Context, m *cluster.Member) (hashBallot, error) {
+	ballots, failures := queryAllMembers(ctx, members, func(ctx context.Context, m *cluster.Member) (hashKVGroupKey, error) {
 		if err := failures[m.ID]; err != nil {
-			return hashBallot{}, err
+			return hashKVGroupKey{}, err
 		}
-		return castBallot(ctx, m, revision, second[m.ID])
+		return readHashKVGroupKey(ctx, m, revision, second[m.ID])
 	})
-	v := hashVote{failures: failures}
-	groupIndexes := map[hashBallot]int{}
+	v := hashKVComparison{failures: failures}
+	groupIndexes := map[hashKVGroupKey]int{}
 	for _, m := range members {
 		b, hasVoted := ballots[m.ID]
 		if !hasVoted {
@@ -106,19 +106,19 @@ func voteOnce(ctx context.Context, members []*cluster.Member) hashVote {
 	return v
 }
 
-func castBallot(ctx context.Context, m *cluster.Member, revision int64, p revisionStatus) (hashBallot, error) {
+func readHashKVGroupKey(ctx context.Context, m *cluster.Member, revision int64, p revisionStatus) (hashKVGroupKey, error) {
 	if p.isCaughtUp && p.revision < revision {
-		return hashBallot{isBehind: true}, nil
+		return hashKVGroupKey{isBehind: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()
 	resp := m.HashKV(ctx, revision)
 	if err := responseError(resp); err != nil {
-		return hashBallot{}, err
+		return hashKVGroupKey{}, err
 	}
-	b := hashBallot{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	b := hashKVGroupKey{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
 	if revision == 0 {
-		b.idleRevision = p.revision
+		b.revisionIfIdle = p.revision
 	}
 	return b, nil
 }
@@ -147,8 +147,8 @@ func readRevisionStatus(ctx context.Context, m *cluster.Member) (revisionStatus,
 	return revisionStatus{revision: resp.Body.GetHeader().GetRevision()}, nil
 }
 
-// askAll calls ask for all members concurrently.
-func askAll[T any](
+// queryAllMembers calls ask for all members concurrently.
+func queryAllMembers[T any](
 	ctx context.Context, members []*cluster.Member, ask func(context.Context, *cluster.Member) (T, error),
 ) (map[quorum.MemberID]T, map[quorum.MemberID]error) {
 	var (

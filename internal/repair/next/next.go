@@ -73,8 +73,8 @@ type runner struct {
 	waitProgress, statusLine *cli.Progress
 	// textOutput receives the output for the operator.
 	textOutput io.Writer
-	// lastOutcome is the latest observation, or nil before the first one.
-	lastOutcome *session.PlanResult
+	// lastPlanResult is the latest observation, or nil before the first one.
+	lastPlanResult *session.PlanResult
 }
 
 // Run performs or prints the next step of the repair of the cluster at
@@ -116,7 +116,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 // writeJSON writes the report of a run that ended with runErr, and returns the
 // error of the command.
 func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
-	if r.lastOutcome == nil {
+	if r.lastPlanResult == nil {
 		// Return runErr instead of the error from WriteFailureReport, which has the
 		// same exit code but lacks the message.
 		_ = cli.WriteFailureReport(stdout, "json", report.CodeRepairBlocked, runErr)
@@ -124,16 +124,16 @@ func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
 	}
 	if runErr != nil {
 		notice := report.Noticef(report.CodeRepairBlocked, "%s.", strings.TrimSuffix(runErr.Error(), "."))
-		r.lastOutcome.Report.MarkInconclusive(notice)
+		r.lastPlanResult.Report.MarkInconclusive(notice)
 	}
-	if err := r.lastOutcome.Report.WriteJSON(stdout); err != nil && runErr == nil {
-		return cli.ExitErrorFor(r.lastOutcome.Report, err)
+	if err := r.lastPlanResult.Report.WriteJSON(stdout); err != nil && runErr == nil {
+		return cli.ExitErrorFor(r.lastPlanResult.Report, err)
 	}
 	return runErr
 }
 
 func (r *runner) run(ctx context.Context) error {
-	if err := r.Store.CheckRootUserState(); err != nil {
+	if err := r.StateStore.CheckNoRepairByRoot(); err != nil {
 		return err
 	}
 	if !r.Confirm.DryRun {
@@ -144,18 +144,18 @@ func (r *runner) run(ctx context.Context) error {
 	if err := r.observeUntilReady(ctx, false); err != nil {
 		return errors.Join(err, r.saveIfRepairStarted())
 	}
-	if r.lastOutcome.Plan == nil {
+	if r.lastPlanResult.Plan == nil {
 		return r.endWithoutPlan()
 	}
 
-	step := r.lastOutcome.Plan.NextStep
+	step := r.lastPlanResult.Plan.NextStep
 	if step.Action == repair.ActionDone {
-		return r.finish()
+		return r.finishRepair()
 	}
-	if r.DoneStepNumber != 0 && r.reportedPlan().NextStep.Automatic {
-		return r.endAfterConfirmation()
+	if r.DoneStepNumber != 0 && r.reportedPlan().NextStep.PerformedByParallax {
+		return r.endAfterDoneFlag()
 	}
-	if err := r.checkPermission(ctx); err != nil {
+	if err := r.checkRootRole(ctx); err != nil {
 		return err
 	}
 	if step.Action == repair.ActionSaveSnapshot {
@@ -163,7 +163,7 @@ func (r *runner) run(ctx context.Context) error {
 			return err
 		}
 	}
-	if r.reportedPlan().NextStep.Automatic {
+	if r.reportedPlan().NextStep.PerformedByParallax {
 		return r.confirmAndPerform(ctx, step)
 	}
 	text := repairtext.FormatStep(r.reportedPlan())
@@ -178,7 +178,7 @@ func (r *runner) run(ctx context.Context) error {
 	return r.print(text)
 }
 
-func (r *runner) reportedPlan() *report.RepairPlan { return r.lastOutcome.Report.Diagnosis.Repair }
+func (r *runner) reportedPlan() *report.RepairPlan { return r.lastPlanResult.Report.Diagnosis.Repair }
 
 func (r *runner) print(text string) error {
 	r.statusLine.Clear()
@@ -192,8 +192,8 @@ func (r *runner) print(text string) error {
 // agreed to anything, such as the result of a full scan or a --done flag. It
 // does not begin a repair, and it does not record a choice made with --keep.
 func (r *runner) saveIfRepairStarted() error {
-	hasPlan := r.lastOutcome != nil && r.lastOutcome.Plan != nil
-	if r.Confirm.DryRun || !hasPlan || !r.session.IsSaved() || len(r.KeepMembers) > 0 {
+	hasPlan := r.lastPlanResult != nil && r.lastPlanResult.Plan != nil
+	if r.Confirm.DryRun || !hasPlan || !r.session.HasSavedState() || len(r.KeepMembers) > 0 {
 		return nil
 	}
 	return r.session.Save()
@@ -204,13 +204,13 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 	if err != nil {
 		return err
 	}
-	r.lastOutcome = outcome
+	r.lastPlanResult = outcome
 	return nil
 }
 
 // observeUntilReady observes the cluster until the next step is neither a full
 // scan nor a wait, both of which it performs itself. If it returns nil,
-// r.lastOutcome has a numbered or final step, or no repair is needed.
+// r.lastPlanResult has a numbered or final step, or no repair is needed.
 func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
@@ -223,9 +223,9 @@ func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 		if fullScan {
 			numFullScans++
 		}
-		wait := r.nextWait(numFullScans)
+		wait := r.reasonToReobserve(numFullScans)
 		if wait == nil {
-			return r.lastOutcome.BlockedErr
+			return r.lastPlanResult.CannotPlanErr
 		}
 
 		if wait.needsFullScan {
@@ -250,8 +250,8 @@ func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	}
 }
 
-// A waitReason is a reason to observe the cluster again.
-type waitReason struct {
+// A reobserveReason is a reason to observe the cluster again.
+type reobserveReason struct {
 	// progressMessage describes the wait in a progress message.
 	progressMessage string
 	// needsFullScan is true if the next observation has to compare all keys.
@@ -260,21 +260,21 @@ type waitReason struct {
 	timeout       time.Duration
 }
 
-// nextWait returns what r.lastOutcome requires before the repair can continue,
-// or nil if there is nothing to wait for.
-func (r *runner) nextWait(numFullScans int) *waitReason {
-	fullScan := &waitReason{progressMessage: fullScanActivity, needsFullScan: true}
-	o := r.lastOutcome
+// reasonToReobserve returns what r.lastPlanResult requires before the repair
+// can continue, or nil if there is nothing to wait for.
+func (r *runner) reasonToReobserve(numFullScans int) *reobserveReason {
+	fullScan := &reobserveReason{progressMessage: fullScanActivity, needsFullScan: true}
+	o := r.lastPlanResult
 	switch {
-	case session.IsTemporary(o.BlockedErr):
-		return &waitReason{progressMessage: "waiting for all members to be comparable", timeout: maxWait}
-	case o.BlockedErr != nil:
+	case session.IsTemporary(o.CannotPlanErr):
+		return &reobserveReason{progressMessage: "waiting for all members to be comparable", timeout: maxWait}
+	case o.CannotPlanErr != nil:
 		return nil
 	case o.Plan == nil:
 		// If the time-limited scan was incomplete, compare all keys once before
 		// concluding that no repair is needed. A divergence may be among the keys
 		// that the scan did not reach.
-		if numFullScans == 0 && o.Report.HasCode(report.CodeScanIncomplete) {
+		if numFullScans == 0 && o.Report.HasNotice(report.CodeScanIncomplete) {
 			return fullScan
 		}
 		return nil
@@ -287,31 +287,31 @@ func (r *runner) nextWait(numFullScans int) *waitReason {
 	isLearner := func(m repair.Member) bool { return m.ID == step.Member && m.IsLearner }
 	activity := "waiting for " + cmp.Or(step.Name, step.Member.String()) + " to catch up"
 	switch {
-	case !slices.ContainsFunc(o.Cluster.Members, func(m repair.Member) bool { return m.IsLeader }) &&
+	case !slices.ContainsFunc(o.ClusterState.Members, func(m repair.Member) bool { return m.IsLeader }) &&
 		(step.Action == repair.ActionWaitForSync || step.Reason == repair.ReasonElectionPending):
-		return &waitReason{progressMessage: "waiting for a leader", timeout: maxWait}
+		return &reobserveReason{progressMessage: "waiting for a leader", timeout: maxWait}
 	case step.Action == repair.ActionFullScan:
 		return fullScan
-	case slices.ContainsFunc(o.Cluster.Members, isLearner):
-		return &waitReason{progressMessage: activity, timeout: maxLearnerWait}
+	case slices.ContainsFunc(o.ClusterState.Members, isLearner):
+		return &reobserveReason{progressMessage: activity, timeout: maxLearnerWait}
 	}
-	return &waitReason{progressMessage: activity, timeout: maxWait}
+	return &reobserveReason{progressMessage: activity, timeout: maxWait}
 }
 
 // stillWaitingError prints the planner's explanation of the current wait, and
 // returns the error that ends the run.
 func (r *runner) stillWaitingError(reason string) error {
-	if r.lastOutcome.BlockedErr != nil {
-		return r.lastOutcome.BlockedErr
+	if r.lastPlanResult.CannotPlanErr != nil {
+		return r.lastPlanResult.CannotPlanErr
 	}
 	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
 	return errors.Join(err, r.print(repairtext.FormatStep(r.reportedPlan())))
 }
 
-// endAfterConfirmation records --done without going on to a step that changes
+// endAfterDoneFlag records --done without going on to a step that changes
 // the cluster. If the operator passes both --done and --yes, the --yes must not
 // confirm the next step, whose warnings the operator has not seen yet.
-func (r *runner) endAfterConfirmation() error {
+func (r *runner) endAfterDoneFlag() error {
 	if r.Confirm.DryRun {
 		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.DoneStepNumber))
 	}
@@ -325,7 +325,7 @@ func (r *runner) endAfterConfirmation() error {
 // endWithoutPlan handles a cluster that needs no repair, or none that this
 // command can carry out.
 func (r *runner) endWithoutPlan() error {
-	rep := r.lastOutcome.Report
+	rep := r.lastPlanResult.Report
 	if rep.Status != report.StatusConsistent {
 		advice := append([]string{`Run "parallax diagnose" for details.`}, rep.Diagnosis.NextSteps...)
 		if rep.Status == report.StatusDivergent {
@@ -336,10 +336,10 @@ func (r *runner) endWithoutPlan() error {
 	}
 
 	message := "Nothing to repair: " + rep.Summary + "."
-	if r.lastOutcome.RepairUnnecessary {
+	if r.lastPlanResult.RepairUnnecessary {
 		message = "The repair is no longer needed: " + rep.Summary + "."
 		if !r.Confirm.DryRun {
-			if err := r.session.Finish(); err != nil {
+			if err := r.session.FinishRepair(); err != nil {
 				return err
 			}
 		}
@@ -350,16 +350,16 @@ func (r *runner) endWithoutPlan() error {
 	return r.print(escape.Text(message) + "\n")
 }
 
-// finish prints the end of the repair, and then retires its state. In the other
-// order, an interruption could lose the final instructions.
-func (r *runner) finish() error {
+// finishRepair prints the end of the repair, and then retires its state. In the
+// other order, an interruption could lose the final instructions.
+func (r *runner) finishRepair() error {
 	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
 		return err
 	}
-	if r.Confirm.DryRun || !r.session.IsSaved() {
+	if r.Confirm.DryRun || !r.session.HasSavedState() {
 		return nil
 	}
-	return r.session.Finish()
+	return r.session.FinishRepair()
 }
 
 // confirmAndPerform carries out a step that uses etcd's API.
@@ -370,7 +370,7 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
 		return err
 	}
-	if confirmed, err := r.ask(ctx, step); !confirmed {
+	if confirmed, err := r.confirmStep(ctx, step); !confirmed {
 		return err
 	}
 	if err := r.recheckStep(ctx, step); err != nil {
@@ -390,17 +390,17 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 
 	// After the last step, try to end the repair at once. The operator might not
 	// run the command again, and the state would get in the way of a later repair.
-	if performed := r.lastOutcome; len(performed.Plan.LaterSteps) == 0 {
+	if performed := r.lastPlanResult; len(performed.Plan.LaterSteps) == 0 {
 		err := r.observeUntilReady(ctx, false)
-		if err == nil && r.lastOutcome.Plan != nil && r.lastOutcome.Plan.NextStep.Action == repair.ActionDone {
-			return r.finish()
+		if err == nil && r.lastPlanResult.Plan != nil && r.lastPlanResult.Plan.NextStep.Action == repair.ActionDone {
+			return r.finishRepair()
 		}
-		r.lastOutcome = performed
+		r.lastPlanResult = performed
 	}
 	return r.print("To continue, run: " + escape.Text(r.reportedPlan().ContinueCommand) + "\n")
 }
 
-func (r *runner) ask(ctx context.Context, step repair.Step) (confirmed bool, err error) {
+func (r *runner) confirmStep(ctx context.Context, step repair.Step) (confirmed bool, err error) {
 	if step.RisksDataOrQuorum {
 		return r.Confirm.AskForName(ctx, r.textOutput, cmp.Or(step.Name, step.Member.String()))
 	}
@@ -417,7 +417,7 @@ func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 		// prolong the time for which the divergent member serves clients.
 		return nil
 	}
-	confirmed := r.lastOutcome.Plan
+	confirmed := r.lastPlanResult.Plan
 	isPromotion := step.Action == repair.ActionPromoteLearner
 	if isPromotion {
 		r.waitProgress.PrintOnce(fullScanActivity)
@@ -426,12 +426,12 @@ func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 		if err := r.observeUntilReady(ctx, isPromotion); err != nil {
 			return err
 		}
-		if isPromotion && r.learnerDiffers(step.Member) {
-			r.session.RejectLearner(step.Member)
+		if isPromotion && r.learnerHasUniqueData(step.Member) {
+			r.session.MarkLearnerDivergent(step.Member)
 			return errors.Join(fmt.Errorf("%w; the next step replaces it with a new learner: %s",
 				errLearnerDiffers, r.reportedPlan().ContinueCommand), r.session.Save())
 		}
-		if !isSameStep(confirmed, r.lastOutcome.Plan) {
+		if !isSameStep(confirmed, r.lastPlanResult.Plan) {
 			return fmt.Errorf("%w; run this command again to see the new step", errPlanChanged)
 		}
 		if !isPromotion || r.hasComparedAllKeys() {
@@ -456,11 +456,11 @@ func isSameStep(confirmed, current *repair.Plan) bool {
 		slices.Equal(confirmed.Replace, current.Replace)
 }
 
-// learnerDiffers reports whether the latest observation found data on the
+// learnerHasUniqueData reports whether the latest observation found data on the
 // learner that no other member has.
-func (r *runner) learnerDiffers(learner repair.ID) bool {
+func (r *runner) learnerHasUniqueData(learner repair.ID) bool {
 	isLearnerAlone := func(group []repair.ID) bool { return slices.Equal(group, []repair.ID{learner}) }
-	return slices.ContainsFunc(r.lastOutcome.Cluster.Divergences, func(d repair.Divergence) bool {
+	return slices.ContainsFunc(r.lastPlanResult.ClusterState.Divergences, func(d repair.Divergence) bool {
 		return slices.ContainsFunc(d.AgreeingGroups, isLearnerAlone)
 	})
 }
@@ -468,6 +468,6 @@ func (r *runner) learnerDiffers(learner repair.ID) bool {
 // hasComparedAllKeys reports whether the latest observation has found all
 // current keys to be equal on all reachable members.
 func (r *runner) hasComparedAllKeys() bool {
-	c := r.lastOutcome.Cluster
+	c := r.lastPlanResult.ClusterState
 	return c.ScanComplete && !c.ScanMissedRecentWrites && len(c.Divergences) == 0
 }

@@ -276,7 +276,7 @@ func TestNext_RejectsUnusableState(t *testing.T) {
 				string(f.savedState()) != tt.content || len(f.Changes()) != 1 {
 				t.Errorf("%s: got %v, want %v and no change", tt.name, res.err, tt.want)
 			}
-			if r := f.diagnose().report; r.Status != report.StatusInconclusive || !r.HasCode(report.CodeRepairBlocked) {
+			if r := f.diagnose().report; r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeRepairBlocked) {
 				t.Errorf("%s: diagnose reports %q", tt.name, r.Status)
 			}
 		}
@@ -337,7 +337,7 @@ func TestDiagnose_RejectsStateThatOthersCanWrite(t *testing.T) {
 		if err := os.Chmod(f.statePath(), 0o666); err != nil {
 			t.Fatal(err)
 		}
-		if r := f.diagnose().report; !r.HasCode(report.CodeRepairBlocked) {
+		if r := f.diagnose().report; !r.HasNotice(report.CodeRepairBlocked) {
 			t.Error("diagnose used a state file that any user can write")
 		}
 	})

@@ -33,8 +33,8 @@ const (
 // and follow the leader, with the leader first.
 func (r *runner) keptVoters() []*cluster.Member {
 	var voters []*cluster.Member
-	for _, m := range r.lastOutcome.Cluster.Members {
-		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastOutcome.Plan.Keep, m.ID) {
+	for _, m := range r.lastPlanResult.ClusterState.Members {
+		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastPlanResult.Plan.Keep, m.ID) {
 			continue
 		}
 		switch tracked := r.session.Cluster().View().Member(m.ID); {
@@ -48,7 +48,7 @@ func (r *runner) keptVoters() []*cluster.Member {
 	return voters
 }
 
-// checkPermission returns an error if etcd denies the configured user the right
+// checkRootRole returns an error if etcd denies the configured user the right
 // to manage members. It runs before every step, so that no member is stopped by
 // an operator who then cannot replace it.
 //
@@ -56,7 +56,7 @@ func (r *runner) keptVoters() []*cluster.Member {
 // first, and then rejects a future revision without hashing anything. Any other
 // failure is ignored, because a cluster without quorum cannot log a user in, and
 // must still get its next step.
-func (r *runner) checkPermission(ctx context.Context) error {
+func (r *runner) checkRootRole(ctx context.Context) error {
 	voters := r.keptVoters()
 	if len(voters) == 0 {
 		return nil
@@ -81,7 +81,7 @@ func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
 	for _, err := os.Stat(dir); err != nil && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)
 	}
-	for _, m := range r.lastOutcome.Cluster.Members {
+	for _, m := range r.lastPlanResult.ClusterState.Members {
 		if m.ID != id {
 			continue
 		}
@@ -158,7 +158,7 @@ func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 	if voters := r.keptVoters(); len(voters) > 0 {
 		recipient = voters[0].ID
 	}
-	for _, m := range r.lastOutcome.Cluster.Members {
+	for _, m := range r.lastPlanResult.ClusterState.Members {
 		if m.IsLeader && (step.Action == repair.ActionMoveLeader || recipient == 0) {
 			recipient = m.ID
 		}

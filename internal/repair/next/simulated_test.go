@@ -118,10 +118,10 @@ func (f *fixture) performOnHost(step report.RepairStep) (args []string) {
 	}
 
 	isFaulty := func(id string) bool { return f.Member(id) != nil && f.Member(id).HasInjectedFault() }
-	command, numKept := step.NextCommand, 0
-	for _, choice := range step.Choices {
-		if step.NextCommand == "" && !slices.ContainsFunc(choice.Keep, isFaulty) && len(choice.Keep) > numKept {
-			command, numKept = choice.Command, len(choice.Keep)
+	command, numKept := step.FollowUpCommand, 0
+	for _, choice := range step.OutcomeChoices {
+		if step.FollowUpCommand == "" && !slices.ContainsFunc(choice.KeepMemberIDs, isFaulty) && len(choice.KeepMemberIDs) > numKept {
+			command, numKept = choice.Command, len(choice.KeepMemberIDs)
 		}
 	}
 	args = strings.Fields(strings.TrimPrefix(command, "parallax repair next"))

@@ -54,14 +54,14 @@ type PlanResult struct {
 	// Report describes the findings. It includes the plan, if there is one, or
 	// the reason why there is none.
 	Report *report.Report
-	// Plan is nil if no repair is needed, or if BlockedErr is set.
+	// Plan is nil if no repair is needed, or if CannotPlanErr is set.
 	Plan *repair.Plan
-	// Cluster is the input from which Plan was computed, with the resulting
+	// ClusterState is the input from which Plan was computed, with the resulting
 	// progress.
-	Cluster repair.ClusterState
-	// BlockedErr explains why no step can be recommended although a repair may be
-	// needed. See also [IsTemporary].
-	BlockedErr error
+	ClusterState repair.ClusterState
+	// CannotPlanErr explains why no step can be recommended although a repair may
+	// be needed. See also [IsTemporary].
+	CannotPlanErr error
 	// RepairUnnecessary is true if the repair in progress has become unnecessary
 	// before it changed anything.
 	RepairUnnecessary bool
@@ -77,18 +77,18 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		return s.planWhileUnreachable(ctx, unreachable)
 	}
 	if err != nil {
-		return nil, errors.Join(err, s.loadErr)
+		return nil, errors.Join(err, s.stateLoadErr)
 	}
 	c := s.cluster
 	if id := cluster.ID(c.View().ClusterID); s.state == nil || s.state.ClusterID != id {
 		// Load the state for the cluster that actually responded. Either it
 		// responded too slowly for findState to identify it, or it is not the
 		// cluster whose state findState chose.
-		s.opts.Store.unlock()
+		s.opts.StateStore.unlock()
 		if err := s.checkNotWipedMember(c.View()); err != nil {
 			s.setLoadedState(nil, err)
 		} else {
-			s.setLoadedState(s.opts.Store.Load(id))
+			s.setLoadedState(s.opts.StateStore.Load(id))
 		}
 	}
 
@@ -132,7 +132,7 @@ func (s *Session) checkNotWipedMember(view *cluster.View) error {
 	return fmt.Errorf("%w: %s now forms the single-member cluster %s, but the repair in %s is for cluster %s. "+
 		"If that member lost its data, stop it and start the other members. If you restored it on purpose, move "+
 		"that directory away", ErrStateForeign, name,
-		cluster.ID(view.ClusterID), s.opts.Store.ClusterDir(s.state.ClusterID), s.state.ClusterID)
+		cluster.ID(view.ClusterID), s.opts.StateStore.ClusterDir(s.state.ClusterID), s.state.ClusterID)
 }
 
 // hasEnoughToPlan reports whether a plan can be based on obs, so that
@@ -205,7 +205,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 	obs := &result.Observations
 	state := repair.ClusterState{
 		Now:                    result.StartedAt,
-		QuorumCaveat:           obs.SnapshotTransferDoubt(),
+		QuorumCaveat:           obs.SnapshotTransferCaveatClause(),
 		CorruptAlarm:           len(obs.CorruptAlarmMembers) > 0,
 		VotersUnknown:          len(obs.Voters) == 0,
 		ScanComplete:           obs.KeyScan.Complete,

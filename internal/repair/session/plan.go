@@ -45,14 +45,14 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 		// Do not plan a step. The members' status may predate the crash, and every
 		// step of a repair begins with another scan, which could crash the member
 		// again. The report already tells the operator what to do.
-		return &PlanResult{Report: result.Report(), BlockedErr: errMemberCrashed}, nil
+		return &PlanResult{Report: result.Report(), CannotPlanErr: errMemberCrashed}, nil
 	}
 
-	outcome := &PlanResult{BlockedErr: s.loadErr}
-	if s.loadErr == nil {
-		outcome.BlockedErr = s.planIfNeeded(ctx, result, isKubernetes, outcome)
+	outcome := &PlanResult{CannotPlanErr: s.stateLoadErr}
+	if s.stateLoadErr == nil {
+		outcome.CannotPlanErr = s.planIfNeeded(ctx, result, isKubernetes, outcome)
 	}
-	if usageErr, ok := errors.AsType[cli.ExitError](outcome.BlockedErr); ok {
+	if usageErr, ok := errors.AsType[cli.ExitError](outcome.CannotPlanErr); ok {
 		return nil, usageErr
 	}
 
@@ -62,18 +62,18 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 	case outcome.RepairUnnecessary:
 		conclusion.Warnings = append(conclusion.Warnings, report.Noticef(report.CodeRepairEnded,
 			"The repair is no longer needed, because the members agree again."))
-	case outcome.BlockedErr == nil:
+	case outcome.CannotPlanErr == nil:
 		conclusion.NextSteps = append(conclusion.NextSteps, s.opts.suggestReplacingDownMembers(result.Observations)...)
-	case (s.loadErr != nil || s.state != nil) && conclusion.Verdict != verify.Divergent:
+	case (s.stateLoadErr != nil || s.state != nil) && conclusion.Verdict != verify.Divergent:
 		// The unfinished repair may have removed a member without replacing it,
 		// so the cluster must not be reported as consistent.
 		conclusion.Verdict = verify.Inconclusive
 		conclusion.InconclusiveReasons = append(conclusion.InconclusiveReasons,
-			report.Noticef(report.CodeRepairBlocked, "An earlier repair may be unfinished: %v.", outcome.BlockedErr))
+			report.Noticef(report.CodeRepairBlocked, "An earlier repair may be unfinished: %v.", outcome.CannotPlanErr))
 	default:
 		conclusion.NextSteps = nil
 		conclusion.Warnings = append(conclusion.Warnings,
-			report.Noticef(report.CodeRepairBlocked, "Parallax cannot plan a repair yet: %v.", outcome.BlockedErr))
+			report.Noticef(report.CodeRepairBlocked, "Parallax cannot plan a repair yet: %v.", outcome.CannotPlanErr))
 	}
 	outcome.Report = result.Report()
 	s.addPlanToReport(outcome)
@@ -85,7 +85,7 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 // crash during every observation, which must not block their replacement.
 func (s *Session) mayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 	return slices.ContainsFunc(result.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
-		isBeingReplaced := s.state != nil && slices.Contains(s.state.Progress.ToReplace, id)
+		isBeingReplaced := s.state != nil && slices.Contains(s.state.Progress.MembersToReplace, id)
 		return !isBeingReplaced && !slices.Contains(result.Conclusion.DivergentMembers, id)
 	})
 }
@@ -114,7 +114,7 @@ func (s *Session) planWhileUnreachable(ctx context.Context, cause etcdclient.Unr
 		}
 	}
 	if ctx.Err() != nil {
-		return &PlanResult{Report: r, BlockedErr: errInterrupted}, nil
+		return &PlanResult{Report: r, CannotPlanErr: errInterrupted}, nil
 	}
 
 	outcome := &PlanResult{Report: r}
@@ -157,7 +157,7 @@ func (o *Options) suggestReplacingDownMembers(obs diagnosis.Observations) []stri
 	}
 	return []string{
 		"If " + report.JoinWords(downNames) + " can never be started again, plan a replacement: " +
-			o.nextCommand() + " --keep=" + strings.Join(reachableIDs, ","),
+			o.repairNextCommand() + " --keep=" + strings.Join(reachableIDs, ","),
 	}
 }
 
@@ -186,7 +186,7 @@ func (s *Session) planIfNeeded(
 			"belong to cluster %x; run this command again", obs.ClusterID, currentID)}
 	}
 	state := cmp.Or(s.state, s.newState(result))
-	if err := s.advanceCommitIndex(state, obs.Members); err != nil {
+	if err := s.updateHighestCommitIndex(state, obs.Members); err != nil {
 		return err
 	}
 
@@ -239,16 +239,16 @@ func (s *Session) newState(result *diagnosis.Result) *State {
 	return state
 }
 
-// advanceCommitIndex raises state.HighestCommitIndex to the highest commit
-// index of members. It returns an error if the leader's commit index is lower,
-// which suggests that the cluster was rebuilt with the same IDs.
-func (s *Session) advanceCommitIndex(state *State, members []diagnosis.Member) error {
+// updateHighestCommitIndex raises state.HighestCommitIndex to the highest
+// commit index of members. It returns an error if the leader's commit index is
+// lower, which suggests that the cluster was rebuilt with the same IDs.
+func (s *Session) updateHighestCommitIndex(state *State, members []diagnosis.Member) error {
 	for _, m := range members {
 		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < state.HighestCommitIndex {
 			return fmt.Errorf("%w: the leader's raft index (%d) is lower than earlier in this repair (%d); run this "+
 				"command again, and if this message persists, the cluster was rebuilt with the same IDs and you "+
 				"should move %s and its .bak copy to another directory",
-				ErrStateForeign, m.CommitIndex, state.HighestCommitIndex, s.opts.Store.statePath(state.ClusterID))
+				ErrStateForeign, m.CommitIndex, state.HighestCommitIndex, s.opts.StateStore.statePath(state.ClusterID))
 		}
 	}
 	for _, m := range members {
@@ -321,7 +321,7 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 		return err
 	}
 	s.state = state
-	outcome.Plan, outcome.Cluster = &plan, observed
+	outcome.Plan, outcome.ClusterState = &plan, observed
 	return nil
 }
 

@@ -27,7 +27,7 @@ func TestPlatform_OverridesDetectionForRestOfRepair(t *testing.T) {
 			if err := s.callPlanner(&state, observed, &outcome); err != nil {
 				t.Fatal(err)
 			}
-			if got := outcome.Cluster.InStatefulSet; got != tt.want {
+			if got := outcome.ClusterState.InStatefulSet; got != tt.want {
 				t.Errorf("%+v: InStatefulSet = %t with --platform=%q", tt, got, flag)
 			}
 		}

@@ -20,8 +20,8 @@ func flagsToOmit(more ...string) []string {
 	return slices.Concat(perRunFlags, []string{"platform"}, more)
 }
 
-// nextCommand returns the command line that continues the repair.
-func (o *Options) nextCommand() string { return o.CommandLine("repair next", perRunFlags...) }
+// repairNextCommand returns the command line that continues the repair.
+func (o *Options) repairNextCommand() string { return o.CommandLine("repair next", perRunFlags...) }
 
 // suggestedCommands returns the command lines that a diagnosis without a plan
 // may suggest. They repeat the connection flags of this run.
@@ -50,9 +50,9 @@ func (s *Session) environment() repairtext.Environment {
 			return o.PortableCommandLine(urls, subcommand,
 				flagsToOmit(omitted...)...)
 		},
-		NextCommand:     o.nextCommand(),
-		LostKeysCommand: o.CommandLine("repair lost-keys", flagsToOmit()...),
-		StateDir:        o.Store.ClusterDir(s.state.ClusterID),
+		RepairNextCommand: o.repairNextCommand(),
+		LostKeysCommand:   o.CommandLine("repair lost-keys", flagsToOmit()...),
+		StateDir:          o.StateStore.ClusterDir(s.state.ClusterID),
 	}
 	files := []string{o.TLSOptions.CACert, o.TLSOptions.Cert, o.TLSOptions.Key}
 	if credentials := o.Credentials(); credentials != nil {
@@ -69,10 +69,10 @@ func (s *Session) addPlanToReport(outcome *PlanResult) {
 	}
 	r := outcome.Report
 	env := s.environment()
-	if outcome.Cluster.InStatefulSet {
+	if outcome.ClusterState.InStatefulSet {
 		env.Platform = repairtext.PlatformStatefulSet
 	}
-	r.Diagnosis.Repair = repairtext.Describe(*outcome.Plan, outcome.Cluster, env)
+	r.Diagnosis.Repair = repairtext.Describe(*outcome.Plan, outcome.ClusterState, env)
 	r.Diagnosis.NextSteps = nil
 	setRepairStatus(r, outcome.Plan.NextStep.Action == repair.ActionDone)
 }

@@ -4,8 +4,8 @@
 // and "parallax repair next" use it, so they always agree on the plan.
 //
 // The package never writes to etcd. It writes to the state directory only in
-// [Session.Lock], [Session.Save] and [Session.Finish], which diagnose does not
-// call.
+// [Session.Lock], [Session.Save] and [Session.FinishRepair], which diagnose
+// does not call.
 package session
 
 import (
@@ -32,7 +32,7 @@ import (
 type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
-	Store Store
+	StateStore StateStore
 
 	// KeepMembers holds the names or IDs of the members that a repair keeps.
 	KeepMembers []string
@@ -54,7 +54,7 @@ func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 	fs.Var(&o.Platform, "platform",
 		"how the members are run: systemd, kubeadm (static Pods), host (either of those), statefulset (repair "+
 			"with kubectl), or auto (the default); a repair remembers the value")
-	o.Store.AddFlags(fs)
+	o.StateStore.AddFlags(fs)
 	o.RedactionFlags.AddFlags(fs)
 	o.Target.AddFlags(fs, system)
 }
@@ -81,8 +81,8 @@ type Session struct {
 	configuredEndpoints []endpoint.Endpoint
 	// state is the repair in progress, or nil. Observe updates it in memory.
 	state *State
-	// loadErr explains why a repair that may be in progress cannot be resumed.
-	loadErr error
+	// stateLoadErr explains why a repair that may be in progress cannot be resumed.
+	stateLoadErr error
 	// cluster holds the connections of the latest observation, or is nil.
 	cluster *etcdclient.Cluster
 }
@@ -98,7 +98,7 @@ func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, er
 	if err != nil {
 		return nil, err
 	}
-	if err := o.Store.Resolve(o.System); err != nil {
+	if err := o.StateStore.ResolveDir(o.System); err != nil {
 		return nil, cli.UsageErrorf("--state-dir: %w", err)
 	}
 	s := &Session{opts: o, redactor: redactor, progress: progress, configuredEndpoints: o.Seeds}
@@ -107,7 +107,7 @@ func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, er
 }
 
 func (s *Session) setLoadedState(state *State, err error) {
-	s.state, s.loadErr = state, err
+	s.state, s.stateLoadErr = state, err
 	if err != nil {
 		s.state = nil
 	}
@@ -116,7 +116,7 @@ func (s *Session) setLoadedState(state *State, err error) {
 // Close closes the connections and releases the lock.
 func (s *Session) Close() {
 	s.disconnect()
-	s.opts.Store.unlock()
+	s.opts.StateStore.unlock()
 }
 
 func (s *Session) disconnect() {
@@ -130,16 +130,17 @@ func (s *Session) disconnect() {
 // reached no member.
 func (s *Session) Cluster() *etcdclient.Cluster { return s.cluster }
 
-// IsSaved reports whether the state directory holds the repair of this session.
-func (s *Session) IsSaved() bool { return s.state != nil && s.state.savedContent != nil }
+// HasSavedState reports whether the state directory holds the repair of this
+// session.
+func (s *Session) HasSavedState() bool { return s.state != nil && s.state.savedContent != nil }
 
 // Lock keeps other processes from changing the state of a saved repair until
 // the session is closed. A new repair is locked when it is first saved.
 func (s *Session) Lock() error {
-	if !s.IsSaved() {
+	if !s.HasSavedState() {
 		return nil
 	}
-	return s.opts.Store.lock(s.state)
+	return s.opts.StateStore.lock(s.state)
 }
 
 // The following methods may be called only after an observation has resulted in
@@ -147,26 +148,26 @@ func (s *Session) Lock() error {
 
 // Save writes the state of the repair, including the next step of the latest
 // plan, to the state directory.
-func (s *Session) Save() error { return s.opts.Store.save(s.state) }
+func (s *Session) Save() error { return s.opts.StateStore.save(s.state) }
 
-// Finish ends the repair.
-func (s *Session) Finish() error { return s.opts.Store.finish(s.state) }
+// FinishRepair ends the repair.
+func (s *Session) FinishRepair() error { return s.opts.StateStore.archiveState(s.state) }
 
 // SnapshotDir returns the directory in which the snapshot is to be saved.
 func (s *Session) SnapshotDir() string {
-	return filepath.Join(s.opts.Store.ClusterDir(s.state.ClusterID), s.state.StartedAt.Format(snapshotDirLayout))
+	return filepath.Join(s.opts.StateStore.ClusterDir(s.state.ClusterID), s.state.StartedAt.Format(snapshotDirLayout))
 }
 
 // RecordSnapshot notes in memory that the snapshot has been saved at path.
 func (s *Session) RecordSnapshot(path string) { s.state.Progress.SnapshotDir = path }
 
-// RejectLearner marks a learner that differs from the voters for replacement,
-// in memory only, so that the next plan removes it. Without this call, the
-// planner removes such a learner only if the voters are known to be a majority
-// whose members did not copy their data from each other.
-func (s *Session) RejectLearner(id quorum.MemberID) {
-	if progress := &s.state.Progress; !slices.Contains(progress.ToReplace, id) {
-		progress.ToReplace = append(slices.Clone(progress.ToReplace), id)
+// MarkLearnerDivergent marks a learner that differs from the voters for
+// replacement, in memory only, so that the next plan removes it. Without this
+// call, the planner removes such a learner only if the voters are known to be a
+// majority whose members did not copy their data from each other.
+func (s *Session) MarkLearnerDivergent(id quorum.MemberID) {
+	if progress := &s.state.Progress; !slices.Contains(progress.MembersToReplace, id) {
+		progress.MembersToReplace = append(slices.Clone(progress.MembersToReplace), id)
 	}
 }
 
@@ -177,7 +178,7 @@ func (s *Session) RejectLearner(id quorum.MemberID) {
 // may lead to a member that was wiped and has bootstrapped a new cluster. The
 // repair is then the one that mentions one of the endpoints.
 func (s *Session) findState(ctx context.Context) (*State, error) {
-	store := &s.opts.Store
+	store := &s.opts.StateStore
 	ids, err := store.clusterIDs()
 	if len(ids) == 0 {
 		return nil, err
@@ -240,7 +241,7 @@ func sharesPeerURL(view *cluster.View, state *State) bool {
 // hasChosenKeptMembers reports whether a repair is in progress and the members
 // to keep have been chosen.
 func (s *Session) hasChosenKeptMembers() bool {
-	return s.state != nil && (len(s.state.Progress.ToReplace) > 0 || len(s.opts.KeepMembers) > 0)
+	return s.state != nil && (len(s.state.Progress.MembersToReplace) > 0 || len(s.opts.KeepMembers) > 0)
 }
 
 // connect opens new connections to the members. Once a repair has chosen the
@@ -249,7 +250,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 	s.disconnect()
 	o := s.opts
 	if s.hasChosenKeptMembers() {
-		if err := s.useEndpointsOf(s.state.Progress.KnownMembers, s.state.Progress.ToReplace); err != nil {
+		if err := s.useEndpointsOf(s.state.Progress.KnownMembers, s.state.Progress.MembersToReplace); err != nil {
 			return err
 		}
 		if !o.Flags.Changed("wait") {
@@ -267,7 +268,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 		s.cluster, err = o.Connect(ctx, s.progress)
 	}
 	if err == nil && s.hasChosenKeptMembers() {
-		s.addTunnels(ctx)
+		s.addTunnelEndpoints(ctx)
 		if !o.Flags.Changed("wait") {
 			s.waitForRunningMembers(ctx)
 		}
@@ -275,11 +276,11 @@ func (s *Session) connect(ctx context.Context) (err error) {
 	return err
 }
 
-// addTunnels connects again, with the operator's other endpoints too, if those
-// may be the only way to reach a member. With "kubectl port-forward", for
-// example, the URLs that the members advertise cannot be resolved, and a replaced
-// member or its successor would otherwise appear to be down.
-func (s *Session) addTunnels(ctx context.Context) {
+// addTunnelEndpoints connects again, with the operator's other endpoints too,
+// if those may be the only way to reach a member. With "kubectl port-forward",
+// for example, the URLs that the members advertise cannot be resolved, and a
+// replaced member or its successor would otherwise appear to be down.
+func (s *Session) addTunnelEndpoints(ctx context.Context) {
 	o, view := s.opts, s.cluster.View()
 	tunnels := slices.DeleteFunc(slices.Clone(s.configuredEndpoints), func(e endpoint.Endpoint) bool {
 		isInUse := slices.ContainsFunc(view.Members, func(m *cluster.Member) bool { return m.URL == e.String() })

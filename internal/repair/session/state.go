@@ -101,35 +101,35 @@ func (s *State) mentionsEndpoint(e endpoint.Endpoint) bool {
 		slices.ContainsFunc(s.Progress.KnownMembers, func(m repair.Member) bool { return m.ClientURL == url })
 }
 
-// A Store is a state directory. It has a subdirectory for each cluster, which
-// is named after the cluster ID and holds the state file and the snapshots.
-// Call [Store.AddFlags], parse the flags, and call [Store.Resolve] before using
-// it.
-type Store struct {
+// A StateStore is a state directory. It has a subdirectory for each cluster,
+// which is named after the cluster ID and holds the state file and the
+// snapshots. Call [StateStore.AddFlags], parse the flags, and call
+// [StateStore.ResolveDir] before using it.
+type StateStore struct {
 	// Dir is the path of the state directory.
 	Dir string
 
-	// unreadableRootDir is root's default state directory if it exists but the
+	// unreadableRootUserDir is root's default state directory if it exists but the
 	// current user cannot read it, and no directory was chosen explicitly.
-	unreadableRootDir string
+	unreadableRootUserDir string
 	// lockedDir is the open subdirectory on which the lock is held, or nil.
 	lockedDir *os.File
 }
 
 // AddFlags adds --state-dir to fs.
-func (st *Store) AddFlags(fs *pflag.FlagSet) {
+func (st *StateStore) AddFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&st.Dir, "state-dir", "",
 		"`directory` for the progress and the snapshot of a repair (default $"+config.StateDirEnvVar+", or "+
 			rootStateDir+" for root and $XDG_STATE_HOME/parallax/repair for other users)")
 }
 
-// Resolve sets st.Dir to an absolute path, using the environment or the default
-// if the flag was not given. It creates nothing.
-func (st *Store) Resolve(system etcdclient.System) error {
-	return st.resolve(system, os.Geteuid() == 0)
+// ResolveDir sets st.Dir to an absolute path, using the environment or the
+// default if the flag was not given. It creates nothing.
+func (st *StateStore) ResolveDir(system etcdclient.System) error {
+	return st.resolveDir(system, os.Geteuid() == 0)
 }
 
-func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
+func (st *StateStore) resolveDir(system etcdclient.System, isRoot bool) (err error) {
 	if st.Dir == "" {
 		st.Dir, _ = config.LookupEnv(system.Environ, config.StateDirEnvVar)
 	}
@@ -155,30 +155,30 @@ func (st *Store) resolve(system etcdclient.System, isRoot bool) (err error) {
 		st.Dir = dirOfRoot
 	}
 	if mayExist(dirOfRoot) && st.Dir != dirOfRoot {
-		st.unreadableRootDir = dirOfRoot
+		st.unreadableRootUserDir = dirOfRoot
 	}
 	return nil
 }
 
-// CheckRootUserState returns an error if root may have begun a repair that the
+// CheckNoRepairByRoot returns an error if root may have begun a repair that the
 // current user's state directory does not show.
-func (st *Store) CheckRootUserState() error {
-	if st.unreadableRootDir == "" {
+func (st *StateStore) CheckNoRepairByRoot() error {
+	if st.unreadableRootUserDir == "" {
 		return nil
 	}
 	return fmt.Errorf("%w: root may have a repair in progress in %s; run this command with sudo, or pass "+
-		"--state-dir if you know that there is none", ErrStateUnreadable, st.unreadableRootDir)
+		"--state-dir if you know that there is none", ErrStateUnreadable, st.unreadableRootUserDir)
 }
 
 // ClusterDir returns the path of a cluster's subdirectory.
-func (st *Store) ClusterDir(id cluster.ID) string { return filepath.Join(st.Dir, id.String()) }
+func (st *StateStore) ClusterDir(id cluster.ID) string { return filepath.Join(st.Dir, id.String()) }
 
-func (st *Store) statePath(id cluster.ID) string {
+func (st *StateStore) statePath(id cluster.ID) string {
 	return filepath.Join(st.ClusterDir(id), stateFileName)
 }
 
 // clusterIDs returns the IDs of the clusters that may have a repair in progress.
-func (st *Store) clusterIDs() ([]cluster.ID, error) {
+func (st *StateStore) clusterIDs() ([]cluster.ID, error) {
 	entries, err := os.ReadDir(st.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, unreadableError(st.Dir, err)
@@ -267,8 +267,8 @@ const adviceStartOver = "to start a new repair, move the files " + stateFileName
 	backupSuffix + ` to another directory, and check that no member is missing from the cluster ` +
 	`(see "parallax runbook repair-resume")`
 
-// recoveryAdvice says how to continue without a usable state file.
-func (st *Store) recoveryAdvice(id cluster.ID) string {
+// unusableStateAdvice says how to continue without a usable state file.
+func (st *StateStore) unusableStateAdvice(id cluster.ID) string {
 	path := st.statePath(id)
 	if readStateIfValid(path+backupSuffix, id) == nil {
 		return adviceStartOver
@@ -280,14 +280,14 @@ func (st *Store) recoveryAdvice(id cluster.ID) string {
 // Load returns the repair that is in progress for a cluster, or nil if there is
 // none. It changes nothing. If the error is [ErrStateOutdated], the state is
 // returned too.
-func (st *Store) Load(id cluster.ID) (*State, error) {
+func (st *StateStore) Load(id cluster.ID) (*State, error) {
 	path := st.statePath(id)
 	content, updatedAt, err := readStateFile(path)
 	switch {
 	case err != nil:
 		return nil, err
 	case content == nil && mayExist(path+backupSuffix):
-		return nil, fmt.Errorf("%w: %s; %s", ErrStateMissing, path, st.recoveryAdvice(id))
+		return nil, fmt.Errorf("%w: %s; %s", ErrStateMissing, path, st.unusableStateAdvice(id))
 	case content == nil:
 		return nil, nil
 	}
@@ -295,10 +295,10 @@ func (st *Store) Load(id cluster.ID) (*State, error) {
 	state, err := parseState(content)
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("%w: %s: %w; %s", ErrStateDamaged, path, err, st.recoveryAdvice(id))
+		return nil, fmt.Errorf("%w: %s: %w; %s", ErrStateDamaged, path, err, st.unusableStateAdvice(id))
 	case state.ClusterID != id:
 		return nil, fmt.Errorf("%w: %s is for cluster %s; %s",
-			ErrStateForeign, path, state.ClusterID, st.recoveryAdvice(id))
+			ErrStateForeign, path, state.ClusterID, st.unusableStateAdvice(id))
 	case time.Since(updatedAt) > maxStateAge:
 		return state, fmt.Errorf(`%w: to resume the repair that started on %s, run "touch %s"; %s`,
 			ErrStateOutdated, state.StartedAt.Format(time.DateOnly), cli.ShellQuote(path), adviceStartOver)
@@ -306,9 +306,9 @@ func (st *Store) Load(id cluster.ID) (*State, error) {
 	return state, nil
 }
 
-// LastFinishedSnapshot returns the path of the snapshot that the most recent
+// LastRepairSnapshotPath returns the path of the snapshot that the most recent
 // finished repair of a cluster saved, or "" if there is none or it was deleted.
-func (st *Store) LastFinishedSnapshot(id cluster.ID) string {
+func (st *StateStore) LastRepairSnapshotPath(id cluster.ID) string {
 	entries, _ := os.ReadDir(st.ClusterDir(id)) // The names sort by time.
 	for _, entry := range slices.Backward(entries) {
 		if _, err := time.Parse(finishedFileLayout, entry.Name()); err != nil {
@@ -326,17 +326,17 @@ func (st *Store) LastFinishedSnapshot(id cluster.ID) string {
 // lock creates the subdirectory of the cluster, and locks it until unlock is
 // called. It fails if another process holds the lock, or has changed the state
 // file since state was loaded. If st already holds the lock, it does nothing.
-func (st *Store) lock(state *State) error {
+func (st *StateStore) lock(state *State) error {
 	if st.lockedDir != nil {
 		return nil
 	}
 	path := st.ClusterDir(state.ClusterID)
 	if err := os.MkdirAll(path, 0o700); err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	dir, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW, 0)
 	if err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	if err := st.lockOpenDir(dir, state); err != nil {
 		dir.Close()
@@ -346,10 +346,10 @@ func (st *Store) lock(state *State) error {
 	return nil
 }
 
-func (st *Store) lockOpenDir(dir *os.File, state *State) error {
+func (st *StateStore) lockOpenDir(dir *os.File, state *State) error {
 	info, err := dir.Stat()
 	if err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	if !isPrivate(info) {
 		return fmt.Errorf("%s belongs to another user or is writable by other users; run this command as its owner "+
@@ -370,7 +370,7 @@ func (st *Store) lockOpenDir(dir *os.File, state *State) error {
 	return nil
 }
 
-func (st *Store) unlock() {
+func (st *StateStore) unlock() {
 	if st.lockedDir != nil {
 		st.lockedDir.Close()
 		st.lockedDir = nil
@@ -379,7 +379,7 @@ func (st *Store) unlock() {
 
 // save replaces the state file and then its copy, each atomically. No step is
 // performed or printed unless both succeed, so the copy is always safe to use.
-func (st *Store) save(state *State) error {
+func (st *StateStore) save(state *State) error {
 	if err := st.lock(state); err != nil {
 		return err
 	}
@@ -389,34 +389,34 @@ func (st *Store) save(state *State) error {
 	}
 	content = append(content, '\n')
 	if err := smallfile.WriteAtomic(st.statePath(state.ClusterID), content); err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	state.savedContent = content
 	if err := smallfile.WriteAtomic(st.statePath(state.ClusterID)+backupSuffix, content); err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	return nil
 }
 
-// finish saves the state under another name, so that it remains available as a
-// record but has no effect on a later repair.
-func (st *Store) finish(state *State) error {
+// archiveState saves the state under another name, so that it remains available
+// as a record but has no effect on a later repair.
+func (st *StateStore) archiveState(state *State) error {
 	if err := st.save(state); err != nil {
 		return err
 	}
 	// Remove the copy first, because on its own it means that the state was lost.
 	if err := os.Remove(st.statePath(state.ClusterID) + backupSuffix); err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	finishedPath := filepath.Join(st.ClusterDir(state.ClusterID), state.StartedAt.Format(finishedFileLayout))
 	if err := os.Rename(st.statePath(state.ClusterID), finishedPath); err != nil {
-		return st.writeError(err)
+		return st.wrapSaveError(err)
 	}
 	state.savedContent = nil
 	return nil
 }
 
-func (st *Store) writeError(err error) error {
+func (st *StateStore) wrapSaveError(err error) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		return fmt.Errorf("failed to save the progress of the repair: %w; free up space on the disk of %s, and run "+
 			"this command again", err, st.Dir)

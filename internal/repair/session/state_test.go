@@ -23,9 +23,9 @@ func TestStore_ResolvesDirectoryIndependentlyOfWorkingDirectory(t *testing.T) {
 		{"", []string{"XDG_STATE_HOME=/xdg", "HOME=/home/u"}, false, "/xdg/parallax/repair"},
 		{"", []string{"XDG_STATE_HOME=relative", "HOME=/home/u"}, false, "/home/u/.local/state/parallax/repair"},
 	} {
-		store := Store{Dir: tt.flag}
-		err := store.resolve(etcdclient.System{Environ: tt.environ, RootDir: root}, tt.isRoot)
-		if err != nil || store.Dir != tt.want || store.CheckRootUserState() != nil {
+		store := StateStore{Dir: tt.flag}
+		err := store.resolveDir(etcdclient.System{Environ: tt.environ, RootDir: root}, tt.isRoot)
+		if err != nil || store.Dir != tt.want || store.CheckNoRepairByRoot() != nil {
 			t.Errorf("%+v: got %s, %v", tt, store.Dir, err)
 		}
 	}
@@ -37,8 +37,8 @@ func TestStore_ReportsStateOfRootToOtherUsers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for flag, want := range map[string]error{"": ErrStateUnreadable, "/chosen": nil} {
-		store := Store{Dir: flag}
-		if err := errors.Join(store.resolve(system, false), store.CheckRootUserState()); !errors.Is(err, want) {
+		store := StateStore{Dir: flag}
+		if err := errors.Join(store.resolveDir(system, false), store.CheckNoRepairByRoot()); !errors.Is(err, want) {
 			t.Errorf("--state-dir=%q: got %v, want %v", flag, err, want)
 		}
 	}

@@ -84,7 +84,7 @@ func (r Renderer) EventReport(e incident.Event, members []report.Member) *report
 	for _, key := range e.Keys {
 		keys = append(keys, r.keyDifference(key))
 	}
-	fitIntoLine(out, keys, metadataDifferences(e.Snapshot))
+	fitEventToLineLimit(out, keys, metadataDifferences(e.Snapshot))
 	return out
 }
 
@@ -164,7 +164,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	for _, id := range s.MembersToScan {
 		markUnverified(out.Member(id.String()))
 	}
-	for _, id := range s.ConflictingMembers {
+	for _, id := range s.MembersWithoutMajority {
 		if m := out.Member(id.String()); m != nil {
 			m.Status = report.MemberConflicting
 		}
@@ -174,7 +174,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	for _, summary := range s.Members {
 		if summary.IsUnattributed() {
 			out.Warn(noMajorityNotice().WithMembers(
-				formatIDs(s.ConflictingMembers[:min(len(s.ConflictingMembers), maxNoticeIDs)])...))
+				formatIDs(s.MembersWithoutMajority[:min(len(s.MembersWithoutMajority), maxNoticeIDs)])...))
 			continue
 		}
 		m := findOrAddMember(out, summary.MemberRef)
@@ -247,7 +247,7 @@ func convertCounts(counts incident.Counts, isLowerBound bool) report.DifferenceC
 	return out
 }
 
-func (r Renderer) redactedName(key incident.DivergentKey) string {
+func (r Renderer) redactedKeyName(key incident.DivergentKey) string {
 	if r.RedactKey == nil {
 		return formatKey(string(key.Key))
 	}
@@ -257,16 +257,16 @@ func (r Renderer) redactedName(key incident.DivergentKey) string {
 // keyDifference describes a key, including what each group of members stores.
 func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
 	difference := report.Difference{
-		Type:      categories[key.Category].differenceType,
-		Key:       r.redactedName(key),
-		Revision:  key.Revision,
-		MemberIDs: memberIDs(key.Minority),
+		Type:               categories[key.Category].differenceType,
+		Key:                r.redactedKeyName(key),
+		ComparedAtRevision: key.Revision,
+		DivergentMemberIDs: memberIDs(key.Minority),
 	}
 	for _, g := range key.Groups {
 		record := convertRecord(g.State)
-		difference.Groups = append(difference.Groups,
+		difference.AgreeingGroups = append(difference.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs(g.Members), Description: report.DescribeKeyMetadata(record), Record: record,
+				MemberIDs: memberIDs(g.Members), StateDescription: report.DescribeKeyMetadata(record), Record: record,
 			})
 	}
 	return difference
@@ -278,7 +278,7 @@ func convertRecord(state verify.State) *report.KeyMetadata {
 		return nil
 	}
 	record := &report.KeyMetadata{
-		ValueBytes:     state.Digest.Size,
+		ValueSizeBytes: state.Digest.Size,
 		ValueHash:      hex.EncodeToString(state.Digest.Hash[:]),
 		CreateRevision: state.KV.CreateRevision,
 		ModRevision:    state.Revision,
@@ -295,16 +295,16 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 	var differences []report.Difference
 	for _, d := range s.MetadataDivergences {
 		difference := report.Difference{
-			Type:      categories[d.Category].differenceType,
-			Subject:   d.Subject,
-			MemberIDs: memberIDs(d.Minority),
+			Type:               categories[d.Category].differenceType,
+			NonKeySubject:      d.Subject,
+			DivergentMemberIDs: memberIDs(d.Minority),
 		}
 		for _, g := range d.Groups {
-			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members), Description: describe.State(d.Rule, g.State)}
+			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members), StateDescription: describe.State(d.Rule, g.State)}
 			if d.Rule == verify.RuleRevision {
-				group.Revision = g.Revision
+				group.StoreRevision = g.Revision
 			}
-			difference.Groups = append(difference.Groups, group)
+			difference.AgreeingGroups = append(difference.AgreeingGroups, group)
 		}
 		differences = append(differences, difference)
 	}
@@ -320,7 +320,7 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		}
 		difference := report.Difference{Type: report.RevisionOffset}
 		if !m.IsUnattributed() {
-			difference.MemberIDs = []string{m.ID.String()}
+			difference.DivergentMemberIDs = []string{m.ID.String()}
 		}
 		differences = append(differences, difference)
 	}

@@ -131,7 +131,7 @@ func (f *fixture) scan(ids ...quorum.MemberID) {
 }
 
 // next returns the event that is due, which must have the given type and status.
-func (f *fixture) next(wantEvent report.EventType, wantStatus report.Status) *report.Report {
+func (f *fixture) next(wantEvent report.LogEventType, wantStatus report.Status) *report.Report {
 	f.t.Helper()
 	event, _ := f.NextEvent(f.now)
 	if event == nil {
@@ -239,7 +239,7 @@ func TestEventReport_ResolvedClaimsOnlyWhatWasVerified(t *testing.T) {
 			f.next(report.EventOpened, report.StatusDivergent)
 			tt.end(f)
 			got := f.next(report.EventResolved, tt.wantStatus)
-			if !got.HasCode(tt.wantCode) || memberStatuses(got) != tt.wantMembers {
+			if !got.HasNotice(tt.wantCode) || memberStatuses(got) != tt.wantMembers {
 				t.Errorf("want code %s and members %q, got %s", tt.wantCode, tt.wantMembers, report.JSONLine(got))
 			}
 		})
@@ -261,7 +261,7 @@ func TestEventReport_NoMajority(t *testing.T) {
 	f := newFixture(t)
 	f.compare("x", "y")
 	got := f.next(report.EventOpened, report.StatusDivergent)
-	if !got.HasCode(report.CodeNoMajority) || memberStatuses(got) != "conflicting conflicting ok" {
+	if !got.HasNotice(report.CodeNoMajority) || memberStatuses(got) != "conflicting conflicting ok" {
 		t.Errorf("want a conflict between m1 and m2, got %s", report.JSONLine(got))
 	}
 }
@@ -271,7 +271,7 @@ func TestLineEncoder_WarnsUntilSynced(t *testing.T) {
 	f.compare("x", "x", "")
 	encode := LineEncoder(f.next(report.EventOpened, report.StatusDivergent))
 	for _, synced := range []bool{false, true} {
-		if line := encode(1, synced); reporttest.Decode(t, line).HasCode(report.CodeLogNotDurable) == synced {
+		if line := encode(1, synced); reporttest.Decode(t, line).HasNotice(report.CodeLogNotDurable) == synced {
 			t.Errorf("synced is %t, but the line is %s", synced, line)
 		}
 	}
@@ -291,7 +291,7 @@ func TestStatusReport_DescribesCurrentState(t *testing.T) {
 	opened := f.next(report.EventOpened, report.StatusDivergent)
 	got := status()
 	if got.Event != "" || got.Incident.ID != opened.Incident.ID || got.Summary != "m3 is missing 1 key (/a)" ||
-		len(got.Differences[0].Groups) != 2 || memberStatuses(got) != "ok ok divergent" || got.NextCommand == "" {
+		len(got.Differences[0].AgreeingGroups) != 2 || memberStatuses(got) != "ok ok divergent" || got.NextCommand == "" {
 		t.Errorf("want the open incident, got %s", report.JSONLine(got))
 	}
 
@@ -338,7 +338,7 @@ func TestEventReport_RandomInputsProduceValidLogLines(t *testing.T) {
 				}
 				encode := LineEncoder(renderer.EventReport(*event, reachable(event.ClusterMembers)))
 				got := incidentlogtest.RequireValidLine(t, encode(now.UnixMilli(), rapid.Bool().Draw(t, "synced")))
-				if len(got.Members) != len(event.ClusterMembers) && !got.HasCode(report.CodeMembersOmitted) {
+				if len(got.Members) != len(event.ClusterMembers) && !got.HasNotice(report.CodeMembersOmitted) {
 					t.Fatalf("the event lists %d of %d members", len(got.Members), len(event.ClusterMembers))
 				}
 				numEvents++
@@ -433,7 +433,7 @@ func TestEventReport_StaysValidWithHostileNames(t *testing.T) {
 			embedded := fmt.Appendf(nil, `"differences":[%s]`, key)
 			empty := report.JSONLine(renderer.StatusReport(incident.Snapshot{Closure: &incident.Closure{}}, nil))
 			got := reporttest.Decode(t, bytes.Replace(empty, []byte(`"differences":[]`), embedded, 1))
-			if len(got.Differences) != 1 || len(got.Differences[0].Groups) != 2 {
+			if len(got.Differences) != 1 || len(got.Differences[0].AgreeingGroups) != 2 {
 				t.Errorf("%s: want a difference with two groups: %s", name, key)
 			}
 		}

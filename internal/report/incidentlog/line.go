@@ -43,7 +43,7 @@ const maxNoticeIDs = 15
 func LineEncoder(event *report.Report) func(seq int64, synced bool) []byte {
 	return func(seq int64, synced bool) []byte {
 		line := *event
-		line.Seq = seq
+		line.EventSeq = seq
 		if !synced {
 			line.Warnings = slices.Clone(line.Warnings)
 			line.Warn(report.Noticef(report.CodeLogNotDurable,
@@ -70,12 +70,13 @@ func remainingLineBytes(event *report.Report) int {
 	return maxLineBytes - 1 - len(LineEncoder(event)(maxSeq, false))
 }
 
-// fitIntoLine shortens event to the size of a line if necessary, and then adds as
-// many of the differences as there is room for, without their groups.
-func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
+// fitEventToLineLimit shortens event to the size of a line if necessary, and
+// then adds as many of the differences as there is room for, without their
+// groups.
+func fitEventToLineLimit(event *report.Report, keys, metadata []report.Difference) {
 	event.Cluster.Name = truncate(event.Cluster.Name, maxNameLen)
 	if remainingLineBytes(event) < 0 {
-		shortenMembers(event)
+		trimMembersToFit(event)
 	}
 
 	spare := remainingLineBytes(event)
@@ -83,8 +84,8 @@ func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 		var taken []report.Difference
 		for _, d := range differences {
 			d.Key = truncate(d.Key, maxKeyLen)
-			d.Subject = truncate(d.Subject, maxNameLen)
-			d.Groups = nil
+			d.NonKeySubject = truncate(d.NonKeySubject, maxNameLen)
+			d.AgreeingGroups = nil
 			// The size includes the newline that JSONLine appends, which stands in for
 			// the comma that separates the elements of the JSON array.
 			size := len(report.JSONLine(&d))
@@ -103,10 +104,10 @@ func fitIntoLine(event *report.Report, keys, metadata []report.Difference) {
 	event.Differences = append(takeWhileFitting(keys), metadata...)
 }
 
-// shortenMembers removes the optional details of all members. If the event is
+// trimMembersToFit removes the optional details of all members. If the event is
 // still too large, which takes dozens of members, it omits members as well,
 // starting with members that have not diverged.
-func shortenMembers(event *report.Report) {
+func trimMembersToFit(event *report.Report) {
 	for i, m := range event.Members {
 		event.Members[i] = report.Member{
 			ID:               m.ID,

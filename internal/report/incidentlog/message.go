@@ -14,8 +14,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
-// A categoryWording defines how reports present one [incident.Category].
-type categoryWording struct {
+// A differenceWording defines how reports present one [incident.Category].
+type differenceWording struct {
 	differenceType report.DifferenceType
 
 	// countedNoun is what is counted, as a singular noun with a regular plural.
@@ -30,9 +30,9 @@ type categoryWording struct {
 // categories is indexed by [incident.Category]. The wording must not imply that
 // the minority is wrong: in etcd #18667, the minority is the member whose state
 // matches the response that the client received.
-var categories = []categoryWording{
+var categories = []differenceWording{
 	{report.MissingKey, "key", "is missing %s", "the existence of %s"},
-	{report.ChangedKey, "key", "has different content for %s", "the content of %s"},
+	{report.KeyContentMismatch, "key", "has different content for %s", "the content of %s"},
 	{report.ExtraKey, "extra key", "has %s", "the existence of %s"},
 	{report.KeyRevisionMismatch, "key", "has different revision numbers for %s", "the revision numbers of %s"},
 	{report.RevisionOffset, "revision", "is at a revision %s than the majority (not replication lag)",
@@ -87,7 +87,7 @@ func (r Renderer) describeMember(m incident.DivergentMember) string {
 		if m.IsUnattributed() {
 			format = categories[c].noMajorityFormat
 		} else if c == incident.RevisionGap {
-			amount = describeOffset(count)
+			amount = describeRevisionOffset(count)
 		}
 		phrases = append(phrases, fmt.Sprintf(format, amount))
 	}
@@ -98,9 +98,9 @@ func (r Renderer) describeMember(m incident.DivergentMember) string {
 	return displayName(m.MemberRef) + " " + report.JoinWords(phrases)
 }
 
-// describeOffset describes a revision offset. It avoids the word "behind", which
-// would suggest replication lag that goes away by itself.
-func describeOffset(offset int64) string {
+// describeRevisionOffset describes a revision offset. It avoids the word
+// "behind", which would suggest replication lag that goes away by itself.
+func describeRevisionOffset(offset int64) string {
 	if offset < 0 {
 		return report.FormatCount(-offset) + " lower"
 	}
@@ -110,7 +110,7 @@ func describeOffset(offset int64) string {
 // describeExampleKey names a key. If the key is the only one of its kind and
 // has no majority, it also names the members that do not have it.
 func (r Renderer) describeExampleKey(key incident.DivergentKey, isOnlyKey bool) string {
-	name := truncate(r.redactedName(key), maxExampleKeyLen)
+	name := truncate(r.redactedKeyName(key), maxExampleKeyLen)
 	if !isOnlyKey {
 		return "including " + name
 	}

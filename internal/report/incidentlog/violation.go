@@ -19,7 +19,7 @@ const maxEndpointLen = 300
 
 // guaranteeTexts holds, for each guarantee, the summary of a violation, the code
 // of its warning, and its topic in the runbook.
-var guaranteeTexts = map[guarantee.Name]struct {
+var guaranteeTexts = map[guarantee.APIGuarantee]struct {
 	summary      string
 	code         report.NoticeCode
 	runbookTopic string
@@ -45,11 +45,11 @@ var guaranteeTexts = map[guarantee.Name]struct {
 // The report contains nothing about the incident. It is inconclusive, so that a
 // reader that looks only at the status mistakes it neither for a divergence nor
 // for the end of one.
-func (r Renderer) ViolationEvent(e guarantee.Event, clusterID uint64, members []report.Member) *report.Report {
+func (r Renderer) ViolationEvent(e guarantee.ViolationEvent, clusterID uint64, members []report.Member) *report.Report {
 	texts := guaranteeTexts[e.Guarantee]
 	violation := r.convertViolation(e, members)
 
-	out := report.New(e.Time)
+	out := report.New(e.DetectedAt)
 	out.Event = report.EventViolation
 	out.Cluster.Name = truncate(r.ClusterName, maxNameLen)
 	if clusterID != 0 {
@@ -65,18 +65,18 @@ func (r Renderer) ViolationEvent(e guarantee.Event, clusterID uint64, members []
 
 // AddViolations lists events in a status report, and adds a warning for each
 // recent violation that needs attention. It does not change the status.
-func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event) {
+func (r Renderer) AddViolations(status *report.Report, events []guarantee.ViolationEvent) {
 	for _, e := range events {
 		violation := r.convertViolation(e, status.Members)
 		status.Monitoring.Violations = append(status.Monitoring.Violations, violation)
-		if e.Reason == guarantee.ReasonEarlyProgressNotification || status.Time.Sub(e.Time) > violationWarningPeriod {
+		if e.Reason == guarantee.ReasonEarlyProgressNotification || status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
 			continue
 		}
 
 		texts := guaranteeTexts[e.Guarantee]
 		warning := report.Noticef(texts.code,
 			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
-			e.Time.UTC().Format(time.DateTime), texts.summary, report.Plural(e.Count, "violation"),
+			e.DetectedAt.UTC().Format(time.DateTime), texts.summary, report.Plural(e.TotalViolations, "violation"),
 			violation.Message, texts.runbookTopic)
 		if violation.MemberID != "" {
 			warning = warning.WithMembers(violation.MemberID)
@@ -85,14 +85,14 @@ func (r Renderer) AddViolations(status *report.Report, events []guarantee.Event)
 	}
 }
 
-func (r Renderer) convertViolation(e guarantee.Event, members []report.Member) report.Violation {
+func (r Renderer) convertViolation(e guarantee.ViolationEvent, members []report.Member) report.Violation {
 	out := report.Violation{
-		Guarantee:        report.Guarantee(e.Guarantee),
-		Reason:           string(e.Reason),
-		Time:             report.Time{Time: e.Time},
-		Count:            e.Count,
-		Revision:         e.Revision,
-		ExpectedRevision: e.ExpectedRevision,
+		Guarantee:          report.Guarantee(e.Guarantee),
+		ReasonCode:         string(e.Reason),
+		DetectedAt:         report.Time{Time: e.DetectedAt},
+		CountSinceStartup:  e.TotalViolations,
+		Revision:           e.Revision,
+		MinAllowedRevision: e.MinAllowedRevision,
 	}
 
 	servedBy := "an unknown member"
@@ -125,25 +125,25 @@ func describeViolation(v guarantee.Violation, servedBy string) string {
 	switch v.Reason {
 	case guarantee.ReasonRevisionRollback:
 		return fmt.Sprintf("The cluster is at revision %d, although it had reached revision %d. "+
-			"It may have been restored from a backup.", v.Revision, v.ExpectedRevision)
+			"It may have been restored from a backup.", v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonHistoryRewritten:
 		return fmt.Sprintf("The cluster no longer has the data that it had at revision %d. "+
-			"It may have been restored from a backup.", v.ExpectedRevision)
+			"It may have been restored from a backup.", v.MinAllowedRevision)
 	case guarantee.ReasonStaleRevision:
 		return fmt.Sprintf("A read from %s returned revision %d, although the cluster had returned revision %d "+
-			"before the read was sent.", servedBy, v.Revision, v.ExpectedRevision)
+			"before the read was sent.", servedBy, v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonEventBeforeStartRevision:
 		return fmt.Sprintf("A watch on %s received an event at revision %d, although it started at revision %d.",
-			servedBy, v.Revision, v.ExpectedRevision)
+			servedBy, v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonEventOutOfOrder:
 		return fmt.Sprintf("A watch on %s received a repeated or late event at revision %d, when the next event "+
-			"had to be at revision %d or later.", servedBy, v.Revision, v.ExpectedRevision)
+			"had to be at revision %d or later.", servedBy, v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonEventAfterProgressNotification:
 		return fmt.Sprintf("A watch on %s received an event at revision %d after a progress notification for "+
-			"revision %d.", servedBy, v.Revision, v.ExpectedRevision-1)
+			"revision %d.", servedBy, v.Revision, v.MinAllowedRevision-1)
 	case guarantee.ReasonStaleProgressNotification:
 		return fmt.Sprintf("A watch on %s received a progress notification for revision %d, although it had "+
-			"already reached revision %d.", servedBy, v.Revision, v.ExpectedRevision)
+			"already reached revision %d.", servedBy, v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonEarlyProgressNotification:
 		return fmt.Sprintf("A new watch on %s received a progress notification out of order. The notification "+
 			"was probably generated before the watch was created, which is a known race in current etcd versions.",

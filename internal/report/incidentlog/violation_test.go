@@ -13,13 +13,13 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
-func newViolationEvent(name guarantee.Name, reason guarantee.Reason, key string) guarantee.Event {
-	return guarantee.Event{
+func newViolationEvent(name guarantee.APIGuarantee, reason guarantee.ViolationReason, key string) guarantee.ViolationEvent {
+	return guarantee.ViolationEvent{
 		Violation: guarantee.Violation{
-			Guarantee: name, Reason: reason, MemberID: 1, Revision: 5, ExpectedRevision: 9, Key: []byte(key),
+			Guarantee: name, Reason: reason, MemberID: 1, Revision: 5, MinAllowedRevision: 9, Key: []byte(key),
 		},
-		Time:  time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC),
-		Count: 1,
+		DetectedAt:      time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC),
+		TotalViolations: 1,
 	}
 }
 
@@ -46,7 +46,7 @@ func TestViolationEvent_FitsIntoLine(t *testing.T) {
 	for _, unit := range []string{"a", `"`, "\x00", "\xff", "\u2028"} {
 		text := strings.Repeat(unit, 10000)
 		e := newViolationEvent(guarantee.WatchOrder, guarantee.ReasonEarlyProgressNotification, text)
-		e.Revision, e.ExpectedRevision, e.Count = math.MinInt64, math.MinInt64, math.MaxInt64
+		e.Revision, e.MinAllowedRevision, e.TotalViolations = math.MinInt64, math.MinInt64, math.MaxInt64
 		event := Renderer{ClusterName: text}.ViolationEvent(e, 7, []report.Member{{ID: "1", Name: text}})
 		incidentlogtest.RequireValidLine(t, LineEncoder(event)(maxSeq, true))
 	}
@@ -55,9 +55,9 @@ func TestViolationEvent_FitsIntoLine(t *testing.T) {
 func TestViolations_RedactKeys(t *testing.T) {
 	r := Renderer{RedactKey: redact.New(nil, false).Key}
 	e := newViolationEvent(guarantee.Durability, "reason", "/registry/secrets/default/token-bbbb")
-	status := report.New(e.Time)
+	status := report.New(e.DetectedAt)
 	status.Monitoring = &report.MonitoringStatus{}
-	r.AddViolations(status, []guarantee.Event{e})
+	r.AddViolations(status, []guarantee.ViolationEvent{e})
 
 	for _, out := range []*report.Report{status, r.ViolationEvent(e, 7, nil)} {
 		line := string(report.JSONLine(out))
@@ -69,7 +69,7 @@ func TestViolations_RedactKeys(t *testing.T) {
 
 func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 	for name, test := range map[string]struct {
-		reason      guarantee.Reason
+		reason      guarantee.ViolationReason
 		age         time.Duration
 		wantWarning bool
 	}{
@@ -78,14 +78,14 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 		"known race": {guarantee.ReasonEarlyProgressNotification, 0, false},
 	} {
 		e := newViolationEvent(guarantee.WatchOrder, test.reason, "/a")
-		status := report.New(e.Time.Add(test.age))
+		status := report.New(e.DetectedAt.Add(test.age))
 		status.Monitoring = &report.MonitoringStatus{}
 		status.Members = []report.Member{{ID: "1", Status: report.MemberOK}}
-		Renderer{}.AddViolations(status, []guarantee.Event{e})
+		Renderer{}.AddViolations(status, []guarantee.ViolationEvent{e})
 
 		if status.Status != report.StatusConsistent || status.Members[0].Status != report.MemberOK ||
 			len(status.Monitoring.Violations) != 1 ||
-			status.HasCode(report.CodeWatchOrderViolated) != test.wantWarning {
+			status.HasNotice(report.CodeWatchOrderViolated) != test.wantWarning {
 			t.Errorf("%s: unexpected report: %s", name, report.JSONLine(status))
 		}
 	}

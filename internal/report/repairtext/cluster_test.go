@@ -38,10 +38,10 @@ func testEnvironment(platform Platform) Environment {
 		PortableCommand: func(urls []string, args string) string {
 			return "parallax " + args + " --cacert=/etc/ca.crt --endpoints=" + strings.Join(urls, ",")
 		},
-		NextCommand:     "parallax repair next",
-		LostKeysCommand: "parallax repair lost-keys",
-		CredentialFiles: []string{"/etc/ca.crt"},
-		StateDir:        "/var/lib/parallax-repair/2f46213614ac8fc6",
+		RepairNextCommand: "parallax repair next",
+		LostKeysCommand:   "parallax repair lost-keys",
+		CredentialFiles:   []string{"/etc/ca.crt"},
+		StateDir:          "/var/lib/parallax-repair/2f46213614ac8fc6",
 	}
 }
 
@@ -133,7 +133,7 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 
 func (c *testCluster) perform(step repair.Step) {
 	i := slices.IndexFunc(c.Members, func(m repair.Member) bool { return m.ID == step.Member })
-	if step.NeedsConfirmation {
+	if step.NeedsDoneFlag {
 		c.DoneStepNumber = step.Number
 	}
 	switch step.Action {

@@ -16,7 +16,7 @@ func (d *planDescriber) ongoingDataLossWarning() string {
 	running := slices.Clone(d.state.Rebootstrapped)
 	for _, m := range d.state.Members {
 		isRunningVoter := !m.IsLearner && (m.Reachable || m.IsLeader)
-		if isRunningVoter && slices.Contains(d.plan.Replace, m.ID) && !d.rejectsWrites() {
+		if isRunningVoter && slices.Contains(d.plan.Replace, m.ID) && !d.clusterRejectsWrites() {
 			running = append(running, m)
 		}
 	}
@@ -24,17 +24,20 @@ func (d *planDescriber) ongoingDataLossWarning() string {
 	case len(running) > 0:
 		return fmt.Sprintf("%s may be acknowledging writes that will be lost, for as long as %s.",
 			joinNames(running), singularOrPlural(len(running), "it runs", "they run"))
-	case d.awaitsDecision() && !d.rejectsWrites():
+	case d.awaitsKeepDecision() && !d.clusterRejectsWrites():
 		return "Until you decide, members may be acknowledging writes that will be lost."
 	}
 	return ""
 }
 
-// rejectsWrites reports whether no member of the cluster can acknowledge a write.
-func (d *planDescriber) rejectsWrites() bool { return d.plan.Outage != nil || d.state.CorruptAlarm }
+// clusterRejectsWrites reports whether no member of the cluster can acknowledge
+// a write.
+func (d *planDescriber) clusterRejectsWrites() bool {
+	return d.plan.QuorumLoss != nil || d.state.CorruptAlarm
+}
 
-// dataAtRisk describes the data that the whole repair discards.
-func (d *planDescriber) dataAtRisk() string {
+// describeDataAtRisk describes the data that the whole repair discards.
+func (d *planDescriber) describeDataAtRisk() string {
 	var sentences []string
 	if members := slices.DeleteFunc(d.replacedMembers(), d.isWiped); len(members) > 0 {
 		sentences = append(sentences, d.describeDiscardedValues(members))
@@ -151,7 +154,7 @@ func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 			command.Instruction = "in this terminal:"
 			command.Command = d.env.LostKeysCommand + d.lostKeysFlags(m)
 			if d.env.LostKeysCommand == "" {
-				command.Command = d.portableCommand(m, "repair lost-keys"+d.lostKeysFlags(m))
+				command.Command = d.commandForMemberHost(m, "repair lost-keys"+d.lostKeysFlags(m))
 			}
 		case d.wasDataMovedAside(m):
 			command = d.platform.lostKeysCommand(d, m)
@@ -159,7 +162,7 @@ func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 		default:
 			continue
 		}
-		command.MemberID = m.ID.String()
+		command.ReplacedMemberID = m.ID.String()
 		command.Instruction = "To list " + keys + ", run " + command.Instruction
 		commands = append(commands, command)
 	}
@@ -175,7 +178,7 @@ func (d *planDescriber) lostKeysFlags(m repair.Member) string {
 	if len(kept) == 0 || quorum.IsMajority(len(kept), len(voters)) {
 		return flags
 	}
-	return flags + " " + d.keepFlag(kept)
+	return flags + " " + d.formatKeepFlag(kept)
 }
 
 // wasStopped reports whether a completed step has stopped the member with m's ID.

@@ -29,9 +29,9 @@ type Environment struct {
 	// PortableCommand returns a command line that works on any host. It consists
 	// of "parallax", args, and the flags that connect to urls.
 	PortableCommand func(urls []string, args string) string
-	// NextCommand is the "parallax repair next" command line for this host,
+	// RepairNextCommand is the "parallax repair next" command line for this host,
 	// without flags that apply to a single run, such as --keep and --yes.
-	NextCommand string
+	RepairNextCommand string
 	// LostKeysCommand is the "parallax repair lost-keys" command line for this
 	// host. If empty, PortableCommand is used.
 	LostKeysCommand string
@@ -54,33 +54,33 @@ type planDescriber struct {
 func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *report.RepairPlan {
 	d := &planDescriber{plan: plan, state: state, env: env, platform: platformFor(env)}
 	p := &report.RepairPlan{
-		StateDir:         env.StateDir,
-		Summary:          d.summary(),
-		Progress:         d.describeProgress(),
-		ClusterStatus:    d.clusterStatus(),
-		Outage:           d.describeOutage(),
-		Warning:          d.ongoingDataLossWarning(),
-		KeepMemberIDs:    formatIDs(plan.Keep),
-		ReplaceMemberIDs: formatIDs(plan.Replace),
-		KeysAtRisk:       plan.LostKeys,
-		DataAtRisk:       d.dataAtRisk(),
-		LostKeysCommands: d.lostKeysCommands(),
-		NextStep:         d.describeStep(plan.NextStep),
+		StateDir:            env.StateDir,
+		Summary:             d.summary(),
+		ProgressSummary:     d.describeProgress(),
+		AvailabilitySummary: d.describeClusterStatus(),
+		QuorumLossDetails:   d.describeQuorumLoss(),
+		WriteLossWarning:    d.ongoingDataLossWarning(),
+		KeepMemberIDs:       formatIDs(plan.Keep),
+		ReplaceMemberIDs:    formatIDs(plan.Replace),
+		KeysAtRisk:          plan.LostKeys,
+		DataLossDescription: d.describeDataAtRisk(),
+		LostKeysCommands:    d.lostKeysCommands(),
+		NextStep:            d.describeStep(plan.NextStep),
 	}
 	if plan.NextStep.Action == repair.ActionDone {
-		p.LeftBehind = d.leftoverFiles()
+		p.LeftoverFiles = d.leftoverFiles()
 	} else {
-		p.ContinueCommand = env.NextCommand
+		p.ContinueCommand = env.RepairNextCommand
 	}
 	for _, step := range plan.CompletedSteps {
-		p.CompletedSteps = append(p.CompletedSteps, d.outlineStep(step))
+		p.CompletedSteps = append(p.CompletedSteps, d.describeStepBriefly(step))
 	}
 	for _, step := range plan.LaterSteps {
-		p.LaterSteps = append(p.LaterSteps, d.outlineStep(step))
+		p.LaterSteps = append(p.LaterSteps, d.describeStepBriefly(step))
 	}
 	if start := plan.QuorumRestoringStep(); start != nil {
 		p.LaterSteps[0] = d.describeStep(*start)
-		p.LaterSteps[0].NextCommand = p.NextStep.NextCommand
+		p.LaterSteps[0].FollowUpCommand = p.NextStep.FollowUpCommand
 	}
 	return p
 }
@@ -89,7 +89,7 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 func (d *planDescriber) summary() string {
 	replaced := d.replacedNames()
 	switch {
-	case d.awaitsDecision():
+	case d.awaitsKeepDecision():
 		return "no majority agrees, so you have to decide which members to keep"
 	case replaced == "" && len(d.state.Progress.UnresolvedDivergences) > 0:
 		return "no majority agrees, and no member has been chosen for replacement yet"
@@ -118,7 +118,7 @@ func (d *planDescriber) describeProgress() string {
 		}
 		return "Repair complete: replaced " + replaced
 	}
-	if replaced == "" || d.awaitsDecision() || d.plan.NextStep.Action == repair.ActionRestore {
+	if replaced == "" || d.awaitsKeepDecision() || d.plan.NextStep.Action == repair.ActionRestore {
 		return "Repair in progress"
 	}
 	total := len(d.plan.CompletedSteps)
@@ -128,7 +128,7 @@ func (d *planDescriber) describeProgress() string {
 	return fmt.Sprintf("Replacing %s: %d of %d steps complete", replaced, len(d.plan.CompletedSteps), total)
 }
 
-func (d *planDescriber) clusterStatus() string {
+func (d *planDescriber) describeClusterStatus() string {
 	var numVoters, numUp int
 	var learners string
 	leader := "no leader"
@@ -154,9 +154,10 @@ func (d *planDescriber) clusterStatus() string {
 	return status
 }
 
-// describeOutage describes a loss of quorum, or returns nil if there is none.
-func (d *planDescriber) describeOutage() []string {
-	outage := d.plan.Outage
+// describeQuorumLoss describes a loss of quorum, or returns nil if there is
+// none.
+func (d *planDescriber) describeQuorumLoss() []string {
+	outage := d.plan.QuorumLoss
 	if outage == nil {
 		return nil
 	}
@@ -178,9 +179,9 @@ func (d *planDescriber) describeOutage() []string {
 	return append(lines, "Start a member only when a step says so, because the order protects your data.")
 }
 
-// awaitsDecision reports whether the plan cannot continue until the operator has
-// chosen the members to keep.
-func (d *planDescriber) awaitsDecision() bool {
+// awaitsKeepDecision reports whether the plan cannot continue until the
+// operator has chosen the members to keep.
+func (d *planDescriber) awaitsKeepDecision() bool {
 	action := d.plan.NextStep.Action
 	return action == repair.ActionInspectDataDir || action == repair.ActionChooseSurvivors
 }
@@ -237,7 +238,7 @@ func (d *planDescriber) stepMember(step repair.Step) repair.Member {
 // replacedMembers returns the voters that the repair replaces or has replaced.
 func (d *planDescriber) replacedMembers() []repair.Member {
 	var members []repair.Member
-	for _, id := range d.state.Progress.ToReplace {
+	for _, id := range d.state.Progress.MembersToReplace {
 		if m := d.member(id); !m.IsLearner {
 			members = append(members, m)
 		}
@@ -249,7 +250,7 @@ func (d *planDescriber) replacedMembers() []repair.Member {
 // including learners. Successive members at one peer URL count as one.
 func (d *planDescriber) replacedNames() string {
 	var members []repair.Member
-	for _, id := range d.state.Progress.ToReplace {
+	for _, id := range d.state.Progress.MembersToReplace {
 		m := d.member(id)
 		if !slices.ContainsFunc(members, func(other repair.Member) bool { return other.PeerURL == m.PeerURL }) {
 			members = append(members, m)

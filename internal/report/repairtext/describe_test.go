@@ -79,18 +79,18 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		out := describeAsNextStep(t, step).NextStep
 		texts := out.Warnings
 		if len(texts) == 0 {
-			texts = []string{out.Risk + out.DataLoss}
+			texts = []string{out.RiskDescription + out.DataLossDescription}
 		}
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
 		step := repair.Step{Choices: []repair.OutcomeChoice{
-			{Outcome: outcome, Members: memberIDs(2), StoppedMember: 1},
+			{Outcome: outcome, MembersConcerned: memberIDs(2), StoppedMember: 1},
 		}}
-		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.Choices[0].Condition)
+		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.OutcomeChoices[0].OutcomeDescription)
 	}
 	for _, problem := range plannerConstants[repair.KeepProblem](t, "KeepProblem") {
-		err := &repair.KeepError{Problem: problem, Member: memberID(1), Subject: testKeys[0]}
+		err := &repair.KeepError{Problem: problem, Member: memberID(1), DivergenceSubject: testKeys[0]}
 		record("error", string(problem), DescribeError(err, oneOfThree(PlatformKubeadm).ClusterState))
 	}
 	record("error", "not_pending", DescribeError(&repair.DoneFlagError{StepNumber: 3}, repair.ClusterState{}))
@@ -129,10 +129,10 @@ func TestDescribe_EveryNumberedStepStatesItsConsequences(t *testing.T) {
 			continue
 		}
 		step := describeAsNextStep(t, repair.Step{Action: action}).NextStep
-		if step.Risk == "" || step.DataLoss == "" || step.Rollback == "" {
+		if step.RiskDescription == "" || step.DataLossDescription == "" || step.UndoInstructions == "" {
 			t.Errorf("%s lacks a risk, data loss or rollback: %+v", action, step)
 		}
-		if step.Automatic && step.Instruction != "" {
+		if step.PerformedByParallax && step.Instruction != "" {
 			t.Errorf("%s is performed by Parallax, but has the instruction %q", action, step.Instruction)
 		}
 	}
@@ -156,7 +156,7 @@ func TestDescribe_VendorPlatformsGetNoCommands(t *testing.T) {
 func TestDescribe_TalosNeverLinksKeptMemberToNodeRemoval(t *testing.T) {
 	for _, p := range oneDivergentOneDown(PlatformTalos).repair(t) {
 		for _, step := range append(p.LaterSteps, p.NextStep) {
-			if step.MemberName != "cp1" && step.ProcedureURL == vendors[PlatformTalos].replaceMemberDocURL {
+			if step.MemberName != "cp1" && step.VendorDocsURL == vendors[PlatformTalos].replaceMemberDocURL {
 				t.Errorf("step %s of the kept member %s links to node removal", step.Action, step.MemberName)
 			}
 		}
@@ -180,10 +180,10 @@ func TestDescribe_ChoicesUseIDsForAmbiguousNames(t *testing.T) {
 	c.Members[1].Name = c.Members[0].Name
 	c.diverge(testKeys, memberIDs(1), memberIDs(2))
 	_, p := c.plan(t)
-	if len(p.NextStep.Choices) != 2 || p.NextStep.NextCommand != "" {
+	if len(p.NextStep.OutcomeChoices) != 2 || p.NextStep.FollowUpCommand != "" {
 		t.Fatalf("want two choices and no default command, got %+v", p.NextStep)
 	}
-	for i, choice := range p.NextStep.Choices {
+	for i, choice := range p.NextStep.OutcomeChoices {
 		if want := "parallax repair next --keep " + memberID(i+1).String(); choice.Command != want {
 			t.Errorf("choice %d has the command %q, want %q", i, choice.Command, want)
 		}

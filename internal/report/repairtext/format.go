@@ -17,17 +17,17 @@ import (
 // describes the plan: the data at risk, one line per step, and how to continue.
 func FormatOverview(p *report.RepairPlan) string {
 	var w planWriter
-	w.writeOutage(p)
+	w.writeQuorumLoss(p)
 	if p.NextStep.Action == report.ActionDone {
-		w.line(p.Progress + ".")
+		w.line(p.ProgressSummary + ".")
 		w.writeRepairResult(p)
 		return w.String()
 	}
-	if p.Warning != "" {
-		w.paragraph("WARNING: ", p.Warning)
+	if p.WriteLossWarning != "" {
+		w.paragraph("WARNING: ", p.WriteLossWarning)
 	}
-	if p.DataAtRisk != "" {
-		w.writeDataLoss("Data at risk: ", p.DataAtRisk, p.LostKeysCommands)
+	if p.DataLossDescription != "" {
+		w.writeDataLoss("Data at risk: ", p.DataLossDescription, p.LostKeysCommands)
 	}
 	w.blankLine()
 
@@ -38,7 +38,7 @@ func FormatOverview(p *report.RepairPlan) string {
 		if step.Number > 0 {
 			number = strconv.Itoa(step.Number)
 		}
-		if step.Automatic {
+		if step.PerformedByParallax {
 			actor = "Parallax"
 		}
 		if step.PausesWrites && status != "done" {
@@ -66,8 +66,8 @@ func FormatOverview(p *report.RepairPlan) string {
 func FormatStep(p *report.RepairPlan) string {
 	var w planWriter
 	step := p.NextStep
-	w.writeOutage(p)
-	w.line(p.Progress + ". Cluster: " + p.ClusterStatus + ".")
+	w.writeQuorumLoss(p)
+	w.line(p.ProgressSummary + ". Cluster: " + p.AvailabilitySummary + ".")
 	if step.Action == report.ActionDone {
 		w.writeRepairResult(p)
 		return w.String()
@@ -81,7 +81,7 @@ func FormatStep(p *report.RepairPlan) string {
 			step.Number))
 		w.blankLine()
 	}
-	w.writeFollowUp(step, isPaired)
+	w.writeFollowUpCommands(step, isPaired)
 	return w.String()
 }
 
@@ -131,9 +131,9 @@ func (w *planWriter) paragraph(label, text string) {
 	}
 }
 
-func (w *planWriter) writeOutage(p *report.RepairPlan) {
+func (w *planWriter) writeQuorumLoss(p *report.RepairPlan) {
 	label := "OUTAGE: "
-	for _, text := range p.Outage {
+	for _, text := range p.QuorumLossDetails {
 		w.paragraph(label, text)
 		label = strings.Repeat(" ", len(label))
 	}
@@ -158,7 +158,7 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 	switch {
 	case step.Number == 0:
 		w.line("Before the next step: " + step.Description)
-	case step.Automatic:
+	case step.PerformedByParallax:
 		w.line(fmt.Sprintf("Step %d (Parallax performs it): %s", step.Number, step.Description))
 	default:
 		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
@@ -168,18 +168,18 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 	reason := repair.Reason(step.ReasonCode)
 	explainsLoss := reason == repair.ReasonReplacedRunning || reason == repair.ReasonRebootstrapped
 	if !explainsLoss && timing == "" {
-		w.paragraph("  WARNING:   ", p.Warning)
+		w.paragraph("  WARNING:   ", p.WriteLossWarning)
 	}
 	var lostKeys []report.LostKeysCommand
 	if step.Action == report.ActionRemove || step.Action == report.ActionStop && step.LostKeysCommand == "" {
 		lostKeys = slices.DeleteFunc(slices.Clone(p.LostKeysCommands), func(c report.LostKeysCommand) bool {
-			return c.MemberID != step.MemberID
+			return c.ReplacedMemberID != step.MemberID
 		})
 	}
 	w.paragraph("  Why:       ", step.Reason)
-	w.paragraph("  Risk:      ", step.Risk)
-	w.writeDataLoss("  Data loss: ", step.DataLoss, lostKeys)
-	w.paragraph("  Rollback:  ", step.Rollback)
+	w.paragraph("  Risk:      ", step.RiskDescription)
+	w.writeDataLoss("  Data loss: ", step.DataLossDescription, lostKeys)
+	w.paragraph("  Rollback:  ", step.UndoInstructions)
 	for _, warning := range step.Warnings {
 		w.paragraph("  WARNING:   ", warning)
 	}
@@ -201,36 +201,36 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 		w.line("Then list the lost keys there, before etcd compacts. Add --save-values FILE to save their values.")
 		w.command("  ", step.LostKeysCommand)
 	}
-	if step.ProcedureURL != "" {
-		w.line("  See " + step.ProcedureURL)
+	if step.VendorDocsURL != "" {
+		w.line("  See " + step.VendorDocsURL)
 	}
 }
 
-// writeFollowUp writes the commands with which the operator continues after
-// step.
-func (w *planWriter) writeFollowUp(step report.RepairStep, isPaired bool) {
-	choices := step.Choices
+// writeFollowUpCommands writes the commands with which the operator continues
+// after step.
+func (w *planWriter) writeFollowUpCommands(step report.RepairStep, isPaired bool) {
+	choices := step.OutcomeChoices
 	switch {
-	case step.Automatic:
+	case step.PerformedByParallax:
 		return
 	case isPaired:
-		w.line("After both steps, back in this terminal: " + step.NextCommand)
+		w.line("After both steps, back in this terminal: " + step.FollowUpCommand)
 		return
-	case step.NextCommand == "" && len(choices) > 0:
+	case step.FollowUpCommand == "" && len(choices) > 0:
 		w.blankLine()
 		w.line("To continue, run ONE of these commands in this terminal. Their order is not a recommendation.")
-	case step.NextCommand != "" && (len(choices) == 0 || choices[0].Command != step.NextCommand):
-		w.line("Then, back in this terminal: " + step.NextCommand)
+	case step.FollowUpCommand != "" && (len(choices) == 0 || choices[0].Command != step.FollowUpCommand):
+		w.line("Then, back in this terminal: " + step.FollowUpCommand)
 	}
 	for _, c := range choices {
-		if step.NextCommand == "" {
+		if step.FollowUpCommand == "" {
 			w.blankLine()
-			w.paragraph("  ", c.Condition+":")
+			w.paragraph("  ", c.OutcomeDescription+":")
 			w.paragraph("    ", c.Consequence)
 			w.command("    ", c.Command)
 			continue
 		}
-		w.paragraph("", c.Condition+", run the following command in this terminal. "+c.Consequence)
+		w.paragraph("", c.OutcomeDescription+", run the following command in this terminal. "+c.Consequence)
 		w.command("  ", c.Command)
 	}
 }
@@ -238,17 +238,17 @@ func (w *planWriter) writeFollowUp(step report.RepairStep, isPaired bool) {
 // writeRepairResult writes the outcome of a complete repair.
 func (w *planWriter) writeRepairResult(p *report.RepairPlan) {
 	w.line(p.NextStep.Reason)
-	if p.DataAtRisk != "" {
+	if p.DataLossDescription != "" {
 		w.blankLine()
-		w.writeDataLoss("Data loss: ", p.DataAtRisk, p.LostKeysCommands)
+		w.writeDataLoss("Data loss: ", p.DataLossDescription, p.LostKeysCommands)
 	}
-	if len(p.LeftBehind) == 0 {
+	if len(p.LeftoverFiles) == 0 {
 		return
 	}
 	w.blankLine()
 	w.paragraph("", "The repair left these files behind. They contain every secret in the cluster. Delete them "+
 		"only after you have taken a new backup and recovered any lost values that you need.")
-	for _, item := range p.LeftBehind {
+	for _, item := range p.LeftoverFiles {
 		w.paragraph("  - ", item)
 	}
 }

@@ -86,7 +86,7 @@ func TestFormat_OutageIsTheHeadline(t *testing.T) {
 		plan, _ := c.plan(t)
 		down := []repair.Member{c.Members[0], c.Members[2]}
 		for _, failed := range [][]repair.Member{nil, down[1:]} {
-			plan.Outage = &repair.Outage{NumVoters: 3, DownVoters: down, FailedToStart: failed}
+			plan.QuorumLoss = &repair.QuorumLoss{NumVoters: 3, DownVoters: down, FailedToStart: failed}
 			p := Describe(plan, c.ClusterState, c.env)
 			headline, _, _ := strings.Cut(FormatStep(p), "\n\n")
 			golden += fmt.Sprintf("# platform %q, %d failed to start\n%s\n\n", platform, len(failed), headline)
@@ -128,7 +128,7 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 			}
 			for _, p := range plans {
 				limit := maxStepLines
-				if p.NextStep.Automatic {
+				if p.NextStep.PerformedByParallax {
 					limit -= numInteractionLines
 				}
 				if text := FormatStep(p); strings.Count(text, "\n") > limit {
@@ -144,11 +144,11 @@ func TestFormatStep_ShowsEveryCommandOnOneLine(t *testing.T) {
 	for _, c := range []*testCluster{oneOfThree(PlatformKubeadm), oneDivergentOneDown(PlatformKubeadm)} {
 		for _, p := range c.repair(t) {
 			step, text := p.NextStep, FormatStep(p)
-			if step.Automatic {
+			if step.PerformedByParallax {
 				continue
 			}
-			commands := []string{step.Command, step.LostKeysCommand, step.NextCommand}
-			for _, choice := range step.Choices {
+			commands := []string{step.Command, step.LostKeysCommand, step.FollowUpCommand}
+			for _, choice := range step.OutcomeChoices {
 				commands = append(commands, choice.Command)
 			}
 			for _, later := range p.LaterSteps {

@@ -50,7 +50,7 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 	}
 	out.Host = hostname(m.PeerURL)
 	out.Instruction = "On " + nameAndHost(m) + ", as root:"
-	out.Command = d.portableCommand(m, args)
+	out.Command = d.commandForMemberHost(m, args)
 	out.Prerequisite = d.describeFilesToCopy(step)
 
 	switch step.Action {
@@ -63,10 +63,10 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
 		if step.CanRollBack {
-			out.Rollback = "Until " + d.describeRemovalStep(step) + ": the command that stop-member prints."
+			out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": the command that stop-member prints."
 		}
 		if p.isKubeadm && step.Reason != repair.ReasonRebootstrapped {
-			out.Risk += " The kube-apiserver on " + displayName(m) + " is unavailable until the promotion."
+			out.RiskDescription += " The kube-apiserver on " + displayName(m) + " is unavailable until the promotion."
 		}
 	case repair.ActionRestoreConfig:
 		if !p.isKubeadm {
@@ -109,7 +109,7 @@ func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.St
 	}
 	out.Instruction, out.Command = instruction, command
 	if step.Action == repair.ActionStopControllers {
-		out.Rollback = `Run "parallax repair start-controllers" on the same nodes.`
+		out.UndoInstructions = `Run "parallax repair start-controllers" on the same nodes.`
 		out.Prerequisite = "Each node needs this parallax binary. Use scp to copy it to those that lack it."
 		return
 	}
@@ -137,9 +137,9 @@ func (d *planDescriber) describeFilesToCopy(step repair.Step) string {
 	return name + " needs this parallax binary and the files named in the command. Use scp for any that it lacks."
 }
 
-// portableCommand returns a command line for the host of target. It connects to
-// the kept members that are reachable, or else to any other member.
-func (d *planDescriber) portableCommand(target repair.Member, args string) string {
+// commandForMemberHost returns a command line for the host of target. It
+// connects to the kept members that are reachable, or else to any other member.
+func (d *planDescriber) commandForMemberHost(target repair.Member, args string) string {
 	var kept, others, all []string
 	for _, m := range d.state.Members {
 		if m.ClientURL == "" {
@@ -183,13 +183,13 @@ func (hostPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.Lo
 	return report.LostKeysCommand{
 		Instruction: "on " + nameAndHost(m) + ", as root:",
 		Host:        hostname(m.PeerURL),
-		Command:     d.portableCommand(m, "repair lost-keys"+d.lostKeysFlags(m)),
+		Command:     d.commandForMemberHost(m, "repair lost-keys"+d.lostKeysFlags(m)),
 	}
 }
 
 func (hostPlatform) leftBehind(d *planDescriber) []string {
 	var items []string
-	for _, id := range d.state.Progress.ToReplace {
+	for _, id := range d.state.Progress.MembersToReplace {
 		m := d.member(id)
 		item := fmt.Sprintf("On %s: member.%s in etcd's data directory", nameAndHost(m), id)
 		switch {

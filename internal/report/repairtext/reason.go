@@ -80,8 +80,8 @@ var reasonTexts = map[repair.Reason]string{
 // keys on which no majority agrees.
 func (d *planDescriber) expandPlaceholders(text string, step repair.Step) string {
 	unresolved := "the differences that an earlier run found"
-	if len(d.plan.UnresolvedSubjects) > 0 {
-		unresolved = formatKeyList(d.plan.UnresolvedSubjects)
+	if len(d.plan.UnresolvedDivergenceSubjects) > 0 {
+		unresolved = formatKeyList(d.plan.UnresolvedDivergenceSubjects)
 	}
 	m := d.stepMember(step)
 	return strings.NewReplacer(
@@ -94,7 +94,7 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	warn := func(text string) { out.Warnings = append(out.Warnings, d.expandPlaceholders(text, step)) }
 	switch w {
 	case repair.WarningMinimalQuorum:
-		out.Risk = d.minimalQuorumRisk(step)
+		out.RiskDescription = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
 		// Show the warning only for the removal. The steps that save the snapshot
 		// and stop the member carry it too, but they are too urgent to wait for a
@@ -113,7 +113,7 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 				"its data. Whatever only {member} had would then survive only in this snapshot.")
 			return
 		}
-		out.DataLoss = d.expandPlaceholders(
+		out.DataLossDescription = d.expandPlaceholders(
 			"If {member} is far behind, the leader overwrites its database. Whatever only "+
 				"{member} had then survives only in the copy of its data directory.", step)
 	case repair.WarningScanFailed:
@@ -159,7 +159,7 @@ func DescribeError(err error, state repair.ClusterState) string {
 			`the repair; if there are too many keys for that, see "parallax runbook restore"`
 	case repair.KeepMembersDisagree:
 		text = fmt.Sprintf("--keep: these members disagree with each other on %s; pass only members that agree",
-			cmp.Or(keepErr.Subject, "a difference that an earlier run found"))
+			cmp.Or(keepErr.DivergenceSubject, "a difference that an earlier run found"))
 	}
 	return escape.Text(text)
 }

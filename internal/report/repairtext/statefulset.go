@@ -158,15 +158,15 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	}
 
 	out.Description = cmp.Or(p.expandPlaceholders(text.description), out.Description)
-	out.Risk = cmp.Or(p.expandPlaceholders(text.risk), out.Risk)
-	out.DataLoss = cmp.Or(text.dataLoss, out.DataLoss)
-	out.Rollback = cmp.Or(text.rollback, out.Rollback)
+	out.RiskDescription = cmp.Or(p.expandPlaceholders(text.risk), out.RiskDescription)
+	out.DataLossDescription = cmp.Or(text.dataLoss, out.DataLossDescription)
+	out.UndoInstructions = cmp.Or(text.rollback, out.UndoInstructions)
 	if text.note != "" {
 		out.Notes = append(out.Notes, text.note)
 	}
 	if text.manualTask != "" {
 		if step.SkipCorruptCheck {
-			out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
+			out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
 				"enabled, disable it for this start, and enable it again after the repair."
 		}
 		out.Instruction = p.expandPlaceholders(text.manualTask) + " See " + statefulSetRunbook + "."
@@ -201,24 +201,24 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	out.Command = p.expandPlaceholders(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
 		"{db}", databaseCopyDir(p, m), "{saved}", d.statefulSetBackupPath(p, step), "{script}", script,
 		"{variables}", variables).Replace(text.commands))
-	addStatefulSetStateText(d, step, p, out)
+	addStateDependentPodText(d, step, p, out)
 }
 
-// addStatefulSetStateText adds the wording that depends on the state of the
+// addStateDependentPodText adds the wording that depends on the state of the
 // cluster to a step that has commands.
-func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
+func addStateDependentPodText(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
-		out.Risk = strings.Replace(out.Risk, " Open a root shell on both hosts before you begin.", "", 1)
+		out.RiskDescription = strings.Replace(out.RiskDescription, " Open a root shell on both hosts before you begin.", "", 1)
 		if step.CanRollBack {
-			out.Rollback = p.expandPlaceholders(
+			out.UndoInstructions = p.expandPlaceholders(
 				"Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
 		}
 	case repair.ActionCopyDatabase:
 		out.Command += "\n" + d.lostKeysCommandForCopy(p, d.stepMember(step))
 		// Omit the data loss and the rollback to shorten this long step. The
 		// description of the risk implies both.
-		out.DataLoss, out.Rollback = "", ""
+		out.DataLossDescription, out.UndoInstructions = "", ""
 		if d.wasStopped(d.stepMember(step)) &&
 			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
 			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
@@ -226,17 +226,17 @@ func addStatefulSetStateText(d *planDescriber, step repair.Step, p pod, out *rep
 					"{pod} left the member list when it stopped, so the plan is one step shorter. Run:")
 		}
 	case repair.ActionPrepareStatefulSet:
-		out.DataLoss = ""
+		out.DataLossDescription = ""
 		out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
 			"Run these. The last turns off Bitnami's start script and stop hook, which change the member list:"
 	case repair.ActionRestoreConfig:
-		out.Risk = "Kubernetes restarts " + cmp.Or(d.replacedNames(), p.name) + " once. "
+		out.RiskDescription = "Kubernetes restarts " + cmp.Or(d.replacedNames(), p.name) + " once. "
 		if step.AllowsQuorumLoss || len(d.replacedMembers()) == 1 {
-			out.Risk += d.restartRisk(step)
+			out.RiskDescription += d.restartRisk(step)
 		} else {
 			// Several Pods restart, and without a readiness probe their restarts can
 			// overlap, so give only a general warning.
-			out.Risk += "Another failure during that time can lose quorum."
+			out.RiskDescription += "Another failure during that time can lose quorum."
 		}
 	}
 }
@@ -310,7 +310,7 @@ func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 func (d *planDescriber) lostKeysCommandForCopy(p pod, m repair.Member) string {
 	args := d.lostKeysFlags(m) + " --file " + databaseCopyDir(p, m)
 	if d.env.LostKeysCommand == "" {
-		return d.portableCommand(m, "repair lost-keys") + args
+		return d.commandForMemberHost(m, "repair lost-keys") + args
 	}
 	return d.env.LostKeysCommand + args
 }

@@ -18,8 +18,8 @@ import (
 type actionText struct {
 	description, risk, dataLoss, rollback, note string
 
-	// isAutomatic is true if "parallax repair next" performs the action.
-	isAutomatic bool
+	// performedByRepairNext is true if "parallax repair next" performs the action.
+	performedByRepairNext bool
 }
 
 const (
@@ -30,15 +30,15 @@ const (
 
 var actionTexts = map[repair.Action]actionText{
 	repair.ActionFullScan: {
-		description: "Compare all keys on the running members",
-		risk:        "None. The comparison only reads, but it can take long on a large database.",
-		isAutomatic: true,
+		description:           "Compare all keys on the running members",
+		risk:                  "None. The comparison only reads, but it can take long on a large database.",
+		performedByRepairNext: true,
 	},
 	repair.ActionWaitForSync: {
-		description: "Wait until {member} follows the leader and has caught up",
-		risk:        "Do not stop or remove any member now, because the cluster could lose quorum.",
-		note:        "If this lasts, check the network between the members, and {log}.",
-		isAutomatic: true,
+		description:           "Wait until {member} follows the leader and has caught up",
+		risk:                  "Do not stop or remove any member now, because the cluster could lose quorum.",
+		note:                  "If this lasts, check the network between the members, and {log}.",
+		performedByRepairNext: true,
 	},
 	repair.ActionInspectDataDir: {
 		description: "Compare the database of {member} with the running members, without starting etcd",
@@ -55,11 +55,11 @@ var actionTexts = map[repair.Action]actionText{
 		rollback: "Your choice changes nothing in etcd until you perform the later steps.",
 	},
 	repair.ActionSaveSnapshot: {
-		description: "Save a snapshot of {member}",
-		risk:        "None for etcd. The file contains every secret in the cluster.",
-		dataLoss:    noDataLoss,
-		rollback:    rollbackUnneeded,
-		isAutomatic: true,
+		description:           "Save a snapshot of {member}",
+		risk:                  "None for etcd. The file contains every secret in the cluster.",
+		dataLoss:              noDataLoss,
+		rollback:              rollbackUnneeded,
+		performedByRepairNext: true,
 	},
 	repair.ActionBackUpDataDir: {
 		description: "Copy the data directory of {member}, without starting etcd",
@@ -68,11 +68,11 @@ var actionTexts = map[repair.Action]actionText{
 		rollback:    rollbackUnneeded,
 	},
 	repair.ActionMoveLeader: {
-		description: "Transfer leadership to {member}",
-		risk:        "Requests can fail for a moment during the transfer.",
-		dataLoss:    noDataLoss,
-		rollback:    "Not needed. Any kept member can be the leader.",
-		isAutomatic: true,
+		description:           "Transfer leadership to {member}",
+		risk:                  "Requests can fail for a moment during the transfer.",
+		dataLoss:              noDataLoss,
+		rollback:              "Not needed. Any kept member can be the leader.",
+		performedByRepairNext: true,
 	},
 	repair.ActionStop: {
 		description: "Stop etcd on {member} and move its data directory aside",
@@ -87,23 +87,23 @@ var actionTexts = map[repair.Action]actionText{
 			"writes that it has acknowledged since.",
 	},
 	repair.ActionDisarmAlarm: {
-		description: "Disarm etcd's CORRUPT alarm",
-		risk:        "Clients can write again immediately.",
-		dataLoss:    noDataLoss,
-		rollback:    "None. etcd raises the alarm again if its own check finds a difference.",
-		isAutomatic: true,
+		description:           "Disarm etcd's CORRUPT alarm",
+		risk:                  "Clients can write again immediately.",
+		dataLoss:              noDataLoss,
+		rollback:              "None. etcd raises the alarm again if its own check finds a difference.",
+		performedByRepairNext: true,
 	},
 	repair.ActionRemove: {
-		description: "Remove {member} from the member list",
-		rollback:    "None. A removed member ID can never rejoin. The data stays on the member's disk.",
-		isAutomatic: true,
+		description:           "Remove {member} from the member list",
+		rollback:              "None. A removed member ID can never rejoin. The data stays on the member's disk.",
+		performedByRepairNext: true,
 	},
 	repair.ActionAddLearner: {
-		description: "Add {member} to the member list as a learner",
-		risk:        "None. A learner does not count toward quorum.",
-		dataLoss:    noDataLoss,
-		rollback:    learnerRollback,
-		isAutomatic: true,
+		description:           "Add {member} to the member list as a learner",
+		risk:                  "None. A learner does not count toward quorum.",
+		dataLoss:              noDataLoss,
+		rollback:              learnerRollback,
+		performedByRepairNext: true,
 	},
 	repair.ActionStartLearner: {
 		description: "Start etcd on {member} as a learner with an empty data directory",
@@ -113,11 +113,11 @@ var actionTexts = map[repair.Action]actionText{
 		rollback: learnerRollback,
 	},
 	repair.ActionPromoteLearner: {
-		description: "Compare all keys of {member}, and promote it to a voter if they match",
-		risk:        "If any key differs, the learner is not promoted, and the next step removes it.",
-		dataLoss:    noDataLoss,
-		rollback:    "None. A voter cannot become a learner again, which is why the comparison comes first.",
-		isAutomatic: true,
+		description:           "Compare all keys of {member}, and promote it to a voter if they match",
+		risk:                  "If any key differs, the learner is not promoted, and the next step removes it.",
+		dataLoss:              noDataLoss,
+		rollback:              "None. A voter cannot become a learner again, which is why the comparison comes first.",
+		performedByRepairNext: true,
 	},
 	repair.ActionStopControllers: {
 		description: "Stop kube-controller-manager and kube-scheduler on every control plane node",
@@ -167,8 +167,8 @@ var actionTexts = map[repair.Action]actionText{
 	repair.ActionDone: {description: "The repair is complete"},
 }
 
-// outlineStep returns step without explanations and commands.
-func (d *planDescriber) outlineStep(step repair.Step) report.RepairStep {
+// describeStepBriefly returns step without explanations and commands.
+func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep {
 	full := d.describeStep(step)
 	return report.RepairStep{
 		Number:               full.Number,
@@ -177,7 +177,7 @@ func (d *planDescriber) outlineStep(step repair.Step) report.RepairStep {
 		MemberID:             full.MemberID,
 		MemberName:           full.MemberName,
 		PeerURL:              full.PeerURL,
-		Automatic:            full.Automatic,
+		PerformedByParallax:  full.PerformedByParallax,
 		PausesWrites:         full.PausesWrites,
 		SkipsCorruptionCheck: full.SkipsCorruptionCheck,
 		ReasonCode:           full.ReasonCode,
@@ -194,14 +194,14 @@ func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 		Description:          d.expandPlaceholders(cmp.Or(text.description, string(step.Action)), step),
 		MemberName:           d.stepMember(step).Name,
 		PeerURL:              step.PeerURL,
-		Automatic:            text.isAutomatic,
+		PerformedByParallax:  text.performedByRepairNext,
 		PausesWrites:         step.PausesWrites,
 		SkipsCorruptionCheck: step.SkipCorruptCheck,
 		ReasonCode:           string(step.Reason),
 		Reason:               d.expandPlaceholders(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
-		Risk:                 d.expandPlaceholders(text.risk, step),
-		DataLoss:             text.dataLoss,
-		Rollback:             d.expandPlaceholders(text.rollback, step),
+		RiskDescription:      d.expandPlaceholders(text.risk, step),
+		DataLossDescription:  text.dataLoss,
+		UndoInstructions:     d.expandPlaceholders(text.rollback, step),
 	}
 	if step.Member != 0 {
 		out.MemberID = step.Member.String()
@@ -226,7 +226,7 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 	case repair.ActionFullScan:
 		if step.Reason == repair.ReasonElectionPending {
 			out.Description = "Wait for the running members to elect a leader"
-			out.Risk = "Do not stop or remove any member now."
+			out.RiskDescription = "Do not stop or remove any member now."
 			note("If this lasts, {log}. If a member is stopped, and only a tunnel or proxy accepts connections " +
 				"for it, add --stopped with its ID to the command.")
 		}
@@ -238,15 +238,15 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 		out.Notes = append(out.Notes, fmt.Sprintf("The file is saved in %s%s. If this host runs an etcd member, "+
 			"copy the file to another host too.", d.env.StateDir, formatRequiredDiskSpace(" and needs about %s", step)))
 	case repair.ActionStop:
-		if step.Reason == repair.ReasonReplacedRunning && d.rejectsWrites() {
+		if step.Reason == repair.ReasonReplacedRunning && d.clusterRejectsWrites() {
 			out.Reason = "This member has divergent data, and has to be stopped before clients can write again."
 		}
-		out.DataLoss = d.stepDataLoss(step)
+		out.DataLossDescription = d.stepDataLoss(step)
 		if step.PausesWrites {
-			out.Risk = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
+			out.RiskDescription = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
 				"Open a root shell on both hosts before you begin.", step.Number+1)
 		} else if step.AllowsQuorumLoss {
-			out.Risk = "WRITE OUTAGE until a later step restores quorum, unless the other members are a quorum, " +
+			out.RiskDescription = "WRITE OUTAGE until a later step restores quorum, unless the other members are a quorum, " +
 				"which Parallax cannot confirm."
 		}
 	case repair.ActionStart:
@@ -255,7 +255,7 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 			out.Description = d.expandPlaceholders("Start etcd on {member} with its existing data", step)
 		}
 		if step.SkipCorruptCheck {
-			out.Risk = d.expandPlaceholders(
+			out.RiskDescription = d.expandPlaceholders(
 				"etcd's startup corruption check is disabled for now, because it would keep "+
 					"{member} from starting while members differ.", step)
 		}
@@ -264,10 +264,10 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 				`"parallax runbook restore".`)
 		}
 	case repair.ActionRemove:
-		out.DataLoss = d.stepDataLoss(step)
-		out.Risk = d.removalRisk(step)
+		out.DataLossDescription = d.stepDataLoss(step)
+		out.RiskDescription = d.removalRisk(step)
 	case repair.ActionRestoreConfig:
-		out.Risk += " " + d.restartRisk(step)
+		out.RiskDescription += " " + d.restartRisk(step)
 	case repair.ActionRestore:
 		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore".`
 		if path := d.state.Progress.SnapshotDir; path != "" {
@@ -345,38 +345,38 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors, repair.ActionRestore, repair.ActionDone:
 	default:
-		out.NextCommand = d.env.NextCommand
+		out.FollowUpCommand = d.env.RepairNextCommand
 	}
-	if step.NeedsConfirmation {
-		out.NextCommand = fmt.Sprintf("%s --done %d", d.env.NextCommand, step.Number)
+	if step.NeedsDoneFlag {
+		out.FollowUpCommand = fmt.Sprintf("%s --done %d", d.env.RepairNextCommand, step.Number)
 	}
 	for _, c := range step.Choices {
 		choice := d.describeChoice(step, c)
-		out.Choices = append(out.Choices, choice)
+		out.OutcomeChoices = append(out.OutcomeChoices, choice)
 		if c.Outcome == repair.OutcomeMemberStopped {
-			out.NextCommand = choice.Command
+			out.FollowUpCommand = choice.Command
 		}
 	}
 }
 
-func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice) report.RepairChoice {
-	out := report.RepairChoice{
-		Outcome:   report.RepairOutcome(c.Outcome),
-		Condition: d.describeChoiceCondition(step, c),
-		MemberIDs: formatIDs(c.Members),
-		Keep:      formatIDs(c.MembersToKeep),
+func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice) report.RepairOutcomeChoice {
+	out := report.RepairOutcomeChoice{
+		Outcome:            report.RepairStepOutcome(c.Outcome),
+		OutcomeDescription: d.describeChoiceCondition(step, c),
+		OutcomeMemberIDs:   formatIDs(c.MembersConcerned),
+		KeepMemberIDs:      formatIDs(c.MembersToKeep),
 	}
 	if c.StoppedMember != 0 {
-		out.Stopped = c.StoppedMember.String()
-		out.Command = d.env.NextCommand + " --stopped " + out.Stopped
+		out.StoppedMemberID = c.StoppedMember.String()
+		out.Command = d.env.RepairNextCommand + " --stopped " + out.StoppedMemberID
 		return out
 	}
 
-	out.Command = d.env.NextCommand + " " + d.keepFlag(c.MembersToKeep)
+	out.Command = d.env.RepairNextCommand + " " + d.formatKeepFlag(c.MembersToKeep)
 	replaced := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
 		return slices.Contains(c.MembersToKeep, id)
 	})
-	out.Replace = formatIDs(replaced)
+	out.ReplaceMemberIDs = formatIDs(replaced)
 	out.Consequence = "This keeps " + d.joinNamesByID(c.MembersToKeep)
 	if len(replaced) > 0 {
 		out.Consequence += ", and DISCARDS the data of " + d.joinNamesByID(replaced)
@@ -387,13 +387,13 @@ func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice)
 
 // describeChoiceCondition describes the outcome to which c applies.
 func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.OutcomeChoice) string {
-	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.Members)
+	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.MembersConcerned)
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch c.Outcome {
 	case repair.OutcomeFileMatches:
 		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
-		decision := fmt.Sprintf("you decide that %s %s correct", members, singularOrPlural(len(c.Members), "is", "are"))
+		decision := fmt.Sprintf("you decide that %s %s correct", members, singularOrPlural(len(c.MembersConcerned), "is", "are"))
 		if isInspection {
 			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}
@@ -412,17 +412,17 @@ func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.Outco
 	return string(c.Outcome)
 }
 
-func (d *planDescriber) keepFlag(ids []repair.ID) string {
+func (d *planDescriber) formatKeepFlag(ids []repair.ID) string {
 	var names []string
 	for _, id := range ids {
-		names = append(names, d.commandLineName(id))
+		names = append(names, d.memberFlagValue(id))
 	}
 	return "--keep " + strings.Join(names, ",")
 }
 
-// commandLineName returns the member's name if that identifies it and needs no
+// memberFlagValue returns the member's name if that identifies it and needs no
 // quoting in a comma-separated flag value, and its ID otherwise.
-func (d *planDescriber) commandLineName(id repair.ID) string {
+func (d *planDescriber) memberFlagValue(id repair.ID) string {
 	name := d.member(id).Name
 	isAmbiguous := slices.ContainsFunc(d.state.Members, func(m repair.Member) bool {
 		return m.ID != id && (m.Name == name || m.ID.String() == name)

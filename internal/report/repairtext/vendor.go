@@ -7,10 +7,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A vendorPlatform is a Kubernetes distribution that starts and stops etcd
+// A kubeDistroPlatform is a Kubernetes distribution that starts and stops etcd
 // itself. Parallax has no commands for it, so a step says what has to be
 // achieved and links to the vendor's documentation.
-type vendorPlatform struct {
+type kubeDistroPlatform struct {
 	name Platform
 	// replaceMemberDocURL documents how to replace a member, or how to join a
 	// server if the vendor has no such procedure.
@@ -24,7 +24,7 @@ const (
 	talosBackupURL = talosDocs + "build-and-extend-talos/cluster-operations-and-maintenance/disaster-recovery"
 )
 
-var vendors = map[Platform]vendorPlatform{
+var vendors = map[Platform]kubeDistroPlatform{
 	PlatformK3s:  {PlatformK3s, "https://docs.k3s.io/datastore/ha-embedded", `run "journalctl -u k3s" on`},
 	PlatformRKE2: {PlatformRKE2, "https://docs.rke2.io/install/ha", staticPodLog + " on"},
 	PlatformOpenShift: {
@@ -54,7 +54,7 @@ var vendorTasks = map[repair.Action]string{
 	repair.ActionRestoreConfig: "undo any change that you made to etcd's configuration for this repair.",
 }
 
-func (v vendorPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
+func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	switch {
 	case step.Action == repair.ActionStopControllers && v.name == PlatformK3s:
 		out.Instruction = "On k3s, skip this step. The controllers run in the same process as etcd, so stopping " +
@@ -73,32 +73,32 @@ func (v vendorPlatform) instruct(d *planDescriber, step repair.Step, out *report
 	}
 
 	task := vendorTasks[step.Action]
-	out.ProcedureURL = v.replaceMemberDocURL
+	out.VendorDocsURL = v.replaceMemberDocURL
 	if v.name == PlatformTalos {
 		task = adaptToTalos(step, task, out)
 	}
 	if task == "" {
-		out.ProcedureURL = ""
+		out.VendorDocsURL = ""
 		return
 	}
 
 	m := d.stepMember(step)
-	out.Automatic = false
+	out.PerformedByParallax = false
 	out.Host = hostname(m.PeerURL)
 	out.Instruction = fmt.Sprintf("%[1]s manages etcd, so use the tools of %[1]s. On %[2]s, %[3]s",
 		v.name, nameAndHost(m), task)
 	switch {
 	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
-		out.Rollback = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
+		out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
-		out.Risk = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
+		out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
 			"enabled, disable it for this start."
 	case step.Action == repair.ActionStartLearner && (v.name == PlatformK3s || v.name == PlatformRKE2):
 		out.Warnings = append(out.Warnings, `The "server" option of this node must name another server. `+
 			"Otherwise, the node starts a new, empty cluster.")
 	case step.Action == repair.ActionRestoreConfig:
-		out.Risk = "etcd may have to restart. " + d.restartRisk(step)
-		out.ProcedureURL = ""
+		out.RiskDescription = "etcd may have to restart. " + d.restartRisk(step)
+		out.VendorDocsURL = ""
 	}
 }
 
@@ -108,27 +108,27 @@ func (v vendorPlatform) instruct(d *planDescriber, step repair.Step, out *report
 func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string {
 	switch step.Action {
 	case repair.ActionStop:
-		out.Rollback = "None. The vendor's procedure ERASES THE NODE'S DISKS."
+		out.UndoInstructions = "None. The vendor's procedure ERASES THE NODE'S DISKS."
 		return "copy etcd's database file to another host first. Then remove the node from the cluster."
 	case repair.ActionStartLearner:
-		out.DataLoss = noDataLoss
+		out.DataLossDescription = noDataLoss
 		return "wait for the node that you have reset to start etcd and rejoin the cluster."
 	case repair.ActionAddLearner:
-		out.DataLoss = "The vendor's procedure ERASES THE NODE'S DISKS. Copy etcd's database file first."
+		out.DataLossDescription = "The vendor's procedure ERASES THE NODE'S DISKS. Copy etcd's database file first."
 		return "reset the node if you have not done so, and let it rejoin the cluster. Do this only after " +
 			"every divergent member has been removed."
 	case repair.ActionInspectDataDir, repair.ActionBackUpDataDir, repair.ActionStart:
 		out.Warnings = append(out.Warnings, "Do not reset this node, because the repair needs its data.")
-		out.ProcedureURL = talosBackupURL
+		out.VendorDocsURL = talosBackupURL
 	}
 	return task
 }
 
-func (v vendorPlatform) logLocation(m repair.Member) string {
+func (v kubeDistroPlatform) logLocation(m repair.Member) string {
 	return v.etcdLogLocation + " " + nameAndHost(m)
 }
 
-func (vendorPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.LostKeysCommand {
+func (kubeDistroPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.LostKeysCommand {
 	return report.LostKeysCommand{
 		Instruction: `"parallax repair lost-keys --file FILE" with --endpoints, where FILE is the old database ` +
 			"(member/snap/db) of " + nameAndHost(m) + ".",
@@ -136,8 +136,8 @@ func (vendorPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.
 	}
 }
 
-func (vendorPlatform) leftBehind(d *planDescriber) []string {
-	if len(d.state.Progress.ToReplace) == 0 {
+func (kubeDistroPlatform) leftBehind(d *planDescriber) []string {
+	if len(d.state.Progress.MembersToReplace) == 0 {
 		return nil
 	}
 	return []string{"The old data of " + d.replacedNames() + ", and any other copies, where you put them"}

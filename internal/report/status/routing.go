@@ -25,7 +25,7 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
-			notices = append(notices, ExclusionNotice(e, decision.Cluster))
+			notices = append(notices, ExcludedEndpointNotice(e, decision.PinnedCluster))
 		}
 	}
 	if isProxy && AreEndpointsOutdated(decision) {
@@ -35,9 +35,9 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	return notices
 }
 
-// ExclusionNotice explains how Parallax treats an endpoint that is out of
-// rotation, what it has observed there, and what the operator can do.
-func ExclusionNotice(e routing.Exclusion, pinned routing.Cluster) report.Notice {
+// ExcludedEndpointNotice explains how Parallax treats an endpoint that is out
+// of rotation, what it has observed there, and what the operator can do.
+func ExcludedEndpointNotice(e routing.Exclusion, pinned routing.Cluster) report.Notice {
 	action := "has used %s only as a last resort"
 	switch {
 	case e.Reason >= routing.ReasonLoop:
@@ -47,7 +47,7 @@ func ExclusionNotice(e routing.Exclusion, pinned routing.Cluster) report.Notice 
 	}
 
 	code := report.CodeEndpointExcluded
-	if e.Refusal.Reason == routing.RefusalPrevious {
+	if e.SwitchRefusal.Reason == routing.RefusalPrevious {
 		code = report.CodePreviousClusterReappeared
 	}
 	condition, advice := describeExclusion(e, pinned)
@@ -98,15 +98,15 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 	case routing.ReasonLoop:
 		return "it points back to this Parallax instance", "Correct --endpoints."
 	case routing.ReasonForeignCluster:
-		return describeForeignEndpoint(e, pinned)
+		return describeOtherClusterEndpoint(e, pinned)
 	default:
 		return "its state is " + e.Reason.String(), "Check the member's log."
 	}
 }
 
-// describeForeignEndpoint is describeExclusion for an endpoint that belongs to
-// another cluster.
-func describeForeignEndpoint(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
+// describeOtherClusterEndpoint is describeExclusion for an endpoint that
+// belongs to another cluster.
+func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
 	condition = fmt.Sprintf("it last responded as member %s of %s, whereas Parallax uses %s",
 		e.Status.MemberID, describeCluster(e.Status.Cluster()), describeCluster(pinned))
 
@@ -114,20 +114,20 @@ func describeForeignEndpoint(e routing.Exclusion, pinned routing.Cluster) (condi
 	if e.Status.IsClone {
 		sentences = append(sentences, "The two have the same IDs but different raft logs.")
 	}
-	if e.Refusal.Reason != "" {
-		sentences = append(sentences, describeSwitchRefusal(e, pinned), fmt.Sprintf(
+	if e.SwitchRefusal.Reason != "" {
+		sentences = append(sentences, describeClusterSwitchRefusal(e, pinned), fmt.Sprintf(
 			"If that cluster has the data that clients should use, set --accept-cluster=%s; "+
-				"clients then no longer see data that only the current cluster has.", e.Refusal.AcceptToken))
+				"clients then no longer see data that only the current cluster has.", e.SwitchRefusal.AcceptClusterToken))
 	}
 	sentences = append(sentences, `See "parallax runbook foreign-cluster".`, watchCacheAdvice)
 	return condition, strings.Join(sentences, " ")
 }
 
-// describeSwitchRefusal returns a sentence that says why the endpoint's cluster
-// has not replaced the pinned one.
-func describeSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
+// describeClusterSwitchRefusal returns a sentence that says why the endpoint's
+// cluster has not replaced the pinned one.
+func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
 	const refused = "Parallax will not switch to that cluster automatically, because "
-	switch e.Refusal.Reason {
+	switch e.SwitchRefusal.Reason {
 	case routing.RefusalPrevious:
 		return "That is the cluster that Parallax used before its last switch, and it is responding again. " +
 			"Each cluster may have writes that the other lacks, and Parallax does not switch back automatically."
@@ -138,7 +138,7 @@ func describeSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
 			return refused + "it has another ID and shows no sign of a restore from a snapshot."
 		}
 		return refused + fmt.Sprintf("it was seen at revision %d, less than half of the current cluster's, "+
-			"and shows no sign of a restore from a snapshot.", e.Refusal.DisqualifiedAtRevision)
+			"and shows no sign of a restore from a snapshot.", e.SwitchRefusal.DisqualifiedAtRevision)
 	case routing.RefusalNoLeader:
 		return "That cluster has no leader, so Parallax cannot switch to it yet."
 	default:
@@ -206,7 +206,7 @@ func DescribeSuggestedEndpoints(decision routing.Decision) string {
 	}
 	return fmt.Sprintf("Voters of %s respond at addresses that are not in --endpoints. "+
 		"To send clients to them, restart Parallax with --endpoints=%s",
-		describeCluster(decision.Cluster), strings.Join(urls, ","))
+		describeCluster(decision.PinnedCluster), strings.Join(urls, ","))
 }
 
 // DescribeNoUsableEndpoint returns the text of the readiness failure for an
@@ -215,7 +215,7 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	text := "no endpoint can receive clients"
 	var tokens []string
 	for _, e := range decision.Exclusions {
-		if token := e.Refusal.AcceptToken; token != "" && !slices.Contains(tokens, token) {
+		if token := e.SwitchRefusal.AcceptClusterToken; token != "" && !slices.Contains(tokens, token) {
 			tokens = append(tokens, token)
 			text += fmt.Sprintf("; %s belongs to another cluster, which --accept-cluster=%s would accept",
 				e.Endpoint, token)

@@ -19,7 +19,7 @@ var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
 	decision := routing.Decision{
-		Cluster:            routing.Cluster{ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200},
+		PinnedCluster:      routing.Cluster{ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200},
 		SuggestedEndpoints: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
 	}
 	exclusion := routing.Exclusion{
@@ -32,13 +32,13 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	for _, exclusion.Reason = range routing.ExclusionReasons() {
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}
-	for _, reason := range []routing.RefusalReason{
+	for _, reason := range []routing.SwitchRefusalReason{
 		routing.RefusalPinnedActive, routing.RefusalNoLeader, routing.RefusalUnrelated, routing.RefusalConcurrent,
 		routing.RefusalPrevious,
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
-		exclusion.Refusal = routing.SwitchRefusal{
-			Reason: reason, AcceptToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1,
+		exclusion.SwitchRefusal = routing.SwitchRefusal{
+			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1,
 		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}

@@ -29,13 +29,13 @@ type Observation struct {
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]string
 	// Checks is nil if the consistency checks are disabled.
-	Checks *CheckState
+	Checks *DetectorState
 }
 
-// CheckState is the state of the consistency checks.
-type CheckState struct {
-	// IsPaused is true if an operator has paused all key reads.
-	IsPaused bool
+// DetectorState is the state of the consistency checks.
+type DetectorState struct {
+	// KeyReadsPaused is true if an operator has paused all key reads.
+	KeyReadsPaused bool
 	// HasResponseMismatch is true if members have returned different responses,
 	// even if no divergence has been confirmed.
 	HasResponseMismatch bool
@@ -59,15 +59,15 @@ type CheckState struct {
 	SkippedRanges []report.SkippedRange
 }
 
-// A RangeFormatter returns the bounds of a key range for display, without
+// A KeyRangeFormatter returns the bounds of a key range for display, without
 // revealing sensitive key names.
-type RangeFormatter func(first, end []byte) (from, to string)
+type KeyRangeFormatter func(first, end []byte) (from, to string)
 
-// ObserveChecks returns the current state of a detector whose periodic scans
+// ObserveDetector returns the current state of a detector whose periodic scans
 // have the given interval. It does not block.
-func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange RangeFormatter) *CheckState {
-	checks := &CheckState{
-		IsPaused:            d.IsPaused(),
+func ObserveDetector(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter) *DetectorState {
+	checks := &DetectorState{
+		KeyReadsPaused:      d.IsPaused(),
 		HasResponseMismatch: d.Incident().HasMismatch(),
 		Alarms:              d.Alarms(),
 		Coverage:            d.RuleCoverage(),
@@ -84,11 +84,11 @@ func ObserveChecks(d *shadow.Detector, scanInterval time.Duration, formatRange, 
 
 // RedactSkippedRanges converts the ranges that a scan skipped for display. Their
 // bounds may contain the names of sensitive keys.
-func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange RangeFormatter) []report.SkippedRange {
+func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange KeyRangeFormatter) []report.SkippedRange {
 	var redacted []report.SkippedRange
 	for _, r := range ranges {
 		from, to := formatRange(r.From, r.To)
-		redacted = append(redacted, report.SkippedRange{From: from, To: to, Message: r.Reason.Message()})
+		redacted = append(redacted, report.SkippedRange{From: from, To: to, Reason: r.Reason.Message()})
 	}
 	return redacted
 }
@@ -96,7 +96,7 @@ func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange RangeFormatter
 // FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
 func FillReport(r *report.Report, obs Observation) {
-	r.Monitoring = &report.MonitoringStatus{Mode: obs.Mode, Coverage: describeCoverage(obs)}
+	r.Monitoring = &report.MonitoringStatus{Mode: obs.Mode, CoverageDescriptions: describeCoverage(obs)}
 	addClusterHealth(r, obs)
 	if obs.Checks == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
@@ -104,7 +104,7 @@ func FillReport(r *report.Report, obs Observation) {
 		markReachableMembersUnverified(r)
 	} else {
 		addAlarms(r, obs.Checks.Alarms)
-		addCheckProblems(r, obs.Checks)
+		addDetectorProblems(r, obs.Checks)
 		addFullScan(r, obs.Checks)
 		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Checks.RecentWrites)
 	}
@@ -175,16 +175,16 @@ func addAlarms(r *report.Report, alarmsByMember map[quorum.MemberID][]string) {
 // counts as recent, however short the scan interval is.
 const minVerificationValidity = 10 * time.Minute
 
-// addCheckProblems reports everything, other than an unreachable member or an
-// unfinished scan, that keeps the checks from verifying the members.
-func addCheckProblems(r *report.Report, checks *CheckState) {
+// addDetectorProblems reports everything, other than an unreachable member or
+// an unfinished scan, that keeps the checks from verifying the members.
+func addDetectorProblems(r *report.Report, checks *DetectorState) {
 	if len(r.Members) == 1 {
 		r.MarkInconclusive(report.Noticef(report.CodeTooFewMembers,
 			"The cluster has only one member, so there is nothing to compare it with."))
 		markReachableMembersUnverified(r)
 		return
 	}
-	if checks.IsPaused {
+	if checks.KeyReadsPaused {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
 			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
 	}
@@ -207,7 +207,7 @@ func addCheckProblems(r *report.Report, checks *CheckState) {
 			// for this member.
 			continue
 		}
-		switch age := r.Time.Sub(m.LastVerifiedAt.Time); {
+		switch age := r.CreatedAt.Sub(m.LastVerifiedAt.Time); {
 		case m.LastVerifiedAt.IsZero():
 			markUnverified(r, report.Noticef(report.CodeMemberNotCompared,
 				"No key has been verified on %s since Parallax connected to it.", m.DisplayName()).WithMembers(m.ID))
@@ -236,7 +236,7 @@ const minScanValidity = 3 * 24 * time.Hour
 
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
-func addFullScan(r *report.Report, checks *CheckState) {
+func addFullScan(r *report.Report, checks *DetectorState) {
 	if checks.ScanInterval == 0 {
 		return
 	}
@@ -245,20 +245,20 @@ func addFullScan(r *report.Report, checks *CheckState) {
 		scan = &scrub.Status{Verdict: verify.Inconclusive}
 	}
 	r.Monitoring.FullScan = &report.FullScanStatus{
-		InProgress:    scan.Verdict == verify.Inconclusive,
-		Progress:      min(1, scan.Progress),
-		VerifiedSince: report.Time{Time: scan.OldestComparisonAt},
-		SkippedRanges: checks.SkippedRanges,
+		InProgress:           scan.Verdict == verify.Inconclusive,
+		FractionCompared:     min(1, scan.Progress),
+		AllKeysVerifiedSince: report.Time{Time: scan.OldestComparisonAt},
+		SkippedRanges:        checks.SkippedRanges,
 	}
 
-	if scan.BlockedBy != "" && !checks.IsPaused {
+	if scan.BlockedBy != "" && !checks.KeyReadsPaused {
 		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
 	if len(checks.SkippedRanges) > 0 {
 		r.Warn(report.Noticef(report.CodeRangeSkipped,
 			"The full scan skipped %s. The range that starts at key %q was skipped for this reason: %s.",
 			report.Plural(int64(len(checks.SkippedRanges)), "key range"),
-			checks.SkippedRanges[0].From, checks.SkippedRanges[0].Message))
+			checks.SkippedRanges[0].From, checks.SkippedRanges[0].Reason))
 	}
 	for _, skipped := range scan.SkippedMembers {
 		m := r.Member(skipped.ID.String())
@@ -268,13 +268,13 @@ func addFullScan(r *report.Report, checks *CheckState) {
 		}
 	}
 
-	switch age := r.Time.Sub(scan.OldestComparisonAt); {
+	switch age := r.CreatedAt.Sub(scan.OldestComparisonAt); {
 	case r.Status != report.StatusConsistent:
 		// Add no reason about the scan. Whatever made the report inconclusive or
 		// divergent also explains why the scan has not finished.
 	case scan.Verdict != verify.Consistent:
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
-			"The full scan is not finished: %s.", checks.Scan.Summary(r.Time.Time)))
+			"The full scan is not finished: %s.", checks.Scan.Summary(r.CreatedAt.Time)))
 	case age > max(minScanValidity, 3*checks.ScanInterval):
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
 			"The full scan is overdue: some keys have not been compared for %s.",

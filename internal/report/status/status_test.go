@@ -31,7 +31,7 @@ func newFixture() *fixture {
 	f := &fixture{report.New(now), Observation{
 		Mode:           report.ModeProxy,
 		MemberProblems: map[string]string{},
-		Checks: &CheckState{
+		Checks: &DetectorState{
 			ScanInterval: 24 * time.Hour,
 			Scan:         &scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
 		},
@@ -97,7 +97,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Checks.QuarantinedRanges = []string{"m1 disconnected"}
 		}, inconclusive, codes{report.CodeRangeQuarantined}, ""},
 		{"paused", func(f *fixture) {
-			f.Checks.IsPaused = true
+			f.Checks.KeyReadsPaused = true
 		}, inconclusive, codes{report.CodeChecksPaused}, ""},
 		{"unreachable member is reported once", func(f *fixture) {
 			f.disconnect("2")
@@ -122,7 +122,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Member("2").LastVerifiedAt = report.Time{}
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"member verified too long ago", func(f *fixture) {
-			f.Member("2").LastVerifiedAt.Time = f.Time.Add(-49 * time.Hour)
+			f.Member("2").LastVerifiedAt.Time = f.CreatedAt.Add(-49 * time.Hour)
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scan not started", func(f *fixture) {
 			f.Checks.Scan = nil
@@ -137,7 +137,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Checks.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
 		}, consistent, codes{report.CodeScanOnHold}, ""},
 		{"scan overdue", func(f *fixture) {
-			f.Checks.Scan.OldestComparisonAt = f.Time.Add(-73 * time.Hour)
+			f.Checks.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"member known only from a restored incident", func(f *fixture) {
 			f.Members[1] = report.Member{ID: "2", Status: report.MemberUnverified}
@@ -146,7 +146,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Checks.ScanInterval, f.Checks.Scan = 0, nil
 		}, consistent, nil, ""},
 		{"value too large to scan", func(f *fixture) {
-			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Message: "too large"}}
+			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Reason: "too large"}}
 		}, consistent, codes{report.CodeRangeSkipped}, ""},
 		{"CORRUPT alarm", func(f *fixture) {
 			f.Checks.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
@@ -193,7 +193,7 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 	for want, modify := range map[string]func(*fixture){
 		"but periodic full scans are disabled": func(f *fixture) { f.Checks.ScanInterval = 0 },
 		"but the full scan skipped 1 key range": func(f *fixture) {
-			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Message: "too large"}}
+			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Reason: "too large"}}
 		},
 		"were read at different times": func(f *fixture) {
 			f.Differences = append(f.Differences, report.Difference{Type: report.RevisionOffset})
@@ -213,7 +213,7 @@ func TestRedactSkippedRanges_FormatsBothBounds(t *testing.T) {
 	reason := kvcheck.Paused.Reason()
 	got := RedactSkippedRanges([]scrub.SkippedRange{{From: []byte("/secret"), Reason: reason}},
 		func(_, _ []byte) (from, to string) { return "a", "b" })
-	if want := []report.SkippedRange{{From: "a", To: "b", Message: reason.Message()}}; !slices.Equal(got, want) {
+	if want := []report.SkippedRange{{From: "a", To: "b", Reason: reason.Message()}}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -13,31 +13,31 @@ import (
 func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 	opts := report.TextOptions{Verbose: verbose, Color: color}
 	if r.DifferenceCounts.IsLowerBound {
-		opts.Details = append(opts.Details,
+		opts.DetailLines = append(opts.DetailLines,
 			`Many more keys may differ than have been counted so far. To count them all, run "parallax check".`)
 	}
 	if slices.ContainsFunc(r.Differences, func(d report.Difference) bool { return d.Type == report.RevisionOffset }) {
-		opts.Details = append(opts.Details,
+		opts.DetailLines = append(opts.DetailLines,
 			"The values in the REVISION column were read at different times, so they do not show the exact offset.")
 	}
 	if r.Incident != nil {
-		opts.Details = append(opts.Details,
+		opts.DetailLines = append(opts.DetailLines,
 			fmt.Sprintf("Incident %s has been open since %s.", r.Incident.ID, formatTime(r.Incident.OpenedAt)))
 	}
 	if m := r.Monitoring; m != nil {
 		if m.FullScan != nil {
-			opts.Details = append(opts.Details, describeFullScan(m.FullScan))
+			opts.DetailLines = append(opts.DetailLines, describeFullScan(m.FullScan))
 		}
 		if m.RecentWrites != nil {
-			opts.Details = append(opts.Details, m.RecentWrites.Message)
+			opts.DetailLines = append(opts.DetailLines, m.RecentWrites.Message)
 		}
 		if verbose {
-			opts.Details = append(opts.Details, describeConfiguration(m)...)
+			opts.DetailLines = append(opts.DetailLines, describeConfiguration(m)...)
 		}
 	}
-	opts.Advice = r.MoveClientsAdvice()
+	opts.AdviceLines = r.MoveClientsAdvice()
 	if r.Status == report.StatusDivergent && r.NextCommand != "" {
-		opts.Advice = append(opts.Advice, "Do not restart any member. For a repair plan, run:", "  "+r.NextCommand)
+		opts.AdviceLines = append(opts.AdviceLines, "Do not restart any member. For a repair plan, run:", "  "+r.NextCommand)
 	}
 	return r.WriteText(w, opts)
 }
@@ -62,20 +62,20 @@ func SummaryLines(r *report.Report) []string {
 }
 
 func describeConfiguration(m *report.MonitoringStatus) []string {
-	lines := append([]string{}, m.Coverage...)
-	if m.DivergenceLog != "" {
-		lines = append(lines, m.DivergenceLog)
+	lines := append([]string{}, m.CoverageDescriptions...)
+	if m.DivergenceLogDescription != "" {
+		lines = append(lines, m.DivergenceLogDescription)
 	}
 	return lines
 }
 
 func describeFullScan(scan *report.FullScanStatus) string {
 	text := "No full scan has completed yet."
-	if !scan.VerifiedSince.IsZero() {
-		text = "Last full scan: " + formatTime(scan.VerifiedSince) + "."
+	if !scan.AllKeysVerifiedSince.IsZero() {
+		text = "Last full scan: " + formatTime(scan.AllKeysVerifiedSince) + "."
 	}
-	if scan.InProgress && scan.Progress < 1 {
-		text += fmt.Sprintf(" The current scan is about %d%% complete.", int(100*scan.Progress))
+	if scan.InProgress && scan.FractionCompared < 1 {
+		text += fmt.Sprintf(" The current scan is about %d%% complete.", int(100*scan.FractionCompared))
 	}
 	return text
 }

@@ -23,15 +23,15 @@ func recentWrites(mode report.ServeMode, c sampler.RecentWrites) *report.RecentW
 		writes.Message = fmt.Sprintf("No gRPC writes were observed in the last %d minutes.", minutes)
 	default:
 		writes.Message = fmt.Sprintf("Writes verified in the last %d minutes: %s (%d of %d).",
-			minutes, formatShare(c.Verified, c.Observed), c.Verified, c.Observed)
+			minutes, formatPercentage(c.Verified, c.Observed), c.Verified, c.Observed)
 	}
 	return writes
 }
 
-// formatShare formats n as a percentage of total, which must be positive. It
-// rounds down to a tenth of a percent, and returns "100%" only for all and "0%"
-// only for none.
-func formatShare(n, total int64) string {
+// formatPercentage formats n as a percentage of total, which must be positive.
+// It rounds down to a tenth of a percent, and returns "100%" only for all and
+// "0%" only for none.
+func formatPercentage(n, total int64) string {
 	perMille := 1000 * n / total
 	if perMille == 0 && n > 0 {
 		return "less than 0.1%"

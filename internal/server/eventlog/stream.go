@@ -35,7 +35,7 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	out := &retryingWriter{ctx: ctx, w: w, reopenCh: l.reopenCh, onError: onError}
 	var lastWrittenSeq int64
 	for {
-		lines, lastSeq, more := l.takeOutputLines(lastWrittenSeq)
+		lines, lastSeq, more := l.drainLinesToStream(lastWrittenSeq)
 		for _, line := range lines {
 			if err := out.writeWithRetry(line); err != nil {
 				return err
@@ -60,10 +60,10 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	}
 }
 
-// takeOutputLines is like [Log.Since], but also removes the transient lines
+// drainLinesToStream is like [Log.Since], but also removes the transient lines
 // from their buffer and merges them into the result. It skips the recovered
 // line, which belongs to the previous process.
-func (l *Log) takeOutputLines(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
+func (l *Log) drainLinesToStream(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 

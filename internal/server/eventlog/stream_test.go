@@ -178,7 +178,7 @@ func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
 			t.Errorf("got lines %q, want %q", got, want)
 		}
 
-		_, _, more := l.takeOutputLines(0)
+		_, _, more := l.drainLinesToStream(0)
 		l.AppendOutputOnly(recordEncoder("d"))
 		if !isClosed(more) {
 			t.Error("a transient line does not wake up the output")

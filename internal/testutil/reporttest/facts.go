@@ -31,7 +31,7 @@ func Facts(r *report.Report) []string {
 	addf("divergent_keys=%d", r.DifferenceCounts.TotalKeys())
 	if r.Scan != nil {
 		addf("keys_compared=%d", r.Scan.KeysCompared)
-		addf("revision=%d", r.Scan.Revision)
+		addf("revision=%d", r.Scan.MaxComparedRevision)
 	}
 	for _, n := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
 		addf("%s", n.Code)
@@ -50,9 +50,9 @@ func Facts(r *report.Report) []string {
 			addf("%s result=%s", name, c.Result)
 			addf("%s matching=%s", name, strings.Join(r.MemberNames(c.MatchingMemberIDs), ","))
 			addf("%s unchanged=%d modified=%d verified=%d",
-				name, c.UnchangedKeys, c.ModifiedKeys, c.ModifiedKeysVerified)
+				name, c.NumUnchangedKeys, c.NumKeysModifiedSince, c.NumModifiedKeysVerified)
 			addf("%s affected_by_restore=%d", name, c.KeysAffectedByRestore)
-			addf("%s fork_revision=%d", name, c.ForkRevision)
+			addf("%s fork_revision=%d", name, c.LastCommonRevision)
 		}
 	}
 	if c := r.SnapshotCheck; c != nil {
@@ -69,9 +69,9 @@ func Facts(r *report.Report) []string {
 }
 
 func differenceFact(r *report.Report, d report.Difference) string {
-	fact := strings.TrimSpace(string(d.Type) + " " + d.Key + d.Subject)
-	sources := r.MemberNames(d.MemberIDs)
-	for _, name := range d.SnapshotNames {
+	fact := strings.TrimSpace(string(d.Type) + " " + d.Key + d.NonKeySubject)
+	sources := r.MemberNames(d.DivergentMemberIDs)
+	for _, name := range d.DivergentSnapshotNames {
 		sources = append(sources, filepath.Base(name))
 	}
 	if len(sources) == 0 {

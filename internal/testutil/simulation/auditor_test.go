@@ -392,7 +392,7 @@ func (h *harness) statusReport() *report.Report {
 	status.FillReport(r, status.Observation{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),
-		Checks:         status.ObserveChecks(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
+		Checks:         status.ObserveDetector(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
 	})
 	return r
 }

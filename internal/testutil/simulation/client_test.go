@@ -77,7 +77,7 @@ func (c *client) inspectWrite(m *Member, method string, req, resp proto.Message)
 	if method == pb.KV_Range_FullMethodName {
 		return
 	}
-	inspector := c.h.detector.Guarantees().StartCall(method, m.endpoint())
+	inspector := c.h.detector.GuaranteeChecker().StartCall(method, m.endpoint())
 	if inspector == nil {
 		return
 	}

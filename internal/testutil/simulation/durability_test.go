@@ -15,10 +15,10 @@ import (
 
 // countViolations returns the number of violations that have been detected, by
 // reason.
-func (h *harness) countViolations() map[guarantee.Reason]int {
-	counts := map[guarantee.Reason]int{}
-	for _, event := range h.detector.Guarantees().LatestEvents() {
-		counts[event.Reason] += int(event.Count)
+func (h *harness) countViolations() map[guarantee.ViolationReason]int {
+	counts := map[guarantee.ViolationReason]int{}
+	for _, event := range h.detector.GuaranteeChecker().LatestEvents() {
+		counts[event.Reason] += int(event.TotalViolations)
 	}
 	return counts
 }
@@ -28,10 +28,10 @@ func (h *harness) countViolations() map[guarantee.Reason]int {
 // durability. It returns when ctx ends.
 func (h *harness) watchForFalseViolations(ctx context.Context) {
 	for ; ctx.Err() == nil; time.Sleep(time.Second) {
-		events := h.detector.Guarantees().LatestEvents()
+		events := h.detector.GuaranteeChecker().LatestEvents()
 		numUnreported := int64(h.cluster.NumRollbacks())
 		for _, event := range events {
-			numUnreported -= event.Count
+			numUnreported -= event.TotalViolations
 			if event.Guarantee != guarantee.Durability || numUnreported < 0 {
 				h.mu.Lock()
 				h.findings = append(h.findings, finding{text: fmt.Sprintf("false violation among %+v", events)})
@@ -115,7 +115,7 @@ var durabilityScenarios = []struct {
 	sizes []int
 	run   func(d *durabilityTest)
 	// want is the reason of the only violation, or empty if there must be none.
-	want guarantee.Reason
+	want guarantee.ViolationReason
 }{
 	{name: "restore", want: guarantee.ReasonRevisionRollback, run: func(d *durabilityTest) {
 		d.writeAndSettle(10)
@@ -205,7 +205,7 @@ var durabilityScenarios = []struct {
 	{name: "unrelated cluster is accepted", run: func(d *durabilityTest) {
 		d.cluster.Restore(New(1, 1).Backup(), RestoreOptions{NewIDs: true})
 		time.Sleep(settleTime)
-		d.tracker.SetAcceptedCluster(routing.AcceptAny)
+		d.tracker.SetAcceptClusterToken(routing.AcceptAny)
 	}},
 }
 
@@ -225,7 +225,7 @@ func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
 					scenario.run(d)
 					time.Sleep(settleTime)
 					d.writeAndSettle(50)
-					want := map[guarantee.Reason]int{}
+					want := map[guarantee.ViolationReason]int{}
 					if scenario.want != "" {
 						want[scenario.want] = 1
 					}
