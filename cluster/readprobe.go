@@ -52,7 +52,9 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 		return
 	}
 	remaining := max(state.readProbe.probesUntilRecovered-1, 0)
-	state.readProbe = anonymousReadProbeState{probesUntilRecovered: remaining, isReliablyAnswered: remaining == 0 && !isNoResponse(err)}
+	state.readProbe = anonymousReadProbeState{
+		probesUntilRecovered: remaining, isReliablyAnswered: remaining == 0 && !isNoResponse(err),
+	}
 }
 
 // hasStalledReads is like [probeState.isStalled], for an endpoint that refuses

@@ -110,7 +110,9 @@ func (p ClusterPin) Cluster() Cluster {
 // newPinFor returns a pin of c for the same configured endpoints as p. Nothing
 // else is carried over.
 func (p ClusterPin) newPinFor(c Cluster) ClusterPin {
-	next := ClusterPin{ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, ConfiguredEndpoints: p.ConfiguredEndpoints}
+	next := ClusterPin{
+		ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, ConfiguredEndpoints: p.ConfiguredEndpoints,
+	}
 	return next.withVoters(c.VoterIDs)
 }
 

@@ -119,7 +119,8 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts(highlightedMemberCells)
 	tab.waitForTexts("#next-section, #differences-section, #reasons-section, #history li")
 	tab.waitForTexts("#history-note", "No incidents have been recorded.")
-	tab.waitForSubstring("#last-scan", b.currentStatus().Monitoring.FullScan.AllKeysVerifiedSince.UTC().Format("15:04:05 MST"))
+	tab.waitForSubstring("#last-scan",
+		b.currentStatus().Monitoring.FullScan.AllKeysVerifiedSince.UTC().Format("15:04:05 MST"))
 	tab.waitForTexts("#recent-writes", b.currentStatus().Monitoring.RecentWrites.Message)
 	checkLayouts(t, tab, "healthy")
 	tab.assertNoBrowserErrors()

@@ -360,7 +360,8 @@ func (b *backupComparison) recordChanges(pages []memberPage) {
 		b.minorityMatchingFile = append(b.minorityMatchingFile, matchingMembers[key]...)
 		b.file.Comparison.KeysAffectedByRestore++
 		if b.listChanges && (maxListed <= 0 || len(b.file.Comparison.ChangesSinceSnapshot) < maxListed) {
-			b.file.Comparison.ChangesSinceSnapshot = append(b.file.Comparison.ChangesSinceSnapshot, b.newKeyChange(key, responses[0]))
+			b.file.Comparison.ChangesSinceSnapshot = append(b.file.Comparison.ChangesSinceSnapshot,
+				b.newKeyChange(key, responses[0]))
 		}
 	}
 }

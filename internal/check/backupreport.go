@@ -148,7 +148,9 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 	stats.NumModifiedKeysVerified = closest.NumEqualAtFileRevision
 	stats.MatchingMemberIDs, _ = res.diffs.splitMembersAndFiles(view, members.matching)
 
-	reporter := &backupReporter{backupComparison: b, members: members, view: view, builder: res, comparedWithName: targetName}
+	reporter := &backupReporter{
+		backupComparison: b, members: members, view: view, builder: res, comparedWithName: targetName,
+	}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
 		res.inconclusivef(report.CodeMismatchUnconfirmed, "Some keys appear to differ from the snapshot, but could "+

@@ -120,7 +120,8 @@ func (r *reportBuilder) summarize() string {
 	if summary == "" {
 		summary = r.describeComparison()
 	}
-	foundNothing := r.diffs.isEmpty() && (r.summarySaysSnapshotMatches || r.summaryOverride == "" && r.Scan.KeysCompared > 0)
+	foundNothing := r.diffs.isEmpty() &&
+		(r.summarySaysSnapshotMatches || r.summaryOverride == "" && r.Scan.KeysCompared > 0)
 	if foundNothing && r.Status == report.StatusInconclusive {
 		summary = r.describeInconclusiveReason() + ", but " + summary
 	}
@@ -289,7 +290,8 @@ func (r *reportBuilder) formatText(verbose bool) string {
 
 	// Writing to a strings.Builder never fails.
 	_ = r.WriteText(&text, report.TextOptions{
-		Verbose: verbose, Color: cli.UseColor(), DetailLines: details, AdviceLines: append(r.MoveClientsAdvice(), r.advice...),
+		Verbose: verbose, Color: cli.UseColor(), DetailLines: details,
+		AdviceLines: append(r.MoveClientsAdvice(), r.advice...),
 	})
 	return text.String()
 }

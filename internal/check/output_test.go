@@ -133,7 +133,8 @@ func TestFinish_ComparesEachMinorityWithMajority(t *testing.T) {
 	res := buildReport(0,
 		fiveVoterDiff(membersWith(originalKV, 1, 2, 3), membersWith(laterRevisionKV, 4), membersWith(updatedKV, 5)))
 	m4, m5 := res.Members[3].DifferenceCounts, res.Members[4].DifferenceCounts
-	if m4 != (report.DifferenceCounts{KeyRevisionMismatches: 1}) || m5 != (report.DifferenceCounts{KeyContentMismatches: 1}) {
+	if m4 != (report.DifferenceCounts{KeyRevisionMismatches: 1}) ||
+		m5 != (report.DifferenceCounts{KeyContentMismatches: 1}) {
 		t.Errorf("m4 has %+v and m5 has %+v, want one revision mismatch and one changed key", m4, m5)
 	}
 }

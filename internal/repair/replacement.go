@@ -142,7 +142,9 @@ func (s *ClusterState) unmarkIfAllAgree() {
 	if !s.allMembersAgree() || !s.MonitorComplete {
 		return
 	}
-	s.Progress.MembersToReplace = filterOut(s.Progress.MembersToReplace, func(id ID) bool { return s.hasMember(hasID(id)) })
+	s.Progress.MembersToReplace = filterOut(s.Progress.MembersToReplace, func(id ID) bool {
+		return s.hasMember(hasID(id))
+	})
 }
 
 // restoreUnresolved adds the unresolved divergences of earlier runs to

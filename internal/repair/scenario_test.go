@@ -304,7 +304,8 @@ func formatPlan(plan Plan) string {
 		if c.StoppedMember != 0 {
 			flag = "--stopped=" + formatIDs(c.StoppedMember)
 		}
-		fmt.Fprintf(&b, "        if %s: %s\n", strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.MembersConcerned...)), flag)
+		fmt.Fprintf(&b, "        if %s: %s\n",
+			strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.MembersConcerned...)), flag)
 	}
 	for _, step := range plan.LaterSteps {
 		fmt.Fprintf(&b, "later %s\n", formatStep(step))

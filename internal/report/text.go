@@ -133,7 +133,8 @@ func (r *Report) differenceLines(opts TextOptions) []string {
 			continue
 		}
 		for _, g := range listed[i-1].AgreeingGroups {
-			lines = append(lines, escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.StateDescription))
+			lines = append(lines,
+				escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.StateDescription))
 		}
 	}
 	return append(lines, r.omittedDifferenceLines(listed, verbose)...)
@@ -252,7 +253,8 @@ func (r *Report) describeProblem(d Difference) string {
 		return "differs (not replication lag)"
 	}
 	for _, g := range d.AgreeingGroups {
-		if hasMajority && slices.Equal(g.MemberIDs, d.DivergentMemberIDs) && slices.Equal(g.SnapshotNames, d.DivergentSnapshotNames) {
+		if hasMajority && slices.Equal(g.MemberIDs, d.DivergentMemberIDs) &&
+			slices.Equal(g.SnapshotNames, d.DivergentSnapshotNames) {
 			return g.StateDescription
 		}
 	}

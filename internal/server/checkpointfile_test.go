@@ -20,7 +20,9 @@ import (
 var testCheckpoint = guarantee.DurabilityCheckpoint{
 	PinLineageID:   1<<62 + 1,
 	QuorumRevision: 700,
-	KeyRecords:     []guarantee.QuorumKeyRecord{{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}}},
+	KeyRecords: []guarantee.QuorumKeyRecord{
+		{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}},
+	},
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
@@ -55,7 +57,9 @@ func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 		}
 		file.save(checkpoint)
 
-		want := guarantee.DurabilityCheckpoint{PinLineageID: checkpoint.PinLineageID, QuorumRevision: checkpoint.QuorumRevision}
+		want := guarantee.DurabilityCheckpoint{
+			PinLineageID: checkpoint.PinLineageID, QuorumRevision: checkpoint.QuorumRevision,
+		}
 		if got, err := readCheckpointFile(file.path); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: readCheckpointFile() = %+v, %v; want %+v", key, got, err, want)
 		}

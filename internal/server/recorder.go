@@ -338,7 +338,8 @@ func memberFields(m report.Member) []any {
 // a key without a majority if memberID is empty. It returns "" if there is none.
 func exampleKey(event *report.Report, memberID string) string {
 	for _, d := range event.Differences {
-		if d.Type.IsKey() && (slices.Contains(d.DivergentMemberIDs, memberID) || memberID == "" && len(d.DivergentMemberIDs) == 0) {
+		if d.Type.IsKey() &&
+			(slices.Contains(d.DivergentMemberIDs, memberID) || memberID == "" && len(d.DivergentMemberIDs) == 0) {
 			return d.Key
 		}
 	}

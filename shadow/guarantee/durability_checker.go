@@ -188,7 +188,9 @@ func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *clust
 }
 
 // verifyRecord reports a violation if a quorum contradicts record.
-func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View, record QuorumKeyRecord) durabilityResult {
+func (d *durabilityChecker) verifyRecord(
+	ctx context.Context, view *cluster.View, record QuorumKeyRecord,
+) durabilityResult {
 	violation := Violation{
 		Guarantee: Durability, Reason: ReasonHistoryRewritten, MinAllowedRevision: record.Revision, Key: record.Key,
 	}
@@ -203,7 +205,9 @@ func (d *durabilityChecker) verifyRecord(ctx context.Context, view *cluster.View
 			resp = d.readKey(ctx, m, record.Key, revision)
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
-		verdict := checkpointVerdict{connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts}
+		verdict := checkpointVerdict{
+			connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts,
+		}
 		return verdict, hasKeyState(resp)
 	})
 }
@@ -340,7 +344,9 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 }
 
 // readRecords returns the records of change, or nil if no quorum agrees on them.
-func (d *durabilityChecker) readRecords(ctx context.Context, view *cluster.View, change kvcheck.KeyChange) []QuorumKeyRecord {
+func (d *durabilityChecker) readRecords(
+	ctx context.Context, view *cluster.View, change kvcheck.KeyChange,
+) []QuorumKeyRecord {
 	revisions := []int64{change.Revision}
 	if change.IsDeletion {
 		revisions = []int64{change.Revision - 1, change.Revision}

@@ -193,7 +193,9 @@ func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 
 // receiveEvents creates a watch on source, and passes its events to the ring and
 // the observer until it fails. It stores the revision reached in position.
-func (r *watchCompletenessRule) receiveEvents(ctx context.Context, source *cluster.Member, position *atomic.Int64) error {
+func (r *watchCompletenessRule) receiveEvents(
+	ctx context.Context, source *cluster.Member, position *atomic.Int64,
+) error {
 	watch, err := source.Watch(ctx)
 	if err != nil {
 		return err
@@ -225,7 +227,9 @@ func (r *watchCompletenessRule) receiveEvents(ctx context.Context, source *clust
 // addEvents adds events from the reference watch to r.referenceEvents. It
 // returns false, and adds nothing, if the etcd process that sent them, which id
 // and epoch identify, is not in r.lineage.
-func (r *watchCompletenessRule) addEvents(id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time) bool {
+func (r *watchCompletenessRule) addEvents(
+	id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time,
+) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.lineage.contains(id, epoch) {

@@ -251,7 +251,9 @@ func runWatchModel(t *testing.T, input []byte) {
 		}
 	}
 	for _, span := range m.fixture.spans {
-		want := summarizeResponse(&pb.WatchResponse{Events: m.eventsBetween(span.selector, span.afterRevision, span.throughRevision)})
+		want := summarizeResponse(&pb.WatchResponse{
+			Events: m.eventsBetween(span.selector, span.afterRevision, span.throughRevision),
+		})
 		if !slices.Equal(span.events, want.events) {
 			t.Errorf("got events %v in (%d, %d], want %v", span.events, span.afterRevision, span.throughRevision, want.events)
 		}
@@ -294,7 +296,8 @@ func FuzzWatchStream_ArbitraryMessages(f *testing.F) {
 			isOutside := func(event watchEvent) bool {
 				return event.revision <= span.afterRevision || event.revision > span.throughRevision
 			}
-			if span.afterRevision < 0 || span.afterRevision >= span.throughRevision || slices.ContainsFunc(span.events, isOutside) {
+			if span.afterRevision < 0 || span.afterRevision >= span.throughRevision ||
+				slices.ContainsFunc(span.events, isOutside) {
 				t.Errorf("got invalid span %+v", span)
 			}
 		}

@@ -212,7 +212,8 @@ func formatLine(r *report.Report) string {
 			fmt.Fprintf(&out, " … %d more", len(r.Differences)-i)
 			break
 		}
-		fmt.Fprintf(&out, " [%s %s %s]", d.Type, d.Key+d.NonKeySubject, strings.Join(r.MemberNames(d.DivergentMemberIDs), ","))
+		fmt.Fprintf(&out, " [%s %s %s]",
+			d.Type, d.Key+d.NonKeySubject, strings.Join(r.MemberNames(d.DivergentMemberIDs), ","))
 	}
 	for _, n := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
 		fmt.Fprintf(&out, "\n  %s: %s", n.Code, n.Message)

@@ -136,7 +136,9 @@ func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 // newMachine returns a machine that runs oldID, in a healthy cluster of three.
 func newMachine(t *testing.T, l layout) *machine {
 	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded", freeSpace: 1 << 30}
-	m.host = Host{OS: m, Cluster: m, ConfirmOptions: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out}
+	m.host = Host{
+		OS: m, Cluster: m, ConfirmOptions: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out,
+	}
 	m.members = []Member{{ID: oldID, Name: "cp1", PeerURLs: []string{ownPeerURL}}}
 	for i := 2; i <= 3; i++ {
 		m.members = append(m.members, Member{

@@ -12,7 +12,9 @@ var errTooEarly = errors.New("it is too early to restore etcd's configuration")
 // restarts etcd, the other voters must be known to be a quorum, unless
 // allowQuorumLoss is set.
 func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
-	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planRestoreConfig(ctx, allowQuorumLoss) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
+		return h.planRestoreConfig(ctx, allowQuorumLoss)
+	})
 }
 
 func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*step, error) {

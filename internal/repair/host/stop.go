@@ -11,7 +11,9 @@ import (
 // StopMember stops the member, keeps it stopped, and moves its data aside.
 // Unless allowQuorumLoss is set, the other voters must be known to be a quorum.
 func (h *Host) StopMember(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) error {
-	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planStop(ctx, id, allowQuorumLoss) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
+		return h.planStop(ctx, id, allowQuorumLoss)
+	})
 }
 
 func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) (*step, error) {

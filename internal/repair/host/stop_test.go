@@ -78,7 +78,8 @@ func TestStopMember_KeepsEarlierData(t *testing.T) {
 		for _, suffix := range []string{"." + oldID.String(), "." + oldID.String() + ".2"} {
 			p := m.movedPaths(suffix)
 			m.hasOldData(p)
-			want = append(want, MovedAsideData{oldID, m.local.pathUnderRoot(p.databasePath()), m.local.pathUnderRoot(p.walDir())})
+			want = append(want, MovedAsideData{
+				oldID, m.local.pathUnderRoot(p.databasePath()), m.local.pathUnderRoot(p.walDir())})
 		}
 		overrides := Overrides{DataDir: m.dataDir, WALDir: m.walDir}
 		if m.isKubeadm {

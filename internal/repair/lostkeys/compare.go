@@ -48,7 +48,8 @@ func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
 	if r.fromEarlierSnapshot == nil {
 		return current
 	}
-	return slices.Concat(r.fromEarlierSnapshot.writesTo(key), current[countWritesUpTo(current, r.fromEarlierSnapshot.revision):])
+	return slices.Concat(r.fromEarlierSnapshot.writesTo(key),
+		current[countWritesUpTo(current, r.fromEarlierSnapshot.revision):])
 }
 
 // compactedRanges returns the revision ranges in which the reference lacks the
@@ -120,7 +121,8 @@ type historyComparer struct {
 // have applied every raft log entry that the replaced member has.
 func compare(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
-	c.lostWrites, c.keysOnlyOnKeptMembers, c.maxDeletedCreateRevision = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}, math.MaxInt64
+	c.lostWrites, c.keysOnlyOnKeptMembers = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
+	c.maxDeletedCreateRevision = math.MaxInt64
 	for key, writes := range replaced.keys() {
 		c.compareKey(key, writes)
 	}

@@ -50,7 +50,8 @@ func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVCompar
 		}
 		previous = v
 	}
-	return hashKVComparison{}, errors.New("the members' hashes kept changing, so no majority could be determined; try again")
+	return hashKVComparison{}, errors.New(
+		"the members' hashes kept changing, so no majority could be determined; try again")
 }
 
 // A hashKVGroupKey is equal for members that have the same history.
@@ -83,7 +84,9 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 		revision = revisions[(len(revisions)-1)/2]
 	}
 
-	ballots, failures := queryAllMembers(ctx, members, func(ctx context.Context, m *cluster.Member) (hashKVGroupKey, error) {
+	ballots, failures := queryAllMembers(ctx, members, func(
+		ctx context.Context, m *cluster.Member,
+	) (hashKVGroupKey, error) {
 		if err := failures[m.ID]; err != nil {
 			return hashKVGroupKey{}, err
 		}
@@ -106,7 +109,9 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 	return v
 }
 
-func readHashKVGroupKey(ctx context.Context, m *cluster.Member, revision int64, p revisionStatus) (hashKVGroupKey, error) {
+func readHashKVGroupKey(
+	ctx context.Context, m *cluster.Member, revision int64, p revisionStatus,
+) (hashKVGroupKey, error) {
 	if p.isCaughtUp && p.revision < revision {
 		return hashKVGroupKey{isBehind: true}, nil
 	}

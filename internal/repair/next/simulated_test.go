@@ -120,7 +120,8 @@ func (f *fixture) performOnHost(step report.RepairStep) (args []string) {
 	isFaulty := func(id string) bool { return f.Member(id) != nil && f.Member(id).HasInjectedFault() }
 	command, numKept := step.FollowUpCommand, 0
 	for _, choice := range step.OutcomeChoices {
-		if step.FollowUpCommand == "" && !slices.ContainsFunc(choice.KeepMemberIDs, isFaulty) && len(choice.KeepMemberIDs) > numKept {
+		if step.FollowUpCommand == "" && !slices.ContainsFunc(choice.KeepMemberIDs, isFaulty) &&
+			len(choice.KeepMemberIDs) > numKept {
 			command, numKept = choice.Command, len(choice.KeepMemberIDs)
 		}
 	}

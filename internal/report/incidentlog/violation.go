@@ -69,7 +69,8 @@ func (r Renderer) AddViolations(status *report.Report, events []guarantee.Violat
 	for _, e := range events {
 		violation := r.convertViolation(e, status.Members)
 		status.Monitoring.Violations = append(status.Monitoring.Violations, violation)
-		if e.Reason == guarantee.ReasonEarlyProgressNotification || status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
+		if e.Reason == guarantee.ReasonEarlyProgressNotification ||
+			status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
 			continue
 		}
 

@@ -13,7 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
-func newViolationEvent(name guarantee.APIGuarantee, reason guarantee.ViolationReason, key string) guarantee.ViolationEvent {
+func newViolationEvent(
+	name guarantee.APIGuarantee, reason guarantee.ViolationReason, key string,
+) guarantee.ViolationEvent {
 	return guarantee.ViolationEvent{
 		Violation: guarantee.Violation{
 			Guarantee: name, Reason: reason, MemberID: 1, Revision: 5, MinAllowedRevision: 9, Key: []byte(key),

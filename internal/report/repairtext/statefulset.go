@@ -209,7 +209,8 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 func addStateDependentPodText(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
-		out.RiskDescription = strings.Replace(out.RiskDescription, " Open a root shell on both hosts before you begin.", "", 1)
+		out.RiskDescription = strings.Replace(out.RiskDescription,
+			" Open a root shell on both hosts before you begin.", "", 1)
 		if step.CanRollBack {
 			out.UndoInstructions = p.expandPlaceholders(
 				"Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")

@@ -393,7 +393,8 @@ func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.Outco
 	case repair.OutcomeFileMatches:
 		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
-		decision := fmt.Sprintf("you decide that %s %s correct", members, singularOrPlural(len(c.MembersConcerned), "is", "are"))
+		decision := fmt.Sprintf("you decide that %s %s correct",
+			members, singularOrPlural(len(c.MembersConcerned), "is", "are"))
 		if isInspection {
 			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}

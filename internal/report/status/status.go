@@ -65,7 +65,9 @@ type KeyRangeFormatter func(first, end []byte) (from, to string)
 
 // ObserveDetector returns the current state of a detector whose periodic scans
 // have the given interval. It does not block.
-func ObserveDetector(d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter) *DetectorState {
+func ObserveDetector(
+	d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
+) *DetectorState {
 	checks := &DetectorState{
 		KeyReadsPaused:      d.IsPaused(),
 		HasResponseMismatch: d.Incident().HasMismatch(),
