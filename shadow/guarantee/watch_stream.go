@@ -104,7 +104,7 @@ type watchStream struct {
 
 	// progressRequestCount counts the client's progress requests.
 	// streamProgressCount counts the stream-wide notifications, and
-	// notifiedRevision is the revision of the latest one.
+	// streamProgressRevision is the revision of the latest one.
 	progressRequestCount   int64
 	streamProgressCount    int64
 	streamProgressRevision int64

@@ -169,7 +169,7 @@ func formatText(r *report.Report, interrupted bool) string {
 
 	// Print a copy of the report without its snapshots and difference counts. The
 	// table of snapshots is meant for files that have been compared, and
-	// opts.Details already describes the differences.
+	// opts.DetailLines already describes the differences.
 	text := *r
 	text.Snapshots, text.DifferenceCounts = nil, report.DifferenceCounts{}
 	_ = text.WriteText(&b, opts) // A strings.Builder never fails.
