@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// ErrBatchUnsupported is returned by [Member.ReadBatchAtRevisions] if the
+// ErrBatchUnsupported is returned by [Member.PinnedBatch] if the
 // member is not known to handle read-only transactions safely. The member has
 // read none of the keys, and the caller should use [Member.PinnedRange]
 // instead.
@@ -24,7 +24,7 @@ type KeyAtRevision struct {
 	Revision int64
 }
 
-// CanBatch reports whether [Member.ReadBatchAtRevisions] would currently send a
+// CanBatch reports whether [Member.PinnedBatch] would currently send a
 // request. That requires a Status response from the current connection epoch in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
@@ -36,7 +36,7 @@ func (m *Member) canBatchInEpoch(epoch uint64) bool {
 	return epoch != 0 && !m.IsLearner && m.conn.batchSupportEpoch.Load() == epoch && m.Epoch() == epoch
 }
 
-// ReadBatchAtRevisions reads one or more keys from the member's own store in a
+// PinnedBatch reads one or more keys from the member's own store in a
 // single read-only transaction, which adds no raft log entry and needs no
 // quorum. etcd returns one Range response for each read, in the same order.
 //
@@ -45,7 +45,7 @@ func (m *Member) canBatchInEpoch(epoch uint64) bool {
 // --max-txn-ops allows, or the response exceeds [MaxResponseBytes]. The error
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
-func (m *Member) ReadBatchAtRevisions(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
+func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
 	gate := &batchEpochGate{member: m, epoch: m.Epoch()}
 	if !m.canBatchInEpoch(gate.epoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}

@@ -55,7 +55,7 @@ func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
 		}
 
 		before := numCalls(fake, pb.KV_Txn_FullMethodName)
-		resp := member.ReadBatchAtRevisions(t.Context(), testBatch)
+		resp := member.PinnedBatch(t.Context(), testBatch)
 		wasSent := numCalls(fake, pb.KV_Txn_FullMethodName) > before
 		wantErr := cluster.ErrBatchUnsupported
 		if wantSent {
@@ -137,7 +137,7 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 
 	ctx := &waitSignalingContext{Context: t.Context(), waiting: make(chan struct{})}
 	result := make(chan error, 1)
-	wg.Go(func() { result <- member.ReadBatchAtRevisions(ctx, testBatch).Err })
+	wg.Go(func() { result <- member.PinnedBatch(ctx, testBatch).Err })
 	<-ctx.waiting
 	fake.Update(func(m *membertest.Member) { m.Version = "3.5.5" })
 	fake.Listen(t, fake.Addr())
@@ -179,7 +179,7 @@ func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
 
 	var resp cluster.Response[*pb.TxnResponse]
 	waitFor(t, "a batch to succeed despite the rate limit on logins", func() bool {
-		resp = member.ReadBatchAtRevisions(t.Context(), testBatch)
+		resp = member.PinnedBatch(t.Context(), testBatch)
 		return resp.Err == nil
 	})
 	results := resp.Body.GetResponses()
@@ -189,7 +189,7 @@ func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
 	}
 
 	fake.Update(func(m *membertest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
-	if err := member.ReadBatchAtRevisions(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
+	if err := member.PinnedBatch(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
 		t.Errorf("error for a forbidden key = %v, want code PermissionDenied", err)
 	}
 }

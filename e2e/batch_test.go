@@ -137,7 +137,7 @@ func batchAt(revision int64) []tracking.KeyAtRevision {
 // successful response lacks a key, which Parallax would take for a mismatch.
 func readBatch(ctx context.Context, t *testing.T, m *tracking.Member, revision int64) codes.Code {
 	t.Helper()
-	resp := m.ReadBatchAtRevisions(ctx, batchAt(revision))
+	resp := m.PinnedBatch(ctx, batchAt(revision))
 	if resp.Err != nil {
 		return status.Code(resp.Err)
 	}

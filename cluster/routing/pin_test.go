@@ -20,7 +20,8 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 		RaftIndex:           1200,
 		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
 		DisqualifiedClusters: map[endpoint.Endpoint]DisqualifiedCluster{
-			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated, DisqualifiedAtRevision: 1},
+			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated,
+				DisqualifiedAtRevision: 1},
 		},
 	}
 	encoded, err := json.Marshal(want)

@@ -187,8 +187,8 @@ type Exclusion struct {
 type Decision struct {
 	endpoint.Routes
 	Exclusions []Exclusion
-	// PinnedCluster describes the pinned cluster. Its ID is zero if there is none.
-	PinnedCluster Cluster
+	// ServedCluster describes the pinned cluster. Its ID is zero if there is none.
+	ServedCluster Cluster
 	// LineageID is the [ClusterPin.LineageID] of that cluster.
 	LineageID int64
 	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
@@ -278,7 +278,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.pinState.pin
 
 	decision := Decision{
-		PinnedCluster:      r.Pin.Cluster(),
+		ServedCluster:      r.Pin.Cluster(),
 		LineageID:          r.Pin.LineageID,
 		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
 		ClusterSwitch:      outcome.clusterSwitch,

@@ -45,7 +45,9 @@ func (p *Process) WaitDivergentKey(
 ) (reported report.Difference, observedAt time.Time, err error) {
 	err = p.pollWhileRunning(ctx, key+" to be reported as divergent", func() error {
 		keys, err := p.DivergentKeys(ctx)
-		i := slices.IndexFunc(keys, func(k report.Difference) bool { return k.Key == key && len(k.DivergentMemberIDs) > 0 })
+		i := slices.IndexFunc(keys, func(k report.Difference) bool {
+			return k.Key == key && len(k.DivergentMemberIDs) > 0
+		})
 		if i < 0 {
 			return errors.Join(fmt.Errorf("key is unattributed or not among the %d divergent keys", len(keys)), err)
 		}

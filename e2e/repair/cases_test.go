@@ -296,7 +296,8 @@ func failToStartKeptMember(env *environment) {
 		if !slices.Contains(op.actions, report.ActionStop) {
 			return
 		}
-		if len(plan.QuorumLossDetails) == 0 || !strings.HasPrefix(text, "OUTAGE") || !strings.Contains(text, "journalctl") {
+		if len(plan.QuorumLossDetails) == 0 || !strings.HasPrefix(text, "OUTAGE") ||
+			!strings.Contains(text, "journalctl") {
 			env.Errorf("the output must begin with the outage, and name the member's log:\n%s", text)
 		}
 		host.SetBroken(false)

@@ -412,7 +412,8 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 func (op *operator) decide(step report.RepairStep) (next string) {
 	op.Helper()
 	for _, choice := range step.OutcomeChoices {
-		if choice.Outcome == report.OutcomeMembersCorrect && slices.Contains(choice.OutcomeMemberIDs, op.Members[0].HexID()) {
+		if choice.Outcome == report.OutcomeMembersCorrect &&
+			slices.Contains(choice.OutcomeMemberIDs, op.Members[0].HexID()) {
 			return choice.Command
 		}
 	}

@@ -370,7 +370,8 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 func describeUnconfirmedOffset(groups []report.AgreeingGroup, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
-		revisions = append(revisions, fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.StoreRevision))
+		revisions = append(revisions,
+			fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.StoreRevision))
 	}
 	text := fmt.Sprintf("The snapshots all end at raft log entry %d, but have different revisions (%s). Unless "+
 		"the cluster was restored between the snapshots, a member skipped a log entry or applied one twice.",

@@ -15,7 +15,8 @@ func TestAll_IsWellFormed(t *testing.T) {
 		t.Error("the table is not ordered by issue number")
 	}
 	for _, bug := range All() {
-		if bug.Detectability == "" || (bug.Detectability == report.DetectionUndetected) != (len(bug.DetectingRules) == 0) {
+		if bug.Detectability == "" ||
+			(bug.Detectability == report.DetectionUndetected) != (len(bug.DetectingRules) == 0) {
 			t.Errorf("%d: the status %q does not match the rules %q", bug.Issue, bug.Detectability, bug.DetectingRules)
 		}
 		for _, releases := range [][]string{bug.IntroducedIn, bug.FixedIn} {

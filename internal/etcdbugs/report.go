@@ -19,7 +19,8 @@ func AddToReport(r *report.Report) {
 	r.KnownBugs = &report.KnownBugs{Caveats: versionCaveats(r)}
 	for _, bug := range All() {
 		known := report.KnownBug{
-			Issue: bug.Issue, Description: bug.Description, Detectability: bug.Detectability, DetectingRules: bug.DetectingRules,
+			Issue: bug.Issue, Description: bug.Description, Detectability: bug.Detectability,
+			DetectingRules:  bug.DetectingRules,
 			MatchesSymptoms: bug.matchesSymptoms(r),
 		}
 		var fixes []string

@@ -31,7 +31,8 @@ func newDivergentReport() *Report {
 		})
 	}
 	record := func(hash string, revision int64) *KeyMetadata {
-		return &KeyMetadata{ValueSizeBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision, ModRevision: revision}
+		return &KeyMetadata{ValueSizeBytes: 8, ValueHash: hash, Version: 1, CreateRevision: revision,
+			ModRevision: revision}
 	}
 	for i := range int64(20) {
 		add(KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))

@@ -44,7 +44,8 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 	for _, key := range []string{"/registry/secrets/default/token", "/private/name"} {
 		checkpoint := testCheckpoint
-		checkpoint.KeyRecords = []guarantee.QuorumKeyRecord{{Key: []byte(key), Revision: 6}, {Key: []byte(key), Revision: 7}}
+		checkpoint.KeyRecords = []guarantee.QuorumKeyRecord{{Key: []byte(key), Revision: 6},
+			{Key: []byte(key), Revision: 7}}
 
 		// An earlier process, with other --redact-keys, has saved the records.
 		file := checkpointFile{

@@ -39,7 +39,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	for _, exclusion := range decision.NewDrains {
 		fields := []any{
 			"endpoint", exclusion.Endpoint, "reason", exclusion.Reason.String(),
-			"detail", status.ExcludedEndpointNotice(exclusion, decision.PinnedCluster).Message,
+			"detail", status.ExcludedEndpointNotice(exclusion, decision.ServedCluster).Message,
 		}
 		switch {
 		case exclusion.SwitchRefusal.Reason == routing.RefusalPrevious:

@@ -54,7 +54,8 @@ type durabilityChecker struct {
 	// checkpoint's records after a member has reconnected or an attempt was
 	// inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
-	// lastChangeLookupRevision is the latest revision whose change was requested.
+	// lastChangeLookupRevision is the latest revision for which a watch was opened
+	// to find the changed key. No revision is watched twice.
 	lastChangeLookupRevision int64
 	// numChangeLookups counts the requests for a revision's change. It is used to
 	// send them to the members in turn.
@@ -99,8 +100,8 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
 	view, pinned := members.View(), members.RoutingDecision()
-	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.PinnedCluster.VoterIDs, uint64(id)) }
-	if view.ClusterID != pinned.PinnedCluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
+	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.ServedCluster.VoterIDs, uint64(id)) }
+	if view.ClusterID != pinned.ServedCluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
 		// Skip this poll, because the voters are unknown, or the view still describes
 		// the cluster that was pinned before a switch.
 		return

@@ -123,7 +123,8 @@ func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
 		i := indexOfWatermark(previous, view.ClusterID, member.ID)
 		if i < 0 || previous[i].epoch != epoch {
 			next = append(next,
-				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch, createdAt: time.Now()})
+				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch,
+					createdAt: time.Now()})
 			continue
 		}
 		mark := previous[i]

@@ -45,9 +45,12 @@ func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 	}{
 		"stale read":           {func(*staleReadEvidence) {}, true, ""},
 		"third member is down": {func(e *staleReadEvidence) { e.connectionEpochs[other] = 0 }, true, ""},
-		"source reconnected":   {func(e *staleReadEvidence) { e.connectionEpochs[source] = 14 }, false, SkipMemberChanged},
-		"server is down":       {func(e *staleReadEvidence) { e.connectionEpochs[server] = 0 }, false, SkipMemberChanged},
-		"source was removed":   {func(e *staleReadEvidence) { delete(e.connectionEpochs, source) }, false, SkipMemberChanged},
+		"source reconnected": {func(e *staleReadEvidence) { e.connectionEpochs[source] = 14 }, false,
+			SkipMemberChanged},
+		"server is down": {func(e *staleReadEvidence) { e.connectionEpochs[server] = 0 }, false,
+			SkipMemberChanged},
+		"source was removed": {func(e *staleReadEvidence) { delete(e.connectionEpochs, source) }, false,
+			SkipMemberChanged},
 		"status of other epoch": {
 			func(e *staleReadEvidence) { e.statusRevisions[server] = at(14, 10) }, false, SkipMemberChanged,
 		},

@@ -255,7 +255,8 @@ func runWatchModel(t *testing.T, input []byte) {
 			Events: m.eventsBetween(span.selector, span.afterRevision, span.throughRevision),
 		})
 		if !slices.Equal(span.events, want.events) {
-			t.Errorf("got events %v in (%d, %d], want %v", span.events, span.afterRevision, span.throughRevision, want.events)
+			t.Errorf("got events %v in (%d, %d], want %v", span.events, span.afterRevision, span.throughRevision,
+				want.events)
 		}
 	}
 }

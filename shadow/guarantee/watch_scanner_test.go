@@ -94,7 +94,8 @@ func summarizeResponse(resp *pb.WatchResponse) scanResult {
 			r.revisionBeforeDecrease, r.revisionAfterDecrease = revisions[i-1], revisions[i]
 		}
 	}
-	if key := resp.Events[slices.Index(revisions, r.lowestEventRevision)].GetKv().GetKey(); len(key) <= maxScannedKeySize {
+	lowestEvent := resp.Events[slices.Index(revisions, r.lowestEventRevision)]
+	if key := lowestEvent.GetKv().GetKey(); len(key) <= maxScannedKeySize {
 		result.lowestKey = key
 	}
 	return result

@@ -112,7 +112,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	}
 
 	resp.Status = c.sendWithBackoff(ctx, m, keys, false, func(ctx context.Context) ReadStatus {
-		raw := m.ReadBatchAtRevisions(ctx, reads)
+		raw := m.PinnedBatch(ctx, reads)
 		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
 			// The connection was replaced while the request was waiting.
 			return EpochChanged

@@ -75,7 +75,8 @@ Exit codes:
 
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if flags.Changed("id") && (opts.ReplacedMemberID.UnmarshalText([]byte(id)) != nil || opts.ReplacedMemberID == 0) {
+		if flags.Changed("id") &&
+			(opts.ReplacedMemberID.UnmarshalText([]byte(id)) != nil || opts.ReplacedMemberID == 0) {
 			return cli.UsageErrorf("--id: %s is not a member ID; use the hexadecimal ID that \"parallax diagnose\" "+
 				"prints", endpoint.QuoteRedacted(id))
 		}

@@ -139,7 +139,8 @@ func (o *Observations) addDifference(r *report.Report, d Divergence) {
 
 	for _, g := range d.Groups {
 		diff.AgreeingGroups = append(diff.AgreeingGroups, report.AgreeingGroup{
-			MemberIDs: FormatIDs(g.Members), StateDescription: g.StateDescription, Record: g.Record, StoreRevision: g.Revision,
+			MemberIDs: FormatIDs(g.Members), StateDescription: g.StateDescription, Record: g.Record,
+			StoreRevision: g.Revision,
 		})
 		for _, id := range g.Members {
 			m := r.Member(id.String())

@@ -19,7 +19,8 @@ func TestObservations_IsInSync(t *testing.T) {
 		{"served no linearizable read",
 			func(obs *Observations, m *Member) { obs.RevisionUnverifiedMembers = memberIDs{m.ID} }, false},
 		{"idle learner",
-			func(obs *Observations, m *Member) { obs.RevisionUnverifiedMembers, m.Learner = memberIDs{m.ID}, true }, true},
+			func(obs *Observations, m *Member) { obs.RevisionUnverifiedMembers, m.Learner = memberIDs{m.ID}, true },
+			true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var obs Observations

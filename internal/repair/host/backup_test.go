@@ -12,7 +12,8 @@ func TestBackUpMember_RefusesSymbolicLink(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.crash()
 		m.write("/root/secret", "secret")
-		m.must(os.Symlink(m.local.pathUnderRoot("/root/secret"), m.local.pathUnderRoot(m.paths().memberDir+"/snap/link")))
+		m.must(os.Symlink(m.local.pathUnderRoot("/root/secret"),
+			m.local.pathUnderRoot(m.paths().memberDir+"/snap/link")))
 		m.refuses(backUpOld, errUnsafeSource)
 	}, debian())
 }

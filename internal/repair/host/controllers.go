@@ -41,8 +41,8 @@ func (h *Host) StopControllers(ctx context.Context) error {
 		}
 		s := &step{
 			title: "Stop the Kubernetes controllers on this node",
-			riskDescription: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. Running " +
-				"Pods are not affected.",
+			riskDescription: "Once they are stopped on all control plane nodes, no Pods are scheduled or replaced. " +
+				"Running Pods are not affected.",
 			rollbackAdvice: "Run: parallax repair start-controllers",
 			resultMessage:  "the controllers are stopped on this node, and stay stopped after a reboot.",
 			nextStepAdvice: "repeat this on the other control plane nodes. Then " + continueRepair,

@@ -203,7 +203,8 @@ func (inv *dataInventory) planMoveAside() (changes []hostChange, destination str
 		destination = inv.livePaths.separateWALDir + g.dirSuffix()
 	}
 	if inv.livePaths.separateWALDir != "" && id != 0 {
-		changes = append(changes, inv.planMove(inv.livePaths.separateWALDir, inv.livePaths.separateWALDir+g.dirSuffix()))
+		changes = append(changes,
+			inv.planMove(inv.livePaths.separateWALDir, inv.livePaths.separateWALDir+g.dirSuffix()))
 	}
 	return changes, destination
 }

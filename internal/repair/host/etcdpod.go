@@ -123,7 +123,8 @@ func (p *etcdPod) hold(otherURLs []string) hostChange {
 		if len(otherURLs) > 0 {
 			// The file only saves typing --endpoints, so a full disk must not
 			// abort the step.
-			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(), strings.Join(otherURLs, ",")+"\n", nil)
+			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(),
+				strings.Join(otherURLs, ",")+"\n", nil)
 		}
 		return p.awaitStopped(ctx)
 	}}
@@ -142,7 +143,8 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 
 	manifest, err := p.temporaryManifest(changed)
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatFlagNames(), config.RepairDir)
+		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatFlagNames(),
+		config.RepairDir)
 	return hostChange{description, func(context.Context) error {
 		original, err := p.sys.Stat(p.movedAsideManifestPath())
 		if err != nil {

@@ -22,7 +22,9 @@ var (
 // keepConfig is set, the operator has configured etcd to join the cluster, and
 // its settings are left alone.
 func (h *Host) RejoinMember(ctx context.Context, id quorum.MemberID, keepConfig bool) error {
-	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planRejoin(ctx, id, keepConfig) })
+	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
+		return h.planRejoin(ctx, id, keepConfig)
+	})
 }
 
 func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bool) (*step, error) {

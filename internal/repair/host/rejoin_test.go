@@ -148,7 +148,8 @@ func TestRestoreConfig_WaitsUntilRestartIsSafe(t *testing.T) {
 			t.Error("the command ended before etcd had restarted")
 		}
 		// The same file also has the same owner and extended attributes.
-		if restored, err := os.Stat(m.local.pathUnderRoot(manifestPath)); err != nil || !os.SameFile(original, restored) {
+		if restored, err := os.Stat(m.local.pathUnderRoot(manifestPath)); err != nil ||
+			!os.SameFile(original, restored) {
 			t.Errorf("the manifest is not the original file (error %v)", err)
 		}
 	}, kubeadm())

@@ -26,7 +26,8 @@ func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
 		{"a\x00", "\x00a", []int{1, -1}},
 		{"xab", "abx", []int{-1, 0, 1}},
 	} {
-		if got := alignWrites(writesWithContents(test.ours), writesWithContents(test.theirs)); !slices.Equal(got, test.want) {
+		got := alignWrites(writesWithContents(test.ours), writesWithContents(test.theirs))
+		if !slices.Equal(got, test.want) {
 			t.Errorf("align(%q, %q) = %v, want %v", test.ours, test.theirs, got, test.want)
 		}
 	}

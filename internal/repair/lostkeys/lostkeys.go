@@ -192,7 +192,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return err
 	}
 	defer current.close()
-	ref := keptMembersHistory{current: &current.history, fromEarlierSnapshot: r.readEarlierSnapshot(ctx, &current.history)}
+	ref := keptMembersHistory{current: &current.history,
+		fromEarlierSnapshot: r.readEarlierSnapshot(ctx, &current.history)}
 	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
 		return err

@@ -276,7 +276,8 @@ func TestNext_RejectsUnusableState(t *testing.T) {
 				string(f.savedState()) != tt.content || len(f.Changes()) != 1 {
 				t.Errorf("%s: got %v, want %v and no change", tt.name, res.err, tt.want)
 			}
-			if r := f.diagnose().report; r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeRepairBlocked) {
+			if r := f.diagnose().report; r.Status != report.StatusInconclusive ||
+				!r.HasNotice(report.CodeRepairBlocked) {
 				t.Errorf("%s: diagnose reports %q", tt.name, r.Status)
 			}
 		}

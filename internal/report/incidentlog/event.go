@@ -300,7 +300,8 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 			DivergentMemberIDs: memberIDs(d.Minority),
 		}
 		for _, g := range d.Groups {
-			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members), StateDescription: describe.State(d.Rule, g.State)}
+			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members),
+				StateDescription: describe.State(d.Rule, g.State)}
 			if d.Rule == verify.RuleRevision {
 				group.StoreRevision = g.Revision
 			}

@@ -291,7 +291,8 @@ func TestStatusReport_DescribesCurrentState(t *testing.T) {
 	opened := f.next(report.EventOpened, report.StatusDivergent)
 	got := status()
 	if got.Event != "" || got.Incident.ID != opened.Incident.ID || got.Summary != "m3 is missing 1 key (/a)" ||
-		len(got.Differences[0].AgreeingGroups) != 2 || memberStatuses(got) != "ok ok divergent" || got.NextCommand == "" {
+		len(got.Differences[0].AgreeingGroups) != 2 || memberStatuses(got) != "ok ok divergent" ||
+		got.NextCommand == "" {
 		t.Errorf("want the open incident, got %s", report.JSONLine(got))
 	}
 

@@ -166,8 +166,8 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	}
 	if text.manualTask != "" {
 		if step.SkipCorruptCheck {
-			out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
-				"enabled, disable it for this start, and enable it again after the repair."
+			out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. " +
+				"If it is enabled, disable it for this start, and enable it again after the repair."
 		}
 		out.Instruction = p.expandPlaceholders(text.manualTask) + " See " + statefulSetRunbook + "."
 		return

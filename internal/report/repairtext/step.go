@@ -243,11 +243,11 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 		}
 		out.DataLossDescription = d.stepDataLoss(step)
 		if step.PausesWrites {
-			out.RiskDescription = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until step %d is done. "+
-				"Open a root shell on both hosts before you begin.", step.Number+1)
+			out.RiskDescription = fmt.Sprintf("WRITE OUTAGE. The cluster has no quorum from this step until "+
+				"step %d is done. Open a root shell on both hosts before you begin.", step.Number+1)
 		} else if step.AllowsQuorumLoss {
-			out.RiskDescription = "WRITE OUTAGE until a later step restores quorum, unless the other members are a quorum, " +
-				"which Parallax cannot confirm."
+			out.RiskDescription = "WRITE OUTAGE until a later step restores quorum, unless the other members are a " +
+				"quorum, which Parallax cannot confirm."
 		}
 	case repair.ActionStart:
 		if findStep(d.plan.CompletedSteps, repair.ActionBackUpDataDir, step.PeerURL) != nil ||

@@ -91,8 +91,8 @@ func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *re
 	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
 		out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
-		out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If it is " +
-			"enabled, disable it for this start."
+		out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If " +
+			"it is enabled, disable it for this start."
 	case step.Action == repair.ActionStartLearner && (v.name == PlatformK3s || v.name == PlatformRKE2):
 		out.Warnings = append(out.Warnings, `The "server" option of this node must name another server. `+
 			"Otherwise, the node starts a new, empty cluster.")

@@ -25,7 +25,7 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
-			notices = append(notices, ExcludedEndpointNotice(e, decision.PinnedCluster))
+			notices = append(notices, ExcludedEndpointNotice(e, decision.ServedCluster))
 		}
 	}
 	if isProxy && AreEndpointsOutdated(decision) {
@@ -117,7 +117,8 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 	if e.SwitchRefusal.Reason != "" {
 		sentences = append(sentences, describeClusterSwitchRefusal(e, pinned), fmt.Sprintf(
 			"If that cluster has the data that clients should use, set --accept-cluster=%s; "+
-				"clients then no longer see data that only the current cluster has.", e.SwitchRefusal.AcceptClusterToken))
+				"clients then no longer see data that only the current cluster has.",
+			e.SwitchRefusal.AcceptClusterToken))
 	}
 	sentences = append(sentences, `See "parallax runbook foreign-cluster".`, watchCacheAdvice)
 	return condition, strings.Join(sentences, " ")
@@ -206,7 +207,7 @@ func DescribeSuggestedEndpoints(decision routing.Decision) string {
 	}
 	return fmt.Sprintf("Voters of %s respond at addresses that are not in --endpoints. "+
 		"To send clients to them, restart Parallax with --endpoints=%s",
-		describeCluster(decision.PinnedCluster), strings.Join(urls, ","))
+		describeCluster(decision.ServedCluster), strings.Join(urls, ","))
 }
 
 // DescribeNoUsableEndpoint returns the text of the readiness failure for an

@@ -37,7 +37,8 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 	}
 	opts.AdviceLines = r.MoveClientsAdvice()
 	if r.Status == report.StatusDivergent && r.NextCommand != "" {
-		opts.AdviceLines = append(opts.AdviceLines, "Do not restart any member. For a repair plan, run:", "  "+r.NextCommand)
+		opts.AdviceLines = append(opts.AdviceLines, "Do not restart any member. For a repair plan, run:",
+			"  "+r.NextCommand)
 	}
 	return r.WriteText(w, opts)
 }
