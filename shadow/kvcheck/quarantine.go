@@ -142,7 +142,9 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 // release, so that the next reader sees it.
 func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
-	own := &reservation{keys: keys, memberID: memberID, released: make(chan struct{})}
+	// Later readers may still inspect the reservation after it has been released,
+	// when the caller is free to modify keys.
+	own := &reservation{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
 	earlier := slices.Clone(q.reads)
 	q.reads = append(q.reads, own)
