@@ -1,7 +1,8 @@
 package repair
 
-// A KubeControllerState is what is known about the Kubernetes controllers
-// during a repair. The zero value means that the repair has not touched them.
+// A KubeControllerState records whether a repair has stopped or restarted the
+// Kubernetes controllers (kube-controller-manager and kube-scheduler). The zero
+// value means that the repair has not touched them.
 type KubeControllerState string
 
 const (
@@ -22,8 +23,9 @@ const (
 func (c KubeControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
 
 // updateControllerState records the observations that decide whether the
-// controllers have to be stopped. If another member diverges after they may
-// have been started again, they have to be stopped a second time.
+// Kubernetes controllers have to be stopped. If another member diverges after
+// the operator was instructed to start the controllers again, they have to be
+// stopped a second time.
 func (s *ClusterState) updateControllerState() {
 	p := &s.Progress
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
@@ -35,10 +37,11 @@ func (s *ClusterState) updateControllerState() {
 	}
 }
 
-// stopControllers stops the Kubernetes controllers, which delete and evict
-// objects according to the data that they read. The step takes minutes on
-// several hosts, so it yields to stopping a divergent member and to regaining
-// quorum. It does precede a decision of the operator, which can take hours.
+// stopControllers proposes to stop the Kubernetes controllers, which delete and
+// evict objects according to the data that they read. The step takes minutes on
+// several hosts, so stopping a divergent member and regaining quorum come
+// first. It does precede the operator's decision about which members to keep,
+// which can take hours.
 func (s *ClusterState) stopControllers() *Step {
 	p := &s.Progress
 	if !p.HasKubernetesData || !p.DivergenceSeen || s.InStatefulSet {
@@ -59,9 +62,10 @@ func (s *ClusterState) stopControllers() *Step {
 	return &Step{Action: ActionStopControllers, Reason: ReasonControllersRunning}
 }
 
-// startControllers restarts every kube-apiserver, which discards any divergent
-// data in its cache, and then starts the controllers. It is the last rule, so
-// that the controllers return to a cluster that is completely repaired.
+// startControllers proposes to restart every kube-apiserver, which discards any
+// divergent data in its cache, and then to start the Kubernetes controllers. It
+// is the last of [repairRules], so that the controllers return to a cluster
+// that is completely repaired.
 func (s *ClusterState) startControllers() *Step {
 	if !s.Progress.KubeControllers.MayBeStopped() {
 		return nil

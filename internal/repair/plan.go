@@ -28,20 +28,22 @@ type Plan struct {
 	// succeeds and nothing else happens.
 	LaterSteps []Step `json:"later_steps,omitempty"`
 
-	// UnresolvedDivergenceSubjects lists the subjects of the divergences on which
-	// kept members disagree, as far as the current run found them.
+	// UnresolvedDivergenceSubjects names the keys, leases or revisions on which
+	// the members in Keep still disagree with each other, as far as the current
+	// run found them.
 	UnresolvedDivergenceSubjects []string `json:"unresolved,omitempty"`
 
-	// LostKeys lists the keys found so far on which a replaced member has a
-	// value that no kept member has. Revisions play no part, because they are
-	// not comparable between members that have diverged. The values are not
-	// written back, because resurrecting an object such as a Kubernetes Pod or
-	// Lease does harm.
+	// LostKeys lists the keys found so far whose value the repair discards,
+	// because a member marked for replacement has a value that no other member
+	// has. Revisions play no part, because they are not comparable between members
+	// that have diverged. The values are not written back, because resurrecting an
+	// object such as a Kubernetes Pod or Lease does harm.
 	LostKeys []string `json:"lost_keys,omitempty"`
 
-	// OverwrittenMembers lists members that were the only one to keep and then
-	// received a snapshot from a replaced member. Data that only they had
-	// survives in their snapshot file and in the copy of their data directory.
+	// OverwrittenMembers lists members that were the only reachable holder of the
+	// data to keep, and whose database was then overwritten by a raft snapshot
+	// from a member marked for replacement. Data that only they had survives in
+	// the snapshot file saved from them and in the copy of their data directory.
 	OverwrittenMembers []ID `json:"overwritten,omitempty"`
 }
 
@@ -83,10 +85,10 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 
 	plan := Plan{QuorumLoss: s.quorumLoss(), NextStep: s.nextStep(rules)}
 	next := &plan.NextStep
-	// Record the outstanding step as completed only if it is not also the next
-	// step. A step can still be needed although its effect is visible, for
-	// example if a member is down but the operator has not confirmed that it
-	// stays down.
+	// Record the step that the operator was last instructed to perform as
+	// completed only if it is not also the next step. A step can still be needed
+	// although its effect is visible, for example if a member is down but the
+	// operator has not confirmed that it stays down.
 	if isPerformed && (outstanding.Action != next.Action || outstanding.Member != next.Member) {
 		s.recordCompleted(*outstanding)
 		outstanding = nil
@@ -120,8 +122,8 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	return plan, s.Progress, nil
 }
 
-// numberSteps numbers the next and later steps, and drops the later steps that
-// get no number.
+// numberSteps numbers the next and later steps, continuing from the completed
+// ones. It drops scans and waits, which get no number, from the later steps.
 func (p *Plan) numberSteps() {
 	number := len(p.CompletedSteps) + 1
 	if p.NextStep.Action.getsStepNumber() {
@@ -175,8 +177,9 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	}
 }
 
-// unresolvedDivergenceSubjects returns the distinct subjects of the unresolved
-// divergences that the current run found.
+// unresolvedDivergenceSubjects returns the distinct keys, leases or revisions
+// on which the current run found a disagreement among the voters that are not
+// marked for replacement.
 func (s *ClusterState) unresolvedDivergenceSubjects() []string {
 	var subjects []string
 	for _, d := range s.Divergences {
@@ -187,9 +190,10 @@ func (s *ClusterState) unresolvedDivergenceSubjects() []string {
 	return subjects
 }
 
-// replacedMayHaveUniqueData reports whether a replaced member may store data
-// that no kept member has. That is the case if it has not been fully scanned,
-// or if a key is known to be at risk.
+// replacedMayHaveUniqueData reports whether a member marked for replacement may
+// store data that none of the remaining members has. That is the case if not
+// all of its keys have been compared, or if it is known to have such a value
+// for a key.
 func (s *ClusterState) replacedMayHaveUniqueData() bool {
 	if s.hasMember(func(m Member) bool {
 		return s.isReplaced(m) && !slices.Contains(s.Progress.FullyScannedMembers, m.ID)
@@ -221,8 +225,8 @@ func (s *ClusterState) reportDataLoss(plan *Plan) {
 }
 
 // leavesMinimalQuorum reports whether stopping the given member leaves exactly
-// a quorum of active voters, so that no further member may fail. It returns
-// false if the member is not an active voter anyway.
+// a quorum of reachable, in-sync voters, so that no further member may fail. It
+// returns false if the member is not such a voter anyway.
 func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
 	remaining := countMembers(s.Members, func(m Member) bool { return m.isActiveVoter() && m.ID != toStop })
 	if remaining == countMembers(s.Members, Member.isActiveVoter) {
@@ -246,9 +250,9 @@ func (p *Plan) QuorumRestoringStep() *Step {
 	return start
 }
 
-// canRollBack reports whether step can be undone safely. Starting a member
-// cannot: it may since have voted and acknowledged entries that the copy of its
-// data does not contain.
+// canRollBack reports whether step can be undone safely. Starting a member with
+// its existing data cannot be undone: the member may since have voted and
+// acknowledged entries that the backup of its data directory does not contain.
 func (s *ClusterState) canRollBack(step Step) bool {
 	switch step.Action {
 	case ActionMoveLeader, ActionAddLearner, ActionStartLearner:
@@ -273,8 +277,10 @@ func (s *ClusterState) choicesFor(step Step) []OutcomeChoice {
 	return nil
 }
 
-// confirmStopChoices lets the operator confirm that the member of step is
-// stopped, if a kept member has to start afterwards.
+// confirmStopChoices returns the choice with which the operator confirms
+// (--stopped) that the member of step is stopped. It is offered only if another
+// member has to start afterwards to restore quorum, because the stopped member
+// could overwrite that member's data if it came back.
 func (s *ClusterState) confirmStopChoices(step Step) []OutcomeChoice {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
@@ -285,8 +291,9 @@ func (s *ClusterState) confirmStopChoices(step Step) []OutcomeChoice {
 	return []OutcomeChoice{{Outcome: OutcomeMemberStopped, StoppedMember: step.Member}}
 }
 
-// failedStartChoices lets the operator report that the member of step cannot be
-// started.
+// failedStartChoices returns the choice with which the operator reports that
+// the member of step cannot be started, or nil if such a report would not
+// change the next step.
 func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
@@ -317,10 +324,12 @@ func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	return []OutcomeChoice{choice}
 }
 
-// keptGroupChoices returns one choice for each set of running kept members that
-// agree with each other. If step inspects a database file, each set is offered
-// twice: for a file that matches and for one that does not. The inspected
-// member is kept if its file matches, unless it is known to have diverged.
+// keptGroupChoices returns the --keep values from which the operator can
+// choose: one for each set of running voters that agree with each other and are
+// not marked for replacement. If step inspects the database file of a member
+// that is down, each set is offered twice: for a file that matches the set's
+// data and for one that does not. The inspected member is kept too if its file
+// matches, unless it is known to have diverged.
 func (s *ClusterState) keptGroupChoices(step Step) []OutcomeChoice {
 	var withInspected, withoutInspected []OutcomeChoice
 	for _, ids := range s.agreeingKeptGroups() {
@@ -337,8 +346,9 @@ func (s *ClusterState) keptGroupChoices(step Step) []OutcomeChoice {
 	return append(withInspected, withoutInspected...)
 }
 
-// agreeingKeptGroups partitions the running kept members into sets that agree
-// on every unresolved divergence.
+// agreeingKeptGroups partitions the running voters that are not marked for
+// replacement into sets whose members agree on every divergence in
+// [Progress.UnresolvedDivergences].
 func (s *ClusterState) agreeingKeptGroups() [][]ID {
 	var (
 		sets       [][]ID
@@ -366,9 +376,10 @@ func (s *ClusterState) agreeingKeptGroups() [][]ID {
 	return sets
 }
 
-// manualFixChoices lets the operator report that the divergent keys have been
-// rewritten. It applies if a complete scan shows that the kept members, which
-// disagreed in an earlier run, now agree.
+// manualFixChoices returns the choices with which the operator reports that the
+// divergent keys have been rewritten. They are offered if a comparison of all
+// keys shows that the voters not marked for replacement, which disagreed in an
+// earlier run, now agree.
 func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
@@ -399,7 +410,8 @@ func (s ClusterState) predictLaterSteps(rules []rule, next *Step) []Step {
 	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
 	s.Progress.LearnerRestartRequestedAt = s.Now
 
-	// Every step removes its own cause, so this limit is only a safeguard.
+	// Every step eliminates the condition that made it necessary, so the loop ends
+	// by itself and this limit is only a safeguard.
 	const maxSteps = 100
 	var later []Step
 	for range maxSteps {
@@ -476,8 +488,9 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 
 // applyExpectedElection updates leadership after a predicted step. If the
 // running voters are a quorum, members that await a leader become reachable,
-// and a kept member is elected unless there is a reachable leader already.
-// Otherwise, the cluster has no leader.
+// and a voter that is not marked for replacement is elected unless there is a
+// reachable leader already. Otherwise, the cluster has no leader. hadLeader is
+// whether it had one before the step.
 func (s *ClusterState) applyExpectedElection(hadLeader bool) {
 	hasQuorum := s.isQuorum(Member.isRunningVoter)
 	for i := range s.Members {

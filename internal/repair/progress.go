@@ -25,7 +25,9 @@ func (p *Progress) outstandingStep() *Step {
 	return p.SuspendedStep
 }
 
-// applyDoneFlag completes the step that the operator has confirmed.
+// applyDoneFlag records the step that the operator has confirmed with --done as
+// completed. It returns a [*DoneFlagError] if that step is neither completed
+// already nor waiting for confirmation.
 func (s *ClusterState) applyDoneFlag() error {
 	if 0 <= s.DoneStepNumber && s.DoneStepNumber <= len(s.Progress.CompletedSteps) {
 		return nil
@@ -51,7 +53,8 @@ func (s *ClusterState) isMarkedDone(action Action, id ID) bool {
 }
 
 // isCompleted reports whether the current state shows that step has been
-// performed. It returns false for a step that needs confirmation.
+// performed. It returns false for a step whose effect cannot be observed, which
+// the operator confirms with --done instead.
 func (s *ClusterState) isCompleted(step Step) bool {
 	m := s.findMember(hasID(step.Member))
 	switch step.Action {
@@ -80,15 +83,16 @@ func (s *ClusterState) isCompleted(step Step) bool {
 	return false
 }
 
-// recordPromotionCheck records the outcome of the full comparison that the
-// promotion command runs before it promotes or removes a learner.
+// recordPromotionCheck updates [Progress.FullyScannedMembers] after an
+// [ActionPromoteLearner] step, which compares all keys before the learner is
+// promoted or removed.
 func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
 	if wasPromoted {
 		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, learner)
 	}
-	// The promotion command removes the learner if it finds any divergence, even
-	// one among the voters. If the learner is gone, require another full scan of
-	// all members, unless this run has just completed one.
+	// The learner may have been removed because that comparison found a
+	// divergence, possibly one among the voters. If the learner is gone, require
+	// another full scan of all members, unless this run has just completed one.
 	if !s.ScanComplete && !s.hasMember(hasID(learner)) {
 		s.Progress.FullyScannedMembers = nil
 	}

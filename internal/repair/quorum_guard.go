@@ -5,20 +5,22 @@ import "github.com/etcd-parallax/parallax/cluster/quorum"
 // isOutOfSync reports whether m responds but cannot be counted toward a quorum.
 func (m Member) isOutOfSync() bool { return m.Reachable && m.OutOfSync }
 
-// isActiveVoter reports whether m can be counted toward a quorum.
+// isActiveVoter reports whether m is a voter that is reachable and in sync with
+// the leader, and can therefore be counted toward a quorum.
 func (m Member) isActiveVoter() bool { return m.isVoter() && m.Reachable && !m.OutOfSync }
 
 func (s *ClusterState) isKeptAndActive(m Member) bool { return s.isKept(m) && m.isActiveVoter() }
 
-// hasActiveQuorumWithout reports whether the active voters other than the given
-// member are a quorum of the current voters.
+// hasActiveQuorumWithout reports whether the reachable, in-sync voters other
+// than the given member are a quorum of the current voters.
 func (s *ClusterState) hasActiveQuorumWithout(id ID) bool {
 	return s.isQuorum(func(m Member) bool { return m.isActiveVoter() && m.ID != id })
 }
 
-// guardQuorum returns step, or a step that waits if step relies on a member
-// that is out of sync. The rules plan around members that are down, but assume
-// that a member that responds also votes.
+// guardQuorum returns step, or an [ActionWaitForSync] step if step relies on a
+// member that responds but is not in sync with the leader. This check is needed
+// because [repairRules] plan around members that are down, but assume that a
+// member that responds also votes.
 func (s *ClusterState) guardQuorum(step Step) Step {
 	m := s.blockingMember(step)
 	if m == nil {

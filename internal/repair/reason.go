@@ -10,11 +10,11 @@ const (
 	// ReasonRebootstrapped means that the member has lost its data and runs a
 	// new cluster, whose writes never reach the real one.
 	ReasonRebootstrapped Reason = "rebootstrapped"
-	// ReasonKeysNowEqual means that a replaced member has the same keys as the
-	// others, but may still diverge in revisions or leases.
+	// ReasonKeysNowEqual means that a member marked for replacement has the same
+	// keys as the others, but may still diverge in revisions or leases.
 	ReasonKeysNowEqual Reason = "keys_now_equal"
-	// ReasonNotFullyScanned means that a kept member has keys that have not been
-	// compared.
+	// ReasonNotFullyScanned means that a member that is to stay in the cluster has
+	// keys that have not been compared.
 	ReasonNotFullyScanned Reason = "not_fully_scanned"
 	// ReasonElectionPending means that the running voters are a quorum, but have
 	// no leader yet.
@@ -25,19 +25,21 @@ const (
 	// ReasonNoMemberResponds means that no member can be queried until a quorum
 	// is running.
 	ReasonNoMemberResponds Reason = "no_member_responds"
-	// ReasonTiebreaker means that no majority agrees, and that the database of a
-	// member that is down may decide.
+	// ReasonTiebreaker means that no majority agrees, and that the database file
+	// of a member that is down may show which side is correct.
 	ReasonTiebreaker Reason = "tiebreaker"
-	// ReasonStoppedTiebreaker means that the kept members turned out to disagree
-	// after a replaced member was stopped. Its database may show which of them
-	// is right, although the member itself is replaced in any case.
+	// ReasonStoppedTiebreaker means that the remaining members turned out to
+	// disagree after a member marked for replacement was stopped. The stopped
+	// member's database may show which of them is right, although that member is
+	// replaced in any case.
 	ReasonStoppedTiebreaker Reason = "stopped_tiebreaker"
 	// ReasonNoMajority means that no majority agrees, and that no other member
 	// can be consulted.
 	ReasonNoMajority Reason = "no_majority"
 	// ReasonNoSnapshot means that no snapshot file has been saved for this repair.
 	ReasonNoSnapshot Reason = "no_snapshot"
-	// ReasonNoKeptMemberRuns means that all kept members are down.
+	// ReasonNoKeptMemberRuns means that all members whose data is being kept are
+	// down.
 	ReasonNoKeptMemberRuns Reason = "no_kept_member_runs"
 	// ReasonVoteNeeded means that no member can be removed without the vote of a
 	// member that is down.
@@ -45,32 +47,37 @@ const (
 	// ReasonQuorumUnrecoverable means that there is no leader, and no voter left
 	// to start.
 	ReasonQuorumUnrecoverable Reason = "quorum_unrecoverable"
-	// ReasonReplacedUnreachable means that a replaced member counts toward the
-	// quorum size without contributing a vote.
+	// ReasonReplacedUnreachable means that a member marked for replacement is
+	// unreachable, and so counts toward the quorum size without contributing a
+	// vote.
 	ReasonReplacedUnreachable Reason = "replaced_unreachable"
-	// ReasonLeaderIsReplaced means that the leader is a replaced member.
+	// ReasonLeaderIsReplaced means that the leader is marked for replacement.
 	ReasonLeaderIsReplaced Reason = "leader_is_replaced"
-	// ReasonStopWouldLoseQuorum means that a replaced member has to vote for its
-	// own removal.
+	// ReasonStopWouldLoseQuorum means that a member marked for replacement has to
+	// keep running and vote for its own removal, because the other voters are not
+	// a quorum.
 	ReasonStopWouldLoseQuorum Reason = "stop_would_lose_quorum"
 	// ReasonShortenOutage means that the member has to start during a write
 	// outage, which copying its data would prolong.
 	ReasonShortenOutage Reason = "shorten_outage"
-	// ReasonReplacedRunning means that a replaced member is running.
+	// ReasonReplacedRunning means that a member marked for replacement is still
+	// running.
 	ReasonReplacedRunning Reason = "replaced_running"
-	// ReasonReplacedStillLeads means that a replaced member is unreachable, but
-	// that other members follow it.
+	// ReasonReplacedStillLeads means that a member marked for replacement is
+	// unreachable, but that other members report it as their leader.
 	ReasonReplacedStillLeads Reason = "replaced_still_leads"
-	// ReasonReplacedMayRestart means that a replaced member is unreachable, but
-	// could return and send a snapshot to a kept member that has to start.
+	// ReasonReplacedMayRestart means that a member marked for replacement is
+	// unreachable, but could return and send a raft snapshot to a member that has
+	// to start and whose data is being kept.
 	ReasonReplacedMayRestart Reason = "replaced_may_restart"
-	// ReasonKeptMemberDown means that a kept member is down, and that no replaced
-	// member can send it a snapshot.
+	// ReasonKeptMemberDown means that a member whose data is being kept is down,
+	// and that no member marked for replacement can send it a raft snapshot.
 	ReasonKeptMemberDown Reason = "kept_member_down"
 	// ReasonAlarmActive means that the CORRUPT alarm is active although no
 	// divergent member is running.
 	ReasonAlarmActive Reason = "alarm_active"
-	// ReasonReplacedStopped means that a replaced member is down.
+	// ReasonReplacedStopped means that a member marked for replacement is down,
+	// and can now be removed.
 	ReasonReplacedStopped Reason = "replaced_stopped"
 	// ReasonMemberMissing means that a removed member has not been added again.
 	ReasonMemberMissing Reason = "member_missing"
@@ -118,10 +125,12 @@ const (
 	// WarningMinimalQuorum means that after the step, no further member may fail.
 	WarningMinimalQuorum Warning = "minimal_quorum"
 	// WarningMajorityUnverified means that the majority might agree only because
-	// of a snapshot transfer, while a replaced member may have unique data.
+	// one of its members sent a raft snapshot to another, while a member marked
+	// for replacement may have data that no other member has.
 	WarningMajorityUnverified Warning = "majority_unverified"
-	// WarningSharedVote means that one of the members that agree may have
-	// received a snapshot from another.
+	// WarningSharedVote means that one of the members that agree may have received
+	// a raft snapshot from another, so that their agreement is not independent
+	// evidence.
 	WarningSharedVote Warning = "shared_vote"
 	// WarningMayBeOverwritten means that the member may receive a snapshot from a
 	// leader whose data is wrong, which no order of steps can rule out. Data that
@@ -141,11 +150,11 @@ const (
 type Outcome string
 
 const (
-	// OutcomeFileMatches means that the inspected database agrees with the
-	// members.
+	// OutcomeFileMatches means that the inspected database file agrees with the
+	// members in [OutcomeChoice.MembersConcerned].
 	OutcomeFileMatches Outcome = "file_matches"
 	// OutcomeMembersCorrect means that the operator has decided that the members
-	// have the correct data.
+	// in [OutcomeChoice.MembersConcerned] have the correct data.
 	OutcomeMembersCorrect Outcome = "members_correct"
 	// OutcomeKeysRewritten means that the members agree because clients have
 	// rewritten the divergent keys.
@@ -165,10 +174,11 @@ const (
 	KeepUnknownMember KeepProblem = "unknown_member"
 	// KeepOverrulesMajority means that a member disagrees with a majority.
 	KeepOverrulesMajority KeepProblem = "overrules_majority"
-	// KeepAllDown means that all the members are down, and could be overwritten
-	// by a snapshot when they start.
+	// KeepAllDown means that all members given with --keep are down, and could be
+	// overwritten by a raft snapshot when they start.
 	KeepAllDown KeepProblem = "all_down"
-	// KeepMembersDisagree means that the members disagree with each other.
+	// KeepMembersDisagree means that the members given with --keep disagree with
+	// each other.
 	KeepMembersDisagree KeepProblem = "members_disagree"
 )
 

@@ -86,12 +86,12 @@ func (m Member) isRunningVoter() bool { return m.isVoter() && !m.isDown() }
 // holds what a plan needs to know about a verify.Divergence. [Progress]
 // persists only its AgreeingGroups.
 type Divergence struct {
-	// Subject names what the members disagree on. It may contain a key name and
-	// is therefore not persisted. It is empty if only an earlier run found the
-	// divergence.
+	// Subject names the key, lease or revision on which the members disagree. It
+	// may contain a key name and is therefore not persisted. It is empty if only
+	// an earlier run found the divergence.
 	Subject string `json:"-"`
-	// AgreeingGroups partitions the members that responded by the state they
-	// returned.
+	// AgreeingGroups partitions the members that responded by what they returned
+	// for the subject. Members in the same group agree with each other.
 	AgreeingGroups [][]ID `json:"groups"`
 	// ValueHashes maps each member that has the key to a hash of its value. It
 	// is empty if the subject is not a key.
@@ -129,8 +129,9 @@ type ClusterState struct {
 	// Rebootstrapped lists etcd processes that run at a member's peer URL but
 	// have lost their data directory and bootstrapped a new cluster.
 	Rebootstrapped []Member
-	// VotersUnknown is true if the voter set could not be confirmed, for
-	// example after quorum loss. No divergence is then attributed to a member.
+	// VotersUnknown is true if the voter set could not be confirmed, for example
+	// after quorum loss. No majority can then be established, so the planner does
+	// not decide which side of a divergence is wrong.
 	VotersUnknown bool
 	// CorruptAlarm is true if etcd's CORRUPT alarm is active.
 	CorruptAlarm bool
@@ -138,10 +139,11 @@ type ClusterState struct {
 	// plane. It is remembered in [Progress], so it may be false in a run that
 	// could not read any keys.
 	HasKubernetesData bool
-	// StartRestoresConfig is true if the commands that start a member are known
-	// to undo their temporary changes themselves, as they do with systemd. The
-	// plan then contains no ActionRestoreConfig. The changes are still recorded
-	// in [Progress], because a later run may know better.
+	// StartRestoresConfig is true if the commands that start a member are known to
+	// undo their temporary changes to its configuration themselves, as they do
+	// with systemd. The plan then contains no [ActionRestoreConfig]. The changes
+	// are still recorded in [Progress], because a later run may find that the
+	// members are run in another way.
 	StartRestoresConfig bool
 	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
 	// plan then has steps for their volumes, and none for the Kubernetes
@@ -167,19 +169,21 @@ type ClusterState struct {
 	// sent. Sender and receiver count as one vote, because a snapshot carries
 	// the sender's corruption.
 	SnapshotTransfers []quorum.SnapshotTransfer
-	// QuorumCaveat, if not empty, warns the operator that a snapshot transfer
-	// within the agreeing majority cannot be ruled out.
+	// QuorumCaveat, if not empty, is a warning for the operator that the majority
+	// may agree only because one of its members sent a raft snapshot to another,
+	// which could not be ruled out.
 	QuorumCaveat string
 
-	// Keep lists all members to keep (--keep). It is nil if the flag is unset.
+	// Keep lists all members that the operator has chosen to keep with their data
+	// (--keep). It is nil if the flag is unset.
 	Keep []ID
 	// StoppedMembers lists members that the operator confirms will not restart on
 	// their own (--stopped).
 	StoppedMembers []ID
-	// DoneStepNumber is the number of the step that the operator confirms to
-	// have performed (--done), or zero. It must be the pending step, and that
-	// step must have NeedsDoneFlag set. Confirming a completed step again
-	// has no effect.
+	// DoneStepNumber is the number of the step that the operator confirms to have
+	// performed (--done), or zero. It must be the step that the operator was last
+	// instructed to perform, and that step must have [Step.NeedsDoneFlag] set.
+	// Confirming a completed step again has no effect.
 	DoneStepNumber int
 
 	// Now is the time of the current run.
@@ -205,10 +209,13 @@ type Progress struct {
 	// LastMemberList is the member list from the last run that reached a
 	// member.
 	LastMemberList []ID `json:"last_member_list,omitempty"`
-	// MembersToReplace lists the members that are marked for replacement.
+	// MembersToReplace lists the members that are marked for replacement: each is
+	// removed from the cluster and added again with an empty data directory. An ID
+	// stays in the list after its member has been removed.
 	MembersToReplace []ID `json:"to_replace,omitempty"`
 	// MembersMissingWrites lists the members that were down when the cluster last
-	// had a leader. They may receive a snapshot when they start.
+	// had a leader. When they start, the leader may send them a raft snapshot,
+	// which overwrites their data.
 	MembersMissingWrites []ID `json:"missed_writes,omitempty"`
 	// StoppedMembers lists the members that will not restart on their own or cannot
 	// be started at all, with the most recently reported one last.
@@ -216,24 +223,33 @@ type Progress struct {
 	// Wiped lists the members that have lost their data directory and can
 	// therefore never start again.
 	Wiped []ID `json:"wiped,omitempty"`
-	// SnapshotTransfers lists observed and suspected snapshot transfers. They
-	// are persisted because etcd forgets them when it restarts.
+	// SnapshotTransfers lists the raft snapshots that members sent, or may have
+	// sent, to each other. Sender and receiver count as one vote when members are
+	// compared. The transfers are persisted because etcd forgets them when it
+	// restarts.
 	SnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
-	// OverwrittenMembers lists members that received a snapshot from a replaced
-	// member while no other original kept member was reachable.
+	// OverwrittenMembers lists members whose data was to be kept, but was
+	// overwritten by a raft snapshot from a member marked for replacement. Such a
+	// member is normally replaced too. These were not, because no other member was
+	// reachable that is being kept and that predates the repair. The plan reports
+	// them as possible data loss; see [Plan.OverwrittenMembers].
 	OverwrittenMembers []ID `json:"overwritten,omitempty"`
 
 	// FullyScannedMembers lists the members whose keys have all been compared at
 	// some point during the repair.
 	FullyScannedMembers []ID `json:"fully_scanned,omitempty"`
-	// ScanMissedRecentWrites is true if the last complete scan did not cover recent
+	// ScanMissedRecentWrites is true if the last comparison of all keys ran at an
+	// old revision because a member was behind, and therefore did not cover recent
 	// writes.
 	ScanMissedRecentWrites bool `json:"scan_stale,omitempty"`
-	// UnresolvedDivergences lists the divergences among kept members that neither a
-	// majority nor the operator has decided.
+	// UnresolvedDivergences lists the divergences among the voters that are not
+	// marked for replacement. Neither a majority nor the operator has decided yet
+	// which side of these is correct.
 	UnresolvedDivergences []Divergence `json:"unresolved,omitempty"`
 	// ProcessStartTimes holds the process start times of the members that were
-	// reachable when the first unresolved divergence was found.
+	// reachable when the first of UnresolvedDivergences was found. Later runs use
+	// them to detect restarts, in which etcd forgets the raft snapshots that it
+	// has sent or received.
 	ProcessStartTimes map[ID]time.Time `json:"start_times,omitempty"`
 	// SnapshotDir is the directory that holds the snapshot file saved for this
 	// repair, or empty if none has been saved yet.
@@ -249,33 +265,42 @@ type Progress struct {
 	// rebootstrapped member. It is false if the repair only replaces members
 	// that are down.
 	DivergenceSeen bool `json:"divergence_seen,omitempty"`
-	// KubeControllers is the state of the Kubernetes controllers.
+	// KubeControllers records whether the repair has stopped or restarted
+	// kube-controller-manager and kube-scheduler.
 	KubeControllers KubeControllerState `json:"controllers,omitempty"`
-	// TemporaryConfigPeerURLs lists the peer URLs of the hosts whose manifest or
-	// unit may contain temporary changes.
+	// TemporaryConfigPeerURLs lists the peer URLs of the members whose Pod
+	// manifest or systemd unit may contain temporary changes from a repair step.
+	// [ActionRestoreConfig] undoes those changes.
 	TemporaryConfigPeerURLs []string `json:"changed_configs,omitempty"`
 	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
 	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
-	// PendingStep is the next step of the previous plan.
+	// PendingStep is the [Plan.NextStep] of the previous run. The current run
+	// checks whether it has been performed.
 	PendingStep *Step `json:"pending_step,omitempty"`
 	// SuspendedStep is the numbered step that was still outstanding when a scan
 	// or a wait took its place as PendingStep. The operator may perform it in
 	// the meantime.
 	SuspendedStep *Step `json:"suspended_step,omitempty"`
-	// QuorumRestoringStep is the start step that was printed together with
-	// PendingStep in order to shorten a write outage, or nil.
+	// QuorumRestoringStep is set if PendingStep stops a member and thereby loses
+	// quorum. It is the step that starts another member to regain quorum, which
+	// was printed together with PendingStep in order to shorten the write outage.
 	QuorumRestoringStep *Step `json:"paired_start,omitempty"`
 	// JoiningLearner is the learner that the operator was last instructed to
 	// start.
 	JoiningLearner ID `json:"joining_learner,omitempty"`
-	// LearnerRestartRequestedAt is when the operator was first instructed to start
-	// JoiningLearner again after it had run. It is zero until then.
+	// LearnerRestartRequestedAt is when the operator was first instructed to
+	// restart JoiningLearner, which had run before but was unreachable. It is zero
+	// until then. The timeout after which an unreachable learner is removed counts
+	// from this time.
 	LearnerRestartRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// MajorityUnverified is true if a run had a [ClusterState.QuorumCaveat]. It
-	// still applies to the removal, when the divergence is no longer visible.
+	// MajorityUnverified is true if a run could not rule out that the majority
+	// agrees only because of a raft snapshot (see [ClusterState.QuorumCaveat]),
+	// while a member marked for replacement may have had unique data. It is
+	// persisted so that the step that removes the member can repeat the warning,
+	// although the divergence is no longer visible by then.
 	MajorityUnverified bool `json:"majority_unverified,omitempty"`
 }
 
@@ -348,7 +373,8 @@ const (
 	// ActionChooseSurvivors has the operator choose the members to keep,
 	// because it takes knowledge of the data to decide which are correct.
 	ActionChooseSurvivors Action = "choose_members"
-	// ActionSaveSnapshot saves a snapshot file of a kept member.
+	// ActionSaveSnapshot saves a snapshot file, as a backup, from a member whose
+	// data is being kept.
 	ActionSaveSnapshot Action = "save_snapshot"
 	// ActionBackUpDataDir copies, ahead of time, the data directory of a member
 	// that will have to start during a write outage.
@@ -370,8 +396,8 @@ const (
 	ActionAddLearner Action = "add_learner"
 	// ActionStartLearner starts a learner with an empty data directory.
 	ActionStartLearner Action = "start_learner"
-	// ActionPromoteLearner compares all keys, and promotes the learner only if
-	// they are equal.
+	// ActionPromoteLearner compares all keys, and promotes the learner to a voter
+	// only if they are equal on the learner and the other members.
 	ActionPromoteLearner Action = "promote_learner"
 	// ActionStopControllers stops kube-controller-manager and kube-scheduler on
 	// every control plane node, so that they do not act on divergent data.
@@ -384,7 +410,9 @@ const (
 	ActionRestoreConfig Action = "restore_config"
 	// ActionCopyDatabase copies the database of a removed member out of its Pod.
 	ActionCopyDatabase Action = "copy_database"
-	// ActionRetainVolume makes the volume of a Pod outlive its claim.
+	// ActionRetainVolume makes the PersistentVolume of a Pod outlive its
+	// PersistentVolumeClaim, so that deleting the claim does not delete the
+	// member's old data.
 	ActionRetainVolume Action = "retain_volume"
 	// ActionPrepareStatefulSet temporarily changes a StatefulSet, so that new Pods
 	// join the existing cluster and running Pods are not restarted.
@@ -403,8 +431,8 @@ func (a Action) getsStepNumber() bool {
 	return a != ActionFullScan && a != ActionWaitForSync && a != ActionDone
 }
 
-// needsDoneFlag reports whether only the operator knows whether a step with
-// this action has been performed.
+// needsDoneFlag reports whether the effect of this action cannot be observed,
+// so that the operator has to confirm the step with --done.
 func (a Action) needsDoneFlag() bool {
 	switch a {
 	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig,
@@ -445,11 +473,12 @@ type Step struct {
 	// RisksDataOrQuorum is true if the step can lose data or quorum, so that
 	// the operator has to confirm it by typing the member's name.
 	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
-	// NeedsDoneFlag is true if the effect of the step cannot be observed.
-	// The step is complete once [ClusterState.DoneStepNumber] names it.
+	// NeedsDoneFlag is true if the effect of the step cannot be observed, so that
+	// the operator has to confirm it with --done. The step is complete once
+	// [ClusterState.DoneStepNumber] names it.
 	NeedsDoneFlag bool `json:"needs_confirmation,omitempty"`
 
-	// The remaining fields are set only for the next step.
+	// The remaining fields are set only in [Plan.NextStep].
 
 	// CanRollBack is true if the step changes something and can be undone safely
 	// as long as no other step has been performed.

@@ -11,11 +11,13 @@ import (
 // selectReplacements decides which members to replace and records the decision,
 // together with the current observations, in s.Progress. A member is replaced
 // if it has diverged from an agreeing majority, has lost its data, or has
-// received a snapshot from a replaced member. If there is no majority, the
-// operator decides with --keep. An error explains why --keep is not acceptable.
+// received a raft snapshot from a member that is marked for replacement. If
+// there is no majority, the operator decides with --keep. An error explains why
+// --keep is not acceptable.
 func (s *ClusterState) selectReplacements() error {
-	// A tunnel accepts connections even for a member that is stopped, so the
-	// operator's word overrides the connection attempt.
+	// A tunnel, such as kubectl port-forward, accepts connections even for a
+	// member that is stopped. The operator's --stopped flag therefore overrides a
+	// successful connection attempt.
 	s.Members = slices.Clone(s.Members)
 	for i, m := range s.Members {
 		if slices.Contains(s.StoppedMembers, m.ID) {
@@ -77,9 +79,10 @@ func (s *ClusterState) recordScanCoverage() {
 	}
 }
 
-// recordMembers records the member list and which members are missing writes.
-// It preserves the order of KnownMembers, so that the first entry for a peer
-// URL remains the original member.
+// recordMembers records in s.Progress the member list, and which members are
+// missing writes because they are down. It preserves the order of KnownMembers,
+// so that the first entry for a peer URL remains the member that was there
+// before any replacement.
 func (s *ClusterState) recordMembers() {
 	mayAcceptWrites := s.hasLeader() || s.waitForLeader() != nil
 	if mayAcceptWrites {
@@ -115,9 +118,10 @@ func (s *ClusterState) recordStopped() {
 	})
 }
 
-// recordUnresolved records the divergences on which kept members still
-// disagree. When it records the first one, it also records the process start
-// times, which inferSnapshotTransfers uses to detect later restarts.
+// recordUnresolved records in s.Progress the divergences on which the voters
+// that are not marked for replacement still disagree. When it records the first
+// one, it also records the process start times, which inferSnapshotTransfers
+// uses to detect later restarts.
 func (s *ClusterState) recordUnresolved() {
 	s.Progress.UnresolvedDivergences = filterOut(s.Divergences, func(d Divergence) bool { return !s.isUnresolved(d) })
 	if len(s.Progress.UnresolvedDivergences) == 0 {
@@ -147,11 +151,11 @@ func (s *ClusterState) unmarkIfAllAgree() {
 	})
 }
 
-// restoreUnresolved adds the unresolved divergences of earlier runs to
-// s.Divergences unless the current run could have found them again. A partial
+// restoreUnresolved adds the divergences that earlier runs left undecided to
+// s.Divergences, unless the current run could have found them again. A partial
 // scan may not reach the affected keys, and no scan covers a member that is
-// down. If the remaining members have exchanged snapshots in the meantime, they
-// agree without necessarily being correct.
+// down. If the remaining members have exchanged raft snapshots in the meantime,
+// they agree without necessarily being correct.
 func (s *ClusterState) restoreUnresolved() {
 	s.Divergences = slices.Clone(s.Divergences)
 	isUnreachableVoter := func(m Member) bool { return m.isVoter() && !m.Reachable }
@@ -164,8 +168,8 @@ func (s *ClusterState) restoreUnresolved() {
 			return isUnreachableVoter(m) && slices.Contains(s.Keep, m.ID) && d.involves(m.ID)
 		})
 		if s.ScanComplete && len(s.Keep) > 0 && !keepsUnreachableParticipant {
-			// The operator has decided, and the kept members that d involves
-			// have just been compared.
+			// Drop d. The operator has decided with --keep, and all keys of the chosen
+			// members that d involves have just been compared.
 			continue
 		}
 		d.Subject = ""
@@ -176,13 +180,15 @@ func (s *ClusterState) restoreUnresolved() {
 	}
 }
 
-// inferSnapshotTransfers records snapshot transfers that cannot be ruled out.
+// inferSnapshotTransfers records the raft snapshots that members may have sent
+// to each other unnoticed, so that a copy of another member's data does not
+// count as an independent vote.
 //
-// Suppose that a member was unreachable when a divergence was left unresolved,
-// and now agrees with one group. It may have received a snapshot from that
-// group, and etcd forgets snapshot transfers when it restarts. A transfer can
-// be ruled out only if the member itself, or every other voter, has been
-// running continuously since then and would therefore still report it.
+// Suppose that a member was unreachable when a divergence was left undecided,
+// and now agrees with one side. It may have received a snapshot from that side,
+// and etcd forgets snapshot transfers when it restarts. A transfer can be ruled
+// out only if the member itself, or every other voter, has been running
+// continuously since then and would therefore still report it.
 func (s *ClusterState) inferSnapshotTransfers() {
 	s.Progress.SnapshotTransfers = slices.Clone(s.Progress.SnapshotTransfers)
 	if len(s.Progress.UnresolvedDivergences) == 0 {
@@ -201,8 +207,8 @@ func (s *ClusterState) inferSnapshotTransfers() {
 	}
 }
 
-// hasRunContinuously reports whether m is reachable and is still the process
-// that was running when the first unresolved divergence was recorded.
+// hasRunContinuously reports whether m is reachable and has not restarted since
+// the first of [Progress.UnresolvedDivergences] was recorded.
 func (s *ClusterState) hasRunContinuously(m Member) bool {
 	// The reported start time shifts slightly when the clock is adjusted.
 	const startTimeTolerance = 2 * time.Second
@@ -210,9 +216,10 @@ func (s *ClusterState) hasRunContinuously(m Member) bool {
 	return ok && m.Reachable && m.StartTime.Sub(recorded).Abs() < startTimeTolerance
 }
 
-// assumeTransfersTo records a snapshot transfer to receiver from every member
-// that agrees with it now but did not in any unresolved divergence. Members
-// that are marked for replacement are not recorded as senders.
+// assumeTransfersTo records a suspected raft snapshot to receiver from every
+// member that agrees with it now, but did not agree with it on any of
+// [Progress.UnresolvedDivergences]. Members that are marked for replacement are
+// not recorded as senders.
 func (s *ClusterState) assumeTransfersTo(receiver ID) {
 	for _, d := range s.Divergences {
 		for _, group := range d.AgreeingGroups {
@@ -232,8 +239,8 @@ func (s *ClusterState) assumeTransfersTo(receiver ID) {
 	}
 }
 
-// agreedEarlier reports whether members a and b are in the same group of any
-// unresolved divergence that an earlier run recorded.
+// agreedEarlier reports whether members a and b agreed with each other on any
+// divergence that an earlier run recorded in [Progress.UnresolvedDivergences].
 func (s *ClusterState) agreedEarlier(a, b ID) bool {
 	for _, d := range s.Progress.UnresolvedDivergences {
 		for _, group := range d.AgreeingGroups {
@@ -284,8 +291,10 @@ func (s *ClusterState) attributeDivergences() []ID {
 	return minority
 }
 
-// quorumConfig returns the voters and the snapshot transfers between them. It
-// includes the transfers of earlier runs, which etcd may have forgotten.
+// quorumConfig returns what [verify.Attribute] needs to find a majority: the
+// voters, and the raft snapshots that members have sent to each other. It
+// includes the snapshots that earlier runs recorded, which etcd may have
+// forgotten.
 func (s *ClusterState) quorumConfig() verify.QuorumConfig {
 	config := verify.QuorumConfig{VotersUnknown: s.VotersUnknown}
 	config.Transfers = slices.Clone(s.SnapshotTransfers)
@@ -300,7 +309,8 @@ func (s *ClusterState) quorumConfig() verify.QuorumConfig {
 	return config
 }
 
-// markWiped marks each rebootstrapped member for replacement. Such a member
+// markWiped marks each member that has lost its data and bootstrapped a new
+// cluster for replacement, and records it in [Progress.Wiped]. Such a member
 // usually has a new ID, so the unreachable voter at its peer URL is marked too.
 func (s *ClusterState) markWiped() {
 	for _, rebootstrapped := range s.Rebootstrapped {
@@ -313,11 +323,12 @@ func (s *ClusterState) markWiped() {
 	}
 }
 
-// markSnapshotReceivers records new snapshot transfers. A member that received
-// a snapshot from one in previouslyMarked now has the same corruption, and is
-// marked for replacement as long as another kept member remains. Transfers that
-// were recorded earlier mark no member, because they may predate the
-// corruption.
+// markSnapshotReceivers records newly observed raft snapshots in s.Progress.
+// previouslyMarked lists the members that earlier runs marked for replacement.
+// A member that received a snapshot from one of those now has the same
+// corruption, and is marked too, as long as another reachable voter with its
+// own data remains unmarked. Transfers that were recorded earlier mark no
+// member, because they may predate the corruption.
 func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 	recorded := s.Progress.SnapshotTransfers
 	s.Progress.SnapshotTransfers = slices.Clone(recorded)
@@ -328,8 +339,9 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 		}
 
 		if slices.Contains(previouslyMarked, transfer.From) {
-			// Members that were added during the repair do not count, because
-			// their data came from a snapshot too.
+			// Look for another reachable member that has the data to keep. Members that
+			// were added during the repair do not count, because their data came from a
+			// raft snapshot too.
 			hasOtherOriginal := s.hasMember(func(m Member) bool {
 				return s.isKeptAndReachable(m) && m.ID != transfer.To && s.originalMemberAt(m.PeerURL).ID == m.ID
 			})
@@ -337,8 +349,8 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 				if s.hasMember(func(m Member) bool { return m.ID == transfer.To && s.isKept(m) }) {
 					s.Progress.OverwrittenMembers = unionIDs(s.Progress.OverwrittenMembers, transfer.To)
 				}
-				// Leave the transfer unrecorded, so that a later run considers
-				// it again when another kept member is reachable.
+				// Leave the transfer unrecorded, so that a later run considers it again
+				// when another member with the data to keep is reachable.
 				continue
 			}
 			s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, transfer.To)
@@ -347,10 +359,11 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 	}
 }
 
-// applyKeepFlag keeps the members given with --keep. Of the other voters, it
-// marks for replacement only the ones that are unreachable or disagree with the
-// kept ones. The flag cannot overrule a majority, so it is an error to keep a
-// member of minority.
+// applyKeepFlag cancels any replacement of the members given with --keep. Of
+// the other voters, it marks for replacement only the ones that are unreachable
+// or disagree with the given ones. minority lists the members that disagree
+// with a majority. The flag cannot overrule a majority, so it is an error to
+// keep one of them.
 func (s *ClusterState) applyKeepFlag(minority []ID) error {
 	if err := s.validateKeepFlag(minority); err != nil {
 		return err
@@ -362,8 +375,8 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 
 	s.Progress.MembersToReplace = slices.DeleteFunc(s.Progress.MembersToReplace, s.isInKeepFlag)
 
-	// If the operator was instructed to start a member and now omits it, the
-	// member could not be started.
+	// If the operator was instructed to start a member and now omits it from
+	// --keep, conclude that the member could not be started.
 	pending := s.Progress.PendingStep
 	if pending != nil && pending.Action == ActionStart && !s.isInKeepFlag(pending.Member) {
 		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool {
@@ -385,8 +398,9 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 
 func (s *ClusterState) isInKeepFlag(id ID) bool { return slices.Contains(s.Keep, id) }
 
-// validateKeepFlag returns an error if --keep names an unknown member or one of
-// minority, or if a snapshot could overwrite the data of all named members.
+// validateKeepFlag returns an error if --keep names an unknown member or one in
+// minority (the members that disagree with a majority), or if a raft snapshot
+// could overwrite the data of all named members.
 func (s *ClusterState) validateKeepFlag(minority []ID) error {
 	// The data survives if the named members can form a quorum by themselves,
 	// or if one of them is running or needs no snapshot when it starts.

@@ -15,8 +15,11 @@ type rule struct {
 	proposeStep func(*ClusterState) *Step
 }
 
-// repairRules lists the rules in order of priority. To show that they are
-// needed, a test omits one at a time and expects a simulated repair to fail.
+// repairRules lists the rules that choose the next repair step, in order of
+// priority. In their names, a "replaced" member is a voter that is marked for
+// replacement, and a "kept" member is any other voter. To show that the rules
+// are needed, a test omits one at a time and expects a simulated repair to
+// fail.
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
 	{"confirm that divergence persists", (*ClusterState).requestLongerObservation},
@@ -97,8 +100,9 @@ func startWithoutCorruptCheck(m *Member, reason Reason) *Step {
 	return step
 }
 
-// stopRebootstrapped stops a member that has lost its data and bootstrapped a
-// new cluster, because writes that it accepts never reach the real cluster.
+// stopRebootstrapped proposes to stop a member that has lost its data and
+// bootstrapped a new cluster, because writes that it accepts never reach the
+// real cluster.
 func (s *ClusterState) stopRebootstrapped() *Step {
 	if len(s.Rebootstrapped) == 0 {
 		return nil
@@ -106,9 +110,9 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// requestLongerObservation requests a longer run if all keys are now equal, but
-// the run was too short to determine whether a replaced member still diverges
-// in revisions or leases.
+// requestLongerObservation asks the caller to observe the cluster for longer if
+// all keys are now equal, but the run was too short to determine whether a
+// member marked for replacement still diverges in revisions or leases.
 func (s *ClusterState) requestLongerObservation() *Step {
 	m := s.findMember(s.isReplaced)
 	if m == nil || !s.allMembersAgree() || s.MonitorComplete {
@@ -117,15 +121,17 @@ func (s *ClusterState) requestLongerObservation() *Step {
 	return newStep(ActionFullScan, m, ReasonKeysNowEqual)
 }
 
-// stopReplacedMemberEarly stops a replaced member if the cluster keeps its
-// quorum without it. Every write that the member acknowledges may be lost, so
-// the rule does not wait for a full scan, the controllers, or a decision about
+// stopReplacedMemberEarly proposes to stop a member marked for replacement if
+// the cluster keeps its quorum without it. Every write that the member
+// acknowledges may be lost, so the rule does not wait for a comparison of all
+// keys, for the Kubernetes controllers to be stopped, or for a decision about
 // other members.
 //
-// The later scan may show that the kept members disagree too. No data is lost
-// by then: the stopped member's database serves as a tiebreaker, and nothing is
-// removed until the disagreement is resolved. If a disagreement is known
-// already, the scan comes first, because it may reverse the attribution.
+// The later comparison may show that the remaining members disagree too. No
+// data is lost by then: the stopped member's database serves as a tiebreaker,
+// and nothing is removed until the disagreement is resolved. If such a
+// disagreement is known already, the comparison comes first, because it may
+// change which member is considered wrong.
 func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	step := s.stopReplaced()
 	if step == nil || !s.keptHaveQuorum() {
@@ -158,9 +164,10 @@ func onlyIfStoppingEarly(proposeStep func(*ClusterState) *Step) func(*ClusterSta
 	}
 }
 
-// moveLeader transfers leadership to a kept member if the leader is being
-// replaced. That spares clients an election, and keeps the leader from sending
-// its data to another member in a snapshot.
+// moveLeader proposes to transfer leadership to a voter that stays in the
+// cluster, if the leader is marked for replacement. That spares clients an
+// election, and keeps the leader from sending its data to another member in a
+// raft snapshot.
 func (s *ClusterState) moveLeader() *Step {
 	leader := s.reachableLeader()
 	if leader == nil || s.isKept(*leader) {
@@ -173,12 +180,14 @@ func (s *ClusterState) moveLeader() *Step {
 	return newStep(ActionMoveLeader, target, ReasonLeaderIsReplaced)
 }
 
-// requestFullScan requests a comparison of all keys if a reachable kept member
-// has not had one. That member may have diverged too and pass its data on in a
-// snapshot, or it may complete a majority.
+// requestFullScan requests a comparison of all keys if a reachable voter that
+// is not marked for replacement has not taken part in one. That member may have
+// diverged too and pass its data on in a raft snapshot, or it may complete a
+// majority.
 func (s *ClusterState) requestFullScan() *Step {
-	// A replaced member that cannot be read would make every scan incomplete.
-	// Replacing it fixes that, and the others are compared once it is stopped.
+	// Request no scan while a member marked for replacement cannot be read,
+	// because it would make every scan incomplete. The other members are compared
+	// once it is stopped.
 	hasUnreadableReplaced := s.hasMember(func(m Member) bool {
 		isStillPresent := m.Reachable || slices.Contains(s.UnreadableMembers, m.ID)
 		return s.isReplaced(m) && slices.Contains(s.Progress.UnreadableMembers, m.ID) && isStillPresent
@@ -190,8 +199,9 @@ func (s *ClusterState) requestFullScan() *Step {
 		return nil
 	}
 
-	// If the member that made the last scan stale is gone or has caught up, a
-	// new scan can cover the recent writes.
+	// The last full scan may have run at an old revision because a member was
+	// behind. If that member is gone or has caught up, a new scan can cover the
+	// recent writes.
 	canScanRecentWrites := s.Progress.ScanMissedRecentWrites && !s.ScanMissedRecentWrites
 	unscanned := s.findMember(func(m Member) bool {
 		return s.isKeptAndReachable(m) &&
@@ -207,11 +217,12 @@ func (s *ClusterState) requestFullScan() *Step {
 	return step
 }
 
-// startToRegainLeader starts a kept member if a divergence is unresolved and
-// the cluster has no leader. It prefers a member that went down after it was
-// compared: without a leader, nothing has been written since, so starting it
-// overwrites no independent data. No member is started if the running ones are
-// a quorum, because they may only be stalled.
+// startToRegainLeader proposes to start one of the voters that are not marked
+// for replacement, if those disagree with each other and the cluster has no
+// leader. It prefers a member that went down after it was compared: without a
+// leader, nothing has been written since, so starting it overwrites no
+// independent data. No member is started if the running ones are a quorum,
+// because they may only be stalled.
 func (s *ClusterState) startToRegainLeader() *Step {
 	if !s.hasUnresolvedDivergence() || s.hasLeader() {
 		return nil
@@ -230,9 +241,10 @@ func (s *ClusterState) startToRegainLeader() *Step {
 	return startWithoutCorruptCheck(s.findMember(canStart), ReasonNoMemberResponds)
 }
 
-// inspectDownMember uses the database file of a member that is down as the
-// tiebreaker for an unresolved divergence. The member must not be started
-// first, because a snapshot from the leader could overwrite that file.
+// inspectDownMember proposes to use the database file of a member that is down
+// as a tiebreaker, if the voters that are not marked for replacement disagree
+// with each other. The member must not be started first, because a raft
+// snapshot from the leader could overwrite that file.
 func (s *ClusterState) inspectDownMember() *Step {
 	if !s.hasUnresolvedDivergence() {
 		return nil
@@ -241,9 +253,9 @@ func (s *ClusterState) inspectDownMember() *Step {
 		return newStep(ActionInspectDataDir, m, ReasonTiebreaker)
 	}
 
-	// Otherwise, inspect a replaced member that was stopped before it could be
-	// compared on an unresolved divergence. Although it was wrong about one
-	// divergence, it may be right about this one.
+	// Otherwise, inspect a member marked for replacement that was stopped before
+	// it could be compared on a divergence that is still undecided. Although it
+	// was wrong about one divergence, it may be right about this one.
 	missedComparison := func(m Member) bool {
 		return s.canRestartReplaced(m) && slices.ContainsFunc(s.Divergences, func(d Divergence) bool {
 			return s.isUnresolved(d) && !d.involves(m.ID)
@@ -255,9 +267,10 @@ func (s *ClusterState) inspectDownMember() *Step {
 	return nil
 }
 
-// askOperatorToChoose has the operator choose the members to keep if a
-// divergence is unresolved. It warns if members agree on the first such
-// divergence and one of them may have received a snapshot from another.
+// askOperatorToChoose has the operator choose the members to keep if the voters
+// that are not marked for replacement disagree with each other. It warns if, on
+// the first such divergence, members may agree only because one of them
+// received a raft snapshot from another.
 func (s *ClusterState) askOperatorToChoose() *Step {
 	i := slices.IndexFunc(s.Divergences, s.isUnresolved)
 	if i < 0 {
@@ -275,8 +288,9 @@ func (s *ClusterState) askOperatorToChoose() *Step {
 	return step
 }
 
-// saveSnapshot saves a snapshot file of a kept member before any member is
-// replaced. It prefers a member that took part in a comparison.
+// saveSnapshot proposes to save a snapshot file, as a backup, before any member
+// is replaced. The source is a voter that is not marked for replacement,
+// preferably one that took part in the comparison that found a divergence.
 func (s *ClusterState) saveSnapshot() *Step {
 	if s.Progress.SnapshotDir != "" || !s.hasMember(s.isReplaced) {
 		return nil
@@ -291,21 +305,23 @@ func (s *ClusterState) saveSnapshot() *Step {
 
 	step := newStep(ActionSaveSnapshot, source, ReasonNoSnapshot)
 	if s.isQuorum(s.isReplaced) {
-		// The replaced members are a quorum. If source restarts, they can elect a
-		// leader without it, and that leader may overwrite its data.
+		// The members marked for replacement are a quorum. If source restarts, they
+		// can elect a leader without it, and that leader may overwrite its data.
 		step.addWarning(WarningMayBeOverwritten)
 	}
 	return step
 }
 
-// The next four rules apply only if the kept members are not a quorum of the
-// current voters. Stopping the other members first would lose quorum, after
-// which no member can be removed. The plan therefore gets a leader elected,
-// moves leadership to a kept member, and removes the others while they run.
+// The next four rules apply only if the kept members (the voters that are not
+// marked for replacement) are not a quorum of the current voters. Stopping the
+// other members first would lose quorum, after which no member can be removed.
+// The plan therefore gets a leader elected, moves leadership to a kept member,
+// and removes the others while they run.
 
-// startVoterForQuorum starts a voter if no kept member is running or there is
-// no reachable leader. If no voter is left to start, the cluster has to be
-// restored from a snapshot file.
+// startVoterForQuorum applies if the kept members (the voters that are not
+// marked for replacement) are too few for a quorum. It proposes to start a
+// voter if no kept member is running or there is no reachable leader. If no
+// voter is left to start, the cluster has to be restored from a snapshot file.
 func (s *ClusterState) startVoterForQuorum() *Step {
 	if s.keptHaveQuorum() {
 		return nil
@@ -321,9 +337,10 @@ func (s *ClusterState) startVoterForQuorum() *Step {
 		return step
 	}
 
-	// A replaced member is needed only for its vote. Prefer it to a kept
-	// member, whose data a snapshot from a diverged leader could overwrite.
-	// Replaced members that are known to be stopped come last.
+	// A member marked for replacement is needed only for its vote. Prefer it to a
+	// member whose data is being kept, which a raft snapshot from a diverged
+	// leader could overwrite. Marked members that the operator has reported as
+	// stopped come last.
 	voter := cmp.Or(s.findMember(s.replacedMayRestartItself), keptDown, s.firstStopped(s.canRestartReplaced))
 	if voter == nil {
 		return &Step{Action: ActionRestore, Reason: ReasonQuorumUnrecoverable}
@@ -331,8 +348,9 @@ func (s *ClusterState) startVoterForQuorum() *Step {
 	return startWithoutCorruptCheck(voter, ReasonVoteNeeded)
 }
 
-// removeUnreachable removes a replaced member that is unreachable. It comes
-// before removeWhileRunning because such a member counts toward the quorum size
+// removeUnreachable proposes to remove an unreachable voter that is marked for
+// replacement, if the unmarked voters are too few for a quorum. It comes before
+// removeWhileRunning because such a member counts toward the quorum size
 // without contributing a vote.
 func (s *ClusterState) removeUnreachable() *Step {
 	if s.keptHaveQuorum() {
@@ -345,8 +363,9 @@ func (s *ClusterState) removeUnreachable() *Step {
 	return newStep(ActionRemove, m, ReasonReplacedUnreachable)
 }
 
-// moveLeaderBeforeRemoval moves leadership away from the replaced members
-// before they are removed while running.
+// moveLeaderBeforeRemoval proposes to move leadership away from the members
+// marked for replacement, if they have to be removed while running because the
+// other voters are too few for a quorum.
 func (s *ClusterState) moveLeaderBeforeRemoval() *Step {
 	if s.keptHaveQuorum() {
 		return nil
@@ -354,8 +373,9 @@ func (s *ClusterState) moveLeaderBeforeRemoval() *Step {
 	return s.moveLeader()
 }
 
-// removeWhileRunning removes a replaced member while it is still running, so
-// that it can vote for its own removal.
+// removeWhileRunning proposes to remove a member marked for replacement while
+// it is still running, so that it can vote for its own removal. That is
+// necessary if the unmarked voters are too few for a quorum.
 func (s *ClusterState) removeWhileRunning() *Step {
 	if s.keptHaveQuorum() {
 		return nil
@@ -367,9 +387,10 @@ func (s *ClusterState) removeWhileRunning() *Step {
 	return newStep(ActionRemove, m, ReasonStopWouldLoseQuorum)
 }
 
-// backUpDataDir copies the data of a kept member that has to start as soon as a
-// replaced member is stopped. The cluster cannot accept writes between those
-// two steps, and copying a large data directory then would prolong the outage.
+// backUpDataDir proposes to copy the data directory of an unreachable voter
+// that has to start, in order to restore quorum, as soon as a member marked for
+// replacement is stopped. The cluster cannot accept writes between the stop and
+// the start, and copying a large data directory then would prolong the outage.
 func (s *ClusterState) backUpDataDir() *Step {
 	if s.reachableKeptHaveQuorum() || s.reachableLeader() == nil || !s.hasMember(s.isReplaced) {
 		return nil
@@ -383,7 +404,8 @@ func (s *ClusterState) backUpDataDir() *Step {
 	return newStep(ActionBackUpDataDir, m, ReasonShortenOutage)
 }
 
-// stopReplaced stops a replaced member that is known to be running.
+// stopReplaced proposes to stop a voter that is marked for replacement and is
+// known to be running.
 func (s *ClusterState) stopReplaced() *Step {
 	if m := s.nextToStopOrRemove(func(m Member) bool { return s.isReplaced(m) && !m.isDown() }); m != nil {
 		return newStep(ActionStop, m, ReasonReplacedRunning)
@@ -394,10 +416,11 @@ func (s *ClusterState) stopReplaced() *Step {
 	return nil
 }
 
-// preventRestartOfReplaced stops a replaced member that appears to be down,
-// before a kept member is started. The replaced member may only have crashed or
-// be behind a firewall, which can be determined only on its host. If it became
-// the leader again, it could send its corrupt data to the starting member.
+// preventRestartOfReplaced proposes to stop a member marked for replacement
+// although it appears to be down, before a member whose data is being kept is
+// started. The marked member may only have crashed or be behind a firewall,
+// which can be determined only on its host. If it became the leader again, it
+// could send its corrupt data to the starting member.
 func (s *ClusterState) preventRestartOfReplaced() *Step {
 	if s.reachableKeptHaveQuorum() {
 		return nil
@@ -410,8 +433,9 @@ func (s *ClusterState) preventRestartOfReplaced() *Step {
 	return newStep(ActionStop, replaced, ReasonReplacedMayRestart)
 }
 
-// startKeptForQuorum starts a kept member if its vote is needed before the
-// stopped members can be removed.
+// startKeptForQuorum proposes to start a voter that is not marked for
+// replacement, if its vote is needed before the marked members, which have been
+// stopped, can be removed.
 func (s *ClusterState) startKeptForQuorum() *Step {
 	if s.reachableKeptHaveQuorum() {
 		return nil
@@ -419,8 +443,9 @@ func (s *ClusterState) startKeptForQuorum() *Step {
 	return s.startKept()
 }
 
-// startKept starts a kept member that is down. If there is none, it waits for
-// any pending leader election.
+// startKept proposes to start a voter that is down and is not marked for
+// replacement. If there is none, it proposes to wait for any pending leader
+// election.
 func (s *ClusterState) startKept() *Step {
 	m := s.findMember(s.isKeptAndDown)
 	if m == nil {
@@ -450,8 +475,9 @@ func (s *ClusterState) waitForLeader() *Step {
 	return newStep(ActionFullScan, s.findMember(Member.isRunningVoter), ReasonElectionPending)
 }
 
-// disarmAlarm disarms the CORRUPT alarm. It comes after the divergent members
-// have been stopped, because etcd would otherwise raise the alarm again.
+// disarmAlarm proposes to disarm etcd's CORRUPT alarm. The rule comes after
+// those that stop the divergent members, because etcd would otherwise raise the
+// alarm again.
 func (s *ClusterState) disarmAlarm() *Step {
 	if !s.CorruptAlarm {
 		return nil
@@ -459,7 +485,8 @@ func (s *ClusterState) disarmAlarm() *Step {
 	return &Step{Action: ActionDisarmAlarm, Reason: ReasonAlarmActive}
 }
 
-// removeStopped removes a replaced member that earlier rules have stopped.
+// removeStopped proposes to remove a voter that is marked for replacement. The
+// rules with higher priority have already had that member stopped.
 func (s *ClusterState) removeStopped() *Step {
 	m := s.findMember(s.isReplaced)
 	if m == nil {
@@ -538,10 +565,11 @@ func (s *ClusterState) addLearner() *Step {
 	return nil
 }
 
-// restoreConfig undoes the temporary changes on one host. That restarts a
-// static Pod, so the rule comes after all members have become voters, and
-// guardQuorum waits until they are in sync. The restart then interrupts writes
-// only in a cluster of fewer than three members, where that is unavoidable.
+// restoreConfig proposes to undo the temporary changes that earlier steps made
+// to the Pod manifest or systemd unit of one member. That restarts a static
+// Pod, so the rule comes after all members have become voters, and guardQuorum
+// waits until they are in sync. The restart then interrupts writes only in a
+// cluster of fewer than three members, where that is unavoidable.
 func (s *ClusterState) restoreConfig() *Step {
 	if s.StartRestoresConfig {
 		return nil

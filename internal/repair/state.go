@@ -6,7 +6,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// isKept reports whether m is a voter that is not marked for replacement.
+// isKept reports whether m is a kept member: a voter that is not marked for
+// replacement, and therefore stays in the cluster with its data.
 func (s *ClusterState) isKept(m Member) bool {
 	return m.isVoter() && !s.isMarkedForReplacement(m.ID)
 }
@@ -17,7 +18,8 @@ func (s *ClusterState) isKeptAndUnreachable(m Member) bool { return s.isKept(m) 
 
 func (s *ClusterState) isKeptAndDown(m Member) bool { return s.isKept(m) && m.isDown() }
 
-// isReplaced reports whether m is a voter that is marked for replacement.
+// isReplaced reports whether m is a replaced member: a voter that is marked to
+// be removed and then added again with an empty data directory.
 func (s *ClusterState) isReplaced(m Member) bool {
 	return m.isVoter() && s.isMarkedForReplacement(m.ID)
 }
@@ -26,21 +28,24 @@ func (s *ClusterState) isMarkedForReplacement(id ID) bool {
 	return slices.Contains(s.Progress.MembersToReplace, id)
 }
 
-// canRestartReplaced reports whether m is a replaced member that is down but,
-// as far as is known, still has its data.
+// canRestartReplaced reports whether m is a voter marked for replacement that
+// is down but could be started again, because as far as is known, it still has
+// its data.
 func (s *ClusterState) canRestartReplaced(m Member) bool {
 	return s.isReplaced(m) && m.isDown() && !slices.Contains(s.Progress.Wiped, m.ID)
 }
 
-// replacedMayRestartItself reports whether m is a replaced member that is down
-// and that the operator has not confirmed to be stopped.
+// replacedMayRestartItself reports whether m is a voter marked for replacement
+// that is down but might come back on its own: it still has its data, and the
+// operator has not confirmed that it is stopped.
 func (s *ClusterState) replacedMayRestartItself(m Member) bool {
 	return s.canRestartReplaced(m) && !slices.Contains(s.Progress.StoppedMembers, m.ID)
 }
 
-// isComparedAndCurrent reports whether the member's data has been compared, and
-// the member was running when the cluster last had a leader. Such a member
-// needs no snapshot when it starts.
+// isComparedAndCurrent reports whether the member's data has been compared with
+// that of other members, and the member was running when the cluster last had a
+// leader. Such a member has missed no writes, so no raft snapshot overwrites
+// its data when it starts.
 func (s *ClusterState) isComparedAndCurrent(id ID) bool {
 	wasCompared := slices.Contains(s.Progress.FullyScannedMembers, id) || s.isInAnyDivergence(id)
 	return wasCompared && !slices.Contains(s.Progress.MembersMissingWrites, id)
@@ -64,13 +69,13 @@ func (s *ClusterState) hasQuorumWithout(ids []ID) bool {
 	return s.isQuorum(func(m Member) bool { return m.isVoter() && !slices.Contains(ids, m.ID) })
 }
 
-// keptHaveQuorum reports whether the kept members, running or not, are a quorum
-// of the current voters.
+// keptHaveQuorum reports whether the voters that are not marked for
+// replacement, running or not, are a quorum of the current voters.
 func (s *ClusterState) keptHaveQuorum() bool { return s.hasQuorumWithout(s.Progress.MembersToReplace) }
 
-// reachableKeptHaveQuorum reports whether the kept members that are reachable
-// are a quorum of the current voters. If they are not, another kept member has
-// to start before a stopped member can be removed.
+// reachableKeptHaveQuorum reports whether the reachable voters that are not
+// marked for replacement are a quorum of the current voters. If they are not,
+// another unmarked voter has to start before a stopped member can be removed.
 func (s *ClusterState) reachableKeptHaveQuorum() bool { return s.isQuorum(s.isKeptAndReachable) }
 
 // hasLeader reports whether the cluster has a leader, reachable or not.
@@ -95,14 +100,17 @@ func (s *ClusterState) allMembersAgree() bool {
 	return !s.hasMember(func(m Member) bool { return !m.Reachable })
 }
 
-// hasUnresolvedDivergence reports whether kept members disagree with each other
-// on anything.
+// hasUnresolvedDivergence reports whether the voters that are not marked for
+// replacement disagree with each other on anything, so that it has yet to be
+// decided which of them are correct.
 func (s *ClusterState) hasUnresolvedDivergence() bool {
 	return slices.ContainsFunc(s.Divergences, s.isUnresolved)
 }
 
-// isUnresolved reports whether kept members are in more than one group of d.
-// Learners are ignored, because they have no vote and cannot become the leader.
+// isUnresolved reports whether d would remain after the planned replacements,
+// because voters that are not marked for replacement are in more than one of
+// its groups. Learners are ignored, because they have no vote and cannot become
+// the leader.
 func (s *ClusterState) isUnresolved(d Divergence) bool {
 	groupsWithKept := 0
 	for _, group := range d.AgreeingGroups {
@@ -114,7 +122,8 @@ func (s *ClusterState) isUnresolved(d Divergence) bool {
 }
 
 // originalMemberAt returns the first member that was seen at peerURL during the
-// repair, or the zero Member if there is none.
+// repair, as opposed to a replacement that was added there later. It returns
+// the zero Member if there is none.
 func (s *ClusterState) originalMemberAt(peerURL string) Member {
 	if m := findMemberIn(s.Progress.KnownMembers, hasPeerURL(peerURL)); m != nil {
 		return *m

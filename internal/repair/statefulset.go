@@ -36,9 +36,10 @@ func (s *ClusterState) statefulSetPrerequisiteOr(next Step) Step {
 	return next
 }
 
-// membersInJoinOrder returns the known members in the order in which missing
-// ones are added again. By default, a StatefulSet creates a Pod only if those
-// with lower ordinals are ready, so its members are sorted by ordinal.
+// membersInJoinOrder returns all members seen during the repair, in the order
+// in which the removed ones are added again. By default, a StatefulSet creates
+// a Pod only if those with lower ordinals are ready, so its members are sorted
+// by ordinal.
 func (s *ClusterState) membersInJoinOrder() []Member {
 	members := slices.Clone(s.Progress.KnownMembers)
 	if s.InStatefulSet {

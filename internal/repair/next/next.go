@@ -61,6 +61,7 @@ const (
 	// retryInterval is the pause between two observations while waiting.
 	retryInterval = time.Second
 
+	// fullScanActivity is the progress message for a comparison of all keys.
 	fullScanActivity = "comparing all keys"
 )
 
@@ -73,7 +74,8 @@ type runner struct {
 	waitProgress, statusLine *cli.Progress
 	// textOutput receives the output for the operator.
 	textOutput io.Writer
-	// lastPlanResult is the latest observation, or nil before the first one.
+	// lastPlanResult holds the findings and the plan from the latest observation
+	// of the cluster, or is nil before the first one.
 	lastPlanResult *session.PlanResult
 }
 
@@ -178,6 +180,8 @@ func (r *runner) run(ctx context.Context) error {
 	return r.print(text)
 }
 
+// reportedPlan returns the latest plan in the form in which the report presents
+// it to the operator.
 func (r *runner) reportedPlan() *report.RepairPlan { return r.lastPlanResult.Report.Diagnosis.Repair }
 
 func (r *runner) print(text string) error {
@@ -188,9 +192,10 @@ func (r *runner) print(text string) error {
 	return nil
 }
 
-// saveIfRepairStarted saves what this run has learned before the operator has
-// agreed to anything, such as the result of a full scan or a --done flag. It
-// does not begin a repair, and it does not record a choice made with --keep.
+// saveIfRepairStarted saves what this run has learned, such as the result of a
+// full scan or a --done flag, if an earlier run has already saved the repair.
+// It is called before the operator has confirmed a step, so it does not begin a
+// repair, and it saves nothing if --keep is set.
 func (r *runner) saveIfRepairStarted() error {
 	hasPlan := r.lastPlanResult != nil && r.lastPlanResult.Plan != nil
 	if r.Confirm.DryRun || !hasPlan || !r.session.HasSavedState() || len(r.KeepMembers) > 0 {
@@ -208,9 +213,11 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 	return nil
 }
 
-// observeUntilReady observes the cluster until the next step is neither a full
-// scan nor a wait, both of which it performs itself. If it returns nil,
-// r.lastPlanResult has a numbered or final step, or no repair is needed.
+// observeUntilReady observes the cluster until the next step is neither a
+// comparison of all keys nor a wait, both of which it performs itself. If
+// fullScan is true, the first observation compares all keys. If it returns nil,
+// r.lastPlanResult has either a next step that is numbered or is
+// [repair.ActionDone], or no plan.
 func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
@@ -255,9 +262,9 @@ type reobserveReason struct {
 	// progressMessage describes the wait in a progress message.
 	progressMessage string
 	// needsFullScan is true if the next observation has to compare all keys.
-	// Otherwise, timeout is how long to keep trying.
 	needsFullScan bool
-	timeout       time.Duration
+	// timeout is how long to keep observing if needsFullScan is false.
+	timeout time.Duration
 }
 
 // reasonToReobserve returns what r.lastPlanResult requires before the repair
@@ -350,8 +357,9 @@ func (r *runner) endWithoutPlan() error {
 	return r.print(escape.Text(message) + "\n")
 }
 
-// finishRepair prints the end of the repair, and then retires its state. In the
-// other order, an interruption could lose the final instructions.
+// finishRepair prints the final instructions of the repair, and then archives
+// its state file. In the other order, an interruption could lose those
+// instructions.
 func (r *runner) finishRepair() error {
 	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
 		return err
@@ -444,8 +452,9 @@ func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 	}
 }
 
-// isSameStep reports whether current, which may be nil, has the same next step
-// as confirmed, with no greater risk, and replaces the same members.
+// isSameStep reports whether the operator's confirmation of the plan confirmed
+// still applies to current, which may be nil: current has the same next step,
+// with no greater risk, and replaces the same members.
 func isSameStep(confirmed, current *repair.Plan) bool {
 	if current == nil {
 		return false

@@ -29,8 +29,9 @@ const (
 	resultTimeout = 15 * time.Second
 )
 
-// keptVoters returns the kept members that responded to the latest observation
-// and follow the leader, with the leader first.
+// keptVoters returns the voters that the plan keeps in the cluster, that
+// responded to the latest observation, and that are in sync with the leader.
+// The leader comes first if it is among them.
 func (r *runner) keptVoters() []*cluster.Member {
 	var voters []*cluster.Member
 	for _, m := range r.lastPlanResult.ClusterState.Members {
@@ -150,9 +151,10 @@ func (r *runner) perform(ctx context.Context, step repair.Step) (result string, 
 }
 
 // newAdminClient connects to the member that is to receive the request of step.
-// Only the leader can transfer leadership. All other requests go to a kept
-// member, and to the leader if possible, because a follower does not forward
-// the caller's credentials with a promotion in all etcd versions.
+// Only the leader can transfer leadership. All other requests go to a member
+// that the plan keeps in the cluster, and to the leader if possible, because
+// not all etcd versions forward the caller's credentials when a follower passes
+// a promotion on to the leader.
 func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 	var recipient repair.ID
 	if voters := r.keptVoters(); len(voters) > 0 {
@@ -174,6 +176,8 @@ func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 // A memberCondition asks a member whether it has applied a change.
 type memberCondition func(context.Context, *cluster.Member) (isMet bool, err error)
 
+// statusShows returns a condition that calls check with a member's response to
+// a Status request.
 func statusShows(check func(*pb.StatusResponse) bool) memberCondition {
 	return func(ctx context.Context, m *cluster.Member) (bool, error) {
 		resp := m.Status(ctx)
@@ -196,8 +200,9 @@ func memberListShows(id repair.ID, check func(*pb.Member) bool) memberCondition 
 	}
 }
 
-// waitUntil waits until every kept member that responds meets the condition, so
-// that the next command sees the change whichever member it asks.
+// waitUntil waits until cond holds on every responding member of
+// [runner.keptVoters], so that the next command sees the change whichever
+// member it asks. It returns an error if that takes longer than resultTimeout.
 func (r *runner) waitUntil(ctx context.Context, cond memberCondition) error {
 	voters := r.keptVoters()
 	isApplied := false

@@ -22,8 +22,9 @@ import (
 )
 
 const (
-	// DefaultMonitorDuration is how long an observation monitors revisions,
-	// leases and member lists, unless it ends early or is told otherwise.
+	// DefaultMonitorDuration is how long [Session.Observe] monitors revisions,
+	// leases and member lists, unless it has enough to plan sooner or
+	// [ObserveOptions.MonitorDuration] is set.
 	DefaultMonitorDuration = 20 * time.Second
 
 	// minMonitorDuration is the time after which monitoring may end early.
@@ -49,7 +50,8 @@ type ObserveOptions struct {
 	OnPhase func(description string)
 }
 
-// A PlanResult is the result of one observation.
+// A PlanResult is the result of one call of [Session.Observe]: the findings
+// about the members and, if a repair is needed, its plan.
 type PlanResult struct {
 	// Report describes the findings. It includes the plan, if there is one, or
 	// the reason why there is none.
@@ -92,8 +94,8 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		}
 	}
 
-	// Read the Kubernetes marker keys before the diagnosis starts, so that the
-	// diagnosis notices if this read crashes a member.
+	// Look for Kubernetes data before the diagnosis starts, so that the diagnosis
+	// notices if this read crashes a member.
 	isKubernetes := hasKubernetesData(ctx, c)
 
 	collectOpts := diagnosis.Options{
@@ -199,8 +201,9 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 	}
 }
 
-// newClusterState converts a result into the input of the repair planner. It
-// omits divergent member lists, which need a different repair procedure.
+// newClusterState converts the result of a diagnosis into the input of the
+// repair planner. It omits divergent member lists, which need a different
+// repair procedure.
 func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
 	obs := &result.Observations
 	state := repair.ClusterState{

@@ -27,19 +27,20 @@ var (
 		`comparison could crash the next member; see "parallax runbook member-lost"`)
 )
 
-// A temporaryError blocks a plan for a reason that another observation may no
-// longer find.
+// A temporaryError is a reason why no repair can be planned now, which may be
+// gone when the cluster is observed again.
 type temporaryError struct{ error }
 
-// IsTemporary reports whether it is worth observing the cluster again after an
-// [PlanResult] was blocked by err.
+// IsTemporary reports whether err, a [PlanResult.CannotPlanErr], may go away by
+// itself, so that it is worth observing the cluster again.
 func IsTemporary(err error) bool {
 	_, ok := errors.AsType[temporaryError](err)
 	return ok
 }
 
-// plan turns the result of a diagnosis into an outcome. A plan takes the place
-// of the result's own next steps. The error is a usage error.
+// plan turns the result of a diagnosis into a [PlanResult], with a repair plan
+// if one is needed. In the report, the plan takes the place of the next steps
+// that the diagnosis suggests. A returned error is a usage error.
 func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanResult, error) {
 	if s.mayHaveCrashedKeptMember(result) {
 		// Do not plan a step. The members' status may predate the crash, and every
@@ -80,9 +81,10 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 	return outcome, nil
 }
 
-// mayHaveCrashedKeptMember reports whether a member disconnected during a read.
-// It ignores members that are divergent or already being replaced: they may
-// crash during every observation, which must not block their replacement.
+// mayHaveCrashedKeptMember reports whether a member disconnected while its keys
+// were being read, which suggests that the read crashed it. It ignores members
+// that are divergent or already being replaced: they may crash during every
+// observation, which must not block their replacement.
 func (s *Session) mayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 	return slices.ContainsFunc(result.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
 		isBeingReplaced := s.state != nil && slices.Contains(s.state.Progress.MembersToReplace, id)

@@ -58,8 +58,9 @@ func (s *State) hostPlatform() repairtext.Platform {
 }
 
 // usesSystemd reports whether the members' hosts run etcd as a systemd unit. If
-// neither --platform nor an installation on this host says so, it assumes that
-// only the etcd of a Kubernetes cluster can be a static Pod.
+// neither --platform nor an installation on this host shows how etcd is run, it
+// assumes systemd unless the cluster stores Kubernetes data, because only the
+// etcd of a Kubernetes cluster is likely to be a static Pod.
 func (s *State) usesSystemd(hasKubernetesData bool) bool {
 	switch s.hostPlatform() {
 	case "kubespray":

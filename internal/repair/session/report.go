@@ -14,8 +14,9 @@ import (
 // run, and that a printed command therefore does not repeat.
 var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "stopped", "done", "yes", "dry-run"}
 
-// flagsToOmit returns the flags to omit from a command other than repair next,
-// followed by more.
+// flagsToOmit returns the names of the flags that must not be copied from this
+// run into a printed command other than "repair next": [perRunFlags],
+// --platform, and the names in more.
 func flagsToOmit(more ...string) []string {
 	return slices.Concat(perRunFlags, []string{"platform"}, more)
 }
@@ -85,7 +86,7 @@ func setRepairStatus(r *report.Report, isComplete bool) {
 	case r.Status == report.StatusDivergent:
 	case isComplete:
 		// The planner has verified the cluster over several observations, so the
-		// reasons why this one is inconclusive become mere warnings.
+		// reasons why the latest observation is inconclusive become mere warnings.
 		r.Status = report.StatusConsistent
 		r.Summary = "the repair is complete"
 		r.Warnings = append(r.Warnings, r.InconclusiveReasons...)

@@ -62,10 +62,12 @@ func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 const (
 	// identifyTimeout limits the wait for the cluster ID at the endpoints.
 	identifyTimeout = 2 * time.Second
-	// resumedWaitTimeout is the default for --wait once a repair has decided
-	// which members to keep. Some members are then expected to be down.
+	// resumedWaitTimeout is the default for --wait, the time to wait for members
+	// to respond, once a repair has decided which members to keep. It is short
+	// because some members are then expected to be down.
 	resumedWaitTimeout = time.Second
-	// runningWaitTimeout is the additional wait for a member that is running.
+	// runningWaitTimeout is how much longer than resumedWaitTimeout to wait for a
+	// member that accepts connections but has not reported its status.
 	runningWaitTimeout = 5 * time.Second
 )
 
@@ -77,7 +79,8 @@ type Session struct {
 	progress *cli.Progress
 
 	// configuredEndpoints holds the endpoints that the operator has configured.
-	// opts.Seeds changes to the members that are kept.
+	// They are stored here because connect overwrites opts.Seeds with the client
+	// URLs of the members that the repair keeps.
 	configuredEndpoints []endpoint.Endpoint
 	// state is the repair in progress, or nil. Observe updates it in memory.
 	state *State
@@ -87,8 +90,9 @@ type Session struct {
 	cluster *etcdclient.Cluster
 }
 
-// Open resolves the options and looks for a repair in progress. A problem with
-// its state is not an error here, but blocks the plan of every observation. The
+// Open resolves the options and looks for a repair in progress. If the saved
+// state of that repair cannot be used, Open still succeeds, and
+// [Session.Observe] reports the problem in [PlanResult.CannotPlanErr]. The
 // caller must close the session.
 func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, error) {
 	if err := o.Resolve(); err != nil {
@@ -113,7 +117,8 @@ func (s *Session) setLoadedState(state *State, err error) {
 	}
 }
 
-// Close closes the connections and releases the lock.
+// Close closes the connections to the members, and releases the lock on the
+// saved state of the repair.
 func (s *Session) Close() {
 	s.disconnect()
 	s.opts.StateStore.unlock()
@@ -150,7 +155,8 @@ func (s *Session) Lock() error {
 // plan, to the state directory.
 func (s *Session) Save() error { return s.opts.StateStore.save(s.state) }
 
-// FinishRepair ends the repair.
+// FinishRepair ends the repair by archiving its state file, so that later runs
+// do not resume it.
 func (s *Session) FinishRepair() error { return s.opts.StateStore.archiveState(s.state) }
 
 // SnapshotDir returns the directory in which the snapshot is to be saved.
@@ -245,7 +251,8 @@ func (s *Session) hasChosenKeptMembers() bool {
 }
 
 // connect opens new connections to the members. Once a repair has chosen the
-// members to keep, it takes the member list from those if it can.
+// members to keep, it takes the member list from one of them if it can, instead
+// of from a member that is marked for replacement.
 func (s *Session) connect(ctx context.Context) (err error) {
 	s.disconnect()
 	o := s.opts
@@ -299,10 +306,11 @@ func (s *Session) addTunnelEndpoints(ctx context.Context) {
 	switch {
 	case err != nil:
 		// Ignore the error and keep the existing connections, which still reach the
-		// kept members.
+		// members that the repair keeps.
 	case c.View().ClusterID != view.ClusterID:
-		// The new connections lead to another cluster, because a wiped member
-		// responded first. Keep the existing ones.
+		// The new connections lead to another cluster, because a member that lost its
+		// data and bootstrapped a new cluster responded first. Keep the existing
+		// connections.
 		c.Close()
 	default:
 		s.disconnect()

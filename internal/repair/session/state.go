@@ -30,8 +30,9 @@ const (
 	stateFileName = "state.json"
 	stateSchema   = "parallax.repair/v2"
 
-	// backupSuffix turns the name of the state file into that of its copy. Once a
-	// member has been removed, only these files show that it is missing.
+	// backupSuffix is appended to the name of the state file to name its backup
+	// copy. The copy exists because, once a member has been removed, only the
+	// saved state shows that it has to be added again.
 	backupSuffix = ".bak"
 
 	// These time layouts turn the start time of a repair into the name of its
@@ -67,7 +68,8 @@ type State struct {
 	// reachable.
 	Endpoints []string `json:"endpoints"`
 	// HighestCommitIndex is the highest commit index seen during the repair. Every
-	// later leader of the same cluster has the log up to that index.
+	// later leader of the same cluster has the log up to that index, so a leader
+	// with a lower one suggests that the cluster was rebuilt with the same IDs.
 	HighestCommitIndex uint64          `json:"raft_index"`
 	Progress           repair.Progress `json:"progress"`
 	// Installation describes how etcd is installed on the local host. It is
@@ -77,7 +79,8 @@ type State struct {
 	Platform Platform `json:"platform,omitempty"`
 
 	// savedContent is the content of the state file when it was last read or
-	// written, or nil if the repair has not been saved yet.
+	// written, or nil if the repair has not been saved yet. It is used to detect
+	// that another process has changed the file.
 	savedContent []byte
 }
 
@@ -323,9 +326,10 @@ func (st *StateStore) LastRepairSnapshotPath(id cluster.ID) string {
 	return ""
 }
 
-// lock creates the subdirectory of the cluster, and locks it until unlock is
-// called. It fails if another process holds the lock, or has changed the state
-// file since state was loaded. If st already holds the lock, it does nothing.
+// lock creates the cluster's subdirectory of the state directory, and locks it
+// until unlock is called. It fails if another process holds the lock, or has
+// changed the state file since state was loaded. If st already holds the lock,
+// it does nothing.
 func (st *StateStore) lock(state *State) error {
 	if st.lockedDir != nil {
 		return nil
@@ -356,7 +360,8 @@ func (st *StateStore) lockOpenDir(dir *os.File, state *State) error {
 			"after making it private with chmod 700, or pass another --state-dir", dir.Name())
 	}
 
-	// Other errors are ignored, because some file systems do not support locks.
+	// Flock errors other than EWOULDBLOCK are ignored, because some file systems
+	// do not support locks.
 	if errors.Is(syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
 		return fmt.Errorf("%w; wait for it to finish, and run this command again", ErrConcurrentRun)
 	}
@@ -377,8 +382,9 @@ func (st *StateStore) unlock() {
 	}
 }
 
-// save replaces the state file and then its copy, each atomically. No step is
-// performed or printed unless both succeed, so the copy is always safe to use.
+// save replaces the state file and then its backup copy, each atomically. No
+// step is performed or printed unless both writes succeed, so it is always safe
+// to resume a repair from the copy.
 func (st *StateStore) save(state *State) error {
 	if err := st.lock(state); err != nil {
 		return err
@@ -404,7 +410,8 @@ func (st *StateStore) archiveState(state *State) error {
 	if err := st.save(state); err != nil {
 		return err
 	}
-	// Remove the copy first, because on its own it means that the state was lost.
+	// Remove the backup copy first, because Load takes a copy without a state file
+	// to mean that the state of an unfinished repair was lost.
 	if err := os.Remove(st.statePath(state.ClusterID) + backupSuffix); err != nil {
 		return st.wrapSaveError(err)
 	}
