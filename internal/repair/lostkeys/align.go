@@ -2,7 +2,8 @@ package lostkeys
 
 import "slices"
 
-// unmatched marks a write that has no counterpart in the result of align.
+// unmatched marks, in the result of [alignWrites], a write that has no
+// counterpart on the other member.
 const unmatched = -1
 
 // maxAlignmentCells limits the table with which matchOptimally aligns the
@@ -42,8 +43,8 @@ func alignWrites(ours, theirs []writeFingerprint) []int {
 	return matches
 }
 
-// An indexedHash is the content of a write, and the write's position among
-// those to its key.
+// An indexedHash is the content hash of a write (see [writeFingerprint]), and
+// the write's position among one member's writes to the same key.
 type indexedHash struct {
 	contentHash uint64
 	writeIndex  int
@@ -70,12 +71,15 @@ func countByContentHash(writes []writeFingerprint) map[uint64]int {
 	return counts
 }
 
-// matchOptimally records in matches a common subsequence of a and b that has as
-// many values as possible, and then as many deletions. Equal values are much
-// more likely than two deletions to be the same write.
+// matchOptimally pairs the writes in a and b, which two members made to one
+// key. It finds a common subsequence that has as many values as possible, and
+// then as many deletions, because two equal values are much more likely than
+// two deletions to be the same write. For each pair, it sets matches at the
+// writeIndex from a to the writeIndex from b.
 func matchOptimally(a, b []indexedHash, matches []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
-	// scores[i*width+j] is the score of that subsequence for a[i:] and b[j:].
+	// scores[i*width+j] is the score of the best common subsequence of a[i:] and
+	// b[j:]. One value outscores all deletions together.
 	width := len(b) + 1
 	scores := make([]int32, (len(a)+1)*width)
 	for i := range slices.Backward(a) {
@@ -104,9 +108,9 @@ func matchOptimally(a, b []indexedHash, matches []int) {
 	}
 }
 
-// matchGreedily records a common subsequence of a and b in matches, in nearly
-// linear time. It may not be the longest, so too many writes may be reported as
-// lost, but never too few.
+// matchGreedily is like [matchOptimally], but takes nearly linear time. The
+// common subsequence that it finds may not be the longest, so too many writes
+// may be reported as lost, but never too few.
 func matchGreedily(a, b []indexedHash, matches []int) {
 	positions := map[uint64][]int{}
 	for _, w := range b {

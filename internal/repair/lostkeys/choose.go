@@ -57,9 +57,9 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 		return nil
 	}
 
-	// Directories from earlier repairs are never deleted. Unless a member has
-	// been specified, ignore those of members that the current repair does not
-	// replace.
+	// The data directories that earlier repairs moved aside are never deleted.
+	// Unless a member has been specified, ignore those of members that the
+	// current repair does not replace.
 	moved = slices.DeleteFunc(moved, func(m host.MovedAsideData) bool {
 		return r.replacedID == 0 && len(r.repairProgress.MembersToReplace) > 0 &&
 			!slices.Contains(r.repairProgress.MembersToReplace, m.MemberID)
@@ -87,8 +87,10 @@ func (r *run) inStatefulSet() bool {
 	return repairtext.IsStatefulSet(members)
 }
 
-// chooseMembers sets r.keptIDs and, unless a file is read, r.replacedID. The
-// replaced member is never among the kept ones.
+// chooseMembers decides which members are compared. It sets r.keptIDs to the
+// members whose data the repair keeps. If the replaced member is not yet known
+// and no database file is read, it also sets r.replacedID. r.keptIDs never
+// includes the replaced member.
 func (r *run) chooseMembers(ctx context.Context) error {
 	var (
 		others []quorum.MemberID
@@ -118,11 +120,12 @@ func (r *run) chooseMembers(ctx context.Context) error {
 			"pass the ID of a replaced member with --id", r.replacedID)
 	}
 
-	// Report every other divergent member. That is normally a warning, but it
-	// makes the result inconclusive if neither a flag nor a repair in progress
-	// selected the replaced member, and that member has left the cluster. Its
-	// directory may then be from an earlier repair, and the operator probably
-	// means the member that is divergent now.
+	// Report every divergent member other than the replaced one. That is normally
+	// a warning, but it makes the result inconclusive if neither a flag nor a
+	// repair in progress selected the replaced member, and that member has left
+	// the cluster. The data directory found on this host may then have been moved
+	// aside by an earlier repair, and the operator probably means the member that
+	// is divergent now.
 	notify := r.report.Warn
 	if r.ReplacedMemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.MembersToReplace) == 0 &&
 		r.client.View().Member(r.replacedID) == nil {
@@ -150,8 +153,8 @@ func (r *run) ambiguousMemberError(candidates []quorum.MemberID) error {
 		strings.Join(choices, "\n  "))
 }
 
-// applyKeepFlag sets r.keptIDs to the members that the operator has named, and
-// returns the others.
+// applyKeepFlag sets r.keptIDs to the members that the operator has named with
+// --keep, and returns the others.
 func (r *run) applyKeepFlag() (others []quorum.MemberID, err error) {
 	members := r.client.View().Members
 	for _, m := range members {
@@ -170,8 +173,9 @@ func (r *run) applyKeepFlag() (others []quorum.MemberID, err error) {
 	return others, nil
 }
 
-// findMajority sets r.keptIDs to the voters that agree, and returns those that
-// differ from them.
+// findMajority compares the HashKV of the reachable voters, except those that
+// the repair in progress replaces. It sets r.keptIDs to the majority that
+// agrees, and returns the voters that differ from it.
 func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err error) {
 	view := r.client.View()
 	var voters []*cluster.Member

@@ -8,34 +8,40 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A lostWrite is a write of the replaced member that is not in the reference.
+// A lostWrite describes a write that is in the replaced member's database, but
+// not in the known history of the members whose data is kept.
 type lostWrite struct {
 	kind report.LostWriteType
 	// isLossConfirmed is false if the kept members may have applied the write and
 	// then compacted it.
 	isLossConfirmed bool
-	// firstIndistinguishableRevision is the revision of the earliest write that the
-	// alignment cannot tell from this one. The reference may lack that write
-	// instead.
+	// firstIndistinguishableRevision is the replaced member's revision of the
+	// earliest write that [alignWrites] cannot tell from this one, because it has
+	// the same content and no [commonWrite] to the key lies between them. The
+	// kept members may lack that write instead.
 	firstIndistinguishableRevision int64
 }
 
-// A comparison is the result of compare.
+// A comparison is the result of [compare]: the writes that are, or may be, lost
+// when the replaced member's data is discarded.
 type comparison struct {
 	// lostWrites holds the lost writes of the replaced member.
 	lostWrites map[writeFingerprint]lostWrite
 
-	// keysOnlyOnKeptMembers holds the reference's latest write to each key of which
-	// the replaced member has no record. It is filled only if the replaced member
-	// has compacted its history. That member may have deleted such a key and then
-	// compacted the tombstone, but only if the key's create revision in the
-	// reference is at most maxDeletedCreateRevision.
+	// keysOnlyOnKeptMembers holds the candidates for lost deletions: the kept
+	// members' latest write to each existing key of which the replaced member has
+	// no record. It is filled only if the replaced member has compacted its
+	// history. That member may have deleted such a key and then compacted the
+	// tombstone, but only if the key's create revision on the kept members is at
+	// most maxDeletedCreateRevision.
 	keysOnlyOnKeptMembers    map[writeFingerprint]bool
 	maxDeletedCreateRevision int64
 }
 
-// A keptMembersHistory is the known history of the kept members.
+// A keptMembersHistory holds the writes that the members whose data the repair
+// keeps are known to have applied.
 type keptMembersHistory struct {
+	// current is the history in a new snapshot of one of these members.
 	current *history
 	// fromEarlierSnapshot is an earlier state of current, or nil. It supplies
 	// writes that current has compacted.
@@ -52,8 +58,9 @@ func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
 		current[countWritesUpTo(current, r.fromEarlierSnapshot.revision):])
 }
 
-// compactedRanges returns the revision ranges in which the reference lacks the
-// writes that were superseded.
+// compactedRanges returns the ranges of the kept members' revisions for which r
+// is incomplete, because a compaction has removed the superseded writes and no
+// earlier snapshot supplies them.
 func (r keptMembersHistory) compactedRanges() []*compactedRange {
 	var gaps []*compactedRange
 	add := func(after, upTo int64) {
@@ -72,18 +79,22 @@ func (r keptMembersHistory) compactedRanges() []*compactedRange {
 	return gaps
 }
 
-// A commonWrite, also called an anchor, is a write that both the replaced
-// member and the reference applied, with its revision on each. Both apply the
-// same raft log, so a write that precedes an anchor on one member also precedes
-// it on the other, whatever the offset between their revisions.
+// A commonWrite is a write that both the replaced member and the kept members
+// applied, with its revision on each side. It serves to relate their revisions:
+// both sides apply the same raft log, so a write that precedes a common write
+// on one side also precedes it on the other, whatever the offset between their
+// revisions.
 type commonWrite struct{ replacedRevision, keptRevision int64 }
 
-// A compactedRange is a range of the reference's revisions that it has
-// compacted.
+// A compactedRange is a range of revisions that the kept members have
+// compacted. If a write of the replaced member may fall in such a range, its
+// absence from the kept members does not prove that it is lost.
 type compactedRange struct {
+	// The range is (afterRevision, upToRevision], in the kept members' revisions.
 	afterRevision, upToRevision int64
-	// These are the replaced member's revisions of the nearest anchors on either
-	// side of the range (see commonWrite).
+	// These fields locate the range in the replaced member's history. They are
+	// that member's revisions of the nearest [commonWrite] on either side of the
+	// range, or 0 and math.MaxInt64 if there is none.
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
@@ -98,10 +109,10 @@ func (g *compactedRange) addCommonWrite(a commonWrite) {
 
 // mayOverlap reports whether a write that the replaced member applied between
 // its revisions first and last could lie in the compacted range g, if the kept
-// members applied it too. An anchor (see commonWrite) can be false if a client
+// members applied it too. A [commonWrite] can be a false match if a client
 // wrote the same value to each side at different times. The write is therefore
-// ruled out only if both the anchors and the revision numbers place it outside
-// g.
+// ruled out only if both the common writes around g and the revision numbers
+// place it outside g.
 func (g *compactedRange) mayOverlap(first, last int64) bool {
 	return last > min(g.lastCommonRevisionBefore, g.afterRevision) &&
 		first <= max(g.firstCommonRevisionAfter, g.upToRevision)
@@ -117,8 +128,9 @@ type historyComparer struct {
 	lastCommonWrite commonWrite
 }
 
-// compare finds the writes of the replaced member that are not in ref. ref must
-// have applied every raft log entry that the replaced member has.
+// compare finds the writes of the replaced member that are not in ref, the
+// history of the members whose data is kept. ref must reflect every raft log
+// entry that the replaced member has applied.
 func compare(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
 	c.lostWrites, c.keysOnlyOnKeptMembers = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
@@ -127,9 +139,9 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 		c.compareKey(key, writes)
 	}
 
-	// Confirm each loss that cannot lie in a range that the reference has
-	// compacted. This needs a second pass, because the ranges are located by the
-	// common writes of all keys.
+	// Confirm each loss that cannot lie in a range that the kept members have
+	// compacted. This needs a second pass, because the ranges are located in the
+	// replaced member's history by the common writes of all keys.
 	for w, l := range c.lostWrites {
 		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool {
 			return g.mayOverlap(l.firstIndistinguishableRevision, w.revision)
@@ -144,8 +156,9 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 	return c.comparison
 }
 
-// compareKey records the losses and the common writes among the replaced
-// member's writes to one key.
+// compareKey compares ours, the replaced member's writes to the key with the
+// given hash, with the kept members' writes to it. It records the writes that
+// are lost, and those that both sides applied (see [commonWrite]).
 func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 	theirs, retained := c.keptHistory.writesTo(key), c.keptHistory.current.writesTo(key)
 	var currentContent uint64 = tombstone
@@ -154,12 +167,13 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 	}
 	ourCounts, theirCounts := countByContentHash(ours), countByContentHash(theirs)
 
-	// completeAfter is the reference's revision of the earliest common write to
-	// this key that the reference still retains. Compaction removes older writes
-	// first, so the reference has every write to the key that it applied later.
+	// completeAfter is the kept members' revision of the earliest write to this
+	// key that both sides applied and that the kept members still retain.
+	// Compaction removes older writes first, so the kept members have every write
+	// to the key that they applied later.
 	var completeAfter int64 = math.MaxInt64
-	// firstRevisions holds the first revision of each content since the last
-	// common write.
+	// firstRevisions maps each content hash to the replaced member's first
+	// revision with that content since the last [commonWrite] to the key.
 	firstRevisions := map[uint64]int64{}
 	for i, match := range alignWrites(ours, theirs) {
 		w := ours[i]
@@ -167,8 +181,9 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 		switch {
 		case match != unmatched:
 			if w.contentHash == tombstone || ourCounts[w.contentHash] > 1 || theirCounts[w.contentHash] > 1 {
-				// Do not use the pair as an anchor. Deletions and repeated values are
-				// not unique, so the pair may consist of two different writes.
+				// Do not record the matched pair as a [commonWrite]. Deletions and
+				// repeated values are not unique, so the pair may consist of two
+				// different writes.
 				continue
 			}
 			clear(firstRevisions)
@@ -194,8 +209,9 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 }
 
 // classifyLoss returns the type of the lost write w. last is the replaced
-// member's last write to the key, and currentContent is what the kept members
-// have now.
+// member's last write to the key. currentContent is the content hash of the
+// key's current value on the kept members, or [tombstone] if they do not have
+// the key.
 func classifyLoss(w, last writeFingerprint, currentContent uint64) report.LostWriteType {
 	switch {
 	case w.contentHash == tombstone:
@@ -222,8 +238,10 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 	}
 }
 
-// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers, and estimates
-// c.maxDeletedCreateRevision if no common write has determined it.
+// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers to the keys that the
+// replaced member may have deleted before it compacted the tombstones. If no
+// [commonWrite] has determined c.maxDeletedCreateRevision, it estimates that
+// limit from the replaced member's compaction revision.
 func (c *historyComparer) findKeysOnlyOnKeptMembers() {
 	if c.maxDeletedCreateRevision == math.MaxInt64 {
 		offset := c.lastCommonWrite.keptRevision - c.lastCommonWrite.replacedRevision

@@ -15,12 +15,14 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// A database is an open snapshot or database file, and its history.
+// A database is an open etcd snapshot or database file, together with the
+// hashes of the writes in it (see [history]).
 type database struct {
 	*snapshot.Scanner
 	history history
 	file    *os.File
-	// displayName is the subject of error messages.
+	// displayName names the database at the start of error messages. It is the
+	// file's path, or "the snapshot of" and a member's name.
 	displayName string
 }
 
@@ -33,7 +35,9 @@ func openDatabase(ctx context.Context, path string, progress *cli.Progress) (*da
 	return readDatabase(ctx, file, escape.Text(path), progress)
 }
 
-// readDatabase reads the history in file. It closes file if that fails.
+// readDatabase scans the etcd database in file, and indexes its writes in a
+// [history]. name identifies the file in messages. readDatabase closes file if
+// it fails.
 func readDatabase(ctx context.Context, file *os.File, name string, progress *cli.Progress) (*database, error) {
 	const minSizeToAnnounce = 256 << 20
 	if info, err := file.Stat(); err == nil && info.Size() > minSizeToAnnounce {

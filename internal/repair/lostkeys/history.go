@@ -10,14 +10,15 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 )
 
-// A writeFingerprint is the fingerprint of one record. It takes 24 bytes,
-// whatever the size of the key and the value.
+// A writeFingerprint represents one database record, a put or a deletion, by
+// its hashes and its revision, so that whole databases can be compared in
+// memory. It takes 24 bytes, whatever the size of the key and the value.
 type writeFingerprint struct {
 	// keyHash is a hash of the key.
 	keyHash uint64
-	// contentHash is a hash of the key, the value and the lease, or tombstone. It
-	// does not depend on revisions or on the version, because one skipped write
-	// changes those for all later writes.
+	// contentHash is a hash of the key, the value and the lease, or [tombstone]
+	// for a deletion. It does not depend on revisions or on the version, because
+	// one skipped write changes those for all later writes.
 	contentHash uint64
 	revision    int64
 }
@@ -41,15 +42,17 @@ func newWriteFingerprint(rec snapshot.Record) writeFingerprint {
 	return w
 }
 
-// numPartitions is the number of slices in a history. A single slice would need
-// twice its size in memory whenever it grows.
+// numPartitions is the number of slices across which a [history] spreads its
+// writes. A single slice would need twice its size in memory whenever it grows.
 const numPartitions = 256
 
-// A history holds the writes that one database retains. Call add for each of
-// them in order, and then finish.
+// A history holds the hashes of the writes that one etcd database retains,
+// indexed by key. To build one, call add for each record in revision order, and
+// then sortAndSetRevisions.
 type history struct {
-	// writesByKeyHash holds the writes by key hash. After finish, each partition is
-	// sorted by key hash, and the writes to one key are in their original order.
+	// writesByKeyHash holds the writes, partitioned by key hash. After
+	// sortAndSetRevisions, each partition is sorted by key hash, and the writes
+	// to one key are in their original order.
 	writesByKeyHash [numPartitions][]writeFingerprint
 	// revision is the database's latest revision. Up to compactRevision, it
 	// retains only the last value of each key, and no deletions.

@@ -4,9 +4,11 @@
 // # Terms
 //
 // The replaced member is the one whose data the repair discards, whether or not
-// that has happened yet. The reference is a member whose data is kept. A write
-// is one record in a member's database: a value or a deletion. A write is lost
-// if the replaced member applied it and the reference did not.
+// that has happened yet. The kept members are those whose data the repair
+// preserves, and the reference is the kept member with which the replaced
+// member is compared. A write is one record in a member's database: a value or
+// a deletion. A write is lost if the replaced member applied it and the
+// reference did not.
 //
 // # Method
 //
@@ -58,21 +60,29 @@ type Options struct {
 
 	// Overrides locates etcd's data on this host.
 	Overrides host.Overrides
-	// StateStore is the state directory, which is only read.
+	// StateStore is the directory in which "parallax repair" saves its progress.
+	// This command only reads it.
 	StateStore session.StateStore
 	// ReplacedMemberID identifies the replaced member. If it is zero, Run chooses
 	// the member if only one is possible.
 	ReplacedMemberID quorum.MemberID
-	// DatabasePath is the replaced member's database file or data directory. If it
-	// is empty, Run reads the moved data directory or the running member.
+	// DatabasePath is the replaced member's database file or data directory. If
+	// it is empty, Run reads the data that [host.Host.StopMember] has moved aside
+	// on this host or, if there is none, a snapshot of the running member.
 	DatabasePath string
-	// KeepMembers holds the names or IDs of the members that the operator has
-	// chosen to keep. If it is empty, the reference is a member of the majority.
+	// KeepMembers holds the names or IDs of the members whose data the operator
+	// has chosen to keep. The replaced member is compared with one of them. If it
+	// is empty, a member of the majority is used.
 	KeepMembers []string
-	// EarlierSnapshotPath is a snapshot of a kept member. If it is empty, the
-	// snapshot of the current or most recent repair is used, if there is one.
+	// EarlierSnapshotPath is a snapshot file that was taken, before this run,
+	// from a member whose data is kept. It supplies writes that those members
+	// have since compacted, so that fewer losses remain unconfirmed. If it is
+	// empty, the snapshot that the current or most recent repair saved is used,
+	// if there is one.
 	EarlierSnapshotPath string
-	// ValuesFile is the new file that receives the lost writes, or empty.
+	// ValuesFile is the path of a new file to which the lost writes are saved,
+	// including their values (see [SavedLostWrite]). If it is empty, they are not
+	// saved.
 	ValuesFile string
 	// MaxReadBytesPerSecond limits the rate of reads from a member. Zero means no
 	// limit.
@@ -93,19 +103,24 @@ type run struct {
 	valuesFile *valuesFile
 	report     *report.Report
 
-	// repairProgress is the repair in progress. If this host knows of none, only
-	// the snapshot of the last finished repair may be set.
+	// repairProgress is the saved state of the repair in progress. If this host
+	// knows of no such repair, it is zero except for SnapshotDir, which may hold
+	// the path of the snapshot that the last finished repair saved.
 	repairProgress repair.Progress
-	// replacedID is zero until the member is known, which it may never be for a
-	// file. databasePath is its database file, or empty to read the running
-	// member.
+	// replacedID is the ID of the member whose data the repair discards. It is
+	// zero until that member is identified, which may never happen if a database
+	// file is read without its write-ahead log. databasePath is that member's
+	// database file, or empty to download a snapshot from the running member.
 	replacedID   quorum.MemberID
 	databasePath string
-	// walDir is the directory of the write-ahead log that belongs to path.
+	// walDir is the directory of the write-ahead log that belongs to the database
+	// at databasePath.
 	walDir string
-	// keptIDs lists the members that may serve as the reference.
+	// keptIDs lists the members whose data the repair keeps. One of them becomes
+	// the reference, with which the replaced member is compared.
 	keptIDs []quorum.MemberID
-	// usedEarlierSnapshot is true if an earlier snapshot is part of the reference.
+	// usedEarlierSnapshot is true if the comparison used an older snapshot of a
+	// kept member (see [Options.EarlierSnapshotPath]).
 	usedEarlierSnapshot bool
 }
 
@@ -113,8 +128,9 @@ type run struct {
 // Unless the comparison is complete and nothing is lost, it returns an error,
 // which carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	// Most of the heap consists of fingerprints, which never become garbage, so
-	// letting it double between collections would waste memory.
+	// Most of the heap consists of one [writeFingerprint] for each database
+	// record. These never become garbage, so letting the heap double between
+	// collections would waste memory.
 	debug.SetGCPercent(25)
 
 	if err := o.Resolve(); err != nil {
@@ -151,7 +167,9 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	return r.print(stdout)
 }
 
-// findLostKeys sets r.report.LostKeysResult, unless it returns an error.
+// findLostKeys compares the database of the replaced member with that of a
+// member whose data is kept. It stores the result in r.report.LostKeys, unless
+// it returns an error.
 func (r *run) findLostKeys(ctx context.Context) error {
 	r.loadRepairProgress()
 	if err := r.chooseDatabaseFile(ctx); err != nil {
@@ -182,7 +200,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		defer replaced.close()
 	}
 
-	// The reference is read last, so that it is the newer of the two.
+	// Download the kept member's database last, so that it is newer than the
+	// replaced member's, and a recent write does not appear to be lost.
 	referenceMember, err := r.awaitReferenceMember(ctx, replaced.ConsistentIndex)
 	if err != nil {
 		return err
@@ -260,9 +279,10 @@ func (r *run) downloadReplacedMember(ctx context.Context) (*database, error) {
 	return r.downloadDatabase(ctx, m)
 }
 
-// awaitReferenceMember returns a kept member that has applied every raft log
-// entry that the replaced member has, which are those up to index. Otherwise
-// ordinary replication lag would look like lost writes.
+// awaitReferenceMember returns the member with which to compare the replaced
+// member: one of r.keptIDs that has applied every raft log entry that the
+// replaced member has, which are those up to index. Otherwise ordinary
+// replication lag would look like lost writes.
 func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.Member, error) {
 	var followers, leaders []*cluster.Member
 	for _, id := range r.keptIDs {
@@ -274,7 +294,7 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 			followers = append(followers, m)
 		}
 	}
-	// A snapshot loads the member that sends it, so prefer a follower.
+	// Sending a snapshot puts load on a member, so prefer a follower.
 	for _, m := range append(followers, leaders...) {
 		if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
 			return m, nil
@@ -287,8 +307,11 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 		"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
 }
 
-// readEarlierSnapshot returns the history of the earlier snapshot. It returns
-// nil if there is none, or if it is not needed or not usable.
+// readEarlierSnapshot returns the writes in an older snapshot of a kept member
+// (see [Options.EarlierSnapshotPath]). They fill in what has been compacted
+// from current, which is a kept member's present history. It returns nil if
+// there is no such snapshot, if current has never been compacted, or, with a
+// warning, if the snapshot is unreadable or does not match current.
 func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
 	path := cmp.Or(r.EarlierSnapshotPath, r.repairProgress.SnapshotDir)
 	if path == "" || current.compactRevision == 0 {
@@ -309,8 +332,10 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 	return &db.history
 }
 
-// listKeys reads the databases again to find the keys and values of the lost
-// writes, and passes the writes to r.valuesFile, if there is one.
+// listKeys returns the keys that have lost writes according to c. Because c
+// holds only hashes, it reads the databases of the replaced member and of the
+// kept member (current) again to find the keys and values. It also passes the
+// lost writes to r.valuesFile, if there is one.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
 	list := lostKeyList{redactor: r.redactor, valuesFile: r.valuesFile, byKey: map[string]*lostKeyEntry{}}
 	if r.valuesFile != nil {
@@ -344,8 +369,9 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 	return list.sorted(), nil
 }
 
-// readKeptValues returns the values that current has for the keys that c may
-// list. A key that current has deleted or never had is omitted.
+// readKeptValues returns the latest values in current, a kept member's
+// database, of the keys that have lost writes or possibly lost deletions
+// according to c. A key that current has deleted or never had is omitted.
 func readKeptValues(ctx context.Context, c comparison, current *database) (map[string]*KeptValue, error) {
 	wanted := map[writeFingerprint]bool{}
 	for w := range c.lostWrites {
@@ -369,8 +395,8 @@ type lostKeyList struct {
 	redactor   *redact.Redactor
 	valuesFile *valuesFile
 	byKey      map[string]*lostKeyEntry
-	// keptValues holds the current values of the keys. It is set only if
-	// valuesFile is not nil.
+	// keptValues holds the current values of the keys on the members whose data
+	// is kept. It is set only if valuesFile is not nil.
 	keptValues map[string]*KeptValue
 }
 
@@ -401,8 +427,9 @@ func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision in
 	}
 }
 
-// sorted returns the redacted keys. Confirmed losses come first, and among
-// those the ones that change the current state of a key.
+// sorted returns the keys for the report, with their names redacted. Confirmed
+// losses come first, and among those, lost values that the replaced member
+// later overwrote or deleted come last.
 func (l *lostKeyList) sorted() []report.LostKey {
 	keys := make([]report.LostKey, 0, len(l.byKey))
 	for name, key := range l.byKey {

@@ -17,7 +17,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// maxListedKeys limits the rows of the table unless --verbose is set.
+// maxListedKeys is the number of lost keys that the text output lists unless
+// --verbose is set.
 const maxListedKeys = 20
 
 // newReport returns a report that lists the members in view, none of which has
@@ -36,7 +37,8 @@ func newReport(view *cluster.View, now time.Time) *report.Report {
 	return r
 }
 
-// A codedError is an error that has its own code in the report.
+// A codedError is an error that specifies the notice code under which
+// [run.recordFailure] adds it to the report.
 type codedError struct {
 	error
 	code report.NoticeCode
@@ -44,7 +46,8 @@ type codedError struct {
 
 func withCode(code report.NoticeCode, err error) error { return codedError{err, code} }
 
-// recordFailure adds an inconclusive reason for each line of err.
+// recordFailure marks the report as inconclusive, with one reason for each line
+// of err, or with a single reason if the command was interrupted.
 func (r *run) recordFailure(ctx context.Context, err error) {
 	if ctx.Err() != nil {
 		r.report.MarkInconclusive(report.Noticef(report.CodeInterrupted, "The command was interrupted."))
@@ -64,8 +67,9 @@ func (r *run) recordFailure(ctx context.Context, err error) {
 	}
 }
 
-// addReplacedMemberToReport adds the member's identity to the result, and warns
-// about the limits of its database.
+// addReplacedMemberToReport adds the replaced member's ID and name to the
+// result. It warns if db, that member's database, comes from another cluster or
+// has been compacted.
 func (r *run) addReplacedMemberToReport(db *database) {
 	result, view := r.report.LostKeys, r.client.View()
 	if r.replacedID != 0 {
@@ -84,8 +88,8 @@ func (r *run) addReplacedMemberToReport(db *database) {
 	}
 }
 
-// replacedMemberName returns the words with which sentences refer to the
-// replaced member.
+// replacedMemberName returns how messages refer to the replaced member: by its
+// name, by its ID, or as "the replaced member" if neither is known.
 func replacedMemberName(result *report.LostKeysResult) string {
 	if result.ReplacedMemberID == "" {
 		return "the replaced member"
@@ -156,13 +160,14 @@ func countUnconfirmed(keys []report.LostKey) int64 {
 
 type textOptions struct {
 	verbose bool
-	// keptMembersSpecified is true if the operator or the repair has chosen the
-	// kept members, which then need not be a majority.
+	// keptMembersSpecified is true if --keep or the repair in progress determines
+	// the members whose data is kept, which then need not be a majority.
 	keptMembersSpecified bool
 	usedEarlierSnapshot  bool
 }
 
-// formatText renders a summarized report. Its last line is the verdict.
+// formatText renders r as text, with the verdict on the last line.
+// [setStatusAndSummary] must have been called on r.
 func formatText(r *report.Report, opts textOptions) string {
 	var heading, table, notices, advice []string
 	for _, reason := range r.InconclusiveReasons {

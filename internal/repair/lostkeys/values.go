@@ -9,10 +9,11 @@ import (
 	"path/filepath"
 )
 
-// A SavedLostWrite is one line of the file that --save-values writes. The
-// fields up to Lease are encoded as in the output of "etcdctl get -w json", so
-// the key and the value are in base64. The revisions are those of the replaced
-// member.
+// A SavedLostWrite is one line of the file that --save-values writes. It
+// describes a write that the replaced member applied, and that was not found on
+// the members whose data is kept. The fields up to Lease are encoded as in the
+// output of "etcdctl get -w json", so the key and the value are in base64. The
+// revisions are those of the replaced member.
 type SavedLostWrite struct {
 	Key            []byte `json:"key"`
 	CreateRevision int64  `json:"create_revision,omitempty"`
@@ -30,14 +31,16 @@ type SavedLostWrite struct {
 	KeptValue *KeptValue `json:"kept"`
 }
 
-// A KeptValue is the current value of a key on the kept members.
+// A KeptValue is the current value of a key on the members whose data the
+// repair keeps.
 type KeptValue struct {
 	ModRevision int64  `json:"mod_revision"`
 	Value       []byte `json:"value,omitempty"`
 }
 
-// A valuesFile writes to a temporary file with mode 0600, which receives its
-// final name only once it is complete.
+// A valuesFile is the file to which --save-values writes the lost writes. It is
+// written as a temporary file with mode 0600, which receives its final name
+// only once it is complete.
 type valuesFile struct {
 	path string
 	temp *os.File
@@ -64,7 +67,7 @@ func (f *valuesFile) add(w SavedLostWrite) {
 	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
 }
 
-// commit gives the file its name.
+// commit flushes the file to disk, and gives it its final name, f.path.
 func (f *valuesFile) commit() error {
 	if err := f.buffer.Flush(); err != nil {
 		return err
@@ -76,7 +79,8 @@ func (f *valuesFile) commit() error {
 	return os.Link(f.temp.Name(), f.path)
 }
 
-// close removes the temporary name, and with it an uncommitted file.
+// close closes the file and removes its temporary name. That deletes the file
+// unless commit has succeeded.
 func (f *valuesFile) close() {
 	_ = f.temp.Close()
 	_ = os.Remove(f.temp.Name())

@@ -20,7 +20,8 @@ const (
 	requestTimeout = 10 * time.Second
 	// hashTimeout limits the wait for a member to hash its whole database.
 	hashTimeout = 5 * time.Minute
-	// maxVoteRounds limits how often the members are hashed.
+	// maxVoteRounds limits how many times [compareHashKV] requests the members'
+	// hashes while it waits for a stable result.
 	maxVoteRounds = 4
 )
 
@@ -54,14 +55,16 @@ func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVCompar
 		"the members' hashes kept changing, so no majority could be determined; try again")
 }
 
-// A hashKVGroupKey is equal for members that have the same history.
+// A hashKVGroupKey is the value by which [compareHashKVOnce] groups members. It
+// is equal for members that have the same history.
 type hashKVGroupKey struct {
 	hash            uint32
 	compactRevision int64
 	// revisionIfIdle is the member's revision if the cluster is idle, and 0 if not.
 	revisionIfIdle int64
-	// isBehind is true if the member has applied all entries, but has not reached
-	// the revision that was to be hashed.
+	// isBehind is true if the member has applied all committed raft log entries,
+	// but has not reached the revision that was to be hashed. The other fields
+	// are then zero.
 	isBehind bool
 }
 
