@@ -46,15 +46,17 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 // A fileTree maps relative paths to the files and directories there.
 type fileTree map[string]sourceFile
 
+// A sourceFile is a file or directory in a [fileTree], with its absolute path.
 type sourceFile struct {
 	fs.FileInfo
 	path string
 }
 
 // isPreallocatedWAL reports whether f is the file that etcd preallocates for
-// its next WAL segment. It holds no data, but a clean shutdown removes it, so
-// it tells lost-keys that the database may lack acknowledged writes. A copy
-// therefore has an empty file of the same name.
+// its next WAL segment. The file holds no data, but a clean shutdown removes
+// it, so its presence tells "parallax repair lost-keys" that the database may
+// lack acknowledged writes. A backup therefore has an empty file of the same
+// name.
 func (f sourceFile) isPreallocatedWAL() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
 
 // add adds path and everything below it to t, under the given name.
@@ -94,8 +96,8 @@ func (t fileTree) add(sys OS, name, path string) error {
 	return nil
 }
 
-// readTree lists a member's data as it is laid out in a copy, where the WAL is
-// always the subdirectory "wal".
+// readTree lists a member's data as it is laid out in a backup copy, where the
+// WAL is always the subdirectory "wal".
 func readTree(sys OS, paths dataPaths) (fileTree, error) {
 	t := fileTree{}
 	if err := t.add(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
@@ -125,9 +127,10 @@ func (t fileTree) equal(other fileTree) bool {
 	})
 }
 
-// planBackup returns the change that copies the member's data, and the
-// directory of the copy. There is no change if the latest copy is still
-// current.
+// planBackup returns the change that copies the member's data from source to a
+// new backup directory inside etcd's data directory, and the path of that
+// backup. If the member's latest backup still matches source, it returns no
+// change and the path of the latest backup.
 func (inv *dataInventory) planBackup(
 	id quorum.MemberID, source dataPaths,
 ) (changes []hostChange, copyDir string, err error) {

@@ -109,9 +109,10 @@ func assessStopRisk(
 	isOwnCluster := status != nil && status.ID == etcd.data.liveWALIdentity.clusterID
 	var unavailable []string
 	for _, m := range status.members() {
-		// The cluster also counts as this host's own if it lists this host's peer
-		// URL. The cluster IDs can differ in that case, because a member that lost
-		// its data may have bootstrapped a new cluster.
+		// Treat the cluster at the endpoints as the one to which this host's etcd
+		// belongs if it lists this host's peer URL. The cluster IDs can differ in
+		// that case, because a member that lost its data may have bootstrapped a
+		// new cluster.
 		isOwnCluster = isOwnCluster || m.advertises(etcd.settings.peerURLs())
 		if !m.IsLearner {
 			numVoters++
@@ -158,7 +159,8 @@ const requestTimeout = 3 * time.Second
 
 // LiveCluster implements [Cluster] with read-only requests to the members.
 type LiveCluster struct {
-	// Target must have been resolved.
+	// Target specifies the endpoints and credentials. Its Resolve method must
+	// have been called.
 	Target *etcdclient.Target
 }
 

@@ -10,8 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 )
 
-// loadControllers returns the static Pods that act on the data in etcd by
-// themselves, and could therefore delete workloads because of wrong data.
+// loadControllers returns this node's static Pods for kube-controller-manager
+// and kube-scheduler. They act on the data in etcd by themselves, and could
+// therefore delete workloads because of wrong data.
 func (h *Host) loadControllers() ([]*staticPod, error) {
 	var pods []*staticPod
 	for _, component := range []string{"kube-controller-manager", "kube-scheduler"} {

@@ -18,7 +18,8 @@ import (
 type dataPaths struct {
 	// memberDir is the directory that contains snap/db.
 	memberDir string
-	// separateWALDir is the WAL directory, or empty if the WAL is inside member.
+	// separateWALDir is the WAL directory, or empty if the WAL is in its default
+	// place inside memberDir.
 	separateWALDir string
 }
 
@@ -28,9 +29,11 @@ func (p dataPaths) walDir() string {
 	return cmp.Or(p.separateWALDir, filepath.Join(p.memberDir, "wal"))
 }
 
-// A savedDataDir is a directory that a step has created for a member's data.
-// Its name ends in ".ID" for the first generation, and in ".ID.N" for later
-// ones. The ID is zero for the files of an etcd that never became a member.
+// A savedDataDir identifies a directory in which a repair step has saved a
+// member's data, by moving it aside or by copying it. The directory's name ends
+// in ".ID" the first time that the member's data is saved, and in ".ID.N"
+// afterwards, where N is the sequence number. The ID is zero for the files of
+// an etcd that never became a member.
 type savedDataDir struct {
 	memberID       quorum.MemberID
 	sequenceNumber int
@@ -43,8 +46,9 @@ func (g savedDataDir) dirSuffix() string {
 	return fmt.Sprintf(".%s.%d", g.memberID, g.sequenceNumber)
 }
 
-// listSavedDataDirs returns the generations of the directory base in ascending
-// order. If id is not zero, it returns only those of that member.
+// listSavedDataDirs returns the directories whose path is base followed by the
+// suffix of a [savedDataDir], in ascending order of sequence number. If id is
+// not zero, it returns only those of that member.
 func listSavedDataDirs(sys OS, base string, id quorum.MemberID) ([]savedDataDir, error) {
 	entries, err := listDir(sys, filepath.Dir(base))
 	pattern := regexp.MustCompile(`^` + regexp.QuoteMeta(filepath.Base(base)) + `\.([0-9a-f]{1,16})(?:\.(\d{1,6}))?$`)
@@ -66,8 +70,8 @@ func listSavedDataDirs(sys OS, base string, id quorum.MemberID) ([]savedDataDir,
 	return generations, err
 }
 
-// lastSequenceNumber returns the highest generation number of a member, or
-// zero.
+// lastSequenceNumber returns the highest sequence number among the given
+// directories that hold the data of member id, or zero if there are none.
 func lastSequenceNumber(generations []savedDataDir, id quorum.MemberID) (number int) {
 	for _, g := range generations {
 		if g.memberID == id {
@@ -81,14 +85,16 @@ func lastSequenceNumber(generations []savedDataDir, id quorum.MemberID) (number 
 type dataInventory struct {
 	sys OS
 
-	// livePaths is where etcd looks for its data, and liveWALIdentity is the member
-	// whose WAL is there.
+	// livePaths is where etcd looks for its data, as opposed to where data has
+	// been moved aside. liveWALIdentity identifies the member whose WAL is there,
+	// and hasMemberDir is true if livePaths.memberDir exists.
 	livePaths       dataPaths
 	liveWALIdentity walIdentity
 	hasMemberDir    bool
 
 	// movedAsideMemberDirs and movedAsideWALDirs list the member directories and
-	// separate WAL directories that have been moved aside.
+	// separate WAL directories that a repair has moved aside, that is, renamed so
+	// that etcd no longer finds them.
 	movedAsideMemberDirs, movedAsideWALDirs []savedDataDir
 }
 
@@ -126,8 +132,8 @@ func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
 	return inv, ignoreNotExist(err)
 }
 
-// isInUse reports whether a process has the live database open. etcd holds an
-// exclusive lock on that file for as long as it runs.
+// isInUse reports whether a process has the database at inv.livePaths open.
+// etcd holds an exclusive lock on that file for as long as it runs.
 func (inv *dataInventory) isInUse() (bool, error) {
 	unlock, err := tryLock(inv.sys, inv.livePaths.databasePath(), lockShared)
 	if err == nil {
@@ -139,8 +145,8 @@ func (inv *dataInventory) isInUse() (bool, error) {
 	return false, ignoreNotExist(err)
 }
 
-// awaitUnused waits for etcd to end, and returns errTimeout if the live
-// database remains in use.
+// awaitUnused waits for etcd to exit, and returns errTimeout if the database at
+// inv.livePaths is still in use after [unlockTimeout].
 func (inv *dataInventory) awaitUnused(ctx context.Context) error {
 	err := poll(ctx, unlockTimeout, func() (bool, error) {
 		inUse, err := inv.isInUse()
@@ -167,7 +173,8 @@ func (inv *dataInventory) lastMovedAsideDir(id quorum.MemberID) string {
 	return inv.livePaths.separateWALDir + savedDataDir{id, lastSequenceNumber(inv.movedAsideWALDirs, id)}.dirSuffix()
 }
 
-// wrongHostError explains that the member's data is not here, and what is.
+// wrongHostError returns an error that says that the data of member id is not
+// on this host, and names the member whose data is here instead, if any.
 func (inv *dataInventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) error {
 	found := fmt.Sprintf("there is no etcd data in %s. If this is the right host, the data has been lost, and the "+
 		"member must be replaced", filepath.Dir(inv.livePaths.memberDir))
@@ -181,11 +188,13 @@ func (inv *dataInventory) wrongHostError(id quorum.MemberID, status *ClusterStat
 		"If it has more than one etcd, pass --unit or --data-dir", status.describeMember(id), found)
 }
 
-// planMoveAside returns the changes that rename the live data, and the first
-// path that they create.
+// planMoveAside returns the changes that rename etcd's current data to a new
+// [savedDataDir], where etcd does not find it, and the first path that they
+// create.
 //
-// A separate WAL stays on its own disk, because a move to another disk is a
-// copy that can be interrupted. It moves last, because it identifies the data.
+// A separate WAL directory stays on its own disk, because a move to another
+// disk is a copy that can be interrupted. It is renamed last, because it
+// identifies the member to which the data belongs.
 func (inv *dataInventory) planMoveAside() (changes []hostChange, destination string) {
 	id := inv.liveWALIdentity.memberID
 	lastDir, lastWAL := lastSequenceNumber(inv.movedAsideMemberDirs, id), lastSequenceNumber(inv.movedAsideWALDirs, id)
@@ -209,9 +218,10 @@ func (inv *dataInventory) planMoveAside() (changes []hostChange, destination str
 	return changes, destination
 }
 
-// locateStartableData returns where the member's data is, provided that etcd
-// can be started with it: it is either live, or has been moved aside and not
-// been replaced.
+// locateStartableData returns where the data of member id is, provided that
+// etcd can be started with it: the data is either where etcd looks for it, or
+// has been moved aside exactly once and no other data has taken its place.
+// status only supplies member names for errors, and may be nil.
 func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *ClusterStatus) (dataPaths, error) {
 	owner := inv.liveWALIdentity.memberID
 	switch last := lastSequenceNumber(inv.movedAsideMemberDirs, id); {
@@ -251,8 +261,9 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 	return paths, err
 }
 
-// planMoveBack returns the changes that make the data at paths live. They
-// reverse the order of planMoveAside.
+// planMoveBack returns the changes that move the data at paths back to where
+// etcd looks for it. They reverse the order of planMoveAside, so a separate WAL
+// directory moves first.
 func (inv *dataInventory) planMoveBack(paths dataPaths) (changes []hostChange) {
 	if paths.separateWALDir != inv.livePaths.separateWALDir {
 		changes = append(changes, inv.planMove(paths.separateWALDir, inv.livePaths.separateWALDir))
@@ -278,9 +289,9 @@ type MovedAsideData struct {
 	WALDir string
 }
 
-// FindMovedData returns the moved data of the given member, oldest first. If id
-// is zero, it returns that of all members. rootDir is prepended to all paths,
-// and is empty except in tests.
+// FindMovedData returns the data of the given member that [Host.StopMember] has
+// moved aside on this host, oldest first. If id is zero, it returns that of all
+// members. rootDir is prepended to all paths, and is empty except in tests.
 func FindMovedData(ctx context.Context, rootDir string, id quorum.MemberID, o Overrides) ([]MovedAsideData, error) {
 	h := &Host{OS: LocalOS{RootDir: rootDir}, Overrides: o}
 	config := &etcdConfig{}

@@ -18,8 +18,9 @@ const (
 	// can take 20 seconds to notice the manifest.
 	podStartDelay = 45 * time.Second
 
-	// unlimitedProbeFailures disables the effect of a startup probe. A learner
-	// is never ready, so the kubelet would kill it every four minutes.
+	// unlimitedProbeFailures is a failureThreshold so high that it disables the
+	// effect of a startup probe. A learner is never ready, so the kubelet would
+	// otherwise kill it every four minutes.
 	unlimitedProbeFailures = 1_000_000
 )
 
@@ -121,8 +122,8 @@ func (p *etcdPod) hold(otherURLs []string) hostChange {
 			return err
 		}
 		if len(otherURLs) > 0 {
-			// The file only saves typing --endpoints, so a full disk must not
-			// abort the step.
+			// The endpoints file only spares the operator from passing --endpoints to
+			// later commands, so a full disk must not abort the step.
 			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(),
 				strings.Join(otherURLs, ",")+"\n", nil)
 		}
@@ -155,8 +156,9 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 	}}, err
 }
 
-// temporaryManifest returns the original manifest with the given settings
-// changed.
+// temporaryManifest returns the manifest with which etcd runs during a repair:
+// a copy of the original with the given settings changed, and with no effective
+// time limit on the startup probe.
 func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	var pod map[string]any
 	if err := unmarshalYAML11(p.originalManifest, &pod); err != nil {

@@ -43,7 +43,8 @@ const (
 	textColumns  = 100
 )
 
-// Overrides replaces what is otherwise read from etcd's manifest or unit.
+// Overrides holds the flags with which the operator locates etcd on this host.
+// They take precedence over what is read from etcd's manifest or unit.
 type Overrides struct {
 	// DataDir is etcd's data directory.
 	DataDir string
@@ -70,14 +71,14 @@ type Host struct {
 
 	// OS provides access to files and programs.
 	OS OS
-	// Cluster reports the state of the members. It may be nil for the steps
-	// that say so.
+	// Cluster reports the state of the members. It may be nil for the methods
+	// that are documented not to use it.
 	Cluster Cluster
 	// ConfirmOptions determines how a step is confirmed.
 	ConfirmOptions confirm.Options
 	// StartTimeout is how long to wait for a started member to serve requests.
 	StartTimeout time.Duration
-	// Out receives all text, including the question.
+	// Out receives all text, including the confirmation prompt.
 	Out io.Writer
 }
 
@@ -88,9 +89,11 @@ type hostChange struct {
 	apply       func(context.Context) error
 }
 
-// A step holds everything that remains to be done for a command. A step without
-// changes has already been performed, and needs no confirmation. Its await still
-// runs, and may remove auxiliary files that an interrupted run has left.
+// A step is the plan for one repair command: the changes that remain to be made
+// on this host, and the text that describes them to the operator. A step
+// without changes has already been performed, and needs no confirmation. Its
+// await function still runs, and may remove auxiliary files that an interrupted
+// run has left.
 type step struct {
 	title           string
 	changes         []hostChange
@@ -104,7 +107,7 @@ type step struct {
 	// resultMessage describes the outcome.
 	resultMessage string
 	// await, if non-nil, runs after the changes. It waits for the outcome and
-	// returns a description that replaces result.
+	// returns a description that replaces resultMessage.
 	await func(context.Context) (string, error)
 	// nextStepAdvice says what to do afterwards. If empty, nothing is printed.
 	nextStepAdvice string
@@ -118,8 +121,10 @@ func (s *step) hasSameChanges(other *step) bool {
 	})
 }
 
-// planAndApplyStep computes a step with plan, which must not change anything,
-// and carries it out.
+// planAndApplyStep runs one repair command. It calls plan to compute the
+// [step], asks the operator to confirm any changes, and applies them while it
+// holds the host's lock. plan is called again after locking, and must not
+// change anything.
 func (h *Host) planAndApplyStep(ctx context.Context, plan func(context.Context) (*step, error)) error {
 	s, err := plan(ctx)
 	if err != nil {
@@ -229,8 +234,9 @@ func (h *Host) printStep(s *step) {
 	h.printLabeled("  Rollback: ", s.rollbackAdvice)
 }
 
-// wordPattern matches the units of wrapping. A command that is in quotes or at
-// the end of the text stays on one line, so that it can be copied.
+// wordPattern matches the pieces of text that [Host.printLabeled] never splits
+// across lines. A command that is in quotes or at the end of the text is one
+// piece, so that it can be copied.
 var wordPattern = regexp.MustCompile(`"[^"]*"\S*|parallax repair .*|\S+`)
 
 // printLabeled escapes text and writes it after label, wrapped with a hanging
@@ -254,7 +260,8 @@ func (h *Host) printLabeled(label, text string) {
 	_, _ = fmt.Fprintln(h.Out, b.String()) // a closed output must not abort a step
 }
 
-// commandLine returns a repair command with the overrides of this run.
+// commandLine returns a "parallax repair" command line to suggest to the
+// operator. It repeats the --data-dir, --wal-dir and --unit flags of this run.
 func (h *Host) commandLine(subcommand string, args ...string) string {
 	words := append([]string{"parallax repair", subcommand}, args...)
 	for _, flag := range [][2]string{{"data-dir", h.DataDir}, {"wal-dir", h.WALDir}, {"unit", h.SystemdUnit}} {

@@ -29,10 +29,12 @@ type OS interface {
 	// FreeSpace returns the number of bytes available on the disk of path.
 	FreeSpace(path string) (int64, error)
 
-	// WriteFile creates or replaces a file, with the mode and owner of like.
-	// If like is nil, the file is readable by all users.
+	// WriteFile creates or replaces a file, and gives it the mode and owner of
+	// the file that like describes. If like is nil, the file is readable by all
+	// users.
 	WriteFile(path string, content io.Reader, like fs.FileInfo) error
-	// Mkdir creates a directory unless it exists. like is as for WriteFile.
+	// Mkdir creates a directory unless it exists. like determines its mode and
+	// owner, as for WriteFile.
 	Mkdir(path string, like fs.FileInfo) error
 	// SetModTime sets the modification time of a file.
 	SetModTime(path string, t time.Time) error

@@ -75,8 +75,9 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 	return s, h.addStartChanges(ctx, s, etcd, id, status, moves, changed)
 }
 
-// checkMayJoin returns an error unless the member is a learner that belongs on
-// this host, and no data here is that of a current member.
+// checkMayJoin returns an error unless member id is a learner that belongs on
+// this host, and no data here is that of another current member. hasJoined is
+// true if the learner has already created its data directory here.
 func (h *Host) checkMayJoin(
 	etcd *localEtcd, id quorum.MemberID, status *ClusterStatus, hasJoined, keepConfig bool,
 ) error {
@@ -124,8 +125,9 @@ func (h *Host) joinSettings(etcd *localEtcd, id quorum.MemberID, status *Cluster
 		ownName = "NAME"
 	}
 
-	// etcd finds itself in the list by name, but matches the others only by
-	// their URLs, so any unique name will do for them.
+	// Build the value of --initial-cluster. etcd finds itself in that list by
+	// name, but matches the other members only by their URLs, so any unique name
+	// will do for them.
 	var entries []string
 	usedNames := []string{ownName}
 	for _, m := range status.Members {

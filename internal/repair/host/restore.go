@@ -8,9 +8,9 @@ import (
 
 var errTooEarly = errors.New("it is too early to restore etcd's configuration")
 
-// RestoreConfig undoes the temporary changes to etcd's manifest or unit. If that
-// restarts etcd, the other voters must be known to be a quorum, unless
-// allowQuorumLoss is set.
+// RestoreConfig undoes the temporary changes that [Host.StartMember] or
+// [Host.RejoinMember] made to etcd's manifest or unit. If that restarts etcd,
+// the other voters must be known to be a quorum, unless allowQuorumLoss is set.
 func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
 	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		return h.planRestoreConfig(ctx, allowQuorumLoss)

@@ -11,8 +11,9 @@ import (
 	"time"
 )
 
-// unlockTimeout is how long to wait for etcd to release its database. An etcd
-// that keeps crashing holds it for some of the time.
+// unlockTimeout is how long to wait for etcd to release the lock on its
+// database file. An etcd that keeps crashing and restarting holds the lock
+// intermittently.
 const unlockTimeout = 30 * time.Second
 
 // A configState says what the repair has done to etcd's configuration.
@@ -21,9 +22,12 @@ type configState int
 const (
 	// configOriginal means that the configuration is unchanged.
 	configOriginal configState = iota
-	// configHeld means that etcd cannot be started.
+	// configHeld means that the repair keeps etcd stopped, even after a reboot:
+	// its manifest has been moved out of the kubelet's directory, or a drop-in
+	// blocks its systemd unit.
 	configHeld
-	// configTemporary means that etcd is started with changed settings.
+	// configTemporary means that a temporary manifest or drop-in starts etcd with
+	// settings that the repair has changed.
 	configTemporary
 )
 
@@ -36,7 +40,8 @@ type etcdConfig struct {
 	// dataDir and walDir are paths on the host. They are empty if unknown.
 	dataDir, walDir string
 	// manualReason, if not empty, explains why Parallax cannot change etcd's
-	// settings. It may then not have seen all of them either.
+	// settings, so that the operator has to. The settings field may then be
+	// incomplete as well.
 	manualReason string
 }
 
@@ -48,14 +53,15 @@ type service interface {
 	// checkControl returns an error unless Parallax can stop the service, and
 	// doing so affects no other etcd than the one with the given data.
 	checkControl(ctx context.Context, data *dataInventory) error
-	// isStopped reports whether etcd is held and its process has ended.
+	// isStopped reports whether etcd is prevented from starting (see
+	// [configHeld]) and its process has ended.
 	isStopped(ctx context.Context) (bool, error)
 	// hold returns the change that stops etcd and keeps it stopped. otherURLs
 	// lists the client URLs of the other members, if they are known.
 	hold(otherURLs []string) hostChange
 
-	// start returns the change that starts etcd after hold, with the given
-	// settings changed temporarily.
+	// start returns the change that starts etcd after hold has stopped it, with
+	// the given settings changed temporarily.
 	start(changed etcdSettings) (hostChange, error)
 	// hasFailed reports whether etcd has failed to start, given the total time
 	// for which it has been seen not running since it was started.
@@ -85,7 +91,8 @@ func (h *Host) loadService(ctx context.Context) (service, error) {
 	return loadUnit(ctx, h.OS, cmp.Or(h.SystemdUnit, "etcd"))
 }
 
-// A localEtcd is the etcd on this host.
+// A localEtcd is the etcd on this host: the static Pod or systemd unit that
+// runs it, its configuration, and its data.
 type localEtcd struct {
 	service
 	*etcdConfig
@@ -178,7 +185,9 @@ func findDataDir(sys OS, dir string) (string, error) {
 
 func isMemberDir(name string) bool { return name == "member" || strings.HasPrefix(name, "member.") }
 
-// stop returns the change that holds etcd and waits until its data can be moved.
+// stop returns the change that stops etcd, keeps it from restarting, and waits
+// until it has released its database, so that the data can be moved. otherURLs
+// lists the client URLs of the other members, if they are known.
 func (e *localEtcd) stop(ctx context.Context, otherURLs []string) (hostChange, error) {
 	hold := e.hold(otherURLs)
 	return hostChange{hold.description, func(ctx context.Context) error {

@@ -31,8 +31,9 @@ type StartOptions struct {
 	SkipBackup bool
 }
 
-// StartMember copies the member's data, and starts etcd with it. If
-// [Host.StopMember] has moved the data aside, it is moved back.
+// StartMember makes a backup copy of the member's data, and starts etcd with
+// the existing data. If [Host.StopMember] has moved the data aside, it is moved
+// back.
 func (h *Host) StartMember(ctx context.Context, id quorum.MemberID, o StartOptions) error {
 	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) { return h.planStart(ctx, id, o) })
 }
@@ -111,8 +112,9 @@ func (h *Host) addStartChanges(
 	if err != nil {
 		return err
 	}
-	// Stop etcd unless it is already held and has exited. An etcd that is merely
-	// down may be restarted by systemd or the kubelet at any time.
+	// Stop etcd unless it has exited and is already prevented from starting. An
+	// etcd that is merely down may be restarted by systemd or the kubelet at any
+	// time.
 	isStopped, err := etcd.isStopped(ctx)
 	if err != nil {
 		return err
@@ -129,8 +131,9 @@ func (h *Host) addStartChanges(
 	return nil
 }
 
-// planAlreadyStarted turns s into the step for an etcd that has already been
-// started.
+// planAlreadyStarted completes s for an etcd that is already running, and
+// returns it. The step then only waits for etcd, and undoes any temporary
+// settings if that needs no restart.
 func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) *step {
 	s.resultMessage = "etcd has been started."
 	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
@@ -145,8 +148,9 @@ func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) 
 	return s
 }
 
-// completeStart waits for etcd, and then undoes the temporary settings if that
-// is possible without a restart. It returns a description of the result.
+// completeStart waits for etcd to start as member id. It then undoes any
+// settings that the repair has changed temporarily, if that is possible without
+// a restart. It returns a description of the result.
 func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, error) {
 	svc, err := h.loadService(ctx)
 	if err != nil {
@@ -176,8 +180,10 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 	return result + " Its unit is as it was before.", svc.restore().apply(ctx)
 }
 
-// awaitStart waits until etcd serves requests, or keeps running while the
-// cluster has no quorum. etcd serves nothing until it has seen a leader.
+// awaitStart waits until etcd serves requests as member id, and returns a
+// description of the result. etcd serves nothing until it has seen a leader, so
+// if the cluster has no quorum, it is enough that etcd keeps running for
+// [settleTime].
 func (h *Host) awaitStart(ctx context.Context, svc service, data *dataInventory, id quorum.MemberID) (string, error) {
 	var (
 		result           string

@@ -39,8 +39,9 @@ func (p *staticPod) activeManifestPath() string {
 	return filepath.Join(manifestDir, p.component+".yaml")
 }
 
-// movedAsideManifestPath is where the original manifest is kept while it is not
-// active.
+// movedAsideManifestPath is where the original manifest is kept, outside the
+// kubelet's directory, while the Pod is stopped or runs from a temporary
+// manifest.
 func (p *staticPod) movedAsideManifestPath() string {
 	return filepath.Join(config.RepairDir, p.component+".yaml")
 }
@@ -69,9 +70,10 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	return p, nil
 }
 
-// temporaryManifestHeader returns the first line of a temporary manifest. Its
-// checksum shows whether the rest has been edited, in which case it must not be
-// discarded.
+// temporaryManifestHeader returns the first line of a manifest that Parallax
+// writes to run etcd with changed settings. The line holds a checksum of body,
+// the rest of the file, which shows whether the file has since been edited. An
+// edited manifest must not be discarded.
 func temporaryManifestHeader(body []byte) string {
 	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
 		sha256.Sum256(body))
@@ -163,8 +165,9 @@ func (p *staticPod) restoreManifest() error {
 	return p.sys.Rename(p.movedAsideManifestPath(), p.activeManifestPath())
 }
 
-// awaitSandboxes waits until the sandbox IDs satisfy isDone. goal completes the
-// phrase "the kubelet did not".
+// awaitSandboxes waits until the result of [staticPod.sandboxIDs] satisfies
+// isDone. goal is a verb, such as "stop", that follows "the kubelet did not" in
+// the error for a timeout.
 func (p *staticPod) awaitSandboxes(ctx context.Context, goal string, isDone func(ids string) bool) error {
 	var lastErr error
 	err := poll(ctx, stopTimeout, func() (bool, error) {

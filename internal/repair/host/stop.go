@@ -8,8 +8,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// StopMember stops the member, keeps it stopped, and moves its data aside.
-// Unless allowQuorumLoss is set, the other voters must be known to be a quorum.
+// StopMember stops the member, keeps it stopped, and moves its data aside by
+// renaming its directories, so that etcd no longer finds them. Unless
+// allowQuorumLoss is set, the other voters must be known to be a quorum.
 func (h *Host) StopMember(ctx context.Context, id quorum.MemberID, allowQuorumLoss bool) error {
 	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		return h.planStop(ctx, id, allowQuorumLoss)
@@ -76,9 +77,11 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 	return s, err
 }
 
-// HoldForInspection keeps a member that is down from starting, because the
-// leader could then overwrite its data. It returns the path of the member's
-// database, which may have been moved aside. It does not use h.Cluster.
+// HoldForInspection keeps a member that is down from starting, so that its
+// database can be compared with the running members. If the member started, the
+// leader could overwrite its data. HoldForInspection returns the path of the
+// member's database, which [Host.StopMember] may have moved aside. It does not
+// use h.Cluster.
 func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (database string, err error) {
 	err = h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		etcd, err := h.loadEtcd(ctx)

@@ -23,8 +23,9 @@ const (
 	unitProperties = "LoadState,ActiveState,ControlGroup,FragmentPath,DropInPaths,ExecStart,Environment," +
 		"EnvironmentFiles,WorkingDirectory"
 
-	// flagsVariable holds the temporary flags. Passing them in a variable keeps
-	// them distinguishable from the original ones in systemd's output.
+	// flagsVariable is the environment variable through which Parallax's drop-in
+	// passes temporary flags to etcd. Passing them in a variable keeps them
+	// distinguishable from the unit's own flags in systemd's output.
 	flagsVariable = "PARALLAX_REPAIR_FLAGS"
 )
 
@@ -37,15 +38,18 @@ var (
 
 // A systemdUnit is the [service] for an etcd that systemd runs.
 //
-// All changes are made through one drop-in, which either holds etcd or changes
-// its flags. The unit is never disabled or masked, so there is no earlier state
-// to remember. The drop-in is in /etc so that it also applies after a reboot.
+// All changes are made through one drop-in, which either keeps etcd from
+// starting or changes its flags. The unit is never disabled or masked, so there
+// is no earlier state to remember. The drop-in is in /etc so that it also
+// applies after a reboot.
 type systemdUnit struct {
 	etcdConfig
 	sys        OS
 	name       string
 	properties map[string][]string
 
+	// execStart is etcd's command as it is written in the unit's own files.
+	// Parallax's drop-in repeats it and appends the temporary flags.
 	execStart string
 	// configFile is the path of etcd's --config-file, or empty if it has none.
 	configFile       string
@@ -98,16 +102,20 @@ func (u *systemdUnit) isInactive() bool {
 
 func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.name + ".d" }
 
-// dropInPath sorts last, because later drop-ins override earlier ones.
+// dropInPath returns the path of the drop-in through which Parallax changes the
+// unit. Its name sorts last, because later drop-ins override earlier ones.
 func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax-repair.conf" }
 
-// systemd ignores the following two files, which do not end in ".conf".
+// configCopyPath returns the path of the modified copy of etcd's configuration
+// file, and atomicWriteTempPath the path at which a file is written before it
+// is renamed into place. Both are in the drop-in directory, but systemd ignores
+// them, because they do not end in ".conf".
 func (u *systemdUnit) configCopyPath() string      { return u.dropInDir() + "/parallax-repair.yaml" }
 func (u *systemdUnit) atomicWriteTempPath() string { return u.dropInDir() + "/parallax-repair.tmp" }
 
-// blockStartDirective makes every attempt to start the unit fail while the
-// drop-in exists, whether it comes from a boot, a dependency or a package
-// upgrade.
+// blockStartDirective returns the line of the drop-in that keeps etcd stopped.
+// It makes every attempt to start the unit fail while the drop-in exists,
+// whether the attempt comes from a boot, a dependency or a package upgrade.
 func (u *systemdUnit) blockStartDirective() string { return "AssertPathExists=!" + u.dropInPath() }
 
 func (u *systemdUnit) config() *etcdConfig { return &u.etcdConfig }
@@ -134,8 +142,9 @@ func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error
 	}
 
 	// The unit's configuration does not prove that it uses this data, and a host
-	// can run members of two clusters. Accept the unit only if Parallax already
-	// holds it stopped, or if one of its processes has the database open.
+	// can run members of two clusters. Accept the unit only if Parallax's drop-in
+	// already keeps it from starting, or if one of its processes has the database
+	// open.
 	if u.state == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
@@ -223,8 +232,8 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 	}}, nil
 }
 
-// overrideSettings replaces the drop-in with one that changes the given
-// settings.
+// overrideSettings writes Parallax's drop-in for the unit, in place of any
+// earlier one, so that etcd next starts with the given settings changed.
 func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings) error {
 	if u.configFile != "" {
 		if err := u.writeConfigCopy(changed); err != nil {

@@ -71,8 +71,8 @@ func (u *systemdUnit) absolutePath(path string) string {
 	return filepath.Join("/", strings.TrimLeft(u.property("WorkingDirectory"), "!-"), path)
 }
 
-// environment returns the unit's variables, except the one that holds the
-// temporary flags.
+// environment returns the unit's environment variables, except [flagsVariable],
+// which holds the flags that a repair adds temporarily.
 func (u *systemdUnit) environment() (map[string]string, error) {
 	assignments := assignmentPattern.FindAllString(u.property("Environment"), -1)
 	for i, assignment := range assignments {
@@ -169,8 +169,9 @@ func (u *systemdUnit) readExecStart() error {
 			}
 		}
 	}
-	// The temporary flags are passed in a variable, so they cannot be added if
-	// the command has systemd's prefix ":", which disables variable expansion.
+	// A repair passes its temporary flags in [flagsVariable], so they cannot be
+	// added if the command has systemd's prefix ":", which disables variable
+	// expansion.
 	if prefixes, _, _ := strings.Cut(u.execStart, "/"); u.execStart == "" || strings.Contains(prefixes, ":") {
 		u.manualReason = fmt.Sprintf("flags cannot be added to the ExecStart line of %s", u.name)
 	}

@@ -12,8 +12,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A walIdentity says to which member some data belongs. The zero value means
-// that there is no WAL.
+// A walIdentity holds the member and cluster IDs that a write-ahead log (WAL)
+// records, which show to which member a data directory belongs. The zero value
+// means that there is no WAL.
 type walIdentity struct {
 	memberID  quorum.MemberID
 	clusterID uint64
