@@ -2,13 +2,18 @@
 // API guarantees. The rules and their proofs are described in
 // docs/design/api-guarantees.md.
 //
-// A response that contradicts a guarantee is called a violation. Unlike a
-// divergence, a violation is only reported. It never opens an incident, drains
-// a member or contributes to a repair, because clients can provoke real
+// A response that contradicts a guarantee is called a violation, and the logic
+// that checks one guarantee is called a rule. Unlike a divergence between the
+// members' data, a violation is only reported. It never opens an incident,
+// drains a member or contributes to a repair, because clients can provoke real
 // violations, and because replacing a member would not fix them.
 //
-// An observation that is dropped may hide a violation, but never causes one to
-// be reported.
+// Dropping an observation, such as a response that could not be inspected, may
+// hide a violation, but never causes one to be reported.
+//
+// A probe is a Status request that [cluster.Tracker] periodically sends to a
+// member. A connection epoch identifies one connection from Parallax to a
+// member, so all responses within an epoch come from the same etcd process.
 package guarantee
 
 import (
@@ -31,16 +36,19 @@ type Config struct {
 	// [Checker.Run].
 	Members *cluster.Tracker
 
-	// RevisionComparer confirms that the members involved in a stale read have not
-	// diverged. It is required by [Checker.Run].
+	// RevisionComparer is used to confirm that a read that appears to be stale is
+	// not explained by members whose revisions have diverged. It is required by
+	// [Checker.Run].
 	RevisionComparer RevisionComparer
 
-	// KVChecker sends reads to the members, subject to the rate limit and the
-	// quarantine. If nil, durability is not checked.
+	// KVChecker sends the reads that check [Durability] to the members. They are
+	// subject to its rate limit and its [kvcheck.Quarantine], which blocks reads
+	// of keys that may have crashed a member. If nil, durability is not checked.
 	KVChecker *kvcheck.Checker
 
-	// PanicGuard recovers from panics, and reports whether the shadow is paused. It
-	// may be nil.
+	// PanicGuard recovers from panics, and reports whether shadow reads, which are
+	// the requests that Parallax sends for its own checks, are paused. It may be
+	// nil.
 	PanicGuard *guard.Guard
 
 	// Registerer receives the metrics. It is required.
@@ -50,20 +58,25 @@ type Config struct {
 	// is logged.
 	Logger *slog.Logger
 
-	// CheckWatchCompleteness enables the reference watch and the rule for
-	// [WatchCompleteness]. [Checker.Run] then requires the next two fields.
+	// CheckWatchCompleteness enables the rule for [WatchCompleteness], which
+	// compares the events of clients' watches with those of the reference watch,
+	// Parallax's own watch of all keys. [Checker.Run] then requires
+	// ReferenceWatchObserver and HistoriesDiffer.
 	CheckWatchCompleteness bool
 
-	// ReferenceWatchObserver receives the events of the reference watch.
+	// ReferenceWatchObserver receives the events of the reference watch, which
+	// Parallax opens on all keys if CheckWatchCompleteness is set.
 	ReferenceWatchObserver ReferenceWatchObserver
 
 	// HistoriesDiffer reports whether the members are known or suspected to have
-	// different keys or revisions. It must not do I/O.
+	// different keys or revisions, which could explain an event that is missing
+	// from a client's watch. It must not do I/O.
 	HistoriesDiffer func() bool
 }
 
-// A Checker applies the rules to client calls and to its own observations, and
-// reports the violations. Its methods are safe for concurrent use.
+// A Checker checks client calls, and the responses to its own requests, against
+// etcd's API guarantees, and reports the violations. Its methods are safe for
+// concurrent use.
 type Checker struct {
 	cfg        Config
 	metrics    *metrics
@@ -71,7 +84,8 @@ type Checker struct {
 	watchState sharedWatchState
 	readRule   *linearizableReadState
 
-	watchCompleteness *watchCompletenessRule // nil unless it is enabled
+	// watchCompleteness is nil unless cfg.CheckWatchCompleteness is set.
+	watchCompleteness *watchCompletenessRule
 	durability        *durabilityChecker
 }
 
@@ -109,13 +123,14 @@ type CallInspector interface {
 	ResponseData(data []byte, size int, isLast bool) bool
 
 	// End is called exactly once, even if the inspection has ended early.
-	// wasInterrupted is true if the tap could not deliver the whole call, for
-	// example because a message was compressed.
+	// wasInterrupted is true if the tap, which passes relayed traffic to the
+	// inspector, could not deliver the whole call, for example because a message
+	// was compressed.
 	End(wasInterrupted bool)
 }
 
 // StartCall returns the inspector for a client's call of a gRPC method that is
-// relayed to ep, or nil if no rule applies to the method.
+// relayed to ep, or nil if no guarantee is checked for that method.
 func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 	switch method {
 	case pb.Watch_Watch_FullMethodName:
@@ -131,9 +146,10 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 	}
 }
 
-// Run runs the rules that send their own requests until ctx is canceled, and
-// waits for them to finish. A rule that panics or returns early is restarted.
-// Run always returns nil.
+// Run runs the background tasks that check [LinearizableRead] and, if they are
+// enabled, [WatchCompleteness] and [Durability]. These tasks send their own
+// requests to the members. One that panics or returns early is restarted. Once
+// ctx is canceled, Run waits for them to finish. It always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
 	tasks := []func(context.Context) error{c.runReadRule}
 	if c.watchCompleteness != nil {

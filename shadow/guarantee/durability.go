@@ -10,24 +10,30 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-// A DurabilityCheckpoint holds what a quorum has shown of a cluster's history.
-// A cluster that contradicts it has lost committed writes. It contains key
-// names that are not redacted, so it must be stored privately and never be
-// logged.
+// A DurabilityCheckpoint holds facts about a cluster's history that a quorum of
+// its members has confirmed: a revision that was reached, and the state of a
+// recently changed key. A cluster that later contradicts them has lost
+// committed writes. A checkpoint contains key names that are not redacted, so
+// it must be stored privately and never be logged.
 type DurabilityCheckpoint struct {
-	// PinLineageID identifies the cluster and the clusters that are restored from
-	// it. It is taken from the cluster pin, and is unrelated to the lineage of
-	// processes that watch_completeness tracks, which ends at a restore.
+	// PinLineageID identifies the cluster that the checkpoint describes, together
+	// with the clusters that are restored from it. It is the LineageID of the
+	// cluster pin, which records the cluster that Parallax routes clients to. It
+	// is unrelated to the [processLineage] that [WatchCompleteness] uses, which
+	// ends at a restore.
 	PinLineageID int64 `json:"lineage"`
 	// QuorumRevision is the highest revision that a quorum has reached.
 	QuorumRevision int64 `json:"revision"`
-	// KeyRecords describes one recent change, in ascending order of revision. A put
-	// takes one record. A deletion takes two, for the states before and after it,
-	// because the key may be absent from another history as well.
+	// KeyRecords describes one recent change to a key, in ascending order of
+	// revision. The records reveal a rollback even after new writes have brought
+	// the cluster back to QuorumRevision. A put takes one record. A deletion takes
+	// two, for the states before and after it, because the key may be absent from
+	// another history as well.
 	KeyRecords []QuorumKeyRecord `json:"records,omitempty"`
 }
 
-// latestRecordRevision returns the revision of the latest record, or 0.
+// latestRecordRevision returns the highest revision in c.KeyRecords, or 0 if
+// there are no records.
 func (c DurabilityCheckpoint) latestRecordRevision() int64 {
 	if len(c.KeyRecords) == 0 {
 		return 0
@@ -53,7 +59,8 @@ type KeyState struct {
 	ValueAndLeaseHash string `json:"digest"`
 }
 
-// newKeyState returns the state in the response to a read of a single key.
+// newKeyState returns the state of a key, given the key-value pairs that a read
+// of only that key returned.
 func newKeyState(kvs []kvcheck.KV) KeyState {
 	if len(kvs) == 0 {
 		return KeyState{}
@@ -70,8 +77,9 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 	}
 }
 
-// isContradictedBy reports whether no history can contain both r and the given
-// state of r.Key at revision, which must not be lower than r.Revision.
+// isContradictedBy reports whether it is impossible for r.Key to have had
+// r.State at r.Revision and to have the given state at revision, within one
+// history. revision must not be lower than r.Revision.
 func (r QuorumKeyRecord) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
 	case revision == r.Revision:
@@ -106,18 +114,21 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 	return sorted[len(sorted)-quorum.MajoritySize(len(sorted))]
 }
 
-// A checkpointVerdict is the result of testing one member against a checkpoint.
+// A checkpointVerdict is the result of testing whether one member's data
+// contradicts a [DurabilityCheckpoint].
 type checkpointVerdict struct {
-	// connectionEpoch is the connection epoch of the member's response.
+	// connectionEpoch identifies the connection on which the member responded.
 	connectionEpoch uint64
 	// memberRevision is the revision at which the member responded.
 	memberRevision        int64
 	contradictsCheckpoint bool
 }
 
-// confirmedLoss reports whether a majority of voters contradicted a checkpoint
-// in both rounds, each within one connection epoch. It also returns the highest
-// revision at which those voters responded in the second round.
+// confirmedLoss reports whether the cluster has lost committed writes, given
+// the verdicts of two consecutive rounds of tests. That is the case if a
+// majority of voters contradicted the checkpoint in both rounds, each without
+// reconnecting in between. It also returns the highest revision at which those
+// voters responded in the second round.
 func confirmedLoss(
 	first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID,
 ) (revision int64, ok bool) {

@@ -14,22 +14,26 @@ import (
 )
 
 const (
-	// durabilityPollInterval is how often the members' latest probes are compared
-	// with the checkpoint, which takes no requests.
+	// durabilityPollInterval is how often the revisions in the members' latest
+	// probes (periodic Status responses) are compared with the
+	// [DurabilityCheckpoint]. The comparison itself sends no requests.
 	durabilityPollInterval = 500 * time.Millisecond
-	// recordInterval is the minimum time between two renewals of the records.
+	// recordInterval is the minimum time between two attempts to verify the
+	// checkpoint's KeyRecords and replace them with those of a newer change.
 	recordInterval = 5 * time.Second
 	// maxRecordAttempts is the number of inconclusive attempts to verify the
-	// records after which they may be replaced anyway. Their key may have been
-	// quarantined, for example.
+	// checkpoint's KeyRecords after which they may be replaced anyway. Their key
+	// may have become unreadable, for example because it was quarantined on
+	// suspicion of crashing a member.
 	maxRecordAttempts = 12
 	// maxRecordKeyBytes is the length of the longest key that is recorded in a
 	// checkpoint. It keeps the checkpoint small.
 	maxRecordKeyBytes = 4 << 10
 )
 
-// Checkpoint returns the current checkpoint of the durability rule, so that it
-// can be saved. The caller must not modify it.
+// Checkpoint returns the [DurabilityCheckpoint] against which the cluster is
+// currently tested for lost writes, so that it can be saved across restarts.
+// The caller must not modify it.
 func (c *Checker) Checkpoint() DurabilityCheckpoint { return *c.durability.checkpoint.Load() }
 
 // RestoreCheckpoint sets the checkpoint that an earlier process has saved. It
@@ -44,21 +48,26 @@ type durabilityChecker struct {
 	checker    *Checker
 	checkpoint atomic.Pointer[DurabilityCheckpoint]
 
-	// checkpointResetAt is when the checkpoint was last discarded. Earlier probes
-	// may describe the previous history.
+	// checkpointResetAt is when the checkpoint was last discarded. Probes that
+	// were sent earlier are ignored, because they may describe the history from
+	// before a rollback, or another cluster.
 	checkpointResetAt time.Time
-	connections       cluster.ConnectionWatcher
-	// nextRecordRenewalAt is the earliest time at which the records are read again.
+	// connections detects members that have reconnected, and that may therefore
+	// have restarted with different data.
+	connections cluster.ConnectionWatcher
+	// nextRecordRenewalAt is the earliest time at which the checkpoint's
+	// KeyRecords may be verified and replaced again.
 	nextRecordRenewalAt time.Time
 	// verifyAttemptsLeft is the number of attempts that remain to verify the
 	// checkpoint's records after a member has reconnected or an attempt was
 	// inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
-	// lastChangeLookupRevision is the latest revision for which a watch was opened
-	// to find the changed key. No revision is watched twice.
+	// lastChangeLookupRevision is the latest revision for which findLatestChange
+	// opened a watch to learn which key the revision changed. No revision is
+	// watched twice.
 	lastChangeLookupRevision int64
-	// numChangeLookups counts the requests for a revision's change. It is used to
-	// send them to the members in turn.
+	// numChangeLookups counts the watches that findLatestChange has opened. It is
+	// used to open them on the members in turn.
 	numChangeLookups int
 }
 
@@ -82,7 +91,8 @@ func (d *durabilityChecker) setCheckpoint(checkpoint DurabilityCheckpoint) {
 	d.checkpoint.Store(&checkpoint)
 }
 
-// run polls until ctx is canceled. It always returns nil.
+// run calls poll every durabilityPollInterval until ctx is canceled. It always
+// returns nil.
 func (d *durabilityChecker) run(ctx context.Context) error {
 	ticker := time.NewTicker(durabilityPollInterval)
 	defer ticker.Stop()
@@ -96,14 +106,18 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 	}
 }
 
-// poll raises the checkpoint, and tests the cluster if it may have lost writes.
+// poll raises the checkpoint's QuorumRevision to the revision that a quorum has
+// reached. If the quorum appears to be below it instead, poll verifies whether
+// the cluster has lost writes. Otherwise, it verifies and renews the
+// checkpoint's KeyRecords when that is due.
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
 	view, pinned := members.View(), members.RoutingDecision()
 	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.ServedCluster.VoterIDs, uint64(id)) }
 	if view.ClusterID != pinned.ServedCluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
-		// Skip this poll, because the voters are unknown, or the view still describes
-		// the cluster that was pinned before a switch.
+		// Skip this poll, because the voters are unknown, or because Parallax has
+		// switched to serving another cluster and the view still describes the
+		// previous one.
 		return
 	}
 	checkpoint := *d.checkpoint.Load()
@@ -138,8 +152,9 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 	return quorum.IsMajority(len(voters)-len(others), len(voters))
 }
 
-// resetCheckpoint discards the checkpoint and all observations that could
-// restore it, so that the cluster's current history becomes the reference.
+// resetCheckpoint replaces the checkpoint with an empty one whose PinLineageID
+// is lineage. It also discards all observations that could bring back the old
+// revision, so that later tests are based on the cluster's current history.
 func (d *durabilityChecker) resetCheckpoint(lineage int64) {
 	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: lineage})
 	d.checker.takeAcknowledged()
@@ -148,8 +163,10 @@ func (d *durabilityChecker) resetCheckpoint(lineage int64) {
 	d.lastChangeLookupRevision = 0
 }
 
-// observedRevisions returns the revision that each member has shown in its
-// latest probe, or in a write that it has acknowledged since the previous call.
+// observedRevisions returns the revision that each member reported in its
+// latest probe, omitting probes from before the checkpoint was reset. The
+// highest revision of a client's write since the previous call also counts, for
+// the member that acknowledged that write.
 func (d *durabilityChecker) observedRevisions(view *cluster.View) map[quorum.MemberID]int64 {
 	revisions := map[quorum.MemberID]int64{}
 	for _, m := range view.Members {
@@ -175,8 +192,10 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 	return voters
 }
 
-// verifyQuorumReached reports a violation if a quorum is below the given
-// revision.
+// verifyQuorumReached checks that the cluster has not been rolled back below
+// expected, a revision that a quorum had reached earlier. It sends linearizable
+// reads to the voters, and reports a [ReasonRevisionRollback] violation if a
+// majority returns a lower revision twice in a row.
 func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *cluster.View, expected int64) {
 	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: expected}
 	d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
@@ -188,7 +207,11 @@ func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *clust
 	})
 }
 
-// verifyRecord reports a violation if a quorum contradicts record.
+// verifyRecord checks that the cluster's history still contains the key state
+// in record. It reads the key from each available voter at record.Revision or,
+// if that has been compacted, at the voter's current revision. It reports a
+// [ReasonHistoryRewritten] violation if a majority contradicts record twice in
+// a row.
 func (d *durabilityChecker) verifyRecord(
 	ctx context.Context, view *cluster.View, record QuorumKeyRecord,
 ) durabilityResult {
@@ -213,8 +236,8 @@ func (d *durabilityChecker) verifyRecord(
 	})
 }
 
-// A durabilityResult is the outcome of testing the cluster against a
-// checkpoint.
+// A durabilityResult is the outcome of testing whether a quorum of members
+// contradicts a [DurabilityCheckpoint].
 type durabilityResult int
 
 const (
@@ -223,10 +246,11 @@ const (
 	verificationFailed
 )
 
-// verifyOnQuorum calls test for each available voter. test returns false if it
-// has no result for that member. If a quorum contradicts the checkpoint in two
-// consecutive rounds, verify reports violation and resets the checkpoint, so
-// that later checks use the cluster's new history.
+// verifyOnQuorum calls test for each available voter, to learn whether that
+// member contradicts the checkpoint. test returns false if it has no result for
+// the member. If a quorum contradicts the checkpoint in two consecutive rounds,
+// verifyOnQuorum reports violation and resets the checkpoint, so that later
+// checks use the cluster's new history.
 func (d *durabilityChecker) verifyOnQuorum(
 	view *cluster.View, violation Violation, test func(*cluster.Member) (checkpointVerdict, bool),
 ) durabilityResult {
@@ -270,9 +294,11 @@ func (d *durabilityChecker) needsNewerRecords(reached int64) bool {
 	return reached > max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
 }
 
-// renewRecords verifies the records and replaces them with those of a recent
-// change. The new records are read first. In the opposite order, a rollback
-// between the two steps would go unnoticed.
+// renewRecords verifies that the cluster still agrees with the checkpoint's
+// KeyRecords, and replaces them with the records of a more recent change, if
+// there is one. reached is the revision that a quorum has reached. The new
+// records are read before the old ones are verified. In the opposite order, a
+// rollback between the two steps would go unnoticed.
 func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, reached int64) {
 	var records []QuorumKeyRecord
 	if d.needsNewerRecords(reached) {
@@ -293,9 +319,10 @@ func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View
 	}
 }
 
-// verifyRecords makes one attempt to verify records. It reports whether they
-// may be replaced, which is the case if all of them passed, or if this was the
-// last of maxRecordAttempts inconclusive attempts.
+// verifyRecords makes one attempt to verify the checkpoint's records, by
+// calling verify for each. It reports whether they may be replaced with newer
+// ones, which is the case if all of them passed, or if this was the last of
+// maxRecordAttempts inconclusive attempts.
 func (d *durabilityChecker) verifyRecords(
 	records []QuorumKeyRecord, verify func(QuorumKeyRecord) durabilityResult,
 ) (mayReplace bool) {
@@ -320,10 +347,12 @@ func (d *durabilityChecker) verifyRecords(
 	return d.verifyAttemptsLeft == 0
 }
 
-// findLatestChange returns a change at the latest revision that a quorum has
-// reached. If the request crashed a member, the quarantine could not prevent
-// another crash, because the key is not known yet. Each revision is therefore
-// requested only once, and from only one member.
+// findLatestChange returns a key that was written or deleted at the latest
+// revision that a quorum has reached, which it learns by briefly watching one
+// member. If that request crashed the member, the [kvcheck.Quarantine] could
+// not prevent another crash, because it blocks reads by key and the key is not
+// known yet. Each revision is therefore requested only once, and from only one
+// member.
 func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyChange, bool) {
 	voters, reader := availableVoters(view), d.checker.cfg.KVChecker
 	revisions := map[quorum.MemberID]int64{}
@@ -344,7 +373,9 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 	return change, found && len(change.Key) <= maxRecordKeyBytes
 }
 
-// readRecords returns the records of change, or nil if no quorum agrees on them.
+// readRecords reads the changed key from the available voters, and returns its
+// state at change.Revision, preceded for a deletion by its state one revision
+// earlier. It returns nil unless a quorum agrees on each state.
 func (d *durabilityChecker) readRecords(
 	ctx context.Context, view *cluster.View, change kvcheck.KeyChange,
 ) []QuorumKeyRecord {

@@ -8,12 +8,15 @@ import (
 	"time"
 )
 
-// EventInterval is the minimum time between two events with the same guarantee
-// and reason. Each combination is limited separately, so a client that provokes
-// one kind of violation cannot suppress the events for another.
+// EventInterval is the minimum time between two [ViolationEvent] values with
+// the same guarantee and reason. Each combination is limited separately, so a
+// client that provokes one kind of violation cannot suppress the events for
+// another.
 const EventInterval = time.Minute
 
-// A ViolationEvent reports a violation. The caller must not modify its key.
+// A ViolationEvent is the notification of a [Violation] that
+// [Checker.EmitEvents] delivers. Events are rate limited (see [EventInterval]),
+// so not every violation produces one. The receiver must not modify Key.
 type ViolationEvent struct {
 	Violation
 
@@ -25,8 +28,9 @@ type ViolationEvent struct {
 	TotalViolations int64
 }
 
-// reportViolation counts a violation, and publishes it unless that would exceed
-// the rate limit. It never waits for the consumer of events, and does not
+// reportViolation counts v in the metrics, and queues a [ViolationEvent] for it
+// unless one with the same guarantee and reason was queued within the last
+// [EventInterval]. It never waits for the consumer of events, and does not
 // retain v.Key.
 func (c *Checker) reportViolation(v Violation) {
 	now := time.Now()
@@ -34,9 +38,9 @@ func (c *Checker) reportViolation(v Violation) {
 	c.violations.add(v, now)
 }
 
-// EmitEvents calls write with each event. Once ctx is canceled, it writes the
-// events that are still pending and returns nil. It may be called again if it
-// panics.
+// EmitEvents calls write with each [ViolationEvent] as it occurs. Once ctx is
+// canceled, it writes the events that are still pending and returns nil. It may
+// be called again if it panics.
 func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) error {
 	for {
 		select {
@@ -54,12 +58,13 @@ func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) er
 }
 
 // LatestEvents returns the latest event for each combination of guarantee and
-// reason, in the order in which the combinations first occurred. Their counts
-// include the violations that have occurred since.
+// reason, in the order in which the combinations first occurred. The
+// TotalViolations of each also includes the violations that followed the event.
 func (c *Checker) LatestEvents() []ViolationEvent { return c.violations.latest() }
 
-// A violationLog holds the latest event for each combination of guarantee and
-// reason. Both are constants, so its size is bounded.
+// A violationLog holds the latest [ViolationEvent] for each combination of
+// guarantee and reason. Guarantees and reasons are constants, so the size of
+// the log is bounded.
 type violationLog struct {
 	wakeup chan struct{} // signals that an event is pending
 
@@ -67,6 +72,8 @@ type violationLog struct {
 	entries []violationLogEntry
 }
 
+// A violationLogEntry holds the latest event and the number of violations for
+// one combination of guarantee and reason.
 type violationLogEntry struct {
 	event           ViolationEvent
 	totalViolations int64 // includes the violations that followed event
@@ -103,7 +110,8 @@ func (l *violationLog) add(v Violation, now time.Time) {
 	}
 }
 
-// takeUnemittedEvents returns the events that it has not returned before.
+// takeUnemittedEvents returns the events that have not been emitted yet, and
+// marks them as emitted.
 func (l *violationLog) takeUnemittedEvents() []ViolationEvent {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -18,7 +18,7 @@ var Reasons = map[APIGuarantee][]ViolationReason{
 	WatchCompleteness: {ReasonMissingEvent},
 }
 
-// metrics holds the Prometheus metrics that all rules share.
+// metrics holds the Prometheus metrics that are reported for every guarantee.
 type metrics struct {
 	checks          map[APIGuarantee]prometheus.Counter // not modified after creation
 	skippedChecks   *prometheus.CounterVec
@@ -70,7 +70,8 @@ func (m *metrics) recordViolation(v Violation, now time.Time) {
 // does not allocate.
 func (c *Checker) recordChecked(name APIGuarantee) { c.metrics.checks[name].Inc() }
 
-// recordSkipped counts a call, a watch or a poll that could not be checked.
+// recordSkipped counts an observation, such as a client's call or watch, that
+// could not be checked against the named guarantee.
 func (c *Checker) recordSkipped(name APIGuarantee, reason SkipReason) {
 	c.metrics.skippedChecks.WithLabelValues(string(name), string(reason)).Inc()
 }

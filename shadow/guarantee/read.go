@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	// readPollInterval is the time between two polls, each of which updates the
-	// watermarks and examines the suspected stale reads.
+	// readPollInterval is the time between two polls of [Checker.runReadRule].
+	// Each poll updates every member's [revisionHighWatermark], and tries to
+	// confirm the linearizable reads that appeared to be stale.
 	readPollInterval = time.Second
 
 	// maxSuspectedReads limits both the queue of new suspected stale reads and
@@ -22,10 +23,13 @@ const (
 	maxSuspectedReads = 256
 
 	// maxConfirmationPolls is the number of polls for which a suspected stale read
-	// is held. A member that served a stale read has typically just been
-	// unresponsive, so the monitor may not query it again for a while.
+	// is held for confirmation before it is counted as skipped. A member that
+	// served a stale read has typically just been unresponsive, so the monitor,
+	// which implements [RevisionComparer], may not query it again for a while.
 	maxConfirmationPolls = 64
 
+	// confirmationRequestTimeout limits each Status request that is sent to
+	// confirm a suspected stale read, including the wait for a request slot.
 	confirmationRequestTimeout = time.Second
 )
 
@@ -36,15 +40,18 @@ type RevisionComparer interface {
 	// diverged. It does no I/O.
 	HasRevisionSkew() bool
 
-	// RevisionsAtIndex queries members, and returns their revisions after one and
-	// the same log entry. It returns nil if it cannot determine them.
+	// RevisionsAtIndex queries members, and returns the revision that each had
+	// after applying the same raft log entry. These revisions are equal unless the
+	// members have diverged. It returns nil if it cannot determine them.
 	RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex
 }
 
 // A revisionHighWatermark is the highest revision that a member has returned,
-// to clients or to probes, in one connection epoch. Only responses to requests
-// that were sent after createdAt may raise it, because an earlier request may
-// have been served by an earlier process.
+// to clients or to Parallax's probes, in one connection epoch (the lifetime of
+// one connection from Parallax to the member). A later linearizable read for
+// which another member returns a lower revision is suspected to be stale. Only
+// responses to requests that were sent after createdAt may raise the watermark,
+// because an earlier request may have been served by an earlier etcd process.
 type revisionHighWatermark struct {
 	clusterID uint64
 	memberID  quorum.MemberID
@@ -64,22 +71,30 @@ func (w *revisionHighWatermark) raise(revision int64) {
 
 // linearizableReadState is the state of the [LinearizableRead] rule.
 type linearizableReadState struct {
-	// watermarks holds one watermark for each connected member. The slice is
-	// replaced instead of modified, so that each call can keep the slice that was
-	// current when it started.
-	watermarks  atomic.Pointer[[]*revisionHighWatermark]
+	// watermarks holds the highest revision that each connected member has
+	// returned. The slice is replaced instead of modified, so that each client
+	// call can keep the slice that was current when it started.
+	watermarks atomic.Pointer[[]*revisionHighWatermark]
+	// ackedWrites passes the revisions of clients' writes to the
+	// [durabilityChecker].
 	ackedWrites acknowledgedWrites
-	suspects    chan suspectedRead
-	freeCalls   sync.Pool // of *kvCall
+	// suspects passes reads that appear to be stale from the goroutines that relay
+	// client traffic to [Checker.confirmSuspectedReads].
+	suspects  chan suspectedRead
+	freeCalls sync.Pool // of *kvCall
 
 	// unconfirmedReads holds the suspected stale reads that await confirmation.
-	// Only the goroutine that polls accesses it.
+	// Only the goroutine that runs [Checker.runReadRule] accesses it.
 	unconfirmedReads []unconfirmedStaleRead
 }
 
+// An unconfirmedStaleRead is a linearizable read that appeared to be stale, and
+// that has been neither confirmed nor dismissed yet.
 type unconfirmedStaleRead struct {
 	suspectedRead
-	numPolls uint // the number of polls that have examined it
+	// numPolls is the number of times that [Checker.confirmSuspectedReads] has
+	// tried to confirm the read.
+	numPolls uint
 }
 
 func newLinearizableReadState() *linearizableReadState {
@@ -89,8 +104,9 @@ func newLinearizableReadState() *linearizableReadState {
 	return s
 }
 
-// runReadRule maintains the watermarks and confirms suspected stale reads until
-// ctx is canceled.
+// runReadRule does the background work for [LinearizableRead] until ctx is
+// canceled. It periodically updates each member's [revisionHighWatermark], and
+// confirms or dismisses the reads that appeared to be stale.
 func (c *Checker) runReadRule(ctx context.Context) error {
 	ticker := time.NewTicker(readPollInterval)
 	defer ticker.Stop()
@@ -110,8 +126,10 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 	}
 }
 
-// updateWatermarks replaces the watermarks of the members whose connection
-// epoch has changed, and raises the others to the result of the latest probe.
+// updateWatermarks gives each member that has connected or reconnected a new,
+// empty [revisionHighWatermark], because the member may have restarted with
+// different data. It raises the watermarks of the other connected members to
+// the revision in their latest probe, and drops those of disconnected members.
 func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
 	previous := *s.watermarks.Load()
 	var next []*revisionHighWatermark
@@ -143,8 +161,10 @@ func indexOfWatermark(marks []*revisionHighWatermark, clusterID uint64, memberID
 	})
 }
 
-// confirmSuspectedReads reports or discards the suspected stale reads that can
-// be decided, and holds the others for a later poll.
+// confirmSuspectedReads examines the linearizable reads that appeared to be
+// stale. It reports those that are confirmed as violations, counts those that
+// may have another explanation or have waited too long as skipped, and holds
+// the others for its next call.
 func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 	s := c.readRule
 	for range len(s.suspects) {
@@ -184,8 +204,9 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 	})
 }
 
-// collectReadEvidence returns what is known about the members that the held
-// reads involve. It sends requests only if isQueryDue is true.
+// collectReadEvidence returns what is known about the members that are involved
+// in the suspected stale reads that await confirmation. It sends requests to
+// those members only if isQueryDue is true.
 func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) staleReadEvidence {
 	evidence := staleReadEvidence{
 		hasRevisionSkew:  c.cfg.RevisionComparer.HasRevisionSkew(),
@@ -210,16 +231,18 @@ func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) stal
 		evidence.revisionsAtIndex = c.cfg.RevisionComparer.RevisionsAtIndex(ctx, responded)
 	}
 
-	// The epochs are read last, because the requests may have revealed a restart.
+	// The connection epochs are read last, because the requests above may have
+	// revealed that a member has restarted.
 	for _, member := range c.cfg.Members.View().Members {
 		evidence.connectionEpochs[member.ID] = member.Epoch()
 	}
 	return evidence
 }
 
-// requestCurrentRevision sends a Status request to member, unless the shadow is
-// paused. It reports whether a response can be attributed to the member and to
-// one connection epoch.
+// requestCurrentRevision returns the member's current revision and connection
+// epoch, from a Status request. It returns false if shadow reads are paused, if
+// the request fails, or if the response cannot be attributed to the member and
+// to one connection epoch.
 func (c *Checker) requestCurrentRevision(ctx context.Context, member *cluster.Member) (cluster.EpochRevision, bool) {
 	ctx, cancel := context.WithTimeout(ctx, confirmationRequestTimeout)
 	defer cancel()

@@ -17,15 +17,18 @@ const (
 )
 
 // A kvCall is the [CallInspector] for one call of the KV service. It raises the
-// serving member's watermark, and checks the call if it is a linearizable read.
+// [revisionHighWatermark] of the serving member to the revision of the response
+// and, if the call is a linearizable read, checks whether the read was stale.
 // Instances are reused, so that a call causes no allocation.
 type kvCall struct {
 	checker  *Checker
 	kind     kvCallKind
 	endpoint endpoint.Endpoint
 
-	// watermarks holds the watermarks that existed when the call started. For a
-	// read, watermarksAtStart holds the values that they had at that time.
+	// watermarks tracks the highest revision that each member has returned, for
+	// the members that were connected when the call started. For a read,
+	// watermarksAtStart holds the values that the watermarks had at that time.
+	// [judgeRead] compares the read's revision with those values.
 	watermarks        []*revisionHighWatermark
 	watermarksAtStart []int64
 
@@ -40,8 +43,9 @@ type kvCall struct {
 	isPrefixParsed    bool
 }
 
-// startKVCall returns the inspector for a call that the member has not yet
-// received.
+// startKVCall returns the inspector for a client's KV call. It must be called
+// before the member receives the request, so that a read is compared only with
+// revisions that were returned before the read was sent.
 func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
 	call := c.readRule.freeCalls.Get().(*kvCall)
 	call.checker, call.kind, call.endpoint = c, kind, ep
@@ -55,8 +59,9 @@ func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspect
 }
 
 // RequestData implements [CallInspector]. It ends the inspection of a
-// serializable read, which may be stale, and which may not raise a watermark
-// because etcd grpc-proxy can serve it from a cache that predates a restore.
+// serializable read, which is allowed to be stale. The response to such a read
+// must not raise the member's [revisionHighWatermark] either, because etcd
+// grpc-proxy can serve it from a cache that predates a restore.
 func (call *kvCall) RequestData(data []byte, _ int, isLast bool) bool {
 	if call.kind == kvWrite {
 		return true
@@ -121,7 +126,10 @@ func (call *kvCall) skip(reason SkipReason) bool {
 	return false
 }
 
-// observeHeader handles the response header of a write or a linearizable read.
+// observeHeader raises the serving member's [revisionHighWatermark] to the
+// revision in a response header. For a write, it also records the revision for
+// the [Durability] check. For a linearizable read that appears to be stale, it
+// queues the read for [Checker.confirmSuspectedReads].
 func (call *kvCall) observeHeader(header kvHeader) {
 	c := call.checker
 	server := indexOfWatermark(call.watermarks, header.clusterID, header.memberID)
@@ -164,9 +172,10 @@ type AcknowledgedRevision struct {
 	Revision  int64
 }
 
-// acknowledgedWrites holds the highest acknowledged revision that has not been
-// taken. Unlike a watermark, it outlasts the member's connection epoch, because
-// the writes just before a crash are the most likely to be lost.
+// acknowledgedWrites holds the highest revision of a client's write since the
+// [durabilityChecker] last called [Checker.takeAcknowledged]. Unlike a
+// [revisionHighWatermark], it is kept when the connection to the member ends,
+// because the writes just before a crash are the most likely to be lost.
 type acknowledgedWrites struct {
 	mu      sync.Mutex // acquired by relay goroutines, so it must be held only briefly
 	highest AcknowledgedRevision
@@ -180,9 +189,10 @@ func (a *acknowledgedWrites) record(header kvHeader) {
 	}
 }
 
-// takeAcknowledged returns the highest revision that was acknowledged since the
-// previous call, and false if there is none. If several clusters have responded,
-// the result belongs to the cluster that responded last.
+// takeAcknowledged returns the highest revision in a response to a client's
+// write since the previous call, and false if there is none. If several
+// clusters have responded, the result belongs to the cluster that responded
+// last.
 func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
 	a := &c.readRule.ackedWrites
 	a.mu.Lock()

@@ -38,7 +38,9 @@ func judgeRead(watermarks []int64, server int, revision int64) (source int, skip
 	return source, ""
 }
 
-// A servedRevision is a revision that a member returned in a connection epoch.
+// A servedRevision is a revision that a member returned in a response header.
+// epoch is the member's connection epoch at the time, which identifies the etcd
+// process that responded.
 type servedRevision struct {
 	memberID quorum.MemberID
 	epoch    uint64
@@ -48,9 +50,13 @@ type servedRevision struct {
 // A suspectedRead is a linearizable read that returned a lower revision than
 // another member had returned before the read was sent.
 type suspectedRead struct {
-	endpoint        endpoint.Endpoint
-	earlierResponse servedRevision // the earlier response, whose revision is the floor
-	readResponse    servedRevision // the response to the read
+	// endpoint is the endpoint to which the read was relayed.
+	endpoint endpoint.Endpoint
+	// earlierResponse has the highest revision that any member had returned before
+	// the read was sent, which is the lowest that the read may return.
+	earlierResponse servedRevision
+	// readResponse is the response to the read.
+	readResponse servedRevision
 }
 
 func (r suspectedRead) violation() Violation {
@@ -64,7 +70,9 @@ func (r suspectedRead) violation() Violation {
 	}
 }
 
-// staleReadEvidence describes the members after a suspected stale read.
+// staleReadEvidence describes the state of the members after a suspected stale
+// read. [confirmStaleRead] uses it to rule out other explanations, such as a
+// restored member or diverged revisions.
 type staleReadEvidence struct {
 	// hasRevisionSkew is true if the members' revisions are known to have diverged.
 	hasRevisionSkew bool
@@ -73,13 +81,14 @@ type staleReadEvidence struct {
 	// statusRevisions holds the responses to Status requests that were sent after
 	// the read had been served. Members that did not respond are absent.
 	statusRevisions map[quorum.MemberID]cluster.EpochRevision
-	// revisionsAtIndex holds the revisions after one log entry, if they are known.
+	// revisionsAtIndex holds the revision that each member had after applying the
+	// same raft log entry. It is nil if these revisions are unknown.
 	revisionsAtIndex cluster.RevisionsAtIndex
 }
 
 // confirmStaleRead reports whether evidence shows that read was stale. If the
-// read has, or may have, another explanation, it returns the reason. It returns
-// neither if more evidence is needed.
+// read's low revision has, or may have, another explanation, skipReason names
+// that explanation. The results are false and "" if more evidence is needed.
 func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirmed bool, skipReason SkipReason) {
 	if evidence.hasRevisionSkew {
 		return false, SkipRevisionSkew

@@ -18,7 +18,8 @@ const (
 	maxHeaderPrefixLen = 64
 )
 
-// A kvHeader holds the fields of a ResponseHeader that the rules use.
+// A kvHeader holds the fields of a ResponseHeader that are needed to check
+// [LinearizableRead] and [Durability].
 type kvHeader struct {
 	clusterID uint64
 	memberID  quorum.MemberID
@@ -55,8 +56,9 @@ func parseLeadingHeader(message []byte) (header kvHeader, ok bool) {
 	return header, header.revision > 0
 }
 
-// unwrapRangeStreamResponse returns the start of the RangeResponse within the
-// start of a RangeStreamResponse, and reports whether it begins with a header.
+// unwrapRangeStreamResponse takes the first bytes of an encoded
+// RangeStreamResponse, and returns the first bytes of the RangeResponse that it
+// contains. It reports whether that RangeResponse begins with a header.
 func unwrapRangeStreamResponse(message []byte) (rangeResponse []byte, hasHeader bool) {
 	if len(message) == 0 || message[0] != firstFieldTag {
 		return nil, false
@@ -78,16 +80,17 @@ const (
 	lastRangeRequestField  = 13
 )
 
-// A rangeRequestScanner determines whether a RangeRequest is serializable,
-// from parts of any size and without buffering them.
+// A rangeRequestScanner determines whether an encoded RangeRequest asks for a
+// serializable read. It accepts the request in parts of any size, and does not
+// buffer them.
 //
 // A client must not be able to make a member serve a serializable read that the
 // scanner takes to be linearizable. The scanner therefore accepts only known
 // fields with one-byte tags. For example, gogo/protobuf truncates field numbers
 // to 32 bits, so it reads the field 1<<32 + 7 as serializable.
 type rangeRequestScanner struct {
-	// isSerializable is true if any occurrence of the field is nonzero, even though
-	// members use only the last.
+	// isSerializable is true if any occurrence of the request's serializable field
+	// is nonzero, even though members use only the last occurrence.
 	isSerializable bool
 
 	fieldNumber byte   // the field whose varint is being read, or 0
@@ -138,7 +141,8 @@ func (s *rangeRequestScanner) scan(data []byte) bool {
 	return true
 }
 
-// isAtFieldBoundary reports whether the request may end at this position.
+// isAtFieldBoundary reports whether the bytes scanned so far end with a
+// complete field, as those of a whole request must.
 func (s *rangeRequestScanner) isAtFieldBoundary() bool {
 	return s.fieldNumber == 0 && s.bytesToSkip == 0
 }

@@ -61,13 +61,15 @@ const ReasonMissingEvent ViolationReason = "missing_event"
 
 // These are the reasons for a violation of [Durability].
 const (
-	// ReasonRevisionRollback means that a quorum returned Revision to
-	// linearizable reads after a quorum had reached MinAllowedRevision.
+	// ReasonRevisionRollback means that the cluster's revision has decreased: a
+	// quorum returned at most [Violation.Revision] to linearizable reads after a
+	// quorum had reached the higher [Violation.MinAllowedRevision].
 	ReasonRevisionRollback ViolationReason = "revision_rollback"
 
 	// ReasonHistoryRewritten means that a quorum contradicts the state that a
-	// quorum had returned for Key at MinAllowedRevision. The cluster has lost that
-	// revision, and has since reused or skipped its number.
+	// quorum had earlier returned for [Violation.Key] at
+	// [Violation.MinAllowedRevision]. The cluster has lost that revision, and has
+	// since reused or skipped its number.
 	ReasonHistoryRewritten ViolationReason = "history_rewritten"
 )
 
@@ -75,7 +77,7 @@ const (
 // metric label, so it must be a constant.
 type SkipReason string
 
-// These are the skip reasons that several rules share.
+// These are the skip reasons that are not specific to one guarantee.
 const (
 	// SkipMalformed means that a message was invalid, or that members might
 	// decode it differently than Parallax does.
@@ -85,7 +87,8 @@ const (
 	// limit.
 	SkipOversized SkipReason = "oversized"
 
-	// SkipInterrupted means that the tap could not deliver all of a call.
+	// SkipInterrupted means that the tap, which passes relayed traffic to a
+	// [CallInspector], could not deliver all of a call.
 	SkipInterrupted SkipReason = "interrupted"
 )
 
@@ -100,12 +103,14 @@ const (
 	// member that served the read, or was not connected to that member.
 	SkipUnknownMember SkipReason = "unknown_member"
 
-	// SkipMemberChanged means that a member may have been restarted, restored or
+	// SkipMemberChanged means that a read returned an unexpectedly low revision,
+	// but that one of the members involved may have been restarted, restored or
 	// replaced by a copy.
 	SkipMemberChanged SkipReason = "member_changed"
 
-	// SkipRevisionSkew means that the members' revisions have diverged, which is
-	// reported as an incident.
+	// SkipRevisionSkew means that a read appeared to be stale, but that the
+	// members' revisions have diverged, which is reported separately as an
+	// incident.
 	SkipRevisionSkew SkipReason = "revision_skew"
 
 	// SkipUnconfirmedRead means that a read appeared to be stale, but that the
@@ -122,13 +127,17 @@ type Violation struct {
 	// Endpoint is the endpoint that served the client. It is zero for
 	// [Durability], which concerns the whole cluster.
 	Endpoint endpoint.Endpoint
-	// MemberID is taken from the response header. It is 0 if it is unknown.
+	// MemberID identifies the member that served the client, according to the
+	// response header. It is 0 if it is unknown.
 	MemberID quorum.MemberID
 
-	// Revision is the revision that was served, or that of the missing event.
+	// Revision is the revision that was served or, for [ReasonMissingEvent], the
+	// revision of the event that the watch did not receive.
 	Revision int64
 	// MinAllowedRevision is the lowest revision that the guarantee allowed.
 	MinAllowedRevision int64
-	// Key is the key of the event or record, if there is one.
+	// Key is the key of the watch event concerned or, for
+	// [ReasonHistoryRewritten], the key whose earlier state was contradicted. It
+	// is empty if the violation concerns no key, or the key was not retained.
 	Key []byte
 }
