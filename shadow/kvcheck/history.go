@@ -10,8 +10,9 @@ import (
 )
 
 // LinearizableRevision returns the revision of m in a linearizable read, and
-// the connection epoch of the response. The revision is 0 if the read fails.
-// The read may have to wait for a leader, so its latency causes no backoff.
+// the connection epoch, which identifies the connection on which m responded.
+// The revision is 0 if the read fails. The read may have to wait for a leader,
+// so a slow response does not make the Checker back off from m.
 func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) cluster.EpochRevision {
 	var result cluster.EpochRevision
 	c.admitAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
@@ -32,12 +33,16 @@ type KeyChange struct {
 	IsDeletion bool
 }
 
-// ChangeAt returns a change that m has applied at the given recent revision.
-// Callers use it to decide what to read. It is not evidence of anything. etcd
-// delivers past events only every 100 ms, so the latency causes no backoff.
+// ChangeAt returns a key that m wrote or deleted at the given recent revision,
+// which it learns by briefly watching all keys from that revision. Callers use
+// the result only to decide which key to read, not as evidence of the member's
+// data. etcd delivers past events only every 100 ms, so a slow response does
+// not make the Checker back off from m.
 //
-// The key is not known in advance, so the request is refused only while the
-// quarantine suspends all reads, and a lost connection quarantines nothing.
+// The [Quarantine] blocks reads of keys that may have crashed a member, but
+// here the key is not known in advance. It therefore refuses the request only
+// while it suspends all reads, and a connection that is lost during the request
+// quarantines no key.
 func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int64) (change KeyChange, found bool) {
 	if c.Quarantine.IsSuspended() {
 		return KeyChange{}, false
