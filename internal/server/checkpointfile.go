@@ -20,22 +20,28 @@ import (
 )
 
 const (
-	// checkpointSaveInterval is the minimum time between writes. The data
-	// directory may share a disk with etcd.
+	// checkpointSaveInterval is the minimum time between two writes of the
+	// checkpoint file. Writes are limited because the data directory may share a
+	// disk with etcd.
 	checkpointSaveInterval = 5 * time.Second
-	// maxCheckpointFileSize is far more than any checkpoint needs.
+	// maxCheckpointFileSize is the size in bytes of the largest checkpoint file
+	// that is read. It is far more than any checkpoint needs.
 	maxCheckpointFileSize = 1 << 20
 )
 
-// A checkpointFile persists the checkpoint of the durability rule in
-// --data-dir, so that a rollback is reported even if Parallax was not running at
-// the time. The checkpoint names a key, so the file has the same mode as
-// hash.key. Neither clients nor the rule wait for it to be written.
+// A checkpointFile persists the [guarantee.DurabilityCheckpoint], which records
+// how far the cluster's history had advanced, in --data-dir. A rollback of the
+// cluster is thus reported even if Parallax was not running at the time. The
+// checkpoint contains the name of an etcd key, so the file has mode 0600, like
+// the secret in hash.key. Neither clients nor the durability check wait for the
+// file to be written.
 type checkpointFile struct {
 	path     string
 	log      *slog.Logger
 	redactor *redact.Redactor
 
+	// lastSaved is the checkpoint that was last written to the file, or loaded
+	// from it at startup.
 	lastSaved      guarantee.DurabilityCheckpoint
 	lastSaveFailed bool
 }
@@ -48,8 +54,9 @@ type checkpointFileContent struct {
 	Checksum uint32 `json:"crc32"`
 }
 
-// startCheckpointFile restores the checkpoint that a previous run saved, and
-// keeps the file up to date until ctx is canceled.
+// startCheckpointFile restores the [guarantee.DurabilityCheckpoint] that a
+// previous run saved, and starts a goroutine that keeps the file up to date
+// until ctx is canceled. It does nothing if there is no data directory.
 func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 	if s.cfg.DataDir == "" {
 		return
@@ -109,8 +116,9 @@ func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.
 }
 
 // save writes checkpoint if it has changed, and logs when writes begin to fail
-// and when they recover. It omits the records of a redacted key, because they
-// contain its full name and a hash of its value.
+// and when they recover. It omits checkpoint.KeyRecords if their key is
+// redacted in reports, because they contain the key's full name and a hash of
+// its value.
 func (f *checkpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
 	hasRedactedKey := func(record guarantee.QuorumKeyRecord) bool { return f.redactor.IsRedacted(string(record.Key)) }
 	if slices.ContainsFunc(checkpoint.KeyRecords, hasRedactedKey) {
