@@ -10,39 +10,47 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A Cluster holds the facts that were observed about one etcd cluster.
+// A Cluster holds the identity of one etcd cluster, and the revision and raft
+// commit index that its members reported when they were probed.
 type Cluster struct {
 	ID        uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"` // in ascending order
 	Revision  int64    `json:"revision"`
 	RaftIndex uint64   `json:"raft_index"` // zero if unknown
 
-	// wasSeenRestored reports whether an earlier response proved a restore.
+	// wasSeenRestored reports whether an earlier probe response proved that the
+	// cluster was restored from a snapshot, which Revision and RaftIndex may no
+	// longer show. See [pinState.markRestoredMembers].
 	wasSeenRestored bool
 }
 
 // wasRestored reports whether c is known to have been restored from a snapshot.
-// Every revision takes at least one raft entry, and a restore keeps the revision
-// but starts a new log. The converse does not hold: a snapshot with only a few
+// A revision above the raft index proves it, because every revision takes at
+// least one raft entry, and a restore keeps the revision but starts a new log.
+// A false result proves nothing: the restore of a snapshot with only a few
 // revisions is not recognized.
 func (c Cluster) wasRestored() bool {
 	return c.wasSeenRestored || c.RaftIndex > 0 && c.Revision > int64(c.RaftIndex)
 }
 
-// wasRestoredIndependentlyOf reports whether c shows signs of a restore that it
-// has not inherited from pinned. After a restore with --bump-revision, the
-// revision stays above the raft index, even on a member that is later started
-// with
-// --force-new-cluster. Unlike a restored member, that member keeps its log.
+// wasRestoredIndependentlyOf reports whether c shows signs of a snapshot
+// restore that it has not inherited from pinned, the cluster that clients are
+// routed to. The signs can be inherited because after a restore with
+// --bump-revision, the revision stays above the raft index, even on a member
+// that is later started with --force-new-cluster. Unlike a restored member,
+// such a member keeps its raft log, so it is recognized by a raft index that is
+// at least half that of pinned.
 func (c Cluster) wasRestoredIndependentlyOf(pinned Cluster) bool {
 	isInherited := pinned.wasRestored() && c.isContinuationOf(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
 	return c.wasRestored() && !isInherited
 }
 
-// isContinuationOf reports whether c appears to have the data of pinned under a
-// different member list, as it does after --force-new-cluster. The surviving
-// member may have been behind, so half of the revision is enough. A wiped member
-// that kept its IDs starts again at revision 1.
+// isContinuationOf reports whether c appears to have the data of pinned (the
+// cluster that clients are routed to) under a different member list, as it does
+// after --force-new-cluster. That requires the same cluster ID and at least
+// half of the revision of pinned. Half is enough because the surviving member
+// may have been behind, whereas a member that lost its data but kept its IDs
+// starts again at revision 1.
 func (c Cluster) isContinuationOf(pinned Cluster) bool {
 	return c.ID == pinned.ID && 2*c.Revision >= pinned.Revision
 }
@@ -60,22 +68,26 @@ func (c Cluster) maxWritesSinceCreation() int64 {
 	return c.Revision
 }
 
-// isSameAs reports whether c is the cluster that was observed earlier. A
-// restored cluster with a shorter log is not, even if it has the same IDs.
+// isSameAs reports whether c is the cluster that was observed as earlier,
+// meaning that it has the same cluster ID and a majority of the earlier voters.
+// A cluster that was restored from a snapshot and has a lower raft index than
+// earlier counts as a different cluster, even if it has the same IDs.
 func (c Cluster) isSameAs(earlier Cluster) bool {
 	isNewRestore := c.wasRestored() && c.RaftIndex < earlier.RaftIndex
 	return c.ID == earlier.ID && containsMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
 }
 
-// newAcceptClusterToken returns the value of --accept-cluster that replaces
-// pinned with other. It depends on both clusters, so a token that is left in
-// the configuration does not apply once a different cluster is pinned.
+// newAcceptClusterToken returns the value of --accept-cluster with which the
+// operator moves the clients from the cluster pinned to the cluster other. The
+// token depends on both clusters, so one that is left in the configuration no
+// longer applies once clients are routed to a different cluster.
 func newAcceptClusterToken(pinned, other Cluster) string {
 	sum := sha256.Sum256(fmt.Append(nil, pinned.ID, pinned.VoterIDs, other.ID, other.VoterIDs))
 	return hex.EncodeToString(sum[:6])
 }
 
-// A candidateCluster is a cluster together with its voters that are responding.
+// A candidateCluster is a cluster that clients could be routed to, together
+// with the probe results of its voters that are responding.
 type candidateCluster struct {
 	Cluster
 	hasLeader bool
@@ -85,10 +97,12 @@ type candidateCluster struct {
 // endpoints returns the endpoints at which c responds.
 func (c candidateCluster) endpoints() []endpoint.Endpoint { return endpointsOf(c.members) }
 
-// rankCandidates groups responding endpoints by cluster ID and member list.
-// Clusters with a leader come first, then those with more writes, and then those
-// with more voters. Learners are skipped because they return no member list, and
-// clones because they cannot be told apart from the original by their IDs.
+// rankCandidates groups responding endpoints into clusters by cluster ID and
+// member list, and returns the clusters from best to worst choice for clients.
+// Clusters with a leader come first, then those with more writes, and then
+// those with more voters. Learners are skipped because they return no member
+// list, and clones (see [EndpointStatus.IsClone]) because their IDs do not
+// distinguish them from the cluster that they were copied from.
 func rankCandidates(responding []EndpointStatus) []candidateCluster {
 	var candidates []candidateCluster
 	for _, s := range responding {
@@ -129,8 +143,9 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 	return append(withLeader, leaderless...)
 }
 
-// isResponding reports whether the identity in s is current, because the member
-// responded to its latest Status request on a connection that is still open.
+// isResponding reports whether the IDs and the member list in s are current,
+// because the member responded to its latest Status request on a connection
+// that is still open.
 func (s EndpointStatus) isResponding() bool {
 	return s.Probed && s.UnreachableFor == 0 && !s.IsSlow && !s.StatusRejected && !s.MayHaveRestarted &&
 		s.ClusterID != 0 && !s.IsLoop

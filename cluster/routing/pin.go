@@ -9,14 +9,16 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A ClusterPin identifies the cluster that clients are routed to. It is
-// persisted, and stays valid across restarts of Parallax and of the members.
+// A ClusterPin identifies the "pinned" cluster: the one etcd cluster that
+// clients are routed to, even if other clusters respond at some endpoints. It
+// is persisted, and stays valid across restarts of Parallax and of the members.
 // This package never modifies the slices and maps of an existing ClusterPin, so
 // a copy can be handed to another goroutine.
 //
-// The cluster ID alone is not enough. If the first node of a kubeadm cluster is
-// removed, wiped and started with its old manifest, it forms a new cluster at
-// revision 1 that has the old cluster ID and member ID.
+// The pin includes the voters because the cluster ID alone does not identify a
+// cluster. If the first node of a kubeadm cluster is removed, wiped and started
+// with its old manifest, it forms a new cluster at revision 1 that has the old
+// cluster ID and member ID.
 type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
@@ -31,14 +33,17 @@ type ClusterPin struct {
 	// changes when an unrelated cluster is pinned.
 	LineageID int64 `json:"lineage,omitempty"`
 
-	// IsProvisional reports whether a cluster with more writes can still replace
-	// this one. See [pinState.withInitialPin].
+	// IsProvisional reports whether the choice of this cluster is still tentative,
+	// so that a cluster with more writes replaces it without waiting for it to
+	// stop responding. See [pinState.withInitialPin].
 	IsProvisional bool `json:"provisional,omitempty"`
-	// PreviousCluster is the cluster that was pinned before this one, or nil.
+	// PreviousCluster is the cluster that was pinned before this one, or nil. It
+	// is remembered so that clients are not switched back to it automatically.
 	PreviousCluster *Cluster `json:"previous,omitempty"`
-	// DisqualifiedClusters holds the clusters that must not replace this one, under
-	// the endpoints where they responded. It is persisted because the evidence is
-	// temporary: a wiped member's revision, for example, does not stay low.
+	// DisqualifiedClusters holds the clusters that must not replace this one
+	// automatically, keyed by the endpoints where they responded. It is persisted
+	// because the evidence against them is temporary: the revision of a member
+	// that lost its data, for example, does not stay low.
 	DisqualifiedClusters map[endpoint.Endpoint]DisqualifiedCluster `json:"disqualified,omitempty"`
 }
 
@@ -52,8 +57,8 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A DisqualifiedCluster records why a cluster must not replace the pinned
-// one unless the operator accepts it.
+// A DisqualifiedCluster records why a cluster must not replace the one that
+// clients are routed to, unless the operator allows it with --accept-cluster.
 type DisqualifiedCluster struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
@@ -107,8 +112,8 @@ func (p ClusterPin) Cluster() Cluster {
 	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.Revision, RaftIndex: p.RaftIndex}
 }
 
-// newPinFor returns a pin of c for the same configured endpoints as p. Nothing
-// else is carried over.
+// newPinFor returns a new pin that selects c as the cluster to route clients
+// to. Only ConfiguredEndpoints is carried over from p.
 func (p ClusterPin) newPinFor(c Cluster) ClusterPin {
 	next := ClusterPin{
 		ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, ConfiguredEndpoints: p.ConfiguredEndpoints,
@@ -130,9 +135,10 @@ func (p ClusterPin) withVoters(ids []uint64) ClusterPin {
 	return p
 }
 
-// withAddresses returns p with the addresses at which its voters respond, and
-// without those at which another cluster responds. The caller probes these
-// addresses after a restart, to find voters that are not in --endpoints.
+// withAddresses returns a copy of p in which each voter's Addresses include the
+// endpoints where that voter responds, and exclude those where another cluster
+// responds. The user of the [Router] probes these addresses after Parallax
+// restarts, to find voters that are not in --endpoints.
 func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
 	foreign := endpointsOf(filterEndpoints(responding, p.IsForeign))
 	p.Voters = slices.Clone(p.Voters)
@@ -150,9 +156,10 @@ func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
 	return p
 }
 
-// withRevisionAndIndex returns p with the revision and raft index that its
-// voters report. The values can decrease only if a majority responds, which
-// happens when the whole cluster is restored with its old IDs.
+// withRevisionAndIndex returns p with the highest revision and raft index that
+// its voters with a leader report. The values can decrease, as they do when the
+// whole cluster is restored with its old IDs, but only if a majority of the
+// voters respond and have a leader.
 func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin {
 	voters := p.votersWithLeader(responding)
 	if containsMajority(memberIDs(voters), sortedIDs(p.Voters)) {
@@ -165,28 +172,31 @@ func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin
 	return p
 }
 
-// votersWithLeader returns the statuses of the pinned voters that have a leader.
+// votersWithLeader returns the statuses in responding that come from voters of
+// the cluster that p identifies, and that report having a leader.
 func (p ClusterPin) votersWithLeader(responding []EndpointStatus) []EndpointStatus {
 	return filterEndpoints(responding, func(s EndpointStatus) bool {
 		return p.affiliationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
 	})
 }
 
-// A clusterAffiliation describes how an endpoint relates to the pinned cluster.
+// A clusterAffiliation describes how the member at an endpoint relates to the
+// pinned cluster, which is the one that clients are routed to.
 type clusterAffiliation int
 
 const (
-	affiliationUnknown clusterAffiliation = iota // it has never responded, or no cluster is pinned
-	inPinnedCluster                              // it is a member of the pinned cluster
-	notInMemberList                              // it has the cluster ID, but has just joined or was removed
-	inForeignCluster                             // it belongs to another cluster
+	affiliationUnknown clusterAffiliation = iota // the endpoint has never responded, or no cluster is pinned
+	inPinnedCluster                              // the member belongs to the pinned cluster
+	notInMemberList                              // the member has the cluster ID, but has just joined or was removed
+	inForeignCluster                             // the member belongs to another cluster
 )
 
-// IsForeign reports whether the member that last responded at an endpoint is
-// known to belong to a cluster other than the pinned one.
+// IsForeign reports whether the member that last responded at the endpoint of s
+// is known to belong to a cluster other than the one that p identifies.
 func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.affiliationOf(s) == inForeignCluster }
 
-// affiliationOf classifies the member that last responded at an endpoint.
+// affiliationOf returns how the member that last responded at the endpoint of s
+// relates to the pinned cluster, which is the one that p identifies.
 //
 // A member that was wiped, restored on its own or started with
 // --force-new-cluster can keep its IDs, but its member list then lacks a

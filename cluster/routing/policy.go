@@ -10,37 +10,40 @@ import (
 )
 
 // AcceptAny is the value of [Router.AcceptClusterToken] that lets any cluster
-// with a leader replace a pinned cluster that has stopped responding.
+// with a leader take over the clients once the cluster that they are routed to
+// has stopped responding.
 const AcceptAny = "any"
 
-// A SwitchReason explains why another cluster has replaced the pinned one.
+// A SwitchReason explains why clients are now routed to a different cluster.
 type SwitchReason string
 
 const (
 	// SwitchRestored means that the new cluster's revision has exceeded its raft
 	// index, which proves that it was restored from a snapshot.
 	SwitchRestored SwitchReason = "restored"
-	// SwitchContinued means that the new cluster has the same ID and at least
-	// half of the revision.
+	// SwitchContinued means that the new cluster has the old cluster's ID and at
+	// least half of its revision, as it does after --force-new-cluster.
 	SwitchContinued SwitchReason = "same_cluster_id"
 	// SwitchFromEmpty means that the old cluster had no data to protect.
 	SwitchFromEmpty SwitchReason = "previous_cluster_empty"
-	// SwitchMoreWrites means that the pin was provisional, and the new cluster
-	// has more writes.
+	// SwitchMoreWrites means that the choice of the old cluster was tentative (see
+	// [ClusterPin.IsProvisional]), and the new cluster has more writes.
 	SwitchMoreWrites SwitchReason = "more_writes"
 	// SwitchAccepted means that --accept-cluster allowed the switch.
 	SwitchAccepted SwitchReason = "accepted"
 )
 
-// A ClusterSwitch describes the replacement of the pinned cluster.
+// A ClusterSwitch describes a change of the cluster that clients are routed to.
 type ClusterSwitch struct {
 	From, To            Cluster
 	NewClusterEndpoints []endpoint.Endpoint // where To responds
 	Reason              SwitchReason
 }
 
-// A SwitchRefusalReason explains why a foreign cluster does not replace the
-// pinned one. The values are persisted as part of a [ClusterPin].
+// A SwitchRefusalReason explains why clients stay with the cluster that they
+// are routed to (the pinned cluster) instead of being switched to another one
+// that responds at a configured endpoint (the foreign cluster). The values are
+// persisted as part of a [ClusterPin].
 type SwitchRefusalReason string
 
 const (
@@ -48,9 +51,10 @@ const (
 	RefusalPinnedActive SwitchRefusalReason = "pinned_active"
 	// RefusalNoLeader means that the foreign cluster has no leader.
 	RefusalNoLeader SwitchRefusalReason = "no_leader"
-	// RefusalUnrelated means that the foreign cluster is not known to have been
-	// restored, and has another ID or had less than half of the revision. A
-	// cluster that started empty looks like this.
+	// RefusalUnrelated means that nothing suggests that the foreign cluster has
+	// the clients' data: it is not known to have been restored from a snapshot,
+	// and it has another cluster ID or had less than half of the pinned cluster's
+	// revision. A cluster that started empty looks like this.
 	RefusalUnrelated SwitchRefusalReason = "unrelated"
 	// RefusalConcurrent means that both clusters had a leader at the same time,
 	// so the foreign one may lack writes that the pinned one has acknowledged.
@@ -60,8 +64,9 @@ const (
 	RefusalPrevious SwitchRefusalReason = "previous"
 )
 
-// A SwitchRefusal describes a foreign cluster that responds at a configured
-// endpoint. The zero value means that there is no such cluster.
+// A SwitchRefusal explains why clients are not switched to a different cluster
+// that responds at a configured endpoint, and how the operator can override
+// that. The zero value means that there is no such cluster.
 type SwitchRefusal struct {
 	Reason SwitchRefusalReason
 	// AcceptClusterToken is the value of --accept-cluster that switches to the
@@ -72,24 +77,30 @@ type SwitchRefusal struct {
 	DisqualifiedAtRevision int64
 }
 
-// A pinState is everything that the choice of a cluster carries over from one
-// update to the next. Its methods return modified copies.
+// A pinState holds everything that [choosePin] carries over from one update to
+// the next in order to choose the cluster that clients are routed to (the
+// pinned cluster). Its methods return modified copies.
 type pinState struct {
 	pin ClusterPin
-	// bestCandidate is the best candidate while no cluster is pinned.
+	// bestCandidate is the responding cluster that [rankCandidates] ranks first.
+	// It stands in for the pinned cluster until one has been chosen.
 	bestCandidate Cluster
-	// bestCandidateMayBeWiped reports whether bestCandidate may be a wiped member,
-	// while the real cluster is at the endpoints that reject the probes. If so,
-	// bestCandidate is neither pinned nor preferred for routing.
+	// bestCandidateMayBeWiped reports whether bestCandidate may be a member that
+	// lost its data and formed a new cluster, while the real cluster is at the
+	// endpoints that reject the probes. If so, bestCandidate is neither pinned nor
+	// preferred for routing.
 	bestCandidateMayBeWiped bool
-	// pinnedMemberEpochs holds the connection epoch in which each endpoint last
-	// responded as a member of the pinned cluster.
+	// pinnedMemberEpochs holds the [EndpointStatus.ConnectionEpoch] with which
+	// each endpoint last responded as a member of the pinned cluster. A later
+	// response with the same epoch shows that the member has not restarted since.
 	pinnedMemberEpochs map[endpoint.Endpoint]uint64
-	// restoreSeenEpochs holds the connection epoch in which each endpoint last
-	// proved that its cluster was restored.
+	// restoreSeenEpochs holds the [EndpointStatus.ConnectionEpoch] with which each
+	// endpoint last proved that its cluster was restored from a snapshot. The
+	// proof stays valid for as long as that probe connection lasts.
 	restoreSeenEpochs map[endpoint.Endpoint]uint64
-	// concurrentLeadersSince holds, by accept token, the time since which a foreign
-	// cluster and the pinned one have both had a leader.
+	// concurrentLeadersSince holds, for each other cluster, the time since which
+	// that cluster and the pinned one have both had a leader. The key is the
+	// result of [newAcceptClusterToken] for the two clusters.
 	concurrentLeadersSince map[string]time.Time
 }
 
@@ -99,8 +110,8 @@ type pinInput struct {
 	statuses           []EndpointStatus
 	responding         []EndpointStatus // the statuses for which isResponding is true
 	acceptClusterToken string
-	// switchGracePeriod is how long the pinned voters must be unreachable before
-	// another cluster can replace them.
+	// switchGracePeriod is how long the voters of the cluster that clients are
+	// routed to must be unreachable before another cluster can replace it.
 	switchGracePeriod time.Duration
 }
 
@@ -121,12 +132,16 @@ func (in pinInput) anyConfiguredEndpoint(match func(EndpointStatus) bool) bool {
 // A pinOutcome reports what choosePin has decided.
 type pinOutcome struct {
 	clusterSwitch *ClusterSwitch // nil if the same cluster stays pinned
-	refusals      map[endpoint.Endpoint]SwitchRefusal
+	// refusals holds, for each configured endpoint where a voter of another
+	// cluster responds, the reason why clients are not switched to that cluster.
+	refusals map[endpoint.Endpoint]SwitchRefusal
 }
 
-// choosePin applies the rules in the package comment, and returns the next
-// state. It is a pure function: it does not modify its arguments, and its result
-// depends on nothing else.
+// choosePin decides which cluster clients are routed to (the pinned cluster),
+// following the rules in the package comment. It returns the state for the next
+// call, and any switch to another cluster that it made or refused. It is a pure
+// function: it does not modify its arguments, and its result depends on nothing
+// else.
 func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	state.restoreSeenEpochs, in.responding = state.markRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
@@ -172,9 +187,11 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	return state, outcome
 }
 
-// withInitialPin pins the best candidate once every configured endpoint has been
-// probed. The pin starts out as provisional, and choosePin confirms it
-// immediately unless the cluster has a single voter.
+// withInitialPin makes the first choice of the cluster that clients are routed
+// to. It pins the best-ranked responding cluster once every configured endpoint
+// has been probed. The pin starts out as provisional, so that a cluster with
+// more writes can still replace it, and choosePin makes it final immediately
+// unless the cluster has a single voter.
 func (st pinState) withInitialPin(in pinInput) pinState {
 	candidates := in.candidates(func(EndpointStatus) bool { return true })
 	if len(candidates) == 0 {
@@ -198,17 +215,18 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	return st.withNewPin(pin)
 }
 
-// withNewPin returns a state with the given pin, and without the observations
-// that were relative to the old one.
+// withNewPin returns a state with the given pin. It discards the observations
+// that only have a meaning relative to the previously pinned cluster.
 func (st pinState) withNewPin(pin ClusterPin) pinState {
 	return pinState{pin: pin, restoreSeenEpochs: st.restoreSeenEpochs}
 }
 
 // markRestoredMembers returns the next value of st.restoreSeenEpochs, and a
-// copy of in.responding in which the restored members are marked. A restore is
-// proved by a revision above the raft index. That proof has to be remembered,
-// because logins and leases add raft entries but no revisions, so it can
-// disappear while the old cluster's grace period is still running.
+// copy of in.responding in which wasSeenRestored is set for the members known
+// to have been restored from a snapshot. A restore is proved by a revision
+// above the raft index. That proof has to be remembered, because logins and
+// leases add raft entries but no revisions, so it can disappear while the
+// Router is still waiting out in.switchGracePeriod for the old cluster.
 func (st pinState) markRestoredMembers(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
@@ -225,8 +243,9 @@ func (st pinState) markRestoredMembers(in pinInput) (map[endpoint.Endpoint]uint6
 	return epochs, responding
 }
 
-// refreshPin updates the voters, addresses and progress of the pinned
-// cluster.
+// refreshPin updates the voters, addresses, revision and raft index in st.pin
+// from the latest probe results. It also notes on which probe connections the
+// members of that cluster have responded.
 func (st pinState) refreshPin(in pinInput) pinState {
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
 	st.pin = st.pin.withAddresses(in.responding).withRevisionAndIndex(in.responding)
@@ -242,8 +261,8 @@ func (st pinState) refreshPin(in pinInput) pinState {
 	return st
 }
 
-// currentVoterIDs returns the voters of the pinned cluster after any membership
-// change that its members report.
+// currentVoterIDs returns the voters of the cluster that clients are routed to
+// (the pinned cluster), after any membership change that its members report.
 func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	pinned := st.pin.Cluster()
 	witnesses := filterEndpoints(responding, func(s EndpointStatus) bool {
@@ -252,13 +271,14 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	})
 
 	// Several removals between two probes can leave a member list without a
-	// majority of the pinned voters, which makes the member look foreign. Accept
-	// such a list if it arrives over an unbroken connection, because wiping a
-	// member, restoring it and --force-new-cluster all require a restart. A list
-	// that has only shrunk is accepted even if a majority of the pinned voters
-	// still report a leader (isConfirmed), because they may not know yet that they
-	// were removed. A list that also has new voters is accepted only if there is
-	// no such majority.
+	// majority of the pinned voters, which makes the member appear to belong to
+	// another cluster. Accept such a list if the probe connection has stayed open
+	// since the member last responded as part of the pinned cluster, because
+	// wiping a member, restoring it and --force-new-cluster all require a restart.
+	// A list that has only shrunk is accepted even if a majority of the pinned
+	// voters still report a leader (isConfirmed), because they may not know yet
+	// that they were removed. A list that also has new voters is accepted only if
+	// there is no such majority.
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
@@ -271,9 +291,10 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 		}
 	}
 
-	// Members apply a change at slightly different times, so take the list that
-	// most of them report. The current list wins a tie, and members that are
-	// behind the pinned revision cannot bring back an older list.
+	// Members apply a membership change at slightly different times, so take the
+	// member list that most of them report. The current list wins a tie, and
+	// members that are behind the revision stored in the pin cannot bring back an
+	// older list.
 	voterIDs, mostMembers := pinned.VoterIDs, 0
 	witnesses = slices.DeleteFunc(witnesses, st.pin.IsForeign)
 	for _, c := range rankCandidates(witnesses) {
@@ -286,9 +307,11 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	return voterIDs
 }
 
-// disqualifyCandidates records the foreign clusters that must not replace the
-// pinned one later. A record is dropped when its endpoint rejoins the pinned
-// cluster, because a future restore on that host may produce the same IDs.
+// disqualifyCandidates adds to [ClusterPin.DisqualifiedClusters] the other
+// clusters that must not take over the clients later, because they may lack the
+// clients' data. An entry is dropped when its endpoint rejoins the cluster that
+// clients are routed to, because a future restore on that host may produce the
+// same IDs.
 func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	records := map[endpoint.Endpoint]DisqualifiedCluster{}
 	maps.Copy(records, st.pin.DisqualifiedClusters)
@@ -346,9 +369,10 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	return st
 }
 
-// disqualificationOf returns the record that prevents c from replacing the
-// pinned cluster, if there is one. A cluster that started empty qualifies again
-// once it has been restored from a snapshot.
+// disqualificationOf returns the entry of p.DisqualifiedClusters that prevents
+// clients from being switched to c automatically, if there is one. A cluster
+// that was disqualified as unrelated, for example because it started empty,
+// qualifies again once it has been restored from a snapshot.
 func (p ClusterPin) disqualificationOf(c Cluster) (DisqualifiedCluster, bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
 	for _, ep := range slices.SortedFunc(maps.Keys(p.DisqualifiedClusters), byURL) {
@@ -360,8 +384,9 @@ func (p ClusterPin) disqualificationOf(c Cluster) (DisqualifiedCluster, bool) {
 	return DisqualifiedCluster{}, false
 }
 
-// successorReason returns why c can take the place of pinned, or "" if nothing
-// suggests that it has the clients' data.
+// successorReason returns why c can take the place of pinned, the cluster that
+// clients are routed to. It returns "" if pinned has data and nothing suggests
+// that c has that data too.
 func successorReason(c, pinned Cluster) SwitchReason {
 	switch {
 	case c.wasRestoredIndependentlyOf(pinned):
@@ -374,8 +399,8 @@ func successorReason(c, pinned Cluster) SwitchReason {
 	return ""
 }
 
-// findSwitch returns the switch to the best foreign cluster that may replace the
-// pinned one now, or nil if there is none.
+// findSwitch returns the switch to the best-ranked other cluster that may take
+// over the clients now, or nil if they stay with their current cluster.
 func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
 	pinned := st.pin.Cluster()
 	for _, c := range in.candidates(st.pin.IsForeign) {
@@ -399,10 +424,10 @@ func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
 	return nil
 }
 
-// switchRefusalFor returns why c does not replace the pinned cluster
-// automatically. The Reason is empty if it does. Permanent reasons take
-// precedence, so that the operator is not told to wait for a switch that will
-// never happen.
+// switchRefusalFor returns why clients are not switched to c automatically. The
+// Reason of the result is empty if nothing prevents the switch. Permanent
+// reasons take precedence, so that the operator is not told to wait for a
+// switch that will never happen.
 func (st pinState) switchRefusalFor(c candidateCluster, in pinInput) SwitchRefusal {
 	pinned := st.pin.Cluster()
 	refusal := SwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
@@ -422,18 +447,21 @@ func (st pinState) switchRefusalFor(c candidateCluster, in pinInput) SwitchRefus
 	return refusal
 }
 
-// mayHaveLiveVoter reports whether a pinned voter may have responded within the
-// grace period. An endpoint that is slow, rejects probes or has not been probed
-// yet may be such a voter. An endpoint that another cluster has taken over is
-// not, so there is no wait once that is true of all endpoints.
+// mayHaveLiveVoter reports whether a voter of the cluster that p identifies may
+// have responded within in.switchGracePeriod, in which case it is too early to
+// switch to another cluster. An endpoint that is slow, rejects probes or has
+// not been probed yet may be such a voter. An endpoint that another cluster has
+// taken over is not, so a switch does not have to wait once all endpoints have
+// been taken over.
 func (p ClusterPin) mayHaveLiveVoter(in pinInput) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
 		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.switchGracePeriod
 	})
 }
 
-// suggestEndpoints returns a value for --endpoints that includes the pinned
-// voters that respond only at discovered addresses, or nil if there are none.
+// suggestEndpoints returns a value for --endpoints that includes the voters of
+// p's cluster that respond only at addresses that are not configured, and so
+// receive no clients. It returns nil if there are no such voters.
 func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
 	var usable []EndpointStatus
 	hasUnreachable := false

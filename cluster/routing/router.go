@@ -6,9 +6,11 @@
 //
 // # The pinned cluster
 //
-// A [Router] pins one cluster, whose identity is held in a [ClusterPin] that the
-// caller can persist across restarts. The function choosePin implements these
-// rules:
+// Several etcd clusters can respond at the configured endpoints, for example
+// after a member has lost its data. A [Router] routes clients to only one of
+// them, which is called the pinned cluster. Its identity is held in a
+// [ClusterPin] that the caller can persist across restarts. The function
+// choosePin implements these rules:
 //
 //  1. The pin follows the cluster's membership changes. An endpoint with another
 //     cluster ID, or whose member list lacks a majority of the pinned voters, is
@@ -78,8 +80,9 @@ type EndpointStatus struct {
 	// MayHaveRestarted reports whether the probe connection has ended since the
 	// endpoint last responded.
 	MayHaveRestarted bool
-	// ConnectionEpoch identifies the probe connection. Two responses with the same
-	// nonzero epoch come from the same process.
+	// ConnectionEpoch identifies the probe connection, so that a restart of the
+	// member can be ruled out: two responses with the same nonzero epoch come from
+	// the same etcd process.
 	ConnectionEpoch uint64
 
 	// The remaining fields describe the last successful response. ClusterID is
@@ -87,27 +90,33 @@ type EndpointStatus struct {
 	ClusterID                 uint64
 	MemberID                  quorum.MemberID
 	Voters                    []Voter // from the member's own list; nil if unknown
-	IsClone                   bool    // it belongs to another cluster with the same IDs
+	IsClone                   bool    // whether its cluster is a separate copy with the same IDs
 	IsLearner                 bool
-	LeaderlessFor             time.Duration // how long it has reported having no leader
+	LeaderlessFor             time.Duration // how long the member has reported having no leader
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	wasSeenRestored bool // set by pinState.markRestoredMembers
+	// wasSeenRestored reports whether a response on the current probe connection
+	// has proved that the cluster was restored from a snapshot. It is set by
+	// [pinState.markRestoredMembers].
+	wasSeenRestored bool
 }
 
-// An ExclusionReason explains why an endpoint is out of rotation. The reasons
-// are ordered: the higher the value, the worse the endpoint is for clients.
+// An ExclusionReason explains why an endpoint is out of rotation, meaning that
+// it receives new clients only as a fallback, or not at all. The reasons are
+// ordered: the higher the value, the worse the endpoint is for clients.
 type ExclusionReason int
 
 const (
-	// ReasonNone means that the endpoint is in rotation.
+	// ReasonNone means that the endpoint is in rotation: it is healthy, and
+	// receives clients normally.
 	ReasonNone ExclusionReason = iota
 	// ReasonUnidentified means that the endpoint has not been confirmed as a
-	// member of the pinned cluster, or that it rejects Status requests.
+	// member of the cluster that clients are routed to, or that it rejects Status
+	// requests.
 	ReasonUnidentified
-	// ReasonLagging means that the member has not applied the commit index of
-	// ten seconds ago.
+	// ReasonLagging means that the member has not yet applied all entries that the
+	// cluster had committed ten seconds ago.
 	ReasonLagging
 	// ReasonDivergent means that the member has diverged from the majority.
 	ReasonDivergent
@@ -166,7 +175,8 @@ func ExclusionReasons() []ExclusionReason {
 // String returns the name of r in metric labels.
 func (r ExclusionReason) String() string { return reasonStrings[r] }
 
-// An Exclusion describes a configured endpoint that is out of rotation.
+// An Exclusion describes a configured endpoint that is out of rotation, meaning
+// that it receives new clients only as a fallback, or not at all.
 type Exclusion struct {
 	Endpoint endpoint.Endpoint
 	MemberID quorum.MemberID // zero if unknown
@@ -178,41 +188,52 @@ type Exclusion struct {
 	DrainClients bool
 	// Status holds the observations that led to Reason.
 	Status EndpointStatus
-	// SwitchRefusal explains why the endpoint's cluster does not replace the pinned
-	// one. It is set only while a voter of a foreign cluster responds there.
+	// SwitchRefusal explains why clients are not switched to the endpoint's
+	// cluster. It is set only while a voter responds there whose cluster is not
+	// the one that clients are routed to.
 	SwitchRefusal SwitchRefusal
 }
 
 // A Decision is the result of [Router.Update].
 type Decision struct {
 	endpoint.Routes
+	// Exclusions describes the configured endpoints that receive new clients only
+	// as a fallback, or not at all.
 	Exclusions []Exclusion
-	// ServedCluster describes the pinned cluster. Its ID is zero if there is none.
+	// ServedCluster describes the cluster that clients are routed to. Its ID is
+	// zero if none has been chosen yet.
 	ServedCluster Cluster
-	// LineageID is the [ClusterPin.LineageID] of that cluster.
+	// LineageID is the [ClusterPin.LineageID] of ServedCluster. It stays the same
+	// when clients are switched to a cluster that was restored from a snapshot or
+	// that continues the old one's data, and changes with any other switch.
 	LineageID int64
-	// SuggestedEndpoints is a value for --endpoints that adds the pinned voters
-	// that respond only at other addresses. It is nil if there are none.
+	// SuggestedEndpoints is a value for --endpoints that adds the voters of
+	// ServedCluster that respond only at addresses that are not configured. It is
+	// nil if there are none.
 	SuggestedEndpoints []endpoint.Endpoint
 
 	// The remaining fields describe what has changed since the previous decision.
 
-	// ClusterSwitch is non-nil if another cluster has replaced the pinned one.
+	// ClusterSwitch is non-nil if clients are now routed to a different cluster.
 	ClusterSwitch *ClusterSwitch
-	// NewDrains holds the exclusions whose clients have begun to be drained or
-	// refused, or for which the reason has changed.
+	// NewDrains holds the exclusions of the endpoints whose clients have just
+	// begun to be drained or refused, or are now drained or refused for a
+	// different reason.
 	NewDrains []Exclusion
-	// BackInRotation holds the drained endpoints that are back in rotation.
+	// BackInRotation holds the endpoints that were drained earlier, and now
+	// receive clients normally again.
 	BackInRotation []endpoint.Endpoint
 }
 
-// maxLagSeconds is how far a member may be behind the commit index and stay in
-// rotation. A snapshot transfer or a slow disk causes more lag than this.
+// maxLagSeconds is how long a member may take to apply a committed entry before
+// it is used only as a fallback ([ReasonLagging]). A snapshot transfer or a
+// slow disk causes more lag than this.
 const maxLagSeconds = 10
 
-// Clients are drained from a member only after a condition has lasted this
-// long. A leader election takes less time, and so does the propagation of a new
-// member to all member lists.
+// Clients are drained from a member only after it has been unreachable, without
+// a leader, or missing from the member list for this long. A leader election
+// takes less time, and so does the propagation of a new member to all member
+// lists.
 const (
 	unreachableGraceSeconds = 10
 	leaderlessGraceSeconds  = 5
@@ -232,16 +253,20 @@ type Router struct {
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
 
+	// exclusions has an entry for each configured endpoint that the latest Update
+	// did not consider fit to receive clients normally.
 	exclusions map[endpoint.Endpoint]exclusionState
-	// commitHistory is sorted by time and has at most one sample per second. It
-	// keeps only one sample that is older than maxLagSeconds.
+	// commitHistory holds recent values of the cluster's commit index, which are
+	// used to detect lagging members. It is sorted by time and has at most one
+	// sample per second. It keeps only one sample that is older than
+	// maxLagSeconds.
 	commitHistory []commitSample
 
 	pinState pinState // Update copies Pin to and from this field
 }
 
-// exclusionState is what a Router retains about an endpoint that is out of
-// rotation.
+// exclusionState is what a Router retains between updates about an endpoint
+// that has an [Exclusion].
 type exclusionState struct {
 	Exclusion
 	commitIndexAtDrain    uint64 // the cluster's commit index when draining started
@@ -260,10 +285,10 @@ func (r *Router) seconds(n int) time.Duration {
 	return time.Duration(n) * cmp.Or(r.TimeUnit, time.Second)
 }
 
-// Update updates the pinned cluster and returns the current routing decision.
-// statuses describes all known endpoints, with the configured ones in their
-// configured order. divergentIDs lists the members that have diverged from the
-// majority.
+// Update decides which cluster clients are routed to, stores it in r.Pin, and
+// returns the current routing decision. statuses describes all known endpoints,
+// with the configured ones in their configured order. divergentIDs lists the
+// members whose data has diverged from the majority.
 func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
 	input := pinInput{
 		now:                now,
@@ -286,9 +311,10 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
 
-	// Drained clients should not see older data than before, so they are
-	// drained only if a member has applied drainIndex, and such members are
-	// preferred.
+	// Clients that are moved to another member should not see older data than
+	// before. drainIndex is the highest commit index at which a current drain
+	// began. Clients are drained only if a member has applied that index, and such
+	// members are preferred.
 	var drainIndex uint64
 	exclusions := map[endpoint.Endpoint]exclusionState{}
 	for _, s := range configured {
@@ -346,8 +372,9 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	return decision
 }
 
-// pinOrBestCandidate returns the pin or, while the first probes are still
-// running, a pin of the best candidate so far.
+// pinOrBestCandidate returns r.Pin or, while the first probes are still running
+// and no cluster has been chosen, a temporary pin of the best-ranked cluster
+// that has responded so far.
 func (r *Router) pinOrBestCandidate() ClusterPin {
 	if r.Pin.ClusterID == 0 && !r.pinState.bestCandidateMayBeWiped {
 		return r.Pin.newPinFor(r.pinState.bestCandidate)
@@ -355,15 +382,18 @@ func (r *Router) pinOrBestCandidate() ClusterPin {
 	return r.Pin
 }
 
-// ClusterID returns the ID of the pinned cluster or, until one is pinned, of
-// the best candidate. It returns zero if there is neither.
+// ClusterID returns the ID of the cluster that clients are routed to or, until
+// one has been chosen, of the best-ranked cluster that has responded. It
+// returns zero if there is neither.
 func (r *Router) ClusterID() uint64 { return cmp.Or(r.Pin.ClusterID, r.pinState.bestCandidate.ID) }
 
 // groupByPriority groups the endpoints that may receive new connections, from
-// most to least preferred. Healthy endpoints that have applied drainIndex come
-// first, local ones before remote ones, and hasDrainTarget reports whether
-// there are any. The others follow as fallbacks, ordered by exclusion reason.
-// Loops and foreign endpoints are omitted.
+// most to least preferred. Healthy endpoints that have applied the raft index
+// drainIndex come first, local ones before remote ones. Drained clients can be
+// moved to those endpoints, and hasDrainTarget reports whether there are any.
+// The others follow as fallbacks, ordered by exclusion reason. Endpoints that
+// point back at this Parallax instance or belong to another cluster are
+// omitted.
 func (r *Router) groupByPriority(
 	configured []EndpointStatus, drainIndex uint64,
 ) (groups [][]endpoint.Endpoint, hasDrainTarget bool) {
@@ -399,8 +429,9 @@ func (r *Router) groupByPriority(
 	return groups, hasDrainTarget
 }
 
-// updatedWith returns the state that follows s for an endpoint whose exclusion
-// is now current. The start time is kept as long as the reason stays the same.
+// updatedWith returns s updated with current, the endpoint's latest exclusion.
+// commitIndex is the cluster's commit index, which is saved if a drain may
+// begin now. [Exclusion.Since] is kept as long as the reason stays the same.
 func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclusionState {
 	if s.Reason != current.Reason {
 		return exclusionState{Exclusion: current, commitIndexAtDrain: commitIndex, wasDrained: s.wasDrained}
@@ -419,13 +450,13 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	return s
 }
 
-// exclusionReason returns why an endpoint is out of rotation, or ReasonNone,
-// and whether its clients should be drained. A member is lagging if it has not
-// applied minAppliedIndex.
+// exclusionReason returns why the endpoint of s should not receive clients
+// normally, or ReasonNone if it should, and whether its existing clients should
+// be drained. A member is lagging if it has not applied minAppliedIndex.
 //
 // A load balancer is not drained because of the state of one member behind it,
 // since its clients may be connected to other members. The exception is a
-// member of a foreign cluster.
+// member that belongs to a cluster other than the one in r.Pin.
 func (r *Router) exclusionReason(
 	now time.Time, s EndpointStatus, divergentIDs []quorum.MemberID, minAppliedIndex uint64,
 ) (reason ExclusionReason, drain bool) {
@@ -464,9 +495,10 @@ func (r *Router) exclusionReason(
 	return ReasonNone, false
 }
 
-// recordCommitIndex adds the pinned cluster's current commit index to the
-// history. It returns the commit index of maxLagSeconds ago, or zero if the
-// history is shorter than that.
+// recordCommitIndex stores in r.commitHistory the current commit index of the
+// cluster that clients are routed to. It returns the commit index of
+// maxLagSeconds ago, which a member must have applied in order not to count as
+// lagging, or zero if the history is shorter than that.
 func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pastIndex uint64) {
 	var index uint64
 	for _, s := range statuses {
@@ -495,6 +527,6 @@ func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pa
 	return 0
 }
 
-// latestCommitIndex returns the newest sample that recordCommitIndex has
-// stored.
+// latestCommitIndex returns the cluster's commit index from the newest sample
+// that recordCommitIndex has stored.
 func (r *Router) latestCommitIndex() uint64 { return r.commitHistory[len(r.commitHistory)-1].index }
