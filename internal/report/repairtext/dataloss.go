@@ -10,8 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// ongoingDataLossWarning warns of members that may still be acknowledging
-// writes that the other members reject. It returns "" if there are none.
+// ongoingDataLossWarning returns a warning about running members that may still
+// be acknowledging writes that the repair will discard. It returns "" if there
+// are no such members.
 func (d *planDescriber) ongoingDataLossWarning() string {
 	running := slices.Clone(d.state.Rebootstrapped)
 	for _, m := range d.state.Members {
@@ -49,15 +50,17 @@ func (d *planDescriber) describeDataAtRisk() string {
 	return strings.Join(append(sentences, d.overwrittenMemberWarnings()...), " ")
 }
 
+// isWiped reports whether m is known to have lost its data directory.
 func (d *planDescriber) isWiped(m repair.Member) bool {
 	return slices.Contains(d.state.Progress.Wiped, m.ID)
 }
 
-// describeDiscardedValues describes the values that only the given replaced
-// members have. The planner's keys are no measure of the loss: a scan may have
-// been partial, a running member accepts further writes, and a value may merely
-// be outdated. They are therefore shown only until lost-keys has a final
-// result.
+// describeDiscardedValues describes the values that are lost because only the
+// given members, which the repair replaces, have them. The keys in
+// [repair.Plan.LostKeys] do not measure the loss reliably: a scan may have been
+// partial, a running member accepts further writes, and a value may merely be
+// outdated. Those keys are therefore shown only until one of the members has
+// been stopped, when "parallax repair lost-keys" can give a final result.
 func (d *planDescriber) describeDiscardedValues(members []repair.Member) string {
 	holders := joinNamesWithOr(members)
 	if d.plan.NextStep.Action == repair.ActionDone {
@@ -72,6 +75,8 @@ func (d *planDescriber) describeDiscardedValues(members []repair.Member) string 
 		formatKeyList(d.plan.LostKeys), minorityMayBeRight)
 }
 
+// minorityMayBeRight tells the operator to continue although the member that is
+// being replaced may have the correct value, and the majority the wrong one.
 const minorityMayBeRight = "Continue even if such a value may be right (etcd #18667): it stays on disk."
 
 // joinNamesWithOr returns the names of members as alternatives, such as "cp1 or
@@ -84,7 +89,8 @@ func joinNamesWithOr(members []repair.Member) string {
 	return strings.Join(names, " or ")
 }
 
-// stepDataLoss describes the data that the cluster loses with the member of step.
+// stepDataLoss describes the data that the cluster loses when step stops or
+// removes its member.
 func (d *planDescriber) stepDataLoss(step repair.Step) string {
 	members := slices.DeleteFunc(d.replacedMembers(), d.isWiped)
 	m := d.member(step.Member)
@@ -101,8 +107,9 @@ func (d *planDescriber) stepDataLoss(step repair.Step) string {
 	return "Any value that only " + displayName(m) + " has. " + minorityMayBeRight
 }
 
-// overwrittenMemberWarnings reports kept members whose data a replaced member
-// has overwritten.
+// overwrittenMemberWarnings returns a warning for each member whose data the
+// repair meant to keep, but which a divergent member has overwritten with a
+// raft snapshot. The warning says how to recover the data.
 func (d *planDescriber) overwrittenMemberWarnings() []string {
 	var warnings []string
 	for _, id := range d.plan.OverwrittenMembers {
@@ -136,8 +143,9 @@ func formatKeyList(subjects []string) string {
 	return report.JoinWords(listed)
 }
 
-// lostKeysCommands returns a command for each replaced member that is running,
-// or whose data directory has been moved aside.
+// lostKeysCommands returns the "parallax repair lost-keys" commands, which list
+// the keys whose values the repair discards. There is one for each member to be
+// replaced that is running, or whose data directory has been moved aside.
 func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 	var commands []report.LostKeysCommand
 	members := slices.DeleteFunc(d.replacedMembers(), func(m repair.Member) bool {
@@ -169,8 +177,10 @@ func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 	return commands
 }
 
-// lostKeysFlags returns the flags with which lost-keys compares m with the kept
-// members. Without a majority, it has to be told which members those are.
+// lostKeysFlags returns the flags with which "parallax repair lost-keys"
+// compares m with the members whose data the repair keeps. If the reachable
+// ones among them are not a majority of the voters, the command cannot identify
+// them itself, so the flags include --keep.
 func (d *planDescriber) lostKeysFlags(m repair.Member) string {
 	flags := " --id " + m.ID.String()
 	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool { return !d.member(id).Reachable })

@@ -37,11 +37,13 @@ type Environment struct {
 	LostKeysCommand string
 	// CredentialFiles lists the files that PortableCommand refers to.
 	CredentialFiles []string
-	// StateDir is the directory that holds the progress and the snapshot.
+	// StateDir is the directory that holds the saved progress of the repair, and
+	// the etcd snapshot that the repair takes as a backup.
 	StateDir string
 }
 
-// A planDescriber holds the inputs of [Describe].
+// A planDescriber produces the text for one repair plan. It holds the inputs of
+// [Describe], and the source of the platform-specific wording.
 type planDescriber struct {
 	plan     repair.Plan
 	state    repair.ClusterState
@@ -96,7 +98,9 @@ func (d *planDescriber) summary() string {
 	case replaced == "":
 		return "no member has to be replaced"
 	}
-	// A replacement that has been promoted is kept too, but is not listed twice.
+	// A new member that has taken the place of a replaced one and been promoted is
+	// in Keep too. Omit it, so that the same name is not listed as both replaced
+	// and kept.
 	kept := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
 		return slices.ContainsFunc(d.replacedMembers(), func(m repair.Member) bool {
 			return m.PeerURL == d.member(id).PeerURL
@@ -128,6 +132,8 @@ func (d *planDescriber) describeProgress() string {
 	return fmt.Sprintf("Replacing %s: %d of %d steps complete", replaced, len(d.plan.CompletedSteps), total)
 }
 
+// describeClusterStatus returns a summary of the cluster's availability, such
+// as "2/3 voters up, leader cp1".
 func (d *planDescriber) describeClusterStatus() string {
 	var numVoters, numUp int
 	var learners string
@@ -202,8 +208,8 @@ func findStep(steps []repair.Step, action repair.Action, peerURL string) *repair
 }
 
 // describeRemovalStep returns a clause such as "cp1 is removed (step 4)" for
-// the member of step. Until then, a stopped member can start again with its
-// data.
+// the member of step. Rollback instructions use it as their deadline, because a
+// stopped member can start again with its data only until it is removed.
 func (d *planDescriber) describeRemovalStep(step repair.Step) string {
 	name := displayName(d.stepMember(step))
 	if removal := findStep(d.plan.LaterSteps, repair.ActionRemove, step.PeerURL); removal != nil {
@@ -224,7 +230,8 @@ func (d *planDescriber) member(id repair.ID) repair.Member {
 }
 
 // stepMember returns the member that step applies to. A learner that has never
-// started has no name, so it gets the name of its predecessor.
+// started has no name, so it gets the name of the earlier member with the same
+// peer URL.
 func (d *planDescriber) stepMember(step repair.Step) repair.Member {
 	m := repair.Member{ID: step.Member, Name: step.Name, PeerURL: step.PeerURL}
 	for _, known := range d.state.Progress.KnownMembers {

@@ -62,7 +62,8 @@ func FormatOverview(p *report.RepairPlan) string {
 }
 
 // FormatStep returns the output of "parallax repair next" for the next step. If
-// Parallax performs the step, the request for confirmation has to follow.
+// Parallax performs the step, the caller has to follow the output with a
+// request for confirmation.
 func FormatStep(p *report.RepairPlan) string {
 	var w planWriter
 	step := p.NextStep
@@ -107,8 +108,8 @@ func (w *planWriter) command(indent, command string) {
 	}
 }
 
-// wordPattern matches the units of wrapping. Quoted text counts as one word,
-// because it is a key or a command.
+// wordPattern matches the words between which a paragraph may be wrapped.
+// Quoted text counts as one word, because it is a key or a command.
 var wordPattern = regexp.MustCompile(`(?:"[^"]*"|\S)+`)
 
 // paragraph writes label and text, and aligns continuation lines with the start
@@ -140,8 +141,8 @@ func (w *planWriter) writeQuorumLoss(p *report.RepairPlan) {
 	w.blankLine()
 }
 
-// writeDataLoss writes a description of lost data, followed by the commands
-// that list the keys.
+// writeDataLoss writes text, a description of lost data, after label. It then
+// writes the commands that list the affected keys.
 func (w *planWriter) writeDataLoss(label, text string, commands []report.LostKeysCommand) {
 	indent := strings.Repeat(" ", len(label))
 	for _, c := range commands {
@@ -153,7 +154,7 @@ func (w *planWriter) writeDataLoss(label, text string, commands []report.LostKey
 }
 
 // writeStep writes the explanation of step and how to perform it. If timing is
-// not empty, it precedes the instruction.
+// not empty, it says when to perform the step, and precedes the instruction.
 func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, timing string) {
 	switch {
 	case step.Number == 0:
@@ -163,8 +164,9 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 	default:
 		w.line(fmt.Sprintf("Step %d: %s", step.Number, step.Description))
 	}
-	// Omit the plan's warning if the step has one of the following two reason
-	// codes, because the explanation of such a step already includes it.
+	// Omit the warning that members may be acknowledging writes that will be lost
+	// if the step has one of the following two reason codes, because the
+	// explanation of such a step already says so.
 	reason := repair.Reason(step.ReasonCode)
 	explainsLoss := reason == repair.ReasonReplacedRunning || reason == repair.ReasonRebootstrapped
 	if !explainsLoss && timing == "" {
@@ -207,7 +209,8 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 }
 
 // writeFollowUpCommands writes the commands with which the operator continues
-// after step.
+// after step. isPaired reports whether step causes a write outage and was
+// printed together with the step that ends it.
 func (w *planWriter) writeFollowUpCommands(step report.RepairStep, isPaired bool) {
 	choices := step.OutcomeChoices
 	switch {

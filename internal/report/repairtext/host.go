@@ -9,8 +9,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// hostPlatform is a platform on which the operator runs Parallax's own commands
-// on a member's host: kubeadm or systemd.
+// hostPlatform is the [platform] for etcd that is run by kubeadm or systemd.
+// The operator performs the steps on a member's host by running "parallax
+// repair" subcommands there.
 type hostPlatform struct {
 	// isKubeadm is false for systemd, and if the platform is unknown.
 	isKubeadm bool
@@ -92,6 +93,8 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 	}
 }
 
+// addControllerInstructions adds to out the instructions for a step that stops
+// or starts kube-controller-manager and kube-scheduler.
 func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
 	if step.Action == repair.ActionStartControllers {
@@ -118,8 +121,9 @@ func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.St
 		"the kube-apiserver of their own node.")
 }
 
-// describeFilesToCopy says what to copy to the host of step, or returns "" if
-// an earlier step has said so.
+// describeFilesToCopy tells the operator to copy the parallax binary and any
+// credential files to the host of the step's member. It returns "" if an
+// earlier step on that host has already said so.
 func (d *planDescriber) describeFilesToCopy(step repair.Step) string {
 	if slices.ContainsFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
 		return hostSubcommands[earlier.Action] != "" && earlier.PeerURL == step.PeerURL
@@ -137,8 +141,9 @@ func (d *planDescriber) describeFilesToCopy(step repair.Step) string {
 	return name + " needs this parallax binary and the files named in the command. Use scp for any that it lacks."
 }
 
-// commandForMemberHost returns a command line for the host of target. It
-// connects to the kept members that are reachable, or else to any other member.
+// commandForMemberHost returns a parallax command line with the given args, to
+// be run on the host of target. The command connects to the reachable members
+// whose data the repair keeps, or else to any other member.
 func (d *planDescriber) commandForMemberHost(target repair.Member, args string) string {
 	var kept, others, all []string
 	for _, m := range d.state.Members {
@@ -170,6 +175,7 @@ func isLoopback(host string) bool {
 	return host == "localhost" || err == nil && addr.IsLoopback()
 }
 
+// staticPodLog tells the operator where to find the log of an etcd static Pod.
 const staticPodLog = "read /var/log/pods/kube-system_etcd-*/etcd/*.log"
 
 func (p hostPlatform) logLocation(m repair.Member) string {

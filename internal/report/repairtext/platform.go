@@ -25,15 +25,19 @@ const (
 
 // A platform supplies the wording that depends on how etcd is run.
 type platform interface {
-	// instruct tells the operator how to perform step. It is called last, for
-	// every step, and may change any field of out.
+	// instruct adds to out the instructions with which the operator performs step.
+	// It is called for every step, after the platform-independent text has been
+	// filled in, and may change any field of out.
 	instruct(d *planDescriber, step repair.Step, out *report.RepairStep)
-	// logLocation returns a clause such as `run "journalctl -u etcd" on cp1`.
+	// logLocation returns a clause that tells the operator how to read the etcd
+	// log of m, such as `run "journalctl -u etcd" on cp1`.
 	logLocation(m repair.Member) string
-	// lostKeysCommand returns the command that reads the data of m after m has
-	// been stopped. Its Instruction continues the words "To list the lost keys, run".
+	// lostKeysCommand returns the command that lists the keys whose values are
+	// lost with m, by reading its old data after it has been stopped. The
+	// Instruction of the result continues the words "To list the lost keys, run".
 	lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand
-	// leftBehind lists the data directories that remain after the repair.
+	// leftBehind describes the old data directories, volumes and copies that
+	// remain after the repair, for the operator to delete later.
 	leftBehind(d *planDescriber) []string
 }
 

@@ -22,8 +22,9 @@ var (
 	dnsLabelPattern = regexp.MustCompile(`^` + dnsLabel + `$`)
 	podNamePattern  = regexp.MustCompile(`^(` + dnsLabel + `)-(?:0|[1-9][0-9]*)$`)
 
-	// commonDomains are more likely to end the name of an ordinary host, as in
-	// etcd-1.etcd.internal, than to be a namespace.
+	// commonDomains lists DNS labels that are more likely to end the name of an
+	// ordinary host, as in etcd-1.etcd.internal, than to be a Kubernetes
+	// namespace.
 	commonDomains = []string{"com", "corp", "home", "internal", "io", "lan", "local", "localdomain", "net", "org"}
 )
 
@@ -43,11 +44,12 @@ func IsStatefulSet(members []repair.Member) bool {
 	return numNamed > 0
 }
 
-// detectPod returns the Pod that peerURL refers to. Such a URL has the host
-// POD.SERVICE.NAMESPACE.svc.DOMAIN, of which a resolver in the cluster can supply
-// the last one, two or three parts. Without "svc", it could be any host's name,
-// so the member must also be named after the Pod, and the Service after the
-// StatefulSet.
+// detectPod returns the StatefulSet Pod that peerURL refers to, and whether it
+// refers to one. Such a URL has the host POD.SERVICE.NAMESPACE.svc.DOMAIN,
+// where the last one, two or three parts can be omitted because the cluster's
+// DNS resolver supplies them. A name without "svc" could belong to any host, so
+// in that case the member must also be named after the Pod, and the Service
+// after the StatefulSet.
 func detectPod(peerURL, memberName string) (pod, bool) {
 	labels := strings.Split(strings.TrimSuffix(hostname(peerURL), "."), ".")
 	p, ok := parsePodName(labels[0])
@@ -74,7 +76,9 @@ func detectPod(peerURL, memberName string) (pod, bool) {
 }
 
 // findPod returns the Pod of m, which is known to run in a StatefulSet. If the
-// operator has overridden the detection, only the Pod's name may be available.
+// operator selected that platform although [detectPod] does not recognize m,
+// the Pod's name is taken from the member's name or host, and the namespace is
+// unknown.
 func findPod(m repair.Member) (pod, bool) {
 	if p, ok := detectPod(m.PeerURL, m.Name); ok {
 		return p, true
@@ -95,8 +99,9 @@ func parsePodName(name string) (pod, bool) {
 	return pod{name: name, statefulSet: match[1]}, true
 }
 
-// expandPlaceholders replaces the placeholders {kubectl}, {pod} and {set} in
-// text.
+// expandPlaceholders replaces the placeholders in text: {kubectl} by a kubectl
+// command for the Pod's namespace, {pod} by the name of the Pod, and {set} by
+// the name of its StatefulSet.
 func (p pod) expandPlaceholders(text string) string {
 	namespace := p.namespace
 	if namespace == "" {

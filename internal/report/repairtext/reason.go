@@ -11,8 +11,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// reasonTexts explains each reason. See [planDescriber.expandPlaceholders] for
-// the placeholders.
+// reasonTexts holds the explanation of why a step is needed, for each reason
+// that the planner can give. See [planDescriber.expandPlaceholders] for the
+// placeholders.
 var reasonTexts = map[repair.Reason]string{
 	repair.ReasonRebootstrapped: "{member} lost its data and started a separate cluster. Writes that it " +
 		"acknowledges never reach this cluster.",
@@ -96,9 +97,9 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	case repair.WarningMinimalQuorum:
 		out.RiskDescription = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
-		// Show the warning only for the removal. The steps that save the snapshot
-		// and stop the member carry it too, but they are too urgent to wait for a
-		// search of the logs.
+		// Show the warning only for the step that removes the member. The steps that
+		// save the snapshot and stop the member carry the warning too, but they are
+		// too urgent to wait until the operator has searched the etcd logs.
 		if step.Action == repair.ActionRemove {
 			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
 				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a ` +

@@ -11,8 +11,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// statefulSetPlatform is a Kubernetes StatefulSet, which the operator changes
-// with kubectl. The runbook explains the procedure and its limits.
+// statefulSetPlatform is the [platform] for etcd that runs as a Kubernetes
+// StatefulSet, which the operator changes with kubectl. "parallax runbook
+// statefulset" explains the procedure and its limits.
 type statefulSetPlatform struct{}
 
 const (
@@ -20,20 +21,23 @@ const (
 	runCommands        = "Run these commands:"
 )
 
-// These are the commands for a StatefulSet. In addition to the placeholders of
-// [pod.expandPlaceholders], {id} is the short ID of the member that is being
-// replaced, {db} is the copy of its data, and {saved} is the file that holds
-// the original StatefulSet.
+// These are the shell commands that replace a member of a StatefulSet. In
+// addition to the placeholders of [pod.expandPlaceholders], {id} is the short
+// ID of the member that is being replaced, {db} is the directory for the copy
+// of its data, and {saved} is the file that holds the StatefulSet as it was
+// before the repair.
 const (
-	// unlessReplaced is a guard that fails once the member has been replaced. The
-	// successor has the same Pod and claim names, so commands that are pasted
-	// again later would otherwise act on it. replacePodCommands sets this label
-	// on the StatefulSet, after which the guard fails because it lacks
+	// unlessReplaced is a command prefix that fails once the member has been
+	// replaced. The new member has the same Pod and PersistentVolumeClaim names,
+	// so commands that are pasted again later would otherwise act on it. The
+	// prefix is a dry run of setting a label on the StatefulSet. Once
+	// replacePodCommands has set that label, the dry run fails because it lacks
 	// --overwrite.
 	unlessReplaced = `{kubectl} label sts {set} parallax-{id}=check --dry-run=client >/dev/null &&`
 
-	// The image is one of the few fields of a Pod that can be changed, and the
-	// StatefulSet controller does not change it back. The kubelet stops etcd,
+	// stopPodCommand stops etcd in a Pod, and keeps it stopped, by changing its
+	// image. The image is one of the few fields of a Pod that can be changed, and
+	// the StatefulSet controller does not change it back. The kubelet stops etcd,
 	// and then fails to pull the image, because the domain .invalid is reserved.
 	stopPodCommand  = `{kubectl} set image pod/{pod} etcd=stopped.invalid/parallax`
 	stopPodCommands = unlessReplaced + "\n" + stopPodCommand + ` &&
@@ -51,8 +55,9 @@ mkdir -p -m 700 {db} && for d in snap wal; do {kubectl} exec {pod}-data -- \
   sh -c 'tar -cC "$(find / -type d -name $0 2>/dev/null)/.." $0' $d | tar -xC {db}; done
 {kubectl} delete pod {pod}-data`
 
-	// retainVolumeCommands makes the Pod's volume outlive its claim, and labels
-	// the claim. Unless the StatefulSet has exactly one claim template, the
+	// retainVolumeCommands makes the Pod's volume outlive its
+	// PersistentVolumeClaim, and labels the claim so that replacePodCommands can
+	// select it. Unless the StatefulSet has exactly one claim template, the
 	// derived claim name is invalid, so the commands fail before they change
 	// anything.
 	retainVolumeCommands = unlessReplaced + `
@@ -61,12 +66,13 @@ volume=$({kubectl} get pvc "$claim-{pod}" -o jsonpath='{.spec.volumeName}') &&
 kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}' &&
 {kubectl} label pvc "$claim-{pod}" parallax-retained={id} --overwrite`
 
-	// prepareStatefulSetCommands saves the StatefulSet, and changes it so that
-	// new Pods join the existing cluster. etcd refuses to start if a setting is
-	// given both as a flag and as a variable, so {script} deletes such flags. The
-	// last command disables Bitnami's start script, which would replace the
-	// learner with a voter, and its hook, which would remove the new member when
-	// the original StatefulSet is restored.
+	// prepareStatefulSetCommands saves the StatefulSet, and changes it so that new
+	// Pods join the existing cluster, by setting environment variables. etcd
+	// refuses to start if a setting is given both as a flag and as a variable, so
+	// the sed script {script} deletes the corresponding flags. The last command
+	// disables the Bitnami chart's start script, which would replace the learner
+	// with a voter, and its stop hook, which would remove the new member when the
+	// saved StatefulSet is restored.
 	prepareStatefulSetCommands = unlessReplaced + `
 (test -s {saved} || {kubectl} get sts {set} -o yaml | grep -v resourceVersion: >{saved}) &&
 {kubectl} patch sts {set} -p '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}' &&
@@ -93,14 +99,15 @@ if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
 {kubectl} label sts {set} parallax-{id}-spec=already-restored`
 )
 
-// A statefulSetActionText holds the wording of an action in a StatefulSet.
-// Empty fields keep the general wording. An action has either commands or a
-// task.
+// A statefulSetActionText holds the wording of a repair action for etcd that
+// runs as a StatefulSet. An empty field keeps the platform-independent wording
+// of [actionText]. An action has either commands or a manualTask.
 type statefulSetActionText struct {
 	description, risk, dataLoss, rollback, note string
 
 	commands string
-	// manualTask says what to achieve if no commands are safe for every chart.
+	// manualTask says what the operator has to achieve, for an action that has no
+	// commands that are safe with every Helm chart.
 	manualTask string
 }
 
@@ -190,8 +197,9 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 		switch {
 		case step.Action == repair.ActionStartLearner && earlier.Action == repair.ActionRetainVolume &&
 			earlier.PeerURL == step.PeerURL:
-			// Add a label for each earlier member of this Pod, and use the ID of the
-			// latest. There is more than one if an earlier learner was removed.
+			// Fill {replaced} with the label that makes unlessReplaced fail, once for
+			// each member that has run in this Pod, and use the ID of the latest for
+			// {id}. There is more than one if an earlier learner was removed.
 			id = earlier.Member
 			labels = append(labels, "parallax-"+shortID(id)+"=already-replaced")
 		case step.Action == repair.ActionRestoreConfig && earlier.Action == repair.ActionPrepareStatefulSet:
@@ -242,8 +250,9 @@ func addStateDependentPodText(d *planDescriber, step repair.Step, p pod, out *re
 	}
 }
 
-// addPodRestartWarning warns before the removal of a voter whose Pod can still
-// restart.
+// addPodRestartWarning adds a warning to a step that removes a voter whose Pod
+// can still restart, because some start scripts delete the data of a member
+// that has been removed.
 func addPodRestartWarning(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	m := d.member(step.Member)
 	if m.IsLearner || findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil {
@@ -262,10 +271,11 @@ func addPodRestartWarning(d *planDescriber, step repair.Step, p pod, out *report
 // Kubernetes or etcd's list syntax would interpret.
 var plainURL = regexp.MustCompile(`^https?://[A-Za-z0-9._:-]+$`)
 
-// initialClusterValue returns the value of --initial-cluster with which joining
-// can join. It must match the member list exactly, which the StatefulSet's
-// value does not while other members are missing. The result is "" if only one
-// member is replaced, or if a name or URL is unsafe in a command line. In the
+// initialClusterValue returns the value of --initial-cluster that the new
+// member joining needs in order to join the cluster. The value must match the
+// member list exactly, which the one in the StatefulSet does not while other
+// members have been removed. The result is "" if no member at another peer URL
+// has been removed, or if a name or URL is unsafe in a command line. In the
 // latter case, etcd refuses to join and says why.
 func (d *planDescriber) initialClusterValue(joining repair.Member) string {
 	if !slices.ContainsFunc(d.state.Progress.KnownMembers, func(m repair.Member) bool {
@@ -293,9 +303,10 @@ func shortID(id repair.ID) string { return fmt.Sprintf("%.6s", id) }
 // write-ahead log of m are copied.
 func databaseCopyDir(p pod, m repair.Member) string { return "~/" + p.name + "." + shortID(m.ID) }
 
-// statefulSetBackupPath returns the file that holds the original StatefulSet.
-// It is named after the member for which the StatefulSet was first changed.
-// That member has been removed for good, so no other repair uses the same name.
+// statefulSetBackupPath returns the file that holds the StatefulSet as it was
+// before the repair. The file is named after the member for which the
+// StatefulSet was first changed. That member has been removed permanently, so
+// no other repair uses the same name.
 func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 	id := step.Member
 	if i := slices.IndexFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
@@ -306,8 +317,9 @@ func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 	return "~/" + p.statefulSet + "." + shortID(id) + ".yaml"
 }
 
-// lostKeysCommandForCopy returns the command that lists the lost keys in the
-// copy of the database of m.
+// lostKeysCommandForCopy returns the "parallax repair lost-keys" command that
+// lists the keys whose values are lost with m. It reads the copy of m's
+// database that copyDatabaseCommands makes.
 func (d *planDescriber) lostKeysCommandForCopy(p pod, m repair.Member) string {
 	args := d.lostKeysFlags(m) + " --file " + databaseCopyDir(p, m)
 	if d.env.LostKeysCommand == "" {

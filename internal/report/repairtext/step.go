@@ -167,7 +167,8 @@ var actionTexts = map[repair.Action]actionText{
 	repair.ActionDone: {description: "The repair is complete"},
 }
 
-// describeStepBriefly returns step without explanations and commands.
+// describeStepBriefly returns a summary of step, without explanations and
+// commands, for the lists of completed and later steps.
 func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep {
 	full := d.describeStep(step)
 	return report.RepairStep{
@@ -185,7 +186,8 @@ func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep 
 	}
 }
 
-// describeStep returns step with everything that is needed to perform it.
+// describeStep returns the text for step, with all the explanations, warnings
+// and commands that the operator needs to perform it.
 func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 	text := actionTexts[step.Action]
 	out := report.RepairStep{
@@ -276,8 +278,8 @@ func (d *planDescriber) addStateDependentText(step repair.Step, out *report.Repa
 	}
 }
 
-// formatRequiredDiskSpace formats the disk space that step needs, or returns ""
-// if unknown.
+// formatRequiredDiskSpace substitutes the disk space that step needs for the %s
+// in format. It returns "" if the amount is unknown.
 func formatRequiredDiskSpace(format string, step repair.Step) string {
 	if step.RequiredDiskBytes == 0 {
 		return ""
@@ -285,8 +287,9 @@ func formatRequiredDiskSpace(format string, step repair.Step) string {
 	return fmt.Sprintf(format, cli.FormatSize(step.RequiredDiskBytes))
 }
 
-// remainingVoters returns the voters other than the member of step: how many
-// there are, and the names of those that a quorum can rely on.
+// remainingVoters describes the voters other than the member of step. It
+// returns how many there are, and the names of those that a quorum can rely on
+// because they are reachable and in sync with the leader.
 func (d *planDescriber) remainingVoters(step repair.Step) (total int, active []string) {
 	for _, m := range d.state.Members {
 		if m.IsLearner || m.ID == step.Member {
@@ -300,12 +303,13 @@ func (d *planDescriber) remainingVoters(step repair.Step) (total int, active []s
 	return total, active
 }
 
-// minimalQuorumRisk describes a step after which no further voter may fail.
+// minimalQuorumRisk describes the risk of a step after which the cluster loses
+// quorum if one more voter fails.
 func (d *planDescriber) minimalQuorumRisk(step repair.Step) string {
 	total, active := d.remainingVoters(step)
-	// Name the promotion as the end of the risk only if at most two voters
-	// remain. With more voters, removing the member can already let the cluster
-	// tolerate a failure again.
+	// Say that the risk lasts until the new member is promoted only if at most two
+	// voters remain. With more voters, removing the member can already let the
+	// cluster tolerate a failure again.
 	promotion := findStep(d.plan.LaterSteps, repair.ActionPromoteLearner, step.PeerURL)
 	if total <= 2 && promotion != nil {
 		return fmt.Sprintf("Until step %d, losing %s means losing quorum.",
@@ -326,6 +330,7 @@ func (d *planDescriber) restartRisk(step repair.Step) string {
 	return "Another failure during that time can lose quorum."
 }
 
+// removalRisk says what removing the member of step means for the quorum.
 func (d *planDescriber) removalRisk(step repair.Step) string {
 	if d.member(step.Member).IsLearner {
 		return "None. A learner does not count toward quorum."
@@ -359,6 +364,8 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 	}
 }
 
+// describeChoice describes one possible outcome of step, together with the
+// "parallax repair next" command that the operator runs in that case.
 func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice) report.RepairOutcomeChoice {
 	out := report.RepairOutcomeChoice{
 		Outcome:            report.RepairStepOutcome(c.Outcome),
@@ -385,7 +392,8 @@ func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice)
 	return out
 }
 
-// describeChoiceCondition describes the outcome to which c applies.
+// describeChoiceCondition returns a clause, such as "If you decide that cp1 is
+// correct", that tells the operator when to choose c after step.
 func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.OutcomeChoice) string {
 	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.MembersConcerned)
 	isInspection := step.Action == repair.ActionInspectDataDir
@@ -413,6 +421,8 @@ func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.Outco
 	return string(c.Outcome)
 }
 
+// formatKeepFlag returns the --keep flag that selects the given members as the
+// ones whose data the repair keeps.
 func (d *planDescriber) formatKeepFlag(ids []repair.ID) string {
 	var names []string
 	for _, id := range ids {
@@ -434,4 +444,6 @@ func (d *planDescriber) memberFlagValue(id repair.ID) string {
 	return name
 }
 
+// plainName matches member names that need no quoting in a command line or in a
+// comma-separated list.
 var plainName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)

@@ -24,6 +24,7 @@ const (
 	talosBackupURL = talosDocs + "build-and-extend-talos/cluster-operations-and-maintenance/disaster-recovery"
 )
 
+// vendors holds the Kubernetes distributions that manage etcd themselves.
 var vendors = map[Platform]kubeDistroPlatform{
 	PlatformK3s:  {PlatformK3s, "https://docs.k3s.io/datastore/ha-embedded", `run "journalctl -u k3s" on`},
 	PlatformRKE2: {PlatformRKE2, "https://docs.rke2.io/install/ha", staticPodLog + " on"},
@@ -42,7 +43,8 @@ var vendors = map[Platform]kubeDistroPlatform{
 	},
 }
 
-// vendorTasks says what the operator has to achieve on a member's host.
+// vendorTasks says, for each action, what the operator has to achieve on a
+// member's host with the tools of the Kubernetes distribution.
 var vendorTasks = map[repair.Action]string{
 	repair.ActionInspectDataDir: "keep etcd stopped and copy its database file (member/snap/db). Then compare " +
 		`the copy with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
@@ -102,9 +104,10 @@ func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *re
 	}
 }
 
-// adaptToTalos returns the task for a Talos node, which has no shell. Talos
-// replaces a member by erasing the node, so only the steps that replace a member
-// may link to that procedure.
+// adaptToTalos returns the variant of task (an entry of vendorTasks) for a
+// Talos node, which has no shell, and adjusts the warnings and the link in out.
+// Talos replaces a member by erasing the node, so only the steps that replace a
+// member may link to that procedure.
 func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string {
 	switch step.Action {
 	case repair.ActionStop:
