@@ -29,7 +29,9 @@ var (
 // A Watch is a watch of all keys on one member. It is not safe for concurrent
 // use.
 type Watch struct {
-	// Epoch is the connection epoch to which all events belong.
+	// Epoch is the member's connection epoch (see [Member.Epoch]) when the watch
+	// was created. The watch fails if the epoch changes, so all of its events come
+	// from the same etcd process.
 	Epoch uint64
 	// CreatedRevision is the member's revision when it confirmed the watch.
 	CreatedRevision int64
@@ -42,10 +44,11 @@ type Watch struct {
 // The watch ends when the member has had no leader for a few election timeouts.
 // The caller must cancel ctx to release it, even if Watch returns an error.
 //
-// The member sends every written value, so a watch is not subject to the read
-// limits and does not take the request slot. It always starts at the member's
-// current revision. To serve an older one, etcd would repeatedly load all later
-// records into memory while it blocks writes.
+// The member sends every written value, so a watch is not subject to the limits
+// on Parallax's reads, and does not count as the one request that may be in
+// flight to the member (see [Member.AcquireRequestSlot]). It always starts at
+// the member's current revision. To serve an older one, etcd would repeatedly
+// load all later key-value records into memory while it blocks writes.
 //
 // etcd checks the auth token only when a watch is created, so an established
 // watch is not affected when the token expires.
@@ -84,8 +87,10 @@ func (w *Watch) Next() ([]*mvccpb.Event, error) {
 	return resp.GetEvents(), err
 }
 
-// receive returns the next response, or an error if it cancels the watch or
-// cannot be attributed to the member and the epoch of w.
+// receive returns the next response. It returns an error if the response
+// cancels the watch, or may not come from the etcd process on which the watch
+// was created, because its header names another member or cluster, or because
+// the connection epoch is zero or has changed.
 func (w *Watch) receive() (*pb.WatchResponse, error) {
 	resp, err := w.stream.Recv()
 	if err != nil {

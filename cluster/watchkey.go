@@ -17,7 +17,9 @@ func (m *Member) EventsFrom(ctx context.Context, revision int64) Response[*pb.Wa
 		&pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: revision})
 }
 
-// receiveFirstEvents uses a watch stream like a unary call.
+// receiveFirstEvents creates the watch that req describes, returns the first
+// response that has events or cancels the watch, and closes the stream. It has
+// the signature of a unary gRPC call so that it can be passed to invoke.
 func (m *Member) receiveFirstEvents(
 	ctx context.Context, req *pb.WatchCreateRequest, opts ...grpc.CallOption,
 ) (*pb.WatchResponse, error) {

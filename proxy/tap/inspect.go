@@ -9,7 +9,9 @@ import (
 
 // An Inspector examines the messages of gRPC calls as they are relayed. Unlike
 // an [Observer], it receives every message in both directions, and nothing is
-// copied for it. The restrictions on Observer methods also apply to it.
+// copied for it. Like those of an Observer, its methods run on the goroutines
+// that relay client traffic, with the tap's lock held, so they must not block
+// or call the [Tap].
 type Inspector interface {
 	// StartCall returns the CallInspector for a new call, or nil to ignore the
 	// call. It is called when the request headers are fed to the tap, which is
@@ -18,7 +20,8 @@ type Inspector interface {
 }
 
 // A CallInspector receives the messages of one gRPC call. Its methods are never
-// called concurrently, and the restrictions on [Observer] methods apply to them.
+// called concurrently. Like those of an [Observer], they must not block or call
+// the [Tap].
 type CallInspector interface {
 	// RequestData receives the next part of the body of a request message, before
 	// the member does. size is the length of the entire body, and isLast is true
@@ -41,8 +44,9 @@ type CallInspector interface {
 	End(wasInterrupted bool)
 }
 
-// A callInspection holds the position of a CallInspector in the messages of its
-// call.
+// A callInspection is the tap's state for one inspected call: the call's
+// CallInspector, and how much of the current request and response message has
+// been read.
 type callInspection struct {
 	inspector CallInspector
 	// readers is indexed by Direction. The readers only track message boundaries,
@@ -79,8 +83,9 @@ func (t *Tap) startInspection(s *stream, method string) {
 	t.numInspections++
 }
 
-// inspectData splits DATA payload into parts of messages, and passes them to
-// the CallInspector of s, if it has one.
+// inspectData splits the payload of an HTTP/2 DATA frame at the boundaries of
+// gRPC messages, and passes the parts of their bodies to the CallInspector of
+// s, if it has one.
 func (t *Tap) inspectData(s *stream, dir Direction, data []byte) {
 	if s.inspection == nil {
 		return

@@ -9,31 +9,43 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// These are the reasons for which a span is not checked, or not completely.
+// These are the reasons for which a [watchSpan], the events that a client's
+// watch received for a range of revisions, is not checked for missing events,
+// or is checked only in part.
 const (
-	// skipNotCovered means that the reference watch has no events for some of the
-	// span's revisions.
+	// skipNotCovered means that, for some of the revisions to check, no events of
+	// the reference watch (Parallax's own watch of all keys) are available for
+	// comparison.
 	skipNotCovered SkipReason = "not_covered"
-	// skipUnknownHistory means that the member that served the span may have a
-	// different history than the source of the reference watch.
+	// skipUnknownHistory means that the member that served the client's watch may
+	// have a different history than the member that served the reference watch,
+	// for example after a restore or a divergence.
 	skipUnknownHistory SkipReason = "unknown_history"
-	// skipOverloaded means that spans arrived faster than they may be checked.
+	// skipOverloaded means that client watches produced work faster than it may be
+	// done, so that maxQueuedSpanBytes, maxComparisonsPerSecond or maxSuspects was
+	// reached.
 	skipOverloaded SkipReason = "overloaded"
 )
 
 const (
-	// completenessInterval is how often the queued spans are checked.
+	// completenessInterval is how often the queued [watchSpan] values are checked
+	// for missing events, and how often the health of the reference watch is
+	// checked.
 	completenessInterval = 100 * time.Millisecond
-	// maxSpanWait is how long a span waits for the reference watch to reach its
-	// end, and for a restarted member to join the lineage.
+	// maxSpanWait is how long the check of a [watchSpan] is postponed for the
+	// reference watch to reach the span's last revision, and for a restarted
+	// member to be recognized as sharing the cluster's history (see
+	// [processLineage]).
 	maxSpanWait = 3 * time.Second
-	// maxQueuedSpanBytes limits the memory of the spans that are waiting.
+	// maxQueuedSpanBytes limits the memory of the [queuedSpan] values that are
+	// waiting to be checked.
 	maxQueuedSpanBytes = 16 << 20
 	// queuedSpanOverhead is the number of bytes that are charged for a queuedSpan
 	// struct and its share of the queue's spare capacity.
 	queuedSpanOverhead = 384
-	// maxComparisonsPerSecond limits the ring entries that are compared with
-	// spans, because a client can open many watches that each span the whole ring.
+	// maxComparisonsPerSecond limits how many events of the reference watch are
+	// compared with the events of client watches. The limit is needed because a
+	// client can open many watches that each cover all retained revisions.
 	maxComparisonsPerSecond = 10_000_000
 
 	// suspectHoldTime is the minimum delay before a missing event is reported as a
@@ -49,24 +61,29 @@ const (
 	maxSuspects = 1024
 )
 
-// A spanVerdict is the result of comparing a span with the ring.
+// A spanVerdict is the result of comparing the events that a client's watch
+// received for a range of revisions (a [watchSpan]) with those that the
+// reference watch, Parallax's own watch of all keys, received.
 type spanVerdict struct {
-	// firstMissingEvent is the oldest event that the watch should have received but
-	// did not, or nil.
+	// firstMissingEvent is the oldest event that the client's watch should have
+	// received but did not, or nil.
 	firstMissingEvent *referenceEvent
-	// numComparedRevisions is the number of the span's revisions that the ring
-	// covers.
+	// numComparedRevisions is the number of revisions in the range that could be
+	// compared, because events of the reference watch were available for them.
 	numComparedRevisions int64
-	// hasUnexpectedEvent is true if the watch received an event that the reference
-	// watch did not receive for the same revision. The two histories may then
-	// differ, so the other fields are zero.
+	// hasUnexpectedEvent is true if the client's watch received an event that the
+	// reference watch did not receive for the same revision. The members that
+	// served the two watches may then have different histories, so the other
+	// fields are zero.
 	hasUnexpectedEvent bool
 }
 
-// compareSpanToReference implements the watch_completeness rule. reference
-// holds the ring's entries for the revisions of span. Events are identified by
-// revision and key, because the ring keeps only the last event of a key in each
-// revision.
+// compareSpanToReference implements the watch_completeness rule: it looks for
+// an event that a client's watch should have received but did not. span holds
+// the events that the client received, and reference holds those that the
+// reference watch received for the same range of revisions. Events are
+// identified by revision and key, because [referenceEventRing] keeps only the
+// last event of a key in each revision.
 func compareSpanToReference(span *watchSpan, reference []referenceEvent) spanVerdict {
 	var verdict spanVerdict
 	received := span.events
@@ -101,37 +118,47 @@ func compareSpanToReference(span *watchSpan, reference []referenceEvent) spanVer
 	return verdict
 }
 
-// A queuedSpan is a span that is waiting to be checked. It owns its events.
+// A queuedSpan is a [watchSpan] that is waiting to be checked for missing
+// events. It has its own copy of the events.
 type queuedSpan struct {
 	watchSpan
+	// observedAt is when the span was submitted, which is normally right after its
+	// response was written to the client.
 	observedAt time.Time
 }
 
+// spanBytes returns the number of bytes that span counts toward
+// maxQueuedSpanBytes while it is waiting to be checked.
 func spanBytes(span *watchSpan) int {
 	return queuedSpanOverhead + len(span.events)*watchEventSize + len(span.selector.key) + len(span.selector.rangeEnd)
 }
 
-// A suspectedViolation is a violation that is withheld until the lineage is
-// confirmed.
+// A suspectedViolation is a missing event that has been found but not reported
+// yet. It is withheld until later probes confirm that the members are still the
+// same etcd processes, because an unnoticed restore could explain it.
 type suspectedViolation struct {
 	Violation
 	foundAt time.Time
 }
 
-// A watchCompletenessRule checks the spans of client watches against the
-// reference watch.
+// A watchCompletenessRule detects events that are missing from client watches.
+// It maintains the reference watch, which is Parallax's own watch of all keys
+// on one member, and compares its events with those that each client's watch
+// received for a range of revisions (a [watchSpan]).
 type watchCompletenessRule struct {
 	checker                *Checker
 	metrics                *referenceWatchMetrics
 	eventComparisonLimiter *rate.Limiter
 
-	// queueMu is separate from mu, because the relay goroutines must not wait
-	// while spans are being checked.
+	// queueMu guards queue and queuedBytes. It is separate from mu, because the
+	// goroutines that relay client traffic append to queue, and must not wait
+	// while mu is held for a comparison.
 	queueMu sync.Mutex
 	queue   []queuedSpan
 	// queuedBytes is the memory of the spans in queue and in deferredSpans.
 	queuedBytes int
 
+	// mu guards the remaining fields.
 	mu              sync.Mutex
 	lineage         processLineage
 	referenceEvents referenceEventRing // holds only events from processes of lineage
@@ -148,7 +175,8 @@ func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watch
 	}
 }
 
-// submitSpan implements [spanSink].
+// submitSpan implements [spanSink]. It queues a copy of span for runChecks, or
+// drops it if the checks are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	if r.checker.cfg.PanicGuard.IsPaused() {
 		return
@@ -165,8 +193,9 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	r.queue = append(r.queue, queuedSpan{watchSpan: span, observedAt: time.Now()})
 }
 
-// runChecks checks the queued spans until ctx is canceled. It sends no
-// requests, and always returns nil.
+// runChecks periodically checks the queued [watchSpan] values for missing
+// events until ctx is canceled. It sends no requests to etcd, and always
+// returns nil.
 func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 	cfg := &r.checker.cfg
 	ticker := time.NewTicker(completenessInterval)
@@ -181,8 +210,14 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 	}
 }
 
-// checkSpans updates the lineage, checks the spans that are ready, and reports
-// the missing events that have been confirmed.
+// checkSpans performs one round of the completeness check. It updates the set
+// of etcd processes that are known to share one history (r.lineage), checks the
+// queued spans that are ready or have waited for maxSpanWait, and reports the
+// missing events that have been confirmed.
+//
+// If the cluster may have been restored, or if historiesDiffer is true, it
+// first discards the events of the reference watch and the unreported
+// violations.
 func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -227,8 +262,10 @@ func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer
 	r.reportConfirmedViolations(sample, now)
 }
 
-// checkSpan compares a span with the ring. It returns the reason if it could
-// not check all of the span's revisions. r.mu must be held.
+// checkSpan compares the events that a client's watch received with those of
+// the reference watch, and adds the first missing event, if any, to r.suspects.
+// It returns the reason if it could not check all of the span's revisions, and
+// "" otherwise. r.mu must be held.
 func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason {
 	if !r.lineage.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
@@ -262,17 +299,19 @@ func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipR
 		}
 		r.suspects = append(r.suspects, suspectedViolation{Violation: v, foundAt: now})
 	}
-	// Count the span as skipped if the ring lacks any of its revisions. Revision 1
-	// is not expected, because it is the empty store and has no event.
+	// Count the span as skipped if events of the reference watch are unavailable
+	// for any of its revisions. Revision 1 is not expected, because it is the
+	// empty store and has no event.
 	if verdict.numComparedRevisions < span.throughRevision-max(span.afterRevision, 1) {
 		return skipNotCovered
 	}
 	return ""
 }
 
-// observeDeliveryLag records how long after the reference watch the client
-// received the span's oldest event that it did not request as history. r.mu
-// must be held.
+// observeDeliveryLag records in a histogram how much later than the reference
+// watch the client received the oldest new event in span. Events from before
+// the creation of the client's watch are ignored, because the client requested
+// them as history. r.mu must be held.
 func (r *watchCompletenessRule) observeDeliveryLag(span *queuedSpan) {
 	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
 	if i < 0 {
@@ -285,9 +324,10 @@ func (r *watchCompletenessRule) observeDeliveryLag(span *queuedSpan) {
 }
 
 // reportConfirmedViolations reports each suspected violation once later probes
-// have confirmed that the members are still processes of the lineage. It drops
-// a suspected violation that is older than maxSuspectAge, and counts it as
-// skipped. r.mu must be held.
+// have confirmed that the client's member and a majority of the voters are
+// still processes that share one history (see [processLineage]). It drops a
+// suspected violation that is still unconfirmed after maxSuspectAge, and counts
+// it as skipped. r.mu must be held.
 func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {

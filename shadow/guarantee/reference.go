@@ -1,9 +1,10 @@
 package guarantee
 
 // This file maintains the reference watch, which is Parallax's own watch of all
-// keys on one member. It always starts at that member's current revision, so an
-// interruption leaves a gap in the ring instead of making a member replay its
-// history.
+// keys on one member. Client watches are compared with it to find missing
+// events. It always starts at that member's current revision, so an
+// interruption leaves a gap in the retained events (see referenceEventRing)
+// instead of making a member replay its history.
 
 import (
 	"context"
@@ -23,8 +24,9 @@ const (
 	// referenceStallTimeout is how long the reference watch may take to reach a
 	// revision that a majority of the voters has reached.
 	referenceStallTimeout = 3 * time.Second
-	// minReferenceBackoff and maxReferenceBackoff bound the delay before the watch
-	// is created again. Each attempt can cost the member a login.
+	// minReferenceBackoff and maxReferenceBackoff bound the delay before the
+	// reference watch is created again after a failure. Each attempt can cost the
+	// member a login.
 	minReferenceBackoff = 100 * time.Millisecond
 	maxReferenceBackoff = 10 * time.Second
 	// maxDeniedReferenceBackoff replaces maxReferenceBackoff while etcd denies the
@@ -39,9 +41,11 @@ var (
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )
 
-// A ReferenceWatchObserver receives the events of the reference watch.
+// A ReferenceWatchObserver receives the events of the reference watch, which is
+// Parallax's own watch of all keys on one member.
 type ReferenceWatchObserver interface {
-	// ObserveReferenceEvents must not block, modify events or retain them.
+	// ObserveReferenceEvents receives the events of one watch response from the
+	// member with the ID source. It must not block, modify events or retain them.
 	ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event)
 }
 
@@ -115,9 +119,10 @@ func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 	}
 }
 
-// nextReferenceBackoff returns the delay after a watch that failed when it had
-// lasted for watchDuration. previous is the delay after the preceding failure,
-// or 0 if there was none.
+// nextReferenceBackoff returns how long to wait before creating the reference
+// watch again, after it failed when it had lasted for watchDuration. previous
+// is the delay after the preceding failure, or 0 if there was none. isDenied is
+// true if etcd denied permission for the watch.
 func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) time.Duration {
 	doubled := max(2*previous, minReferenceBackoff)
 	switch {
@@ -129,9 +134,12 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 	return min(doubled, maxReferenceBackoff)
 }
 
-// chooseReferenceMember returns the ID of the member to watch, or 0 if there is
-// none. It prefers the leader, which usually applies a write first, and chooses
-// failedID only if there is no alternative.
+// chooseReferenceMember returns the ID of the member on which to create the
+// reference watch, or 0 if none is eligible. A member is eligible if it is a
+// voter, has a leader, and is known to share the cluster's history (see
+// [processLineage]). The leader is preferred, because it usually applies a
+// write first. failedID, the member on which the watch last failed, is chosen
+// only if there is no alternative.
 func (r *watchCompletenessRule) chooseReferenceMember(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -147,8 +155,9 @@ func (r *watchCompletenessRule) chooseReferenceMember(sample clusterSample, fail
 	return chosen
 }
 
-// watchReferenceMember watches source until the watch fails or has to be given
-// up, and returns the cause.
+// watchReferenceMember runs the reference watch on source until the watch fails
+// or has to be given up, and returns the cause. The watch is given up if the
+// checks are paused, if canWatch rejects source, or if the watch stalls.
 func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -184,15 +193,18 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 	}
 }
 
-// canWatch reports whether source is responding and belongs to the lineage.
+// canWatch reports whether source can serve the reference watch: it responded
+// to the last probe, and its current process is known to share the cluster's
+// history (see [processLineage]).
 func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return source.LastProbe().Reachable && r.lineage.contains(source.ID, source.Epoch())
 }
 
-// receiveEvents creates a watch on source, and passes its events to the ring and
-// the observer until it fails. It stores the revision reached in position.
+// receiveEvents creates the reference watch on source, and passes its events to
+// r.referenceEvents and the [ReferenceWatchObserver] until the watch fails. It
+// stores the highest revision that the watch has reached in position.
 func (r *watchCompletenessRule) receiveEvents(
 	ctx context.Context, source *cluster.Member, position *atomic.Int64,
 ) error {
@@ -224,9 +236,10 @@ func (r *watchCompletenessRule) receiveEvents(
 	}
 }
 
-// addEvents adds events from the reference watch to r.referenceEvents. It
-// returns false, and adds nothing, if the etcd process that sent them, which id
-// and epoch identify, is not in r.lineage.
+// addEvents adds events from the reference watch to r.referenceEvents. The
+// member ID and the connection epoch identify the etcd process that sent them.
+// If that process is not known to share the cluster's history (see
+// [processLineage]), addEvents adds nothing and returns false.
 func (r *watchCompletenessRule) addEvents(
 	id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time,
 ) bool {
@@ -242,14 +255,16 @@ func (r *watchCompletenessRule) addEvents(
 // A watchStallDetector notices a watch that stays open but does not keep up,
 // for example because its member hangs or has dropped events.
 type watchStallDetector struct {
-	// catchUpRevision is the revision that a majority had reached at
-	// catchUpStartedAt.
+	// catchUpRevision is the revision that the watch must reach next. A majority
+	// of the voters had reached it at catchUpStartedAt.
 	catchUpRevision  int64
 	catchUpStartedAt time.Time
 }
 
-// isStalled reports whether a watch that has reached position has been behind
-// the same target for longer than referenceStallTimeout.
+// isStalled reports whether a watch that has reached the revision position has
+// been behind d.catchUpRevision for longer than referenceStallTimeout. Whenever
+// the watch has caught up, the highest revision that a majority of the voters
+// has reached in sample becomes the next target.
 func (d *watchStallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
 	if position < d.catchUpRevision {
 		return now.Sub(d.catchUpStartedAt) > referenceStallTimeout

@@ -9,9 +9,11 @@ import (
 )
 
 // A processLineage is a set of etcd processes that are known to share one
-// history, so that a revision identifies the same write on all of them. A
-// restore keeps the cluster and member IDs but reuses revisions, so a process
-// is identified by its connection epoch.
+// history, so that a revision identifies the same write on all of them. Watch
+// events may be compared only between such processes. A restore keeps the
+// cluster and member IDs but reuses revisions, so a process is identified by
+// its connection epoch (see [cluster.Member.Epoch]), which changes whenever
+// Parallax has to reconnect to the member.
 //
 // A lineage lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
@@ -22,7 +24,9 @@ type processLineage struct {
 	startedAt time.Time
 }
 
-// A lineageProcess identifies the process of one member in a lineage.
+// A lineageProcess identifies the etcd process of one member in a
+// [processLineage] by Parallax's connection to it: the connection epoch, and
+// the time at which that epoch began.
 type lineageProcess struct {
 	epoch       uint64
 	connectedAt time.Time
@@ -40,8 +44,10 @@ type memberSample struct {
 	epoch   uint64
 	isVoter bool
 
-	// The remaining fields are zero unless the member responded to the last
-	// probe, and has returned a status in this epoch.
+	// The remaining fields are zero unless the member responded to the last probe,
+	// and has returned a status on the current connection. connectedAt is when
+	// that connection was established, and probedAt is when the probe was sent.
+	// leaderTerm and revision are from the member's status.
 	connectedAt, probedAt time.Time
 	leaderTerm            leaderTerm
 	revision              int64
@@ -89,22 +95,31 @@ func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
 	return quorum.IsMajority(n, s.numVoters)
 }
 
-// isDirectFromMember reports whether the span came directly from a member of
-// this cluster. Other spans cannot be checked, because an intermediary can mix
-// the responses of several processes.
+// isDirectFromMember reports whether the watch responses that span describes
+// came directly from a member of this cluster, that is, whether their headers
+// name this cluster and the member at the span's endpoint. Other responses
+// cannot be checked, because an intermediary can mix the responses of several
+// etcd processes.
 func (s clusterSample) isDirectFromMember(span *watchSpan) bool {
 	m := s.view.MemberAt(span.endpoint)
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
 }
 
-// contains reports whether the process with the given epoch is in the lineage.
+// contains reports whether the etcd process that the member ID and the
+// connection epoch identify is one of the processes in l, which are known to
+// share one history.
 func (l *processLineage) contains(id quorum.MemberID, epoch uint64) bool {
 	return epoch != 0 && l.processes[id].epoch == epoch
 }
 
-// update removes the processes that are no longer connected, and adds those
-// that follow the same leader as a majority that is already in the lineage. If
-// too few processes remain, it starts a new lineage and returns false.
+// update removes from l the etcd processes that are no longer connected, and
+// adds those that report the same leader and term as a majority of the voters
+// that is already in l.
+//
+// If the remaining processes are not a majority, the cluster may have been
+// restored. update then starts over with a majority that agrees on the leader
+// and term, if there is one, and returns false. Events from before that point
+// must not be compared with later ones.
 func (l *processLineage) update(sample clusterSample) (isContinuous bool) {
 	isKnown := func(m memberSample) bool { return l.contains(m.id, m.epoch) }
 	isContinuous = sample.hasMajority(isKnown)
@@ -129,16 +144,19 @@ func (l *processLineage) update(sample clusterSample) (isContinuous bool) {
 }
 
 // includesStream reports whether a client's stream to a member, which was
-// opened at startedAt, is served by a process of the lineage. An older stream
-// can still deliver buffered responses of a process from before a restore.
+// opened at startedAt, is known to be served by one of the etcd processes in l.
+// That requires the stream to have been opened after Parallax connected to the
+// member's process, or after l.startedAt. An older stream can still deliver
+// buffered responses of a process from before a restore.
 func (l *processLineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
 	process, found := l.processes[id]
 	return found && (startedAt.After(process.connectedAt) || startedAt.After(l.startedAt))
 }
 
 // isConfirmedAfter reports whether the given member and a majority of the
-// voters have responded, as processes of the lineage, to a probe that was sent
-// after t. Until then, their connections may have ended unnoticed.
+// voters are still etcd processes in l, and have responded to a probe that was
+// sent after t. Until they have, their connections may have ended unnoticed,
+// and a restore may have replaced the processes.
 func (l *processLineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
 	hasResponded := func(m memberSample) bool { return l.contains(m.id, m.epoch) && m.probedAt.After(t) }
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }

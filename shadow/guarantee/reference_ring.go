@@ -9,27 +9,34 @@ import (
 )
 
 const (
-	// maxRingBytes limits the memory of the events that are kept for comparison.
+	// maxRingBytes limits the memory of the events of the reference watch that a
+	// [referenceEventRing] keeps for comparison with client watches.
 	maxRingBytes = 32 << 20
-	// ringEntryOverhead is the number of bytes that are charged for each entry in
-	// addition to its key. It accounts for the referenceEvent, the spare capacity
-	// of the slice that holds it, and the rounding of the key's allocation.
+	// ringEntryOverhead is the number of bytes that each retained event counts
+	// toward maxRingBytes in addition to its key. It accounts for the
+	// referenceEvent, the spare capacity of the slice that holds it, and the
+	// rounding of the key's allocation.
 	ringEntryOverhead = 128
 )
 
-// A referenceEvent is an event that the reference watch has received.
+// A referenceEvent is an event that the reference watch, Parallax's own watch
+// of all keys, has received. It includes the whole key, which is needed to
+// decide whether a client's watch should have received the event too.
 type referenceEvent struct {
 	watchEvent
 	key        string
 	receivedAt time.Time
 }
 
-// A referenceEventRing holds the latest events of the reference watch, without
-// their values. It is not safe for concurrent use.
+// A referenceEventRing is a size-limited buffer of the latest events of the
+// reference watch (Parallax's own watch of all keys), without their values.
+// Client watches are compared with it to find missing events. It is not safe
+// for concurrent use.
 //
-// etcd creates a revision only if a key changes. The ring therefore covers a
-// revision exactly if it holds an event for it, and needs no separate record of
-// the gaps that interruptions and etcd's own bugs leave.
+// etcd creates a revision only if a key changes. A revision can therefore be
+// compared exactly if the buffer holds an event for it, and there is no need to
+// track separately the gaps that interruptions of the watch and etcd's own bugs
+// leave.
 type referenceEventRing struct {
 	maxBytes int
 
@@ -56,9 +63,10 @@ func (r *referenceEventRing) add(events []*mvccpb.Event, now time.Time) {
 	}
 }
 
-// addRevision appends the last event of each key. A transaction can change a
-// key twice, and a compaction at its revision legitimately removes the earlier
-// change.
+// addRevision appends the events of one revision, and evicts the oldest
+// revisions to stay within r.maxBytes. It keeps only the last event of each
+// key: a transaction can change a key twice, and a compaction at its revision
+// legitimately removes the earlier change, so a client may not receive it.
 func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event, now time.Time) {
 	r.latestRevision = revision
 	seen := map[string]bool{}

@@ -11,11 +11,13 @@ const (
 	maxWatchBytes = 64 << 20
 	// maxStreamBytes limits the memory of one stream.
 	maxStreamBytes = 8 << 20
-	// maxWatchRequestSize limits a request, and thereby the keys of one watch.
+	// maxWatchRequestSize limits the size of a WatchRequest, and thereby of the
+	// keys that are kept for one watch. A larger request ends the checking of its
+	// stream.
 	maxWatchRequestSize = 16 << 10
 	// maxSpanEvents is the maximum number of events in a response, including all
-	// of its fragments, that is checked for completeness. A response with more
-	// events produces no span.
+	// of its fragments, that is checked for completeness. The revisions of a
+	// response with more events are not checked for missing events.
 	maxSpanEvents = 4096
 	// maxIdleEvents limits the capacity that an eventBuffer retains between
 	// responses.
@@ -61,7 +63,8 @@ func (b *streamMemoryBudget) release(n int) {
 	b.allStreamsBytes.Add(-int64(n))
 }
 
-// An eventBuffer collects the events of one response and its fragments.
+// An eventBuffer collects the events of one watch response, including all of
+// its fragments, so that they can be checked for completeness.
 type eventBuffer struct {
 	budget *streamMemoryBudget
 	events []watchEvent

@@ -1,7 +1,9 @@
 package guarantee
 
-// A watchPosition records how far a watch has advanced. Its methods implement
-// the watch_order rule, whose proof is in docs/design/api-guarantees.md.
+// A watchPosition records how far a client's watch has advanced through the
+// revisions. Its methods implement the watch_order rule, which requires events
+// and progress notifications not to go back to revisions that the watch has
+// passed. The rule's proof is in docs/design/api-guarantees.md.
 type watchPosition struct {
 	// startRevision is from the create request. It is 0 for a watch that starts
 	// at the member's current revision.
@@ -17,15 +19,18 @@ type watchPosition struct {
 	uncertainProgressRevision int64
 }
 
-// An orderViolation is a violation of watch_order. Its reason is empty if there
-// is none.
+// An orderViolation describes an event or a progress notification that violates
+// the watch_order rule: it had the given revision, but the watch's start
+// revision or earlier responses required at least minAllowedRevision. reason is
+// empty if there is no violation.
 type orderViolation struct {
 	reason                       ViolationReason
 	revision, minAllowedRevision int64
 }
 
-// afterEvents returns the position after a response with events, all of which
-// have positive revisions, and the violation that the response constitutes.
+// afterEvents returns the position of the watch after it has received r, and
+// the violation of watch_order that r constitutes, if any. r must have events,
+// all with positive revisions.
 func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolation) {
 	var v orderViolation
 	switch lowest := r.lowestEventRevision; {
@@ -51,8 +56,9 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 		complete--
 	}
 	p.deliveredRevision = max(p.deliveredRevision, complete)
-	// Forget the early progress notification, so that it is reported only once,
-	// however many later responses have events that it covered.
+	// Forget any progress notification that may have preceded the watch, so that
+	// it is reported only once, however many later responses have events at or
+	// below its revision.
 	p.uncertainProgressRevision = 0
 	return p, v
 }

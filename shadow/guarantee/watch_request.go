@@ -40,8 +40,9 @@ func decodeWatchRequest(message []byte) (*pb.WatchRequest, bool) {
 	return req, len(body.ProtoReflect().GetUnknown()) == 0
 }
 
-// newWatchSelector returns the selector for a create request. Like etcd, it
-// treats an empty key as the smallest key, and ignores unknown filters.
+// newWatchSelector returns the key range and the event filters that a create
+// request asks for. Like etcd, it treats an empty key as the smallest key, and
+// ignores unknown filters.
 func newWatchSelector(req *pb.WatchCreateRequest) *watchSelector {
 	return &watchSelector{
 		key:          cmp.Or(string(req.Key), "\x00"),

@@ -6,7 +6,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// A watchResponse summarizes a WatchResponse message.
+// A watchResponse holds the parts of a WatchResponse message that the checks
+// need. A [watchScanner] fills it in.
 type watchResponse struct {
 	// These fields are from the response header.
 	clusterID, memberID uint64
@@ -63,7 +64,9 @@ const (
 	varintCount
 )
 
-// varintIndexes maps a message and a field number to one of these indexes.
+// varintIndexes maps a kind of message and a protobuf field number to the index
+// in watchScanner.varints at which the field's value is stored. Fields that are
+// not listed map to ignoredVarint.
 var varintIndexes = [messageKindCount][8]uint8{
 	inResponse: {2: watchIDVarint, 3: createdVarint, 4: canceledVarint, 7: fragmentVarint},
 	inHeader:   {1: clusterIDVarint, 2: memberIDVarint, 3: revisionVarint},
@@ -97,12 +100,13 @@ type watchScanner struct {
 	// offset is the number of bytes of the message that have been consumed, not
 	// counting partialFieldPrefix. It is 0 between messages.
 	offset int
-	// currentMessage is the innermost open message, and ends holds the offset at
-	// which each open message ends.
+	// currentMessage is the innermost nested message that is being decoded.
+	// messageEndOffsets holds the offset at which it ends, and those at which the
+	// messages that enclose it end.
 	currentMessage    messageKind
 	messageEndOffsets [messageKindCount]int
 	// fieldBytesLeft is the number of bytes left in the current key or skipped
-	// field.
+	// field. isInKey is true if that field is an event's key.
 	fieldBytesLeft int
 	isInKey        bool
 
@@ -280,7 +284,8 @@ func (s *watchScanner) closeMessages() {
 	}
 }
 
-// addEvent adds the current event to the summary.
+// addEvent records the event that has just been decoded in s.response, and in
+// s.events if that is not nil.
 func (s *watchScanner) addEvent() {
 	revision := int64(s.varints[modRevisionVarint])
 	if s.events != nil {

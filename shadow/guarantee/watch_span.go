@@ -8,11 +8,13 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A watchSpan states that a watch received exactly the listed events for the
-// revisions in (from, to]. It does not depend on the watch's other spans, so it
-// may be dropped.
+// A watchSpan states that a client's watch received exactly the listed events
+// for the revisions in (afterRevision, throughRevision]. It is the unit that
+// [watchCompletenessRule] checks for missing events. Each span is checked
+// independently of the watch's other spans, so any of them may be dropped.
 type watchSpan struct {
-	// selector is shared by all spans of a watch, and must not be modified.
+	// selector describes the events that the watch has requested. It is shared by
+	// all spans of the watch, and must not be modified.
 	selector                       *watchSelector
 	afterRevision, throughRevision int64
 	// events is ordered by revision. Its memory is reused once
@@ -27,12 +29,15 @@ type watchSpan struct {
 	// not survive a restart of its member, and therefore not a restore either.
 	streamStartedAt time.Time
 
+	// endpoint is where the proxy relayed the stream to. clusterID and memberID
+	// are from the header of the latest response on the stream.
 	endpoint  endpoint.Endpoint
 	clusterID uint64
 	memberID  quorum.MemberID
 }
 
-// A spanSink receives the spans of all client watches.
+// A spanSink receives the [watchSpan] values of all client watches, in order to
+// check them for missing events.
 type spanSink interface {
 	// submitSpan is called concurrently, by the goroutines that relay client
 	// traffic, right after the response was written to the client. It must not

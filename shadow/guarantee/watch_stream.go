@@ -18,15 +18,18 @@ import (
 // watches of a stream.
 const streamWideID = -1
 
-// maxWatchesPerNotification limits the work for a stream-wide progress
-// notification. It is applied immediately to this many watches, in rotation.
-// The other watches receive the latest notification before their next response.
+// maxWatchesPerNotification limits the work for a progress notification that
+// applies to all watches of a stream. The notification is checked immediately
+// against this many watches, in rotation. Each of the other watches is checked
+// against the latest such notification just before its own next response is
+// processed.
 const maxWatchesPerNotification = 64
 
 // sharedWatchState holds the state that all watch streams share.
 type sharedWatchState struct {
-	// spanSink, if not nil, receives the spans of every watch. It must be set
-	// before the first stream starts.
+	// spanSink receives the events of every client watch, as [watchSpan] values,
+	// for the completeness check. It is nil if that check is disabled, and must be
+	// set before the first stream starts.
 	spanSink spanSink
 	// usedBytes is the memory that all streams have reserved.
 	usedBytes atomic.Int64
@@ -45,15 +48,18 @@ type watch struct {
 	// client sent on the stream before this watch's create request.
 	progressRequestsBeforeCreate int64
 	// appliedStreamProgressCount is the value of watchStream.streamProgressCount
-	// when a stream-wide notification was last applied, or when the watch was
-	// created.
+	// when a stream-wide progress notification was last applied to this watch, or
+	// when the watch was created. If the two differ, the latest notification has
+	// yet to be applied.
 	appliedStreamProgressCount int64
 	// hasOwnEventOrProgress is true once an event or a progress notification with
 	// the watch's own ID has arrived.
 	hasOwnEventOrProgress bool
 
-	// selector is nil unless spans are produced. lastSpanEndRevision is the
-	// revision after which the next span starts.
+	// selector describes the events that the watch has requested. It is nil if the
+	// completeness check is disabled. lastSpanEndRevision is the revision up to
+	// which the watch has been submitted to that check or exempted from it, so the
+	// next [watchSpan] starts after it.
 	selector            *watchSelector
 	lastSpanEndRevision int64
 
@@ -69,16 +75,19 @@ func (w *watch) reservedBytes() int {
 	return watchOverhead + len(w.selector.key) + len(w.selector.rangeEnd)
 }
 
-// A watchStream follows the requests and responses of one Watch call. It
-// implements [CallInspector].
+// A watchStream follows the requests and responses of one Watch call of a
+// client. It checks the order of each watch's responses, and submits their
+// events to the completeness check if that is enabled. It implements
+// [CallInspector].
 type watchStream struct {
 	checker           *Checker
 	endpoint          endpoint.Endpoint
-	startedAt         time.Time // zero unless spans are produced
+	startedAt         time.Time // zero if the completeness check is disabled
 	budget            streamMemoryBudget
 	isCheckingStopped bool
-	// orderChecks counts the observations for watch_order. Using it directly avoids
-	// a map lookup for each response.
+	// orderChecks counts the events and progress notifications that were checked
+	// against the watch_order rule. Keeping the counter here avoids a map lookup
+	// for each response.
 	orderChecks prometheus.Counter
 
 	// partialRequest holds the parts of an incomplete request.
@@ -86,8 +95,9 @@ type watchStream struct {
 	scanner        watchScanner
 	events         eventBuffer
 
-	// numCreateRequests and numCreateResponses count these messages. A member
-	// responds to each create request once, and in order.
+	// numCreateRequests and numCreateResponses count the stream's create requests
+	// and the responses to them. A member responds to each create request once,
+	// and in order, so the counts match a response with its request.
 	numCreateRequests, numCreateResponses int64
 	// pendingCreates holds the watches whose create requests have no response yet.
 	// It omits the watches that were skipped because of a memory limit.
@@ -99,12 +109,15 @@ type watchStream struct {
 	progressQueue list.List
 	// peakWatchCount is the highest number of entries that watches has had.
 	peakWatchCount int
-	// highestCanceledID is the highest ID in a cancel request, and at least -1.
+	// highestCanceledID is the highest watch ID in a cancel request, and at least
+	// -1. A watch that is later created with an ID up to this one is not checked,
+	// because it may be reusing the ID of a canceled watch.
 	highestCanceledID int64
 
 	// progressRequestCount counts the client's progress requests.
-	// streamProgressCount counts the stream-wide notifications, and
-	// streamProgressRevision is the revision of the latest one.
+	// streamProgressCount counts the progress notifications that apply to all
+	// watches of the stream, and streamProgressRevision is the revision of the
+	// latest one.
 	progressRequestCount   int64
 	streamProgressCount    int64
 	streamProgressRevision int64
@@ -133,8 +146,8 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	return s
 }
 
-// recordWatchSkipped counts a watch or stream that is not checked against
-// either of the watch guarantees.
+// recordWatchSkipped counts a watch or stream as skipped for [WatchOrder], and
+// also for [WatchCompleteness] if that check is enabled.
 func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	c.recordSkipped(WatchOrder, reason)
 	if c.watchState.spanSink != nil {
@@ -142,7 +155,9 @@ func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	}
 }
 
-// stopChecking ends the checking of the stream. It always returns false.
+// stopChecking ends the checking of the stream, and counts it as skipped. It
+// always returns false, which RequestData and ResponseData return to end the
+// inspection.
 func (s *watchStream) stopChecking(reason SkipReason) bool {
 	s.isCheckingStopped = true
 	s.checker.recordWatchSkipped(reason)
@@ -333,8 +348,10 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	s.watches[r.watchID] = w
 }
 
-// prepareWatchForResponse prepares the watch with the given ID for a response
-// of its own, and returns it. It returns nil if the watch is not being checked.
+// prepareWatchForResponse returns the watch with the given ID, for which an
+// event or a progress notification has arrived. It first applies any pending
+// stream-wide progress notification, so that the watch's responses are checked
+// in order. It returns nil if the watch is not being checked.
 func (s *watchStream) prepareWatchForResponse(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
@@ -362,8 +379,8 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
 			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastEventRevision)
 		case !slices.IsSortedFunc(s.events.events, compareRevisions):
-			// Events that are out of order violate watch_order, and a span cannot
-			// describe them. Exclude their revisions from the completeness check.
+			// Events that are out of order violate watch_order, and a watchSpan requires
+			// sorted events. Exclude their revisions from the completeness check.
 			w.lastSpanEndRevision = max(w.lastSpanEndRevision, w.position.deliveredRevision)
 		default:
 			s.submitSpan(w, r.lastEventRevision, s.events.events)
@@ -386,8 +403,9 @@ func (s *watchStream) handleStreamWideProgress(revision int64) {
 	}
 }
 
-// applyStreamWideProgress applies the latest stream-wide notification to w,
-// unless it has been applied already or precedes the watch's creation.
+// applyStreamWideProgress applies to w the latest progress notification that
+// was addressed to all watches of the stream, unless it has been applied
+// already or arrived before w's create response.
 func (s *watchStream) applyStreamWideProgress(w *watch) {
 	if w.appliedStreamProgressCount == s.streamProgressCount {
 		return
@@ -403,6 +421,10 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 	s.applyProgress(w, s.streamProgressRevision, mayBeEarly)
 }
 
+// applyProgress checks a progress notification against the position of w,
+// advances that position, and submits the revisions up to the notification to
+// the completeness check, if that is enabled. mayBeEarly is true if the member
+// may have generated the notification before w existed.
 func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 	var v orderViolation
 	w.position, v = w.position.afterProgress(revision, mayBeEarly)
@@ -410,15 +432,19 @@ func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 	if v.reason != "" {
 		s.report(v, nil)
 	}
-	// A notification that may be early produces no span. The next event or
-	// notification covers the same revisions.
+	// A notification that may be older than the watch does not prove that the
+	// watch has received all events up to its revision, so it is not used for the
+	// completeness check. The next event or notification covers the same
+	// revisions.
 	if w.selector != nil && !mayBeEarly {
 		s.submitSpan(w, revision, nil)
 	}
 }
 
-// submitSpan submits the span of w that ends at the given revision, unless it
-// is empty. w has received the given events since its previous span.
+// submitSpan submits the revisions after w.lastSpanEndRevision, up to and
+// including revision, to the completeness check as a [watchSpan]. It does
+// nothing if that range is empty. events holds the events that w has received
+// since its previous span.
 func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) {
 	if revision <= w.lastSpanEndRevision {
 		return

@@ -1,9 +1,11 @@
 package sampler
 
-// This file turns the events of the reference watch into tasks. They reveal
-// every write, even if it uses the JSON gateway or bypasses the proxy. These
-// tasks never count toward the share of verified writes, whose unit is the
-// proxied request.
+// This file turns the events of the reference watch, which is Parallax's own
+// watch of all keys on one member, into tasks that compare the written keys
+// across members. The events reveal every write, even if it uses the JSON
+// gateway or bypasses the proxy. These tasks never count toward the share of
+// writes that are reported as verified, because that share is measured in
+// proxied requests.
 
 import (
 	"bytes"
@@ -18,18 +20,23 @@ import (
 )
 
 const (
-	// referenceDelay is how long an event of the reference watch waits, so that
-	// the proxy can observe the response to the same write first. It is part of
-	// the batchWindow, and so does not delay a check on a quiet cluster.
+	// referenceDelay is how long an event of the reference watch waits before its
+	// task is queued, so that the proxy can observe the response to the same write
+	// first and the key is not checked twice. The wait counts toward batchWindow,
+	// the time for which a task waits for its batch to fill anyway, and so does
+	// not delay a check on a quiet cluster.
 	referenceDelay = 250 * time.Millisecond
-	// maxTasksPerRevision keeps the deletion of a large range from using up the
-	// rate limit. It equals the default of etcd's --max-txn-ops.
+	// maxTasksPerRevision limits how many keys of one revision are checked, which
+	// keeps the deletion of a large range from using up the rate limit. It equals
+	// the default of etcd's --max-txn-ops.
 	maxTasksPerRevision = 128
 )
 
 // sampledRevisionSet remembers the recent revisions at which a proxied request
-// produced a task for every key that it wrote. A revision displaces the older
-// one in its slot. It is safe for concurrent use.
+// produced a [Task] for every key that it wrote, so that the reference watch's
+// events for those revisions can be ignored. A revision is stored at its value
+// modulo the length of the array, and displaces the one that was there. The set
+// is safe for concurrent use.
 type sampledRevisionSet [8192]atomic.Int64
 
 // add records a positive revision.
@@ -41,9 +48,10 @@ func (p *sampledRevisionSet) take(revision int64) bool {
 	return p[revision%int64(len(p))].CompareAndSwap(revision, 0)
 }
 
-// ObserveReferenceEvents submits one response of the reference watch, which
-// runs on the member with the ID source. It never blocks, and retains neither
-// events nor their values.
+// ObserveReferenceEvents creates tasks to compare the keys in one response of
+// the reference watch, which is Parallax's own watch of all keys and runs on
+// the member with the ID source. It never blocks, and retains neither events
+// nor their values.
 func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event) {
 	if s.isPausedOrDisabled() {
 		return
@@ -82,8 +90,9 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 // processReferenceTasks, or drops them if the buffer is full.
 func (s *Sampler) bufferReferenceTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
-	// Drop the tasks if the buffers would be more than half full, so that the
-	// other half stays available for proxied calls.
+	// Drop the tasks if they would take s.bufferedBytes above half of its limit.
+	// That limit is shared with proxied calls, for which the other half stays
+	// available.
 	if s.bufferedBytes.Add(size) > maxBufferedCallBytes/2 {
 		s.bufferedBytes.Add(-size)
 		s.cfg.Metrics.RecordDrop(DropMemoryLimit)
@@ -104,8 +113,9 @@ func totalMemoryBytes(tasks []*Task) (n int64) {
 	return n
 }
 
-// processReferenceTasks queues the tasks of each revision once referenceDelay
-// has passed. It returns when ctx is canceled.
+// processReferenceTasks takes the tasks that were created from the reference
+// watch's events, one revision at a time, and queues them for checking once
+// referenceDelay has passed. It returns when ctx is canceled.
 func (s *Sampler) processReferenceTasks(ctx context.Context) {
 	for {
 		select {
@@ -127,8 +137,10 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 	}
 }
 
-// enqueueReferenceTasks queues the tasks of one revision, unless a proxied
-// request has produced tasks for the same keys.
+// enqueueReferenceTasks queues the tasks that were created from the reference
+// watch's events for one revision, unless a proxied request has produced tasks
+// for the same keys. It drops the tasks that were verified recently or are rate
+// limited.
 func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
 	if s.sampledRevisions.take(tasks[0].Revision) {
 		return
