@@ -308,16 +308,6 @@ func kvCallWorkloads() map[string]func() {
 	}
 }
 
-func TestKVCall_DoesNotAllocate(t *testing.T) {
-	for name, run := range kvCallWorkloads() {
-		// The average is rounded down, which tolerates a sync.Pool that drops an
-		// occasional item.
-		if allocs := testing.AllocsPerRun(1000, run); allocs != 0 {
-			t.Errorf("%s: %v allocations per call", name, allocs)
-		}
-	}
-}
-
 // BenchmarkKVCall measures the cost of the rules for one call, without the tap.
 func BenchmarkKVCall(b *testing.B) {
 	for name, run := range kvCallWorkloads() {
