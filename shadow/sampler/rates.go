@@ -64,20 +64,33 @@ const (
 // captured, and the Rates from which they were derived.
 type captureLimiters struct {
 	Rates
-	byTrigger map[Trigger]*rate.Limiter
+	byTrigger map[Trigger]tokenBucket
+}
+
+// A tokenBucket is a rate limiter together with its burst size. The size is
+// needed for every watch event, and [rate.Limiter.Burst] would take a lock.
+type tokenBucket struct {
+	*rate.Limiter
+	maxTokens int
+}
+
+// newTokenBucket returns a full bucket that holds one second's worth of tokens,
+// and at least one.
+func newTokenBucket(tokensPerSecond float64) tokenBucket {
+	maxTokens := max(1, int(tokensPerSecond))
+	return tokenBucket{rate.NewLimiter(rate.Limit(tokensPerSecond), maxTokens), maxTokens}
 }
 
 // SetRates changes the rate limits, starting with the next call.
 func (s *Sampler) SetRates(r Rates) {
-	perSecond := func(n float64) *rate.Limiter { return rate.NewLimiter(rate.Limit(n), max(1, int(n))) }
 	s.limiters.Store(&captureLimiters{
 		Rates: r,
-		byTrigger: map[Trigger]*rate.Limiter{
-			TriggerRead:  perSecond(capturesPerRead * r.ReadsPerSecond),
-			TriggerWrite: perSecond(writeCapturesPerRead * r.ReadsPerSecond),
-			TriggerWatch: perSecond(r.ReadsPerSecond),
+		byTrigger: map[Trigger]tokenBucket{
+			TriggerRead:  newTokenBucket(capturesPerRead * r.ReadsPerSecond),
+			TriggerWrite: newTokenBucket(writeCapturesPerRead * r.ReadsPerSecond),
+			TriggerWatch: newTokenBucket(r.ReadsPerSecond),
 
-			TriggerReferenceWatch: perSecond(writeCapturesPerRead * r.ReadsPerSecond),
+			TriggerReferenceWatch: newTokenBucket(writeCapturesPerRead * r.ReadsPerSecond),
 		},
 	})
 }
@@ -87,15 +100,15 @@ func (s *Sampler) SetRates(r Rates) {
 // then falls linearly. Unlike a hard cutoff, this gives calls that arrive close
 // together the same chance.
 func (l *captureLimiters) captureProbability(trigger Trigger) float64 {
-	limiter := l.byTrigger[trigger]
-	return 2 * limiter.Tokens() / float64(limiter.Burst())
+	bucket := l.byTrigger[trigger]
+	return 2 * bucket.Tokens() / float64(bucket.maxTokens)
 }
 
 // charge takes tokens from the trigger's bucket, which may overdraw it. One
 // token pays for one call.
 func (l *captureLimiters) charge(trigger Trigger, tokens int) {
-	if limiter := l.byTrigger[trigger]; limiter != nil {
-		limiter.ReserveN(time.Now(), min(tokens, limiter.Burst()))
+	if bucket, ok := l.byTrigger[trigger]; ok {
+		bucket.ReserveN(time.Now(), min(tokens, bucket.maxTokens))
 	}
 }
 
@@ -134,9 +147,11 @@ func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 		return DropPaused
 	case trigger == TriggerRead && s.hasBacklog(l.Rates) && rand.Float64() >= backloggedReadFraction:
 		return DropSampledOut
-	case trigger == TriggerWatch && s.hasBacklog(l.Rates):
-		return DropRateLimited
 	case rand.Float64() >= l.captureProbability(trigger):
+		return DropRateLimited
+	case trigger == TriggerWatch && s.hasBacklog(l.Rates):
+		// This is tested last, because the rate limit already rejects nearly all
+		// events when there are many watchers.
 		return DropRateLimited
 	}
 	l.charge(trigger, 1)
