@@ -59,37 +59,39 @@ type sourceFile struct {
 // name.
 func (f sourceFile) isPreallocatedWAL() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
 
-// add adds path and everything below it to t, under the given name.
-func (t fileTree) add(sys OS, name, path string) error {
-	info, err := sys.Stat(path)
+// add adds sourcePath and everything below it to t, at the relative path
+// relPath.
+func (t fileTree) add(sys OS, relPath, sourcePath string) error {
+	info, err := sys.Stat(sourcePath)
 	if err != nil {
 		return ignoreNotExist(err)
 	}
 	if info.IsDir() || info.Mode().IsRegular() {
-		t[name] = sourceFile{info, path}
+		t[relPath] = sourceFile{info, sourcePath}
 	}
 	if !info.IsDir() {
 		return nil
 	}
-	entries, err := sys.ReadDir(path)
+	entries, err := sys.ReadDir(sourcePath)
 	if err != nil {
 		return err
 	}
 	for _, entry := range entries {
-		// Skip temporary files, which hold no data. Those in the WAL directory are
-		// listed anyway; isPreallocatedWAL explains why.
-		if filepath.Ext(entry.Name()) == ".tmp" && name != "wal" {
+		// Skip temporary files, which hold no data, except in the WAL directory. The
+		// presence of one there shows that etcd did not shut down cleanly, and the
+		// backup has to preserve that evidence.
+		if filepath.Ext(entry.Name()) == ".tmp" && relPath != "wal" {
 			continue
 		}
 		// Refuse to copy a symbolic link, because it could expose any file on the
 		// host to etcd's user. The WAL directory is exempt, because operators use a
 		// link to put it on another disk.
-		childName, childPath := filepath.Join(name, entry.Name()), filepath.Join(path, entry.Name())
-		if entry.Type()&fs.ModeSymlink != 0 && childName != "wal" {
+		childRelPath, childPath := filepath.Join(relPath, entry.Name()), filepath.Join(sourcePath, entry.Name())
+		if entry.Type()&fs.ModeSymlink != 0 && childRelPath != "wal" {
 			return fmt.Errorf("%w: %s is a symbolic link. Copy the data yourself, and pass --skip-copy to "+
 				"start-member", errUnsafeSource, escape.Text(childPath))
 		}
-		if err := t.add(sys, childName, childPath); err != nil {
+		if err := t.add(sys, childRelPath, childPath); err != nil {
 			return err
 		}
 	}

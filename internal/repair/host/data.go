@@ -58,7 +58,9 @@ func listSavedDataDirs(sys OS, base string, id quorum.MemberID) ([]savedDataDir,
 		if match == nil {
 			continue
 		}
-		// The pattern ensures that both numbers are valid.
+		// Parsing cannot fail, because the regular expression admits only a valid
+		// member ID in match[1], and only digits or nothing for the sequence number
+		// in match[2].
 		var g savedDataDir
 		_ = g.memberID.UnmarshalText([]byte(match[1]))
 		g.sequenceNumber, _ = strconv.Atoi(cmp.Or(match[2], "1"))

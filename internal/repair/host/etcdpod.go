@@ -106,26 +106,26 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
 	return p.checkManifestMovable(ctx)
 }
 
-func (p *etcdPod) hold(otherURLs []string) hostChange {
+func (p *etcdPod) hold(otherClientURLs []string) hostChange {
 	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activeManifestPath(), config.RepairDir)
 	switch p.staticPod.state {
 	case configHeld:
-		description, otherURLs = "Make sure that the etcd Pod has stopped.", nil
+		description, otherClientURLs = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
 		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activeManifestPath())
 	}
-	if len(otherURLs) > 0 {
+	if len(otherClientURLs) > 0 {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
 	}
 	return hostChange{description, func(ctx context.Context) error {
 		if err := p.moveManifestAside(); err != nil {
 			return err
 		}
-		if len(otherURLs) > 0 {
+		if len(otherClientURLs) > 0 {
 			// The endpoints file only spares the operator from passing --endpoints to
 			// later commands, so a full disk must not abort the step.
 			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(),
-				strings.Join(otherURLs, ",")+"\n", nil)
+				strings.Join(otherClientURLs, ",")+"\n", nil)
 		}
 		return p.awaitStopped(ctx)
 	}}
@@ -202,8 +202,8 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	return temporaryManifestHeader(body) + "\n" + string(body), err
 }
 
-func (p *etcdPod) hasFailed(_ context.Context, downtime time.Duration) (bool, error) {
-	return downtime > podStartDelay, nil
+func (p *etcdPod) hasFailed(_ context.Context, elapsedDowntime time.Duration) (bool, error) {
+	return elapsedDowntime > podStartDelay, nil
 }
 
 func (p *etcdPod) logCommand() string {

@@ -144,7 +144,9 @@ func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) err
 	return errors.Join(setAttributes(f, like, 0o644), f.Sync(), l.syncParent(path))
 }
 
-// Mkdir implements [OS].
+// Mkdir implements [OS]. It creates the directory unless it exists, and gives
+// it the permissions and owner of the file that like describes, or mode 0755 if
+// like is nil.
 func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
 	root, name, err := l.openConfined(path)
 	if err != nil {

@@ -56,16 +56,17 @@ type service interface {
 	// isStopped reports whether etcd is prevented from starting (see
 	// [configHeld]) and its process has ended.
 	isStopped(ctx context.Context) (bool, error)
-	// hold returns the change that stops etcd and keeps it stopped. otherURLs
-	// lists the client URLs of the other members, if they are known.
-	hold(otherURLs []string) hostChange
+	// hold returns the change that stops etcd and keeps it stopped.
+	// otherClientURLs lists the client URLs of the other members, if they are
+	// known.
+	hold(otherClientURLs []string) hostChange
 
 	// start returns the change that starts etcd after hold has stopped it, with
 	// the given settings changed temporarily.
 	start(changed etcdSettings) (hostChange, error)
 	// hasFailed reports whether etcd has failed to start, given the total time
 	// for which it has been seen not running since it was started.
-	hasFailed(ctx context.Context, downtime time.Duration) (bool, error)
+	hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error)
 	// logCommand returns a shell command that shows etcd's log.
 	logCommand() string
 
@@ -186,10 +187,11 @@ func findDataDir(sys OS, dir string) (string, error) {
 func isMemberDir(name string) bool { return name == "member" || strings.HasPrefix(name, "member.") }
 
 // stop returns the change that stops etcd, keeps it from restarting, and waits
-// until it has released its database, so that the data can be moved. otherURLs
-// lists the client URLs of the other members, if they are known.
-func (e *localEtcd) stop(ctx context.Context, otherURLs []string) (hostChange, error) {
-	hold := e.hold(otherURLs)
+// until it has released its database, so that the data can be moved.
+// otherClientURLs lists the client URLs of the other members, if they are
+// known. For a static Pod, they are saved as the endpoints for later commands.
+func (e *localEtcd) stop(ctx context.Context, otherClientURLs []string) (hostChange, error) {
+	hold := e.hold(otherClientURLs)
 	return hostChange{hold.description, func(ctx context.Context) error {
 		if err := hold.apply(ctx); err != nil {
 			return err

@@ -151,7 +151,7 @@ func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) 
 // completeStart waits for etcd to start as member id. It then undoes any
 // settings that the repair has changed temporarily, if that is possible without
 // a restart. It returns a description of the result.
-func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, error) {
+func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (resultMessage string, err error) {
 	svc, err := h.loadService(ctx)
 	if err != nil {
 		return "", err
@@ -184,13 +184,14 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (string, e
 // description of the result. etcd serves nothing until it has seen a leader, so
 // if the cluster has no quorum, it is enough that etcd keeps running for
 // [settleTime].
-func (h *Host) awaitStart(ctx context.Context, svc service, data *dataInventory, id quorum.MemberID) (string, error) {
+func (h *Host) awaitStart(
+	ctx context.Context, svc service, data *dataInventory, id quorum.MemberID,
+) (resultMessage string, err error) {
 	var (
-		result           string
 		uptime, downtime time.Duration
 		lastPollAt       = time.Now()
 	)
-	err := poll(ctx, h.StartTimeout, func() (bool, error) {
+	err = poll(ctx, h.StartTimeout, func() (bool, error) {
 		elapsed := time.Since(lastPollAt)
 		lastPollAt = time.Now()
 		isRunning, err := data.isInUse()
@@ -221,12 +222,12 @@ func (h *Host) awaitStart(ctx context.Context, svc service, data *dataInventory,
 		// because the next step may stop another voter and rely on this one.
 		switch m := status.member(id); {
 		case m.IsServing && (m.InSync || m.IsLearner || !status.hasQuorum()):
-			result = fmt.Sprintf("member %s is running and responds.", status.describeMember(id))
+			resultMessage = fmt.Sprintf("member %s is running and responds.", status.describeMember(id))
 		case !status.hasQuorum() && uptime >= settleTime:
-			result = "etcd is running, but does not respond yet, and Parallax sees no quorum. To see its log, run \"" +
-				svc.logCommand() + "\"."
+			resultMessage = "etcd is running, but does not respond yet, and Parallax sees no quorum. " +
+				"To see its log, run \"" + svc.logCommand() + "\"."
 		}
-		return result != "", nil
+		return resultMessage != "", nil
 	})
-	return result, err
+	return resultMessage, err
 }

@@ -79,6 +79,8 @@ func temporaryManifestHeader(body []byte) string {
 		sha256.Sum256(body))
 }
 
+// isTemporaryManifest reports whether content is a manifest that Parallax wrote
+// to run etcd with changed settings, and that has not been edited since.
 func isTemporaryManifest(content []byte) bool {
 	header, body, _ := bytes.Cut(content, []byte("\n"))
 	return string(header) == temporaryManifestHeader(body)

@@ -82,7 +82,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 // leader could overwrite its data. HoldForInspection returns the path of the
 // member's database, which [Host.StopMember] may have moved aside. It does not
 // use h.Cluster.
-func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (database string, err error) {
+func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (databasePath string, err error) {
 	err = h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
 		etcd, err := h.loadEtcd(ctx)
 		if err != nil {
@@ -94,7 +94,7 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 				return nil, err
 			}
 		}
-		database = paths.databasePath()
+		databasePath = paths.databasePath()
 		s := &step{
 			title: fmt.Sprintf("Keep etcd member %s stopped, and compare its data with the running members",
 				id),
@@ -113,5 +113,5 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 		s.changes = []hostChange{stop}
 		return s, err
 	})
-	return database, err
+	return databasePath, err
 }

@@ -182,6 +182,8 @@ func (u *systemdUnit) isStopped(context.Context) (bool, error) {
 	return u.state == configHeld && u.isInactive(), nil
 }
 
+// hold returns the change that stops the unit and keeps it from starting. It
+// does not use the client URLs of the other members.
 func (u *systemdUnit) hold([]string) hostChange {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
 	if u.state == configHeld {
@@ -277,12 +279,12 @@ func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	return replaceFile(u.sys, u.configCopyPath(), u.atomicWriteTempPath(), string(content), original)
 }
 
-func (u *systemdUnit) hasFailed(ctx context.Context, downtime time.Duration) (bool, error) {
+func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error) {
 	properties, err := readUnitProperties(ctx, u.sys, u.name)
 	// Ignore the state "failed" during the first second, because systemd keeps
 	// reporting an earlier failure until it has run the start job.
-	isFailed := downtime > time.Second && slices.Contains(properties["ActiveState"], "failed")
-	return isFailed || downtime > unitStartDelay, err
+	isFailed := elapsedDowntime > time.Second && slices.Contains(properties["ActiveState"], "failed")
+	return isFailed || elapsedDowntime > unitStartDelay, err
 }
 
 func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }

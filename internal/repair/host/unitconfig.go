@@ -18,7 +18,9 @@ var (
 	assignmentPattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\S+`)
 )
 
-// readConfig fills in u.etcdConfig, except for its state.
+// readConfig reads etcd's settings and data directories from the unit into
+// u.etcdConfig. It does not set u.state, which records how the repair has
+// changed the configuration, and which [loadUnit] derives from the drop-in.
 func (u *systemdUnit) readConfig() error {
 	env, err := u.environment()
 	if err != nil {

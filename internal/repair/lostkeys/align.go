@@ -50,12 +50,12 @@ type indexedHash struct {
 	writeIndex  int
 }
 
-// sharedWrites returns those of writes[start:] whose content is also in
-// others[start:].
-func sharedWrites(writes, others []writeFingerprint, start int) []indexedHash {
-	counts := countByContentHash(others[start:])
+// sharedWrites returns those of writes[startIndex:] whose content is also in
+// others[startIndex:].
+func sharedWrites(writes, others []writeFingerprint, startIndex int) []indexedHash {
+	counts := countByContentHash(others[startIndex:])
 	var shared []indexedHash
-	for i := start; i < len(writes); i++ {
+	for i := startIndex; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
 			shared = append(shared, indexedHash{writes[i].contentHash, i})
 		}

@@ -155,13 +155,13 @@ func (r *run) ambiguousMemberError(candidates []quorum.MemberID) error {
 
 // applyKeepFlag sets r.keptIDs to the members that the operator has named with
 // --keep, and returns the others.
-func (r *run) applyKeepFlag() (others []quorum.MemberID, err error) {
+func (r *run) applyKeepFlag() (notKept []quorum.MemberID, err error) {
 	members := r.client.View().Members
 	for _, m := range members {
 		if slices.Contains(r.KeepMembers, m.Name) || slices.Contains(r.KeepMembers, m.ID.String()) {
 			r.keptIDs = append(r.keptIDs, m.ID)
 		} else {
-			others = append(others, m.ID)
+			notKept = append(notKept, m.ID)
 		}
 	}
 	for _, name := range r.KeepMembers {
@@ -170,7 +170,7 @@ func (r *run) applyKeepFlag() (others []quorum.MemberID, err error) {
 			return nil, cli.UsageErrorf("--keep: the cluster has no member with the name or ID %s", escape.Text(name))
 		}
 	}
-	return others, nil
+	return notKept, nil
 }
 
 // findMajority compares the HashKV of the reachable voters, except those that

@@ -41,10 +41,11 @@ type comparison struct {
 // A keptMembersHistory holds the writes that the members whose data the repair
 // keeps are known to have applied.
 type keptMembersHistory struct {
-	// current is the history in a new snapshot of one of these members.
+	// current is the history read from a snapshot that this run has downloaded
+	// from one of the kept members.
 	current *history
-	// fromEarlierSnapshot is an earlier state of current, or nil. It supplies
-	// writes that current has compacted.
+	// fromEarlierSnapshot is an earlier state of the same history, or nil. It
+	// supplies writes that have since been compacted.
 	fromEarlierSnapshot *history
 }
 
@@ -92,12 +93,15 @@ type commonWrite struct{ replacedRevision, keptRevision int64 }
 type compactedRange struct {
 	// The range is (afterRevision, upToRevision], in the kept members' revisions.
 	afterRevision, upToRevision int64
-	// These fields locate the range in the replaced member's history. They are
-	// that member's revisions of the nearest [commonWrite] on either side of the
-	// range, or 0 and math.MaxInt64 if there is none.
+	// These fields locate the compacted range in the replaced member's history,
+	// using writes that both it and the kept members applied. They are the
+	// replaced member's revisions of the nearest such write before and after the
+	// compacted range, or 0 and math.MaxInt64 respectively if there is none.
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
+// addCommonWrite uses a, which both the replaced member and the kept members
+// applied, to narrow down where g lies in the replaced member's history.
 func (g *compactedRange) addCommonWrite(a commonWrite) {
 	if a.keptRevision <= g.afterRevision {
 		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, a.replacedRevision)
@@ -109,10 +113,12 @@ func (g *compactedRange) addCommonWrite(a commonWrite) {
 
 // mayOverlap reports whether a write that the replaced member applied between
 // its revisions first and last could lie in the compacted range g, if the kept
-// members applied it too. A [commonWrite] can be a false match if a client
-// wrote the same value to each side at different times. The write is therefore
-// ruled out only if both the common writes around g and the revision numbers
-// place it outside g.
+// members applied it too. Writes that both sides applied (see [commonWrite])
+// have the same order on each side, so the nearest ones before and after g show
+// where g lies in the replaced member's history. However, such a write can be a
+// false match if a client wrote the same value to each side at different times.
+// The write in question is therefore ruled out only if it lies both outside
+// these two neighbors and outside g's own revision numbers.
 func (g *compactedRange) mayOverlap(first, last int64) bool {
 	return last > min(g.lastCommonRevisionBefore, g.afterRevision) &&
 		first <= max(g.firstCommonRevisionAfter, g.upToRevision)
@@ -124,7 +130,8 @@ type historyComparer struct {
 	replacedHistory *history
 	keptHistory     keptMembersHistory
 	compactedRanges []*compactedRange
-	// lastCommonWrite is the common write that the replaced member applied last.
+	// lastCommonWrite is the latest write, by the replaced member's revision, that
+	// both the replaced member and the kept members are known to have applied.
 	lastCommonWrite commonWrite
 }
 
@@ -181,9 +188,10 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 		switch {
 		case match != unmatched:
 			if w.contentHash == tombstone || ourCounts[w.contentHash] > 1 || theirCounts[w.contentHash] > 1 {
-				// Do not record the matched pair as a [commonWrite]. Deletions and
-				// repeated values are not unique, so the pair may consist of two
-				// different writes.
+				// The replaced member's write w has a counterpart on the kept members, so
+				// it is not lost. However, deletions and repeated values are not unique, so
+				// the two may be different writes with equal content. Do not use them to
+				// relate the revisions of the two sides.
 				continue
 			}
 			clear(firstRevisions)
@@ -192,12 +200,15 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
 			}
+
 		case w.contentHash == currentContent:
-			// The write does not count as lost, because the key's current state on
-			// the kept members is the one that the write would have produced.
+			// The write does not count as lost, because the key's current state on the
+			// kept members is the one that the write would have produced.
+
 		case i > 0 && w.contentHash == ours[i-1].contentHash:
 			// The write does not count as lost, because it only repeats the replaced
 			// member's previous write to the key.
+
 		default:
 			c.lostWrites[w] = lostWrite{
 				kind:                           classifyLoss(w, ours[len(ours)-1], currentContent),
@@ -208,17 +219,17 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 	}
 }
 
-// classifyLoss returns the type of the lost write w. last is the replaced
-// member's last write to the key. currentContent is the content hash of the
+// classifyLoss returns the type of a lost write. lastOnReplaced is the replaced
+// member's last write to the key. keptContentHash is the content hash of the
 // key's current value on the kept members, or [tombstone] if they do not have
 // the key.
-func classifyLoss(w, last writeFingerprint, currentContent uint64) report.LostWriteType {
+func classifyLoss(lost, lastOnReplaced writeFingerprint, keptContentHash uint64) report.LostWriteType {
 	switch {
-	case w.contentHash == tombstone:
+	case lost.contentHash == tombstone:
 		return report.LossDeletion
-	case w.contentHash != last.contentHash:
+	case lost.contentHash != lastOnReplaced.contentHash:
 		return report.LossOverwrittenValue
-	case currentContent == tombstone:
+	case keptContentHash == tombstone:
 		return report.LossExtraKey
 	}
 	return report.LossDifferentValue
@@ -232,16 +243,19 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 		c.lastCommonWrite = a
 	}
 	if a.replacedRevision >= c.replacedHistory.compactRevision {
-		// This common write is not older than the replaced member's compaction, so
-		// any key whose tombstone that member has compacted was created before it.
+		// Both sides applied write a, and the replaced member did so at or after its
+		// compaction revision. Any key whose tombstone that member has compacted was
+		// therefore created before write a, on the kept members too.
 		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.keptRevision-1)
 	}
 }
 
-// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers to the keys that the
-// replaced member may have deleted before it compacted the tombstones. If no
-// [commonWrite] has determined c.maxDeletedCreateRevision, it estimates that
-// limit from the replaced member's compaction revision.
+// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers to the keys that exist
+// on the kept members, but of which the replaced member has no record. That
+// member may have deleted such a key and compacted the tombstone, provided that
+// the key's create revision is at most c.maxDeletedCreateRevision. If no write
+// that both sides applied has established that limit, it is estimated here from
+// the replaced member's compaction revision.
 func (c *historyComparer) findKeysOnlyOnKeptMembers() {
 	if c.maxDeletedCreateRevision == math.MaxInt64 {
 		offset := c.lastCommonWrite.keptRevision - c.lastCommonWrite.replacedRevision

@@ -219,7 +219,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 
 	r.report.LostKeys = &report.LostKeysResult{
-		DatabasePath: r.databasePath, ReferenceMemberID: referenceMember.ID.String(), IsListFinal: isFinal, Keys: keys,
+		DatabasePath: r.databasePath, ReferenceMemberID: referenceMember.ID.String(),
+		IsListFinal: isFinal, Keys: keys,
 	}
 	r.addReplacedMemberToReport(replaced)
 	r.saveValues()
@@ -230,7 +231,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 // was read from r.databasePath, and learns the member's ID from it. It reports
 // whether db is known to hold every write that the member will ever have
 // acknowledged.
-func (r *run) checkStoppedMemberWAL(db *database) (isFinal bool, err error) {
+func (r *run) checkStoppedMemberWAL(db *database) (dbHasAllWrites bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
 		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+

@@ -99,12 +99,13 @@ func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
 	return summary, nil
 }
 
-// isWriteFrom reports whether data is a request that can change keys, and that
-// the member received from a client. The first two bytes of a request's ID are
-// the last two of that member's ID (etcd's package idutil).
-func isWriteFrom(member quorum.MemberID, data []byte) bool {
+// isWriteFrom reports whether entryData, the payload of a raft log entry, is a
+// request that can change keys, and that the member received from a client. The
+// first two bytes of a request's ID are the last two of that member's ID
+// (etcd's package idutil).
+func isWriteFrom(member quorum.MemberID, entryData []byte) bool {
 	var req pb.InternalRaftRequest
-	if proto.Unmarshal(data, &req) != nil {
+	if proto.Unmarshal(entryData, &req) != nil {
 		return false
 	}
 	isWrite := req.GetPut() != nil || req.GetDeleteRange() != nil || req.GetTxn() != nil || req.GetLeaseRevoke() != nil

@@ -216,8 +216,9 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 // observeUntilReady observes the cluster until the next step is neither a
 // comparison of all keys nor a wait, both of which it performs itself. If
 // fullScan is true, the first observation compares all keys. If it returns nil,
-// r.lastPlanResult has either a next step that is numbered or is
-// [repair.ActionDone], or no plan.
+// r.lastPlanResult has either no plan, or a plan whose next step is
+// [repair.ActionDone] or one of the numbered steps that are shown to the
+// operator.
 func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
@@ -421,8 +422,9 @@ func (r *runner) confirmStep(ctx context.Context, step repair.Step) (confirmed b
 func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 	if r.Confirm.AssumeYes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
 		// Skip the second observation. With --yes, no time has passed since the
-		// first, and these two steps risk nothing. Observing again would only
-		// prolong the time for which the divergent member serves clients.
+		// first, and neither saving a snapshot nor transferring leadership carries
+		// any risk. Observing again would only prolong the time for which the
+		// divergent member serves clients.
 		return nil
 	}
 	confirmed := r.lastPlanResult.Plan

@@ -169,7 +169,9 @@ func isMetadataConclusive(obs *diagnosis.Observations) bool {
 // addConnectionProblems adds to obs the reasons why members could not be
 // queried, and the endpoints that do not lead to a member.
 func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
-	isAccountedFor := map[string]bool{} // by URL
+	// isAccountedFor is true for the URLs that obs already reports, as a member's
+	// URL or in another message, and that must not also be listed as unusable.
+	isAccountedFor := map[string]bool{}
 	for i := range obs.Members {
 		m := &obs.Members[i]
 		isAccountedFor[m.URL] = true

@@ -55,21 +55,21 @@ type Client struct {
 	onRetry     func(reason string)
 }
 
-// New returns a client for the member of c with the given ID, which uses the
-// same TLS settings and credentials as c. onRetry is called with etcd's message
-// whenever a refused request is about to be repeated. The caller must close the
-// client.
-func New(c *etcdclient.Cluster, id quorum.MemberID, onRetry func(reason string)) (*Client, error) {
+// New returns a client that sends its requests to the member connectTo of c,
+// and uses the same TLS settings and credentials as c. onRetry is called with
+// etcd's message whenever a refused request is about to be repeated. The caller
+// must close the client.
+func New(c *etcdclient.Cluster, connectTo quorum.MemberID, onRetry func(reason string)) (*Client, error) {
 	view := c.View()
-	member := view.Member(id)
+	member := view.Member(connectTo)
 	if member == nil || member.URL == "" {
-		return nil, fmt.Errorf("member %s has no usable endpoint", id)
+		return nil, fmt.Errorf("member %s has no usable endpoint", connectTo)
 	}
 	ep, err := endpoint.Parse(endpoint.Server, member.URL)
 	if err != nil {
 		return nil, err
 	}
-	client := &Client{clusterID: view.ClusterID, memberID: id, credentials: c.Credentials(), onRetry: onRetry}
+	client := &Client{clusterID: view.ClusterID, memberID: connectTo, credentials: c.Credentials(), onRetry: onRetry}
 	if ep.Scheme == "http" && slices.ContainsFunc(c.Seeds, endpoint.Endpoint.UsesTLS) {
 		// As in package cluster, the password is never sent in plaintext if the
 		// operator has configured TLS endpoints.
