@@ -180,7 +180,7 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 // unresolvedDivergenceSubjects returns the distinct keys, leases or revisions
 // on which the current run found a disagreement among the voters that are not
 // marked for replacement.
-func (s *ClusterState) unresolvedDivergenceSubjects() []string {
+func (s *ClusterState) unresolvedDivergenceSubjects() (keysLeasesOrRevisions []string) {
 	var subjects []string
 	for _, d := range s.Divergences {
 		if s.isUnresolved(d) && !d.isRestored && !slices.Contains(subjects, d.Subject) {
@@ -392,7 +392,11 @@ func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
 		}
 	}
 
-	onlyReachable := OutcomeChoice{Outcome: OutcomeKeysRewritten, MembersConcerned: reachable, MembersToKeep: reachable}
+	onlyReachable := OutcomeChoice{
+		Outcome:          OutcomeKeysRewritten,
+		MembersConcerned: reachable,
+		MembersToKeep:    reachable,
+	}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
 		return []OutcomeChoice{onlyReachable}
 	}

@@ -118,16 +118,17 @@ func (s *ClusterState) recordCompleted(step Step) {
 }
 
 // recordPendingSteps records the steps that plan instructs the operator to
-// perform, so that the next run can check whether they are done. outstanding is
-// the step of an earlier plan that has not been performed, or nil.
-func (s *ClusterState) recordPendingSteps(plan *Plan, outstanding *Step) {
+// perform, so that the next run can check whether they are done.
+// earlierUnfinished is the step of an earlier plan that has not been performed,
+// or nil.
+func (s *ClusterState) recordPendingSteps(plan *Plan, earlierUnfinished *Step) {
 	pending := plan.NextStep
 	s.recordStepShown(pending)
 	s.Progress.PendingStep = &pending
 
 	s.Progress.SuspendedStep = nil
 	if !pending.Action.getsStepNumber() {
-		s.Progress.SuspendedStep = outstanding
+		s.Progress.SuspendedStep = earlierUnfinished
 	}
 
 	s.Progress.QuorumRestoringStep = nil

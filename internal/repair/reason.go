@@ -70,8 +70,9 @@ const (
 	// unreachable, but could return and send a raft snapshot to a member that has
 	// to start and whose data is being kept.
 	ReasonReplacedMayRestart Reason = "replaced_may_restart"
-	// ReasonKeptMemberDown means that a member whose data is being kept is down,
-	// and that no member marked for replacement can send it a raft snapshot.
+	// ReasonKeptMemberDown means that a member whose data is being kept is down.
+	// It can be started now, because the members marked for replacement can no
+	// longer overwrite its data with a raft snapshot.
 	ReasonKeptMemberDown Reason = "kept_member_down"
 	// ReasonAlarmActive means that the CORRUPT alarm is active although no
 	// divergent member is running.
@@ -170,9 +171,11 @@ const (
 type KeepProblem string
 
 const (
-	// KeepUnknownMember means that a member is not in the member list.
+	// KeepUnknownMember means that a member given with --keep is not in the
+	// member list.
 	KeepUnknownMember KeepProblem = "unknown_member"
-	// KeepOverrulesMajority means that a member disagrees with a majority.
+	// KeepOverrulesMajority means that a member given with --keep disagrees with
+	// a majority of the voters.
 	KeepOverrulesMajority KeepProblem = "overrules_majority"
 	// KeepAllDown means that all members given with --keep are down, and could be
 	// overwritten by a raft snapshot when they start.
@@ -185,7 +188,9 @@ const (
 // A KeepError reports that the members given with --keep cannot be kept.
 type KeepError struct {
 	Problem KeepProblem
-	// Member is set for KeepUnknownMember and KeepOverrulesMajority.
+	// Member is the member given with --keep that is not in the member list
+	// (KeepUnknownMember) or that disagrees with the majority
+	// (KeepOverrulesMajority). It is zero for other problems.
 	Member ID
 	// DivergenceSubject is the [Divergence.Subject] for KeepMembersDisagree.
 	DivergenceSubject string

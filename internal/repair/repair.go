@@ -135,9 +135,10 @@ type ClusterState struct {
 	VotersUnknown bool
 	// CorruptAlarm is true if etcd's CORRUPT alarm is active.
 	CorruptAlarm bool
-	// HasKubernetesData is true if the cluster stores a Kubernetes control
-	// plane. It is remembered in [Progress], so it may be false in a run that
-	// could not read any keys.
+	// HasKubernetesData is true if the current run found that the cluster
+	// stores the data of a Kubernetes control plane. A run that could not read
+	// any keys may leave it false, because [Progress.HasKubernetesData] retains
+	// what earlier runs found.
 	HasKubernetesData bool
 	// StartRestoresConfig is true if the commands that start a member are known to
 	// undo their temporary changes to its configuration themselves, as they do
@@ -508,6 +509,8 @@ type OutcomeChoice struct {
 	MembersConcerned []ID
 	// MembersToKeep lists the members to pass to --keep.
 	MembersToKeep []ID
-	// StoppedMember, if not zero, is the member to pass to --stopped instead.
+	// StoppedMember, if not zero, is the member to pass to --stopped, which
+	// declares that the member is down and will not restart on its own. A choice
+	// sets either this field or MembersToKeep.
 	StoppedMember ID
 }

@@ -168,8 +168,9 @@ func (s *ClusterState) restoreUnresolved() {
 			return isUnreachableVoter(m) && slices.Contains(s.Keep, m.ID) && d.involves(m.ID)
 		})
 		if s.ScanComplete && len(s.Keep) > 0 && !keepsUnreachableParticipant {
-			// Drop d. The operator has decided with --keep, and all keys of the chosen
-			// members that d involves have just been compared.
+			// Do not restore this divergence. The operator has chosen a side with
+			// --keep, and this run has compared all keys of the chosen members that
+			// were involved, so its result supersedes the earlier one.
 			continue
 		}
 		d.Subject = ""

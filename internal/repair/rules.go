@@ -139,9 +139,10 @@ func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	}
 	// Require a quorum of reachable voters without the member to stop. Voters
 	// that are out of sync count toward it, so that guardQuorum waits for them to
-	// catch up; otherwise, a rule that takes longer would be chosen instead.
-	// Unreadable members do not count, because the scan that follows could crash
-	// them.
+	// catch up. Otherwise, a later rule would propose a slower step, such as a
+	// full scan, while the divergent member keeps running. Members that responded
+	// but whose keys could not all be read do not count, because reading those
+	// keys again in the scan that follows the stop could crash them.
 	unreliable := slices.Concat(s.UnreadableMembers, s.Progress.UnreadableMembers, []ID{step.Member})
 	if !s.isQuorum(func(m Member) bool { return m.isVoter() && m.Reachable && !slices.Contains(unreliable, m.ID) }) {
 		return nil

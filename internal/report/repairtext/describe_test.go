@@ -110,7 +110,9 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{
 			Number: 1, Action: repair.ActionStop, Reason: repair.ReasonReplacedMayRestart,
 			AllowsQuorumLoss: true, CanRollBack: true,
-			Choices: []repair.OutcomeChoice{{Outcome: repair.OutcomeMemberStopped, StoppedMember: memberID(3)}},
+			Choices: []repair.OutcomeChoice{
+				{Outcome: repair.OutcomeMemberStopped, StoppedMember: memberID(3)},
+			},
 		},
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
