@@ -40,7 +40,12 @@ type Config struct {
 	HTTPEndpoints    []endpoint.Endpoint // empty, or one for each of Endpoints
 	ClusterName      string
 	DataDir          string
-	AcceptCluster    string // a token, "any" or empty
+
+	// AcceptCluster lets Parallax switch clients to an etcd cluster that it would
+	// otherwise refuse. It is either the token that "parallax status" prints for
+	// that cluster, or "any" to accept any cluster once the current one has
+	// stopped responding. If empty, no refusal is overridden.
+	AcceptCluster string
 
 	CertFile, KeyFile           string
 	TrustedCAFile               string // if set, https listeners require a client certificate
@@ -72,15 +77,20 @@ type Config struct {
 	DivergenceLog string // if empty, the divergence log is written to stdout
 	RedactKeys    []string
 
-	Shadow                  bool
-	DiscoverMembers         bool
-	DrainDivergent          bool
-	ShadowPauseFile         string
-	ShadowCert, ShadowKey   string
-	ShadowMaxReadsPerSecond float64 // per member
-	ScrubInterval           time.Duration
-	ScrubMaxBytesPerSecond  int64 // per member
-	CheckWatchCompleteness  bool
+	// Shadow enables the consistency checks. If false, Parallax only relays
+	// client traffic.
+	Shadow bool
+	// ShadowMaxReadsPerSecond limits the read requests that Parallax sends to each
+	// member to compare the keys that clients use. Zero disables those reads.
+	ShadowMaxReadsPerSecond float64
+
+	DiscoverMembers        bool
+	DrainDivergent         bool
+	ShadowPauseFile        string
+	ShadowCert, ShadowKey  string
+	ScrubInterval          time.Duration
+	ScrubMaxBytesPerSecond int64 // per member
+	CheckWatchCompleteness bool
 
 	// Warnings is not an option. It holds messages for the operator, such as
 	// which options have no effect and which etcd was detected on this host.

@@ -40,10 +40,12 @@ func RegisterFlags(flags *pflag.FlagSet) {
 	registerIgnoredEtcdctlFlags(flags)
 }
 
-// registerUnparsedFlags adds an [unparsedFlag] to flags for each of options.
-func registerUnparsedFlags(flags, options *pflag.FlagSet) {
-	options.VisitAll(func(option *pflag.Flag) {
-		flag := flags.VarPF(&unparsedFlag{Value: option.Value}, option.Name, "", option.Usage)
+// registerUnparsedFlags adds a flag to dst for each option in definitions. The
+// flag has the option's name and help text, but only records its arguments as
+// strings, to be parsed and validated later.
+func registerUnparsedFlags(dst, definitions *pflag.FlagSet) {
+	definitions.VisitAll(func(option *pflag.Flag) {
+		flag := dst.VarPF(&unparsedFlag{Value: option.Value}, option.Name, "", option.Usage)
 		flag.Annotations = option.Annotations
 		if option.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"

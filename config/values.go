@@ -97,8 +97,10 @@ func stringValue(target *string, typeName string) pflag.Value {
 	return scalarValue[string]{target, typeName, parseUTF8String, identity}
 }
 
-// acceptClusterValue returns a flag value that accepts "any", an empty string,
-// or a token as package cluster/routing generates it.
+// acceptClusterValue returns the flag value for --accept-cluster, which lets
+// Parallax switch to an etcd cluster that it refuses. The argument must be
+// empty, "any", or the 12 hexadecimal digits with which package cluster/routing
+// identifies the refused cluster.
 func acceptClusterValue(target *string) pflag.Value {
 	parse := func(s string) (string, error) {
 		const tokenLength = 12

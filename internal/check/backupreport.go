@@ -46,7 +46,9 @@ func (b *backupComparison) reportAgainstCluster(
 // serve a linearizable read. Such a member has caught up, unless it has only
 // just started (etcd #20418). A minority is not enough, because its members may
 // have skipped the missing writes.
-func (b *backupComparison) detectRollback(ctx context.Context, client *etcdclient.Cluster, res *reportBuilder) {
+func (b *backupComparison) detectRollback(
+	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder,
+) {
 	const maxWait = 3 * time.Second
 	var (
 		numCaughtUp int

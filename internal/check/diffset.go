@@ -25,8 +25,9 @@ type diffSet struct {
 	// tracker supplies the snapshot transfers between live members, which affect
 	// how their votes are counted. It is nil if only files are compared.
 	tracker *cluster.Tracker
-	// comparesOnlyFiles is true if the members of every view stand for snapshot
-	// files.
+	// comparesOnlyFiles is true if snapshot files are compared with each other,
+	// without a live cluster. Each member of a [cluster.View] that is passed to
+	// the diffSet is then a placeholder for one of the files.
 	comparesOnlyFiles bool
 
 	// maxListed limits the number of keys with details. Zero means no limit.

@@ -300,7 +300,8 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 			if c.unconfirmedDiffs == nil {
 				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
 			}
-			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s", describeUnconfirmedOffset(groups, files[0]))
+			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s",
+				describeUnconfirmedOffset(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil
 				return err

@@ -36,7 +36,7 @@ func (b *backupComparison) breakTie(view *cluster.View, membersDiverged bool) ti
 // conclusion returns a sentence that says which running members the database
 // agrees with, and advice on which of the repair plan's follow-up commands the
 // operator should therefore choose.
-func (t tiebreakResult) conclusion() (finding, choice string) {
+func (t tiebreakResult) conclusion() (finding, repairAdvice string) {
 	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
 	matching, conflicting := report.JoinWords(t.matchingMembers), report.JoinWords(t.conflictingMembers)
 	switch {
@@ -62,12 +62,12 @@ func (r *reportBuilder) formatTiebreakText(verbose bool) string {
 	r.advice, r.NextCommand = nil, ""
 	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	text := r.formatText(verbose) + "\n"
-	finding, choice := r.tiebreak.conclusion()
+	finding, repairAdvice := r.tiebreak.conclusion()
 	if len(r.tiebreak.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
 		r.Snapshots[0].Status == report.SnapshotUnverified {
 		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
 	}
 	return text + "CONCLUSION: " + escape.Text(finding) + "\n" +
 		"  Do not start this member yet. Return to the output of \"parallax repair next\", and\n" +
-		"  " + escape.Text(choice) + "\n"
+		"  " + escape.Text(repairAdvice) + "\n"
 }

@@ -28,8 +28,9 @@ func (r *reportBuilder) checkSnapshotMemberList(file *snapshotFile) {
 			file.Name, strings.Join(names, ", "), advice)
 	}
 
-	// Only warn about these members, without making the report inconclusive,
-	// because a healthy cluster can have them too.
+	// A listed member that is missing from a possibly outdated confState may have
+	// been removed, but it may also have joined when a healthy cluster was
+	// restored from a snapshot. Warn without making the report inconclusive.
 	if names := mismatches.PossiblyRemoved; names != nil {
 		r.warnf(report.CodeStaleMemberList, "%s lists members that are not in its raft configuration "+
 			"(confState): %s. This is harmless if they joined when the cluster was restored from a snapshot. "+

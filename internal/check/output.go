@@ -44,7 +44,8 @@ func (r *reportBuilder) finish() {
 	for i := range r.Members {
 		m := &r.Members[i]
 		if counts, ok := r.diffs.divergentSources[memberOrFile{memberID: m.ID}]; ok {
-			m.Status, m.DifferenceCounts, m.RevisionOffset = report.MemberDivergent, counts, r.revisionOffsetOf(m.ID)
+			m.Status, m.DifferenceCounts = report.MemberDivergent, counts
+			m.RevisionOffset = r.revisionOffsetOf(m.ID)
 		} else if r.diffs.sourcesWithoutMajority[memberOrFile{memberID: m.ID}] {
 			m.Status, hasConflictingMember = report.MemberConflicting, true
 		}

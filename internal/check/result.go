@@ -103,10 +103,14 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
 			r.matchingMetadataKinds = append(r.matchingMetadataKinds, check.Subject)
 		}
-		// For the revision check, record at most one offset, and ignore the reasons
-		// why the check was inconclusive. An offset or a member that stays behind is
-		// already reported, and if writes were too frequent to compare Status
-		// responses, the key scan has still compared the revisions of every key.
+		// The revision check finds members that have different store revisions at
+		// the same raft index. Record such a difference only if the report has none
+		// yet, so that it is not counted twice.
+		//
+		// Ignore the reasons why this check was inconclusive. Differing revisions
+		// and members that keep lagging get their own entries in the report, and if
+		// writes were too frequent to compare Status responses, the key scan has
+		// still compared the revisions of every key.
 		if check.Rule == verify.RuleRevision {
 			if len(check.Divergences) > 0 && r.diffs.revisionOffsetDifference() == nil {
 				r.addMetadataDivergence(view, obs, check.Divergences[0])

@@ -45,7 +45,9 @@ type Bug struct {
 	// Detectability is whether Parallax detects the bug. It is "shown" exactly if
 	// e2e/trackrecord has a test case for the issue.
 	Detectability report.BugDetectability
-	// DetectingRules lists the rules that detect the bug.
+	// DetectingRules names Parallax's consistency checks that detect the bug, such
+	// as "key". Each either compares the members with each other or verifies one
+	// of etcd's API guarantees.
 	DetectingRules []string
 	// FailureCauses lists the diagnoses that the bug can lead to.
 	FailureCauses []report.FailureCause

@@ -61,7 +61,11 @@ func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
 	if s.cfg.DataDir == "" {
 		return
 	}
-	f := &checkpointFile{path: filepath.Join(s.cfg.DataDir, "durability.json"), log: s.log, redactor: s.redactor}
+	f := &checkpointFile{
+		path:     filepath.Join(s.cfg.DataDir, "durability.json"),
+		log:      s.log,
+		redactor: s.redactor,
+	}
 	checker := s.detector.GuaranteeChecker()
 
 	// Use checkpoint and err only if the read finishes in time. After a timeout,
@@ -147,7 +151,8 @@ func writeCheckpointFile(path string, checkpoint guarantee.DurabilityCheckpoint)
 	if err != nil {
 		return err
 	}
-	data, err := json.Marshal(checkpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)})
+	content := checkpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
+	data, err := json.Marshal(content)
 	if err != nil {
 		return err
 	}

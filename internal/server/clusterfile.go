@@ -34,7 +34,8 @@ type clusterFile struct {
 	notices []report.Notice
 }
 
-// clusterFileContent is the format of the cluster file.
+// clusterFileContent is the JSON format of the file that records which etcd
+// cluster Parallax routes clients to.
 type clusterFileContent struct {
 	Pin json.RawMessage `json:"pin"`
 	// Checksum is the CRC-32 of Pin without white space. Without it, a single
@@ -43,7 +44,7 @@ type clusterFileContent struct {
 	Checksum uint32 `json:"crc32"`
 }
 
-// maxClusterFileSize limits the size of the cluster file, in bytes. It is far
+// maxClusterFileSize limits the size of the file, in bytes. It is far
 // more than any real cluster needs.
 const maxClusterFileSize = 1 << 20
 
@@ -76,8 +77,9 @@ func (s *server) loadClusterFile() {
 	}
 }
 
-// readClusterFile returns the pin in the file at path, or an error if the file
-// is missing, unreadable or damaged.
+// readClusterFile reads the saved identity of the etcd cluster that clients are
+// routed to from the file at path. It returns an error if the file is missing,
+// unreadable or damaged.
 func readClusterFile(path string) (routing.ClusterPin, error) {
 	var pin routing.ClusterPin
 	data, _, err := smallfile.Read(path, maxClusterFileSize)
@@ -98,8 +100,8 @@ func readClusterFile(path string) (routing.ClusterPin, error) {
 	return pin, pin.Validate()
 }
 
-// logClusterFileHealthChange logs that writes of the cluster file have begun to
-// fail with err, or that they have recovered if err is nil.
+// logClusterFileHealthChange logs that writes of the cluster identity have
+// begun to fail with err, or that they have recovered if err is nil.
 func (s *server) logClusterFileHealthChange(err error) {
 	if err == nil {
 		s.log.Info("saved the cluster identity after an earlier failure", "path", s.clusterFile.path)
@@ -113,8 +115,8 @@ func (s *server) logClusterFileHealthChange(err error) {
 // setPin records the pin that runWriter saves next. It does not block.
 func (f *clusterFile) setPin(pin routing.ClusterPin) { f.latestPin.Store(&pin) }
 
-// revisionSaveInterval is the minimum time between writes of the cluster file
-// when only the revision and the raft index have changed.
+// revisionSaveInterval is the minimum time between writes of the cluster
+// identity when only the revision and the raft index have changed.
 const revisionSaveInterval = time.Minute
 
 // runWriter keeps the file up to date until ctx is canceled. It checks for
@@ -168,7 +170,8 @@ func (f *clusterFile) write(pin routing.ClusterPin) error {
 	if err != nil {
 		return err
 	}
-	data, err := json.MarshalIndent(clusterFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}, "", "  ")
+	content := clusterFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
+	data, err := json.MarshalIndent(content, "", "  ")
 	if err != nil {
 		return err
 	}

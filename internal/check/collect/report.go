@@ -46,19 +46,19 @@ func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *rep
 	return r
 }
 
-// addCheckResult copies the outcome of the saved check to r, and returns a
-// clause that describes it. It omits everything that can contain a key, because
-// key names in a bundle are not redacted.
-func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding string) {
-	r.Status = saved.Status
-	r.DifferenceCounts = saved.DifferenceCounts
-	for _, m := range saved.Members {
+// addCheckResult copies the outcome of the check that is saved in the bundle to
+// r, and returns a clause that describes it. It omits everything that can
+// contain a key, because key names in a bundle are not redacted.
+func addCheckResult(r, bundledCheck *report.Report, startedAt time.Time) (summaryClause string) {
+	r.Status = bundledCheck.Status
+	r.DifferenceCounts = bundledCheck.DifferenceCounts
+	for _, m := range bundledCheck.Members {
 		if current := r.Member(m.ID); current != nil {
 			*current = m
 		}
 	}
 
-	for _, reason := range saved.InconclusiveReasons {
+	for _, reason := range bundledCheck.InconclusiveReasons {
 		switch reason.Code {
 		case report.CodeRangeQuarantined:
 			reason.Message = "A member disconnected during a read. " + diagnosis.InterruptionWarning
@@ -71,22 +71,22 @@ func addCheckResult(r, saved *report.Report, startedAt time.Time) (finding strin
 		}
 	}
 
-	finding = map[report.Status]string{
+	summaryClause = map[report.Status]string{
 		report.StatusConsistent:   "the consistency check found no differences",
 		report.StatusDivergent:    "the consistency check found differences between the members",
 		report.StatusInconclusive: "the consistency check could not compare everything",
-	}[saved.Status]
+	}[bundledCheck.Status]
 	// Find out whether the saved check predates this run. Times in a report are
 	// truncated to milliseconds, so truncate startedAt in the same way.
-	if saved.CreatedAt.Before(startedAt.Truncate(time.Millisecond)) {
-		return finding + " in an earlier run (" + cli.FormatTime(saved.CreatedAt.Time) + ")"
+	if bundledCheck.CreatedAt.Before(startedAt.Truncate(time.Millisecond)) {
+		return summaryClause + " in an earlier run (" + cli.FormatTime(bundledCheck.CreatedAt.Time) + ")"
 	}
-	for _, warning := range saved.Warnings {
+	for _, warning := range bundledCheck.Warnings {
 		if warning.Code == report.CodeAlarmActive || warning.Code == report.CodeNoQuorum {
 			r.Warn(warning)
 		}
 	}
-	return finding
+	return summaryClause
 }
 
 // addFiles adds the contents of b to r, and returns a description of each

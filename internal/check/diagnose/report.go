@@ -143,8 +143,8 @@ func causeLines(r *report.Report) []string {
 }
 
 // knownBugSummary names the known bugs and their fixed versions in one line, or
-// returns nil if there are none. Bugs that do not match the symptoms are only
-// counted if there are many.
+// returns nil if there are none. If more than three bugs do not match the
+// symptoms, the line gives their number instead of naming them.
 func knownBugSummary(r *report.Report) []string {
 	const maxOthers = 3
 	matching, others := etcdbugs.PartitionBySymptoms(r)

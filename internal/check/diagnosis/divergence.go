@@ -18,8 +18,8 @@ type Divergence struct {
 	// for the revision check.
 	Subject string
 
-	// DisplayKey is the formatted key that Subject starts with. It is set by the
-	// key check.
+	// DisplayKey is the etcd key on which the members disagree, formatted for
+	// display. It is empty if the divergence is not about a key.
 	DisplayKey string
 	// ReportedKey is the same key as it is written in a [report.Difference], and
 	// Revision is the revision at which it was compared.

@@ -83,8 +83,9 @@ func isOpenPGPMessage(header []byte) bool {
 		return false
 	}
 
-	// Find the packet's version byte, which follows the length field. The size of
-	// that field depends on whether the header has the old or the new format.
+	// Find the version byte of the OpenPGP packet, which follows the length field.
+	// The size of that field depends on whether the packet header has the legacy
+	// or the current format (RFC 9580, section 4.2).
 	packetType, lengthSize := header[0]>>2&0x0f, 1<<(header[0]&3)%8
 	if header[0]&newTypeBit != 0 {
 		packetType, lengthSize = header[0]&0x3f, 1

@@ -19,7 +19,7 @@
 //     other serves its lines from memory until it acquires the lock.
 //   - Recent lines are kept in memory, so readers never wait for the disk.
 //
-// Transient lines are the exception to all of this. They do not describe the
+// Stream-only lines are the exception to all of this. They do not describe the
 // writer's state, and are only copied to the output. See
 // [Log.AppendOutputOnly].
 package eventlog
@@ -69,8 +69,8 @@ const (
 	// kept in memory.
 	defaultMaxBufferedBytes = 4 << 20
 
-	// maxTransientLines limits the number of transient lines that wait for the
-	// output.
+	// maxTransientLines limits the number of lines that [Log.AppendOutputOnly]
+	// queues for [Log.StreamTo]. At the limit, the oldest line is dropped.
 	maxTransientLines = 256
 
 	// syncTimeout is how long Append waits for the disk before it publishes a
@@ -100,7 +100,7 @@ type Log struct {
 	mu                sync.Mutex
 	entries           []entry       // recent lines, in order of sequence number
 	bufferedBytes     int           // total size of the lines in entries
-	outputOnlyEntries []entry       // transient lines that StreamTo has not taken yet
+	outputOnlyEntries []entry       // lines queued for StreamTo only, never saved or served over HTTP
 	lastSeq           int64         // highest sequence number that has been assigned
 	publishedSeq      int64         // highest sequence number that readers may see
 	syncedSeq         int64         // sequence number of the line on disk
@@ -195,7 +195,7 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 // AppendOutputOnly adds a line that only [Log.StreamTo] receives, in order with
 // the other lines. It is neither saved nor served over HTTP, and has a separate
 // buffer, so it never displaces a line that was passed to [Log.Append]. If the
-// output falls far behind, the oldest transient lines are dropped.
+// output falls far behind, the oldest stream-only lines are dropped.
 //
 // Like Append, it can wait for the disk. encode is called once, with synced set
 // to true. Because the sequence number is not saved, a later process can reuse
@@ -295,8 +295,9 @@ func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
 	return l.entries[start:end], max(seq, 0)
 }
 
-// visibleLines returns the line that readers receive for each entry: its
-// unsyncedLine if it still has one, and otherwise its regular line.
+// visibleLines returns the line that readers receive for each entry. Until the
+// entry or a later one has been synced to disk, that is the variant of the line
+// that is marked as not synced, if the entry has one.
 func visibleLines(entries []entry) (lines [][]byte) {
 	for _, e := range entries {
 		if e.unsyncedLine != nil {

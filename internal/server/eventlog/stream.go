@@ -60,9 +60,10 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	}
 }
 
-// drainLinesToStream is like [Log.Since], but also removes the transient lines
-// from their buffer and merges them into the result. It skips the recovered
-// line, which belongs to the previous process.
+// drainLinesToStream is like [Log.Since], but also dequeues the lines that were
+// added with [Log.AppendOutputOnly] and merges them into the result in order.
+// It skips the line that was recovered from the data directory, because that
+// line belongs to the previous process.
 func (l *Log) drainLinesToStream(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -168,7 +168,7 @@ func (l *runningLog) streamedTexts() []string {
 	return texts
 }
 
-func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
+func TestStreamTo_WritesStreamOnlyLinesInOrder(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLogOnFakeDisk(t, disk)
 		l.AppendOutputOnly(recordEncoder("a"))
@@ -181,15 +181,15 @@ func TestStreamTo_WritesTransientLinesInOrder(t *testing.T) {
 		_, _, more := l.drainLinesToStream(0)
 		l.AppendOutputOnly(recordEncoder("d"))
 		if !isClosed(more) {
-			t.Error("a transient line does not wake up the output")
+			t.Error("a stream-only line does not wake up the output")
 		}
 		l.cancel()
 	})
 }
 
-// However many transient lines there are, the last ordinary line must remain in
-// memory, reach the output, and be recovered by the next process.
-func TestAppendOutputOnly_NeverDisplacesOtherLines(t *testing.T) {
+// However many stream-only lines there are, the last ordinary line must remain
+// in memory, reach the output, and be recovered by the next process.
+func TestAppendStreamOnly_NeverDisplacesOtherLines(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLog(t, Options{Dir: "/data", storage: &fakeStorage{fakeDisk: disk}, maxBufferedBytes: 500})
 		l.appendText("incident")
