@@ -115,12 +115,12 @@ func New(cfg Config) *Checker {
 // they must not block.
 //
 // In RequestData and ResponseData, data is the next part of the body of a
-// message, and is valid only until the method returns. size is the length of
-// the whole body, and isLast is true for its last part. Returning false ends
-// the inspection.
+// message, and is valid only until the method returns. messageSize is the
+// length of the whole body, and isLast is true for its last part. Returning
+// false ends the inspection.
 type CallInspector interface {
-	RequestData(data []byte, size int, isLast bool) bool
-	ResponseData(data []byte, size int, isLast bool) bool
+	RequestData(data []byte, messageSize int, isLast bool) (keepInspecting bool)
+	ResponseData(data []byte, messageSize int, isLast bool) (keepInspecting bool)
 
 	// End is called exactly once, even if the inspection has ended early.
 	// wasInterrupted is true if the tap, which passes relayed traffic to the

@@ -155,15 +155,24 @@ type watchCompletenessRule struct {
 	// while mu is held for a comparison.
 	queueMu sync.Mutex
 	queue   []queuedSpan
-	// queuedBytes is the memory of the spans in queue and in deferredSpans.
+	// queuedBytes is the estimated memory of the [watchSpan] values (the events
+	// that a client's watch received for a range of revisions) that wait in queue
+	// or in deferredSpans.
 	queuedBytes int
 
 	// mu guards the remaining fields.
-	mu              sync.Mutex
-	lineage         processLineage
-	referenceEvents referenceEventRing // holds only events from processes of lineage
-	deferredSpans   []queuedSpan       // were taken from queue, but cannot be checked yet
-	suspects        []suspectedViolation
+	mu      sync.Mutex
+	lineage processLineage
+	// referenceEvents holds the latest events of the reference watch. All of them
+	// came from etcd processes that are known to share one history (see
+	// [processLineage]).
+	referenceEvents referenceEventRing
+	// deferredSpans holds the revision ranges of client watches that were taken
+	// from queue, but cannot be checked yet. Each waits, for at most maxSpanWait,
+	// until the reference watch has reached its last revision and its member is
+	// known to share the cluster's history.
+	deferredSpans []queuedSpan
+	suspects      []suspectedViolation
 }
 
 func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watchCompletenessRule {
@@ -211,9 +220,9 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 }
 
 // checkSpans performs one round of the completeness check. It updates the set
-// of etcd processes that are known to share one history (r.lineage), checks the
-// queued spans that are ready or have waited for maxSpanWait, and reports the
-// missing events that have been confirmed.
+// of etcd processes that are known to share one history, checks the queued
+// spans that are ready or have waited for maxSpanWait, and reports the missing
+// events that have been confirmed.
 //
 // If the cluster may have been restored, or if historiesDiffer is true, it
 // first discards the events of the reference watch and the unreported
@@ -221,7 +230,7 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if isContinuous := r.lineage.update(sample); !isContinuous || historiesDiffer {
+	if isSameHistory := r.lineage.update(sample); !isSameHistory || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)

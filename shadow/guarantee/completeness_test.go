@@ -81,7 +81,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			f := newReferenceFixture(t)
 			rule, now := f.checker.watchCompleteness, time.Now()
 			var sample clusterSample
-			f.waitFor("all members to join the lineage", func() bool {
+			f.waitFor("all members to join the same-history group", func() bool {
 				sample = sampleCluster(f.tracker.View())
 				rule.checkSpans(sample, false, now)
 				return len(rule.lineage.processes) == 3

@@ -44,7 +44,8 @@ func (c DurabilityCheckpoint) latestRecordRevision() int64 {
 // A QuorumKeyRecord is the state that a quorum returned for one key at one
 // revision.
 type QuorumKeyRecord struct {
-	Key      []byte   `json:"key"`
+	Key []byte `json:"key"`
+	// Revision is the revision at which the key was read.
 	Revision int64    `json:"revision"`
 	State    KeyState `json:"state"`
 }
@@ -131,7 +132,7 @@ type checkpointVerdict struct {
 // voters responded in the second round.
 func confirmedLoss(
 	first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID,
-) (revision int64, ok bool) {
+) (revision int64, isLost bool) {
 	numConfirmed := 0
 	for _, id := range voters {
 		a, b := first[id], second[id]

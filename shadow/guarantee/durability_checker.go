@@ -18,8 +18,10 @@ const (
 	// probes (periodic Status responses) are compared with the
 	// [DurabilityCheckpoint]. The comparison itself sends no requests.
 	durabilityPollInterval = 500 * time.Millisecond
-	// recordInterval is the minimum time between two attempts to verify the
-	// checkpoint's KeyRecords and replace them with those of a newer change.
+	// recordInterval is the minimum time between two attempts to refresh the key
+	// states in the [DurabilityCheckpoint]. An attempt verifies that a quorum does
+	// not contradict the recorded states, and then replaces them with those of a
+	// more recently written or deleted key, if there is one.
 	recordInterval = 5 * time.Second
 	// maxRecordAttempts is the number of inconclusive attempts to verify the
 	// checkpoint's KeyRecords after which they may be replaced anyway. Their key
@@ -58,9 +60,10 @@ type durabilityChecker struct {
 	// nextRecordRenewalAt is the earliest time at which the checkpoint's
 	// KeyRecords may be verified and replaced again.
 	nextRecordRenewalAt time.Time
-	// verifyAttemptsLeft is the number of attempts that remain to verify the
-	// checkpoint's records after a member has reconnected or an attempt was
-	// inconclusive. It is 0 if no verification is pending.
+	// verifyAttemptsLeft is the number of attempts that remain to verify that the
+	// cluster's history still contains the key states recorded in the
+	// [DurabilityCheckpoint]. The countdown starts when a member reconnects or an
+	// attempt is inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
 	// lastChangeLookupRevision is the latest revision for which findLatestChange
 	// opened a watch to learn which key the revision changed. No revision is
@@ -153,10 +156,10 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 }
 
 // resetCheckpoint replaces the checkpoint with an empty one whose PinLineageID
-// is lineage. It also discards all observations that could bring back the old
-// revision, so that later tests are based on the cluster's current history.
-func (d *durabilityChecker) resetCheckpoint(lineage int64) {
-	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: lineage})
+// is pinLineageID. It also discards all observations that could bring back the
+// old revision, so that later tests are based on the cluster's current history.
+func (d *durabilityChecker) resetCheckpoint(pinLineageID int64) {
+	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: pinLineageID})
 	d.checker.takeAcknowledged()
 	d.checkpointResetAt = time.Now()
 	d.nextRecordRenewalAt = time.Time{}
@@ -193,15 +196,16 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 }
 
 // verifyQuorumReached checks that the cluster has not been rolled back below
-// expected, a revision that a quorum had reached earlier. It sends linearizable
-// reads to the voters, and reports a [ReasonRevisionRollback] violation if a
-// majority returns a lower revision twice in a row.
-func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *cluster.View, expected int64) {
-	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: expected}
+// minRevision, a revision that a quorum had reached earlier. It sends
+// linearizable reads to the voters, and reports a [ReasonRevisionRollback]
+// violation if a majority returns a lower revision twice in a row.
+func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *cluster.View, minRevision int64) {
+	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: minRevision}
 	d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
 		resp := d.checker.cfg.KVChecker.LinearizableRevision(ctx, m)
 		result := checkpointVerdict{
-			connectionEpoch: resp.Epoch, memberRevision: resp.Revision, contradictsCheckpoint: resp.Revision < expected,
+			connectionEpoch: resp.Epoch, memberRevision: resp.Revision,
+			contradictsCheckpoint: resp.Revision < minRevision,
 		}
 		return result, resp.Revision > 0
 	})
@@ -286,22 +290,25 @@ func (d *durabilityChecker) verifyOnQuorum(
 	return verificationFailed
 }
 
-// needsNewerRecords reports whether reached, which is the revision that a
-// quorum has reached, may have a change that is newer than the checkpoint's
-// records and has not been looked up yet.
-func (d *durabilityChecker) needsNewerRecords(reached int64) bool {
+// needsNewerRecords reports whether a key may have been written or deleted
+// since the key states in the checkpoint were recorded. That is the case if
+// revisionOnQuorum, the revision that a quorum has reached, is higher than the
+// revisions of those states, of the empty store, and of the last change that
+// findLatestChange tried to find.
+func (d *durabilityChecker) needsNewerRecords(revisionOnQuorum int64) bool {
 	const emptyRevision = 1
-	return reached > max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
+	return revisionOnQuorum >
+		max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
 }
 
 // renewRecords verifies that the cluster still agrees with the checkpoint's
 // KeyRecords, and replaces them with the records of a more recent change, if
-// there is one. reached is the revision that a quorum has reached. The new
-// records are read before the old ones are verified. In the opposite order, a
-// rollback between the two steps would go unnoticed.
-func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, reached int64) {
+// there is one. revisionOnQuorum is the revision that a quorum has reached. The
+// new records are read before the old ones are verified. In the opposite order,
+// a rollback between the two steps would go unnoticed.
+func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
 	var records []QuorumKeyRecord
-	if d.needsNewerRecords(reached) {
+	if d.needsNewerRecords(revisionOnQuorum) {
 		if change, found := d.findLatestChange(ctx, view); found {
 			records = d.readRecords(ctx, view, change)
 		}

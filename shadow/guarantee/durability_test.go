@@ -83,7 +83,7 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 	} {
 		revision, got := confirmedLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
 		if got != tt.want || got && revision != lost.memberRevision {
-			t.Errorf("%s: confirmedLoss() = %d, %v, want %v", tt.name, revision, got, tt.want)
+			t.Errorf("%s: got %d, %v, want %v", tt.name, revision, got, tt.want)
 		}
 	}
 }
@@ -96,7 +96,7 @@ func TestVerifyRecords_GivesUpOnUnreadableRecords(t *testing.T) {
 		for attempt := 1; attempt <= maxRecordAttempts; attempt++ {
 			got := d.verifyRecords(make([]QuorumKeyRecord, numRecords), inconclusive)
 			if want := attempt == maxRecordAttempts; got != want {
-				t.Errorf("%d records, attempt %d: verifyRecords() = %v, want %v", numRecords, attempt, got, want)
+				t.Errorf("%d records, attempt %d: mayReplace = %v, want %v", numRecords, attempt, got, want)
 			}
 		}
 	}

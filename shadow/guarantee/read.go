@@ -57,7 +57,9 @@ type revisionHighWatermark struct {
 	memberID  quorum.MemberID
 	epoch     uint64
 	createdAt time.Time
-	revision  atomic.Int64 // zero until the first response
+	// revision is the highest header revision in the member's responses to clients
+	// and probes, or 0 if none has been observed since createdAt.
+	revision atomic.Int64
 }
 
 func (w *revisionHighWatermark) raise(revision int64) {
@@ -206,8 +208,8 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 
 // collectReadEvidence returns what is known about the members that are involved
 // in the suspected stale reads that await confirmation. It sends requests to
-// those members only if isQueryDue is true.
-func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) staleReadEvidence {
+// those members only if shouldQueryMembers is true.
+func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bool) staleReadEvidence {
 	evidence := staleReadEvidence{
 		hasRevisionSkew:  c.cfg.RevisionComparer.HasRevisionSkew(),
 		connectionEpochs: map[quorum.MemberID]uint64{},
@@ -219,7 +221,7 @@ func (c *Checker) collectReadEvidence(ctx context.Context, isQueryDue bool) stal
 		isInvolved := slices.ContainsFunc(c.readRule.unconfirmedReads, func(read unconfirmedStaleRead) bool {
 			return read.earlierResponse.memberID == member.ID || read.readResponse.memberID == member.ID
 		})
-		if !isInvolved || !isQueryDue || evidence.hasRevisionSkew {
+		if !isInvolved || !shouldQueryMembers || evidence.hasRevisionSkew {
 			continue
 		}
 		if status, ok := c.requestCurrentRevision(ctx, member); ok {

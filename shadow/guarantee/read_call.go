@@ -25,10 +25,10 @@ type kvCall struct {
 	kind     kvCallKind
 	endpoint endpoint.Endpoint
 
-	// watermarks tracks the highest revision that each member has returned, for
-	// the members that were connected when the call started. For a read,
-	// watermarksAtStart holds the values that the watermarks had at that time.
-	// [judgeRead] compares the read's revision with those values.
+	// watermarks tracks the highest revision that each member has returned, for the
+	// members that were connected when the call started. For a read,
+	// watermarksAtStart holds, in the same order, the values that the watermarks
+	// had at that time. [judgeRead] compares the read's revision with those values.
 	watermarks        []*revisionHighWatermark
 	watermarksAtStart []int64
 
@@ -62,7 +62,7 @@ func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspect
 // serializable read, which is allowed to be stale. The response to such a read
 // must not raise the member's [revisionHighWatermark] either, because etcd
 // grpc-proxy can serve it from a cache that predates a restore.
-func (call *kvCall) RequestData(data []byte, _ int, isLast bool) bool {
+func (call *kvCall) RequestData(data []byte, _ int, isLast bool) (keepInspecting bool) {
 	if call.kind == kvWrite {
 		return true
 	}
@@ -75,7 +75,7 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) bool {
 
 // ResponseData implements [CallInspector]. It ends the inspection as soon as it
 // has seen the response header.
-func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) bool {
+func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspecting bool) {
 	if call.kind != kvWrite && !call.isRequestComplete {
 		return call.skip(SkipMalformed)
 	}
@@ -121,7 +121,7 @@ func (call *kvCall) End(wasInterrupted bool) {
 }
 
 // skip counts the call as skipped, and returns false to end the inspection.
-func (call *kvCall) skip(reason SkipReason) bool {
+func (call *kvCall) skip(reason SkipReason) (keepInspecting bool) {
 	call.checker.recordSkipped(LinearizableRead, reason)
 	return false
 }

@@ -211,7 +211,7 @@ func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
 	serveKVCall(c, pb.KV_DeleteRange_FullMethodName, 3, 12)
 	serveKVCall(c, pb.KV_Range_FullMethodName, 3, 14)
 	if got, ok := c.takeAcknowledged(); !ok || got != (AcknowledgedRevision{kvClusterID, 2, 13}) {
-		t.Errorf("takeAcknowledged() = %+v, %v; want revision 13 from member 2", got, ok)
+		t.Errorf("got %+v, %v; want revision 13 from member 2", got, ok)
 	}
 	if got, ok := c.takeAcknowledged(); ok {
 		t.Errorf("the second call returned %+v", got)

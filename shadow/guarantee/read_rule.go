@@ -12,35 +12,37 @@ import (
 // judgeRead compares the header revision of a linearizable read with the
 // revisions that the members had returned before the read was sent.
 //
-// watermarks holds the highest such revision for each member, or zero if there
-// is none. server is the index of the member that served the read, or -1 if
-// that member is unknown. If the read appears to be stale, source is the index
-// of the member with the highest watermark. Otherwise it is -1, and skipReason
-// is set if the read cannot be judged.
-func judgeRead(watermarks []int64, server int, revision int64) (source int, skipReason SkipReason) {
-	if server < 0 || watermarks[server] == 0 {
+// memberWatermarks holds the highest such revision for each member, or zero if
+// there is none. servingMemberIndex is the index of the member that served the
+// read, or -1 if that member is unknown. If the read appears to be stale,
+// aheadMemberIndex is the index of the member with the highest watermark.
+// Otherwise it is -1, and skipReason is set if the read cannot be judged.
+func judgeRead(
+	memberWatermarks []int64, servingMemberIndex int, revision int64,
+) (aheadMemberIndex int, skipReason SkipReason) {
+	if servingMemberIndex < 0 || memberWatermarks[servingMemberIndex] == 0 {
 		return -1, SkipUnknownMember
 	}
-	if revision < watermarks[server] {
+	if revision < memberWatermarks[servingMemberIndex] {
 		// The revision of a running process never decreases, however stale its reads
 		// are. The response must therefore come from a restored member or a copy of
 		// the cluster, and is not judged as a stale read.
 		return -1, SkipMemberChanged
 	}
 
-	source = -1
+	aheadMemberIndex = -1
 	floor := revision
-	for i, watermark := range watermarks {
+	for i, watermark := range memberWatermarks {
 		if watermark > floor {
-			source, floor = i, watermark
+			aheadMemberIndex, floor = i, watermark
 		}
 	}
-	return source, ""
+	return aheadMemberIndex, ""
 }
 
-// A servedRevision is a revision that a member returned in a response header.
-// epoch is the member's connection epoch at the time, which identifies the etcd
-// process that responded.
+// A servedRevision is a revision that a member returned in a response header,
+// together with the member's connection epoch at the time, which identifies the
+// etcd process that responded.
 type servedRevision struct {
 	memberID quorum.MemberID
 	epoch    uint64
@@ -76,7 +78,9 @@ func (r suspectedRead) violation() Violation {
 type staleReadEvidence struct {
 	// hasRevisionSkew is true if the members' revisions are known to have diverged.
 	hasRevisionSkew bool
-	// connectionEpochs holds the current connection epoch of each member.
+	// connectionEpochs holds the current connection epoch of each member. The epoch
+	// changes whenever Parallax reconnects to the member, so an unchanged epoch
+	// shows that the etcd process has not restarted.
 	connectionEpochs map[quorum.MemberID]uint64
 	// statusRevisions holds the responses to Status requests that were sent after
 	// the read had been served. Members that did not respond are absent.

@@ -101,7 +101,7 @@ type rangeRequestScanner struct {
 
 // scan consumes the next part of the request. It returns false if the encoding
 // is invalid or ambiguous.
-func (s *rangeRequestScanner) scan(data []byte) bool {
+func (s *rangeRequestScanner) scan(data []byte) (isValid bool) {
 	for len(data) > 0 {
 		if s.bytesToSkip > 0 {
 			n := min(s.bytesToSkip, uint64(len(data)))

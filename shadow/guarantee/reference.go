@@ -77,8 +77,9 @@ func newReferenceWatchMetrics(r prometheus.Registerer) *referenceWatchMetrics {
 	return m
 }
 
-// runReferenceWatch keeps the reference watch established until ctx is
-// canceled. It always returns nil.
+// runReferenceWatch maintains the reference watch, Parallax's own watch of all
+// keys on one member, and creates it again whenever it ends. It runs until ctx
+// is canceled, and always returns nil.
 func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 	cfg := &r.checker.cfg
 	var failedID quorum.MemberID
@@ -138,9 +139,11 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // reference watch, or 0 if none is eligible. A member is eligible if it is a
 // voter, has a leader, and is known to share the cluster's history (see
 // [processLineage]). The leader is preferred, because it usually applies a
-// write first. failedID, the member on which the watch last failed, is chosen
-// only if there is no alternative.
-func (r *watchCompletenessRule) chooseReferenceMember(sample clusterSample, failedID quorum.MemberID) quorum.MemberID {
+// write first. lastFailedSourceID, the member on which the watch last failed,
+// is chosen only if there is no alternative.
+func (r *watchCompletenessRule) chooseReferenceMember(
+	sample clusterSample, lastFailedSourceID quorum.MemberID,
+) quorum.MemberID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
@@ -148,7 +151,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(sample clusterSample, fail
 		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.lineage.contains(m.id, m.epoch) {
 			continue
 		}
-		if chosen == 0 || chosen == failedID || m.id == m.leaderTerm.leaderID && m.id != failedID {
+		if chosen == 0 || chosen == lastFailedSourceID || m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
 			chosen = m.id
 		}
 	}

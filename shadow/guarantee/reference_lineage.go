@@ -8,19 +8,20 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A processLineage is a set of etcd processes that are known to share one
+// A processLineage is a group of etcd processes that are known to share one
 // history, so that a revision identifies the same write on all of them. Watch
 // events may be compared only between such processes. A restore keeps the
 // cluster and member IDs but reuses revisions, so a process is identified by
 // its connection epoch (see [cluster.Member.Epoch]), which changes whenever
 // Parallax has to reconnect to the member.
 //
-// A lineage lasts as long as its processes include a majority of the voters,
+// A group lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
 type processLineage struct {
 	processes map[quorum.MemberID]lineageProcess
-	// startedAt is the time by which Parallax had connected to all of the
-	// processes that the lineage started with.
+	// startedAt is the time by which Parallax had connected to all of the etcd
+	// processes that initially formed this group. Processes that are later found to
+	// share the group's history do not change it.
 	startedAt time.Time
 }
 
@@ -106,59 +107,60 @@ func (s clusterSample) isDirectFromMember(span *watchSpan) bool {
 }
 
 // contains reports whether the etcd process that the member ID and the
-// connection epoch identify is one of the processes in l, which are known to
+// connection epoch identify is one of the processes in g, which are known to
 // share one history.
-func (l *processLineage) contains(id quorum.MemberID, epoch uint64) bool {
-	return epoch != 0 && l.processes[id].epoch == epoch
+func (g *processLineage) contains(id quorum.MemberID, connectionEpoch uint64) bool {
+	return connectionEpoch != 0 && g.processes[id].epoch == connectionEpoch
 }
 
-// update removes from l the etcd processes that are no longer connected, and
+// update removes from g the etcd processes that are no longer connected, and
 // adds those that report the same leader and term as a majority of the voters
-// that is already in l.
+// that is already in g.
 //
 // If the remaining processes are not a majority, the cluster may have been
 // restored. update then starts over with a majority that agrees on the leader
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
-func (l *processLineage) update(sample clusterSample) (isContinuous bool) {
-	isKnown := func(m memberSample) bool { return l.contains(m.id, m.epoch) }
-	isContinuous = sample.hasMajority(isKnown)
+func (g *processLineage) update(sample clusterSample) (isSameHistory bool) {
+	isKnown := func(m memberSample) bool { return g.contains(m.id, m.epoch) }
+	isSameHistory = sample.hasMajority(isKnown)
 
 	next := map[quorum.MemberID]lineageProcess{}
 	for _, m := range sample.members {
 		isVouchedFor := m.leaderTerm.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
-			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isContinuous)
+			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isSameHistory)
 		})
 		switch {
-		case isContinuous && isKnown(m):
-			next[m.id] = l.processes[m.id]
+		case isSameHistory && isKnown(m):
+			next[m.id] = g.processes[m.id]
 		case isVouchedFor:
 			next[m.id] = lineageProcess{epoch: m.epoch, connectedAt: m.connectedAt}
-			if !isContinuous && m.connectedAt.After(l.startedAt) {
-				l.startedAt = m.connectedAt
+			if !isSameHistory && m.connectedAt.After(g.startedAt) {
+				g.startedAt = m.connectedAt
 			}
 		}
 	}
-	l.processes = next
-	return isContinuous
+	g.processes = next
+	return isSameHistory
 }
 
 // includesStream reports whether a client's stream to a member, which was
-// opened at startedAt, is known to be served by one of the etcd processes in l.
+// opened at openedAt, is known to be served by one of the etcd processes in g.
 // That requires the stream to have been opened after Parallax connected to the
-// member's process, or after l.startedAt. An older stream can still deliver
-// buffered responses of a process from before a restore.
-func (l *processLineage) includesStream(id quorum.MemberID, startedAt time.Time) bool {
-	process, found := l.processes[id]
-	return found && (startedAt.After(process.connectedAt) || startedAt.After(l.startedAt))
+// member's process, or after Parallax had connected to all of the initial
+// processes of g. An older stream can still deliver buffered responses of a
+// process from before a restore.
+func (g *processLineage) includesStream(id quorum.MemberID, openedAt time.Time) bool {
+	process, found := g.processes[id]
+	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.startedAt))
 }
 
 // isConfirmedAfter reports whether the given member and a majority of the
-// voters are still etcd processes in l, and have responded to a probe that was
+// voters are still etcd processes in g, and have responded to a probe that was
 // sent after t. Until they have, their connections may have ended unnoticed,
 // and a restore may have replaced the processes.
-func (l *processLineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
-	hasResponded := func(m memberSample) bool { return l.contains(m.id, m.epoch) && m.probedAt.After(t) }
+func (g *processLineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
+	hasResponded := func(m memberSample) bool { return g.contains(m.id, m.epoch) && m.probedAt.After(t) }
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)
 }

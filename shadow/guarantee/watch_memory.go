@@ -40,7 +40,9 @@ const (
 
 // A streamMemoryBudget accounts for the memory of one stream.
 type streamMemoryBudget struct {
-	allStreamsBytes *atomic.Int64 // shared by all streams
+	// allStreamsBytes is the memory that all watch streams together have reserved.
+	// Their budgets share this counter.
+	allStreamsBytes *atomic.Int64
 	streamBytes     int
 }
 

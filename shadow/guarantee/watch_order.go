@@ -56,20 +56,21 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 		complete--
 	}
 	p.deliveredRevision = max(p.deliveredRevision, complete)
-	// Forget any progress notification that may have preceded the watch, so that
-	// it is reported only once, however many later responses have events at or
+	// Forget any stream-wide progress notification that the member may have
+	// generated before it created this watch. Such a notification is then reported
+	// as a violation only once, however many later responses have events at or
 	// below its revision.
 	p.uncertainProgressRevision = 0
 	return p, v
 }
 
 // afterProgress returns the position after a progress notification, and the
-// violation that the notification constitutes. mayBeEarly is true if the member
-// may have generated the notification before the watch existed.
-func (p watchPosition) afterProgress(revision int64, mayBeEarly bool) (watchPosition, orderViolation) {
+// violation that the notification constitutes. mayPredateWatch is true if the
+// member may have generated the notification before the watch existed.
+func (p watchPosition) afterProgress(revision int64, mayPredateWatch bool) (watchPosition, orderViolation) {
 	reason := ReasonStaleProgressNotification
 	floor := max(p.startRevision-1, p.deliveredRevision, p.progressRevision)
-	if mayBeEarly {
+	if mayPredateWatch {
 		reason = ReasonEarlyProgressNotification
 		p.uncertainProgressRevision = max(p.uncertainProgressRevision, revision)
 	} else {

@@ -125,10 +125,10 @@ type watchScanner struct {
 
 // scan consumes the next part of a message of the given size. It returns false
 // if the message is malformed, after which the scanner must not be used.
-func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
+func (s *watchScanner) scan(data []byte, messageSize int, isLast bool) (isValid bool) {
 	if s.offset == 0 {
 		s.response, s.varints = watchResponse{}, [varintCount]uint64{}
-		s.messageEndOffsets[inResponse] = size
+		s.messageEndOffsets[inResponse] = messageSize
 	}
 	// If the previous part ended inside a field prefix, complete that prefix one
 	// byte at a time, so that the data after it is not copied.
@@ -154,14 +154,14 @@ func (s *watchScanner) scan(data []byte, size int, isLast bool) bool {
 	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
-	isComplete := s.offset == size && s.partialFieldPrefixSize == 0
+	isComplete := s.offset == messageSize && s.partialFieldPrefixSize == 0
 	s.offset = 0
 	return isComplete
 }
 
 // consumeFields consumes data, which starts with a field and may end anywhere.
 // It returns false if a field is malformed.
-func (s *watchScanner) consumeFields(data []byte) bool {
+func (s *watchScanner) consumeFields(data []byte) (isValid bool) {
 	for len(data) > 0 {
 		// Nearly every field has a one-byte tag and is a varint or length-delimited.
 		// Handling those here avoids a call for each of them.

@@ -36,8 +36,8 @@ type watchSpan struct {
 	memberID  quorum.MemberID
 }
 
-// A spanSink receives the [watchSpan] values of all client watches, in order to
-// check them for missing events.
+// A spanSink checks client watches for missing events. Each [watchSpan] that it
+// receives lists the events that one watch delivered for a range of revisions.
 type spanSink interface {
 	// submitSpan is called concurrently, by the goroutines that relay client
 	// traffic, right after the response was written to the client. It must not
@@ -89,8 +89,8 @@ func hashKey(key []byte) uint64 {
 	return hashKeyPrefix(key[:min(len(key), maxScannedKeySize)], len(key))
 }
 
-// hashKeyPrefix is like [hashKey] for a key of the given size, of which prefix
-// holds the first [maxScannedKeySize] bytes.
-func hashKeyPrefix(prefix []byte, size int) uint64 {
-	return maphash.Bytes(keyHashSeed, prefix) + uint64(size)
+// hashKeyPrefix is like [hashKey] for a key of fullKeySize bytes, of which
+// prefix holds the first [maxScannedKeySize].
+func hashKeyPrefix(prefix []byte, fullKeySize int) uint64 {
+	return maphash.Bytes(keyHashSeed, prefix) + uint64(fullKeySize)
 }

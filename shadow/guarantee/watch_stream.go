@@ -158,7 +158,7 @@ func (c *Checker) recordWatchSkipped(reason SkipReason) {
 // stopChecking ends the checking of the stream, and counts it as skipped. It
 // always returns false, which RequestData and ResponseData return to end the
 // inspection.
-func (s *watchStream) stopChecking(reason SkipReason) bool {
+func (s *watchStream) stopChecking(reason SkipReason) (keepInspecting bool) {
 	s.isCheckingStopped = true
 	s.checker.recordWatchSkipped(reason)
 	return false
@@ -173,18 +173,18 @@ func (s *watchStream) End(wasInterrupted bool) {
 }
 
 // RequestData implements [CallInspector].
-func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
-	if size > maxWatchRequestSize {
+func (s *watchStream) RequestData(data []byte, messageSize int, isLast bool) (keepInspecting bool) {
+	if messageSize > maxWatchRequestSize {
 		return s.stopChecking(SkipOversized)
 	}
 	if s.partialRequest == nil && isLast {
 		return s.handleRequest(data)
 	}
 	if s.partialRequest == nil {
-		if !s.budget.reserve(size) {
+		if !s.budget.reserve(messageSize) {
 			return s.stopChecking(SkipOversized)
 		}
-		s.partialRequest = make([]byte, 0, size)
+		s.partialRequest = make([]byte, 0, messageSize)
 	}
 	s.partialRequest = append(s.partialRequest, data...)
 	if !isLast {
@@ -192,11 +192,11 @@ func (s *watchStream) RequestData(data []byte, size int, isLast bool) bool {
 	}
 	message := s.partialRequest
 	s.partialRequest = nil
-	s.budget.release(size)
+	s.budget.release(messageSize)
 	return s.handleRequest(message)
 }
 
-func (s *watchStream) handleRequest(message []byte) bool {
+func (s *watchStream) handleRequest(message []byte) (keepInspecting bool) {
 	req, ok := decodeWatchRequest(message)
 	if !ok {
 		return s.stopChecking(SkipMalformed)
@@ -217,10 +217,12 @@ func (s *watchStream) handleRequest(message []byte) bool {
 	return true
 }
 
-func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) bool {
+func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspecting bool) {
 	if req.WatchId == streamWideID {
-		// Stop checking the stream. etcd accepts this ID, and the watch's own
-		// progress notifications would be indistinguishable from stream-wide ones.
+		// The client has requested the watch ID -1, which also marks stream-wide
+		// progress notifications. etcd accepts this ID, so stop checking the stream:
+		// the watch's own notifications would be indistinguishable from stream-wide
+		// ones.
 		return s.stopChecking(SkipMalformed)
 	}
 	s.numCreateRequests++
@@ -252,8 +254,8 @@ func (s *watchStream) removeWatch(id int64) {
 }
 
 // ResponseData implements [CallInspector].
-func (s *watchStream) ResponseData(data []byte, size int, isLast bool) bool {
-	if !s.scanner.scan(data, size, isLast) {
+func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (keepInspecting bool) {
+	if !s.scanner.scan(data, messageSize, isLast) {
 		return s.stopChecking(SkipMalformed)
 	}
 	if !isLast {
@@ -416,18 +418,18 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 	// notification that the member queued for an earlier progress request. Such a
 	// notification precedes the watch's own responses, and its revision is not
 	// above that of the create response.
-	mayBeEarly := s.streamProgressCount <= w.progressRequestsBeforeCreate && !w.hasOwnEventOrProgress &&
+	mayPredateWatch := s.streamProgressCount <= w.progressRequestsBeforeCreate && !w.hasOwnEventOrProgress &&
 		s.streamProgressRevision <= w.createdRevision
-	s.applyProgress(w, s.streamProgressRevision, mayBeEarly)
+	s.applyProgress(w, s.streamProgressRevision, mayPredateWatch)
 }
 
 // applyProgress checks a progress notification against the position of w,
 // advances that position, and submits the revisions up to the notification to
-// the completeness check, if that is enabled. mayBeEarly is true if the member
-// may have generated the notification before w existed.
-func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
+// the completeness check, if that is enabled. mayPredateWatch is true if the
+// member may have generated the notification before w existed.
+func (s *watchStream) applyProgress(w *watch, revision int64, mayPredateWatch bool) {
 	var v orderViolation
-	w.position, v = w.position.afterProgress(revision, mayBeEarly)
+	w.position, v = w.position.afterProgress(revision, mayPredateWatch)
 	s.orderChecks.Inc()
 	if v.reason != "" {
 		s.report(v, nil)
@@ -436,17 +438,17 @@ func (s *watchStream) applyProgress(w *watch, revision int64, mayBeEarly bool) {
 	// watch has received all events up to its revision, so it is not used for the
 	// completeness check. The next event or notification covers the same
 	// revisions.
-	if w.selector != nil && !mayBeEarly {
+	if w.selector != nil && !mayPredateWatch {
 		s.submitSpan(w, revision, nil)
 	}
 }
 
 // submitSpan submits the revisions after w.lastSpanEndRevision, up to and
-// including revision, to the completeness check as a [watchSpan]. It does
-// nothing if that range is empty. events holds the events that w has received
-// since its previous span.
-func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) {
-	if revision <= w.lastSpanEndRevision {
+// including throughRevision, to the completeness check as a [watchSpan]. It
+// does nothing if that range is empty. events holds the events that w has
+// received since its previous span.
+func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watchEvent) {
+	if throughRevision <= w.lastSpanEndRevision {
 		return
 	}
 	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
@@ -455,7 +457,7 @@ func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) 
 	s.checker.watchState.spanSink.submitSpan(watchSpan{
 		selector:             w.selector,
 		afterRevision:        w.lastSpanEndRevision,
-		throughRevision:      revision,
+		throughRevision:      throughRevision,
 		events:               events,
 		watchCreatedRevision: w.createdRevision,
 		streamStartedAt:      s.startedAt,
@@ -463,7 +465,7 @@ func (s *watchStream) submitSpan(w *watch, revision int64, events []watchEvent) 
 		clusterID:            s.scanner.response.clusterID,
 		memberID:             quorum.MemberID(s.scanner.response.memberID),
 	})
-	w.lastSpanEndRevision = revision
+	w.lastSpanEndRevision = throughRevision
 }
 
 func (s *watchStream) report(v orderViolation, key []byte) {
