@@ -75,7 +75,10 @@ func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped})
 	res.setKeySelection(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
 
-	wantRanges := []report.SkippedRange{{From: namespace, To: "/registry/secrets/default0"}, {From: namespace}}
+	wantRanges := []report.SkippedRange{
+		{From: namespace, To: "/registry/secrets/default0"},
+		{From: namespace},
+	}
 	if !slices.Equal(res.Scan.SkippedRanges, wantRanges) {
 		t.Errorf("skipped ranges = %+v, want %+v", res.Scan.SkippedRanges, wantRanges)
 	}

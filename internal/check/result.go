@@ -336,7 +336,8 @@ func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
 	for i, skipped := range scan.SkippedRanges {
 		from, to := formatRange(skipped.From, skipped.To)
 		message := skipped.Reason.Message()
-		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges, report.SkippedRange{From: from, To: to, Reason: message})
+		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges,
+			report.SkippedRange{From: from, To: to, Reason: message})
 		if i < maxDescribed {
 			r.inconclusivef(report.CodeRangeSkipped, "The key range starting at %s was not compared: %s",
 				cli.ShellQuote(from), message)

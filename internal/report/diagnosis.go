@@ -20,7 +20,8 @@ type Diagnosis struct {
 	Repair *RepairPlan `json:"repair,omitempty"`
 }
 
-// A FailureCause is a kind of failure.
+// A FailureCause classifies the root cause of a problem that was diagnosed in
+// an etcd cluster.
 type FailureCause string
 
 const (
@@ -156,9 +157,11 @@ type RepairStep struct {
 	Description string `json:"description"`
 	// MemberID is the member that the step applies to, if it has an ID.
 	MemberID string `json:"member_id,omitempty"`
-	// MemberName is the name of that member, if it is known.
+	// MemberName is the name of the member that the step applies to, if it is
+	// known.
 	MemberName string `json:"member_name,omitempty"`
-	// PeerURL holds the peer URLs of that member, separated by commas.
+	// PeerURL holds the comma-separated peer URLs of the member that the step
+	// applies to.
 	PeerURL string `json:"peer_url,omitempty"`
 	// PerformedByParallax is true if "parallax repair next" performs the step
 	// itself.
@@ -219,7 +222,9 @@ type RepairStep struct {
 type RepairOutcomeChoice struct {
 	// Outcome identifies the outcome to which the choice applies.
 	Outcome RepairStepOutcome `json:"outcome"`
-	// OutcomeDescription describes the outcome.
+	// OutcomeDescription describes the outcome of the repair step in words, as
+	// the condition under which the operator should run the command of this
+	// choice.
 	OutcomeDescription string `json:"condition"`
 	// Consequence says which members the choice keeps, and whose data it discards.
 	Consequence string `json:"consequence,omitempty"`
@@ -228,7 +233,8 @@ type RepairOutcomeChoice struct {
 	OutcomeMemberIDs List[string] `json:"member_ids"`
 	// KeepMemberIDs lists the IDs of the members that the command passes to --keep.
 	KeepMemberIDs List[string] `json:"keep"`
-	// ReplaceMemberIDs lists the IDs of the members that are replaced as a result.
+	// ReplaceMemberIDs lists the IDs of the members that the repair replaces if
+	// the operator runs the command of this choice.
 	ReplaceMemberIDs List[string] `json:"replace"`
 	// StoppedMemberID is the member ID that the command passes to --stopped, if
 	// any.

@@ -48,7 +48,7 @@ const (
 
 // A TimelineEntry is a notable moment in the history of an incident.
 type TimelineEntry struct {
-	// Time is when it happened.
+	// Time is when the event that this timeline entry describes occurred.
 	Time Time `json:"time"`
 	// Message says what happened. Its wording may change between releases.
 	Message string `json:"message"`

@@ -41,7 +41,8 @@ type FullScanStatus struct {
 	// since an event such as a member restart made a new scan necessary.
 	InProgress bool `json:"in_progress"`
 	// FractionCompared estimates the fraction of the keys, from 0 to 1, that have
-	// been compared since that event.
+	// been compared since startup, or since the last event that made a new scan
+	// necessary, such as a member restart.
 	FractionCompared float64 `json:"progress"`
 	// AllKeysVerifiedSince is the time of the last full scan: every key has been
 	// compared on every member at or after this time. It is absent until a scan has

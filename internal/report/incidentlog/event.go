@@ -272,7 +272,9 @@ func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
 	return difference
 }
 
-// convertRecord returns the stored key of a group, or nil if it has none.
+// convertRecord converts the key-value pair in state, on which a group of
+// members agrees, to the metadata that a report shows. It returns nil if the
+// key does not exist on those members.
 func convertRecord(state verify.State) *report.KeyMetadata {
 	if state.KV == nil {
 		return nil
@@ -313,8 +315,9 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		return differences
 	}
 
-	// Derive revision offsets from each member's counts, because the saved counts
-	// are the only record of an offset after Parallax has restarted.
+	// Add a revision offset difference for each member that has a nonzero
+	// RevisionGap. That field is saved with the incident, so it is the only
+	// record of an offset after Parallax has restarted.
 	for _, m := range s.Members {
 		if m.RevisionGap == 0 {
 			continue

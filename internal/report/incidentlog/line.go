@@ -38,13 +38,13 @@ const maxNoticeIDs = 15
 
 // LineEncoder returns a function that encodes a result of
 // [Renderer.EventReport] as a newline-terminated line with the given sequence
-// number. If synced is false, the line has a warning that it is not on disk
-// yet.
-func LineEncoder(event *report.Report) func(seq int64, synced bool) []byte {
-	return func(seq int64, synced bool) []byte {
+// number. If isOnDisk is false, the line has a warning that the event has not
+// been saved yet.
+func LineEncoder(event *report.Report) func(seq int64, isOnDisk bool) []byte {
+	return func(seq int64, isOnDisk bool) []byte {
 		line := *event
 		line.EventSeq = seq
-		if !synced {
+		if !isOnDisk {
 			line.Warnings = slices.Clone(line.Warnings)
 			line.Warn(report.Noticef(report.CodeLogNotDurable,
 				"This event has not been saved to the data directory yet, and may be lost if Parallax stops."))
@@ -70,9 +70,10 @@ func remainingLineBytes(event *report.Report) int {
 	return maxLineBytes - 1 - len(LineEncoder(event)(maxSeq, false))
 }
 
-// fitEventToLineLimit shortens event to the size of a line if necessary, and
-// then adds as many of the differences as there is room for, without their
-// groups.
+// fitEventToLineLimit shortens event, if necessary, so that its encoding fits
+// in maxLineBytes. It then adds as many of the key and metadata differences as
+// there is room for. To save space, it omits their AgreeingGroups, which list
+// what each member stores.
 func fitEventToLineLimit(event *report.Report, keys, metadata []report.Difference) {
 	event.Cluster.Name = truncate(event.Cluster.Name, maxNameLen)
 	if remainingLineBytes(event) < 0 {

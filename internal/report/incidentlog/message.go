@@ -107,8 +107,10 @@ func describeRevisionOffset(offset int64) string {
 	return report.FormatCount(offset) + " higher"
 }
 
-// describeExampleKey names a key. If the key is the only one of its kind and
-// has no majority, it also names the members that do not have it.
+// describeExampleKey names key as an example of a category of differences, such
+// as missing keys. isOnlyKey is true if no other key is counted in that
+// category. In that case, if no majority agrees on the key, the result also
+// names the members on which it does not exist.
 func (r Renderer) describeExampleKey(key incident.DivergentKey, isOnlyKey bool) string {
 	name := truncate(r.redactedKeyName(key), maxExampleKeyLen)
 	if !isOnlyKey {

@@ -32,8 +32,9 @@ type Environment struct {
 	// RepairNextCommand is the "parallax repair next" command line for this host,
 	// without flags that apply to a single run, such as --keep and --yes.
 	RepairNextCommand string
-	// LostKeysCommand is the "parallax repair lost-keys" command line for this
-	// host. If empty, PortableCommand is used.
+	// LostKeysCommand is the "parallax repair lost-keys" command line for the
+	// host on which the plan is printed. If it is empty, the PortableCommand
+	// function builds a command line that works on any host.
 	LostKeysCommand string
 	// CredentialFiles lists the files that PortableCommand refers to.
 	CredentialFiles []string

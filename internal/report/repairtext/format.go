@@ -74,15 +74,15 @@ func FormatStep(p *report.RepairPlan) string {
 		return w.String()
 	}
 	w.writeStep(p, step, "")
-	isPaired := len(p.LaterSteps) > 0 && p.LaterSteps[0].Instruction != ""
-	if isPaired {
+	printedWithNextStep := len(p.LaterSteps) > 0 && p.LaterSteps[0].Instruction != ""
+	if printedWithNextStep {
 		w.blankLine()
 		w.writeStep(p, p.LaterSteps[0], fmt.Sprintf(
 			"Do this as soon as step %d has succeeded, to end the outage. Do NOT do it if step %[1]d failed.",
 			step.Number))
 		w.blankLine()
 	}
-	w.writeFollowUpCommands(step, isPaired)
+	w.writeFollowUpCommands(step, printedWithNextStep)
 	return w.String()
 }
 
@@ -153,9 +153,9 @@ func (w *planWriter) writeDataLoss(label, text string, commands []report.LostKey
 	w.paragraph(label, text)
 }
 
-// writeStep writes the explanation of step and how to perform it. If timing is
-// not empty, it says when to perform the step, and precedes the instruction.
-func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, timing string) {
+// writeStep writes the explanation of step and how to perform it. If
+// whenToPerform is not empty, it is a sentence that precedes the instruction.
+func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, whenToPerform string) {
 	switch {
 	case step.Number == 0:
 		w.line("Before the next step: " + step.Description)
@@ -169,7 +169,7 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 	// explanation of such a step already says so.
 	reason := repair.Reason(step.ReasonCode)
 	explainsLoss := reason == repair.ReasonReplacedRunning || reason == repair.ReasonRebootstrapped
-	if !explainsLoss && timing == "" {
+	if !explainsLoss && whenToPerform == "" {
 		w.paragraph("  WARNING:   ", p.WriteLossWarning)
 	}
 	var lostKeys []report.LostKeysCommand
@@ -193,7 +193,7 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 		return
 	}
 	w.blankLine()
-	w.paragraph("", timing)
+	w.paragraph("", whenToPerform)
 	if step.Prerequisite != "" {
 		w.line(step.Prerequisite)
 	}
@@ -209,14 +209,14 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, tim
 }
 
 // writeFollowUpCommands writes the commands with which the operator continues
-// after step. isPaired reports whether step causes a write outage and was
+// after step. printedWithNextStep is true if step causes a write outage and was
 // printed together with the step that ends it.
-func (w *planWriter) writeFollowUpCommands(step report.RepairStep, isPaired bool) {
+func (w *planWriter) writeFollowUpCommands(step report.RepairStep, printedWithNextStep bool) {
 	choices := step.OutcomeChoices
 	switch {
 	case step.PerformedByParallax:
 		return
-	case isPaired:
+	case printedWithNextStep:
 		w.line("After both steps, back in this terminal: " + step.FollowUpCommand)
 		return
 	case step.FollowUpCommand == "" && len(choices) > 0:

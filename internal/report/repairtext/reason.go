@@ -97,9 +97,11 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	case repair.WarningMinimalQuorum:
 		out.RiskDescription = d.minimalQuorumRisk(step)
 	case repair.WarningMajorityUnverified:
-		// Show the warning only for the step that removes the member. The steps that
-		// save the snapshot and stop the member carry the warning too, but they are
-		// too urgent to wait until the operator has searched the etcd logs.
+		// A kept member may have copied bad data from another in a raft snapshot.
+		// Ask the operator to search the etcd logs for such a transfer only before
+		// the member is removed. The planner also attaches this warning to the
+		// steps that save the snapshot and stop the member, but those are too
+		// urgent to wait for the search.
 		if step.Action == repair.ActionRemove {
 			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
 				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a ` +

@@ -197,9 +197,11 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 		switch {
 		case step.Action == repair.ActionStartLearner && earlier.Action == repair.ActionRetainVolume &&
 			earlier.PeerURL == step.PeerURL:
-			// Fill {replaced} with the label that makes unlessReplaced fail, once for
-			// each member that has run in this Pod, and use the ID of the latest for
-			// {id}. There is more than one if an earlier learner was removed.
+			// Each completed ActionRetainVolume step for this Pod belongs to an old
+			// member that ran in it. There is more than one if an earlier learner was
+			// removed. In replacePodCommands, {replaced} expands to one label per old
+			// member, which makes unlessReplaced fail for that member from then on,
+			// and {id} expands to the ID of the most recent old member.
 			id = earlier.Member
 			labels = append(labels, "parallax-"+shortID(id)+"=already-replaced")
 		case step.Action == repair.ActionRestoreConfig && earlier.Action == repair.ActionPrepareStatefulSet:

@@ -290,41 +290,41 @@ func formatRequiredDiskSpace(format string, step repair.Step) string {
 // remainingVoters describes the voters other than the member of step. It
 // returns how many there are, and the names of those that a quorum can rely on
 // because they are reachable and in sync with the leader.
-func (d *planDescriber) remainingVoters(step repair.Step) (total int, active []string) {
+func (d *planDescriber) remainingVoters(step repair.Step) (total int, inSync []string) {
 	for _, m := range d.state.Members {
 		if m.IsLearner || m.ID == step.Member {
 			continue
 		}
 		total++
 		if m.Reachable && !m.OutOfSync {
-			active = append(active, displayName(m))
+			inSync = append(inSync, displayName(m))
 		}
 	}
-	return total, active
+	return total, inSync
 }
 
 // minimalQuorumRisk describes the risk of a step after which the cluster loses
 // quorum if one more voter fails.
 func (d *planDescriber) minimalQuorumRisk(step repair.Step) string {
-	total, active := d.remainingVoters(step)
+	total, inSync := d.remainingVoters(step)
 	// Say that the risk lasts until the new member is promoted only if at most two
 	// voters remain. With more voters, removing the member can already let the
 	// cluster tolerate a failure again.
 	promotion := findStep(d.plan.LaterSteps, repair.ActionPromoteLearner, step.PeerURL)
 	if total <= 2 && promotion != nil {
 		return fmt.Sprintf("Until step %d, losing %s means losing quorum.",
-			promotion.Number, strings.Join(active, " or "))
+			promotion.Number, strings.Join(inSync, " or "))
 	}
-	return fmt.Sprintf("The cluster loses quorum if any one of %s fails after this step.", report.JoinWords(active))
+	return fmt.Sprintf("The cluster loses quorum if any one of %s fails after this step.", report.JoinWords(inSync))
 }
 
 // restartRisk says what a restart of the member of step means for the quorum.
 func (d *planDescriber) restartRisk(step repair.Step) string {
-	others, active := d.remainingVoters(step)
+	others, inSync := d.remainingVoters(step)
 	switch {
 	case step.AllowsQuorumLoss:
 		return "The cluster is too small to keep its quorum meanwhile, so this is a brief WRITE OUTAGE."
-	case quorum.IsMajority(len(active)-1, others+1):
+	case quorum.IsMajority(len(inSync)-1, others+1):
 		return "The other voters keep a quorum, even if one of them fails."
 	}
 	return "Another failure during that time can lose quorum."
@@ -335,9 +335,9 @@ func (d *planDescriber) removalRisk(step repair.Step) string {
 	if d.member(step.Member).IsLearner {
 		return "None. A learner does not count toward quorum."
 	}
-	total, active := d.remainingVoters(step)
+	total, inSync := d.remainingVoters(step)
 	quorumSize := total/2 + 1
-	if len(active) == quorumSize {
+	if len(inSync) == quorumSize {
 		return d.minimalQuorumRisk(step)
 	}
 	return fmt.Sprintf("The cluster then has %s, and needs %d of them for a quorum.",

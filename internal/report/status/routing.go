@@ -187,8 +187,8 @@ func DescribeClusterSwitch(change routing.ClusterSwitch) string {
 		describeCluster(change.From), describeCluster(change.To), reason)
 }
 
-// AreEndpointsOutdated reports whether the pinned cluster responds, but not at
-// any configured endpoint.
+// AreEndpointsOutdated reports whether the cluster that Parallax has chosen to
+// serve responds, but only at addresses that are not in --endpoints.
 func AreEndpointsOutdated(decision routing.Decision) bool {
 	for _, ep := range slices.Concat(decision.Priority...) {
 		if slices.Contains(decision.SuggestedEndpoints, ep) {
@@ -225,8 +225,9 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	return text + `; run "parallax status" for details`
 }
 
-// ClusterFileNotice returns the warning that the saved pin at path was ignored
-// because of err.
+// ClusterFileNotice returns the warning that the file at path, which records
+// the identity of the cluster that Parallax served before it restarted, was
+// ignored because loading it failed with err.
 func ClusterFileNotice(path string, err error) report.Notice {
 	return report.Noticef(report.CodeClusterFileIgnored,
 		"Parallax could not load %s at startup (%v), so it chose a cluster from the endpoints alone. "+

@@ -53,7 +53,8 @@ type DetectorState struct {
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
 	ScanInterval time.Duration
-	// Scan is the state of that scan, or nil if it has not started.
+	// Scan is the state of the background scan of all keys, or nil if that scan
+	// has not started.
 	Scan *scrub.Status
 	// SkippedRanges holds the ranges in Scan.SkippedRanges in redacted form.
 	SkippedRanges []report.SkippedRange
@@ -200,9 +201,10 @@ func addDetectorProblems(r *report.Report, checks *DetectorState) {
 
 	maxAge := max(minVerificationValidity, 2*checks.ScanInterval)
 	for _, m := range r.Members {
-		// A member that is known only from an incident restored after a restart is
-		// marked unverified, but the report has no inconclusive reason for it. Check
-		// such a member like one whose status is ok.
+		// After Parallax restarts, a member may be known only from the restored
+		// incident. It is then marked unverified, but no inconclusive reason in the
+		// report explains why. Check when such a member was last verified, as for a
+		// member whose status is ok, so that a reason is added.
 		isUnexplained := m.Status == report.MemberUnverified && r.Status == report.StatusConsistent
 		if m.Status != report.MemberOK && !isUnexplained {
 			// The report already has an inconclusive reason or a confirmed difference

@@ -52,7 +52,9 @@ func (f *fixture) disconnect(id string) {
 }
 
 func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
-	f.Checks.Coverage = []monitor.RuleCoverage{{Rule: verify.RuleLease, MemberID: id, SkipReason: "permission denied"}}
+	f.Checks.Coverage = []monitor.RuleCoverage{
+		{Rule: verify.RuleLease, MemberID: id, SkipReason: "permission denied"},
+	}
 }
 
 // complete returns the status report after validating it against the schema.
