@@ -30,8 +30,9 @@ type KeyAtRevision struct {
 // a read-only transaction cannot crash. CanBatch does no I/O.
 func (m *Member) CanBatch() bool { return m.canBatchInEpoch(m.Epoch()) }
 
-// canBatchInEpoch reports whether epoch is the current epoch and allows
-// batches.
+// canBatchInEpoch reports whether epoch identifies the current connection to
+// the member, and the member has reported on that connection that it is a voter
+// and runs a version of etcd that a read-only transaction cannot crash.
 func (m *Member) canBatchInEpoch(epoch uint64) bool {
 	return epoch != 0 && !m.IsLearner && m.conn.batchSupportEpoch.Load() == epoch && m.Epoch() == epoch
 }
@@ -59,8 +60,9 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(gate))
 	if gate.hasBlockedSend.Load() {
-		// gRPC has converted the gate's error to a status error. Restore the
-		// original, so that the caller can recognize it.
+		// The batchEpochGate aborted the call with ErrBatchUnsupported before it was
+		// sent, and gRPC converted that to a status error. Restore the original, so
+		// that the caller can recognize it.
 		resp.Err = ErrBatchUnsupported
 	}
 	return resp
@@ -91,8 +93,10 @@ func (g *batchEpochGate) GetRequestMetadata(context.Context, ...string) (map[str
 
 func (*batchEpochGate) RequireTransportSecurity() bool { return false }
 
-// recordBatchSupport updates c.batchSupportEpoch from a Status response. The
-// request must have been sent, and the response received, in the given epoch.
+// recordBatchSupport records in c.batchSupportEpoch whether reads may be
+// batched in transactions, which requires that resp shows a voter with a
+// version of etcd that they cannot crash. epoch identifies the connection on
+// which the Status request must have been both sent and answered.
 func (c *endpointConn) recordBatchSupport(resp *pb.StatusResponse, epoch uint64) {
 	if resp.GetIsLearner() || !isReadOnlyTxnSafe(resp.GetVersion()) {
 		epoch = 0

@@ -71,10 +71,12 @@ type probeState struct {
 
 	status            *pb.StatusResponse // from the last successful probe
 	statusRequestedAt time.Time
-	statusEpoch       uint64 // the epoch in which status was received
-	clusterID         uint64
-	memberID          quorum.MemberID
-	isLearner         bool
+	// statusEpoch identifies the connection on which status was received. The
+	// epoch increases with every reconnect.
+	statusEpoch uint64
+	clusterID   uint64
+	memberID    quorum.MemberID
+	isLearner   bool
 	// leaderlessProbes counts the consecutive probes that reported no leader.
 	// leaderlessSince is the time of the first of them.
 	leaderlessProbes int
@@ -181,10 +183,12 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 		s.consecutiveMisses = 0
 	}
 
-	// Aborted means that the login did not complete. It does not start a series of
-	// timeouts, because it does not show whether clients are served. It does
-	// continue an existing series, unless the endpoint refuses probes, because a
-	// defragmentation also blocks the login that follows a redial.
+	// Consecutive Status timeouts mark the member as slow, and may get it drained.
+	// Aborted means that Parallax's login did not complete, which does not show
+	// whether clients are served, so it never counts as the first timeout. It does
+	// count as a further one, because a defragmentation that blocks Status also
+	// blocks the login that follows a redial. The exception is an endpoint that is
+	// already known to reject Status or the login.
 	switch code := status.Code(s.err); {
 	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.isProbeRefused:
 		s.consecutiveStatusTimeouts++
@@ -233,8 +237,10 @@ func (s *probeState) recordHealth(health healthResult) {
 	}
 }
 
-// recordProbeRefusal updates state.isCertRejected and state.isProbeRefused
-// after a probe.
+// recordProbeRefusal records after a probe whether the endpoint is alive but
+// rejects Parallax. It sets state.isCertRejected for a TLS certificate error.
+// It sets state.isProbeRefused for that error too, and if the login has failed
+// permanently or etcd has answered Status with an error.
 func (c *endpointConn) recordProbeRefusal(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection. Once a
 	// certificate has been rejected, any connection error is therefore treated as

@@ -30,9 +30,11 @@ type anonymousReadProbeState struct {
 // hold the results of the health check and of the Status request.
 func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
-		// No read is sent, so clear the results but keep the countdown, and restart
-		// it if Status timed out. An overloaded member may fail the probe before a
-		// read is sent, and must not count as steady as soon as it answers one read.
+		// The anonymous read that detects a stall is sent only to a serving member
+		// that rejects Status for lack of a user. Discard the results of earlier
+		// reads, but keep the recovery countdown, and restart it if Status timed out.
+		// An overloaded member may fail the probe before a read is sent, and must not
+		// count as recovered as soon as it answers one read.
 		state.readProbe = anonymousReadProbeState{probesUntilRecovered: state.readProbe.probesUntilRecovered}
 		if state.consecutiveStatusTimeouts > 0 {
 			state.readProbe.probesUntilRecovered = steadyProbes
@@ -57,8 +59,11 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	}
 }
 
-// hasStalledReads is like [probeState.isStalled], for an endpoint that refuses
-// Status. Such endpoints have no known identity, so all others count as peers.
+// hasStalledReads reports whether the endpoint's anonymous reads keep timing
+// out, while no other endpoint is slow and at least one answers them reliably.
+// It replaces [probeState.isStalled] for an endpoint that rejects Status
+// because Parallax has no user. The cluster of such an endpoint is unknown, so
+// it is compared with all other endpoints.
 func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
 	if state.readProbe.consecutiveTimeouts < 2 {
 		return false

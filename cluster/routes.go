@@ -31,7 +31,9 @@ type routeUpdater struct {
 	// These fields are written with mu held, and can be read without it.
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
-	probesRefused   atomic.Bool   // see Tracker.ProbesRefused
+	// probesRefused is true while the members are alive but reject Status, for
+	// example for lack of credentials. See [Tracker.ProbesRefused].
+	probesRefused atomic.Bool
 }
 
 func newRouteUpdater(cfg *Config, conns *connPool) *routeUpdater {
@@ -97,7 +99,10 @@ func blockedEndpoints(statuses []routing.EndpointStatus) []endpoint.Endpoint {
 }
 
 // updateProbesRefused updates r.probesRefused and logs when it changes. The
-// value stays the same while no endpoint responds. r.mu must be held.
+// flag is set when a configured endpoint rejects Status, for example for lack
+// of credentials, and none accepts it. It is cleared when one accepts it, not
+// counting those of a foreign cluster, and stays the same while no endpoint
+// responds. r.mu must be held.
 func (r *routeUpdater) updateProbesRefused(conns []*endpointConn) {
 	var anyRefused, anyAccepted bool
 	for _, c := range conns {

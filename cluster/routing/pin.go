@@ -26,7 +26,8 @@ type ClusterPin struct {
 	// Revision and RaftIndex are the latest values that the voters reported.
 	Revision  int64  `json:"revision"`
 	RaftIndex uint64 `json:"raft_index"`
-	// ConfiguredEndpoints is the value of --endpoints that the pin applies to.
+	// ConfiguredEndpoints is the value of --endpoints for which this choice of
+	// cluster is valid. See [ClusterPin.ForEndpoints].
 	ConfiguredEndpoints []endpoint.Endpoint `json:"endpoints"`
 	// LineageID identifies a cluster together with its successors, which are the
 	// clusters that were restored from it or continue it under other members. It
@@ -62,10 +63,12 @@ type Voter struct {
 type DisqualifiedCluster struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
-	// Reason is RefusalUnrelated or RefusalConcurrent.
+	// Reason is RefusalUnrelated if nothing suggests that the cluster has the
+	// clients' data, or RefusalConcurrent if it had a leader at the same time as
+	// the cluster that clients are routed to.
 	Reason SwitchRefusalReason `json:"reason"`
-	// DisqualifiedAtRevision is the cluster's revision at the time it was
-	// disqualified.
+	// DisqualifiedAtRevision is the revision that this cluster had when it was
+	// ruled out as an automatic replacement for the clients' cluster.
 	DisqualifiedAtRevision int64 `json:"revision"`
 }
 

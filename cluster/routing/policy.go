@@ -47,7 +47,8 @@ type ClusterSwitch struct {
 type SwitchRefusalReason string
 
 const (
-	// RefusalPinnedActive means that the pinned cluster may still be running.
+	// RefusalPinnedActive means that clients are not switched to another cluster
+	// because the one that they are routed to may still be running.
 	RefusalPinnedActive SwitchRefusalReason = "pinned_active"
 	// RefusalNoLeader means that the foreign cluster has no leader.
 	RefusalNoLeader SwitchRefusalReason = "no_leader"
@@ -152,7 +153,10 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 	}
 	state = state.refreshPin(in).disqualifyCandidates(in)
 
-	outcome := pinOutcome{clusterSwitch: state.findSwitch(in), refusals: map[endpoint.Endpoint]SwitchRefusal{}}
+	outcome := pinOutcome{
+		clusterSwitch: state.findSwitch(in),
+		refusals:      map[endpoint.Endpoint]SwitchRefusal{},
+	}
 	if change := outcome.clusterSwitch; change != nil {
 		pin := state.pin.newPinFor(change.To)
 		pin.LineageID = in.now.UnixNano()
@@ -172,10 +176,12 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 		state = state.withNewPin(pin).refreshPin(in).disqualifyCandidates(in)
 	}
 
-	// Keep the pin provisional only while the cluster has a single voter and some
-	// configured endpoint is not responding or has no leader. A single voter may
-	// be a wiped member whose real cluster has not responded yet, whereas several
-	// voters are less likely to form a cluster by accident.
+	// While the choice of the clients' cluster is provisional, a cluster with more
+	// writes can replace it immediately. Keep it provisional only while the
+	// cluster has a single voter and some configured endpoint is not responding or
+	// has no leader. A single voter may be a wiped member whose real cluster has
+	// not responded yet, whereas several voters are less likely to form a cluster
+	// by accident.
 	state.pin.IsProvisional = state.pin.IsProvisional && len(state.pin.Voters) == 1 &&
 		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
 
@@ -227,7 +233,9 @@ func (st pinState) withNewPin(pin ClusterPin) pinState {
 // above the raft index. That proof has to be remembered, because logins and
 // leases add raft entries but no revisions, so it can disappear while the
 // Router is still waiting out in.switchGracePeriod for the old cluster.
-func (st pinState) markRestoredMembers(in pinInput) (map[endpoint.Endpoint]uint64, []EndpointStatus) {
+func (st pinState) markRestoredMembers(
+	in pinInput,
+) (restoreSeenEpochs map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
 		epochs[s.Endpoint] = st.restoreSeenEpochs[s.Endpoint]
@@ -316,8 +324,9 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	records := map[endpoint.Endpoint]DisqualifiedCluster{}
 	maps.Copy(records, st.pin.DisqualifiedClusters)
 	for _, s := range in.responding {
-		// Drop the record only if the member returned its member list. Without the
-		// list, a wiped member looks like a member of the pinned cluster.
+		// Forget that a disqualified cluster responded at this endpoint only if the
+		// member there returned its member list. Without the list, a wiped member
+		// looks like a member of the cluster that clients are routed to.
 		if s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
 			delete(records, s.Endpoint)
 		}

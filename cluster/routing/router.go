@@ -246,8 +246,10 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
-	// AcceptClusterToken is a [SwitchRefusal.AcceptClusterToken], [AcceptAny] or
-	// empty. It may be changed between calls to Update.
+	// AcceptClusterToken is the value of --accept-cluster, with which the operator
+	// allows a switch to another cluster that would otherwise be refused. It is a
+	// [SwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and may be changed
+	// between calls to Update.
 	AcceptClusterToken string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
@@ -262,16 +264,25 @@ type Router struct {
 	// maxLagSeconds.
 	commitHistory []commitSample
 
-	pinState pinState // Update copies Pin to and from this field
+	// pinState is the state of the policy that chooses the clients' cluster.
+	// Update copies Router.Pin into it before it runs the policy, and copies the
+	// result back afterwards.
+	pinState pinState
 }
 
 // exclusionState is what a Router retains between updates about an endpoint
 // that has an [Exclusion].
 type exclusionState struct {
 	Exclusion
-	commitIndexAtDrain    uint64 // the cluster's commit index when draining started
-	isDrainReasonReported bool   // a decision has listed the current reason in NewDrains
-	wasDrained            bool   // a decision has listed any reason in NewDrains
+	commitIndexAtDrain uint64 // the cluster's commit index when draining started
+	// isDrainReasonReported is true once [Decision.NewDrains] has announced that
+	// the endpoint's clients are drained for the current Reason, so that the
+	// announcement is not repeated.
+	isDrainReasonReported bool
+	// wasDrained is true once [Decision.NewDrains] has announced that the
+	// endpoint's clients are drained, even if Reason has changed since. The
+	// endpoint's recovery is then announced too.
+	wasDrained bool
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -440,10 +451,13 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
 		s.commitIndexAtDrain = commitIndex
 	}
-	if current.SwitchRefusal.Reason != "" && (current.SwitchRefusal.Reason != s.SwitchRefusal.Reason ||
-		current.SwitchRefusal.AcceptClusterToken != s.SwitchRefusal.AcceptClusterToken) {
-		// Report the drain again, because the refusal has changed and the operator
-		// needs different advice.
+	refusal, prevRefusal := current.SwitchRefusal, s.SwitchRefusal
+	if refusal.Reason != "" &&
+		(refusal.Reason != prevRefusal.Reason || refusal.AcceptClusterToken != prevRefusal.AcceptClusterToken) {
+		// The endpoint is drained because it belongs to another cluster. Report the
+		// drain again, because the reason for not switching to that cluster or its
+		// --accept-cluster token has changed, and the operator needs different
+		// advice.
 		s.isDrainReasonReported = false
 	}
 	s.Exclusion = current

@@ -122,7 +122,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "accept":
 		s.AcceptClusterToken = d.CmdArgs[0].Vals[0]
 		if s.AcceptClusterToken != AcceptAny {
-			s.AcceptClusterToken = s.exclusions[httpEndpoint(s.AcceptClusterToken)].SwitchRefusal.AcceptClusterToken
+			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterToken)]
+			s.AcceptClusterToken = exclusion.SwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
