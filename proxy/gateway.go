@@ -68,7 +68,7 @@ func (p *Proxy) RunGatewayCheck(ctx context.Context) {
 }
 
 // reportGatewayProblem checks ep, and reports whether it logged a warning.
-func (p *Proxy) reportGatewayProblem(ctx context.Context, ep endpoint.Endpoint) bool {
+func (p *Proxy) reportGatewayProblem(ctx context.Context, ep endpoint.Endpoint) (loggedWarning bool) {
 	switch err := p.checkGateway(ctx, ep); {
 	case errors.Is(err, errCommonNameRejected):
 		p.Logger.Warn("etcd rejects JSON gateway requests because the certificate in --cert has a common name",

@@ -15,7 +15,7 @@ func rawRead(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS }
 
 func rawWrite(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS }
 
-func wasResetBeforeFIN(int, uint64) bool { return false }
+func wasResetBeforeFIN(fd int, bytesRead uint64) bool { return false }
 
 func cork(int) {}
 
