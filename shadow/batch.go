@@ -24,9 +24,10 @@ const (
 	// individual check because a member is lagging. A few are enough to find out
 	// whether it exceeds the lag timeout, and each may read it six times.
 	maxLagChecksPerBatch = 4
-	// minTasksToAwaitLag is the size of the smallest batch that is repeated on
-	// lagging members. All tasks of a smaller batch get an individual check, which
-	// waits for the member without delaying the next batch.
+	// minTasksToAwaitLag is the total number of tasks (sampled keys to compare)
+	// that a batch needs in order to be repeated on lagging members. All tasks of
+	// a smaller batch get an individual check, which waits for the member without
+	// delaying the next batch.
 	minTasksToAwaitLag = maxLagChecksPerBatch + 1
 	// maxBatchLagRetries limits how often a batch is repeated on lagging members.
 	// The delays add up to 0.8 s.
@@ -99,7 +100,7 @@ func compareTasks(a, b *sampler.Task) int {
 // disconnected, queues them for individual checks, and returns the other tasks.
 // A second interrupted read quarantines all keys of the request until an
 // operator releases them, so these keys must not be read in a batch again.
-func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) []*sampler.Task {
+func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) (remaining []*sampler.Task) {
 	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
 		wasInterrupted := c.checker.Quarantine.WasInterrupted(task.Range)
 		if wasInterrupted {

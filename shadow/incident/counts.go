@@ -238,9 +238,10 @@ func (t *Tracker) membersWithoutMajority() []quorum.MemberID {
 		}
 	}
 	for key, count := range t.untracked {
-		// It is not recorded which members an untracked divergence involves. They are
-		// among the members that have to be scanned, so count all of those as
-		// conflicting.
+		// A divergence that is only counted, rather than tracked individually, does
+		// not record which members it involves. They are among the members that a
+		// full scan must cover before the incident can close, so include all of those
+		// in the result if such a divergence has no majority.
 		if key.memberID == unattributed && count.amount != 0 {
 			add(t.membersToScan())
 			if t.mustScanAll {

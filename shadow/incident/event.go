@@ -155,8 +155,9 @@ type DivergentMetadata struct {
 	Groups   []Group
 }
 
-// A Group describes the state of a divergent subject on a set of members that
-// agree. It holds no value; see [verify.Group.WithoutValue].
+// A Group is a set of members that agree with each other on a divergent key,
+// store revision, lease or member list entry, together with the state that they
+// report for it. It holds no value; see [verify.Group.WithoutValue].
 type Group struct {
 	Members []MemberRef
 	verify.State
@@ -176,7 +177,8 @@ type Closure struct {
 	UnscannedMembers []MemberRef
 }
 
-// A CloseReason reports whether a closed incident was resolved.
+// A CloseReason explains why an incident was closed: either the members were
+// found to be consistent, or they can no longer be compared.
 type CloseReason string
 
 const (

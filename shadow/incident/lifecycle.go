@@ -23,7 +23,9 @@ type lifecycle struct {
 	reportedMembers []MemberSummary
 	lastEventAt     time.Time
 
-	hasEmittedEvent bool // an event was emitted, rather than only restored
+	// hasEmittedEvent is true once this process has emitted an event. Loading the
+	// state that an earlier process saved does not set it.
+	hasEmittedEvent bool
 
 	numEvents int // number of events since firstOpenedAt; selects the delay of the next one
 

@@ -96,10 +96,11 @@ func exceedsRequestLimit(err error) bool {
 	return errors.Is(err, rpctypes.ErrGRPCTooManyOps) || errors.Is(err, rpctypes.ErrGRPCRequestTooLarge)
 }
 
-// readBatch sends one transaction to m, subject to the rate limit and the
-// quarantine. The response has no records. If its status is OK, body has a
-// valid range response for each of keys. isTooLarge is true if the request or
-// the response exceeded a size limit.
+// readBatch reads keys from m in one transaction, subject to the rate limit and
+// to the [Quarantine], which blocks reads that may crash a member. resp
+// describes the outcome, but holds no key-value pairs. Those are in body, which
+// has a valid range response for each of keys if resp.Status is OK. isTooLarge
+// is true if the request or the response exceeded a size limit.
 func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	keys []Range) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
 	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
@@ -132,7 +133,9 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	return resp, body, isTooLarge
 }
 
-// isValidBatchResponse is like isValidResponse, for the response to a batch.
+// isValidBatchResponse reports whether body has one range response for each of
+// keys, and the revision and number of records of each are possible for the
+// request. See [isValidResponse].
 func isValidBatchResponse(body *pb.TxnResponse, keys []Range) bool {
 	if len(body.GetResponses()) != len(keys) {
 		return false

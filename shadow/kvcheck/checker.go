@@ -236,9 +236,11 @@ func (c *Checker) readMemberWithRecover(ctx context.Context, m *cluster.Member, 
 	return resp
 }
 
-// notifyIfMismatched calls the sink if latest, which is m's response to req,
-// differs from a recent response or from first. The latter is the first
-// response of the same comparison, which c.recent may have evicted already.
+// notifyIfMismatched calls [Sink.RecordMismatch] for each key on which latest,
+// which is m's response to req, differs from another member's response. It
+// compares latest with the recent responses to the same request, and with
+// first. The latter is the first response of the same comparison, which
+// c.recent may have evicted already.
 func (c *Checker) notifyIfMismatched(m *cluster.Member, req rangeRequest, first, latest Response) {
 	keys, otherID := c.recent.add(m, req, latest)
 	if len(keys) == 0 && first.MemberID != latest.MemberID {
@@ -299,7 +301,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 
 // chargeResponseBytes counts a response of the given size toward m's byte limit
 // and the metrics, and returns the number of bytes that it counted.
-func (c *Checker) chargeResponseBytes(m *cluster.Member, status ReadStatus, bytes int) int {
+func (c *Checker) chargeResponseBytes(m *cluster.Member, status ReadStatus, bytes int) (chargedBytes int) {
 	if status == ResourceExhausted {
 		// The number of bytes received is unknown, so assume the maximum.
 		bytes = cluster.MaxResponseBytes
@@ -343,8 +345,12 @@ func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys k
 
 // admitAndSend calls send, which sends one request to m, once the rate limit
 // allows it, no other member is reading any of keys, and no other request to m
-// is in flight. keys is nil if the request reads no keys. Waiting takes time,
-// so the request has to be admitted both before and after.
+// is in flight. keys is nil if the request reads no keys.
+//
+// The request is not sent if the quarantine blocks it, checks are paused, or
+// the Checker is backing off from m and ignoreBackoff is false. These
+// conditions can change during the wait, so they are checked both before and
+// after it.
 func (c *Checker) admitAndSend(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)

@@ -23,8 +23,9 @@ const (
 	// healthy before a range that was quarantined only once is forgotten. With the
 	// default limits, the scrub reads the range again well within this time.
 	probationTime = time.Hour
-	// maxInterruptions limits the number of interruptions that a Quarantine
-	// stores. A batch counts as one.
+	// maxInterruptions limits how many interruptions a [Quarantine] stores. An
+	// interruption is a read during which the connection to the member broke,
+	// possibly because the read crashed it. A batch of reads counts as one.
 	maxInterruptions = 1000
 )
 
@@ -295,7 +296,9 @@ func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	return OK
 }
 
-// blockedKeys returns the keys of each interruption that is quarantined now.
+// blockedKeys returns the keys that must not be read now because reading them
+// may have crashed a member. It returns one set for each request during which
+// the connection broke.
 func (q *Quarantine) blockedKeys() []keySet {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -352,8 +355,8 @@ func (q *Quarantine) Describe(formatRange func(key, end []byte) (from, to string
 	return descriptions
 }
 
-// Len returns the number of ranges that are quarantined now. The keys of one
-// batch count as one range.
+// Len returns the number of ranges that must not be read now because reading
+// them may have crashed a member. The keys of one batch count as one range.
 func (q *Quarantine) Len() int { return len(q.Interruptions()) }
 
 // Overlaps reports whether r overlaps a quarantined range.

@@ -480,8 +480,9 @@ func (s LeaseSample) isAtSameIndex(other LeaseSample) bool {
 		other.CommittedAfter == s.AppliedBefore
 }
 
-// leaseMismatchEpochs holds the connection epochs in which the two members of a
-// leaseMismatch responded.
+// leaseMismatchEpochs identifies the connections on which the two members of a
+// leaseMismatch responded: the member that has the lease and the one that lacks
+// it. A member's connection epoch changes whenever Parallax reconnects to it.
 type leaseMismatchEpochs struct{ presentOn, missingOn uint64 }
 
 // recordSameIndexLeaseMismatches adds to m.sameIndexLeaseMismatches the leases

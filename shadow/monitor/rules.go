@@ -28,8 +28,10 @@ type RuleInfo struct {
 	RunbookSection string
 	Summary        string
 
-	// CounterName names the counter in which an incident counts the check's
-	// divergences. It is empty for the key check, which has four counters.
+	// CounterName is the JSON field in which an incident's saved state counts the
+	// check's divergences. It is empty for the key check, which has separate
+	// fields for keys that are missing, different, extra, or differ only in their
+	// revisions.
 	CounterName string
 
 	// AffectsReads is set if clients of a member with such a divergence read

@@ -103,7 +103,7 @@ func (q *taskQueue) wakeConsumer() {
 
 // setMinTasksToWake makes q signal taskAdded only while it holds at least n
 // tasks, which may be the case already. It returns the current number of tasks.
-func (q *taskQueue) setMinTasksToWake(n int) int {
+func (q *taskQueue) setMinTasksToWake(n int) (numQueued int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.minTasksToWake = n
@@ -149,16 +149,17 @@ func (q *taskQueue) pop(window int) *Task {
 
 // popBatch removes and returns up to maxTasks tasks, and stops early once their
 // expected size reaches maxBatchBytes. From each list, it takes the tasks that
-// were observed after cutoff in order of arrival, and then the others, newest
-// first.
-func (q *taskQueue) popBatch(maxTasks int, cutoff time.Time) []*Task {
+// were observed later than preferAfter in order of arrival, and then the
+// others, newest first.
+func (q *taskQueue) popBatch(maxTasks int, preferAfter time.Time) []*Task {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	batch := make([]*Task, 0, min(maxTasks, q.numTasks))
 	for size := 0; len(batch) < cap(batch) && size < maxBatchBytes; {
 		list := q.nextListIndex()
 		tasks := q.lists[list]
-		task := q.remove(list, sort.Search(len(tasks)-1, func(i int) bool { return tasks[i].ObservedAt.After(cutoff) }))
+		isPreferred := func(i int) bool { return tasks[i].ObservedAt.After(preferAfter) }
+		task := q.remove(list, sort.Search(len(tasks)-1, isPreferred))
 		batch = append(batch, task)
 		size += task.estimatedRecordBytes
 	}

@@ -20,9 +20,9 @@ const (
 	// recentWindowSeconds is the length of the period that a [RecentWrites]
 	// describes.
 	recentWindowSeconds = 5 * 60
-	// recentDelaySeconds is the number of whole seconds between the end of that
-	// period and the current second. More recent writes are left out because
-	// their checks are usually still in progress.
+	// recentDelaySeconds is the number of whole seconds between the end of the
+	// period that a [RecentWrites] describes and the current second. More recent
+	// writes are left out because their checks are usually still in progress.
 	recentDelaySeconds = 2
 )
 
@@ -60,7 +60,8 @@ type writeCountWindow struct {
 	buckets [recentWindowSeconds + recentDelaySeconds + 1]writeBucket
 }
 
-// A writeBucket holds the counts of one second.
+// A writeBucket counts the write requests that were observed during one second,
+// and how many of them changed nothing or were verified.
 type writeBucket struct {
 	secondsSinceStart int
 	writeCounts

@@ -137,10 +137,10 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 	}
 }
 
-// enqueueReferenceTasks queues the tasks that were created from the reference
-// watch's events for one revision, unless a proxied request has produced tasks
-// for the same keys. It drops the tasks that were verified recently or are rate
-// limited.
+// enqueueReferenceTasks queues the tasks that were created for one revision
+// from the events of the reference watch (Parallax's own watch of all keys),
+// unless a proxied request has produced tasks for the same keys. It drops the
+// tasks that were verified recently or are rate limited.
 func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
 	if s.sampledRevisions.take(tasks[0].Revision) {
 		return

@@ -46,7 +46,9 @@ const (
 	VotesMissing
 	// NoMajority means that no group can reach a majority, as in a tie.
 	NoMajority
-	// Attributed means that a group has a majority of independent votes.
+	// Attributed means that a group of members that agree has a majority of the
+	// votes. Voters whose databases originate from the same member, through
+	// snapshot transfers, count as one vote.
 	Attributed
 )
 
