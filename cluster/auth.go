@@ -69,9 +69,9 @@ type authSession struct {
 	token        atomic.Pointer[string]  // nil if not logged in
 	loginProblem atomic.Pointer[Problem] // why the last login failed; its URL is empty
 
-	// hasReconnected makes the next login ignore the backoff from earlier
+	// shouldResetLoginBackoff makes the next login ignore the backoff from earlier
 	// rejections, because a restored member may have different passwords.
-	hasReconnected atomic.Bool
+	shouldResetLoginBackoff atomic.Bool
 
 	ctx    context.Context // canceled by close
 	cancel context.CancelFunc
@@ -203,7 +203,7 @@ func isEtcdError(err, target error) bool {
 // reset discards the token, because the connection is being replaced.
 func (s *authSession) reset() {
 	s.token.Store(nil)
-	s.hasReconnected.Store(true)
+	s.shouldResetLoginBackoff.Store(true)
 }
 
 // close cancels any login in progress. It does not wait for the login to
@@ -220,7 +220,7 @@ func (s *authSession) renewToken(
 	ctx context.Context, conn *grpc.ClientConn, rejected *string,
 ) (token *string, ok bool) {
 	done := s.loginGroup.DoChan("", func() (any, error) {
-		if s.hasReconnected.Swap(false) {
+		if s.shouldResetLoginBackoff.Swap(false) {
 			s.loginInterval = minLoginInterval
 		}
 		current := s.token.Load()

@@ -28,13 +28,13 @@ type KeyAtRevision struct {
 // request. That requires a Status response from the current connection epoch in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
-func (m *Member) CanBatch() bool { return m.canBatchInEpoch(m.Epoch()) }
+func (m *Member) CanBatch() bool { return m.canBatchOnConnection(m.Epoch()) }
 
-// canBatchInEpoch reports whether epoch identifies the current connection to
-// the member, and the member has reported on that connection that it is a voter
-// and runs a version of etcd that a read-only transaction cannot crash.
-func (m *Member) canBatchInEpoch(epoch uint64) bool {
-	return epoch != 0 && !m.IsLearner && m.conn.batchSupportEpoch.Load() == epoch && m.Epoch() == epoch
+// canBatchOnConnection reports whether epoch identifies the current connection
+// to the member, and the member has reported on that connection that it is a
+// voter and runs a version of etcd that a read-only transaction cannot crash.
+func (m *Member) canBatchOnConnection(epoch uint64) bool {
+	return epoch != 0 && !m.IsLearner && m.conn.txnSupportConnEpoch.Load() == epoch && m.Epoch() == epoch
 }
 
 // PinnedBatch reads one or more keys from the member's own store in a
@@ -47,8 +47,8 @@ func (m *Member) canBatchInEpoch(epoch uint64) bool {
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	gate := &batchEpochGate{member: m, epoch: m.Epoch()}
-	if !m.canBatchInEpoch(gate.epoch) {
+	gate := &txnReconnectGuard{member: m, checkedConnEpoch: m.Epoch()}
+	if !m.canBatchOnConnection(gate.checkedConnEpoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
 
@@ -59,8 +59,8 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 		}}
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(gate))
-	if gate.hasBlockedSend.Load() {
-		// The batchEpochGate aborted the call with ErrBatchUnsupported before it was
+	if gate.didAbortSend.Load() {
+		// The txnReconnectGuard aborted the call with ErrBatchUnsupported before it was
 		// sent, and gRPC converted that to a status error. Restore the original, so
 		// that the caller can recognize it.
 		resp.Err = ErrBatchUnsupported
@@ -68,8 +68,8 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	return resp
 }
 
-// A batchEpochGate keeps a transaction from being sent in any epoch other than
-// the one in which the member's version was checked.
+// A txnReconnectGuard keeps a transaction from being sent in any epoch other
+// than the one in which the member's version was checked.
 //
 // A check before the call is not enough. gRPC holds a call while it reconnects,
 // and repeats one that the server did not process, so the request could reach a
@@ -77,38 +77,38 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 // per-call credentials, which gRPC consults for every attempt, after it has
 // chosen the connection and before it sends anything. An epoch starts when its
 // connection is dialed, so the gate sees the change if that connection is new.
-type batchEpochGate struct {
-	member         *Member
-	epoch          uint64
-	hasBlockedSend atomic.Bool
+type txnReconnectGuard struct {
+	member           *Member
+	checkedConnEpoch uint64
+	didAbortSend     atomic.Bool
 }
 
-func (g *batchEpochGate) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	if !g.member.canBatchInEpoch(g.epoch) {
-		g.hasBlockedSend.Store(true)
+func (g *txnReconnectGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if !g.member.canBatchOnConnection(g.checkedConnEpoch) {
+		g.didAbortSend.Store(true)
 		return nil, ErrBatchUnsupported
 	}
 	return nil, nil
 }
 
-func (*batchEpochGate) RequireTransportSecurity() bool { return false }
+func (*txnReconnectGuard) RequireTransportSecurity() bool { return false }
 
-// recordBatchSupport records in c.batchSupportEpoch whether reads may be
+// recordTxnSupport records in c.txnSupportConnEpoch whether reads may be
 // batched in transactions, which requires that resp shows a voter with a
 // version of etcd that they cannot crash. epoch identifies the connection on
 // which the Status request must have been both sent and answered.
-func (c *endpointConn) recordBatchSupport(resp *pb.StatusResponse, epoch uint64) {
-	if resp.GetIsLearner() || !isReadOnlyTxnSafe(resp.GetVersion()) {
+func (c *endpointConn) recordTxnSupport(resp *pb.StatusResponse, epoch uint64) {
+	if resp.GetIsLearner() || !survivesFailedReadTxn(resp.GetVersion()) {
 		epoch = 0
 	}
-	c.batchSupportEpoch.Store(epoch)
+	c.txnSupportConnEpoch.Store(epoch)
 }
 
 // etcd3Release matches the version of a final release of etcd 3, and captures
 // its minor and patch numbers.
 var etcd3Release = regexp.MustCompile(`^3\.(\d{1,4})\.(\d{1,4})$`)
 
-// isReadOnlyTxnSafe reports whether the given version of etcd survives a
+// survivesFailedReadTxn reports whether the given version of etcd survives a
 // read-only transaction that fails or is canceled while it is being executed.
 //
 // etcd 3.5 panicked on the error itself (etcd #14110), and later when it logged
@@ -117,7 +117,7 @@ var etcd3Release = regexp.MustCompile(`^3\.(\d{1,4})\.(\d{1,4})$`)
 // there once its revision has been checked: 3.4 ignores the cancellation, and
 // holds a lock that keeps a compaction from starting. Pre-releases and
 // unrecognized versions are presumed to be affected.
-func isReadOnlyTxnSafe(version string) bool {
+func survivesFailedReadTxn(version string) bool {
 	match := etcd3Release.FindStringSubmatch(version)
 	if match == nil {
 		return false

@@ -29,7 +29,8 @@ const missedProbesBeforeRedial = 5
 
 // steadyProbes is the number of successful probes that must follow a Status
 // timeout before an endpoint counts as steady again. A steady endpoint is
-// evidence that the cluster is not slow as a whole; see probeState.isStalled.
+// evidence that the cluster is not slow as a whole; see
+// probeState.isMemberStalled.
 const steadyProbes = 10
 
 // probeState holds what the probes and member list requests have shown about an
@@ -47,20 +48,21 @@ type probeState struct {
 	// before the endpoint counts as free of recent timeouts. A Status timeout
 	// resets it to steadyProbes.
 	probesUntilRecovered int
-	// isProbeRefused reports whether the endpoint refuses Status or the login, and
+	// rejectsStatus reports whether the endpoint refuses Status or the login, and
 	// is not expected to stop doing so without an operator's action.
-	isProbeRefused bool
-	// isCertRejected reports whether the endpoint is alive, but a certificate
+	rejectsStatus bool
+	// isBlockedByCertError reports whether the endpoint is alive, but a certificate
 	// error prevents the connection on which Status is sent.
-	isCertRejected bool
+	isBlockedByCertError bool
 	// readProbe holds the results of the anonymous reads that probeRead sends to
 	// detect a stalled member when Parallax has no user.
-	readProbe anonymousReadProbeState
+	readProbe stallProbeState
 
 	health healthResult // the result of the last health check
-	// isNotServing is true if the last health check returned NOT_SERVING, and
-	// either Status failed or the previous health check returned NOT_SERVING too.
-	isNotServing bool
+	// healthReportsNotServing is true if the last health check returned
+	// NOT_SERVING, and either Status failed or the previous health check returned
+	// NOT_SERVING too.
+	healthReportsNotServing bool
 	// lastContactAt is when the endpoint last responded to Status or to the
 	// health check. If it never has, it is the start of the first probe.
 	lastContactAt      time.Time
@@ -71,24 +73,24 @@ type probeState struct {
 
 	status            *pb.StatusResponse // from the last successful probe
 	statusRequestedAt time.Time
-	// statusEpoch identifies the connection on which status was received. The
+	// statusConnEpoch identifies the connection on which status was received. The
 	// epoch increases with every reconnect.
-	statusEpoch uint64
-	clusterID   uint64
-	memberID    quorum.MemberID
-	isLearner   bool
+	statusConnEpoch uint64
+	clusterID       uint64
+	memberID        quorum.MemberID
+	isLearner       bool
 	// leaderlessProbes counts the consecutive probes that reported no leader.
 	// leaderlessSince is the time of the first of them.
 	leaderlessProbes int
 	leaderlessSince  time.Time
 
 	// caughtUpSince is the time since which the member has been caught up during
-	// caughtUpEpoch, or zero if it is not. See updateCaughtUp.
-	caughtUpSince time.Time
-	caughtUpEpoch uint64
+	// caughtUpConnEpoch, or zero if it is not. See updateCaughtUp.
+	caughtUpSince     time.Time
+	caughtUpConnEpoch uint64
 
-	voters      []routing.Voter // from the member's own list; nil if unknown
-	votersEpoch uint64          // the epoch in which the probe requested voters
+	voters          []routing.Voter // from the member's own list; nil if unknown
+	votersConnEpoch uint64          // the epoch in which the probe requested voters
 
 	// appliedPrevCommit reports whether the member has applied the commit index
 	// that it reported in the previous Status response.
@@ -142,7 +144,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	next.err = err
 	next.recordHealth(health)
 	next.updateMissCounts(startedAt)
-	c.recordProbeRefusal(&next)
+	c.recordStatusRejection(&next)
 	c.probeRead(probeCtx, &next)
 	if err != nil {
 		next.consecutiveFailures++
@@ -156,7 +158,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	}
 
 	next.consecutiveFailures = 0
-	next.statusEpoch = statusEpoch
+	next.statusConnEpoch = statusEpoch
 	next.statusRequestedAt = startedAt
 	next.recordStatus(resp)
 	c.refreshVoters(probeCtx, &next)
@@ -190,7 +192,7 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 	// blocks the login that follows a redial. The exception is an endpoint that is
 	// already known to reject Status or the login.
 	switch code := status.Code(s.err); {
-	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.isProbeRefused:
+	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.rejectsStatus:
 		s.consecutiveStatusTimeouts++
 		s.probesUntilRecovered = steadyProbes
 	case code == codes.OK:
@@ -217,7 +219,7 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 func (s *probeState) recordHealth(health healthResult) {
 	// Ignore a first NOT_SERVING result if Status succeeded, because the
 	// defragmentation that caused it was short and is already over.
-	s.isNotServing = health == healthNotServing && (s.err != nil || s.health == healthNotServing)
+	s.healthReportsNotServing = health == healthNotServing && (s.err != nil || s.health == healthNotServing)
 	s.health = health
 	if s.err == nil {
 		// Status succeeded, so recordStatus takes the member's role and leader from
@@ -237,28 +239,28 @@ func (s *probeState) recordHealth(health healthResult) {
 	}
 }
 
-// recordProbeRefusal records after a probe whether the endpoint is alive but
-// rejects Parallax. It sets state.isCertRejected for a TLS certificate error.
-// It sets state.isProbeRefused for that error too, and if the login has failed
-// permanently or etcd has answered Status with an error.
-func (c *endpointConn) recordProbeRefusal(state *probeState) {
+// recordStatusRejection records after a probe whether the endpoint is alive but
+// rejects Parallax. It sets state.isBlockedByCertError for a TLS certificate
+// error. It sets state.rejectsStatus for that error too, and if the login has
+// failed permanently or etcd has answered Status with an error.
+func (c *endpointConn) recordStatusRejection(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection. Once a
 	// certificate has been rejected, any connection error is therefore treated as
 	// another rejection.
-	stillRejected := state.isCertRejected && c.connectErr.Load() != nil
-	state.isCertRejected = state.err != nil && state.health != healthNoResponse &&
+	stillRejected := state.isBlockedByCertError && c.connectErr.Load() != nil
+	state.isBlockedByCertError = state.err != nil && state.health != healthNoResponse &&
 		(state.health == healthTLSRejected || stillRejected || c.hasCertificateError())
 
 	switch {
-	case state.isCertRejected:
-		state.isProbeRefused = true
+	case state.isBlockedByCertError:
+		state.rejectsStatus = true
 	case isNoResponse(state.err):
-		state.isProbeRefused = state.isProbeRefused && state.consecutiveMisses < 2
+		state.rejectsStatus = state.rejectsStatus && state.consecutiveMisses < 2
 	case status.Code(state.err) == codes.Aborted: // Parallax is not logged in
 		problem := c.auth.loginProblem.Load()
-		state.isProbeRefused = problem != nil && problem.IsPermanent()
+		state.rejectsStatus = problem != nil && problem.IsPermanent()
 	default:
-		state.isProbeRefused = state.err != nil
+		state.rejectsStatus = state.err != nil
 	}
 }
 
@@ -299,7 +301,7 @@ func (s *probeState) recordLeader(hasLeader bool) {
 // because a member can rejoin with an outdated list and catch up soon after.
 func (c *endpointConn) refreshVoters(ctx context.Context, state *probeState) {
 	epoch := c.epoch.Load()
-	isNewEpoch := state.votersEpoch != epoch
+	isNewEpoch := state.votersConnEpoch != epoch
 	if !isNewEpoch && !c.isForeign.Load() {
 		return
 	}
@@ -309,7 +311,7 @@ func (c *endpointConn) refreshVoters(ctx context.Context, state *probeState) {
 	// If the request fails, keep a list that was read in the same epoch.
 	if voters := c.fetchLocalVoters(ctx); voters != nil || isNewEpoch {
 		state.voters = voters
-		state.votersEpoch = epoch
+		state.votersConnEpoch = epoch
 	}
 }
 

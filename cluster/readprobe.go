@@ -9,20 +9,20 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// An anonymousReadProbeState holds the results of the anonymous reads that
+// A stallProbeState holds the results of the anonymous reads that
 // detect a stalled member when Parallax has no user.
 //
 // A member rejects an anonymous Status request at once, even during a
 // defragmentation. It rejects an anonymous linearizable read too, but only
 // after it has applied all committed entries. That read therefore times out on
 // a defragmenting member as soon as any client writes to the cluster.
-type anonymousReadProbeState struct {
+type stallProbeState struct {
 	consecutiveTimeouts int // consecutive probes whose read timed out
 	// probesUntilRecovered is the number of reads that must still complete without
-	// a timeout before isReliablyAnswered can be true. It is reset to steadyProbes
-	// when a read or a Status request times out.
-	probesUntilRecovered int
-	isReliablyAnswered   bool // the read was answered, and none has timed out recently
+	// a timeout before respondsWithoutTimeouts can be true. It is reset to
+	// steadyProbes when a read or a Status request times out.
+	probesUntilRecovered    int
+	respondsWithoutTimeouts bool // the read was answered, and none has timed out recently
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
@@ -35,7 +35,7 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 		// reads, but keep the recovery countdown, and restart it if Status timed out.
 		// An overloaded member may fail the probe before a read is sent, and must not
 		// count as recovered as soon as it answers one read.
-		state.readProbe = anonymousReadProbeState{probesUntilRecovered: state.readProbe.probesUntilRecovered}
+		state.readProbe = stallProbeState{probesUntilRecovered: state.readProbe.probesUntilRecovered}
 		if state.consecutiveStatusTimeouts > 0 {
 			state.readProbe.probesUntilRecovered = steadyProbes
 		}
@@ -47,21 +47,21 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	// the same deadline, and may be the first to report it, with a code other than
 	// DeadlineExceeded.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
-		state.readProbe = anonymousReadProbeState{
+		state.readProbe = stallProbeState{
 			consecutiveTimeouts:  state.readProbe.consecutiveTimeouts + 1,
 			probesUntilRecovered: steadyProbes,
 		}
 		return
 	}
 	remaining := max(state.readProbe.probesUntilRecovered-1, 0)
-	state.readProbe = anonymousReadProbeState{
-		probesUntilRecovered: remaining, isReliablyAnswered: remaining == 0 && !isNoResponse(err),
+	state.readProbe = stallProbeState{
+		probesUntilRecovered: remaining, respondsWithoutTimeouts: remaining == 0 && !isNoResponse(err),
 	}
 }
 
 // hasStalledReads reports whether the endpoint's anonymous reads keep timing
 // out, while no other endpoint is slow and at least one answers them reliably.
-// It replaces [probeState.isStalled] for an endpoint that rejects Status
+// It replaces [probeState.isMemberStalled] for an endpoint that rejects Status
 // because Parallax has no user. The cluster of such an endpoint is unknown, so
 // it is compared with all other endpoints.
 func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
@@ -77,7 +77,7 @@ func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn)
 		if peer.readProbe.consecutiveTimeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.readProbe.isReliablyAnswered
+		hasSteadyPeer = hasSteadyPeer || peer.readProbe.respondsWithoutTimeouts
 	}
 	return hasSteadyPeer
 }

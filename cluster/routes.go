@@ -31,9 +31,9 @@ type routeUpdater struct {
 	// These fields are written with mu held, and can be read without it.
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
-	// probesRefused is true while the members are alive but reject Status, for
-	// example for lack of credentials. See [Tracker.ProbesRefused].
-	probesRefused atomic.Bool
+	// membersRejectStatus is true while the members are alive but reject Status,
+	// for example for lack of credentials. See [Tracker.MembersRejectStatus].
+	membersRejectStatus atomic.Bool
 }
 
 func newRouteUpdater(cfg *Config, conns *connPool) *routeUpdater {
@@ -70,7 +70,7 @@ func (r *routeUpdater) update() {
 	for _, c := range conns {
 		c.isForeign.Store(r.router.Pin.IsForeign(c.routingStatus(r.cfg.timeUnit, conns)))
 	}
-	decision.DrainAtOnce = blockedEndpoints(statuses)
+	decision.DrainAtOnce = stalledOrNotServingEndpoints(statuses)
 	r.lastDecision.Store(&decision)
 	r.servedClusterID.Store(r.router.Pin.ClusterID)
 	if r.cfg.SavePin != nil && r.router.Pin.ClusterID != 0 {
@@ -79,16 +79,16 @@ func (r *routeUpdater) update() {
 
 	if r.cfg.OnRoutes != nil {
 		r.cfg.OnRoutes(decision.Routes)
-		r.updateProbesRefused(conns)
+		r.updateMembersRejectStatus(conns)
 	}
 	if r.cfg.OnRoutingDecision != nil {
 		r.cfg.OnRoutingDecision(decision)
 	}
 }
 
-// blockedEndpoints returns the endpoints that are alive but serve no requests.
-// Their clients gain nothing from being drained gradually.
-func blockedEndpoints(statuses []routing.EndpointStatus) []endpoint.Endpoint {
+// stalledOrNotServingEndpoints returns the endpoints that are alive but serve
+// no requests. Their clients gain nothing from being drained gradually.
+func stalledOrNotServingEndpoints(statuses []routing.EndpointStatus) []endpoint.Endpoint {
 	var blocked []endpoint.Endpoint
 	for _, status := range statuses {
 		if status.IsStalled || status.IsNotServing {
@@ -98,12 +98,12 @@ func blockedEndpoints(statuses []routing.EndpointStatus) []endpoint.Endpoint {
 	return blocked
 }
 
-// updateProbesRefused updates r.probesRefused and logs when it changes. The
-// flag is set when a configured endpoint rejects Status, for example for lack
-// of credentials, and none accepts it. It is cleared when one accepts it, not
-// counting those of a foreign cluster, and stays the same while no endpoint
-// responds. r.mu must be held.
-func (r *routeUpdater) updateProbesRefused(conns []*endpointConn) {
+// updateMembersRejectStatus updates r.membersRejectStatus and logs when it
+// changes. The flag is set when a configured endpoint rejects Status, for
+// example for lack of credentials, and none accepts it. It is cleared when one
+// accepts it, not counting those of a foreign cluster, and stays the same while
+// no endpoint responds. r.mu must be held.
+func (r *routeUpdater) updateMembersRejectStatus(conns []*endpointConn) {
 	var anyRefused, anyAccepted bool
 	for _, c := range conns {
 		state := c.state.Load()
@@ -113,14 +113,14 @@ func (r *routeUpdater) updateProbesRefused(conns []*endpointConn) {
 		if state.probedAt.IsZero() {
 			return
 		}
-		anyRefused = anyRefused || state.isProbeRefused
+		anyRefused = anyRefused || state.rejectsStatus
 		anyAccepted = anyAccepted || state.err == nil && !c.isForeign.Load()
 	}
 
 	switch {
-	case anyAccepted && r.probesRefused.Swap(false):
+	case anyAccepted && r.membersRejectStatus.Swap(false):
 		r.cfg.Logger.Info("members accept Status probes again")
-	case !anyAccepted && anyRefused && !r.probesRefused.Swap(true):
+	case !anyAccepted && anyRefused && !r.membersRejectStatus.Swap(true):
 		r.cfg.Logger.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
 			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
 				"accept its credentials; 'parallax status' shows the error for each endpoint")
@@ -138,7 +138,7 @@ func (r *routeUpdater) clusterID() uint64 {
 func (r *routeUpdater) restorePin(pin routing.ClusterPin) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.router.Pin = pin.ForEndpoints(r.cfg.Endpoints)
+	r.router.Pin = pin.ReconcileWithEndpoints(r.cfg.Endpoints)
 	r.servedClusterID.Store(r.router.Pin.ClusterID)
 }
 
@@ -193,32 +193,32 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	}
 
 	status := routing.EndpointStatus{
-		Endpoint:         c.endpoint,
-		ConnectionEpoch:  c.epoch.Load(),
-		IsLocal:          c.isLocal(),
-		IsLoop:           c.isLoop.Load(),
-		IsLoadBalancer:   state.isLoadBalancer,
-		Probed:           !state.probedAt.IsZero(),
-		MayHaveRestarted: c.mayHaveRestarted(state),
-		ClusterID:        state.clusterID,
-		MemberID:         state.memberID,
-		Voters:           state.voters,
-		IsClone:          state.isClone,
-		IsLearner:        state.isLearner,
-		IsNotServing:     state.isNotServing,
-		CommitIndex:      state.status.GetRaftIndex(),
-		AppliedIndex:     cmp.Or(state.status.GetRaftAppliedIndex(), state.status.GetRaftIndex()),
-		Revision:         state.status.GetHeader().GetRevision(),
+		Endpoint:          c.endpoint,
+		ConnectionEpoch:   c.epoch.Load(),
+		IsLocal:           c.isLocal(),
+		IsLoop:            c.isLoop.Load(),
+		IsLoadBalancer:    state.isLoadBalancer,
+		Probed:            !state.probedAt.IsZero(),
+		MayHaveRestarted:  c.mayHaveRestarted(state),
+		ClusterID:         state.clusterID,
+		MemberID:          state.memberID,
+		Voters:            state.voters,
+		IsInClonedCluster: state.isClone,
+		IsLearner:         state.isLearner,
+		IsNotServing:      state.healthReportsNotServing,
+		CommitIndex:       state.status.GetRaftIndex(),
+		AppliedIndex:      cmp.Or(state.status.GetRaftAppliedIndex(), state.status.GetRaftIndex()),
+		Revision:          state.status.GetHeader().GetRevision(),
 	}
 	if state.leaderlessProbes > 0 {
 		status.LeaderlessFor = observedDuration(state.leaderlessSince, state.leaderlessProbes)
 	}
-	if state.isProbeRefused && state.statusEpoch != c.epoch.Load() {
+	if state.rejectsStatus && state.statusConnEpoch != c.epoch.Load() {
 		// Clear the member's identity and progress. It has not identified itself on
 		// this connection, so it may have been restored or replaced. It refuses
 		// probes, so an outdated identity could otherwise keep it out of rotation
 		// indefinitely.
-		status.ClusterID, status.MemberID, status.Voters, status.IsClone = 0, 0, nil, false
+		status.ClusterID, status.MemberID, status.Voters, status.IsInClonedCluster = 0, 0, nil, false
 		status.CommitIndex, status.AppliedIndex, status.Revision = 0, 0, 0
 	}
 
@@ -227,13 +227,13 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	switch {
 	case state.probesSinceContact >= 2:
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
-	case state.isProbeRefused:
+	case state.rejectsStatus:
 		status.StatusRejected = true
 		status.IsStalled = c.hasStalledReads(state, conns)
 		status.IsSlow = status.IsStalled
 	case state.consecutiveMisses >= 2 || state.consecutiveStatusTimeouts >= 2:
 		status.IsSlow = true
-		status.IsStalled = state.isStalled(conns)
+		status.IsStalled = state.isMemberStalled(conns)
 	case state.err != nil && !isNoResponse(state.err):
 		// Status failed because Parallax's login has not completed yet.
 		status.StatusRejected = true
@@ -260,7 +260,7 @@ func (c *endpointConn) isLocal() bool {
 // is not taken as a sign of a restart.
 func (c *endpointConn) mayHaveRestarted(state *probeState) bool {
 	return state.clusterID != 0 &&
-		!state.isCertRejected &&
+		!state.isBlockedByCertError &&
 		state.endedEpochAtResponse != c.endedEpoch.Load()
 }
 
@@ -288,12 +288,12 @@ func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Loa
 // saved. It must be called before [Tracker.Run].
 func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
 
-// SetAcceptClusterToken sets the value of --accept-cluster, which takes effect
-// after the next probe. See [routing.Router.AcceptClusterToken].
-func (t *Tracker) SetAcceptClusterToken(token string) {
+// SetAcceptClusterFlag sets the value of --accept-cluster, which takes effect
+// after the next probe. See [routing.Router.AcceptClusterFlag].
+func (t *Tracker) SetAcceptClusterFlag(token string) {
 	t.routes.mu.Lock()
 	defer t.routes.mu.Unlock()
-	t.routes.router.AcceptClusterToken = token
+	t.routes.router.AcceptClusterFlag = token
 }
 
 // SetDivergentMembers replaces the list of members that have diverged from the
@@ -307,10 +307,10 @@ func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
 	}
 }
 
-// ProbesRefused reports whether the members refuse the Status probes, so that
-// clients are routed by the health checks alone. It is always false if
+// MembersRejectStatus reports whether the members refuse the Status probes, so
+// that clients are routed by the health checks alone. It is always false if
 // [Config.OnRoutes] is nil.
-func (t *Tracker) ProbesRefused() bool { return t.routes.probesRefused.Load() }
+func (t *Tracker) MembersRejectStatus() bool { return t.routes.membersRejectStatus.Load() }
 
 // IsReachable reports whether ep responded to its last probe, even if only with
 // an error.

@@ -29,10 +29,10 @@ var (
 // A Watch is a watch of all keys on one member. It is not safe for concurrent
 // use.
 type Watch struct {
-	// Epoch is the member's connection epoch (see [Member.Epoch]) when the watch
-	// was created. The watch fails if the epoch changes, so all of its events come
-	// from the same etcd process.
-	Epoch uint64
+	// ConnectionEpoch is the member's connection epoch (see [Member.Epoch]) when
+	// the watch was created. The watch fails if the epoch changes, so all of its
+	// events come from the same etcd process.
+	ConnectionEpoch uint64
 	// CreatedRevision is the member's revision when it confirmed the watch.
 	CreatedRevision int64
 
@@ -53,7 +53,7 @@ type Watch struct {
 // etcd checks the auth token only when a watch is created, so an established
 // watch is not affected when the token expires.
 func (m *Member) Watch(ctx context.Context) (*Watch, error) {
-	w := &Watch{Epoch: m.Epoch(), member: m}
+	w := &Watch{ConnectionEpoch: m.Epoch(), member: m}
 	ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
 	var err error
 	w.stream, err = pb.NewWatchClient(m.conn.client).Watch(ctx)
@@ -99,7 +99,7 @@ func (w *Watch) receive() (*pb.WatchResponse, error) {
 	header := resp.GetHeader()
 	isSameMember := header.GetClusterId() == w.member.clusterID && quorum.MemberID(header.GetMemberId()) == w.member.ID
 	switch {
-	case !isSameMember || w.Epoch == 0 || w.member.Epoch() != w.Epoch:
+	case !isSameMember || w.ConnectionEpoch == 0 || w.member.Epoch() != w.ConnectionEpoch:
 		return nil, errWatchSourceChanged
 	case resp.GetCompactRevision() != 0:
 		return nil, ErrWatchCompacted

@@ -35,7 +35,7 @@ func (c *Config) connectionSection() optionSection {
 		"use plain HTTP for endpoints that have no scheme, unless a TLS flag is set; set it to false to use HTTPS")
 	s.add("tls-server-name", stringValue(&c.TLSServerName, "name"),
 		"host name to verify the members' TLS certificates against (default: the host of each endpoint)")
-	s.add("user", userValue(&c.User),
+	s.add("user", userCredentialsValue(&c.User),
 		"etcd user for Parallax's own requests, if etcd has authentication enabled; the user needs read access to "+
 			"all keys. These credentials are never applied to clients of the proxy")
 	s.add(passwordOption, passwordValue(&c.Password),
@@ -53,7 +53,7 @@ func (c *Config) connectionSection() optionSection {
 // RegisterConnectionFlags adds the connection flags to a command other than
 // serve, which gets them from [RegisterFlags]. [LoadConnection] parses them.
 func RegisterConnectionFlags(flags *pflag.FlagSet) {
-	registerUnparsedFlags(flags, Default().connectionSection().FlagSet)
+	registerRawArgsFlags(flags, Default().connectionSection().FlagSet)
 	registerIgnoredEtcdctlFlags(flags)
 }
 

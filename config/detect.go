@@ -18,9 +18,9 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// An etcdConfigFile is a file on a Kubernetes control-plane node that contains
-// the address and certificate paths of an etcd.
-type etcdConfigFile struct {
+// An etcdSettingsSource is a file on a Kubernetes control-plane node that
+// contains the address and certificate paths of an etcd.
+type etcdSettingsSource struct {
 	name string // the installer or program that the file belongs to
 	path string
 	// toClientCertPath converts a certificate or key path in the file to the path
@@ -43,7 +43,7 @@ const (
 
 // readFile returns the content of the source's file under root. It also finds a
 // kubeadm manifest that a repair has moved away.
-func (s etcdConfigFile) readFile(root string) ([]byte, error) {
+func (s etcdSettingsSource) readFile(root string) ([]byte, error) {
 	content, err := readTrustedFile(filepath.Join(root, s.path))
 	if s.path == kubeadmManifest && errors.Is(err, fs.ErrNotExist) {
 		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)))
@@ -53,7 +53,7 @@ func (s etcdConfigFile) readFile(root string) ([]byte, error) {
 
 // apiServerSources lists the files that configure a kube-apiserver. The etcd
 // that they refer to may run on another host.
-var apiServerSources = []etcdConfigFile{
+var apiServerSources = []etcdSettingsSource{
 	// Written by kubeadm and kubespray.
 	{"kube-apiserver", "/etc/kubernetes/manifests/kube-apiserver.yaml", strings.NewReplacer()},
 	// See nodeup/pkg/model/kube_apiserver.go in kubernetes/kops. The etcd-manager
@@ -65,7 +65,7 @@ var apiServerSources = []etcdConfigFile{
 
 // etcdSources lists the files in which Kubernetes installers configure the etcd
 // member that they run on the node.
-var etcdSources = []etcdConfigFile{
+var etcdSources = []etcdSettingsSource{
 	// See cmd/kubeadm/app/phases/etcd/local.go and
 	// cmd/kubeadm/app/constants/constants.go in kubernetes/kubernetes.
 	{"kubeadm", kubeadmManifest, strings.NewReplacer("/server.", "/healthcheck-client.")},
@@ -136,7 +136,7 @@ func noEtcdDetectedMessage() string {
 }
 
 // A detectedEtcd holds the connection settings that were read from a
-// etcdConfigFile.
+// etcdSettingsSource.
 type detectedEtcd struct {
 	sourceName string
 	urls       []endpoint.Endpoint // all valid client URLs in the source
@@ -176,7 +176,7 @@ func (d *detectedEtcd) connectsTo(server *detectedEtcd) bool {
 
 // readEtcdSettings parses the source's file under root. It returns nil and no
 // error if the file does not exist.
-func (s etcdConfigFile) readEtcdSettings(root string) (*detectedEtcd, error) {
+func (s etcdSettingsSource) readEtcdSettings(root string) (*detectedEtcd, error) {
 	content, err := s.readFile(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -251,14 +251,14 @@ func readTrustedFile(path string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(f, maxSize)) //nolint:wrapcheck // the error includes the path
 }
 
-// runningAPIServerCmdlines returns the command lines of the kube-apiserver
+// runningAPIServerSources returns the command lines of the kube-apiserver
 // processes on this host. It ignores processes in other PID namespaces, because
 // any user that can create a Pod can give a process that name.
-func runningAPIServerCmdlines(root string) []etcdConfigFile {
+func runningAPIServerSources(root string) []etcdSettingsSource {
 	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
 	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
 
-	var sources []etcdConfigFile
+	var sources []etcdSettingsSource
 	for _, commFile := range commFiles {
 		name, err := os.ReadFile(commFile)
 		if err != nil || string(name) != "kube-apiserver\n" {
@@ -269,7 +269,7 @@ func runningAPIServerCmdlines(root string) []etcdConfigFile {
 		if err != nil || namespace != ownNamespace {
 			continue
 		}
-		source := etcdConfigFile{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
+		source := etcdSettingsSource{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
 		if _, err := readTrustedFile(filepath.Join(root, source.path)); err == nil {
 			sources = append(sources, source)
 		}
@@ -277,8 +277,8 @@ func runningAPIServerCmdlines(root string) []etcdConfigFile {
 	return sources
 }
 
-// readEtcdConfigFiles parses those of the sources that exist under root.
-func readEtcdConfigFiles(root string, sources []etcdConfigFile) ([]*detectedEtcd, error) {
+// readEtcdSettingsSources parses those of the sources that exist under root.
+func readEtcdSettingsSources(root string, sources []etcdSettingsSource) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
 	for _, source := range sources {
 		detected, err := source.readEtcdSettings(root)
@@ -296,14 +296,14 @@ func readEtcdConfigFiles(root string, sources []etcdConfigFile) ([]*detectedEtcd
 // there is no kube-apiserver, the etcd that an installer runs here. notes holds
 // additional messages for the operator.
 func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error) {
-	apiServers, err := readEtcdConfigFiles(root, apiServerSources)
+	apiServers, err := readEtcdSettingsSources(root, apiServerSources)
 	if err == nil && len(apiServers) == 0 {
-		apiServers, err = readEtcdConfigFiles(root, runningAPIServerCmdlines(root))
+		apiServers, err = readEtcdSettingsSources(root, runningAPIServerSources(root))
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	localEtcds, err := readEtcdConfigFiles(root, etcdSources)
+	localEtcds, err := readEtcdSettingsSources(root, etcdSources)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -50,7 +50,7 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("data-dir", stringValue(&c.DataDir, "directory"),
 		"directory in which Parallax stores the current incident and the identity of the cluster, so that they "+
 			"survive a restart (default: keep them in memory only)")
-	s.add("accept-cluster", acceptClusterValue(&c.AcceptCluster),
+	s.add("accept-cluster", clusterTokenValue(&c.AcceptCluster),
 		"switch to a cluster that Parallax refuses, identified by the token in the log and in \"parallax status\"; "+
 			"with any, switch to any cluster, even an empty one, once the current one has stopped responding")
 

@@ -97,11 +97,11 @@ func stringValue(target *string, typeName string) pflag.Value {
 	return scalarValue[string]{target, typeName, parseUTF8String, identity}
 }
 
-// acceptClusterValue returns the flag value for --accept-cluster, which lets
+// clusterTokenValue returns the flag value for --accept-cluster, which lets
 // Parallax switch to an etcd cluster that it refuses. The argument must be
 // empty, "any", or the 12 hexadecimal digits with which package cluster/routing
 // identifies the refused cluster.
-func acceptClusterValue(target *string) pflag.Value {
+func clusterTokenValue(target *string) pflag.Value {
 	parse := func(s string) (string, error) {
 		const tokenLength = 12
 		isToken := len(s) == tokenLength && strings.Trim(s, "0123456789abcdef") == ""
@@ -114,9 +114,9 @@ func acceptClusterValue(target *string) pflag.Value {
 	return scalarValue[string]{target, "token", parse, identity}
 }
 
-// userValue returns a flag value for "name" or "name:password". It stores the
-// whole text, but its String method returns only the name.
-func userValue(target *string) pflag.Value {
+// userCredentialsValue returns a flag value for "name" or "name:password". It
+// stores the whole text, but its String method returns only the name.
+func userCredentialsValue(target *string) pflag.Value {
 	name := func(s string) string {
 		name, _, _ := strings.Cut(s, ":")
 		return name

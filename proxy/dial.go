@@ -109,7 +109,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 		hasFallback := i < len(endpoints)-1
 		target := ep
 		if isHTTP1 {
-			target = p.httpEndpoint(ep)
+			target = p.httpListenerOf(ep)
 		}
 		ctx, cancel := context.WithTimeout(dialCtx, p.timeouts.connect)
 		member, err := p.dialAndHandshake(ctx, target, c.alpnProtocol(prefix), hasFallback)

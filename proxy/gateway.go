@@ -22,11 +22,11 @@ const (
 	// protocolHTTP1 is the ALPN name of HTTP/1.1.
 	protocolHTTP1 = "http/1.1"
 
-	// gatewayCheckInterval is the time between two rounds of gateway checks.
-	gatewayCheckInterval = time.Minute
+	// jsonGatewayCheckInterval is the time between two rounds of gateway checks.
+	jsonGatewayCheckInterval = time.Minute
 
-	// gatewayCheckTimeout limits the check of one endpoint.
-	gatewayCheckTimeout = 5 * time.Second
+	// jsonGatewayCheckTimeout limits the check of one endpoint.
+	jsonGatewayCheckTimeout = 5 * time.Second
 
 	// commonNameRejection starts the body of the 400 response with which etcd
 	// rejects a gateway request if authentication is enabled and the client
@@ -41,34 +41,34 @@ var (
 	errGRPCOnly           = errors.New("the endpoint does not serve HTTP/1.1")
 )
 
-// httpEndpoint returns the address at which the member at ep serves HTTP/1.1.
-func (p *Proxy) httpEndpoint(ep endpoint.Endpoint) endpoint.Endpoint {
-	if i := slices.Index(p.Endpoints, ep); i >= 0 && i < len(p.HTTPEndpoints) {
-		return p.HTTPEndpoints[i]
+// httpListenerOf returns the address at which the member at ep serves HTTP/1.1.
+func (p *Proxy) httpListenerOf(ep endpoint.Endpoint) endpoint.Endpoint {
+	if i := slices.Index(p.Endpoints, ep); i >= 0 && i < len(p.MemberHTTPEndpoints) {
+		return p.MemberHTTPEndpoints[i]
 	}
 	return ep
 }
 
-// RunGatewayCheck logs a warning if the proxy's configuration prevents clients
-// from using etcd's JSON gateway. It has no effect on routing, and returns
-// after the first warning or when ctx is canceled.
+// RunJSONGatewayCheck logs a warning if the proxy's configuration prevents
+// clients from using etcd's JSON gateway. It has no effect on routing, and
+// returns after the first warning or when ctx is canceled.
 //
 // The check runs immediately and then once a minute, because members may start
 // after the proxy, and authentication may be enabled at any time.
-func (p *Proxy) RunGatewayCheck(ctx context.Context) {
+func (p *Proxy) RunJSONGatewayCheck(ctx context.Context) {
 	p.init()
 	for ctx.Err() == nil {
 		for _, ep := range slices.Concat(p.routes.Load().Priority...) {
-			if p.reportGatewayProblem(ctx, p.httpEndpoint(ep)) {
+			if p.warnIfJSONGatewayUnusable(ctx, p.httpListenerOf(ep)) {
 				return
 			}
 		}
-		sleep(ctx, gatewayCheckInterval)
+		sleep(ctx, jsonGatewayCheckInterval)
 	}
 }
 
-// reportGatewayProblem checks ep, and reports whether it logged a warning.
-func (p *Proxy) reportGatewayProblem(ctx context.Context, ep endpoint.Endpoint) (loggedWarning bool) {
+// warnIfJSONGatewayUnusable checks ep, and reports whether it logged a warning.
+func (p *Proxy) warnIfJSONGatewayUnusable(ctx context.Context, ep endpoint.Endpoint) (loggedWarning bool) {
 	switch err := p.checkGateway(ctx, ep); {
 	case errors.Is(err, errCommonNameRejected):
 		p.Logger.Warn("etcd rejects JSON gateway requests because the certificate in --cert has a common name",
@@ -95,7 +95,7 @@ func (p *Proxy) reportGatewayProblem(ctx context.Context, ep endpoint.Endpoint) 
 // the root of the JSON gateway. etcd applies its certificate check to that
 // path, but calls no API method, so the request needs no credentials.
 func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
-	ctx, cancel := context.WithTimeout(ctx, gatewayCheckTimeout)
+	ctx, cancel := context.WithTimeout(ctx, jsonGatewayCheckTimeout)
 	defer cancel()
 	member, err := p.dialAndHandshake(ctx, ep, protocolHTTP1, false)
 	if err != nil {
@@ -108,7 +108,7 @@ func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
 	// A failed write is ignored, because the read that follows tells more about
 	// why the member closed the connection.
 	_, _ = fmt.Fprintf(member, "GET /v3/ HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\nConnection: close\r\n\r\n",
-		ep.Authority(), p.gatewayCheckUserAgent)
+		ep.Authority(), p.jsonGatewayCheckUserAgent)
 	response, err := readUntilClosed(member, maxHTTP1HeaderBytes)
 
 	// Without TLS, a gRPC server sends its SETTINGS frame without waiting for the
@@ -145,8 +145,8 @@ func readUntilClosed(c *rawconn.Conn, maxBytes int) (data []byte, err error) {
 	return data, err
 }
 
-// isOwnGatewayCheck reports whether prefix is a request of this proxy's own
+// isOwnJSONGatewayCheck reports whether prefix is a request of this proxy's own
 // gateway check, which means that an endpoint points back at the proxy.
-func (p *Proxy) isOwnGatewayCheck(prefix []byte) bool {
-	return bytes.Contains(prefix, []byte(p.gatewayCheckUserAgent))
+func (p *Proxy) isOwnJSONGatewayCheck(prefix []byte) bool {
+	return bytes.Contains(prefix, []byte(p.jsonGatewayCheckUserAgent))
 }

@@ -20,7 +20,7 @@ func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
 	down := startMember(t, respondWith("c"))
 	p := &Proxy{
 		Endpoints: []endpoint.Endpoint{a, b, down},
-		HTTPEndpoints: []endpoint.Endpoint{
+		MemberHTTPEndpoints: []endpoint.Endpoint{
 			startMember(t, respondWith("A")), startMember(t, respondWith("B")), unusedEndpoint(t),
 		},
 	}
@@ -87,7 +87,7 @@ func TestCheckGateway_IsNotRelayedByOwnProxy(t *testing.T) {
 	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(net.Conn) { wasRelayed.Store(true) })}}
 	self := endpoint.Endpoint{Scheme: "http", Address: startProxy(t, p)}
 	p.init()
-	if p.reportGatewayProblem(t.Context(), self) || wasRelayed.Load() {
+	if p.warnIfJSONGatewayUnusable(t.Context(), self) || wasRelayed.Load() {
 		t.Errorf("the check logged a warning or was relayed (relayed: %v)", wasRelayed.Load())
 	}
 }

@@ -102,11 +102,11 @@ type Proxy struct {
 	// https://127.0.0.1:2379.
 	Endpoints []endpoint.Endpoint
 
-	// HTTPEndpoints is either empty or as long as Endpoints. HTTPEndpoints[i] is
-	// where the member at Endpoints[i] serves HTTP/1.1, if etcd runs with
+	// MemberHTTPEndpoints is either empty or as long as Endpoints. HTTPEndpoints[i]
+	// is where the member at Endpoints[i] serves HTTP/1.1, if etcd runs with
 	// --listen-client-http-urls. It affects only which address is dialed: routes
 	// and metrics always refer to Endpoints.
-	HTTPEndpoints []endpoint.Endpoint
+	MemberHTTPEndpoints []endpoint.Endpoint
 
 	// InitialHTTP1EndpointIndex selects, modulo the number of candidates, the
 	// member that HTTP/1.1 connections use at first. They stay with one member, so
@@ -167,12 +167,12 @@ type Proxy struct {
 
 	initOnce sync.Once
 
-	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
-	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
-	routesWaitDeadline    time.Time                       // when connections stop waiting for RoutesReady
-	buffers               rawconn.BufferPool
-	tapPanicLogged        atomic.Bool // only the first tap panic is logged
-	gatewayCheckUserAgent string      // identifies the requests of RunGatewayCheck; unique to this Proxy
+	routes                    atomic.Pointer[endpoint.Routes] // set by SetRoutes
+	roundRobinCounter         atomic.Uint64                   // incremented for each connection that is routed
+	routesWaitDeadline        time.Time                       // when connections stop waiting for RoutesReady
+	buffers                   rawconn.BufferPool
+	tapPanicLogged            atomic.Bool // only the first tap panic is logged
+	jsonGatewayCheckUserAgent string      // identifies the requests of RunJSONGatewayCheck; unique to this Proxy
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
 	// or the zero Endpoint if there has been none.
@@ -211,7 +211,7 @@ func (p *Proxy) init() {
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.routesWaitDeadline = time.Now().Add(maxStartupHold)
-		p.gatewayCheckUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
+		p.jsonGatewayCheckUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
@@ -251,7 +251,7 @@ func (p *Proxy) handleConn(c *conn) {
 	if err != nil {
 		return
 	}
-	if p.isOwnGatewayCheck(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
+	if p.isOwnJSONGatewayCheck(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop)
 		return
 	}

@@ -76,8 +76,8 @@ func (c *sampledChecker) runBatches(ctx context.Context) {
 	sizer := &batchSizer{keysPerBatch: sampler.MaxBatchSize}
 	for ctx.Err() == nil {
 		c.guard.RunWithRecover(func() {
-			tasks := c.requeueInterrupted(c.sampler.NextBatch(ctx, sizer.keysPerBatch))
-			slices.SortFunc(tasks, compareTasks)
+			tasks := c.requeueInterruptedReads(c.sampler.NextBatch(ctx, sizer.keysPerBatch))
+			slices.SortFunc(tasks, compareByKeyAndRevision)
 			for len(tasks) > 0 && ctx.Err() == nil {
 				n := min(len(tasks), sizer.keysPerBatch)
 				if wasRejected := c.checkBatch(ctx, tasks[:n], sizer); wasRejected {
@@ -91,16 +91,16 @@ func (c *sampledChecker) runBatches(ctx context.Context) {
 	}
 }
 
-// compareTasks orders tasks by key and then by revision.
-func compareTasks(a, b *sampler.Task) int {
+// compareByKeyAndRevision orders tasks by key and then by revision.
+func compareByKeyAndRevision(a, b *sampler.Task) int {
 	return cmp.Or(bytes.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
 }
 
-// requeueInterrupted finds the tasks whose keys were being read when a member
-// disconnected, queues them for individual checks, and returns the other tasks.
-// A second interrupted read quarantines all keys of the request until an
+// requeueInterruptedReads finds the tasks whose keys were being read when a
+// member disconnected, queues them for individual checks, and returns the other
+// tasks. A second interrupted read quarantines all keys of the request until an
 // operator releases them, so these keys must not be read in a batch again.
-func (c *sampledChecker) requeueInterrupted(tasks []*sampler.Task) (remaining []*sampler.Task) {
+func (c *sampledChecker) requeueInterruptedReads(tasks []*sampler.Task) (remaining []*sampler.Task) {
 	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
 		wasInterrupted := c.checker.Quarantine.WasInterrupted(task.Range)
 		if wasInterrupted {
@@ -119,7 +119,7 @@ func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, 
 	var keys []kvcheck.Range
 	keyIndexes := make([]int, len(tasks))
 	for i, task := range tasks {
-		if i == 0 || compareTasks(tasks[i-1], task) != 0 {
+		if i == 0 || compareByKeyAndRevision(tasks[i-1], task) != 0 {
 			keys = append(keys, task.Range)
 		}
 		keyIndexes[i] = len(keys) - 1

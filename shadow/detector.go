@@ -137,16 +137,16 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
-		KVChecker:        d.sampled.checker,
-		Members:          tracker,
-		RevisionComparer: revisionComparer{Monitor: d.monitor, sink: d.sink},
-		PanicGuard:       d.guard,
-		Registerer:       cfg.Registerer,
-		Logger:           cfg.Logger,
+		KVChecker:            d.sampled.checker,
+		Members:              tracker,
+		RevisionSkewDetector: revisionComparer{Monitor: d.monitor, incidents: d.sink},
+		PanicGuard:           d.guard,
+		Registerer:           cfg.Registerer,
+		Logger:               cfg.Logger,
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
-		ReferenceWatchObserver: d.sampled.sampler,
-		HistoriesDiffer:        d.sink.historiesDiffer,
+		ReferenceEventObserver: d.sampled.sampler,
+		HistoriesDiffer:        d.sink.memberHistoriesMayDiffer,
 	})
 	return d
 }

@@ -74,18 +74,18 @@ func (s sink) hasRevisionSkew() bool {
 	return len(s.OpenDivergences(verify.RuleRevision)) > 0
 }
 
-// revisionComparer implements [guarantee.RevisionComparer].
+// revisionComparer implements [guarantee.RevisionSkewDetector].
 type revisionComparer struct {
 	*monitor.Monitor
-	sink sink
+	incidents sink
 }
 
-func (c revisionComparer) HasRevisionSkew() bool { return c.sink.hasRevisionSkew() }
+func (c revisionComparer) HasRevisionSkew() bool { return c.incidents.hasRevisionSkew() }
 
-// historiesDiffer reports whether the members' revisions are skewed, or a key is
-// known or suspected to differ. A revision may then identify different writes
-// on different members.
-func (s sink) historiesDiffer() bool {
+// memberHistoriesMayDiffer reports whether the members' revisions are skewed,
+// or a key is known or suspected to differ. A revision may then identify
+// different writes on different members.
+func (s sink) memberHistoriesMayDiffer() bool {
 	allKeys := kvcheck.Range{Key: []byte{0}, End: []byte{0}}
 	return s.HasMismatch() && (s.hasRevisionSkew() || s.HasMismatchIn(allKeys))
 }

@@ -20,7 +20,7 @@ type Cluster struct {
 
 	// wasSeenRestored reports whether an earlier probe response proved that the
 	// cluster was restored from a snapshot, which Revision and RaftIndex may no
-	// longer show. See [pinState.markRestoredMembers].
+	// longer show. See [clusterSelectionState.markRestoredMembers].
 	wasSeenRestored bool
 }
 
@@ -55,8 +55,8 @@ func (c Cluster) isContinuationOf(pinned Cluster) bool {
 	return c.ID == pinned.ID && 2*c.Revision >= pinned.Revision
 }
 
-// isEmpty reports whether no key has ever been written to c.
-func (c Cluster) isEmpty() bool { return c.Revision <= 1 }
+// wasNeverWritten reports whether no key has ever been written to c.
+func (c Cluster) wasNeverWritten() bool { return c.Revision <= 1 }
 
 // maxWritesSinceCreation returns an upper bound on the number of writes that c
 // has committed since it was created or restored. Unlike the revision, it is
@@ -101,12 +101,12 @@ func (c candidateCluster) endpoints() []endpoint.Endpoint { return endpointsOf(c
 // member list, and returns the clusters from best to worst choice for clients.
 // Clusters with a leader come first, then those with more writes, and then
 // those with more voters. Learners are skipped because they return no member
-// list, and clones (see [EndpointStatus.IsClone]) because their IDs do not
-// distinguish them from the cluster that they were copied from.
+// list, and clones (see [EndpointStatus.IsInClonedCluster]) because their IDs
+// do not distinguish them from the cluster that they were copied from.
 func rankCandidates(responding []EndpointStatus) []candidateCluster {
 	var candidates []candidateCluster
 	for _, s := range responding {
-		if s.IsLearner || s.IsClone {
+		if s.IsLearner || s.IsInClonedCluster {
 			continue
 		}
 		voterIDs := sortedIDs(s.Voters)

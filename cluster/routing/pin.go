@@ -23,11 +23,11 @@ type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
 	Voters    []Voter `json:"voters"`
-	// Revision and RaftIndex are the latest values that the voters reported.
-	Revision  int64  `json:"revision"`
-	RaftIndex uint64 `json:"raft_index"`
+	// LatestRevision and RaftIndex are the latest values that the voters reported.
+	LatestRevision  int64  `json:"revision"`
+	LatestRaftIndex uint64 `json:"raft_index"`
 	// ConfiguredEndpoints is the value of --endpoints for which this choice of
-	// cluster is valid. See [ClusterPin.ForEndpoints].
+	// cluster is valid. See [ClusterPin.ReconcileWithEndpoints].
 	ConfiguredEndpoints []endpoint.Endpoint `json:"endpoints"`
 	// LineageID identifies a cluster together with its successors, which are the
 	// clusters that were restored from it or continue it under other members. It
@@ -36,7 +36,7 @@ type ClusterPin struct {
 
 	// IsProvisional reports whether the choice of this cluster is still tentative,
 	// so that a cluster with more writes replaces it without waiting for it to
-	// stop responding. See [pinState.withInitialPin].
+	// stop responding. See [clusterSelectionState.withInitialPin].
 	IsProvisional bool `json:"provisional,omitempty"`
 	// PreviousCluster is the cluster that was pinned before this one, or nil. It
 	// is remembered so that clients are not switched back to it automatically.
@@ -66,7 +66,7 @@ type DisqualifiedCluster struct {
 	// Reason is RefusalUnrelated if nothing suggests that the cluster has the
 	// clients' data, or RefusalConcurrent if it had a leader at the same time as
 	// the cluster that clients are routed to.
-	Reason SwitchRefusalReason `json:"reason"`
+	Reason ClusterSwitchRefusalReason `json:"reason"`
 	// DisqualifiedAtRevision is the revision that this cluster had when it was
 	// ruled out as an automatic replacement for the clients' cluster.
 	DisqualifiedAtRevision int64 `json:"revision"`
@@ -91,10 +91,11 @@ func (p ClusterPin) Validate() error {
 	return nil
 }
 
-// ForEndpoints returns the pin to use with the given configured endpoints. If
-// none of them was configured before or is the address of a pinned voter, the
-// operator has chosen a different cluster, and the result pins no cluster.
-func (p ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
+// ReconcileWithEndpoints returns the pin to use with the given configured
+// endpoints. If none of them was configured before or is the address of a
+// pinned voter, the operator has chosen a different cluster, and the result
+// pins no cluster.
+func (p ClusterPin) ReconcileWithEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
 	isKnown := func(ep endpoint.Endpoint) bool {
 		return slices.Contains(p.ConfiguredEndpoints, ep) ||
 			slices.ContainsFunc(p.Voters, func(v Voter) bool { return slices.Contains(v.Addresses, ep) })
@@ -112,14 +113,16 @@ func (p ClusterPin) ForEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
 
 // Cluster returns the identity and the progress of the pinned cluster.
 func (p ClusterPin) Cluster() Cluster {
-	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.Revision, RaftIndex: p.RaftIndex}
+	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.LatestRevision,
+		RaftIndex: p.LatestRaftIndex}
 }
 
 // newPinFor returns a new pin that selects c as the cluster to route clients
 // to. Only ConfiguredEndpoints is carried over from p.
 func (p ClusterPin) newPinFor(c Cluster) ClusterPin {
 	next := ClusterPin{
-		ClusterID: c.ID, Revision: c.Revision, RaftIndex: c.RaftIndex, ConfiguredEndpoints: p.ConfiguredEndpoints,
+		ClusterID: c.ID, LatestRevision: c.Revision, LatestRaftIndex: c.RaftIndex,
+		ConfiguredEndpoints: p.ConfiguredEndpoints,
 	}
 	return next.withVoters(c.VoterIDs)
 }
@@ -138,11 +141,11 @@ func (p ClusterPin) withVoters(ids []uint64) ClusterPin {
 	return p
 }
 
-// withAddresses returns a copy of p in which each voter's Addresses include the
-// endpoints where that voter responds, and exclude those where another cluster
-// responds. The user of the [Router] probes these addresses after Parallax
-// restarts, to find voters that are not in --endpoints.
-func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
+// withUpdatedVoterAddresses returns a copy of p in which each voter's Addresses
+// include the endpoints where that voter responds, and exclude those where
+// another cluster responds. The user of the [Router] probes these addresses
+// after Parallax restarts, to find voters that are not in --endpoints.
+func (p ClusterPin) withUpdatedVoterAddresses(responding []EndpointStatus) ClusterPin {
 	foreign := endpointsOf(filterEndpoints(responding, p.IsForeign))
 	p.Voters = slices.Clone(p.Voters)
 	for i, voter := range p.Voters {
@@ -166,11 +169,11 @@ func (p ClusterPin) withAddresses(responding []EndpointStatus) ClusterPin {
 func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin {
 	voters := p.votersWithLeader(responding)
 	if containsMajority(memberIDs(voters), sortedIDs(p.Voters)) {
-		p.Revision, p.RaftIndex = 0, 0
+		p.LatestRevision, p.LatestRaftIndex = 0, 0
 	}
 	for _, s := range voters {
-		p.Revision = max(p.Revision, s.Revision)
-		p.RaftIndex = max(p.RaftIndex, s.CommitIndex)
+		p.LatestRevision = max(p.LatestRevision, s.Revision)
+		p.LatestRaftIndex = max(p.LatestRaftIndex, s.CommitIndex)
 	}
 	return p
 }
@@ -179,38 +182,44 @@ func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin
 // the cluster that p identifies, and that report having a leader.
 func (p ClusterPin) votersWithLeader(responding []EndpointStatus) []EndpointStatus {
 	return filterEndpoints(responding, func(s EndpointStatus) bool {
-		return p.affiliationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
+		return p.relationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
 	})
 }
 
-// A clusterAffiliation describes how the member at an endpoint relates to the
-// pinned cluster, which is the one that clients are routed to.
-type clusterAffiliation int
+// A relationToPinnedCluster describes how the member at an endpoint relates to
+// the pinned cluster, which is the one that clients are routed to.
+type relationToPinnedCluster int
 
 const (
-	affiliationUnknown clusterAffiliation = iota // the endpoint has never responded, or no cluster is pinned
-	inPinnedCluster                              // the member belongs to the pinned cluster
-	notInMemberList                              // the member has the cluster ID, but has just joined or was removed
-	inForeignCluster                             // the member belongs to another cluster
+	// relationUnknown means that the endpoint has never responded, or that no
+	// cluster is pinned.
+	relationUnknown relationToPinnedCluster = iota
+	// inPinnedCluster means that the member belongs to the pinned cluster.
+	inPinnedCluster
+	// notInMemberList means that the member has the pinned cluster's ID, but has
+	// just joined or was removed.
+	notInMemberList
+	// inForeignCluster means that the member belongs to another cluster.
+	inForeignCluster
 )
 
 // IsForeign reports whether the member that last responded at the endpoint of s
 // is known to belong to a cluster other than the one that p identifies.
-func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.affiliationOf(s) == inForeignCluster }
+func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.relationOf(s) == inForeignCluster }
 
-// affiliationOf returns how the member that last responded at the endpoint of s
+// relationOf returns how the member that last responded at the endpoint of s
 // relates to the pinned cluster, which is the one that p identifies.
 //
 // A member that was wiped, restored on its own or started with
 // --force-new-cluster can keep its IDs, but its member list then lacks a
 // majority of the pinned voters. Such a member always lists itself, which
 // distinguishes it from a member that was removed.
-func (p ClusterPin) affiliationOf(s EndpointStatus) clusterAffiliation {
+func (p ClusterPin) relationOf(s EndpointStatus) relationToPinnedCluster {
 	pinned, listed, id := sortedIDs(p.Voters), sortedIDs(s.Voters), uint64(s.MemberID)
 	switch {
 	case p.ClusterID == 0 || s.ClusterID == 0:
-		return affiliationUnknown
-	case s.ClusterID != p.ClusterID || s.IsClone:
+		return relationUnknown
+	case s.ClusterID != p.ClusterID || s.IsInClonedCluster:
 		return inForeignCluster
 	case s.Voters == nil:
 		// The member returned no member list, so the matching cluster ID is the only

@@ -14,10 +14,10 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	endpoints := []endpoint.Endpoint{httpEndpoint("10.0.0.1:2379"), httpEndpoint("[::1]:2379")}
 	want := ClusterPin{
 		ClusterID:           1 << 63,
-		Revision:            1000,
+		LatestRevision:      1000,
 		ConfiguredEndpoints: endpoints,
 		Voters:              []Voter{{ID: 2, Addresses: endpoints[:1]}},
-		RaftIndex:           1200,
+		LatestRaftIndex:     1200,
 		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
 		DisqualifiedClusters: map[endpoint.Endpoint]DisqualifiedCluster{
 			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated,
@@ -32,7 +32,7 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	if err := json.Unmarshal(encoded, &decoded); err != nil {
 		t.Fatal(err)
 	}
-	if got := decoded.ForEndpoints(endpoints); !reflect.DeepEqual(got, want) {
+	if got := decoded.ReconcileWithEndpoints(endpoints); !reflect.DeepEqual(got, want) {
 		t.Errorf("%s was restored as %+v, want %+v", encoded, got, want)
 	}
 }

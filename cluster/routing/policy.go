@@ -9,67 +9,68 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// AcceptAny is the value of [Router.AcceptClusterToken] that lets any cluster
+// AcceptAny is the value of [Router.AcceptClusterFlag] that lets any cluster
 // with a leader take over the clients once the cluster that they are routed to
 // has stopped responding.
 const AcceptAny = "any"
 
-// A SwitchReason explains why clients are now routed to a different cluster.
-type SwitchReason string
+// A ClusterSwitchReason explains why clients are now routed to a different
+// cluster.
+type ClusterSwitchReason string
 
 const (
 	// SwitchRestored means that the new cluster's revision has exceeded its raft
 	// index, which proves that it was restored from a snapshot.
-	SwitchRestored SwitchReason = "restored"
+	SwitchRestored ClusterSwitchReason = "restored"
 	// SwitchContinued means that the new cluster has the old cluster's ID and at
 	// least half of its revision, as it does after --force-new-cluster.
-	SwitchContinued SwitchReason = "same_cluster_id"
+	SwitchContinued ClusterSwitchReason = "same_cluster_id"
 	// SwitchFromEmpty means that the old cluster had no data to protect.
-	SwitchFromEmpty SwitchReason = "previous_cluster_empty"
+	SwitchFromEmpty ClusterSwitchReason = "previous_cluster_empty"
 	// SwitchMoreWrites means that the choice of the old cluster was tentative (see
 	// [ClusterPin.IsProvisional]), and the new cluster has more writes.
-	SwitchMoreWrites SwitchReason = "more_writes"
+	SwitchMoreWrites ClusterSwitchReason = "more_writes"
 	// SwitchAccepted means that --accept-cluster allowed the switch.
-	SwitchAccepted SwitchReason = "accepted"
+	SwitchAccepted ClusterSwitchReason = "accepted"
 )
 
 // A ClusterSwitch describes a change of the cluster that clients are routed to.
 type ClusterSwitch struct {
 	From, To            Cluster
 	NewClusterEndpoints []endpoint.Endpoint // where To responds
-	Reason              SwitchReason
+	Reason              ClusterSwitchReason
 }
 
-// A SwitchRefusalReason explains why clients stay with the cluster that they
-// are routed to (the pinned cluster) instead of being switched to another one
-// that responds at a configured endpoint (the foreign cluster). The values are
-// persisted as part of a [ClusterPin].
-type SwitchRefusalReason string
+// A ClusterSwitchRefusalReason explains why clients stay with the cluster that
+// they are routed to (the pinned cluster) instead of being switched to another
+// one that responds at a configured endpoint (the foreign cluster). The values
+// are persisted as part of a [ClusterPin].
+type ClusterSwitchRefusalReason string
 
 const (
 	// RefusalPinnedActive means that clients are not switched to another cluster
 	// because the one that they are routed to may still be running.
-	RefusalPinnedActive SwitchRefusalReason = "pinned_active"
+	RefusalPinnedActive ClusterSwitchRefusalReason = "pinned_active"
 	// RefusalNoLeader means that the foreign cluster has no leader.
-	RefusalNoLeader SwitchRefusalReason = "no_leader"
+	RefusalNoLeader ClusterSwitchRefusalReason = "no_leader"
 	// RefusalUnrelated means that nothing suggests that the foreign cluster has
 	// the clients' data: it is not known to have been restored from a snapshot,
 	// and it has another cluster ID or had less than half of the pinned cluster's
 	// revision. A cluster that started empty looks like this.
-	RefusalUnrelated SwitchRefusalReason = "unrelated"
+	RefusalUnrelated ClusterSwitchRefusalReason = "unrelated"
 	// RefusalConcurrent means that both clusters had a leader at the same time,
 	// so the foreign one may lack writes that the pinned one has acknowledged.
-	RefusalConcurrent SwitchRefusalReason = "concurrent"
+	RefusalConcurrent ClusterSwitchRefusalReason = "concurrent"
 	// RefusalPrevious means that the foreign cluster was pinned before the
 	// current one, and is responding again.
-	RefusalPrevious SwitchRefusalReason = "previous"
+	RefusalPrevious ClusterSwitchRefusalReason = "previous"
 )
 
-// A SwitchRefusal explains why clients are not switched to a different cluster
-// that responds at a configured endpoint, and how the operator can override
-// that. The zero value means that there is no such cluster.
-type SwitchRefusal struct {
-	Reason SwitchRefusalReason
+// A ClusterSwitchRefusal explains why clients are not switched to a different
+// cluster that responds at a configured endpoint, and how the operator can
+// override that. The zero value means that there is no such cluster.
+type ClusterSwitchRefusal struct {
+	Reason ClusterSwitchRefusalReason
 	// AcceptClusterToken is the value of --accept-cluster that switches to the
 	// cluster as soon as it has a leader.
 	AcceptClusterToken string
@@ -78,10 +79,10 @@ type SwitchRefusal struct {
 	DisqualifiedAtRevision int64
 }
 
-// A pinState holds everything that [choosePin] carries over from one update to
-// the next in order to choose the cluster that clients are routed to (the
-// pinned cluster). Its methods return modified copies.
-type pinState struct {
+// A clusterSelectionState holds everything that [choosePin] carries over from
+// one update to the next in order to choose the cluster that clients are routed
+// to (the pinned cluster). Its methods return modified copies.
+type clusterSelectionState struct {
 	pin ClusterPin
 	// bestCandidate is the responding cluster that [rankCandidates] ranks first.
 	// It stands in for the pinned cluster until one has been chosen.
@@ -91,26 +92,27 @@ type pinState struct {
 	// endpoints that reject the probes. If so, bestCandidate is neither pinned nor
 	// preferred for routing.
 	bestCandidateMayBeWiped bool
-	// pinnedMemberEpochs holds the [EndpointStatus.ConnectionEpoch] with which
+	// pinnedMemberConnEpochs holds the [EndpointStatus.ConnectionEpoch] with which
 	// each endpoint last responded as a member of the pinned cluster. A later
 	// response with the same epoch shows that the member has not restarted since.
-	pinnedMemberEpochs map[endpoint.Endpoint]uint64
-	// restoreSeenEpochs holds the [EndpointStatus.ConnectionEpoch] with which each
-	// endpoint last proved that its cluster was restored from a snapshot. The
+	pinnedMemberConnEpochs map[endpoint.Endpoint]uint64
+	// restoreSeenConnEpochs holds the [EndpointStatus.ConnectionEpoch] with which
+	// each endpoint last proved that its cluster was restored from a snapshot. The
 	// proof stays valid for as long as that probe connection lasts.
-	restoreSeenEpochs map[endpoint.Endpoint]uint64
+	restoreSeenConnEpochs map[endpoint.Endpoint]uint64
 	// concurrentLeadersSince holds, for each other cluster, the time since which
 	// that cluster and the pinned one have both had a leader. The key is the
 	// result of [newAcceptClusterToken] for the two clusters.
 	concurrentLeadersSince map[string]time.Time
 }
 
-// A pinInput holds the observations and settings for one call of choosePin.
-type pinInput struct {
-	now                time.Time
-	statuses           []EndpointStatus
-	responding         []EndpointStatus // the statuses for which isResponding is true
-	acceptClusterToken string
+// A clusterSelectionInput holds the observations and settings for one call of
+// choosePin.
+type clusterSelectionInput struct {
+	now               time.Time
+	statuses          []EndpointStatus
+	responding        []EndpointStatus // the statuses for which isResponding is true
+	acceptClusterFlag string
 	// switchGracePeriod is how long the voters of the cluster that clients are
 	// routed to must be unreachable before another cluster can replace it.
 	switchGracePeriod time.Duration
@@ -118,7 +120,7 @@ type pinInput struct {
 
 // candidates ranks the clusters that respond at those configured endpoints for
 // which include returns true.
-func (in pinInput) candidates(include func(EndpointStatus) bool) []candidateCluster {
+func (in clusterSelectionInput) candidates(include func(EndpointStatus) bool) []candidateCluster {
 	return rankCandidates(filterEndpoints(in.responding, func(s EndpointStatus) bool {
 		return s.Configured && include(s)
 	}))
@@ -126,16 +128,16 @@ func (in pinInput) candidates(include func(EndpointStatus) bool) []candidateClus
 
 // anyConfiguredEndpoint reports whether match is true for some configured
 // endpoint.
-func (in pinInput) anyConfiguredEndpoint(match func(EndpointStatus) bool) bool {
+func (in clusterSelectionInput) anyConfiguredEndpoint(match func(EndpointStatus) bool) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool { return s.Configured && match(s) })
 }
 
-// A pinOutcome reports what choosePin has decided.
-type pinOutcome struct {
+// A clusterSelectionOutcome reports what choosePin has decided.
+type clusterSelectionOutcome struct {
 	clusterSwitch *ClusterSwitch // nil if the same cluster stays pinned
 	// refusals holds, for each configured endpoint where a voter of another
 	// cluster responds, the reason why clients are not switched to that cluster.
-	refusals map[endpoint.Endpoint]SwitchRefusal
+	refusals map[endpoint.Endpoint]ClusterSwitchRefusal
 }
 
 // choosePin decides which cluster clients are routed to (the pinned cluster),
@@ -143,19 +145,19 @@ type pinOutcome struct {
 // call, and any switch to another cluster that it made or refused. It is a pure
 // function: it does not modify its arguments, and its result depends on nothing
 // else.
-func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
-	state.restoreSeenEpochs, in.responding = state.markRestoredMembers(in)
+func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSelectionState, clusterSelectionOutcome) {
+	state.restoreSeenConnEpochs, in.responding = state.markRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
 	if state.pin.ClusterID == 0 {
-		return state, pinOutcome{}
+		return state, clusterSelectionOutcome{}
 	}
-	state = state.refreshPin(in).disqualifyCandidates(in)
+	state = state.refreshPin(in).disqualifyUnsafeClusters(in)
 
-	outcome := pinOutcome{
+	outcome := clusterSelectionOutcome{
 		clusterSwitch: state.findSwitch(in),
-		refusals:      map[endpoint.Endpoint]SwitchRefusal{},
+		refusals:      map[endpoint.Endpoint]ClusterSwitchRefusal{},
 	}
 	if change := outcome.clusterSwitch; change != nil {
 		pin := state.pin.newPinFor(change.To)
@@ -173,7 +175,7 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 			// were disqualified still lack part of that data and stay disqualified.
 			pin.DisqualifiedClusters = state.pin.DisqualifiedClusters
 		}
-		state = state.withNewPin(pin).refreshPin(in).disqualifyCandidates(in)
+		state = state.withNewPin(pin).refreshPin(in).disqualifyUnsafeClusters(in)
 	}
 
 	// While the choice of the clients' cluster is provisional, a cluster with more
@@ -198,7 +200,7 @@ func choosePin(state pinState, in pinInput) (pinState, pinOutcome) {
 // has been probed. The pin starts out as provisional, so that a cluster with
 // more writes can still replace it, and choosePin makes it final immediately
 // unless the cluster has a single voter.
-func (st pinState) withInitialPin(in pinInput) pinState {
+func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) clusterSelectionState {
 	candidates := in.candidates(func(EndpointStatus) bool { return true })
 	if len(candidates) == 0 {
 		return st
@@ -209,7 +211,7 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 	// Do not pin a single-voter or empty cluster while a configured endpoint
 	// rejects the probes. Wiping a member also disables authentication on it, so a
 	// wiped member may be the only one that accepts probes.
-	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.isEmpty()) &&
+	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.wasNeverWritten()) &&
 		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected })
 	if st.bestCandidateMayBeWiped || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.Probed }) {
 		return st
@@ -223,8 +225,8 @@ func (st pinState) withInitialPin(in pinInput) pinState {
 
 // withNewPin returns a state with the given pin. It discards the observations
 // that only have a meaning relative to the previously pinned cluster.
-func (st pinState) withNewPin(pin ClusterPin) pinState {
-	return pinState{pin: pin, restoreSeenEpochs: st.restoreSeenEpochs}
+func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState {
+	return clusterSelectionState{pin: pin, restoreSeenConnEpochs: st.restoreSeenConnEpochs}
 }
 
 // markRestoredMembers returns the next value of st.restoreSeenEpochs, and a
@@ -233,12 +235,12 @@ func (st pinState) withNewPin(pin ClusterPin) pinState {
 // above the raft index. That proof has to be remembered, because logins and
 // leases add raft entries but no revisions, so it can disappear while the
 // Router is still waiting out in.switchGracePeriod for the old cluster.
-func (st pinState) markRestoredMembers(
-	in pinInput,
+func (st clusterSelectionState) markRestoredMembers(
+	in clusterSelectionInput,
 ) (restoreSeenEpochs map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.restoreSeenEpochs[s.Endpoint]
+		epochs[s.Endpoint] = st.restoreSeenConnEpochs[s.Endpoint]
 	}
 	responding := slices.Clone(in.responding)
 	for i, s := range responding {
@@ -254,27 +256,27 @@ func (st pinState) markRestoredMembers(
 // refreshPin updates the voters, addresses, revision and raft index in st.pin
 // from the latest probe results. It also notes on which probe connections the
 // members of that cluster have responded.
-func (st pinState) refreshPin(in pinInput) pinState {
+func (st clusterSelectionState) refreshPin(in clusterSelectionInput) clusterSelectionState {
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
-	st.pin = st.pin.withAddresses(in.responding).withRevisionAndIndex(in.responding)
+	st.pin = st.pin.withUpdatedVoterAddresses(in.responding).withRevisionAndIndex(in.responding)
 
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.pinnedMemberEpochs[s.Endpoint]
-		if s.isResponding() && s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
+		epochs[s.Endpoint] = st.pinnedMemberConnEpochs[s.Endpoint]
+		if s.isResponding() && s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
 			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
 	}
-	st.pinnedMemberEpochs = epochs
+	st.pinnedMemberConnEpochs = epochs
 	return st
 }
 
 // currentVoterIDs returns the voters of the cluster that clients are routed to
 // (the pinned cluster), after any membership change that its members report.
-func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
+func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	pinned := st.pin.Cluster()
 	witnesses := filterEndpoints(responding, func(s EndpointStatus) bool {
-		return s.ClusterID == pinned.ID && !s.IsClone && s.LeaderlessFor == 0 &&
+		return s.ClusterID == pinned.ID && !s.IsInClonedCluster && s.LeaderlessFor == 0 &&
 			slices.Contains(sortedIDs(s.Voters), uint64(s.MemberID))
 	})
 
@@ -290,7 +292,7 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberEpochs[s.Endpoint] &&
+		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberConnEpochs[s.Endpoint] &&
 			!s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countCommonVoters(listed, pinned.VoterIDs) == len(listed)
@@ -315,19 +317,19 @@ func (st pinState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	return voterIDs
 }
 
-// disqualifyCandidates adds to [ClusterPin.DisqualifiedClusters] the other
+// disqualifyUnsafeClusters adds to [ClusterPin.DisqualifiedClusters] the other
 // clusters that must not take over the clients later, because they may lack the
 // clients' data. An entry is dropped when its endpoint rejoins the cluster that
 // clients are routed to, because a future restore on that host may produce the
 // same IDs.
-func (st pinState) disqualifyCandidates(in pinInput) pinState {
+func (st clusterSelectionState) disqualifyUnsafeClusters(in clusterSelectionInput) clusterSelectionState {
 	records := map[endpoint.Endpoint]DisqualifiedCluster{}
 	maps.Copy(records, st.pin.DisqualifiedClusters)
 	for _, s := range in.responding {
 		// Forget that a disqualified cluster responded at this endpoint only if the
 		// member there returned its member list. Without the list, a wiped member
 		// looks like a member of the cluster that clients are routed to.
-		if s.Voters != nil && st.pin.affiliationOf(s) == inPinnedCluster {
+		if s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
 			delete(records, s.Endpoint)
 		}
 	}
@@ -337,12 +339,12 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	votersWithLeader := memberIDs(st.pin.votersWithLeader(in.responding))
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
-		record, found := st.pin.disqualificationOf(c.Cluster)
+		record, found := st.pin.lookUpDisqualification(c.Cluster)
 		switch {
 		case found:
 		case !c.hasLeader:
 			continue
-		case successorReason(c.Cluster, pinned) == "":
+		case reasonToAllowSwitch(c.Cluster, pinned) == "":
 			record = DisqualifiedCluster{Reason: RefusalUnrelated, DisqualifiedAtRevision: c.Revision}
 		case len(votersWithLeader) == 0:
 			continue
@@ -378,11 +380,11 @@ func (st pinState) disqualifyCandidates(in pinInput) pinState {
 	return st
 }
 
-// disqualificationOf returns the entry of p.DisqualifiedClusters that prevents
-// clients from being switched to c automatically, if there is one. A cluster
-// that was disqualified as unrelated, for example because it started empty,
-// qualifies again once it has been restored from a snapshot.
-func (p ClusterPin) disqualificationOf(c Cluster) (DisqualifiedCluster, bool) {
+// lookUpDisqualification returns the entry of p.DisqualifiedClusters that
+// prevents clients from being switched to c automatically, if there is one. A
+// cluster that was disqualified as unrelated, for example because it started
+// empty, qualifies again once it has been restored from a snapshot.
+func (p ClusterPin) lookUpDisqualification(c Cluster) (DisqualifiedCluster, bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
 	for _, ep := range slices.SortedFunc(maps.Keys(p.DisqualifiedClusters), byURL) {
 		record := p.DisqualifiedClusters[ep]
@@ -393,16 +395,16 @@ func (p ClusterPin) disqualificationOf(c Cluster) (DisqualifiedCluster, bool) {
 	return DisqualifiedCluster{}, false
 }
 
-// successorReason returns why c can take the place of pinned, the cluster that
-// clients are routed to. It returns "" if pinned has data and nothing suggests
-// that c has that data too.
-func successorReason(c, pinned Cluster) SwitchReason {
+// reasonToAllowSwitch returns why c can take the place of pinned, the cluster
+// that clients are routed to. It returns "" if pinned has data and nothing
+// suggests that c has that data too.
+func reasonToAllowSwitch(c, pinned Cluster) ClusterSwitchReason {
 	switch {
 	case c.wasRestoredIndependentlyOf(pinned):
 		return SwitchRestored
 	case c.isContinuationOf(pinned):
 		return SwitchContinued
-	case pinned.isEmpty():
+	case pinned.wasNeverWritten():
 		return SwitchFromEmpty
 	}
 	return ""
@@ -410,20 +412,20 @@ func successorReason(c, pinned Cluster) SwitchReason {
 
 // findSwitch returns the switch to the best-ranked other cluster that may take
 // over the clients now, or nil if they stay with their current cluster.
-func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
+func (st clusterSelectionState) findSwitch(in clusterSelectionInput) *ClusterSwitch {
 	pinned := st.pin.Cluster()
 	for _, c := range in.candidates(st.pin.IsForeign) {
-		var reason SwitchReason
+		var reason ClusterSwitchReason
 		switch {
 		case !c.hasLeader:
 			continue
-		case in.acceptClusterToken == newAcceptClusterToken(pinned, c.Cluster):
+		case in.acceptClusterFlag == newAcceptClusterToken(pinned, c.Cluster):
 			reason = SwitchAccepted
 		case st.pin.IsProvisional && c.maxWritesSinceCreation() > pinned.maxWritesSinceCreation():
 			reason = SwitchMoreWrites
 		case st.switchRefusalFor(c, in).Reason == "":
-			reason = successorReason(c.Cluster, pinned)
-		case in.acceptClusterToken == AcceptAny && !st.pin.mayHaveLiveVoter(in):
+			reason = reasonToAllowSwitch(c.Cluster, pinned)
+		case in.acceptClusterFlag == AcceptAny && !st.pin.mayHaveLiveVoter(in):
 			reason = SwitchAccepted
 		default:
 			continue
@@ -437,16 +439,16 @@ func (st pinState) findSwitch(in pinInput) *ClusterSwitch {
 // Reason of the result is empty if nothing prevents the switch. Permanent
 // reasons take precedence, so that the operator is not told to wait for a
 // switch that will never happen.
-func (st pinState) switchRefusalFor(c candidateCluster, in pinInput) SwitchRefusal {
+func (st clusterSelectionState) switchRefusalFor(c candidateCluster, in clusterSelectionInput) ClusterSwitchRefusal {
 	pinned := st.pin.Cluster()
-	refusal := SwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
-	record, isDisqualified := st.pin.disqualificationOf(c.Cluster)
+	refusal := ClusterSwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
+	record, isDisqualified := st.pin.lookUpDisqualification(c.Cluster)
 	switch {
 	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
 	case isDisqualified:
 		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.DisqualifiedAtRevision
-	case successorReason(c.Cluster, pinned) == "":
+	case reasonToAllowSwitch(c.Cluster, pinned) == "":
 		refusal.Reason, refusal.DisqualifiedAtRevision = RefusalUnrelated, c.Revision
 	case !c.hasLeader:
 		refusal.Reason = RefusalNoLeader
@@ -462,16 +464,16 @@ func (st pinState) switchRefusalFor(c candidateCluster, in pinInput) SwitchRefus
 // not been probed yet may be such a voter. An endpoint that another cluster has
 // taken over is not, so a switch does not have to wait once all endpoints have
 // been taken over.
-func (p ClusterPin) mayHaveLiveVoter(in pinInput) bool {
+func (p ClusterPin) mayHaveLiveVoter(in clusterSelectionInput) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
 		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.switchGracePeriod
 	})
 }
 
-// suggestEndpoints returns a value for --endpoints that includes the voters of
-// p's cluster that respond only at addresses that are not configured, and so
+// suggestEndpointsFlag returns a value for --endpoints that includes the voters
+// of p's cluster that respond only at addresses that are not configured, and so
 // receive no clients. It returns nil if there are no such voters.
-func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
+func (p ClusterPin) suggestEndpointsFlag(in clusterSelectionInput) []endpoint.Endpoint {
 	var usable []EndpointStatus
 	hasUnreachable := false
 	for _, s := range filterEndpoints(in.statuses, func(s EndpointStatus) bool { return s.Configured }) {
@@ -479,7 +481,7 @@ func (p ClusterPin) suggestEndpoints(in pinInput) []endpoint.Endpoint {
 		case s.IsLoadBalancer:
 			// Suggest nothing, because the load balancer may already reach every voter.
 			return nil
-		case s.isResponding() && p.affiliationOf(s) == inPinnedCluster:
+		case s.isResponding() && p.relationOf(s) == inPinnedCluster:
 			usable = append(usable, s)
 		case !p.IsForeign(s) && s.UnreachableFor < in.switchGracePeriod:
 			// Suggest nothing yet, because the endpoint may still recover within the

@@ -90,7 +90,7 @@ type EndpointStatus struct {
 	ClusterID                 uint64
 	MemberID                  quorum.MemberID
 	Voters                    []Voter // from the member's own list; nil if unknown
-	IsClone                   bool    // whether its cluster is a separate copy with the same IDs
+	IsInClonedCluster         bool    // whether its cluster is a separate copy with the same IDs
 	IsLearner                 bool
 	LeaderlessFor             time.Duration // how long the member has reported having no leader
 	CommitIndex, AppliedIndex uint64
@@ -98,7 +98,7 @@ type EndpointStatus struct {
 
 	// wasSeenRestored reports whether a response on the current probe connection
 	// has proved that the cluster was restored from a snapshot. It is set by
-	// [pinState.markRestoredMembers].
+	// [clusterSelectionState.markRestoredMembers].
 	wasSeenRestored bool
 }
 
@@ -188,10 +188,10 @@ type Exclusion struct {
 	DrainClients bool
 	// Status holds the observations that led to Reason.
 	Status EndpointStatus
-	// SwitchRefusal explains why clients are not switched to the endpoint's
+	// ClusterSwitchRefusal explains why clients are not switched to the endpoint's
 	// cluster. It is set only while a voter responds there whose cluster is not
 	// the one that clients are routed to.
-	SwitchRefusal SwitchRefusal
+	ClusterSwitchRefusal ClusterSwitchRefusal
 }
 
 // A Decision is the result of [Router.Update].
@@ -207,10 +207,10 @@ type Decision struct {
 	// when clients are switched to a cluster that was restored from a snapshot or
 	// that continues the old one's data, and changes with any other switch.
 	LineageID int64
-	// SuggestedEndpoints is a value for --endpoints that adds the voters of
+	// SuggestedEndpointsFlag is a value for --endpoints that adds the voters of
 	// ServedCluster that respond only at addresses that are not configured. It is
 	// nil if there are none.
-	SuggestedEndpoints []endpoint.Endpoint
+	SuggestedEndpointsFlag []endpoint.Endpoint
 
 	// The remaining fields describe what has changed since the previous decision.
 
@@ -246,11 +246,11 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
-	// AcceptClusterToken is the value of --accept-cluster, with which the operator
+	// AcceptClusterFlag is the value of --accept-cluster, with which the operator
 	// allows a switch to another cluster that would otherwise be refused. It is a
-	// [SwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and may be changed
-	// between calls to Update.
-	AcceptClusterToken string
+	// [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and may be
+	// changed between calls to Update.
+	AcceptClusterFlag string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
@@ -264,10 +264,10 @@ type Router struct {
 	// maxLagSeconds.
 	commitHistory []commitSample
 
-	// pinState is the state of the policy that chooses the clients' cluster.
-	// Update copies Router.Pin into it before it runs the policy, and copies the
-	// result back afterwards.
-	pinState pinState
+	// clusterSelectionState is the state of the policy that chooses the clients'
+	// cluster. Update copies Router.Pin into it before it runs the policy, and
+	// copies the result back afterwards.
+	clusterSelectionState clusterSelectionState
 }
 
 // exclusionState is what a Router retains between updates about an endpoint
@@ -301,23 +301,23 @@ func (r *Router) seconds(n int) time.Duration {
 // with the configured ones in their configured order. divergentIDs lists the
 // members whose data has diverged from the majority.
 func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
-	input := pinInput{
-		now:                now,
-		statuses:           statuses,
-		responding:         filterEndpoints(statuses, EndpointStatus.isResponding),
-		acceptClusterToken: r.AcceptClusterToken,
-		switchGracePeriod:  r.seconds(unreachableGraceSeconds),
+	input := clusterSelectionInput{
+		now:               now,
+		statuses:          statuses,
+		responding:        filterEndpoints(statuses, EndpointStatus.isResponding),
+		acceptClusterFlag: r.AcceptClusterFlag,
+		switchGracePeriod: r.seconds(unreachableGraceSeconds),
 	}
-	var outcome pinOutcome
-	r.pinState.pin = r.Pin
-	r.pinState, outcome = choosePin(r.pinState, input)
-	r.Pin = r.pinState.pin
+	var outcome clusterSelectionOutcome
+	r.clusterSelectionState.pin = r.Pin
+	r.clusterSelectionState, outcome = choosePin(r.clusterSelectionState, input)
+	r.Pin = r.clusterSelectionState.pin
 
 	decision := Decision{
-		ServedCluster:      r.Pin.Cluster(),
-		LineageID:          r.Pin.LineageID,
-		SuggestedEndpoints: r.Pin.suggestEndpoints(input),
-		ClusterSwitch:      outcome.clusterSwitch,
+		ServedCluster:          r.Pin.Cluster(),
+		LineageID:              r.Pin.LineageID,
+		SuggestedEndpointsFlag: r.Pin.suggestEndpointsFlag(input),
+		ClusterSwitch:          outcome.clusterSwitch,
 	}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
@@ -334,13 +334,13 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 			continue
 		}
 		current := Exclusion{
-			Endpoint:      s.Endpoint,
-			MemberID:      s.MemberID,
-			Reason:        reason,
-			Since:         now,
-			DrainClients:  drain,
-			Status:        s,
-			SwitchRefusal: outcome.refusals[s.Endpoint],
+			Endpoint:             s.Endpoint,
+			MemberID:             s.MemberID,
+			Reason:               reason,
+			Since:                now,
+			DrainClients:         drain,
+			Status:               s,
+			ClusterSwitchRefusal: outcome.refusals[s.Endpoint],
 		}
 		state := r.exclusions[s.Endpoint].updatedWith(current, r.latestCommitIndex())
 		exclusions[s.Endpoint] = state
@@ -387,8 +387,8 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 // and no cluster has been chosen, a temporary pin of the best-ranked cluster
 // that has responded so far.
 func (r *Router) pinOrBestCandidate() ClusterPin {
-	if r.Pin.ClusterID == 0 && !r.pinState.bestCandidateMayBeWiped {
-		return r.Pin.newPinFor(r.pinState.bestCandidate)
+	if r.Pin.ClusterID == 0 && !r.clusterSelectionState.bestCandidateMayBeWiped {
+		return r.Pin.newPinFor(r.clusterSelectionState.bestCandidate)
 	}
 	return r.Pin
 }
@@ -396,7 +396,9 @@ func (r *Router) pinOrBestCandidate() ClusterPin {
 // ClusterID returns the ID of the cluster that clients are routed to or, until
 // one has been chosen, of the best-ranked cluster that has responded. It
 // returns zero if there is neither.
-func (r *Router) ClusterID() uint64 { return cmp.Or(r.Pin.ClusterID, r.pinState.bestCandidate.ID) }
+func (r *Router) ClusterID() uint64 {
+	return cmp.Or(r.Pin.ClusterID, r.clusterSelectionState.bestCandidate.ID)
+}
 
 // groupByPriority groups the endpoints that may receive new connections, from
 // most to least preferred. Healthy endpoints that have applied the raft index
@@ -451,7 +453,7 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
 		s.commitIndexAtDrain = commitIndex
 	}
-	refusal, prevRefusal := current.SwitchRefusal, s.SwitchRefusal
+	refusal, prevRefusal := current.ClusterSwitchRefusal, s.ClusterSwitchRefusal
 	if refusal.Reason != "" &&
 		(refusal.Reason != prevRefusal.Reason || refusal.AcceptClusterToken != prevRefusal.AcceptClusterToken) {
 		// The endpoint is drained because it belongs to another cluster. Report the
@@ -477,7 +479,7 @@ func (r *Router) exclusionReason(
 	switch {
 	case s.IsLoop:
 		return ReasonLoop, true
-	case r.Pin.affiliationOf(s) == inForeignCluster:
+	case r.Pin.relationOf(s) == inForeignCluster:
 		return ReasonForeignCluster, true
 	case !s.Probed:
 		return ReasonUnidentified, false
@@ -485,7 +487,7 @@ func (r *Router) exclusionReason(
 		return ReasonUnreachable, s.UnreachableFor >= r.seconds(unreachableGraceSeconds) && !s.IsLoadBalancer
 	case s.IsLearner:
 		return ReasonLearner, !s.IsLoadBalancer
-	case r.Pin.affiliationOf(s) == notInMemberList:
+	case r.Pin.relationOf(s) == notInMemberList:
 		prev := r.exclusions[s.Endpoint]
 		graceExpired := prev.Reason == ReasonRemoved && now.Sub(prev.Since) >= r.seconds(removedGraceSeconds)
 		return ReasonRemoved, graceExpired && !s.IsLoadBalancer
@@ -499,7 +501,7 @@ func (r *Router) exclusionReason(
 		return ReasonSlow, false
 	case s.MayHaveRestarted:
 		return ReasonRestarted, false
-	case s.StatusRejected || r.pinOrBestCandidate().affiliationOf(s) != inPinnedCluster:
+	case s.StatusRejected || r.pinOrBestCandidate().relationOf(s) != inPinnedCluster:
 		return ReasonUnidentified, false
 	case slices.Contains(divergentIDs, s.MemberID) && !s.IsLoadBalancer:
 		return ReasonDivergent, true
@@ -516,7 +518,7 @@ func (r *Router) exclusionReason(
 func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pastIndex uint64) {
 	var index uint64
 	for _, s := range statuses {
-		if r.pinOrBestCandidate().affiliationOf(s) == inPinnedCluster &&
+		if r.pinOrBestCandidate().relationOf(s) == inPinnedCluster &&
 			s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
 			index = max(index, s.CommitIndex)
 		}

@@ -107,7 +107,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			s.configured = append(s.configured, httpEndpoint(address))
 			s.serverAt(address).Configured = true
 		}
-		s.Pin = s.Pin.ForEndpoints(s.configured)
+		s.Pin = s.Pin.ReconcileWithEndpoints(s.configured)
 	case "observe":
 		for line := range strings.Lines(d.Input) {
 			words := strings.Fields(line)
@@ -120,10 +120,10 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			}
 		}
 	case "accept":
-		s.AcceptClusterToken = d.CmdArgs[0].Vals[0]
-		if s.AcceptClusterToken != AcceptAny {
-			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterToken)]
-			s.AcceptClusterToken = exclusion.SwitchRefusal.AcceptClusterToken
+		s.AcceptClusterFlag = d.CmdArgs[0].Vals[0]
+		if s.AcceptClusterFlag != AcceptAny {
+			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterFlag)]
+			s.AcceptClusterFlag = exclusion.ClusterSwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -146,7 +146,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		if d.HasArg("without-pin") {
 			pin = ClusterPin{}
 		}
-		s.Router = Router{Pin: pin.ForEndpoints(s.configured), AcceptClusterToken: s.AcceptClusterToken}
+		s.Router = Router{Pin: pin.ReconcileWithEndpoints(s.configured), AcceptClusterFlag: s.AcceptClusterFlag}
 	case "pause":
 		// Package cluster does not count time in which no probes were sent.
 		s.now = s.now.Add(durationArg(t, d))
@@ -191,7 +191,7 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 	case "loop":
 		server.IsLoop = true
 	case "clone":
-		server.IsClone = true
+		server.IsInClonedCluster = true
 	case "rejects-status":
 		server.StatusRejected = true
 	case "slow":
@@ -293,10 +293,10 @@ func formatCluster(c Cluster) string {
 }
 
 func formatReason(e Exclusion) string {
-	if e.SwitchRefusal.Reason == "" {
+	if e.ClusterSwitchRefusal.Reason == "" {
 		return e.Reason.String()
 	}
-	return fmt.Sprintf("%s (%s)", e.Reason, e.SwitchRefusal.Reason)
+	return fmt.Sprintf("%s (%s)", e.Reason, e.ClusterSwitchRefusal.Reason)
 }
 
 // writeDecision writes decision in the output format of the scenario files.
@@ -313,8 +313,8 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 	}
 	fmt.Fprintf(out, "priority: %s\n", strings.Join(groups, ", then "))
 
-	if decision.SuggestedEndpoints != nil {
-		fmt.Fprintf(out, "suggested endpoints: %v\n", decision.SuggestedEndpoints)
+	if decision.SuggestedEndpointsFlag != nil {
+		fmt.Fprintf(out, "suggested endpoints: %v\n", decision.SuggestedEndpointsFlag)
 	}
 
 	for _, e := range decision.Exclusions {

@@ -26,25 +26,25 @@ const readTimeout = 10 * time.Second
 var ErrTimeout = errors.New("the read timed out (the file system may be hung, or the file is a pipe that was " +
 	"never closed)")
 
-// Open opens the file at path for reading. Unlike [os.Open], it does not block
-// on a named pipe that has no writer; such a pipe reads as empty. Reads from the
-// returned file are not limited in size or duration.
-func Open(path string) (*os.File, error) {
+// OpenWithoutBlocking opens the file at path for reading. Unlike [os.Open], it
+// does not block on a named pipe that has no writer; such a pipe reads as
+// empty. Reads from the returned file are not limited in size or duration.
+func OpenWithoutBlocking(path string) (*os.File, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return nil, err //nolint:wrapcheck // the error includes the path
 	}
-	if err := setBlockingUnlessPolled(f); err != nil {
+	if err := setBlockingIfNotPollable(f); err != nil {
 		_ = f.Close()
 		return nil, &fs.PathError{Op: "fcntl", Path: path, Err: err}
 	}
 	return f, nil
 }
 
-// setBlockingUnlessPolled clears O_NONBLOCK if the Go runtime does not poll f,
+// setBlockingIfNotPollable clears O_NONBLOCK if the Go runtime does not poll f,
 // which is the case for pipes opened by name on macOS (golang.org/issue/24164).
 // Otherwise, a read would fail with EAGAIN instead of waiting for the writer.
-func setBlockingUnlessPolled(f *os.File) error {
+func setBlockingIfNotPollable(f *os.File) error {
 	if err := f.SetReadDeadline(time.Time{}); !errors.Is(err, os.ErrNoDeadline) {
 		return nil
 	}
@@ -110,7 +110,7 @@ func (r *pendingRead) isDone() bool {
 // run reads the file and stores the result in r. It can block beyond the
 // deadline if the file system hangs.
 func (r *pendingRead) run(path string, maxSize int, deadline time.Time) {
-	f, err := Open(path)
+	f, err := OpenWithoutBlocking(path)
 	if err == nil {
 		defer f.Close()
 		r.info, err = f.Stat()

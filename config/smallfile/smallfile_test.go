@@ -156,7 +156,7 @@ func TestOpen_IsNonBlockingOnlyIfPolled(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, path := range []string{regular, pipe} {
-		f, err := Open(path)
+		f, err := OpenWithoutBlocking(path)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -121,7 +121,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("#history-note", "No incidents have been recorded.")
 	tab.waitForSubstring("#last-scan",
 		b.currentStatus().Monitoring.FullScan.AllKeysVerifiedSince.UTC().Format("15:04:05 MST"))
-	tab.waitForTexts("#recent-writes", b.currentStatus().Monitoring.RecentWrites.Message)
+	tab.waitForTexts("#recent-writes", b.currentStatus().Monitoring.RecentWrites.VerificationSummary)
 	checkLayouts(t, tab, "healthy")
 	tab.assertNoBrowserErrors()
 }

@@ -111,7 +111,7 @@ func nonzeroCategories(counts report.DifferenceCounts, hasRevisionOffset bool) [
 	add("keys", counts.MissingKeys+counts.ExtraKeys+counts.KeyContentMismatches != 0)
 	add("revisions", counts.KeyRevisionMismatches != 0)
 	add("revision_offset", hasRevisionOffset)
-	add("leases", counts.LeaseMismatches != 0)
+	add("leases", counts.LeaseSetMismatches != 0)
 	add("member_list", counts.MemberListMismatches != 0)
 	return categories
 }

@@ -187,7 +187,7 @@ var repairCases = []repairCase{
 			// to start a member as well.
 			plan := planOf(r)
 			return plan != nil && len(plan.QuorumLossDetails) > 0 &&
-				strings.Contains(repairtext.FormatStep(plan), "parallax runbook restore")
+				strings.Contains(repairtext.FormatNextStep(plan), "parallax runbook restore")
 		},
 		setup: func(env *environment) {
 			corruptLastMember(env)

@@ -258,7 +258,7 @@ func (op *operator) runNext(command string) (*report.Report, result) {
 		out := op.confirm(op.console, command+" -o json")
 		r := reporttest.Decode(op.T, out.stdout)
 		if plan := planOf(r); plan != nil && plan.ProgressSummary != "" {
-			out.stdout = repairtext.FormatStep(plan)
+			out.stdout = repairtext.FormatNextStep(plan)
 			op.Log(out.stdout)
 			op.read(out, maxStepLines)
 			if missing := missingCommands(plan, out.stdout); len(missing) > 0 {
@@ -397,7 +397,7 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 	}
 	for _, choice := range step.OutcomeChoices {
 		isMatch := func(id string) bool { return slices.Contains(matchingIDs, id) }
-		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.OutcomeMemberIDs, isMatch) {
+		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.AgreeingMemberIDs, isMatch) {
 			return choice.Command
 		}
 	}
@@ -413,7 +413,7 @@ func (op *operator) decide(step report.RepairStep) (next string) {
 	op.Helper()
 	for _, choice := range step.OutcomeChoices {
 		if choice.Outcome == report.OutcomeMembersCorrect &&
-			slices.Contains(choice.OutcomeMemberIDs, op.Members[0].HexID()) {
+			slices.Contains(choice.AgreeingMemberIDs, op.Members[0].HexID()) {
 			return choice.Command
 		}
 	}
@@ -437,7 +437,7 @@ func (op *operator) listLostKeys() {
 func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, command string) []string {
 	env.Helper()
 	r := env.runReport(ctx, host, command)
-	if r.LostKeys == nil || !r.LostKeys.IsListFinal {
+	if r.LostKeys == nil || !r.LostKeys.IsListComplete {
 		env.Logf("lost-keys gave no final list: %s", r.Summary)
 	}
 	return keysOf(r)

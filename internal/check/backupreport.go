@@ -27,7 +27,7 @@ func (b *backupComparison) reportAgainstCluster(
 	if !res.diffs.isEmpty() {
 		res.summaryOverride = res.describeDivergence()
 	}
-	b.detectRollback(ctx, client, res)
+	b.detectClusterRollback(ctx, client, res)
 	restorable := b.addFindings(res, client.View(), "the cluster")
 	res.checkFileIntegrity()
 
@@ -39,14 +39,14 @@ func (b *backupComparison) reportAgainstCluster(
 	}
 }
 
-// detectRollback determines whether the cluster is at a lower revision than the
-// snapshot file, and if so marks all members as being behind it.
+// detectClusterRollback determines whether the cluster is at a lower revision
+// than the snapshot file, and if so marks all members as being behind it.
 //
 // Lag must not be mistaken for a rollback, so a majority of the members has to
 // serve a linearizable read. Such a member has caught up, unless it has only
 // just started (etcd #20418). A minority is not enough, because its members may
 // have skipped the missing writes.
-func (b *backupComparison) detectRollback(
+func (b *backupComparison) detectClusterRollback(
 	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder,
 ) {
 	const maxWait = 3 * time.Second
@@ -147,7 +147,7 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 	stats, closest := b.file.Comparison, members.closestHistory
 	stats.NumUnchangedKeys = closest.NumEqual
 	stats.NumKeysModifiedSince = closest.NumChanged + closest.NumDeleted
-	stats.NumModifiedKeysVerified = closest.NumEqualAtFileRevision
+	stats.NumVerifiedAtSnapshotRevision = closest.NumEqualAtFileRevision
 	stats.MatchingMemberIDs, _ = res.diffs.splitMembersAndFiles(view, members.matching)
 
 	reporter := &backupReporter{
@@ -336,7 +336,7 @@ func (r *backupReporter) reportConflictingKeys() {
 func (r *backupReporter) reportMatchWithAllMembers() {
 	res, stats, name := r.builder, r.file.Comparison, r.file.Name
 	numKeys := stats.NumUnchangedKeys + stats.NumKeysModifiedSince
-	numVerified := stats.NumUnchangedKeys + stats.NumModifiedKeysVerified
+	numVerified := stats.NumUnchangedKeys + stats.NumVerifiedAtSnapshotRevision
 	switch {
 	case numKeys == 0:
 		r.concludef(report.ComparisonIncomplete, "%s contains no keys to compare", name)

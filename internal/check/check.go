@@ -61,9 +61,10 @@ type Options struct {
 	// PrintRestoreCommands requests the commands that restore the snapshot. It is
 	// meant for RunSnapshots with a single file.
 	PrintRestoreCommands bool
-	// IsTiebreak means that the single file is the database of a stopped member
-	// that is to break a tie. The text then ends with the choice that it supports.
-	IsTiebreak bool
+	// InspectsStoppedMember means that the single file is the database of a stopped
+	// member that is to break a tie. The text then ends with the choice that it
+	// supports.
+	InspectsStoppedMember bool
 }
 
 // A KeySelection restricts a comparison to part of the key space. The zero
@@ -125,7 +126,7 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 	}
 	paths = slices.Clone(paths)
 	for i, path := range paths {
-		paths[i] = snapshot.ResolveDataDir(path)
+		paths[i] = snapshot.ResolveDatabasePath(path)
 	}
 	if err := rejectRepeatedFiles(paths); err != nil {
 		return err
@@ -226,7 +227,7 @@ func (o *Options) checkCluster(
 	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
-		res.tiebreak = backup.breakTie(client.View(), membersDiverged)
+		res.stoppedMemberVerdict = backup.judgeStoppedMember(client.View(), membersDiverged)
 	}
 	o.suggestNextCommand(res, file, membersDiverged)
 	return o.print(res, stdout)

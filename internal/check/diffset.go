@@ -50,17 +50,18 @@ type diffSet struct {
 	// divergentSources holds the sources that differ from a majority, with their
 	// counts.
 	divergentSources map[memberOrFile]report.DifferenceCounts
-	// sourcesWithoutMajority holds the sources that are part of a difference
+	// sourcesInSplitVote holds the sources that are part of a difference
 	// without a majority.
-	sourcesWithoutMajority map[memberOrFile]bool
+	sourcesInSplitVote map[memberOrFile]bool
 	// minorities identifies each distinct set of sources that differed from a
 	// majority.
 	minorities map[string]bool
-	// lastMajorityGroup is the majority in the most recent difference that had one.
-	lastMajorityGroup report.AgreeingGroup
-	// lastKeyMajorityIDs holds the member IDs of the majority for the most recent
-	// divergent key that had a majority.
-	lastKeyMajorityIDs []quorum.MemberID
+	// latestDiffMajority is the majority in the most recent difference that had
+	// one.
+	latestDiffMajority report.AgreeingGroup
+	// latestKeyDiffMajorityIDs holds the member IDs of the majority for the most
+	// recent divergent key that had a majority.
+	latestKeyDiffMajorityIDs []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
 	sharedVoteNotes map[string]bool
@@ -87,15 +88,15 @@ var keyHashSeed = maphash.MakeSeed()
 
 func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffSet {
 	return &diffSet{
-		maxListed:              maxListed,
-		hmacKey:                hmacKey,
-		redactor:               redactor,
-		listedByType:           map[report.DifferenceType][]report.Difference{},
-		seenKeyHashes:          map[uint64]bool{},
-		divergentSources:       map[memberOrFile]report.DifferenceCounts{},
-		sourcesWithoutMajority: map[memberOrFile]bool{},
-		minorities:             map[string]bool{},
-		sharedVoteNotes:        map[string]bool{},
+		maxListed:          maxListed,
+		hmacKey:            hmacKey,
+		redactor:           redactor,
+		listedByType:       map[report.DifferenceType][]report.Difference{},
+		seenKeyHashes:      map[uint64]bool{},
+		divergentSources:   map[memberOrFile]report.DifferenceCounts{},
+		sourcesInSplitVote: map[memberOrFile]bool{},
+		minorities:         map[string]bool{},
+		sharedVoteNotes:    map[string]bool{},
 	}
 }
 
@@ -132,7 +133,7 @@ func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergen
 
 		attribution := verify.Attribute(diff, config)
 		if attribution.Outcome == verify.Attributed {
-			s.lastKeyMajorityIDs = attribution.Majority()
+			s.latestKeyDiffMajorityIDs = attribution.Majority()
 		}
 		for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
 			s.sharedVoteNotes[note] = true
@@ -236,7 +237,7 @@ func (s *diffSet) add(d report.Difference) {
 
 	minority := toSources(d.DivergentMemberIDs, d.DivergentSnapshotNames)
 	if len(minority) == 0 {
-		s.markSourcesWithoutMajority(d.AgreeingGroups)
+		s.markSourcesInSplitVote(d.AgreeingGroups)
 		return
 	}
 	s.minorities[fmt.Sprintf("%q", minority)] = true
@@ -246,7 +247,7 @@ func (s *diffSet) add(d report.Difference) {
 	}
 	for _, g := range d.AgreeingGroups {
 		if !isMinority(g) {
-			s.lastMajorityGroup = g
+			s.latestDiffMajority = g
 		}
 	}
 	for _, g := range d.AgreeingGroups {
@@ -255,16 +256,16 @@ func (s *diffSet) add(d report.Difference) {
 		}
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			counts := s.divergentSources[src]
-			counts.Add(groupDifferenceType(d.Type, g, s.lastMajorityGroup), 1)
+			counts.Add(groupDifferenceType(d.Type, g, s.latestDiffMajority), 1)
 			s.divergentSources[src] = counts
 		}
 	}
 }
 
-// markSourcesWithoutMajority records the sources of a difference without a
+// markSourcesInSplitVote records the sources of a difference without a
 // majority. Live members that disagree only with a snapshot file are not
 // marked.
-func (s *diffSet) markSourcesWithoutMajority(groups []report.AgreeingGroup) {
+func (s *diffSet) markSourcesInSplitVote(groups []report.AgreeingGroup) {
 	numMemberGroups := 0
 	for _, g := range groups {
 		if len(g.MemberIDs) > 0 {
@@ -274,7 +275,7 @@ func (s *diffSet) markSourcesWithoutMajority(groups []report.AgreeingGroup) {
 	for _, g := range groups {
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			if src.memberID == "" || numMemberGroups > 1 {
-				s.sourcesWithoutMajority[src] = true
+				s.sourcesInSplitVote[src] = true
 			}
 		}
 	}
@@ -312,9 +313,9 @@ func (s *diffSet) merge(other *diffSet) {
 		s.divergentSources[src] = sumKeyCounts(s.divergentSources[src], counts)
 	}
 	if len(s.minorities) == 0 {
-		s.lastMajorityGroup = other.lastMajorityGroup
+		s.latestDiffMajority = other.latestDiffMajority
 	}
-	maps.Copy(s.sourcesWithoutMajority, other.sourcesWithoutMajority)
+	maps.Copy(s.sourcesInSplitVote, other.sourcesInSplitVote)
 	maps.Copy(s.minorities, other.minorities)
 	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
 }

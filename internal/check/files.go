@@ -61,7 +61,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	}
 
 	if wasDivergent {
-		res.noteDivergentWhenCollected()
+		res.noteDivergenceInBundle()
 	}
 	if len(diffs.divergentSources)+len(res.unconfirmedDiffs.divergentSources) > 0 {
 		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
@@ -78,9 +78,9 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	return o.print(res, stdout)
 }
 
-// noteDivergentWhenCollected records that the live members were divergent when
+// noteDivergenceInBundle records that the live members were divergent when
 // a diagnostic bundle was collected.
-func (r *reportBuilder) noteDivergentWhenCollected() {
+func (r *reportBuilder) noteDivergenceInBundle() {
 	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
 		"these snapshots were collected.", bundle.CheckResultFileName)
 	if r.isConsistent() {
@@ -269,7 +269,7 @@ func provablyHaveSameEntries(a, b *snapshotFile) bool {
 	bounds := func(file *snapshotFile) snapshot.IndexBounds {
 		return snapshot.IndexBounds{AppliedBefore: file.AppliedIndex, ConsistentIndex: file.reader.ConsistentIndex}
 	}
-	return a.SnapshotBatchID > 0 && a.SnapshotBatchID == b.SnapshotBatchID && bounds(a).CoverSameEntries(bounds(b))
+	return a.CaptureSessionID > 0 && a.CaptureSessionID == b.CaptureSessionID && bounds(a).CoverSameEntries(bounds(b))
 }
 
 // haveSameConsistentIndex reports whether two snapshots record the same
@@ -301,7 +301,7 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
 			}
 			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s",
-				describeUnconfirmedOffset(groups, files[0]))
+				describeUnconfirmedRevisionSkew(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil
 				return err
@@ -366,9 +366,9 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 	return minority
 }
 
-// describeUnconfirmedOffset returns the message for snapshots that have the
-// same consistent index as file, but are at different revisions.
-func describeUnconfirmedOffset(groups []report.AgreeingGroup, file *snapshotFile) string {
+// describeUnconfirmedRevisionSkew returns the message for snapshots that have
+// the same consistent index as file, but are at different revisions.
+func describeUnconfirmedRevisionSkew(groups []report.AgreeingGroup, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
 		revisions = append(revisions,

@@ -10,33 +10,34 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A tiebreakResult is the result of comparing a stopped member's database with
-// the running members. The zero value means that they could not be compared.
-type tiebreakResult struct {
+// A stoppedMemberVerdict is the result of comparing a stopped member's database
+// with the running members. The zero value means that they could not be
+// compared.
+type stoppedMemberVerdict struct {
 	// matchingMembers and conflictingMembers hold the names of the running members
 	// that agree and disagree with the database, respectively.
 	matchingMembers, conflictingMembers []string
 	membersDiverged                     bool
-	revision                            int64
+	databaseRevision                    int64
 }
 
-func (b *backupComparison) breakTie(view *cluster.View, membersDiverged bool) tiebreakResult {
+func (b *backupComparison) judgeStoppedMember(view *cluster.View, membersDiverged bool) stoppedMemberVerdict {
 	if b.fileErr != nil {
-		return tiebreakResult{}
+		return stoppedMemberVerdict{}
 	}
 	members := b.classifyMembers(view)
-	return tiebreakResult{
+	return stoppedMemberVerdict{
 		matchingMembers:    etcdclient.MemberNames(view, members.matching),
 		conflictingMembers: etcdclient.MemberNames(view, members.conflicting),
 		membersDiverged:    membersDiverged,
-		revision:           b.file.Revision,
+		databaseRevision:   b.file.Revision,
 	}
 }
 
 // conclusion returns a sentence that says which running members the database
 // agrees with, and advice on which of the repair plan's follow-up commands the
 // operator should therefore choose.
-func (t tiebreakResult) conclusion() (finding, repairAdvice string) {
+func (t stoppedMemberVerdict) conclusion() (finding, repairAdvice string) {
 	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
 	matching, conflicting := report.JoinWords(t.matchingMembers), report.JoinWords(t.conflictingMembers)
 	switch {
@@ -47,7 +48,7 @@ func (t tiebreakResult) conclusion() (finding, repairAdvice string) {
 		return "This member's database differs from " + conflicting + ", so it supports no side.", noSide
 	case conflicting != "":
 		return fmt.Sprintf("This member has disputed data (its database ends at revision %d), and on that data it "+
-				"agrees with %s, not with %s.", t.revision, matching, conflicting),
+				"agrees with %s, not with %s.", t.databaseRevision, matching, conflicting),
 			fmt.Sprintf(`run the command for a database that "agrees with %s".`, matching)
 	case t.membersDiverged:
 		return "This member's database has none of the disputed data, so it supports no side.", noSide
@@ -56,14 +57,14 @@ func (t tiebreakResult) conclusion() (finding, repairAdvice string) {
 		"run that command again to see the current step."
 }
 
-// formatTiebreakText returns the text of the report, followed by the
+// formatStoppedMemberReport returns the text of the report, followed by the
 // conclusion. It omits the general advice, which the repair plan supersedes.
-func (r *reportBuilder) formatTiebreakText(verbose bool) string {
+func (r *reportBuilder) formatStoppedMemberReport(verbose bool) string {
 	r.advice, r.NextCommand = nil, ""
 	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	text := r.formatText(verbose) + "\n"
-	finding, repairAdvice := r.tiebreak.conclusion()
-	if len(r.tiebreak.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
+	finding, repairAdvice := r.stoppedMemberVerdict.conclusion()
+	if len(r.stoppedMemberVerdict.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
 		r.Snapshots[0].Status == report.SnapshotUnverified {
 		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
 	}

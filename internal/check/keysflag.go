@@ -65,9 +65,9 @@ func readKeysFileContent(ctx context.Context, path string) ([]byte, error) {
 	const maxSize = 256 << 20
 	file := os.Stdin
 	if path != "-" {
-		// Unlike os.Open, smallfile.Open does not block on a named pipe that has no
-		// writer. Such a pipe reads as empty.
-		opened, err := smallfile.Open(path)
+		// Unlike os.Open, smallfile.OpenWithoutBlocking does not block on a named pipe
+		// that has no writer. Such a pipe reads as empty.
+		opened, err := smallfile.OpenWithoutBlocking(path)
 		if err != nil {
 			return nil, cli.UsageErrorf("--keys: %w", err)
 		}

@@ -87,7 +87,7 @@ func (o *Options) compareMembers(
 	// A snapshot file may have keys even if the cluster has none, so in that case
 	// backupComparison.addFindings decides.
 	if backup == nil {
-		res.handleEmptyCluster()
+		res.reportIfNoKeysFound()
 	}
 }
 
@@ -218,7 +218,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		res.diffs.addKeyDivergences(view, page.Differences...)
 		rescanDiffs.addKeyDivergences(view, page.Differences...)
 	})
-	revisions := &trackedRevisionSource{RevisionSource: &c.metadata}
+	revisions := &failureTrackingRevisionSource{RevisionSource: &c.metadata}
 	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
 	if !revisions.hasFailed.Load() {
 		// Do not count members with a lower revision as skipped. The scanner assumes
@@ -265,17 +265,17 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	return complete
 }
 
-// A trackedRevisionSource wraps a [scrub.RevisionSource], and records whether
-// it ever failed to find the members' revisions at a common raft index. After
-// such a failure, the scan falls back to reading all members at the lowest of
-// their revisions.
-type trackedRevisionSource struct {
+// A failureTrackingRevisionSource wraps a [scrub.RevisionSource], and records
+// whether it ever failed to find the members' revisions at a common raft index.
+// After such a failure, the scan falls back to reading all members at the
+// lowest of their revisions.
+type failureTrackingRevisionSource struct {
 	scrub.RevisionSource
 	hasFailed atomic.Bool
 }
 
 // RevisionsAtIndex implements [scrub.RevisionSource].
-func (s *trackedRevisionSource) RevisionsAtIndex(
+func (s *failureTrackingRevisionSource) RevisionsAtIndex(
 	ctx context.Context, members []*cluster.Member,
 ) cluster.RevisionsAtIndex {
 	revisions := s.RevisionSource.RevisionsAtIndex(ctx, members)
@@ -294,7 +294,7 @@ func (c *memberComparison) addScanToResult() {
 	res.Scan.BytesRead = c.scanReport.Bytes
 	res.addCluster(c.client)
 	res.addSkippedMembers(c.client, c.scanReport)
-	res.addMembersWithoutMetadata()
+	res.markMembersSkippedForMetadata()
 	res.setKeySelection(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&

@@ -10,9 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// checkSnapshotMemberList makes the report inconclusive if the member list in a
-// snapshot file contradicts the file's raft configuration.
-func (r *reportBuilder) checkSnapshotMemberList(file *snapshotFile) {
+// checkMembersAgainstConfState makes the report inconclusive if the member list
+// in a snapshot file contradicts the file's raft configuration.
+func (r *reportBuilder) checkMembersAgainstConfState(file *snapshotFile) {
 	mismatches := file.reader.MembershipMismatches()
 	advice := ""
 	if strings.HasPrefix(file.reader.ClusterVersion, "3.5.") {
@@ -72,7 +72,7 @@ func (r *reportBuilder) compareFileMetadata(files []*snapshotFile) {
 
 	const format = "The snapshots have different %s. Unless a client made this change between the snapshots, " +
 		"a member has diverged."
-	if r.unconfirmedDiffs.counts.LeaseMismatches > 0 {
+	if r.unconfirmedDiffs.counts.LeaseSetMismatches > 0 {
 		r.inconclusivef(report.CodeMismatchUnconfirmed, format, "leases")
 	}
 	if len(r.unconfirmedDiffs.listedByType[report.AuthMismatch]) > 0 {

@@ -22,8 +22,8 @@ func (o *Options) print(r *reportBuilder, w io.Writer) error {
 	switch {
 	case o.OutputFormat == "json":
 		err = r.WriteJSON(w)
-	case o.IsTiebreak:
-		_, err = io.WriteString(w, r.formatTiebreakText(o.Verbose))
+	case o.InspectsStoppedMember:
+		_, err = io.WriteString(w, r.formatStoppedMemberReport(o.Verbose))
 	default:
 		_, err = io.WriteString(w, r.formatText(o.Verbose))
 	}
@@ -45,8 +45,8 @@ func (r *reportBuilder) finish() {
 		m := &r.Members[i]
 		if counts, ok := r.diffs.divergentSources[memberOrFile{memberID: m.ID}]; ok {
 			m.Status, m.DifferenceCounts = report.MemberDivergent, counts
-			m.RevisionOffset = r.revisionOffsetOf(m.ID)
-		} else if r.diffs.sourcesWithoutMajority[memberOrFile{memberID: m.ID}] {
+			m.RevisionOffset = r.revisionOffsetFromMajority(m.ID)
+		} else if r.diffs.sourcesInSplitVote[memberOrFile{memberID: m.ID}] {
 			m.Status, hasConflictingMember = report.MemberConflicting, true
 		}
 	}
@@ -66,9 +66,9 @@ func (r *reportBuilder) finish() {
 	etcdbugs.AddToReport(r.Report)
 }
 
-// revisionOffsetOf returns the revision of a member minus that of the majority,
-// or 0 if no such difference has been confirmed.
-func (r *reportBuilder) revisionOffsetOf(memberID string) int64 {
+// revisionOffsetFromMajority returns the revision of a member minus that of the
+// majority, or 0 if no such difference has been confirmed.
+func (r *reportBuilder) revisionOffsetFromMajority(memberID string) int64 {
 	d := r.diffs.revisionOffsetDifference()
 	if d == nil || !slices.Contains(d.DivergentMemberIDs, memberID) {
 		return 0
@@ -95,7 +95,7 @@ func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
 	switch {
 	case file.unusableCode == report.CodeSnapshotDamaged:
 		return report.SnapshotDamaged
-	case isDivergent, r.diffs.sourcesWithoutMajority[src],
+	case isDivergent, r.diffs.sourcesInSplitVote[src],
 		result == report.ComparisonConflicts, result == report.ComparisonMatchesDivergentMember:
 		return report.SnapshotDivergent
 	case file.reader == nil, !file.ChecksumVerified:
@@ -217,7 +217,7 @@ func (r *reportBuilder) describeDivergence() string {
 		// accompanies divergent keys, so it would add little to them.
 		subjects = append(subjects, "the store revision")
 	}
-	if n := diffs.counts.LeaseMismatches; n > 0 {
+	if n := diffs.counts.LeaseSetMismatches; n > 0 {
 		subjects = append(subjects, report.Plural(n, "lease"))
 	}
 	if diffs.counts.MemberListMismatches > 0 {
@@ -228,7 +228,7 @@ func (r *reportBuilder) describeDivergence() string {
 	}
 	what := report.JoinWords(subjects)
 
-	if len(diffs.sourcesWithoutMajority) > 0 || len(diffs.divergentSources) == 0 {
+	if len(diffs.sourcesInSplitVote) > 0 || len(diffs.divergentSources) == 0 {
 		sources := "members"
 		if diffs.comparesOnlyFiles {
 			sources = "snapshots"
@@ -245,7 +245,7 @@ func (r *reportBuilder) describeDivergence() string {
 	// Name the members of the majority only if the same sources were in the
 	// minority every time. Otherwise the majority varies between differences.
 	if len(diffs.minorities) == 1 {
-		majority := append(r.MemberNames(diffs.lastMajorityGroup.MemberIDs), diffs.lastMajorityGroup.SnapshotNames...)
+		majority := append(r.MemberNames(diffs.latestDiffMajority.MemberIDs), diffs.latestDiffMajority.SnapshotNames...)
 		text += " (" + strings.Join(majority, ", ") + ")"
 	}
 	return text + " in " + what
@@ -291,7 +291,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 
 	// Writing to a strings.Builder never fails.
 	_ = r.WriteText(&text, report.TextOptions{
-		Verbose: verbose, Color: cli.UseColor(), DetailLines: details,
+		Verbose: verbose, Color: cli.UseColor(), LinesAfterTables: details,
 		AdviceLines: append(r.MoveClientsAdvice(), r.advice...),
 	})
 	return text.String()

@@ -76,8 +76,8 @@ func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.setKeySelection(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
 
 	wantRanges := []report.SkippedRange{
-		{From: namespace, To: "/registry/secrets/default0"},
-		{From: namespace},
+		{FirstKey: namespace, RangeEnd: "/registry/secrets/default0"},
+		{FirstKey: namespace},
 	}
 	if !slices.Equal(res.Scan.SkippedRanges, wantRanges) {
 		t.Errorf("skipped ranges = %+v, want %+v", res.Scan.SkippedRanges, wantRanges)

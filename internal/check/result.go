@@ -54,8 +54,8 @@ type reportBuilder struct {
 	textHeading     string
 	details, advice []string
 
-	// tiebreak says which running members a single file supports.
-	tiebreak tiebreakResult
+	// stoppedMemberVerdict says which running members a single file supports.
+	stoppedMemberVerdict stoppedMemberVerdict
 }
 
 func newReportBuilder(diffs *diffSet) *reportBuilder {
@@ -246,9 +246,9 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 	r.checkQuorum(numVoters, numReachableVoters, numUsableVoters)
 }
 
-// addMembersWithoutMetadata records the members whose keys were compared, but
-// that did not respond while the metadata was compared.
-func (r *reportBuilder) addMembersWithoutMetadata() {
+// markMembersSkippedForMetadata records the members whose keys were compared,
+// but that did not respond while the metadata was compared.
+func (r *reportBuilder) markMembersSkippedForMetadata() {
 	for _, id := range r.memberIDsWithoutMetadata {
 		if slices.Contains(r.comparedMemberIDs, id) {
 			r.matchingMetadataKinds = nil
@@ -299,7 +299,7 @@ func (r *reportBuilder) addSnapshotTransferWarnings(client *etcdclient.Cluster, 
 	}
 
 	caveat := metadata.TransferCaveat()
-	if majority := r.diffs.lastKeyMajorityIDs; majority != nil {
+	if majority := r.diffs.latestKeyDiffMajorityIDs; majority != nil {
 		var startTimes []time.Time
 		for _, id := range majority {
 			startTimes = append(startTimes, client.ProcessStartTime(id))
@@ -337,7 +337,7 @@ func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
 		from, to := formatRange(skipped.From, skipped.To)
 		message := skipped.Reason.Message()
 		r.Scan.SkippedRanges = append(r.Scan.SkippedRanges,
-			report.SkippedRange{From: from, To: to, Reason: message})
+			report.SkippedRange{FirstKey: from, RangeEnd: to, Reason: message})
 		if i < maxDescribed {
 			r.inconclusivef(report.CodeRangeSkipped, "The key range starting at %s was not compared: %s",
 				cli.ShellQuote(from), message)
@@ -378,14 +378,14 @@ func (r *reportBuilder) setKeySelection(selection KeySelection, resumeKey []byte
 	}
 }
 
-// handleEmptyCluster handles a comparison of live members that found no keys.
+// reportIfNoKeysFound handles a comparison of live members that found no keys.
 // It must be called after everything else that can change the status.
 //
 // A selection that matches nothing, such as a mistyped prefix, verifies nothing
 // and is inconclusive. A scan of the whole key space does show that the members
 // agree, and has to pass so that check can gate the promotion of a learner in a
 // cluster without keys.
-func (r *reportBuilder) handleEmptyCluster() {
+func (r *reportBuilder) reportIfNoKeysFound() {
 	if r.Scan.KeysCompared > 0 || !r.isConsistent() {
 		return
 	}

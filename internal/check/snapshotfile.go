@@ -156,7 +156,7 @@ func (r *reportBuilder) checkFileIntegrity() {
 		if !file.ChecksumVerified {
 			withoutChecksum = append(withoutChecksum, file.Name)
 		}
-		r.checkSnapshotMemberList(file)
+		r.checkMembersAgainstConfState(file)
 		r.checkOrphanedLeaseKeys(file)
 	}
 	if len(withoutChecksum) > 0 {

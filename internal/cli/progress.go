@@ -17,9 +17,10 @@ import (
 type Progress struct {
 	// StartedAt is the time at which the Progress was created.
 	StartedAt time.Time
-	// StatusLineOnly makes PrintOnce use the status line, so that its messages do
-	// not remain on the screen. They are omitted if the output is not a terminal.
-	StatusLineOnly bool
+	// EphemeralMessages makes PrintOnce use the status line, so that its messages
+	// do not remain on the screen. They are omitted if the output is not a
+	// terminal.
+	EphemeralMessages bool
 
 	out          io.Writer
 	isTerminal   bool
@@ -103,7 +104,7 @@ func (p *Progress) showStatusLine(text string) {
 // PrintOnce prints text on a line that is not overwritten, unless it has
 // printed the same text before.
 func (p *Progress) PrintOnce(text string) {
-	if p.StatusLineOnly {
+	if p.EphemeralMessages {
 		if p.isTerminal {
 			p.showStatusLine(text)
 		}

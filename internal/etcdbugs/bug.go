@@ -49,11 +49,11 @@ type Bug struct {
 	// as "key". Each either compares the members with each other or verifies one
 	// of etcd's API guarantees.
 	DetectingRules []string
-	// FailureCauses lists the diagnoses that the bug can lead to.
-	FailureCauses []report.FailureCause
-	// VersionNote documents versions that do not follow from etcd's changelogs
+	// MatchingDiagnoses lists the diagnoses that the bug can lead to.
+	MatchingDiagnoses []report.FailureCause
+	// ChangelogCaveat documents versions that do not follow from etcd's changelogs
 	// alone.
-	VersionNote string
+	ChangelogCaveat string
 }
 
 // Affects reports whether the given etcd version has the bug. It returns false
@@ -61,17 +61,17 @@ type Bug struct {
 // that its release introduced, but not the fixes.
 func (b *Bug) Affects(etcdVersion string) bool {
 	v, ok := parseVersion(etcdVersion)
-	return ok && b.isIntroducedBy(v) && !b.isFixedBy(v)
+	return ok && b.isIntroducedAtOrBefore(v) && !b.isFixedAtOrBefore(v)
 }
 
-func (b *Bug) isIntroducedBy(v version) bool {
+func (b *Bug) isIntroducedAtOrBefore(v version) bool {
 	if first, ok := releaseOnBranch(b.IntroducedIn, v); ok {
 		return v.patch >= first.patch
 	}
 	return len(b.IntroducedIn) == 0 || v.isOnNewerBranchThan(b.IntroducedIn[0])
 }
 
-func (b *Bug) isFixedBy(v version) bool {
+func (b *Bug) isFixedAtOrBefore(v version) bool {
 	if fix, ok := releaseOnBranch(b.FixedIn, v); ok {
 		return v.patch > fix.patch || v.patch == fix.patch && !v.isPrerelease
 	}
@@ -103,8 +103,8 @@ func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	// A bug that applies entries incorrectly also matches a diagnosis of storage
 	// corruption. The two look alike once the members' revisions are equal again,
 	// which can happen with etcd #11651.
-	return slices.Contains(b.FailureCauses, cause) ||
-		cause == report.CauseStorage && slices.Contains(b.FailureCauses, report.CauseApply)
+	return slices.Contains(b.MatchingDiagnoses, cause) ||
+		cause == report.CauseStorage && slices.Contains(b.MatchingDiagnoses, report.CauseApply)
 }
 
 // A version is a parsed version of etcd 3 or later.

@@ -80,8 +80,8 @@ func formatPage() string {
 		fmt.Fprintf(&page, "| [%d](%s) | %s | %s | %s | %s | %s |\n", bug.Issue, issueURL(bug.Issue), bug.Description,
 			cmp.Or(strings.Join(bug.IntroducedIn, ", "), "unknown"),
 			cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**"), bug.Detectability, rules)
-		if bug.VersionNote != "" {
-			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.VersionNote)
+		if bug.ChangelogCaveat != "" {
+			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.ChangelogCaveat)
 		}
 	}
 	return page.String() + "\n## Notes\n\n" + notes.String()
@@ -115,7 +115,7 @@ func TestGeneratedDocs_AreUpToDate(t *testing.T) {
 }
 
 func TestRunbook_ListsEveryBugThatExplainsADiagnosis(t *testing.T) {
-	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.FailureCauses) == 0 }) {
+	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.MatchingDiagnoses) == 0 }) {
 		if !strings.Contains(docs.Runbook, fmt.Sprintf("ssue %d](%s)", bug.Issue, issueURL(bug.Issue))) {
 			t.Errorf("docs/runbook.md does not list issue %d", bug.Issue)
 		}

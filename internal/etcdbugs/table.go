@@ -6,7 +6,7 @@ import "github.com/etcd-parallax/parallax/internal/report"
 const newestBranch = "3.7.0"
 
 // All returns the known bugs, ordered by issue number. The versions come from
-// etcd's changelogs, unless the VersionNote of a bug names another source.
+// etcd's changelogs, unless the ChangelogCaveat of a bug names another source.
 //
 // After changing the table, run "make reference", which also updates the counts
 // in the README.
@@ -15,43 +15,43 @@ func All() []Bug {
 		Issue: 11613,
 		Description: "If a member is killed during defragmentation, deleted users, leases and members can reappear" +
 			" on it.",
-		FixedIn:        []string{"3.2.29", "3.3.19", "3.4.4"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleLease, ruleMembership},
-		FailureCauses:  []report.FailureCause{report.CauseLease, report.CauseMembership},
+		FixedIn:           []string{"3.2.29", "3.3.19", "3.4.4"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleLease, ruleMembership},
+		MatchingDiagnoses: []report.FailureCause{report.CauseLease, report.CauseMembership},
 	}, {
 		Issue: 11651,
 		Description: "After a restart, a member's auth revision can be ahead of the others, so it rejects writes " +
 			"that they apply.",
-		FixedIn:        []string{"3.3.21", "3.4.8"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		FixedIn:           []string{"3.3.21", "3.4.8"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 11689,
 		Description: "During an upgrade to 3.3 with authentication enabled, the keys of an expired lease can " +
 			"remain on the upgraded members.",
-		IntroducedIn:   []string{"3.2.0"},
-		FixedIn:        []string{"3.2.31"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseLease, report.CauseApply},
+		IntroducedIn:      []string{"3.2.0"},
+		FixedIn:           []string{"3.2.31"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseLease, report.CauseApply},
 	}, {
-		Issue:          12535,
-		Description:    "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
-		FixedIn:        []string{"3.4.20", "3.5.3"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleLease, ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseLease, report.CauseApply},
-		VersionNote:    "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+		Issue:             12535,
+		Description:       "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
+		FixedIn:           []string{"3.4.20", "3.5.3"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleLease, ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseLease, report.CauseApply},
+		ChangelogCaveat:   "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
 	}, {
-		Issue:          13196,
-		Description:    "Removed members can reappear in the member list, and then cannot be removed again.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.1"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleMembership},
-		FailureCauses:  []report.FailureCause{report.CauseMembership},
+		Issue:             13196,
+		Description:       "Removed members can reappear in the member list, and then cannot be removed again.",
+		IntroducedIn:      []string{"3.5.0"},
+		FixedIn:           []string{"3.5.1"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleMembership},
+		MatchingDiagnoses: []report.FailureCause{report.CauseMembership},
 	}, {
 		Issue: 13508,
 		Description: "A leader change resets the remaining time of a lease even if lease checkpoints are enabled. " +
@@ -59,32 +59,32 @@ func All() []Bug {
 		FixedIn:       []string{"3.4.20", "3.5.2"},
 		Detectability: report.DetectionUndetected,
 	}, {
-		Issue:          13514,
-		Description:    "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
-		VersionNote:    "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+		Issue:             13514,
+		Description:       "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
+		IntroducedIn:      []string{"3.5.0"},
+		FixedIn:           []string{"3.5.3"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
+		ChangelogCaveat:   "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
 	}, {
 		Issue: 13766,
 		Description: "If a member is killed under load, it can skip raft log entries, which leaves its revision " +
 			"lower than the others.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		IntroducedIn:      []string{"3.5.0"},
+		FixedIn:           []string{"3.5.3"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 13922,
 		Description: "After a member installs a raft snapshot, it can record an outdated applied index, which " +
 			"makes its next restart unsafe.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		IntroducedIn:      []string{"3.5.0"},
+		FixedIn:           []string{"3.5.3"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 13932,
 		Description: "A renewal that arrives while a lease is still being granted can report that the lease does " +
@@ -95,22 +95,22 @@ func All() []Bug {
 		Issue: 14009,
 		Description: "After a crash, --force-new-cluster can discard log entries that the member has already " +
 			"applied, so members that join later have different data.",
-		FixedIn:        []string{"3.5.22", "3.6.1"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
-		VersionNote: "The fix is attributed from its commit, because the changelog does not name this issue. The " +
+		FixedIn:           []string{"3.5.22", "3.6.1"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
+		ChangelogCaveat: "The fix is attributed from its commit, because the changelog does not name this issue. The " +
 			"bug was reported for 3.5; 3.4 discards entries in the same way.",
 	}, {
 		Issue: 14355,
 		Description: "A member does not load its users' permissions when it restarts, and then rejects writes from" +
 			" every user except root.",
-		IntroducedIn:   []string{"3.4.20"},
-		FixedIn:        []string{"3.4.21"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
-		VersionNote:    "No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.",
+		IntroducedIn:      []string{"3.4.20"},
+		FixedIn:           []string{"3.4.21"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
+		ChangelogCaveat:   "No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.",
 	}, {
 		Issue: 14370,
 		Description: "A cluster with one member can acknowledge a write before it is on disk, and lose it in a " +
@@ -122,28 +122,28 @@ func All() []Bug {
 		Issue: 14571,
 		Description: "A member does not reload its users' permissions after it installs a raft snapshot, so it can" +
 			" reject writes that the others apply.",
-		IntroducedIn:   []string{"3.4.20", "3.5.5"},
-		FixedIn:        []string{"3.4.22", "3.5.6"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		IntroducedIn:      []string{"3.4.20", "3.5.5"},
+		FixedIn:           []string{"3.4.22", "3.5.6"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 14685,
 		Description: "If a member is killed during defragmentation, it can apply raft log entries twice, which " +
 			"leaves its revision higher than the others.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.6"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		IntroducedIn:      []string{"3.5.0"},
+		FixedIn:           []string{"3.5.6"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
-		Issue:          15220,
-		Description:    "A requested progress notification can overtake events that the watch has not received yet.",
-		IntroducedIn:   []string{"3.3.14"},
-		FixedIn:        []string{"3.4.25", "3.5.8"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleWatchOrder},
-		VersionNote:    "Progress requests were added in 3.3.14.",
+		Issue:           15220,
+		Description:     "A requested progress notification can overtake events that the watch has not received yet.",
+		IntroducedIn:    []string{"3.3.14"},
+		FixedIn:         []string{"3.4.25", "3.5.8"},
+		Detectability:   report.DetectionShown,
+		DetectingRules:  []string{ruleWatchOrder},
+		ChangelogCaveat: "Progress requests were added in 3.3.14.",
 	}, {
 		Issue: 15247,
 		Description: "A former leader that was blocked on its disk can revoke leases that clients are still " +
@@ -160,9 +160,9 @@ func All() []Bug {
 		Issue: 17158,
 		Description: "Deleted metadata, such as a user or a role, can remain readable until the next database " +
 			"commit.",
-		FixedIn:       []string{"3.4.30", "3.5.12"},
-		Detectability: report.DetectionUndetected,
-		VersionNote:   "The changelog does not list the fix in 3.4.30, but that release contains the commit.",
+		FixedIn:         []string{"3.4.30", "3.5.12"},
+		Detectability:   report.DetectionUndetected,
+		ChangelogCaveat: "The changelog does not list the fix in 3.4.30, but that release contains the commit.",
 	}, {
 		Issue:         17507,
 		Description:   "A progress request can remain unanswered until the watch receives an event.",
@@ -176,12 +176,12 @@ func All() []Bug {
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleWatchCompleteness},
 	}, {
-		Issue:          17780,
-		Description:    "If a member is killed during compaction, it can restart with a lower revision.",
-		FixedIn:        []string{"3.4.32", "3.5.14"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		Issue:             17780,
+		Description:       "If a member is killed during compaction, it can restart with a lower revision.",
+		FixedIn:           []string{"3.4.32", "3.5.14"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 18089,
 		Description: "If the store is compacted at the revision of a deletion, a watch from that revision misses " +
@@ -193,20 +193,20 @@ func All() []Bug {
 		Issue: 18667,
 		Description: "If a write transaction also reads at a compacted or future revision, the member that serves " +
 			"it rejects the transaction, but the other members apply it.",
-		FixedIn:        []string{"3.7.0"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
+		FixedIn:           []string{"3.7.0"},
+		Detectability:     report.DetectionShown,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
 	}, {
 		Issue: 18799,
 		Description: "If an operation in a write transaction fails, a member can persist the earlier operations " +
 			"before it exits.",
-		IntroducedIn:   []string{"3.5.5"},
-		FixedIn:        []string{"3.5.17"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		FailureCauses:  []report.FailureCause{report.CauseApply},
-		VersionNote:    "The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.",
+		IntroducedIn:      []string{"3.5.5"},
+		FixedIn:           []string{"3.5.17"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey, ruleRevision},
+		MatchingDiagnoses: []report.FailureCause{report.CauseApply},
+		ChangelogCaveat:   "The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.",
 	}, {
 		Issue: 19179,
 		Description: "If a member is killed while it compacts at the revision of a deletion, a watch from that " +
@@ -218,12 +218,12 @@ func All() []Bug {
 		Issue: 19557,
 		Description: "Promoted members can turn back into learners during the upgrade to 3.6. Upgrade to 3.5.26 or" +
 			" later first.",
-		IntroducedIn:   []string{"3.5.1"},
-		FixedIn:        []string{"3.5.20"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleMembership},
-		FailureCauses:  []report.FailureCause{report.CauseMembership},
-		VersionNote:    "3.5.24 contains a further fix for promotions that an earlier version did not persist.",
+		IntroducedIn:      []string{"3.5.1"},
+		FixedIn:           []string{"3.5.20"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleMembership},
+		MatchingDiagnoses: []report.FailureCause{report.CauseMembership},
+		ChangelogCaveat:   "3.5.24 contains a further fix for promotions that an earlier version did not persist.",
 	}, {
 		Issue: 20221,
 		Description: "A watch that starts at a future revision can receive a progress notification for an earlier " +
@@ -242,10 +242,10 @@ func All() []Bug {
 		Issue: 20271,
 		Description: "Defragmenting a member while it installs a raft snapshot can corrupt its database, which " +
 			"usually makes it panic.",
-		FixedIn:        []string{"3.4.38", "3.5.23", "3.6.5"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey},
-		FailureCauses:  []report.FailureCause{report.CauseStorage},
+		FixedIn:           []string{"3.4.38", "3.5.23", "3.6.5"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleKey},
+		MatchingDiagnoses: []report.FailureCause{report.CauseStorage},
 	}, {
 		Issue:          20418,
 		Description:    "A leader whose process was paused can serve a stale value to a linearizable read.",
@@ -259,20 +259,20 @@ func All() []Bug {
 		FixedIn:       []string{"3.4.38", "3.5.23", "3.6.5"},
 		Detectability: report.DetectionUndetected,
 	}, {
-		Issue:          20693,
-		Description:    "A watch from revision -1 can make the watches of other clients miss events.",
-		FixedIn:        []string{"3.4.38", "3.5.24", "3.6.6"},
-		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleWatchCompleteness},
-		VersionNote:    "The changelogs do not list the fix, but these releases contain the commit.",
+		Issue:           20693,
+		Description:     "A watch from revision -1 can make the watches of other clients miss events.",
+		FixedIn:         []string{"3.4.38", "3.5.24", "3.6.6"},
+		Detectability:   report.DetectionShown,
+		DetectingRules:  []string{ruleWatchCompleteness},
+		ChangelogCaveat: "The changelogs do not list the fix, but these releases contain the commit.",
 	}, {
-		Issue:          20967,
-		Description:    "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",
-		IntroducedIn:   []string{"3.4.0"},
-		FixedIn:        []string{"3.5.26"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleMembership},
-		FailureCauses:  []report.FailureCause{report.CauseMembership},
+		Issue:             20967,
+		Description:       "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",
+		IntroducedIn:      []string{"3.4.0"},
+		FixedIn:           []string{"3.5.26"},
+		Detectability:     report.DetectionInferred,
+		DetectingRules:    []string{ruleMembership},
+		MatchingDiagnoses: []report.FailureCause{report.CauseMembership},
 	}, {
 		Issue:          21375,
 		Description:    "A linearizable read that coincides with a leader change can return a stale value.",
@@ -280,12 +280,12 @@ func All() []Bug {
 		Detectability:  report.DetectionInferred,
 		DetectingRules: []string{ruleLinearizableRead},
 	}, {
-		Issue:         21694,
-		Description:   "Updating the peer URLs of a learner also promotes it to a voter.",
-		IntroducedIn:  []string{"3.4.0"},
-		FixedIn:       []string{"3.5.31", "3.6.12"},
-		Detectability: report.DetectionUndetected,
-		VersionNote:   "The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.",
+		Issue:           21694,
+		Description:     "Updating the peer URLs of a learner also promotes it to a voter.",
+		IntroducedIn:    []string{"3.4.0"},
+		FixedIn:         []string{"3.5.31", "3.6.12"},
+		Detectability:   report.DetectionUndetected,
+		ChangelogCaveat: "The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.",
 	}, {
 		Issue:         22209,
 		Description:   "A range request with keys_only omits the lease of each key.",
@@ -295,10 +295,10 @@ func All() []Bug {
 		Issue: 22376,
 		Description: "If a transaction deletes and recreates a key and the store is compacted at that revision, " +
 			"the value is lost, and any member that reads the key exits.",
-		IntroducedIn:  []string{"3.4.34", "3.5.16", "3.6.0"},
-		Detectability: report.DetectionUndetected,
-		FailureCauses: []report.FailureCause{report.CauseMemberLost},
-		VersionNote: "The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not " +
+		IntroducedIn:      []string{"3.4.34", "3.5.16", "3.6.0"},
+		Detectability:     report.DetectionUndetected,
+		MatchingDiagnoses: []report.FailureCause{report.CauseMemberLost},
+		ChangelogCaveat: "The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not " +
 			"been reproduced.",
 	}}
 }

@@ -67,7 +67,7 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 		message += "; change --tls-server-name to one of those names"
 	case isWrongHostname:
 		message += "; use one of those addresses, or set --tls-server-name"
-	case t.ignoresTLSOptions(problem):
+	case t.isTLSSchemeMismatch(problem):
 		message += " (TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)"
 	}
 
@@ -75,9 +75,9 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 	return cli.EscapeText(strings.TrimPrefix(problem.URL+": "+message, ": "))
 }
 
-// ignoresTLSOptions reports whether problem is a failure to connect to an http://
-// endpoint that the user has combined with TLS options.
-func (t *Target) ignoresTLSOptions(problem cluster.Problem) bool {
+// isTLSSchemeMismatch reports whether problem is a failure to connect to an
+// http:// endpoint that the user has combined with TLS options.
+func (t *Target) isTLSSchemeMismatch(problem cluster.Problem) bool {
 	isPlainHTTP := func(e endpoint.Endpoint) bool { return e.Scheme == "http" && e.String() == problem.URL }
 	return (problem.Kind == cluster.ProblemProtocol || problem.Kind == cluster.ProblemUnreachable) &&
 		t.TLSOptions != tlsreload.ClientOptions{} && slices.ContainsFunc(t.Seeds, isPlainHTTP)

@@ -22,11 +22,11 @@ const (
 // any node without starting them again.
 func (c KubeControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
 
-// updateControllerState records the observations that decide whether the
+// updateKubeControllerState records the observations that decide whether the
 // Kubernetes controllers have to be stopped. If another member diverges after
 // the operator was instructed to start the controllers again, they have to be
 // stopped a second time.
-func (s *ClusterState) updateControllerState() {
+func (s *ClusterState) updateKubeControllerState() {
 	p := &s.Progress
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
 	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0
@@ -37,12 +37,12 @@ func (s *ClusterState) updateControllerState() {
 	}
 }
 
-// stopControllers proposes to stop the Kubernetes controllers, which delete and
-// evict objects according to the data that they read. The step takes minutes on
-// several hosts, so stopping a divergent member and regaining quorum come
-// first. It does precede the operator's decision about which members to keep,
-// which can take hours.
-func (s *ClusterState) stopControllers() *Step {
+// stopKubeControllers proposes to stop the Kubernetes controllers, which delete
+// and evict objects according to the data that they read. The step takes
+// minutes on several hosts, so stopping a divergent member and regaining quorum
+// come first. It does precede the operator's decision about which members to
+// keep, which can take hours.
+func (s *ClusterState) stopKubeControllers() *Step {
 	p := &s.Progress
 	if !p.HasKubernetesData || !p.DivergenceSeen || s.InStatefulSet {
 		return nil
@@ -62,11 +62,11 @@ func (s *ClusterState) stopControllers() *Step {
 	return &Step{Action: ActionStopControllers, Reason: ReasonControllersRunning}
 }
 
-// startControllers proposes to restart every kube-apiserver, which discards any
-// divergent data in its cache, and then to start the Kubernetes controllers. It
-// is the last of [repairRules], so that the controllers return to a cluster
-// that is completely repaired.
-func (s *ClusterState) startControllers() *Step {
+// startKubeControllers proposes to restart every kube-apiserver, which discards
+// any divergent data in its cache, and then to start the Kubernetes
+// controllers. It is the last of [repairRules], so that the controllers return
+// to a cluster that is completely repaired.
+func (s *ClusterState) startKubeControllers() *Step {
 	if !s.Progress.KubeControllers.MayBeStopped() {
 		return nil
 	}

@@ -115,7 +115,7 @@ func checkLostKeys(_ *simulatedOperator, s *ClusterState, plan Plan) string {
 		isLost := slices.ContainsFunc(d.AgreeingGroups, func(group []ID) bool {
 			return d.ValueHashes[group[0]] != "" && !slices.ContainsFunc(group, isNotReplaced)
 		})
-		if isLost != slices.Contains(plan.LostKeys, d.Subject) {
+		if isLost != slices.Contains(plan.KnownLostKeyNames, d.Subject) {
 			return "the plan is wrong about a key at risk"
 		}
 	}
@@ -203,19 +203,19 @@ func checkControllers(o *simulatedOperator, _ *ClusterState, plan Plan) string {
 // checkOutage checks that the plan reports a loss of quorum, and names a member
 // that has just failed to start.
 func checkOutage(o *simulatedOperator, s *ClusterState, plan Plan) string {
-	if s.hasLeader() && plan.QuorumLoss != nil {
+	if s.hasLeader() && plan.OngoingQuorumLoss != nil {
 		return "the plan reports an outage although the cluster has a leader"
 	}
 	// The member list is out of date if it changed just before the outage.
 	if voters, _ := o.voters(); o.leader != 0 || s.numVoters() != len(voters) {
 		return ""
 	}
-	if plan.QuorumLoss == nil {
+	if plan.OngoingQuorumLoss == nil {
 		return "the plan does not report the loss of quorum"
 	}
 	hasFailed := hasID(o.lastFailedStart)
-	if slices.ContainsFunc(plan.QuorumLoss.DownVoters, hasFailed) &&
-		!slices.ContainsFunc(plan.QuorumLoss.FailedToStart, hasFailed) {
+	if slices.ContainsFunc(plan.OngoingQuorumLoss.DownVoters, hasFailed) &&
+		!slices.ContainsFunc(plan.OngoingQuorumLoss.FailedToStart, hasFailed) {
 		return "the plan does not name the member that failed to start"
 	}
 	return ""

@@ -11,9 +11,9 @@ import (
 // Plan describes a repair: the steps that are done, the single next step, and
 // the steps that are expected to follow.
 type Plan struct {
-	// QuorumLoss is set if the cluster has no quorum. It takes precedence over
-	// everything else in the plan, and should be shown first.
-	QuorumLoss *QuorumLoss `json:"outage,omitempty"`
+	// OngoingQuorumLoss is set if the cluster has no quorum. It takes precedence
+	// over everything else in the plan, and should be shown first.
+	OngoingQuorumLoss *OngoingQuorumLoss `json:"outage,omitempty"`
 
 	// Keep lists the voters that remain in the cluster with their data.
 	Keep []ID `json:"keep,omitempty"`
@@ -33,23 +33,23 @@ type Plan struct {
 	// run found them.
 	UnresolvedDivergenceSubjects []string `json:"unresolved,omitempty"`
 
-	// LostKeys lists the keys found so far whose value the repair discards,
-	// because a member marked for replacement has a value that no other member
-	// has. Revisions play no part, because they are not comparable between members
-	// that have diverged. The values are not written back, because resurrecting an
-	// object such as a Kubernetes Pod or Lease does harm.
-	LostKeys []string `json:"lost_keys,omitempty"`
+	// KnownLostKeyNames lists the keys found so far whose value the repair
+	// discards, because a member marked for replacement has a value that no other
+	// member has. Revisions play no part, because they are not comparable between
+	// members that have diverged. The values are not written back, because
+	// resurrecting an object such as a Kubernetes Pod or Lease does harm.
+	KnownLostKeyNames []string `json:"lost_keys,omitempty"`
 
-	// OverwrittenMembers lists members that were the only reachable holder of the
-	// data to keep, and whose database was then overwritten by a raft snapshot
-	// from a member marked for replacement. Data that only they had survives in
-	// the snapshot file saved from them and in the copy of their data directory.
-	OverwrittenMembers []ID `json:"overwritten,omitempty"`
+	// OverwrittenBySnapshot lists members that were the only reachable holder of
+	// the data to keep, and whose database was then overwritten by a raft snapshot
+	// from a member marked for replacement. Data that only they had survives in the
+	// snapshot file saved from them and in the copy of their data directory.
+	OverwrittenBySnapshot []ID `json:"overwritten,omitempty"`
 }
 
-// A QuorumLoss describes a cluster in which too few voters are running to form
-// a quorum.
-type QuorumLoss struct {
+// An OngoingQuorumLoss describes a cluster in which too few voters are running
+// to form a quorum.
+type OngoingQuorumLoss struct {
 	// NumVoters is the number of voters in the member list.
 	NumVoters int `json:"num_voters"`
 	// DownVoters lists the voters that are not running.
@@ -62,7 +62,7 @@ type QuorumLoss struct {
 
 // NewPlan plans the repair of the cluster described by state. The caller must
 // pass the returned Progress to the next call. An error is either a
-// [*KeepError] or a [*DoneFlagError].
+// [*InvalidKeepFlagError] or a [*UnconfirmableStepError].
 func NewPlan(state ClusterState) (Plan, Progress, error) {
 	return state.planWithRules(repairRules)
 }
@@ -76,14 +76,14 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	if err := s.selectReplacements(); err != nil {
 		return Plan{}, s.Progress, err
 	}
-	s.updateControllerState()
+	s.updateKubeControllerState()
 	outstanding := s.Progress.outstandingStep()
 	isPerformed := outstanding != nil && s.isCompleted(*outstanding)
 	if outstanding != nil && outstanding.Action == ActionPromoteLearner {
-		s.recordPromotionCheck(outstanding.Member, isPerformed)
+		s.recordPrePromotionScan(outstanding.Member, isPerformed)
 	}
 
-	plan := Plan{QuorumLoss: s.quorumLoss(), NextStep: s.nextStep(rules)}
+	plan := Plan{OngoingQuorumLoss: s.ongoingQuorumLoss(), NextStep: s.nextStep(rules)}
 	next := &plan.NextStep
 	// Record the step that the operator was last instructed to perform as
 	// completed only if it is not also the next step. A step can still be needed
@@ -93,7 +93,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		s.recordCompleted(*outstanding)
 		outstanding = nil
 	}
-	if start := s.Progress.QuorumRestoringStep; start != nil && s.isCompleted(*start) {
+	if start := s.Progress.IssuedQuorumRestoringStep; start != nil && s.isCompleted(*start) {
 		s.recordCompleted(*start)
 	}
 
@@ -110,7 +110,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	s.addOperatorGuidance(next)
 	plan.UnresolvedDivergenceSubjects = s.unresolvedDivergenceSubjects()
 	s.reportDataLoss(&plan)
-	s.recordPendingSteps(&plan, outstanding)
+	s.recordIssuedSteps(&plan, outstanding)
 	for _, m := range s.Members {
 		switch {
 		case s.isKept(m):
@@ -136,13 +136,13 @@ func (p *Plan) numberSteps() {
 	}
 }
 
-// quorumLoss describes the loss of quorum. It returns nil if the cluster has a
-// leader, or if enough voters are running to elect one.
-func (s *ClusterState) quorumLoss() *QuorumLoss {
+// ongoingQuorumLoss describes the loss of quorum. It returns nil if the cluster
+// has a leader, or if enough voters are running to elect one.
+func (s *ClusterState) ongoingQuorumLoss() *OngoingQuorumLoss {
 	if s.hasLeader() || s.isQuorum(Member.isRunningVoter) {
 		return nil
 	}
-	outage := &QuorumLoss{NumVoters: s.numVoters()}
+	outage := &OngoingQuorumLoss{NumVoters: s.numVoters()}
 	for _, m := range s.Members {
 		if !m.isVoter() || !m.isDown() {
 			continue
@@ -159,18 +159,18 @@ func (s *ClusterState) quorumLoss() *QuorumLoss {
 // shown only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
 	isUnverified := s.QuorumCaveat != "" && s.replacedMayHaveUniqueData()
-	s.Progress.MajorityUnverified = s.Progress.MajorityUnverified || isUnverified
+	s.Progress.MajorityMayShareSnapshot = s.Progress.MajorityMayShareSnapshot || isUnverified
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	removesVoter := next.Action == ActionRemove &&
 		s.hasMember(func(m Member) bool { return m.ID == next.Member && !m.IsLearner })
-	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityUnverified {
-		next.addWarning(WarningMajorityUnverified)
+	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityMayShareSnapshot {
+		next.addWarning(WarningMajorityMayShareSnapshot)
 	}
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
 		next.addWarning(WarningMinimalQuorum)
 	}
-	next.Choices = s.choicesFor(*next)
-	next.CanRollBack = s.canRollBack(*next)
+	next.Choices = s.followUpFlagChoices(*next)
+	next.IsReversible = s.isReversible(*next)
 	switch next.Action {
 	case ActionSaveSnapshot, ActionBackUpDataDir, ActionStart, ActionStartLearner:
 		next.RequiredDiskBytes = s.maxDBSize()
@@ -218,18 +218,18 @@ func (s *ClusterState) replacementLosesUniqueValue(d Divergence) bool {
 func (s *ClusterState) reportDataLoss(plan *Plan) {
 	for _, d := range s.Divergences {
 		if s.replacementLosesUniqueValue(d) {
-			plan.LostKeys = append(plan.LostKeys, d.Subject)
+			plan.KnownLostKeyNames = append(plan.KnownLostKeyNames, d.Subject)
 		}
 	}
-	plan.OverwrittenMembers = s.Progress.OverwrittenMembers
+	plan.OverwrittenBySnapshot = s.Progress.OverwrittenBySnapshot
 }
 
 // leavesMinimalQuorum reports whether stopping the given member leaves exactly
 // a quorum of reachable, in-sync voters, so that no further member may fail. It
 // returns false if the member is not such a voter anyway.
 func (s *ClusterState) leavesMinimalQuorum(toStop ID) bool {
-	remaining := countMembers(s.Members, func(m Member) bool { return m.isActiveVoter() && m.ID != toStop })
-	if remaining == countMembers(s.Members, Member.isActiveVoter) {
+	remaining := countMembers(s.Members, func(m Member) bool { return m.isInSyncVoter() && m.ID != toStop })
+	if remaining == countMembers(s.Members, Member.isInSyncVoter) {
 		return false
 	}
 	voters := s.numVoters()
@@ -250,10 +250,10 @@ func (p *Plan) QuorumRestoringStep() *Step {
 	return start
 }
 
-// canRollBack reports whether step can be undone safely. Starting a member with
-// its existing data cannot be undone: the member may since have voted and
+// isReversible reports whether step can be undone safely. Starting a member
+// with its existing data cannot be undone: the member may since have voted and
 // acknowledged entries that the backup of its data directory does not contain.
-func (s *ClusterState) canRollBack(step Step) bool {
+func (s *ClusterState) isReversible(step Step) bool {
 	switch step.Action {
 	case ActionMoveLeader, ActionAddLearner, ActionStartLearner:
 		return true
@@ -263,51 +263,51 @@ func (s *ClusterState) canRollBack(step Step) bool {
 	return false
 }
 
-// choicesFor returns the flags with which the operator can report an outcome of
-// step that a run cannot observe.
-func (s *ClusterState) choicesFor(step Step) []OutcomeChoice {
+// followUpFlagChoices returns the flags with which the operator can report an
+// outcome of step that a run cannot observe.
+func (s *ClusterState) followUpFlagChoices(step Step) []FollowUpFlagChoice {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
-		return append(s.keptGroupChoices(step), s.manualFixChoices(step)...)
+		return append(s.groupToKeepChoices(step), s.keysRewrittenChoices(step)...)
 	case ActionStop:
-		return s.confirmStopChoices(step)
+		return s.memberStoppedChoices(step)
 	case ActionStart:
 		return s.failedStartChoices(step)
 	}
 	return nil
 }
 
-// confirmStopChoices returns the choice with which the operator confirms
+// memberStoppedChoices returns the choice with which the operator confirms
 // (--stopped) that the member of step is stopped. It is offered only if another
 // member has to start afterwards to restore quorum, because the stopped member
 // could overwrite that member's data if it came back.
-func (s *ClusterState) confirmStopChoices(step Step) []OutcomeChoice {
+func (s *ClusterState) memberStoppedChoices(step Step) []FollowUpFlagChoice {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
 	}
 	if !s.hasMember(hasID(step.Member)) || slices.Contains(s.Progress.Wiped, step.Member) {
 		return nil
 	}
-	return []OutcomeChoice{{Outcome: OutcomeMemberStopped, StoppedMember: step.Member}}
+	return []FollowUpFlagChoice{{Outcome: OutcomeMemberStopped, MemberToReportStopped: step.Member}}
 }
 
 // failedStartChoices returns the choice with which the operator reports that
 // the member of step cannot be started, or nil if such a report would not
 // change the next step.
-func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
+func (s *ClusterState) failedStartChoices(step Step) []FollowUpFlagChoice {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
-		return []OutcomeChoice{{Outcome: OutcomeStartFailed, StoppedMember: step.Member}}
+		return []FollowUpFlagChoice{{Outcome: OutcomeStartFailed, MemberToReportStopped: step.Member}}
 	}
 
 	// Offer to keep only the other members, provided that the flag would be
 	// accepted and would lead to a different step.
-	choice := OutcomeChoice{Outcome: OutcomeStartFailed}
+	choice := FollowUpFlagChoice{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
 	trial.Progress.MembersToReplace = slices.Clone(s.Progress.MembersToReplace)
-	trial.Progress.PendingStep = &step
+	trial.Progress.LastIssuedStep = &step
 	for _, m := range s.Members {
 		if s.isKept(m) && m.ID != step.Member {
 			choice.MembersToKeep = append(choice.MembersToKeep, m.ID)
@@ -321,27 +321,27 @@ func (s *ClusterState) failedStartChoices(step Step) []OutcomeChoice {
 	if next.Action == ActionStart && next.Member == step.Member && next.SkipCorruptCheck == step.SkipCorruptCheck {
 		return nil
 	}
-	return []OutcomeChoice{choice}
+	return []FollowUpFlagChoice{choice}
 }
 
-// keptGroupChoices returns the --keep values from which the operator can
+// groupToKeepChoices returns the --keep values from which the operator can
 // choose: one for each set of running voters that agree with each other and are
 // not marked for replacement. If step inspects the database file of a member
 // that is down, each set is offered twice: for a file that matches the set's
 // data and for one that does not. The inspected member is kept too if its file
 // matches, unless it is known to have diverged.
-func (s *ClusterState) keptGroupChoices(step Step) []OutcomeChoice {
-	var withInspected, withoutInspected []OutcomeChoice
+func (s *ClusterState) groupToKeepChoices(step Step) []FollowUpFlagChoice {
+	var withInspected, withoutInspected []FollowUpFlagChoice
 	for _, ids := range s.agreeingKeptGroups() {
 		if step.Action == ActionInspectDataDir {
-			matches := OutcomeChoice{Outcome: OutcomeFileMatches, MembersConcerned: ids, MembersToKeep: ids}
+			matches := FollowUpFlagChoice{Outcome: OutcomeFileMatches, AgreeingMembers: ids, MembersToKeep: ids}
 			if !s.isMarkedForReplacement(step.Member) {
 				matches.MembersToKeep = unionIDs(ids, step.Member)
 			}
 			withInspected = append(withInspected, matches)
 		}
 		withoutInspected = append(withoutInspected,
-			OutcomeChoice{Outcome: OutcomeMembersCorrect, MembersConcerned: ids, MembersToKeep: ids})
+			FollowUpFlagChoice{Outcome: OutcomeMembersCorrect, AgreeingMembers: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
@@ -376,11 +376,11 @@ func (s *ClusterState) agreeingKeptGroups() [][]ID {
 	return sets
 }
 
-// manualFixChoices returns the choices with which the operator reports that the
-// divergent keys have been rewritten. They are offered if a comparison of all
-// keys shows that the voters not marked for replacement, which disagreed in an
-// earlier run, now agree.
-func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
+// keysRewrittenChoices returns the choices with which the operator reports that
+// the divergent keys have been rewritten. They are offered if a comparison of
+// all keys shows that the voters not marked for replacement, which disagreed in
+// an earlier run, now agree.
+func (s *ClusterState) keysRewrittenChoices(step Step) []FollowUpFlagChoice {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil
@@ -392,17 +392,17 @@ func (s *ClusterState) manualFixChoices(step Step) []OutcomeChoice {
 		}
 	}
 
-	onlyReachable := OutcomeChoice{
-		Outcome:          OutcomeKeysRewritten,
-		MembersConcerned: reachable,
-		MembersToKeep:    reachable,
+	onlyReachable := FollowUpFlagChoice{
+		Outcome:         OutcomeKeysRewritten,
+		AgreeingMembers: reachable,
+		MembersToKeep:   reachable,
 	}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
-		return []OutcomeChoice{onlyReachable}
+		return []FollowUpFlagChoice{onlyReachable}
 	}
 	withInspected := onlyReachable
 	withInspected.MembersToKeep = unionIDs(reachable, step.Member)
-	return []OutcomeChoice{withInspected, onlyReachable}
+	return []FollowUpFlagChoice{withInspected, onlyReachable}
 }
 
 // predictLaterSteps returns the steps that follow next if every step succeeds
@@ -469,7 +469,7 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 			m.Reachable = false
 			m.AwaitingLeader = false
 			m.IsLeader = false
-			s.UnreadableMembers = nil
+			s.MembersWithUnreadableKeys = nil
 			s.Progress.StoppedMembers = unionIDs(s.Progress.StoppedMembers, m.ID)
 		}
 	case ActionStart, ActionStartLearner:

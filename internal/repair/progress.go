@@ -6,40 +6,40 @@ import (
 	"time"
 )
 
-// A DoneFlagError reports that the number given with --done is neither a
-// completed step nor a pending step that needs confirmation.
-type DoneFlagError struct {
+// An UnconfirmableStepError reports that the number given with --done is
+// neither a completed step nor a pending step that needs confirmation.
+type UnconfirmableStepError struct {
 	StepNumber int
 }
 
-func (e *DoneFlagError) Error() string {
+func (e *UnconfirmableStepError) Error() string {
 	return fmt.Sprintf("step %d is not waiting for confirmation", e.StepNumber)
 }
 
 // outstandingStep returns the numbered step that the operator was last
 // instructed to perform, or nil if that step has been recorded as completed.
 func (p *Progress) outstandingStep() *Step {
-	if p.PendingStep != nil && p.PendingStep.Action.getsStepNumber() {
-		return p.PendingStep
+	if p.LastIssuedStep != nil && p.LastIssuedStep.Action.getsStepNumber() {
+		return p.LastIssuedStep
 	}
-	return p.SuspendedStep
+	return p.EarlierUnfinishedStep
 }
 
 // applyDoneFlag records the step that the operator has confirmed with --done as
-// completed. It returns a [*DoneFlagError] if that step is neither completed
-// already nor waiting for confirmation.
+// completed. It returns a [*UnconfirmableStepError] if that step is neither
+// completed already nor waiting for confirmation.
 func (s *ClusterState) applyDoneFlag() error {
-	if 0 <= s.DoneStepNumber && s.DoneStepNumber <= len(s.Progress.CompletedSteps) {
+	if 0 <= s.DoneFlagStepNumber && s.DoneFlagStepNumber <= len(s.Progress.CompletedSteps) {
 		return nil
 	}
 	step := s.Progress.outstandingStep()
-	if step == nil || step.Number != s.DoneStepNumber || !step.NeedsDoneFlag {
-		return &DoneFlagError{StepNumber: s.DoneStepNumber}
+	if step == nil || step.Number != s.DoneFlagStepNumber || !step.NeedsDoneFlag {
+		return &UnconfirmableStepError{StepNumber: s.DoneFlagStepNumber}
 	}
 	s.recordCompleted(*step)
-	s.Progress.SuspendedStep = nil
-	if step == s.Progress.PendingStep {
-		s.Progress.PendingStep = nil
+	s.Progress.EarlierUnfinishedStep = nil
+	if step == s.Progress.LastIssuedStep {
+		s.Progress.LastIssuedStep = nil
 	}
 	return nil
 }
@@ -83,10 +83,10 @@ func (s *ClusterState) isCompleted(step Step) bool {
 	return false
 }
 
-// recordPromotionCheck updates [Progress.FullyScannedMembers] after an
+// recordPrePromotionScan updates [Progress.FullyScannedMembers] after an
 // [ActionPromoteLearner] step, which compares all keys before the learner is
 // promoted or removed.
-func (s *ClusterState) recordPromotionCheck(learner ID, wasPromoted bool) {
+func (s *ClusterState) recordPrePromotionScan(learner ID, wasPromoted bool) {
 	if wasPromoted {
 		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, learner)
 	}
@@ -111,31 +111,31 @@ func (s *ClusterState) recordCompleted(step Step) {
 	case ActionStartControllers:
 		p.KubeControllers = ControllersRestarted
 	case ActionRestoreConfig:
-		p.TemporaryConfigPeerURLs = filterOut(p.TemporaryConfigPeerURLs, func(peerURL string) bool {
+		p.PeerURLsAwaitingConfigRestore = filterOut(p.PeerURLsAwaitingConfigRestore, func(peerURL string) bool {
 			return peerURL == step.PeerURL
 		})
 	}
 }
 
-// recordPendingSteps records the steps that plan instructs the operator to
+// recordIssuedSteps records the steps that plan instructs the operator to
 // perform, so that the next run can check whether they are done.
 // earlierUnfinished is the step of an earlier plan that has not been performed,
 // or nil.
-func (s *ClusterState) recordPendingSteps(plan *Plan, earlierUnfinished *Step) {
+func (s *ClusterState) recordIssuedSteps(plan *Plan, earlierUnfinished *Step) {
 	pending := plan.NextStep
 	s.recordStepShown(pending)
-	s.Progress.PendingStep = &pending
+	s.Progress.LastIssuedStep = &pending
 
-	s.Progress.SuspendedStep = nil
+	s.Progress.EarlierUnfinishedStep = nil
 	if !pending.Action.getsStepNumber() {
-		s.Progress.SuspendedStep = earlierUnfinished
+		s.Progress.EarlierUnfinishedStep = earlierUnfinished
 	}
 
-	s.Progress.QuorumRestoringStep = nil
+	s.Progress.IssuedQuorumRestoringStep = nil
 	if start := plan.QuorumRestoringStep(); start != nil {
 		s.recordStepShown(*start)
 		paired := *start
-		s.Progress.QuorumRestoringStep = &paired
+		s.Progress.IssuedQuorumRestoringStep = &paired
 	}
 }
 
@@ -169,9 +169,9 @@ func (s *ClusterState) recordStepShown(step Step) {
 	if s.InStatefulSet {
 		// All Pods share one configuration, which is restored only once, so record
 		// only the first change to it.
-		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.TemporaryConfigPeerURLs) == 0
+		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.PeerURLsAwaitingConfigRestore) == 0
 	}
-	if changesConfig && !slices.Contains(p.TemporaryConfigPeerURLs, step.PeerURL) {
-		p.TemporaryConfigPeerURLs = append(slices.Clone(p.TemporaryConfigPeerURLs), step.PeerURL)
+	if changesConfig && !slices.Contains(p.PeerURLsAwaitingConfigRestore, step.PeerURL) {
+		p.PeerURLsAwaitingConfigRestore = append(slices.Clone(p.PeerURLsAwaitingConfigRestore), step.PeerURL)
 	}
 }

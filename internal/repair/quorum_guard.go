@@ -5,16 +5,16 @@ import "github.com/etcd-parallax/parallax/cluster/quorum"
 // isOutOfSync reports whether m responds but cannot be counted toward a quorum.
 func (m Member) isOutOfSync() bool { return m.Reachable && m.OutOfSync }
 
-// isActiveVoter reports whether m is a voter that is reachable and in sync with
+// isInSyncVoter reports whether m is a voter that is reachable and in sync with
 // the leader, and can therefore be counted toward a quorum.
-func (m Member) isActiveVoter() bool { return m.isVoter() && m.Reachable && !m.OutOfSync }
+func (m Member) isInSyncVoter() bool { return m.isVoter() && m.Reachable && !m.OutOfSync }
 
-func (s *ClusterState) isKeptAndActive(m Member) bool { return s.isKept(m) && m.isActiveVoter() }
+func (s *ClusterState) isKeptAndInSync(m Member) bool { return s.isKept(m) && m.isInSyncVoter() }
 
-// hasActiveQuorumWithout reports whether the reachable, in-sync voters other
+// hasInSyncQuorumWithout reports whether the reachable, in-sync voters other
 // than the given member are a quorum of the current voters.
-func (s *ClusterState) hasActiveQuorumWithout(id ID) bool {
-	return s.isQuorum(func(m Member) bool { return m.isActiveVoter() && m.ID != id })
+func (s *ClusterState) hasInSyncQuorumWithout(id ID) bool {
+	return s.isQuorum(func(m Member) bool { return m.isInSyncVoter() && m.ID != id })
 }
 
 // guardQuorum returns step, or an [ActionWaitForSync] step if step relies on a
@@ -37,7 +37,7 @@ func (s *ClusterState) blockingMember(step Step) *Member {
 	isTarget := hasID(step.Member)
 	outOfSyncVoter := s.findMember(func(m Member) bool { return m.isVoter() && m.isOutOfSync() && !isTarget(m) })
 	voters := s.numVoters()
-	remaining := countMembers(s.Members, func(m Member) bool { return m.isActiveVoter() && !isTarget(m) })
+	remaining := countMembers(s.Members, func(m Member) bool { return m.isInSyncVoter() && !isTarget(m) })
 
 	switch step.Action {
 	case ActionStop:

@@ -125,10 +125,10 @@ type Warning string
 const (
 	// WarningMinimalQuorum means that after the step, no further member may fail.
 	WarningMinimalQuorum Warning = "minimal_quorum"
-	// WarningMajorityUnverified means that the majority might agree only because
-	// one of its members sent a raft snapshot to another, while a member marked
-	// for replacement may have data that no other member has.
-	WarningMajorityUnverified Warning = "majority_unverified"
+	// WarningMajorityMayShareSnapshot means that the majority might agree only
+	// because one of its members sent a raft snapshot to another, while a member
+	// marked for replacement may have data that no other member has.
+	WarningMajorityMayShareSnapshot Warning = "majority_unverified"
 	// WarningSharedVote means that one of the members that agree may have received
 	// a raft snapshot from another, so that their agreement is not independent
 	// evidence.
@@ -152,10 +152,10 @@ type Outcome string
 
 const (
 	// OutcomeFileMatches means that the inspected database file agrees with the
-	// members in [OutcomeChoice.MembersConcerned].
+	// members in [FollowUpFlagChoice.AgreeingMembers].
 	OutcomeFileMatches Outcome = "file_matches"
 	// OutcomeMembersCorrect means that the operator has decided that the members
-	// in [OutcomeChoice.MembersConcerned] have the correct data.
+	// in [FollowUpFlagChoice.AgreeingMembers] have the correct data.
 	OutcomeMembersCorrect Outcome = "members_correct"
 	// OutcomeKeysRewritten means that the members agree because clients have
 	// rewritten the divergent keys.
@@ -185,16 +185,17 @@ const (
 	KeepMembersDisagree KeepProblem = "members_disagree"
 )
 
-// A KeepError reports that the members given with --keep cannot be kept.
-type KeepError struct {
+// An InvalidKeepFlagError reports that the members given with --keep cannot be
+// kept.
+type InvalidKeepFlagError struct {
 	Problem KeepProblem
-	// Member is the member given with --keep that is not in the member list
+	// RejectedMember is the member given with --keep that is not in the member list
 	// (KeepUnknownMember) or that disagrees with the majority
 	// (KeepOverrulesMajority). It is zero for other problems.
-	Member ID
+	RejectedMember ID
 	// DivergenceSubject is the [Divergence.Subject] for KeepMembersDisagree.
 	DivergenceSubject string
 }
 
 // Error returns the problem's code. Use repairtext.DescribeError for operators.
-func (e *KeepError) Error() string { return fmt.Sprintf("invalid --keep: %s", e.Problem) }
+func (e *InvalidKeepFlagError) Error() string { return fmt.Sprintf("invalid --keep: %s", e.Problem) }

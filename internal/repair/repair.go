@@ -140,12 +140,12 @@ type ClusterState struct {
 	// any keys may leave it false, because [Progress.HasKubernetesData] retains
 	// what earlier runs found.
 	HasKubernetesData bool
-	// StartRestoresConfig is true if the commands that start a member are known to
-	// undo their temporary changes to its configuration themselves, as they do
-	// with systemd. The plan then contains no [ActionRestoreConfig]. The changes
-	// are still recorded in [Progress], because a later run may find that the
-	// members are run in another way.
-	StartRestoresConfig bool
+	// StartUndoesConfigChanges is true if the commands that start a member are
+	// known to undo their temporary changes to its configuration themselves, as
+	// they do with systemd. The plan then contains no [ActionRestoreConfig]. The
+	// changes are still recorded in [Progress], because a later run may find that
+	// the members are run in another way.
+	StartUndoesConfigChanges bool
 	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
 	// plan then has steps for their volumes, and none for the Kubernetes
 	// controllers, which belong to the hosting cluster.
@@ -156,15 +156,15 @@ type ClusterState struct {
 	// ScanComplete is true if every key was compared on every reachable member,
 	// so that Divergences is complete for those members.
 	ScanComplete bool
-	// ScanMissedRecentWrites is true if keys were compared at an old revision
+	// ScanUsedOldRevision is true if keys were compared at an old revision
 	// because a member was behind, so that recent writes were not covered.
-	ScanMissedRecentWrites bool
+	ScanUsedOldRevision bool
 	// MonitorComplete is true if the members were monitored for long enough to
 	// confirm a divergence in revisions or leases.
 	MonitorComplete bool
-	// UnreadableMembers lists members that responded but whose keys could not all
-	// be read.
-	UnreadableMembers []ID
+	// MembersWithUnreadableKeys lists members that responded but whose keys could
+	// not all be read.
+	MembersWithUnreadableKeys []ID
 
 	// SnapshotTransfers lists the raft snapshots that members are known to have
 	// sent. Sender and receiver count as one vote, because a snapshot carries
@@ -181,11 +181,11 @@ type ClusterState struct {
 	// StoppedMembers lists members that the operator confirms will not restart on
 	// their own (--stopped).
 	StoppedMembers []ID
-	// DoneStepNumber is the number of the step that the operator confirms to have
-	// performed (--done), or zero. It must be the step that the operator was last
-	// instructed to perform, and that step must have [Step.NeedsDoneFlag] set.
+	// DoneFlagStepNumber is the number of the step that the operator confirms to
+	// have performed (--done), or zero. It must be the step that the operator was
+	// last instructed to perform, and that step must have [Step.NeedsDoneFlag] set.
 	// Confirming a completed step again has no effect.
-	DoneStepNumber int
+	DoneFlagStepNumber int
 
 	// Now is the time of the current run.
 	Now time.Time
@@ -229,20 +229,20 @@ type Progress struct {
 	// compared. The transfers are persisted because etcd forgets them when it
 	// restarts.
 	SnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
-	// OverwrittenMembers lists members whose data was to be kept, but was
+	// OverwrittenBySnapshot lists members whose data was to be kept, but was
 	// overwritten by a raft snapshot from a member marked for replacement. Such a
 	// member is normally replaced too. These were not, because no other member was
 	// reachable that is being kept and that predates the repair. The plan reports
-	// them as possible data loss; see [Plan.OverwrittenMembers].
-	OverwrittenMembers []ID `json:"overwritten,omitempty"`
+	// them as possible data loss; see [Plan.OverwrittenBySnapshot].
+	OverwrittenBySnapshot []ID `json:"overwritten,omitempty"`
 
 	// FullyScannedMembers lists the members whose keys have all been compared at
 	// some point during the repair.
 	FullyScannedMembers []ID `json:"fully_scanned,omitempty"`
-	// ScanMissedRecentWrites is true if the last comparison of all keys ran at an
+	// ScanUsedOldRevision is true if the last comparison of all keys ran at an
 	// old revision because a member was behind, and therefore did not cover recent
 	// writes.
-	ScanMissedRecentWrites bool `json:"scan_stale,omitempty"`
+	ScanUsedOldRevision bool `json:"scan_stale,omitempty"`
 	// UnresolvedDivergences lists the divergences among the voters that are not
 	// marked for replacement. Neither a majority nor the operator has decided yet
 	// which side of these is correct.
@@ -257,9 +257,9 @@ type Progress struct {
 	SnapshotDir string `json:"snapshot_dir,omitempty"`
 	// SnapshotSource is the member from which the snapshot file is saved.
 	SnapshotSource ID `json:"snapshot_source,omitempty"`
-	// UnreadableMembers lists members that responded but could not be read during
-	// the last attempt to compare all keys.
-	UnreadableMembers []ID `json:"unreadable,omitempty"`
+	// MembersWithUnreadableKeys lists members that responded but could not be read
+	// during the last attempt to compare all keys.
+	MembersWithUnreadableKeys []ID `json:"unreadable,omitempty"`
 	// HasKubernetesData is true if any run has found Kubernetes data.
 	HasKubernetesData bool `json:"has_kubernetes_data,omitempty"`
 	// DivergenceSeen is true if any run has found a divergence or a
@@ -269,24 +269,25 @@ type Progress struct {
 	// KubeControllers records whether the repair has stopped or restarted
 	// kube-controller-manager and kube-scheduler.
 	KubeControllers KubeControllerState `json:"controllers,omitempty"`
-	// TemporaryConfigPeerURLs lists the peer URLs of the members whose Pod
+	// PeerURLsAwaitingConfigRestore lists the peer URLs of the members whose Pod
 	// manifest or systemd unit may contain temporary changes from a repair step.
 	// [ActionRestoreConfig] undoes those changes.
-	TemporaryConfigPeerURLs []string `json:"changed_configs,omitempty"`
+	PeerURLsAwaitingConfigRestore []string `json:"changed_configs,omitempty"`
 	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
 	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
-	// PendingStep is the [Plan.NextStep] of the previous run. The current run
+	// LastIssuedStep is the [Plan.NextStep] of the previous run. The current run
 	// checks whether it has been performed.
-	PendingStep *Step `json:"pending_step,omitempty"`
-	// SuspendedStep is the numbered step that was still outstanding when a scan
-	// or a wait took its place as PendingStep. The operator may perform it in
-	// the meantime.
-	SuspendedStep *Step `json:"suspended_step,omitempty"`
-	// QuorumRestoringStep is set if PendingStep stops a member and thereby loses
-	// quorum. It is the step that starts another member to regain quorum, which
-	// was printed together with PendingStep in order to shorten the write outage.
-	QuorumRestoringStep *Step `json:"paired_start,omitempty"`
+	LastIssuedStep *Step `json:"pending_step,omitempty"`
+	// EarlierUnfinishedStep is the numbered step that was still outstanding when a
+	// scan or a wait took its place as LastIssuedStep. The operator may perform it
+	// in the meantime.
+	EarlierUnfinishedStep *Step `json:"suspended_step,omitempty"`
+	// IssuedQuorumRestoringStep is set if LastIssuedStep stops a member and thereby
+	// loses quorum. It is the step that starts another member to regain quorum,
+	// which was printed together with LastIssuedStep in order to shorten the write
+	// outage.
+	IssuedQuorumRestoringStep *Step `json:"paired_start,omitempty"`
 	// JoiningLearner is the learner that the operator was last instructed to
 	// start.
 	JoiningLearner ID `json:"joining_learner,omitempty"`
@@ -297,12 +298,12 @@ type Progress struct {
 	LearnerRestartRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// MajorityUnverified is true if a run could not rule out that the majority
-	// agrees only because of a raft snapshot (see [ClusterState.QuorumCaveat]),
-	// while a member marked for replacement may have had unique data. It is
-	// persisted so that the step that removes the member can repeat the warning,
-	// although the divergence is no longer visible by then.
-	MajorityUnverified bool `json:"majority_unverified,omitempty"`
+	// MajorityMayShareSnapshot is true if a run could not rule out that the
+	// majority agrees only because of a raft snapshot (see
+	// [ClusterState.QuorumCaveat]), while a member marked for replacement may have
+	// had unique data. It is persisted so that the step that removes the member can
+	// repeat the warning, although the divergence is no longer visible by then.
+	MajorityMayShareSnapshot bool `json:"majority_unverified,omitempty"`
 }
 
 // Validate returns an error if p refers to members that it does not describe.
@@ -311,7 +312,7 @@ func (p *Progress) Validate() error {
 	if len(p.LastMemberList) == 0 {
 		return errors.New("the member list is empty")
 	}
-	for _, id := range slices.Concat(p.LastMemberList, p.OverwrittenMembers) {
+	for _, id := range slices.Concat(p.LastMemberList, p.OverwrittenBySnapshot) {
 		if !slices.ContainsFunc(p.KnownMembers, hasID(id)) {
 			return fmt.Errorf("unknown member %s", id)
 		}
@@ -341,7 +342,7 @@ func (s *ClusterState) IsResolvedWithoutRepair() bool {
 	if !s.ScanComplete || len(s.Divergences) > 0 {
 		return false
 	}
-	if s.Progress.KubeControllers.MayBeStopped() || len(s.Progress.TemporaryConfigPeerURLs) > 0 {
+	if s.Progress.KubeControllers.MayBeStopped() || len(s.Progress.PeerURLsAwaitingConfigRestore) > 0 {
 		return false
 	}
 	preliminary := []Action{
@@ -476,19 +477,19 @@ type Step struct {
 	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
 	// NeedsDoneFlag is true if the effect of the step cannot be observed, so that
 	// the operator has to confirm it with --done. The step is complete once
-	// [ClusterState.DoneStepNumber] names it.
+	// [ClusterState.DoneFlagStepNumber] names it.
 	NeedsDoneFlag bool `json:"needs_confirmation,omitempty"`
 
 	// The remaining fields are set only in [Plan.NextStep].
 
-	// CanRollBack is true if the step changes something and can be undone safely
+	// IsReversible is true if the step changes something and can be undone safely
 	// as long as no other step has been performed.
-	CanRollBack bool `json:"-"`
+	IsReversible bool `json:"-"`
 	// RequiredDiskBytes estimates the free disk space that the step needs.
 	RequiredDiskBytes int64 `json:"-"`
 	// Choices lists the flags that the operator may pass to the next run,
 	// depending on the outcome of the step.
-	Choices []OutcomeChoice `json:"-"`
+	Choices []FollowUpFlagChoice `json:"-"`
 }
 
 // HasWarning reports whether the step carries the given warning.
@@ -500,17 +501,17 @@ func (s *Step) addWarning(w Warning) {
 	}
 }
 
-// OutcomeChoice pairs a possible outcome of a step with the flag that reports
-// that outcome to the next run.
-type OutcomeChoice struct {
+// FollowUpFlagChoice pairs a possible outcome of a step with the flag that
+// reports that outcome to the next run.
+type FollowUpFlagChoice struct {
 	Outcome Outcome
-	// MembersConcerned lists the running members that the outcome is about. It is
+	// AgreeingMembers lists the running members that the outcome is about. It is
 	// empty if the outcome is about the step's member.
-	MembersConcerned []ID
+	AgreeingMembers []ID
 	// MembersToKeep lists the members to pass to --keep.
 	MembersToKeep []ID
-	// StoppedMember, if not zero, is the member to pass to --stopped, which
+	// MemberToReportStopped, if not zero, is the member to pass to --stopped, which
 	// declares that the member is down and will not restart on its own. A choice
 	// sets either this field or MembersToKeep.
-	StoppedMember ID
+	MemberToReportStopped ID
 }

@@ -42,7 +42,7 @@ func TestIsResolvedWithoutRepair(t *testing.T) {
 		"a configuration may have been changed": {
 			state: ClusterState{
 				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, TemporaryConfigPeerURLs: []string{e3.PeerURL}},
+				Progress: Progress{KnownMembers: all, PeerURLsAwaitingConfigRestore: []string{e3.PeerURL}},
 			},
 		},
 		"a divergence remains": {

@@ -58,7 +58,7 @@ func (s *ClusterState) selectReplacements() error {
 // and which could not be read.
 func (s *ClusterState) recordScanCoverage() {
 	if s.ScanComplete {
-		s.Progress.ScanMissedRecentWrites = s.ScanMissedRecentWrites
+		s.Progress.ScanUsedOldRevision = s.ScanUsedOldRevision
 		var scanned []ID
 		for _, m := range s.Members {
 			if m.Reachable {
@@ -72,10 +72,10 @@ func (s *ClusterState) recordScanCoverage() {
 		}
 	}
 
-	pending := s.Progress.PendingStep
+	pending := s.Progress.LastIssuedStep
 	fullScanWasRequested := pending != nil && pending.Action == ActionFullScan
 	if s.ScanComplete || fullScanWasRequested {
-		s.Progress.UnreadableMembers = s.UnreadableMembers
+		s.Progress.MembersWithUnreadableKeys = s.MembersWithUnreadableKeys
 	}
 }
 
@@ -348,7 +348,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 			})
 			if !hasOtherOriginal {
 				if s.hasMember(func(m Member) bool { return m.ID == transfer.To && s.isKept(m) }) {
-					s.Progress.OverwrittenMembers = unionIDs(s.Progress.OverwrittenMembers, transfer.To)
+					s.Progress.OverwrittenBySnapshot = unionIDs(s.Progress.OverwrittenBySnapshot, transfer.To)
 				}
 				// Leave the transfer unrecorded, so that a later run considers it again
 				// when another member with the data to keep is reachable.
@@ -378,7 +378,7 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 
 	// If the operator was instructed to start a member and now omits it from
 	// --keep, conclude that the member could not be started.
-	pending := s.Progress.PendingStep
+	pending := s.Progress.LastIssuedStep
 	if pending != nil && pending.Action == ActionStart && !s.isInKeepFlag(pending.Member) {
 		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool {
 			return id == pending.Member
@@ -409,17 +409,17 @@ func (s *ClusterState) validateKeepFlag(minority []ID) error {
 	for _, id := range s.Keep {
 		m := s.findMember(hasID(id))
 		if m == nil {
-			return &KeepError{Problem: KeepUnknownMember, Member: id}
+			return &InvalidKeepFlagError{Problem: KeepUnknownMember, RejectedMember: id}
 		}
 		if slices.Contains(minority, id) {
-			return &KeepError{Problem: KeepOverrulesMajority, Member: id}
+			return &InvalidKeepFlagError{Problem: KeepOverrulesMajority, RejectedMember: id}
 		}
 		if !m.isDown() || s.isComparedAndCurrent(id) {
 			dataSurvives = true
 		}
 	}
 	if !dataSurvives {
-		return &KeepError{Problem: KeepAllDown}
+		return &InvalidKeepFlagError{Problem: KeepAllDown}
 	}
 	return nil
 }
@@ -435,7 +435,7 @@ func (s *ClusterState) membersDisagreeingWithKeepFlag() (map[ID]bool, error) {
 		})
 		numKeptGroups := len(d.AgreeingGroups) - len(otherGroups)
 		if numKeptGroups > 1 {
-			return nil, &KeepError{Problem: KeepMembersDisagree, DivergenceSubject: d.Subject}
+			return nil, &InvalidKeepFlagError{Problem: KeepMembersDisagree, DivergenceSubject: d.Subject}
 		}
 		if numKeptGroups == 0 {
 			continue

@@ -22,11 +22,11 @@ type rule struct {
 // fail.
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
-	{"confirm that divergence persists", (*ClusterState).requestLongerObservation},
-	{"save snapshot before early stop", onlyIfStoppingEarly((*ClusterState).saveSnapshot)},
-	{"move leader before early stop", onlyIfStoppingEarly((*ClusterState).moveLeader)},
+	{"confirm that divergence persists", (*ClusterState).confirmDivergencePersists},
+	{"save snapshot before early stop", onlyBeforeEarlyMemberStop((*ClusterState).saveSnapshot)},
+	{"move leader before early stop", onlyBeforeEarlyMemberStop((*ClusterState).moveLeader)},
 	{"stop replaced member early", (*ClusterState).stopReplacedMemberEarly},
-	{"stop controllers", (*ClusterState).stopControllers},
+	{"stop controllers", (*ClusterState).stopKubeControllers},
 	{"request full scan", (*ClusterState).requestFullScan},
 	{"start member to regain a leader", (*ClusterState).startToRegainLeader},
 	{"inspect data of down member", (*ClusterState).inspectDownMember},
@@ -46,8 +46,8 @@ var repairRules = []rule{
 	{"start or remove learner", (*ClusterState).startOrRemoveLearner},
 	{"promote learner", (*ClusterState).promoteLearner},
 	{"add learner", (*ClusterState).addLearner},
-	{"restore configuration", (*ClusterState).restoreConfig},
-	{"start controllers", (*ClusterState).startControllers},
+	{"restore configuration", (*ClusterState).restoreOriginalConfig},
+	{"start controllers", (*ClusterState).startKubeControllers},
 }
 
 // nextStep returns the step proposed by the first rule that applies, or
@@ -69,10 +69,10 @@ func (s *ClusterState) withConfirmationRequirements(step Step) Step {
 	step.NeedsDoneFlag = step.Action.needsDoneFlag()
 	switch step.Action {
 	case ActionStop:
-		step.AllowsQuorumLoss = !s.hasActiveQuorumWithout(step.Member)
+		step.AllowsQuorumLoss = !s.hasInSyncQuorumWithout(step.Member)
 		step.RisksDataOrQuorum = true
 	case ActionRestoreConfig:
-		step.AllowsQuorumLoss = !s.hasActiveQuorumWithout(step.Member)
+		step.AllowsQuorumLoss = !s.hasInSyncQuorumWithout(step.Member)
 		step.RisksDataOrQuorum = step.AllowsQuorumLoss
 	case ActionRemove:
 		step.RisksDataOrQuorum = s.hasMember(func(m Member) bool { return m.ID == step.Member && m.isVoter() })
@@ -110,10 +110,10 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// requestLongerObservation asks the caller to observe the cluster for longer if
-// all keys are now equal, but the run was too short to determine whether a
+// confirmDivergencePersists asks the caller to observe the cluster for longer
+// if all keys are now equal, but the run was too short to determine whether a
 // member marked for replacement still diverges in revisions or leases.
-func (s *ClusterState) requestLongerObservation() *Step {
+func (s *ClusterState) confirmDivergencePersists() *Step {
 	m := s.findMember(s.isReplaced)
 	if m == nil || !s.allMembersAgree() || s.MonitorComplete {
 		return nil
@@ -143,7 +143,7 @@ func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	// full scan, while the divergent member keeps running. Members that responded
 	// but whose keys could not all be read do not count, because reading those
 	// keys again in the scan that follows the stop could crash them.
-	unreliable := slices.Concat(s.UnreadableMembers, s.Progress.UnreadableMembers, []ID{step.Member})
+	unreliable := slices.Concat(s.MembersWithUnreadableKeys, s.Progress.MembersWithUnreadableKeys, []ID{step.Member})
 	if !s.isQuorum(func(m Member) bool { return m.isVoter() && m.Reachable && !slices.Contains(unreliable, m.ID) }) {
 		return nil
 	}
@@ -153,10 +153,10 @@ func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	return step
 }
 
-// onlyIfStoppingEarly returns a rule that calls proposeStep only if
+// onlyBeforeEarlyMemberStop returns a rule that calls proposeStep only if
 // stopReplacedMemberEarly would propose a step, and that proposes nothing
 // otherwise.
-func onlyIfStoppingEarly(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
+func onlyBeforeEarlyMemberStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
 	return func(s *ClusterState) *Step {
 		if s.stopReplacedMemberEarly() == nil {
 			return nil
@@ -174,7 +174,7 @@ func (s *ClusterState) moveLeader() *Step {
 	if leader == nil || s.isKept(*leader) {
 		return nil
 	}
-	target := cmp.Or(s.findMember(s.isKeptAndActive), s.findMember(s.isKeptAndReachable))
+	target := cmp.Or(s.findMember(s.isKeptAndInSync), s.findMember(s.isKeptAndReachable))
 	if target == nil {
 		return nil
 	}
@@ -190,8 +190,8 @@ func (s *ClusterState) requestFullScan() *Step {
 	// because it would make every scan incomplete. The other members are compared
 	// once it is stopped.
 	hasUnreadableReplaced := s.hasMember(func(m Member) bool {
-		isStillPresent := m.Reachable || slices.Contains(s.UnreadableMembers, m.ID)
-		return s.isReplaced(m) && slices.Contains(s.Progress.UnreadableMembers, m.ID) && isStillPresent
+		isStillPresent := m.Reachable || slices.Contains(s.MembersWithUnreadableKeys, m.ID)
+		return s.isReplaced(m) && slices.Contains(s.Progress.MembersWithUnreadableKeys, m.ID) && isStillPresent
 	})
 	if hasUnreadableReplaced || s.ScanComplete {
 		return nil
@@ -203,7 +203,7 @@ func (s *ClusterState) requestFullScan() *Step {
 	// The last full scan may have run at an old revision because a member was
 	// behind. If that member is gone or has caught up, a new scan can cover the
 	// recent writes.
-	canScanRecentWrites := s.Progress.ScanMissedRecentWrites && !s.ScanMissedRecentWrites
+	canScanRecentWrites := s.Progress.ScanUsedOldRevision && !s.ScanUsedOldRevision
 	unscanned := s.findMember(func(m Member) bool {
 		return s.isKeptAndReachable(m) &&
 			(canScanRecentWrites || !slices.Contains(s.Progress.FullyScannedMembers, m.ID))
@@ -212,7 +212,7 @@ func (s *ClusterState) requestFullScan() *Step {
 		return nil
 	}
 	step := newStep(ActionFullScan, unscanned, ReasonNotFullyScanned)
-	if pending := s.Progress.PendingStep; pending != nil && pending.Action == ActionFullScan {
+	if pending := s.Progress.LastIssuedStep; pending != nil && pending.Action == ActionFullScan {
 		step.addWarning(WarningScanFailed)
 	}
 	return step
@@ -566,16 +566,16 @@ func (s *ClusterState) addLearner() *Step {
 	return nil
 }
 
-// restoreConfig proposes to undo the temporary changes that earlier steps made
-// to the Pod manifest or systemd unit of one member. That restarts a static
-// Pod, so the rule comes after all members have become voters, and guardQuorum
-// waits until they are in sync. The restart then interrupts writes only in a
-// cluster of fewer than three members, where that is unavoidable.
-func (s *ClusterState) restoreConfig() *Step {
-	if s.StartRestoresConfig {
+// restoreOriginalConfig proposes to undo the temporary changes that earlier
+// steps made to the Pod manifest or systemd unit of one member. That restarts a
+// static Pod, so the rule comes after all members have become voters, and
+// guardQuorum waits until they are in sync. The restart then interrupts writes
+// only in a cluster of fewer than three members, where that is unavoidable.
+func (s *ClusterState) restoreOriginalConfig() *Step {
+	if s.StartUndoesConfigChanges {
 		return nil
 	}
-	for _, peerURL := range s.Progress.TemporaryConfigPeerURLs {
+	for _, peerURL := range s.Progress.PeerURLsAwaitingConfigRestore {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
 			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)
 		}

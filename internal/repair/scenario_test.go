@@ -90,7 +90,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "plan":
 		s.state.Keep = optionalIDsArg(t, d, "keep")
 		s.state.StoppedMembers = optionalIDsArg(t, d, "stopped")
-		d.MaybeScanArgs(t, "done", &s.state.DoneStepNumber)
+		d.MaybeScanArgs(t, "done", &s.state.DoneFlagStepNumber)
 		return s.planAndFormat()
 	case "complete":
 		n := 1
@@ -105,7 +105,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		return s.planAndFormat()
 	case "complete-paired":
 		s.performNextStep()
-		s.state.applyExpectedEffect(*s.state.Progress.QuorumRestoringStep)
+		s.state.applyExpectedEffect(*s.state.Progress.IssuedQuorumRestoringStep)
 		return s.planAndFormat()
 	}
 	s.updateState(t, d)
@@ -126,7 +126,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	if flag := map[string]*bool{
 		"alarm":       &state.CorruptAlarm,
 		"kubernetes":  &state.HasKubernetesData,
-		"systemd":     &state.StartRestoresConfig,
+		"systemd":     &state.StartUndoesConfigChanges,
 		"statefulset": &state.InStatefulSet,
 	}[d.Cmd]; flag != nil {
 		*flag = true
@@ -166,7 +166,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		state.Divergences = append(state.Divergences, divergence)
 	case "consistent":
 		state.Divergences = nil
-		state.UnreadableMembers = nil
+		state.MembersWithUnreadableKeys = nil
 		state.ScanComplete = true
 		state.MonitorComplete = !d.HasArg("short-run")
 	case "scan-misses-divergences":
@@ -175,7 +175,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	case "partial-scan":
 		state.ScanComplete = false
 	case "unreadable":
-		state.UnreadableMembers = idsOf(memberNames())
+		state.MembersWithUnreadableKeys = idsOf(memberNames())
 		state.ScanComplete = false
 	case "snapshot-sent":
 		ids := idsOf(memberNames())
@@ -240,7 +240,7 @@ func optionalIDsArg(t *testing.T, d *datadriven.TestData, key string) []ID {
 // prediction, it gives a new learner a permanent ID.
 func (s *scenario) performNextStep() {
 	if s.nextStep.NeedsDoneFlag {
-		s.state.DoneStepNumber = s.nextStep.Number
+		s.state.DoneFlagStepNumber = s.nextStep.Number
 		return
 	}
 	s.state.applyExpectedEffect(s.nextStep)
@@ -260,9 +260,10 @@ func (s *scenario) planAndFormat() string {
 	s.state.Progress = progress
 	s.state.Keep = nil
 	s.state.StoppedMembers = nil
-	s.state.DoneStepNumber = 0
-	if keepErr, ok := errors.AsType[*KeepError](err); ok {
-		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.Member), keepErr.DivergenceSubject)
+	s.state.DoneFlagStepNumber = 0
+	if keepErr, ok := errors.AsType[*InvalidKeepFlagError](err); ok {
+		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.RejectedMember),
+			keepErr.DivergenceSubject)
 		return strings.Join(strings.Fields(words), " ") + "\n"
 	}
 	if err != nil {
@@ -276,7 +277,7 @@ func (s *scenario) planAndFormat() string {
 // It contains only codes, so that rewording does not affect the scenarios.
 func formatPlan(plan Plan) string {
 	var b strings.Builder
-	if o := plan.QuorumLoss; o != nil {
+	if o := plan.OngoingQuorumLoss; o != nil {
 		fmt.Fprintf(&b, "OUTAGE: %s down of %d voters", formatMembers(o.DownVoters), o.NumVoters)
 		if len(o.FailedToStart) > 0 {
 			fmt.Fprintf(&b, ", %s failed to start", formatMembers(o.FailedToStart))
@@ -286,11 +287,11 @@ func formatPlan(plan Plan) string {
 	if len(plan.UnresolvedDivergenceSubjects) > 0 {
 		fmt.Fprintf(&b, "unresolved: %s\n", strings.Join(plan.UnresolvedDivergenceSubjects, ", "))
 	}
-	if len(plan.LostKeys) > 0 {
-		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.LostKeys, ", "))
+	if len(plan.KnownLostKeyNames) > 0 {
+		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.KnownLostKeyNames, ", "))
 	}
-	if len(plan.OverwrittenMembers) > 0 {
-		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.OverwrittenMembers...))
+	if len(plan.OverwrittenBySnapshot) > 0 {
+		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.OverwrittenBySnapshot...))
 	}
 	for _, step := range plan.CompletedSteps {
 		fmt.Fprintf(&b, "done  %s\n", formatAction(step))
@@ -301,11 +302,11 @@ func formatPlan(plan Plan) string {
 	}
 	for _, c := range plan.NextStep.Choices {
 		flag := "--keep=" + formatIDs(c.MembersToKeep...)
-		if c.StoppedMember != 0 {
-			flag = "--stopped=" + formatIDs(c.StoppedMember)
+		if c.MemberToReportStopped != 0 {
+			flag = "--stopped=" + formatIDs(c.MemberToReportStopped)
 		}
 		fmt.Fprintf(&b, "        if %s: %s\n",
-			strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.MembersConcerned...)), flag)
+			strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.AgreeingMembers...)), flag)
 	}
 	for _, step := range plan.LaterSteps {
 		fmt.Fprintf(&b, "later %s\n", formatStep(step))

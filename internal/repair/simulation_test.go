@@ -247,7 +247,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 	isShortRun := !o.fullScanRequested && (len(o.progress.MembersToReplace) > 0 || o.oneIn(2))
 	o.fullScanRequested = false
 	state = o.observeState(isShortRun)
-	if o.progress.PendingStep == nil && len(state.Divergences) == 0 && len(state.Rebootstrapped) == 0 {
+	if o.progress.LastIssuedStep == nil && len(state.Divergences) == 0 && len(state.Rebootstrapped) == 0 {
 		return state, false
 	}
 
@@ -266,7 +266,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 		state.CorruptAlarm = false
 	}
 	state.Progress = o.progress
-	state.DoneStepNumber = o.confirmedStep
+	state.DoneFlagStepNumber = o.confirmedStep
 	o.confirmedStep = 0
 	return state, true
 }
@@ -278,7 +278,7 @@ func (o *simulatedOperator) readPlan(plan Plan) {
 	if o.onPlan != nil {
 		o.onPlan(plan)
 	}
-	if len(plan.LostKeys) > 0 || next.HasWarning(WarningMajorityUnverified) {
+	if len(plan.KnownLostKeyNames) > 0 || next.HasWarning(WarningMajorityMayShareSnapshot) {
 		o.knowsOfLostKeys = true
 	}
 	if next.HasWarning(WarningMayBeOverwritten) {
@@ -309,7 +309,7 @@ func (o *simulatedOperator) followPlanUnreliably(state ClusterState, plan Plan) 
 // advanceCrashLoops stops or restarts each crash-looping member with
 // probability 1/2, once the repair has begun.
 func (o *simulatedOperator) advanceCrashLoops() {
-	if o.progress.PendingStep == nil || o.isUndisturbed {
+	if o.progress.LastIssuedStep == nil || o.isUndisturbed {
 		return
 	}
 	for _, h := range o.hosts {
@@ -444,13 +444,13 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 }
 
 // applyChoice plans again with the flags of choice.
-func (o *simulatedOperator) applyChoice(state ClusterState, choice OutcomeChoice) {
+func (o *simulatedOperator) applyChoice(state ClusterState, choice FollowUpFlagChoice) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
 		if slices.Contains(choice.MembersToKeep, m.ID) {
 			keep = append(keep, m.ID)
 		}
-		if choice.StoppedMember == m.ID {
+		if choice.MemberToReportStopped == m.ID {
 			stopped = []ID{m.ID}
 		}
 	}
@@ -574,7 +574,7 @@ func (o *simulatedOperator) causeRandomMishap() {
 		o.tracef("the last command is run on the host of %s: %s", hostMemberName(hostIndex), formatStep(last.Step))
 		o.runCommand(last, hostIndex)
 	case 6:
-		if last.CanRollBack {
+		if last.IsReversible {
 			o.tracef("the last command is rolled back: %s", formatStep(last.Step))
 			o.rollBack(last, last.intendedHost())
 		}

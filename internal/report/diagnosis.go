@@ -228,17 +228,17 @@ type RepairOutcomeChoice struct {
 	OutcomeDescription string `json:"condition"`
 	// Consequence says which members the choice keeps, and whose data it discards.
 	Consequence string `json:"consequence,omitempty"`
-	// OutcomeMemberIDs lists the running members that the outcome is about. It is
+	// AgreeingMemberIDs lists the running members that the outcome is about. It is
 	// empty if the outcome is about the member of the step.
-	OutcomeMemberIDs List[string] `json:"member_ids"`
+	AgreeingMemberIDs List[string] `json:"member_ids"`
 	// KeepMemberIDs lists the IDs of the members that the command passes to --keep.
 	KeepMemberIDs List[string] `json:"keep"`
 	// ReplaceMemberIDs lists the IDs of the members that the repair replaces if
 	// the operator runs the command of this choice.
 	ReplaceMemberIDs List[string] `json:"replace"`
-	// StoppedMemberID is the member ID that the command passes to --stopped, if
-	// any.
-	StoppedMemberID string `json:"stopped,omitempty"`
+	// MemberIDToReportStopped is the member ID that the command passes to
+	// --stopped, if any.
+	MemberIDToReportStopped string `json:"stopped,omitempty"`
 	// Command is the complete command line.
 	Command string `json:"command"`
 }

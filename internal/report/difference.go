@@ -113,8 +113,8 @@ type DifferenceCounts struct {
 	KeyContentMismatches int64 `json:"changed_keys"`
 	// KeyRevisionMismatches counts differences of type key_revision_mismatch.
 	KeyRevisionMismatches int64 `json:"key_revision_mismatches"`
-	// LeaseMismatches counts differences of type lease_mismatch.
-	LeaseMismatches int64 `json:"lease_mismatches"`
+	// LeaseSetMismatches counts differences of type lease_mismatch.
+	LeaseSetMismatches int64 `json:"lease_mismatches"`
 	// MemberListMismatches counts differences of type member_list_mismatch.
 	MemberListMismatches int64 `json:"member_list_mismatches"`
 	// IsLowerBound is true if there are more differences than were counted. Use
@@ -134,7 +134,7 @@ func (c *DifferenceCounts) Add(t DifferenceType, n int64) {
 	case KeyRevisionMismatch:
 		c.KeyRevisionMismatches += n
 	case LeaseMismatch:
-		c.LeaseMismatches += n
+		c.LeaseSetMismatches += n
 	case MemberListMismatch:
 		c.MemberListMismatches += n
 	}

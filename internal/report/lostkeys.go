@@ -16,9 +16,9 @@ type LostKeysResult struct {
 	// ReferenceMemberID identifies the kept member with whose history the replaced
 	// member was compared.
 	ReferenceMemberID string `json:"reference_member_id"`
-	// IsListFinal is true if the member has stopped and its database holds every
+	// IsListComplete is true if the member has stopped and its database holds every
 	// write that it acknowledged, so that the list cannot grow.
-	IsListFinal bool `json:"final"`
+	IsListComplete bool `json:"final"`
 	// Keys lists every key that has a lost write. Confirmed losses come first.
 	Keys List[LostKey] `json:"keys"`
 	// SavedValuesPath is the file to which --save-values has written the lost
@@ -38,9 +38,9 @@ type LostKey struct {
 	// LossConfirmed is false if a compaction has removed the history that would
 	// show whether the write is lost.
 	LossConfirmed bool `json:"confirmed"`
-	// Revision is the revision of the write on the replaced member. It is absent
-	// for a deletion that this member has compacted.
-	Revision int64 `json:"revision,omitempty"`
+	// LostWriteRevision is the revision of the write on the replaced member. It is
+	// absent for a deletion that this member has compacted.
+	LostWriteRevision int64 `json:"revision,omitempty"`
 	// NumLostWrites counts the lost writes to this key, whether or not they are
 	// confirmed.
 	NumLostWrites int64 `json:"writes"`

@@ -18,9 +18,9 @@ type MonitoringStatus struct {
 	// Violations lists the latest logged violation of each guarantee and reason
 	// since the instance started. Violations do not affect the status.
 	Violations List[Violation] `json:"violations"`
-	// DivergenceLogDescription says in a sentence where the divergence log is
+	// DivergenceLogStorageNote says in a sentence where the divergence log is
 	// stored.
-	DivergenceLogDescription string `json:"divergence_log,omitempty"`
+	DivergenceLogStorageNote string `json:"divergence_log,omitempty"`
 }
 
 // A ServeMode says whether an instance relays client traffic.
@@ -64,9 +64,9 @@ type RecentWriteCounts struct {
 	// Verified is the number of those requests for which all members were compared
 	// and agreed on every written key. It never exceeds the number observed.
 	Verified int64 `json:"verified"`
-	// Message states in a sentence which share of the writes was verified, or why
-	// there is no such share.
-	Message string `json:"message"`
+	// VerificationSummary states in a sentence which share of the writes was
+	// verified, or why there is no such share.
+	VerificationSummary string `json:"message"`
 }
 
 // TrafficCounts counts client requests, and the comparisons that they

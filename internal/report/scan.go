@@ -22,11 +22,11 @@ type ScanSummary struct {
 
 // A SkippedRange is a range of keys that could not be compared.
 type SkippedRange struct {
-	// From is the first key of the range.
-	From string `json:"from"`
-	// To is the exclusive end of the range. It is absent if the range extends to
-	// the end of the key space.
-	To string `json:"to,omitempty"`
+	// FirstKey is the first key of the range.
+	FirstKey string `json:"from"`
+	// RangeEnd is the exclusive end of the range. It is absent if the range extends
+	// to the end of the key space.
+	RangeEnd string `json:"to,omitempty"`
 	// Reason explains why the range was skipped.
 	Reason string `json:"message"`
 }

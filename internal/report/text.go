@@ -26,9 +26,9 @@ type TextOptions struct {
 	Brief bool
 	// Color highlights statuses with ANSI escape sequences.
 	Color bool
-	// DetailLines holds lines that are specific to the command. They are printed
-	// after the tables.
-	DetailLines []string
+	// LinesAfterTables holds lines that are specific to the command. They are
+	// printed after the tables.
+	LinesAfterTables []string
 	// AdviceLines holds lines that tell the operator what to do next. They are
 	// printed directly before the verdict.
 	AdviceLines []string
@@ -48,7 +48,7 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 		r.memberTable(opts.Color),
 		r.snapshotTable(opts.Color),
 		r.differenceLines(opts),
-		escapeAll(opts.DetailLines),
+		escapeAll(opts.LinesAfterTables),
 		notices,
 		append(escapeAll(opts.AdviceLines), verdict),
 	} {
@@ -167,7 +167,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 		omitted.Add(d.Type, -1)
 	}
 	numRevisionOnly := omitted.KeyRevisionMismatches
-	numOthers := omitted.TotalKeys() - numRevisionOnly + omitted.LeaseMismatches + omitted.MemberListMismatches
+	numOthers := omitted.TotalKeys() - numRevisionOnly + omitted.LeaseSetMismatches + omitted.MemberListMismatches
 
 	ending := "."
 	if !verbose && len(r.Differences) > len(listed) {

@@ -80,7 +80,8 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 	r.Snapshots = []Snapshot{{Name: hostile, Status: SnapshotOK}}
 	r.Warn(Notice{Message: hostile})
 
-	text := formatText(t, r, TextOptions{Verbose: true, DetailLines: []string{hostile}, AdviceLines: []string{hostile}})
+	text := formatText(t, r,
+		TextOptions{Verbose: true, LinesAfterTables: []string{hostile}, AdviceLines: []string{hostile}})
 	for _, line := range strings.Split(text, "\n") {
 		if !escape.IsPrintable(line) || strings.HasPrefix(line, "CONSISTENT") {
 			t.Errorf("line is not escaped: %q", line)

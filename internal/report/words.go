@@ -54,7 +54,7 @@ func DescribeCounts(c DifferenceCounts) []string {
 	add(c.ExtraKeys, "key is extra", "keys are extra")
 	add(c.KeyContentMismatches, "key has different content", "keys have different content")
 	add(c.KeyRevisionMismatches, "key differs only in revision numbers", "keys differ only in revision numbers")
-	add(c.LeaseMismatches, "lease differs", "leases differ")
+	add(c.LeaseSetMismatches, "lease differs", "leases differ")
 	add(c.MemberListMismatches, "member list entry differs", "member list entries differ")
 	return phrases
 }

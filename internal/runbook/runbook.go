@@ -70,8 +70,9 @@ func (s section) markdown() string {
 	return s.title + "\n" + strings.Repeat("=", len(s.title)) + "\n\n" + s.body + "\n"
 }
 
-// Topics yields the topic and the title of each section, in document order.
-func Topics() iter.Seq2[string, string] {
+// TitlesByTopic yields the topic and the title of each section, in document
+// order.
+func TitlesByTopic() iter.Seq2[string, string] {
 	return func(yield func(topic, title string) bool) {
 		for _, s := range parseSections() {
 			if !yield(s.topic, s.title) {

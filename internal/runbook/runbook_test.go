@@ -36,7 +36,7 @@ func findSection(topic string) (s section, found bool) {
 // and a repeated topic would hide a section.
 func TestRunbook_EverySectionHasUniqueTopic(t *testing.T) {
 	topics := map[string]bool{}
-	for topic := range Topics() {
+	for topic := range TitlesByTopic() {
 		topics[topic] = true
 	}
 	if want := strings.Count(docs.Runbook, "\n### "); len(topics) != want {
@@ -144,7 +144,7 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 // The operator may see only one section, so its output must define every shell
 // variable that its commands use.
 func TestRun_DefinesShellVariablesItUses(t *testing.T) {
-	for topic := range Topics() {
+	for topic := range TitlesByTopic() {
 		text, err := runRunbook(topic)
 		for _, match := range regexp.MustCompile(`\$\{?([A-Z]+)`).FindAllStringSubmatch(text, -1) {
 			if err != nil || strings.Count(text, "\n    "+match[1]+"=") != 1 {

@@ -78,7 +78,7 @@ func (s *server) checkMemberReachable() error {
 // statusReport returns the current state of the cluster and of this instance.
 func (s *server) statusReport() *report.Report {
 	members := status.Members(s.members)
-	obs := status.Observation{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, members)}
+	obs := status.InstanceState{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, members)}
 	if s.proxy != nil {
 		obs.Mode = report.ModeProxy
 	}
@@ -89,7 +89,7 @@ func (s *server) statusReport() *report.Report {
 		r.Members = members
 		status.FillReport(r, obs)
 	} else {
-		obs.Checks = status.ObserveDetector(s.detector, s.cfg.ScrubInterval,
+		obs.Detector = status.ReadDetectorState(s.detector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
 		r = s.recorder.incidentStatus(members)
 		status.FillReport(r, obs)
@@ -97,9 +97,9 @@ func (s *server) statusReport() *report.Report {
 
 		traffic := &r.Monitoring.Traffic
 		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.detector.TrafficCounts()
-		r.Monitoring.DivergenceLogDescription = s.recorder.describeLogLocation(s.cfg.DataDir)
+		r.Monitoring.DivergenceLogStorageNote = s.recorder.describeLogLocation(s.cfg.DataDir)
 		if s.recorder.eventLog.Err() != nil {
-			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogDescription))
+			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogStorageNote))
 		}
 	}
 
@@ -110,7 +110,7 @@ func (s *server) statusReport() *report.Report {
 	if s.proxy != nil {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 	}
-	if s.members.ProbesRefused() {
+	if s.members.MembersRejectStatus() {
 		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
 			"balances clients over the endpoints that are alive. It cannot recognize a wiped, restored or "+
 			"divergent member until the members accept its credentials."))
@@ -120,7 +120,7 @@ func (s *server) statusReport() *report.Report {
 			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	for _, notice := range slices.Concat(s.clusterFile.notices, s.routingNotices()) {
+	for _, notice := range slices.Concat(s.clusterIdentityFile.loadWarnings, s.routingNotices()) {
 		r.Warn(notice)
 	}
 	return r

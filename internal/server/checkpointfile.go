@@ -29,13 +29,13 @@ const (
 	maxCheckpointFileSize = 1 << 20
 )
 
-// A checkpointFile persists the [guarantee.DurabilityCheckpoint], which records
-// how far the cluster's history had advanced, in --data-dir. A rollback of the
-// cluster is thus reported even if Parallax was not running at the time. The
-// checkpoint contains the name of an etcd key, so the file has mode 0600, like
-// the secret in hash.key. Neither clients nor the durability check wait for the
-// file to be written.
-type checkpointFile struct {
+// A durabilityCheckpointFile persists the [guarantee.DurabilityCheckpoint],
+// which records how far the cluster's history had advanced, in --data-dir. A
+// rollback of the cluster is thus reported even if Parallax was not running at
+// the time. The checkpoint contains the name of an etcd key, so the file has
+// mode 0600, like the secret in hash.key. Neither clients nor the durability
+// check wait for the file to be written.
+type durabilityCheckpointFile struct {
 	path     string
 	log      *slog.Logger
 	redactor *redact.Redactor
@@ -46,22 +46,22 @@ type checkpointFile struct {
 	lastSaveFailed bool
 }
 
-// checkpointFileContent is the format of the checkpoint file.
-type checkpointFileContent struct {
+// durabilityCheckpointFileContent is the format of the checkpoint file.
+type durabilityCheckpointFileContent struct {
 	Checkpoint json.RawMessage `json:"checkpoint"`
 	// Checksum is the CRC-32 of Checkpoint. Without it, a single corrupted digit
 	// in the file could be reported as a rollback of the cluster.
 	Checksum uint32 `json:"crc32"`
 }
 
-// startCheckpointFile restores the [guarantee.DurabilityCheckpoint] that a
-// previous run saved, and starts a goroutine that keeps the file up to date
-// until ctx is canceled. It does nothing if there is no data directory.
-func (s *server) startCheckpointFile(ctx context.Context, wg *sync.WaitGroup) {
+// startDurabilityCheckpointing restores the [guarantee.DurabilityCheckpoint]
+// that a previous run saved, and starts a goroutine that keeps the file up to
+// date until ctx is canceled. It does nothing if there is no data directory.
+func (s *server) startDurabilityCheckpointing(ctx context.Context, wg *sync.WaitGroup) {
 	if s.cfg.DataDir == "" {
 		return
 	}
-	f := &checkpointFile{
+	f := &durabilityCheckpointFile{
 		path:     filepath.Join(s.cfg.DataDir, "durability.json"),
 		log:      s.log,
 		redactor: s.redactor,
@@ -93,7 +93,7 @@ func readCheckpointFile(path string) (guarantee.DurabilityCheckpoint, error) {
 	if err != nil {
 		return checkpoint, err
 	}
-	var content checkpointFileContent
+	var content durabilityCheckpointFileContent
 	if err := json.Unmarshal(data, &content); err != nil {
 		return checkpoint, err
 	}
@@ -106,7 +106,7 @@ func readCheckpointFile(path string) (guarantee.DurabilityCheckpoint, error) {
 
 // runWriter periodically saves the result of latest until ctx is canceled, and
 // then once more.
-func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.DurabilityCheckpoint) {
+func (f *durabilityCheckpointFile) runWriter(ctx context.Context, latest func() guarantee.DurabilityCheckpoint) {
 	ticker := time.NewTicker(checkpointSaveInterval)
 	defer ticker.Stop()
 	for isCanceled := false; !isCanceled; {
@@ -120,13 +120,15 @@ func (f *checkpointFile) runWriter(ctx context.Context, latest func() guarantee.
 }
 
 // save writes checkpoint if it has changed, and logs when writes begin to fail
-// and when they recover. It omits checkpoint.KeyRecords if their key is
+// and when they recover. It omits checkpoint.RecordedKeyStates if their key is
 // redacted in reports, because they contain the key's full name and a hash of
 // its value.
-func (f *checkpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
-	hasRedactedKey := func(record guarantee.QuorumKeyRecord) bool { return f.redactor.IsRedacted(string(record.Key)) }
-	if slices.ContainsFunc(checkpoint.KeyRecords, hasRedactedKey) {
-		checkpoint.KeyRecords = nil
+func (f *durabilityCheckpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
+	hasRedactedKey := func(record guarantee.RecordedKeyState) bool {
+		return f.redactor.ShouldRedact(string(record.Key))
+	}
+	if slices.ContainsFunc(checkpoint.RecordedKeyStates, hasRedactedKey) {
+		checkpoint.RecordedKeyStates = nil
 	}
 	if reflect.DeepEqual(checkpoint, f.lastSaved) {
 		return
@@ -151,7 +153,7 @@ func writeCheckpointFile(path string, checkpoint guarantee.DurabilityCheckpoint)
 	if err != nil {
 		return err
 	}
-	content := checkpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
+	content := durabilityCheckpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
 	data, err := json.Marshal(content)
 	if err != nil {
 		return err

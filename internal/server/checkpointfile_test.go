@@ -20,13 +20,13 @@ import (
 var testCheckpoint = guarantee.DurabilityCheckpoint{
 	PinLineageID:   1<<62 + 1,
 	QuorumRevision: 700,
-	KeyRecords: []guarantee.QuorumKeyRecord{
+	RecordedKeyStates: []guarantee.RecordedKeyState{
 		{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}},
 	},
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
-	file := checkpointFile{
+	file := durabilityCheckpointFile{
 		path: filepath.Join(t.TempDir(), "data", "durability.json"), redactor: redact.New(nil, false),
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -44,11 +44,11 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 	for _, key := range []string{"/registry/secrets/default/token", "/private/name"} {
 		checkpoint := testCheckpoint
-		checkpoint.KeyRecords = []guarantee.QuorumKeyRecord{{Key: []byte(key), Revision: 6},
+		checkpoint.RecordedKeyStates = []guarantee.RecordedKeyState{{Key: []byte(key), Revision: 6},
 			{Key: []byte(key), Revision: 7}}
 
 		// An earlier process, with other --redact-keys, has saved the records.
-		file := checkpointFile{
+		file := durabilityCheckpointFile{
 			path:      filepath.Join(t.TempDir(), "durability.json"),
 			redactor:  redact.New([]string{"/private/"}, false),
 			lastSaved: checkpoint,
@@ -92,7 +92,7 @@ func TestReadCheckpointFile_RejectsDamage(t *testing.T) {
 
 func TestCheckpointFile_RetriesAndLogsFailureOnce(t *testing.T) {
 	var log testkit.LogBuffer
-	file := checkpointFile{
+	file := durabilityCheckpointFile{
 		path:     filepath.Join(t.TempDir(), "durability.json"),
 		log:      slog.New(slog.NewTextHandler(&log, nil)),
 		redactor: redact.New(nil, false),

@@ -19,24 +19,24 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/status"
 )
 
-// A clusterFile persists the cluster pin, which identifies the etcd cluster
-// that clients are routed to, in --data-dir. After a restart, the pin keeps
-// clients away from a member that lost its data and bootstrapped a new cluster
-// while Parallax was down.
+// A clusterIdentityFile persists the cluster pin, which identifies the etcd
+// cluster that clients are routed to, in --data-dir. After a restart, the pin
+// keeps clients away from a member that lost its data and bootstrapped a new
+// cluster while Parallax was down.
 //
 // Clients never wait for the file to be written. If it is damaged, or cannot be
 // read in time at startup, Parallax chooses a cluster as if there were no file.
-type clusterFile struct {
+type clusterIdentityFile struct {
 	path      string // empty if --data-dir is not set
 	latestPin atomic.Pointer[routing.ClusterPin]
-	// notices holds a warning if the file was damaged or unreadable at startup,
-	// and is empty otherwise. It is set before the admin server starts.
-	notices []report.Notice
+	// loadWarnings holds a warning if the file was damaged or unreadable at
+	// startup, and is empty otherwise. It is set before the admin server starts.
+	loadWarnings []report.Notice
 }
 
-// clusterFileContent is the JSON format of the file that records which etcd
-// cluster Parallax routes clients to.
-type clusterFileContent struct {
+// clusterIdentityFileContent is the JSON format of the file that records which
+// etcd cluster Parallax routes clients to.
+type clusterIdentityFileContent struct {
 	Pin json.RawMessage `json:"pin"`
 	// Checksum is the CRC-32 of Pin without white space. Without it, a single
 	// corrupted digit in an ID would make every member appear to belong to another
@@ -44,19 +44,19 @@ type clusterFileContent struct {
 	Checksum uint32 `json:"crc32"`
 }
 
-// maxClusterFileSize limits the size of the file, in bytes. It is far
+// maxClusterIdentityFileSize limits the size of the file, in bytes. It is far
 // more than any real cluster needs.
-const maxClusterFileSize = 1 << 20
+const maxClusterIdentityFileSize = 1 << 20
 
-// loadClusterFile passes the pin that a previous run saved to the cluster
-// tracker.
-func (s *server) loadClusterFile() {
+// loadClusterIdentityFile passes the pin that a previous run saved to the
+// cluster tracker.
+func (s *server) loadClusterIdentityFile() {
 	s.members.RestorePin(routing.ClusterPin{})
 	if s.cfg.DataDir == "" {
 		return
 	}
 	path := filepath.Join(s.cfg.DataDir, "cluster.json")
-	s.clusterFile.path = path
+	s.clusterIdentityFile.path = path
 
 	// Use pin and readErr only if the read finishes in time. After a timeout, the
 	// read continues in the background and may still assign to them.
@@ -73,7 +73,7 @@ func (s *server) loadClusterFile() {
 	case !errors.Is(err, fs.ErrNotExist):
 		s.log.Warn("failed to load the saved cluster identity; detecting it from the endpoints",
 			"path", path, "error", err)
-		s.clusterFile.notices = []report.Notice{status.ClusterFileNotice(path, err)}
+		s.clusterIdentityFile.loadWarnings = []report.Notice{status.ClusterIdentityIgnoredNotice(path, err)}
 	}
 }
 
@@ -82,11 +82,11 @@ func (s *server) loadClusterFile() {
 // unreadable or damaged.
 func readClusterFile(path string) (routing.ClusterPin, error) {
 	var pin routing.ClusterPin
-	data, _, err := smallfile.Read(path, maxClusterFileSize)
+	data, _, err := smallfile.Read(path, maxClusterIdentityFileSize)
 	if err != nil {
 		return pin, err
 	}
-	var content clusterFileContent
+	var content clusterIdentityFileContent
 	if err := json.Unmarshal(data, &content); err != nil {
 		return pin, err
 	}
@@ -100,20 +100,20 @@ func readClusterFile(path string) (routing.ClusterPin, error) {
 	return pin, pin.Validate()
 }
 
-// logClusterFileHealthChange logs that writes of the cluster identity have
+// logClusterIdentitySaveStatus logs that writes of the cluster identity have
 // begun to fail with err, or that they have recovered if err is nil.
-func (s *server) logClusterFileHealthChange(err error) {
+func (s *server) logClusterIdentitySaveStatus(err error) {
 	if err == nil {
-		s.log.Info("saved the cluster identity after an earlier failure", "path", s.clusterFile.path)
+		s.log.Info("saved the cluster identity after an earlier failure", "path", s.clusterIdentityFile.path)
 		return
 	}
-	s.log.Error("failed to save the cluster identity", "path", s.clusterFile.path, "error", err,
+	s.log.Error("failed to save the cluster identity", "path", s.clusterIdentityFile.path, "error", err,
 		"hint", "check that --data-dir is writable; otherwise Parallax may not recognize a wiped member "+
 			"after a restart")
 }
 
 // setPin records the pin that runWriter saves next. It does not block.
-func (f *clusterFile) setPin(pin routing.ClusterPin) { f.latestPin.Store(&pin) }
+func (f *clusterIdentityFile) setPin(pin routing.ClusterPin) { f.latestPin.Store(&pin) }
 
 // revisionSaveInterval is the minimum time between writes of the cluster
 // identity when only the revision and the raft index have changed.
@@ -122,7 +122,7 @@ const revisionSaveInterval = time.Minute
 // runWriter keeps the file up to date until ctx is canceled. It checks for
 // changes, such as a new set of voters, once a second. It calls onStateChange
 // with the error when writes begin to fail, and with nil when they recover.
-func (f *clusterFile) runWriter(ctx context.Context, onStateChange func(error)) {
+func (f *clusterIdentityFile) runWriter(ctx context.Context, onStateChange func(error)) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
 
@@ -159,18 +159,18 @@ func (f *clusterFile) runWriter(ctx context.Context, onStateChange func(error)) 
 // has doubled: routing recognizes a wiped member by comparing revisions, so the
 // saved one must be of the right magnitude.
 func shouldSavePin(pin, savedPin routing.ClusterPin, lastAttemptAt time.Time) bool {
-	if time.Since(lastAttemptAt) < revisionSaveInterval && pin.Revision < 2*savedPin.Revision {
-		pin.Revision, pin.RaftIndex = savedPin.Revision, savedPin.RaftIndex
+	if time.Since(lastAttemptAt) < revisionSaveInterval && pin.LatestRevision < 2*savedPin.LatestRevision {
+		pin.LatestRevision, pin.LatestRaftIndex = savedPin.LatestRevision, savedPin.LatestRaftIndex
 	}
 	return !reflect.DeepEqual(pin, savedPin)
 }
 
-func (f *clusterFile) write(pin routing.ClusterPin) error {
+func (f *clusterIdentityFile) write(pin routing.ClusterPin) error {
 	encoded, err := json.Marshal(pin)
 	if err != nil {
 		return err
 	}
-	content := clusterFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
+	content := clusterIdentityFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
 	data, err := json.MarshalIndent(content, "", "  ")
 	if err != nil {
 		return err

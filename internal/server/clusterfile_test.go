@@ -18,11 +18,11 @@ import (
 )
 
 func TestClusterFile_RoundTrip(t *testing.T) {
-	file := clusterFile{path: filepath.Join(t.TempDir(), "cluster.json")}
+	file := clusterIdentityFile{path: filepath.Join(t.TempDir(), "cluster.json")}
 	if _, err := readClusterFile(file.path); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("error for a missing file = %v, want fs.ErrNotExist", err)
 	}
-	want := routing.ClusterPin{ClusterID: 1<<63 + 1, Voters: []routing.Voter{{ID: 1}}, Revision: 7}
+	want := routing.ClusterPin{ClusterID: 1<<63 + 1, Voters: []routing.Voter{{ID: 1}}, LatestRevision: 7}
 	if err := file.write(want); err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +46,7 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 			return bytes.Replace(data, []byte(`"cluster_id": 100`), []byte(`"cluster_id": 101`), 1)
 		}),
 		"no voters": func(path string) error {
-			return (&clusterFile{path: path}).write(routing.ClusterPin{ClusterID: 1})
+			return (&clusterIdentityFile{path: path}).write(routing.ClusterPin{ClusterID: 1})
 		},
 		"directory": func(path string) error { return errors.Join(os.Remove(path), os.Mkdir(path, 0o700)) },
 	} {
@@ -54,9 +54,10 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 			t.Parallel()
 			c := membertest.Start(t, 1, 10)
 			dataDir := t.TempDir()
-			file := clusterFile{path: filepath.Join(dataDir, "cluster.json")}
+			file := clusterIdentityFile{path: filepath.Join(dataDir, "cluster.json")}
 			pin := routing.ClusterPin{
-				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, Revision: 10, ConfiguredEndpoints: c.Endpoints(),
+				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, LatestRevision: 10,
+				ConfiguredEndpoints: c.Endpoints(),
 			}
 			if err := errors.Join(file.write(pin), damage(file.path)); err != nil {
 				t.Fatal(err)
@@ -76,17 +77,18 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 }
 
 func TestShouldSavePin(t *testing.T) {
-	saved := routing.ClusterPin{ClusterID: 1, Revision: 100, RaftIndex: 110}
+	saved := routing.ClusterPin{ClusterID: 1, LatestRevision: 100, LatestRaftIndex: 110}
 	for name, tt := range map[string]struct {
 		pin  routing.ClusterPin
 		age  time.Duration
 		want bool
 	}{
-		"unchanged":        {saved, time.Hour, false},
-		"recent progress":  {routing.ClusterPin{ClusterID: 1, Revision: 150, RaftIndex: 160}, 0, false},
-		"older progress":   {routing.ClusterPin{ClusterID: 1, Revision: 150, RaftIndex: 160}, time.Hour, true},
-		"doubled revision": {routing.ClusterPin{ClusterID: 1, Revision: 200, RaftIndex: 210}, 0, true},
-		"another cluster":  {routing.ClusterPin{ClusterID: 2, Revision: 100, RaftIndex: 110}, 0, true},
+		"unchanged":       {saved, time.Hour, false},
+		"recent progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestRaftIndex: 160}, 0, false},
+		"older progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestRaftIndex: 160}, time.Hour,
+			true},
+		"doubled revision": {routing.ClusterPin{ClusterID: 1, LatestRevision: 200, LatestRaftIndex: 210}, 0, true},
+		"another cluster":  {routing.ClusterPin{ClusterID: 2, LatestRevision: 100, LatestRaftIndex: 110}, 0, true},
 	} {
 		if got := shouldSavePin(tt.pin, saved, time.Now().Add(-tt.age)); got != tt.want {
 			t.Errorf("%s: shouldSavePin() = %v, want %v", name, got, tt.want)

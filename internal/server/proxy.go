@@ -34,7 +34,7 @@ func (s *server) initProxy(ctx context.Context) error {
 	maxConns := maxClientConns(s.cfg, openFileLimit())
 	s.proxy = &proxy.Proxy{
 		Endpoints:                 s.cfg.Endpoints,
-		HTTPEndpoints:             s.cfg.HTTPEndpoints,
+		MemberHTTPEndpoints:       s.cfg.HTTPEndpoints,
 		InitialHTTP1EndpointIndex: rand.Uint64(),
 		AllowedHosts:              s.cfg.HostWhitelist,
 		MemberTLSConfig:           s.certs.member.Config,

@@ -247,7 +247,7 @@ func (r *recorder) writeEvent(event incident.Event) {
 func (r *recorder) writeViolation(event guarantee.ViolationEvent) {
 	members := r.server.members
 	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
-	r.eventLog.AppendOutputOnly(incidentlog.LineEncoder(rendered))
+	r.eventLog.AppendStreamOnly(incidentlog.LineEncoder(rendered))
 
 	level := slog.LevelError
 	if event.Reason == guarantee.ReasonEarlyProgressNotification {
@@ -286,14 +286,14 @@ func (r *recorder) logEvent(event *report.Report) {
 func (r *recorder) logNewDivergences(event *report.Report, logged map[loggedDivergence]bool) {
 	log := r.server.log.With("cluster", cmp.Or(event.Cluster.Name, event.Cluster.ID))
 	markIfNew := func(memberID string) bool {
-		f := loggedDivergence{memberID, exampleKey(event, memberID) != ""}
+		f := loggedDivergence{memberID, firstDivergentKey(event, memberID) != ""}
 		isNew := !logged[f]
 		logged[f] = true
 		logged[loggedDivergence{memberID: memberID}] = true
 		return isNew
 	}
 	appendCommonFields := func(fields []any, memberID string) []any {
-		if key := exampleKey(event, memberID); key != "" {
+		if key := firstDivergentKey(event, memberID); key != "" {
 			fields = append(fields, "example_key", key)
 		}
 		return append(fields, "incident", event.Incident.ID,
@@ -329,14 +329,15 @@ func memberFields(m report.Member) []any {
 	add("extra_keys", m.DifferenceCounts.ExtraKeys)
 	add("key_revision_mismatches", m.DifferenceCounts.KeyRevisionMismatches)
 	add("revision_offset", m.RevisionOffset)
-	add("lease_mismatches", m.DifferenceCounts.LeaseMismatches)
+	add("lease_mismatches", m.DifferenceCounts.LeaseSetMismatches)
 	add("member_list_mismatches", m.DifferenceCounts.MemberListMismatches)
 	return fields
 }
 
-// exampleKey returns a key that the event lists as differing on a member, or
-// a key without a majority if memberID is empty. It returns "" if there is none.
-func exampleKey(event *report.Report, memberID string) string {
+// firstDivergentKey returns a key that the event lists as differing on a
+// member, or a key without a majority if memberID is empty. It returns "" if
+// there is none.
+func firstDivergentKey(event *report.Report, memberID string) string {
 	for _, d := range event.Differences {
 		if d.Type.IsKey() &&
 			(slices.Contains(d.DivergentMemberIDs, memberID) || memberID == "" && len(d.DivergentMemberIDs) == 0) {

@@ -42,7 +42,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 			"detail", status.ExcludedEndpointNotice(exclusion, decision.ServedCluster).Message,
 		}
 		switch {
-		case exclusion.SwitchRefusal.Reason == routing.RefusalPrevious:
+		case exclusion.ClusterSwitchRefusal.Reason == routing.RefusalPrevious:
 			l.log.Warn("the previous cluster has reappeared", fields...)
 		case !l.isProxy && exclusion.Reason != routing.ReasonForeignCluster:
 		case slices.Contains(decision.Excluded, exclusion.Endpoint):
@@ -59,16 +59,16 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 		l.log.Info("endpoint is back in rotation", "endpoint", ep)
 	}
 
-	suggestion, hasNoEndpoint := decision.SuggestedEndpoints, status.AreEndpointsOutdated(decision)
+	suggestion, hasNoEndpoint := decision.SuggestedEndpointsFlag, status.IsEndpointsFlagOutdated(decision)
 	if suggestion == nil ||
 		slices.Equal(suggestion, l.lastSuggestedEndpoints) && hasNoEndpoint == l.hadNoUsableEndpoint {
 		return
 	}
 	l.lastSuggestedEndpoints, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint
 	if hasNoEndpoint {
-		l.log.Warn("no configured endpoint can receive clients", "hint", status.DescribeSuggestedEndpoints(decision))
+		l.log.Warn("no configured endpoint can receive clients", "hint", status.SuggestEndpointsFlag(decision))
 	} else {
-		l.log.Warn("some voting members are not in --endpoints", "hint", status.DescribeSuggestedEndpoints(decision))
+		l.log.Warn("some voting members are not in --endpoints", "hint", status.SuggestEndpointsFlag(decision))
 	}
 }
 

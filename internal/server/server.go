@@ -118,14 +118,14 @@ type server struct {
 	registerer prometheus.Registerer
 	registry   *prometheus.Registry
 
-	certs           certificates
-	members         *cluster.Tracker
-	proxy           *proxy.Proxy // nil if --listen-client-urls is empty
-	clientListeners []*proxy.Listener
-	inShutdown      atomic.Bool      // fails the readiness check once shutdown begins
-	detector        *shadow.Detector // nil if the shadow is disabled
-	redactor        *redact.Redactor // nil if the shadow is disabled
-	clusterFile     clusterFile
+	certs               certificates
+	members             *cluster.Tracker
+	proxy               *proxy.Proxy // nil if --listen-client-urls is empty
+	clientListeners     []*proxy.Listener
+	inShutdown          atomic.Bool      // fails the readiness check once shutdown begins
+	detector            *shadow.Detector // nil if the shadow is disabled
+	redactor            *redact.Redactor // nil if the shadow is disabled
+	clusterIdentityFile clusterIdentityFile
 
 	// The following fields are set by run, after it has begun to serve clients.
 	recorder *recorder // nil if the shadow is disabled
@@ -151,7 +151,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	}
 
 	s.members = s.newClusterTracker()
-	s.members.SetAcceptClusterToken(cfg.AcceptCluster)
+	s.members.SetAcceptClusterFlag(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
 		s.detector = s.newDetector()
@@ -198,7 +198,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		cfg.OnRoutes = func(routes endpoint.Routes) { s.proxy.SetRoutes(routes) }
 	}
 	if s.cfg.DataDir != "" {
-		cfg.SavePin = s.clusterFile.setPin
+		cfg.SavePin = s.clusterIdentityFile.setPin
 	}
 	return cluster.NewTracker(cfg)
 }
@@ -236,7 +236,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	if s.cfg.Shadow {
 		hashKey = s.loadHashKey()
 		s.recorder = s.newRecorder()
-		s.startCheckpointFile(detectorCtx, &backgroundWG)
+		s.startDurabilityCheckpointing(detectorCtx, &backgroundWG)
 	}
 	s.admin = s.newAdminServer()
 	backgroundWG.Go(func() { s.admin.Run(backgroundCtx) })
@@ -285,17 +285,17 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 		// If this fails, the certificate watcher logs the error and retries.
 		s.withDiskTimeout(s.cfg.ShadowCert, func() { _, _ = s.certs.shadow.Reload() })
 	}
-	s.loadClusterFile()
+	s.loadClusterIdentityFile()
 
 	wg.Go(func() { _ = s.members.Run(ctx) }) // returns only when ctx is canceled
 	wg.Go(func() { s.watchQuorum(ctx) })
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
-	if s.clusterFile.path != "" {
-		wg.Go(func() { s.clusterFile.runWriter(ctx, s.logClusterFileHealthChange) })
+	if s.clusterIdentityFile.path != "" {
+		wg.Go(func() { s.clusterIdentityFile.runWriter(ctx, s.logClusterIdentitySaveStatus) })
 	}
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
-		wg.Go(func() { s.proxy.RunGatewayCheck(ctx) })
+		wg.Go(func() { s.proxy.RunJSONGatewayCheck(ctx) })
 	}
 }
 

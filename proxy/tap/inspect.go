@@ -147,13 +147,13 @@ func (t *Tap) endInspection(s *stream, wasInterrupted bool) {
 func (t *Tap) endAllInspections() {
 	hasFailed := t.failure.Load() != nil
 	for _, s := range t.streams {
-		t.endInspectionAndRecover(s, hasFailed || s.inspection.hasPartialMessage())
+		t.endInspectionCatchingPanic(s, hasFailed || s.inspection.hasPartialMessage())
 	}
 }
 
-// endInspectionAndRecover is like endInspection, but recovers from a panic in
-// the CallInspector. Its callers are not protected by the recovery in Feed.
-func (t *Tap) endInspectionAndRecover(s *stream, wasInterrupted bool) {
+// endInspectionCatchingPanic is like endInspection, but recovers from a panic
+// in the CallInspector. Its callers are not protected by the recovery in Feed.
+func (t *Tap) endInspectionCatchingPanic(s *stream, wasInterrupted bool) {
 	defer func() {
 		if !t.propagatePanics && recover() != nil && t.panicStack == nil {
 			t.panicStack = debug.Stack()

@@ -36,10 +36,10 @@ type Config struct {
 	// [Checker.Run].
 	Members *cluster.Tracker
 
-	// RevisionComparer is used to confirm that a read that appears to be stale is
-	// not explained by members whose revisions have diverged. It is required by
+	// RevisionSkewDetector is used to confirm that a read that appears to be stale
+	// is not explained by members whose revisions have diverged. It is required by
 	// [Checker.Run].
-	RevisionComparer RevisionComparer
+	RevisionSkewDetector RevisionSkewDetector
 
 	// KVChecker sends the reads that check [Durability] to the members. They are
 	// subject to its rate limit and its [kvcheck.Quarantine], which blocks reads
@@ -61,12 +61,12 @@ type Config struct {
 	// CheckWatchCompleteness enables the rule for [WatchCompleteness], which
 	// compares the events of clients' watches with those of the reference watch,
 	// Parallax's own watch of all keys. [Checker.Run] then requires
-	// ReferenceWatchObserver and HistoriesDiffer.
+	// ReferenceEventObserver and HistoriesDiffer.
 	CheckWatchCompleteness bool
 
-	// ReferenceWatchObserver receives the events of the reference watch, which
+	// ReferenceEventObserver receives the events of the reference watch, which
 	// Parallax opens on all keys if CheckWatchCompleteness is set.
-	ReferenceWatchObserver ReferenceWatchObserver
+	ReferenceEventObserver ReferenceEventObserver
 
 	// HistoriesDiffer reports whether the members are known or suspected to have
 	// different keys or revisions, which could explain an event that is missing
@@ -81,7 +81,7 @@ type Checker struct {
 	cfg        Config
 	metrics    *metrics
 	violations *violationLog
-	watchState sharedWatchState
+	watchState crossStreamWatchState
 	readRule   *linearizableReadState
 
 	// watchCompleteness is nil unless cfg.CheckWatchCompleteness is set.
@@ -104,7 +104,7 @@ func New(cfg Config) *Checker {
 	referenceMetrics := newReferenceWatchMetrics(cfg.Registerer)
 	if cfg.CheckWatchCompleteness {
 		c.watchCompleteness = newWatchCompletenessRule(c, referenceMetrics)
-		c.watchState.spanSink = c.watchCompleteness
+		c.watchState.revisionSpanSink = c.watchCompleteness
 	}
 	c.durability = newDurabilityChecker(c)
 	return c
@@ -151,7 +151,7 @@ func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
 // requests to the members. One that panics or returns early is restarted. Once
 // ctx is canceled, Run waits for them to finish. It always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
-	tasks := []func(context.Context) error{c.runReadRule}
+	tasks := []func(context.Context) error{c.runStaleReadDetection}
 	if c.watchCompleteness != nil {
 		tasks = append(tasks, c.watchCompleteness.runReferenceWatch, c.watchCompleteness.runChecks)
 	}

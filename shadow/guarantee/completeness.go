@@ -35,13 +35,13 @@ const (
 	// maxSpanWait is how long the check of a [watchSpan] is postponed for the
 	// reference watch to reach the span's last revision, and for a restarted
 	// member to be recognized as sharing the cluster's history (see
-	// [processLineage]).
+	// [sameHistoryGroup]).
 	maxSpanWait = 3 * time.Second
-	// maxQueuedSpanBytes limits the memory of the [queuedSpan] values that are
-	// waiting to be checked.
+	// maxQueuedSpanBytes limits the memory of the [queuedRevisionSpan] values that
+	// are waiting to be checked.
 	maxQueuedSpanBytes = 16 << 20
-	// queuedSpanOverhead is the number of bytes that are charged for a queuedSpan
-	// struct and its share of the queue's spare capacity.
+	// queuedSpanOverhead is the number of bytes that are charged for a
+	// queuedRevisionSpan struct and its share of the queue's spare capacity.
 	queuedSpanOverhead = 384
 	// maxComparisonsPerSecond limits how many events of the reference watch are
 	// compared with the events of client watches. The limit is needed because a
@@ -61,10 +61,10 @@ const (
 	maxSuspects = 1024
 )
 
-// A spanVerdict is the result of comparing the events that a client's watch
-// received for a range of revisions (a [watchSpan]) with those that the
-// reference watch, Parallax's own watch of all keys, received.
-type spanVerdict struct {
+// A watchCompletenessVerdict is the result of comparing the events that a
+// client's watch received for a range of revisions (a [watchSpan]) with those
+// that the reference watch, Parallax's own watch of all keys, received.
+type watchCompletenessVerdict struct {
 	// firstMissingEvent is the oldest event that the client's watch should have
 	// received but did not, or nil.
 	firstMissingEvent *referenceEvent
@@ -84,8 +84,8 @@ type spanVerdict struct {
 // reference watch received for the same range of revisions. Events are
 // identified by revision and key, because [referenceEventRing] keeps only the
 // last event of a key in each revision.
-func compareSpanToReference(span *watchSpan, reference []referenceEvent) spanVerdict {
-	var verdict spanVerdict
+func compareSpanToReference(span *watchSpan, reference []referenceEvent) watchCompletenessVerdict {
+	var verdict watchCompletenessVerdict
 	received := span.events
 	for len(reference) > 0 {
 		revision := reference[0].revision
@@ -112,15 +112,15 @@ func compareSpanToReference(span *watchSpan, reference []referenceEvent) spanVer
 			}
 		}
 		if numUnexpected > 0 {
-			return spanVerdict{hasUnexpectedEvent: true}
+			return watchCompletenessVerdict{hasUnexpectedEvent: true}
 		}
 	}
 	return verdict
 }
 
-// A queuedSpan is a [watchSpan] that is waiting to be checked for missing
-// events. It has its own copy of the events.
-type queuedSpan struct {
+// A queuedRevisionSpan is a [watchSpan] that is waiting to be checked for
+// missing events. It has its own copy of the events.
+type queuedRevisionSpan struct {
 	watchSpan
 	// observedAt is when the span was submitted, which is normally right after its
 	// response was written to the client.
@@ -154,24 +154,24 @@ type watchCompletenessRule struct {
 	// goroutines that relay client traffic append to queue, and must not wait
 	// while mu is held for a comparison.
 	queueMu sync.Mutex
-	queue   []queuedSpan
+	queue   []queuedRevisionSpan
 	// queuedBytes is the estimated memory of the [watchSpan] values (the events
 	// that a client's watch received for a range of revisions) that wait in queue
 	// or in deferredSpans.
 	queuedBytes int
 
 	// mu guards the remaining fields.
-	mu      sync.Mutex
-	lineage processLineage
+	mu          sync.Mutex
+	sameHistory sameHistoryGroup
 	// referenceEvents holds the latest events of the reference watch. All of them
 	// came from etcd processes that are known to share one history (see
-	// [processLineage]).
+	// [sameHistoryGroup]).
 	referenceEvents referenceEventRing
 	// deferredSpans holds the revision ranges of client watches that were taken
 	// from queue, but cannot be checked yet. Each waits, for at most maxSpanWait,
 	// until the reference watch has reached its last revision and its member is
 	// known to share the cluster's history.
-	deferredSpans []queuedSpan
+	deferredSpans []queuedRevisionSpan
 	suspects      []suspectedViolation
 }
 
@@ -184,8 +184,8 @@ func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watch
 	}
 }
 
-// submitSpan implements [spanSink]. It queues a copy of span for runChecks, or
-// drops it if the checks are paused or the queue is full.
+// submitSpan implements [revisionSpanSink]. It queues a copy of span for
+// runChecks, or drops it if the checks are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	if r.checker.cfg.PanicGuard.IsPaused() {
 		return
@@ -199,7 +199,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	}
 	r.queuedBytes += size
 	span.events = slices.Clone(span.events)
-	r.queue = append(r.queue, queuedSpan{watchSpan: span, observedAt: time.Now()})
+	r.queue = append(r.queue, queuedRevisionSpan{watchSpan: span, observedAt: time.Now()})
 }
 
 // runChecks periodically checks the queued [watchSpan] values for missing
@@ -215,22 +215,22 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 			return nil
 		case <-ticker.C:
 		}
-		r.checkSpans(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
+		r.checkQueuedSpans(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
 	}
 }
 
-// checkSpans performs one round of the completeness check. It updates the set
-// of etcd processes that are known to share one history, checks the queued
+// checkQueuedSpans performs one round of the completeness check. It updates the
+// set of etcd processes that are known to share one history, checks the queued
 // spans that are ready or have waited for maxSpanWait, and reports the missing
 // events that have been confirmed.
 //
 // If the cluster may have been restored, or if historiesDiffer is true, it
 // first discards the events of the reference watch and the unreported
 // violations.
-func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
+func (r *watchCompletenessRule) checkQueuedSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if isSameHistory := r.lineage.update(sample); !isSameHistory || historiesDiffer {
+	if isSameHistory := r.sameHistory.update(sample); !isSameHistory || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
@@ -243,19 +243,19 @@ func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer
 	r.queue = nil
 	r.queueMu.Unlock()
 
-	var stillWaiting []queuedSpan
+	var stillWaiting []queuedRevisionSpan
 	freedBytes := 0
-	for _, spans := range [][]queuedSpan{r.deferredSpans, queued} {
+	for _, spans := range [][]queuedRevisionSpan{r.deferredSpans, queued} {
 		for i := range spans {
 			span := &spans[i]
-			_, isMemberKnown := r.lineage.processes[span.memberID]
+			_, isMemberKnown := r.sameHistory.processes[span.memberID]
 			isReady := isMemberKnown && span.throughRevision <= r.referenceEvents.latestRevision
 			if !isReady && now.Sub(span.observedAt) < maxSpanWait {
 				stillWaiting = append(stillWaiting, *span)
 				continue
 			}
 			freedBytes += spanBytes(&span.watchSpan)
-			if historiesDiffer || !sample.isDirectFromMember(&span.watchSpan) {
+			if historiesDiffer || !sample.isServedWithoutIntermediary(&span.watchSpan) {
 				r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 			} else if reason := r.checkSpan(span, now); reason != "" {
 				r.checker.recordSkipped(WatchCompleteness, reason)
@@ -275,8 +275,8 @@ func (r *watchCompletenessRule) checkSpans(sample clusterSample, historiesDiffer
 // the reference watch, and adds the first missing event, if any, to r.suspects.
 // It returns the reason if it could not check all of the span's revisions, and
 // "" otherwise. r.mu must be held.
-func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipReason {
-	if !r.lineage.includesStream(span.memberID, span.streamStartedAt) {
+func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Time) SkipReason {
+	if !r.sameHistory.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
 	}
 	reference := r.referenceEvents.between(span.afterRevision, span.throughRevision)
@@ -289,7 +289,7 @@ func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipR
 	}
 	if verdict.numComparedRevisions > 0 {
 		r.checker.recordChecked(WatchCompleteness)
-		r.observeDeliveryLag(span)
+		r.observeLagBehindReference(span)
 	}
 
 	if missing := verdict.firstMissingEvent; missing != nil {
@@ -317,11 +317,11 @@ func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipR
 	return ""
 }
 
-// observeDeliveryLag records in a histogram how much later than the reference
-// watch the client received the oldest new event in span. Events from before
-// the creation of the client's watch are ignored, because the client requested
-// them as history. r.mu must be held.
-func (r *watchCompletenessRule) observeDeliveryLag(span *queuedSpan) {
+// observeLagBehindReference records in a histogram how much later than the
+// reference watch the client received the oldest new event in span. Events from
+// before the creation of the client's watch are ignored, because the client
+// requested them as history. r.mu must be held.
+func (r *watchCompletenessRule) observeLagBehindReference(span *queuedRevisionSpan) {
 	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
 	if i < 0 {
 		return
@@ -334,13 +334,13 @@ func (r *watchCompletenessRule) observeDeliveryLag(span *queuedSpan) {
 
 // reportConfirmedViolations reports each suspected violation once later probes
 // have confirmed that the client's member and a majority of the voters are
-// still processes that share one history (see [processLineage]). It drops a
+// still processes that share one history (see [sameHistoryGroup]). It drops a
 // suspected violation that is still unconfirmed after maxSuspectAge, and counts
 // it as skipped. r.mu must be held.
 func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
-		case r.lineage.isConfirmedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
+		case r.sameHistory.hasRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
 			r.checker.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)

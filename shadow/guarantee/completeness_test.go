@@ -69,12 +69,12 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		wantViolation bool
 	}{
 		{"unchanged", func(*clusterSample, *bool) {}, true},
-		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].epoch += 10 }, true},
+		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].connectionEpoch += 10 }, true},
 		{"revisions are skewed", func(_ *clusterSample, differ *bool) { *differ = true }, false},
 		{"no probe of the member", func(s *clusterSample, _ *bool) { s.members[1].probedAt = time.Time{} }, false},
 		{"a majority restarts", func(s *clusterSample, _ *bool) {
-			s.members[0].epoch += 10
-			s.members[2].epoch += 10
+			s.members[0].connectionEpoch += 10
+			s.members[2].connectionEpoch += 10
 		}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -83,12 +83,12 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			var sample clusterSample
 			f.waitFor("all members to join the same-history group", func() bool {
 				sample = sampleCluster(f.tracker.View())
-				rule.checkSpans(sample, false, now)
-				return len(rule.lineage.processes) == 3
+				rule.checkQueuedSpans(sample, false, now)
+				return len(rule.sameHistory.processes) == 3
 			})
-			rule.addEvents(1, sample.members[0].epoch, parseEvents("11+a 12+a"), now)
+			rule.addReferenceEvents(1, sample.members[0].connectionEpoch, parseEvents("11+a 12+a"), now)
 			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
-			rule.checkSpans(sample, false, now)
+			rule.checkQueuedSpans(sample, false, now)
 			if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
 				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), events)
 			}
@@ -99,7 +99,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			}
 			historiesDiffer := false
 			tc.change(&sample, &historiesDiffer)
-			rule.checkSpans(sample, historiesDiffer, now)
+			rule.checkQueuedSpans(sample, historiesDiffer, now)
 			if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
 				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
 			}
@@ -123,7 +123,7 @@ func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 	if len(rule.queue) != limit {
 		t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
 	}
-	rule.checkSpans(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
+	rule.checkQueuedSpans(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
 	if rule.queuedBytes != 0 {
 		t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
 	}

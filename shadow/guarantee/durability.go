@@ -19,31 +19,31 @@ type DurabilityCheckpoint struct {
 	// PinLineageID identifies the cluster that the checkpoint describes, together
 	// with the clusters that are restored from it. It is the LineageID of the
 	// cluster pin, which records the cluster that Parallax routes clients to. It
-	// is unrelated to the [processLineage] that [WatchCompleteness] uses, which
+	// is unrelated to the [sameHistoryGroup] that [WatchCompleteness] uses, which
 	// ends at a restore.
 	PinLineageID int64 `json:"lineage"`
 	// QuorumRevision is the highest revision that a quorum has reached.
 	QuorumRevision int64 `json:"revision"`
-	// KeyRecords describes one recent change to a key, in ascending order of
+	// RecordedKeyStates describes one recent change to a key, in ascending order of
 	// revision. The records reveal a rollback even after new writes have brought
 	// the cluster back to QuorumRevision. A put takes one record. A deletion takes
 	// two, for the states before and after it, because the key may be absent from
 	// another history as well.
-	KeyRecords []QuorumKeyRecord `json:"records,omitempty"`
+	RecordedKeyStates []RecordedKeyState `json:"records,omitempty"`
 }
 
-// latestRecordRevision returns the highest revision in c.KeyRecords, or 0 if
-// there are no records.
-func (c DurabilityCheckpoint) latestRecordRevision() int64 {
-	if len(c.KeyRecords) == 0 {
+// latestKeyStateRevision returns the highest revision in c.RecordedKeyStates,
+// or 0 if there are no records.
+func (c DurabilityCheckpoint) latestKeyStateRevision() int64 {
+	if len(c.RecordedKeyStates) == 0 {
 		return 0
 	}
-	return c.KeyRecords[len(c.KeyRecords)-1].Revision
+	return c.RecordedKeyStates[len(c.RecordedKeyStates)-1].Revision
 }
 
-// A QuorumKeyRecord is the state that a quorum returned for one key at one
+// A RecordedKeyState is the state that a quorum returned for one key at one
 // revision.
-type QuorumKeyRecord struct {
+type RecordedKeyState struct {
 	Key []byte `json:"key"`
 	// Revision is the revision at which the key was read.
 	Revision int64    `json:"revision"`
@@ -81,7 +81,7 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 // isContradictedBy reports whether it is impossible for r.Key to have had
 // r.State at r.Revision and to have the given state at revision, within one
 // history. revision must not be lower than r.Revision.
-func (r QuorumKeyRecord) isContradictedBy(state KeyState, revision int64) bool {
+func (r RecordedKeyState) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
 	case revision == r.Revision:
 		return state != r.State
@@ -115,9 +115,9 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 	return sorted[len(sorted)-quorum.MajoritySize(len(sorted))]
 }
 
-// A checkpointVerdict is the result of testing whether one member's data
+// A memberDurabilityVerdict is the result of testing whether one member's data
 // contradicts a [DurabilityCheckpoint].
-type checkpointVerdict struct {
+type memberDurabilityVerdict struct {
 	// connectionEpoch identifies the connection on which the member responded.
 	connectionEpoch uint64
 	// memberRevision is the revision at which the member responded.
@@ -125,13 +125,13 @@ type checkpointVerdict struct {
 	contradictsCheckpoint bool
 }
 
-// confirmedLoss reports whether the cluster has lost committed writes, given
-// the verdicts of two consecutive rounds of tests. That is the case if a
-// majority of voters contradicted the checkpoint in both rounds, each without
-// reconnecting in between. It also returns the highest revision at which those
-// voters responded in the second round.
-func confirmedLoss(
-	first, second map[quorum.MemberID]checkpointVerdict, voters []quorum.MemberID,
+// confirmCommittedWriteLoss reports whether the cluster has lost committed
+// writes, given the verdicts of two consecutive rounds of tests. That is the
+// case if a majority of voters contradicted the checkpoint in both rounds, each
+// without reconnecting in between. It also returns the highest revision at
+// which those voters responded in the second round.
+func confirmCommittedWriteLoss(
+	first, second map[quorum.MemberID]memberDurabilityVerdict, voters []quorum.MemberID,
 ) (revision int64, isLost bool) {
 	numConfirmed := 0
 	for _, id := range voters {

@@ -18,16 +18,16 @@ const (
 	// probes (periodic Status responses) are compared with the
 	// [DurabilityCheckpoint]. The comparison itself sends no requests.
 	durabilityPollInterval = 500 * time.Millisecond
-	// recordInterval is the minimum time between two attempts to refresh the key
-	// states in the [DurabilityCheckpoint]. An attempt verifies that a quorum does
-	// not contradict the recorded states, and then replaces them with those of a
-	// more recently written or deleted key, if there is one.
-	recordInterval = 5 * time.Second
-	// maxRecordAttempts is the number of inconclusive attempts to verify the
-	// checkpoint's KeyRecords after which they may be replaced anyway. Their key
-	// may have become unreadable, for example because it was quarantined on
+	// keyStateRefreshInterval is the minimum time between two attempts to refresh
+	// the key states in the [DurabilityCheckpoint]. An attempt verifies that a
+	// quorum does not contradict the recorded states, and then replaces them with
+	// those of a more recently written or deleted key, if there is one.
+	keyStateRefreshInterval = 5 * time.Second
+	// maxVerifyAttempts is the number of inconclusive attempts to verify the
+	// checkpoint's RecordedKeyStates after which they may be replaced anyway. Their
+	// key may have become unreadable, for example because it was quarantined on
 	// suspicion of crashing a member.
-	maxRecordAttempts = 12
+	maxVerifyAttempts = 12
 	// maxRecordKeyBytes is the length of the longest key that is recorded in a
 	// checkpoint. It keeps the checkpoint small.
 	maxRecordKeyBytes = 4 << 10
@@ -54,24 +54,24 @@ type durabilityChecker struct {
 	// were sent earlier are ignored, because they may describe the history from
 	// before a rollback, or another cluster.
 	checkpointResetAt time.Time
-	// connections detects members that have reconnected, and that may therefore
-	// have restarted with different data.
-	connections cluster.ConnectionWatcher
-	// nextRecordRenewalAt is the earliest time at which the checkpoint's
-	// KeyRecords may be verified and replaced again.
-	nextRecordRenewalAt time.Time
+	// reconnectWatcher detects members that have reconnected, and that may
+	// therefore have restarted with different data.
+	reconnectWatcher cluster.ConnectionWatcher
+	// nextKeyStateRefreshAt is the earliest time at which the checkpoint's
+	// RecordedKeyStates may be verified and replaced again.
+	nextKeyStateRefreshAt time.Time
 	// verifyAttemptsLeft is the number of attempts that remain to verify that the
 	// cluster's history still contains the key states recorded in the
 	// [DurabilityCheckpoint]. The countdown starts when a member reconnects or an
 	// attempt is inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
-	// lastChangeLookupRevision is the latest revision for which findLatestChange
+	// lastWatchedRevision is the latest revision for which findLatestChange
 	// opened a watch to learn which key the revision changed. No revision is
 	// watched twice.
-	lastChangeLookupRevision int64
-	// numChangeLookups counts the watches that findLatestChange has opened. It is
+	lastWatchedRevision int64
+	// numWatchesOpened counts the watches that findLatestChange has opened. It is
 	// used to open them on the members in turn.
-	numChangeLookups int
+	numWatchesOpened int
 }
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
@@ -85,7 +85,7 @@ func newDurabilityChecker(c *Checker) *durabilityChecker {
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_record_revision",
 			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
-		}, func() float64 { return float64(d.checkpoint.Load().latestRecordRevision()) }),
+		}, func() float64 { return float64(d.checkpoint.Load().latestKeyStateRevision()) }),
 	)
 	return d
 }
@@ -112,7 +112,7 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 // poll raises the checkpoint's QuorumRevision to the revision that a quorum has
 // reached. If the quorum appears to be below it instead, poll verifies whether
 // the cluster has lost writes. Otherwise, it verifies and renews the
-// checkpoint's KeyRecords when that is due.
+// checkpoint's RecordedKeyStates when that is due.
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
 	view, pinned := members.View(), members.RoutingDecision()
@@ -134,18 +134,18 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 		checkpoint.QuorumRevision = reached
 		d.setCheckpoint(checkpoint)
 	}
-	if len(d.connections.Poll(view)) > 0 {
-		d.connections.ForgetRemoved(view)
-		d.verifyAttemptsLeft = maxRecordAttempts
+	if len(d.reconnectWatcher.Poll(view)) > 0 {
+		d.reconnectWatcher.ForgetRemoved(view)
+		d.verifyAttemptsLeft = maxVerifyAttempts
 	}
 
 	switch {
 	case reached == 0 || d.checker.cfg.PanicGuard.IsPaused():
 	case reached < checkpoint.QuorumRevision:
-		d.verifyQuorumReached(ctx, view, checkpoint.QuorumRevision)
-	case !time.Now().Before(d.nextRecordRenewalAt) && (d.verifyAttemptsLeft > 0 || d.needsNewerRecords(reached)):
-		d.nextRecordRenewalAt = time.Now().Add(recordInterval)
-		d.renewRecords(ctx, view, reached)
+		d.verifyNoRollback(ctx, view, checkpoint.QuorumRevision)
+	case !time.Now().Before(d.nextKeyStateRefreshAt) && (d.verifyAttemptsLeft > 0 || d.needsNewerKeyStates(reached)):
+		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
+		d.refreshKeyStates(ctx, view, reached)
 	}
 }
 
@@ -160,10 +160,10 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 // old revision, so that later tests are based on the cluster's current history.
 func (d *durabilityChecker) resetCheckpoint(pinLineageID int64) {
 	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: pinLineageID})
-	d.checker.takeAcknowledged()
+	d.checker.takeHighestAckedRevision()
 	d.checkpointResetAt = time.Now()
-	d.nextRecordRenewalAt = time.Time{}
-	d.lastChangeLookupRevision = 0
+	d.nextKeyStateRefreshAt = time.Time{}
+	d.lastWatchedRevision = 0
 }
 
 // observedRevisions returns the revision that each member reported in its
@@ -177,7 +177,7 @@ func (d *durabilityChecker) observedRevisions(view *cluster.View) map[quorum.Mem
 			revisions[m.ID] = probe.Status.GetHeader().GetRevision()
 		}
 	}
-	if write, ok := d.checker.takeAcknowledged(); ok && write.ClusterID == view.ClusterID {
+	if write, ok := d.checker.takeHighestAckedRevision(); ok && write.ClusterID == view.ClusterID {
 		revisions[write.MemberID] = max(revisions[write.MemberID], write.Revision)
 	}
 	return revisions
@@ -195,15 +195,15 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 	return voters
 }
 
-// verifyQuorumReached checks that the cluster has not been rolled back below
+// verifyNoRollback checks that the cluster has not been rolled back below
 // minRevision, a revision that a quorum had reached earlier. It sends
 // linearizable reads to the voters, and reports a [ReasonRevisionRollback]
 // violation if a majority returns a lower revision twice in a row.
-func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *cluster.View, minRevision int64) {
+func (d *durabilityChecker) verifyNoRollback(ctx context.Context, view *cluster.View, minRevision int64) {
 	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: minRevision}
-	d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
+	d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
 		resp := d.checker.cfg.KVChecker.LinearizableRevision(ctx, m)
-		result := checkpointVerdict{
+		result := memberDurabilityVerdict{
 			connectionEpoch: resp.Epoch, memberRevision: resp.Revision,
 			contradictsCheckpoint: resp.Revision < minRevision,
 		}
@@ -211,32 +211,32 @@ func (d *durabilityChecker) verifyQuorumReached(ctx context.Context, view *clust
 	})
 }
 
-// verifyRecord checks that the cluster's history still contains the key state
+// verifyKeyState checks that the cluster's history still contains the key state
 // in record. It reads the key from each available voter at record.Revision or,
 // if that has been compacted, at the voter's current revision. It reports a
 // [ReasonHistoryRewritten] violation if a majority contradicts record twice in
 // a row.
-func (d *durabilityChecker) verifyRecord(
-	ctx context.Context, view *cluster.View, record QuorumKeyRecord,
+func (d *durabilityChecker) verifyKeyState(
+	ctx context.Context, view *cluster.View, record RecordedKeyState,
 ) durabilityResult {
 	violation := Violation{
 		Guarantee: Durability, Reason: ReasonHistoryRewritten, MinAllowedRevision: record.Revision, Key: record.Key,
 	}
-	return d.verifyOnQuorum(view, violation, func(m *cluster.Member) (checkpointVerdict, bool) {
+	return d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
 		revision := record.Revision
 		resp := d.readKey(ctx, m, record.Key, revision)
 		if resp.Status == kvcheck.Compacted {
 			revision = d.checker.cfg.KVChecker.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
 			if revision < record.Revision {
-				return checkpointVerdict{}, false
+				return memberDurabilityVerdict{}, false
 			}
 			resp = d.readKey(ctx, m, record.Key, revision)
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
-		verdict := checkpointVerdict{
+		verdict := memberDurabilityVerdict{
 			connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts,
 		}
-		return verdict, hasKeyState(resp)
+		return verdict, isConclusiveKeyRead(resp)
 	})
 }
 
@@ -250,16 +250,16 @@ const (
 	verificationFailed
 )
 
-// verifyOnQuorum calls test for each available voter, to learn whether that
-// member contradicts the checkpoint. test returns false if it has no result for
-// the member. If a quorum contradicts the checkpoint in two consecutive rounds,
-// verifyOnQuorum reports violation and resets the checkpoint, so that later
-// checks use the cluster's new history.
-func (d *durabilityChecker) verifyOnQuorum(
-	view *cluster.View, violation Violation, test func(*cluster.Member) (checkpointVerdict, bool),
+// verifyCheckpointOnVoters calls test for each available voter, to learn
+// whether that member contradicts the checkpoint. test returns false if it has
+// no result for the member. If a quorum contradicts the checkpoint in two
+// consecutive rounds, verifyCheckpointOnVoters reports violation and resets the
+// checkpoint, so that later checks use the cluster's new history.
+func (d *durabilityChecker) verifyCheckpointOnVoters(
+	view *cluster.View, violation Violation, test func(*cluster.Member) (memberDurabilityVerdict, bool),
 ) durabilityResult {
-	testVoters := func() map[quorum.MemberID]checkpointVerdict {
-		results := map[quorum.MemberID]checkpointVerdict{}
+	testVoters := func() map[quorum.MemberID]memberDurabilityVerdict {
+		results := map[quorum.MemberID]memberDurabilityVerdict{}
 		for _, m := range availableVoters(view) {
 			if result, ok := test(m); ok {
 				results[m.ID] = result
@@ -278,7 +278,7 @@ func (d *durabilityChecker) verifyOnQuorum(
 		return verificationInconclusive
 	}
 
-	revision, isLost := confirmedLoss(first, testVoters(), view.VoterIDs)
+	revision, isLost := confirmCommittedWriteLoss(first, testVoters(), view.VoterIDs)
 	lineage := d.checkpoint.Load().PinLineageID
 	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().LineageID {
 		return verificationInconclusive
@@ -290,48 +290,48 @@ func (d *durabilityChecker) verifyOnQuorum(
 	return verificationFailed
 }
 
-// needsNewerRecords reports whether a key may have been written or deleted
+// needsNewerKeyStates reports whether a key may have been written or deleted
 // since the key states in the checkpoint were recorded. That is the case if
 // revisionOnQuorum, the revision that a quorum has reached, is higher than the
 // revisions of those states, of the empty store, and of the last change that
 // findLatestChange tried to find.
-func (d *durabilityChecker) needsNewerRecords(revisionOnQuorum int64) bool {
+func (d *durabilityChecker) needsNewerKeyStates(revisionOnQuorum int64) bool {
 	const emptyRevision = 1
 	return revisionOnQuorum >
-		max(d.lastChangeLookupRevision, d.checkpoint.Load().latestRecordRevision(), emptyRevision)
+		max(d.lastWatchedRevision, d.checkpoint.Load().latestKeyStateRevision(), emptyRevision)
 }
 
-// renewRecords verifies that the cluster still agrees with the checkpoint's
-// KeyRecords, and replaces them with the records of a more recent change, if
-// there is one. revisionOnQuorum is the revision that a quorum has reached. The
-// new records are read before the old ones are verified. In the opposite order,
-// a rollback between the two steps would go unnoticed.
-func (d *durabilityChecker) renewRecords(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
-	var records []QuorumKeyRecord
-	if d.needsNewerRecords(revisionOnQuorum) {
+// refreshKeyStates verifies that the cluster still agrees with the checkpoint's
+// RecordedKeyStates, and replaces them with the records of a more recent
+// change, if there is one. revisionOnQuorum is the revision that a quorum has
+// reached. The new records are read before the old ones are verified. In the
+// opposite order, a rollback between the two steps would go unnoticed.
+func (d *durabilityChecker) refreshKeyStates(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
+	var records []RecordedKeyState
+	if d.needsNewerKeyStates(revisionOnQuorum) {
 		if change, found := d.findLatestChange(ctx, view); found {
-			records = d.readRecords(ctx, view, change)
+			records = d.readKeyStatesFromQuorum(ctx, view, change)
 		}
 	}
 
 	checkpoint := *d.checkpoint.Load()
-	verify := func(record QuorumKeyRecord) durabilityResult { return d.verifyRecord(ctx, view, record) }
-	if mayReplace := d.verifyRecords(checkpoint.KeyRecords, verify); !mayReplace {
+	verify := func(record RecordedKeyState) durabilityResult { return d.verifyKeyState(ctx, view, record) }
+	if mayReplace := d.verifyKeyStates(checkpoint.RecordedKeyStates, verify); !mayReplace {
 		return
 	}
 	if records != nil {
-		checkpoint.KeyRecords = records
-		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestRecordRevision())
+		checkpoint.RecordedKeyStates = records
+		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestKeyStateRevision())
 		d.setCheckpoint(checkpoint)
 	}
 }
 
-// verifyRecords makes one attempt to verify the checkpoint's records, by
+// verifyKeyStates makes one attempt to verify the checkpoint's records, by
 // calling verify for each. It reports whether they may be replaced with newer
 // ones, which is the case if all of them passed, or if this was the last of
-// maxRecordAttempts inconclusive attempts.
-func (d *durabilityChecker) verifyRecords(
-	records []QuorumKeyRecord, verify func(QuorumKeyRecord) durabilityResult,
+// maxVerifyAttempts inconclusive attempts.
+func (d *durabilityChecker) verifyKeyStates(
+	records []RecordedKeyState, verify func(RecordedKeyState) durabilityResult,
 ) (mayReplace bool) {
 	isConclusive := true
 	for _, record := range records {
@@ -348,7 +348,7 @@ func (d *durabilityChecker) verifyRecords(
 		return true
 	}
 	if d.verifyAttemptsLeft == 0 {
-		d.verifyAttemptsLeft = maxRecordAttempts
+		d.verifyAttemptsLeft = maxVerifyAttempts
 	}
 	d.verifyAttemptsLeft--
 	return d.verifyAttemptsLeft == 0
@@ -367,41 +367,41 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 		revisions[voters[i].ID] = revision
 	}
 	revision := quorumRevision(revisions, view.VoterIDs)
-	if revision <= d.lastChangeLookupRevision {
+	if revision <= d.lastWatchedRevision {
 		return kvcheck.KeyChange{}, false
 	}
-	d.lastChangeLookupRevision = revision
+	d.lastWatchedRevision = revision
 	// Ask only a member that is exactly at this revision. A member that is further
 	// ahead would load all of its later changes too, and etcd blocks writes while
 	// it does so.
 	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
-	d.numChangeLookups++
-	change, found := reader.ChangeAt(ctx, voters[d.numChangeLookups%len(voters)], revision)
+	d.numWatchesOpened++
+	change, found := reader.ChangeAt(ctx, voters[d.numWatchesOpened%len(voters)], revision)
 	return change, found && len(change.Key) <= maxRecordKeyBytes
 }
 
-// readRecords reads the changed key from the available voters, and returns its
-// state at change.Revision, preceded for a deletion by its state one revision
-// earlier. It returns nil unless a quorum agrees on each state.
-func (d *durabilityChecker) readRecords(
+// readKeyStatesFromQuorum reads the changed key from the available voters, and
+// returns its state at change.Revision, preceded for a deletion by its state
+// one revision earlier. It returns nil unless a quorum agrees on each state.
+func (d *durabilityChecker) readKeyStatesFromQuorum(
 	ctx context.Context, view *cluster.View, change kvcheck.KeyChange,
-) []QuorumKeyRecord {
+) []RecordedKeyState {
 	revisions := []int64{change.Revision}
 	if change.IsDeletion {
 		revisions = []int64{change.Revision - 1, change.Revision}
 	}
 
-	var records []QuorumKeyRecord
+	var records []RecordedKeyState
 	for _, revision := range revisions {
 		votes := map[KeyState]int{}
 		for _, m := range availableVoters(view) {
-			if resp := d.readKey(ctx, m, change.Key, revision); hasKeyState(resp) {
+			if resp := d.readKey(ctx, m, change.Key, revision); isConclusiveKeyRead(resp) {
 				votes[newKeyState(resp.KVs)]++
 			}
 		}
 		for state, n := range votes {
 			if quorum.IsMajority(n, len(view.VoterIDs)) {
-				records = append(records, QuorumKeyRecord{Key: change.Key, Revision: revision, State: state})
+				records = append(records, RecordedKeyState{Key: change.Key, Revision: revision, State: state})
 			}
 		}
 	}
@@ -417,7 +417,8 @@ func (d *durabilityChecker) readKey(
 	return d.checker.cfg.KVChecker.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
 }
 
-// hasKeyState reports whether resp shows the state of the requested key.
-func hasKeyState(resp kvcheck.Response) bool {
+// isConclusiveKeyRead reports whether resp shows the state of the requested
+// key.
+func isConclusiveKeyRead(resp kvcheck.Response) bool {
 	return resp.Status == kvcheck.OK && len(resp.AmbiguousKeys) == 0
 }

@@ -13,11 +13,11 @@ func TestKeyRecord_IsContradictedBy(t *testing.T) {
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
 		})
 	}
-	put := QuorumKeyRecord{Revision: 10, State: state(5, 10, 3, "a")}
-	deleted := QuorumKeyRecord{Revision: 10}
+	put := RecordedKeyState{Revision: 10, State: state(5, 10, 3, "a")}
+	deleted := RecordedKeyState{Revision: 10}
 	for _, tt := range []struct {
 		name     string
-		record   QuorumKeyRecord
+		record   RecordedKeyState
 		state    KeyState
 		revision int64
 		want     bool
@@ -65,10 +65,10 @@ func TestQuorumRevision_IgnoresMinority(t *testing.T) {
 }
 
 func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
-	type round = map[quorum.MemberID]checkpointVerdict
-	lost := checkpointVerdict{connectionEpoch: 1, memberRevision: 5, contradictsCheckpoint: true}
-	reconnected := checkpointVerdict{connectionEpoch: 2, memberRevision: 5, contradictsCheckpoint: true}
-	intact := checkpointVerdict{connectionEpoch: 1, memberRevision: 9}
+	type round = map[quorum.MemberID]memberDurabilityVerdict
+	lost := memberDurabilityVerdict{connectionEpoch: 1, memberRevision: 5, contradictsCheckpoint: true}
+	reconnected := memberDurabilityVerdict{connectionEpoch: 2, memberRevision: 5, contradictsCheckpoint: true}
+	intact := memberDurabilityVerdict{connectionEpoch: 1, memberRevision: 9}
 	for _, tt := range []struct {
 		name          string
 		first, second round
@@ -81,21 +81,21 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 		{"different quorums", round{1: lost, 2: lost}, round{2: lost, 3: lost}, false},
 		{"reconnected", round{1: lost, 2: lost}, round{1: lost, 2: reconnected}, false},
 	} {
-		revision, got := confirmedLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
+		revision, got := confirmCommittedWriteLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
 		if got != tt.want || got && revision != lost.memberRevision {
 			t.Errorf("%s: got %d, %v, want %v", tt.name, revision, got, tt.want)
 		}
 	}
 }
 
-func TestVerifyRecords_GivesUpOnUnreadableRecords(t *testing.T) {
-	inconclusive := func(QuorumKeyRecord) durabilityResult { return verificationInconclusive }
+func TestVerifyKeyStates_GivesUpOnUnreadableKey(t *testing.T) {
+	inconclusive := func(RecordedKeyState) durabilityResult { return verificationInconclusive }
 	// A put takes one record, and a deletion takes two.
 	for _, numRecords := range []int{1, 2} {
 		var d durabilityChecker
-		for attempt := 1; attempt <= maxRecordAttempts; attempt++ {
-			got := d.verifyRecords(make([]QuorumKeyRecord, numRecords), inconclusive)
-			if want := attempt == maxRecordAttempts; got != want {
+		for attempt := 1; attempt <= maxVerifyAttempts; attempt++ {
+			got := d.verifyKeyStates(make([]RecordedKeyState, numRecords), inconclusive)
+			if want := attempt == maxVerifyAttempts; got != want {
 				t.Errorf("%d records, attempt %d: mayReplace = %v, want %v", numRecords, attempt, got, want)
 			}
 		}

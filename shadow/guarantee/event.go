@@ -69,12 +69,12 @@ type violationLog struct {
 	wakeup chan struct{} // signals that an event is pending
 
 	mu      sync.Mutex
-	entries []violationLogEntry
+	entries []violationSummary
 }
 
-// A violationLogEntry holds the latest event and the number of violations for
+// A violationSummary holds the latest event and the number of violations for
 // one combination of guarantee and reason.
-type violationLogEntry struct {
+type violationSummary struct {
 	event           ViolationEvent
 	totalViolations int64 // includes the violations that followed event
 	needsEmit       bool  // event has not been emitted
@@ -88,12 +88,12 @@ func (l *violationLog) add(v Violation, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	i := slices.IndexFunc(l.entries, func(e violationLogEntry) bool {
+	i := slices.IndexFunc(l.entries, func(e violationSummary) bool {
 		return e.event.Guarantee == v.Guarantee && e.event.Reason == v.Reason
 	})
 	if i < 0 {
 		i = len(l.entries)
-		l.entries = append(l.entries, violationLogEntry{})
+		l.entries = append(l.entries, violationSummary{})
 	}
 	entry := &l.entries[i]
 	entry.totalViolations++

@@ -13,9 +13,10 @@ import (
 )
 
 const (
-	// readPollInterval is the time between two polls of [Checker.runReadRule].
-	// Each poll updates every member's [revisionHighWatermark], and tries to
-	// confirm the linearizable reads that appeared to be stale.
+	// readPollInterval is the time between two polls of
+	// [Checker.runStaleReadDetection]. Each poll updates every member's
+	// [revisionHighWatermark], and tries to confirm the linearizable reads that
+	// appeared to be stale.
 	readPollInterval = time.Second
 
 	// maxSuspectedReads limits both the queue of new suspected stale reads and
@@ -25,7 +26,7 @@ const (
 	// maxConfirmationPolls is the number of polls for which a suspected stale read
 	// is held for confirmation before it is counted as skipped. A member that
 	// served a stale read has typically just been unresponsive, so the monitor,
-	// which implements [RevisionComparer], may not query it again for a while.
+	// which implements [RevisionSkewDetector], may not query it again for a while.
 	maxConfirmationPolls = 64
 
 	// confirmationRequestTimeout limits each Status request that is sent to
@@ -33,9 +34,9 @@ const (
 	confirmationRequestTimeout = time.Second
 )
 
-// A RevisionComparer compares the revisions of members. It distinguishes a
+// A RevisionSkewDetector compares the revisions of members. It distinguishes a
 // stale read from a member whose revision has diverged.
-type RevisionComparer interface {
+type RevisionSkewDetector interface {
 	// HasRevisionSkew reports whether the members' revisions are known to have
 	// diverged. It does no I/O.
 	HasRevisionSkew() bool
@@ -53,10 +54,10 @@ type RevisionComparer interface {
 // responses to requests that were sent after createdAt may raise the watermark,
 // because an earlier request may have been served by an earlier etcd process.
 type revisionHighWatermark struct {
-	clusterID uint64
-	memberID  quorum.MemberID
-	epoch     uint64
-	createdAt time.Time
+	clusterID       uint64
+	memberID        quorum.MemberID
+	connectionEpoch uint64
+	createdAt       time.Time
 	// revision is the highest header revision in the member's responses to clients
 	// and probes, or 0 if none has been observed since createdAt.
 	revision atomic.Int64
@@ -73,10 +74,10 @@ func (w *revisionHighWatermark) raise(revision int64) {
 
 // linearizableReadState is the state of the [LinearizableRead] rule.
 type linearizableReadState struct {
-	// watermarks holds the highest revision that each connected member has
+	// memberWatermarks holds the highest revision that each connected member has
 	// returned. The slice is replaced instead of modified, so that each client
 	// call can keep the slice that was current when it started.
-	watermarks atomic.Pointer[[]*revisionHighWatermark]
+	memberWatermarks atomic.Pointer[[]*revisionHighWatermark]
 	// ackedWrites passes the revisions of clients' writes to the
 	// [durabilityChecker].
 	ackedWrites acknowledgedWrites
@@ -86,7 +87,7 @@ type linearizableReadState struct {
 	freeCalls sync.Pool // of *kvCall
 
 	// unconfirmedReads holds the suspected stale reads that await confirmation.
-	// Only the goroutine that runs [Checker.runReadRule] accesses it.
+	// Only the goroutine that runs [Checker.runStaleReadDetection] accesses it.
 	unconfirmedReads []unconfirmedStaleRead
 }
 
@@ -101,15 +102,16 @@ type unconfirmedStaleRead struct {
 
 func newLinearizableReadState() *linearizableReadState {
 	s := &linearizableReadState{suspects: make(chan suspectedRead, maxSuspectedReads)}
-	s.watermarks.Store(new([]*revisionHighWatermark))
+	s.memberWatermarks.Store(new([]*revisionHighWatermark))
 	s.freeCalls.New = func() any { return new(kvCall) }
 	return s
 }
 
-// runReadRule does the background work for [LinearizableRead] until ctx is
-// canceled. It periodically updates each member's [revisionHighWatermark], and
-// confirms or dismisses the reads that appeared to be stale.
-func (c *Checker) runReadRule(ctx context.Context) error {
+// runStaleReadDetection does the background work for [LinearizableRead] until
+// ctx is canceled. It periodically updates each member's
+// [revisionHighWatermark], and confirms or dismisses the reads that appeared to
+// be stale.
+func (c *Checker) runStaleReadDetection(ctx context.Context) error {
 	ticker := time.NewTicker(readPollInterval)
 	defer ticker.Stop()
 	select {
@@ -118,7 +120,7 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 	case <-c.cfg.Members.Ready():
 	}
 	for {
-		c.readRule.updateWatermarks(c.cfg.Members.View())
+		c.readRule.updateMemberWatermarks(c.cfg.Members.View())
 		c.confirmSuspectedReads(ctx)
 		select {
 		case <-ctx.Done():
@@ -128,12 +130,13 @@ func (c *Checker) runReadRule(ctx context.Context) error {
 	}
 }
 
-// updateWatermarks gives each member that has connected or reconnected a new,
-// empty [revisionHighWatermark], because the member may have restarted with
-// different data. It raises the watermarks of the other connected members to
-// the revision in their latest probe, and drops those of disconnected members.
-func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
-	previous := *s.watermarks.Load()
+// updateMemberWatermarks gives each member that has connected or reconnected a
+// new, empty [revisionHighWatermark], because the member may have restarted
+// with different data. It raises the watermarks of the other connected members
+// to the revision in their latest probe, and drops those of disconnected
+// members.
+func (s *linearizableReadState) updateMemberWatermarks(view *cluster.View) {
+	previous := *s.memberWatermarks.Load()
 	var next []*revisionHighWatermark
 	for _, member := range view.Members {
 		epoch := member.Epoch()
@@ -141,9 +144,9 @@ func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
 			continue
 		}
 		i := indexOfWatermark(previous, view.ClusterID, member.ID)
-		if i < 0 || previous[i].epoch != epoch {
+		if i < 0 || previous[i].connectionEpoch != epoch {
 			next = append(next,
-				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, epoch: epoch,
+				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, connectionEpoch: epoch,
 					createdAt: time.Now()})
 			continue
 		}
@@ -153,7 +156,7 @@ func (s *linearizableReadState) updateWatermarks(view *cluster.View) {
 		}
 		next = append(next, mark)
 	}
-	s.watermarks.Store(&next)
+	s.memberWatermarks.Store(&next)
 }
 
 // indexOfWatermark returns the index of a member's watermark, or -1.
@@ -211,7 +214,7 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 // those members only if shouldQueryMembers is true.
 func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bool) staleReadEvidence {
 	evidence := staleReadEvidence{
-		hasRevisionSkew:  c.cfg.RevisionComparer.HasRevisionSkew(),
+		hasRevisionSkew:  c.cfg.RevisionSkewDetector.HasRevisionSkew(),
 		connectionEpochs: map[quorum.MemberID]uint64{},
 		statusRevisions:  map[quorum.MemberID]cluster.EpochRevision{},
 	}
@@ -230,7 +233,7 @@ func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bo
 		}
 	}
 	if len(responded) >= 2 && !c.cfg.PanicGuard.IsPaused() {
-		evidence.revisionsAtIndex = c.cfg.RevisionComparer.RevisionsAtIndex(ctx, responded)
+		evidence.revisionsAtIndex = c.cfg.RevisionSkewDetector.RevisionsAtIndex(ctx, responded)
 	}
 
 	// The connection epochs are read last, because the requests above may have

@@ -25,22 +25,23 @@ type kvCall struct {
 	kind     kvCallKind
 	endpoint endpoint.Endpoint
 
-	// watermarks tracks the highest revision that each member has returned, for the
-	// members that were connected when the call started. For a read,
-	// watermarksAtStart holds, in the same order, the values that the watermarks
-	// had at that time. [judgeRead] compares the read's revision with those values.
-	watermarks        []*revisionHighWatermark
-	watermarksAtStart []int64
+	// memberWatermarks tracks the highest revision that each member has returned,
+	// for the members that were connected when the call started. For a read,
+	// memberRevisionsAtStart holds, in the same order, the values that the
+	// watermarks had at that time. [judgeRead] compares the read's revision with
+	// those values.
+	memberWatermarks       []*revisionHighWatermark
+	memberRevisionsAtStart []int64
 
 	requestScanner    rangeRequestScanner
 	isRequestComplete bool
 
-	// responsePrefix[:responsePrefixLen] collects the start of a response message
-	// that arrives in several parts. isPrefixParsed is true from the time that
-	// this prefix has been parsed until the message ends.
-	responsePrefix    [maxHeaderPrefixLen]byte
-	responsePrefixLen int
-	isPrefixParsed    bool
+	// responsePrefix[:bufferedPrefixLen] collects the start of a response message
+	// that arrives in several parts. isResponsePrefixParsed is true from the time
+	// that this prefix has been parsed until the message ends.
+	responsePrefix         [maxHeaderPrefixLen]byte
+	bufferedPrefixLen      int
+	isResponsePrefixParsed bool
 }
 
 // startKVCall returns the inspector for a client's KV call. It must be called
@@ -49,10 +50,10 @@ type kvCall struct {
 func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
 	call := c.readRule.freeCalls.Get().(*kvCall)
 	call.checker, call.kind, call.endpoint = c, kind, ep
-	call.watermarks = *c.readRule.watermarks.Load()
+	call.memberWatermarks = *c.readRule.memberWatermarks.Load()
 	if kind != kvWrite {
-		for _, mark := range call.watermarks {
-			call.watermarksAtStart = append(call.watermarksAtStart, mark.revision.Load())
+		for _, mark := range call.memberWatermarks {
+			call.memberRevisionsAtStart = append(call.memberRevisionsAtStart, mark.revision.Load())
 		}
 	}
 	return call
@@ -79,16 +80,16 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 	if call.kind != kvWrite && !call.isRequestComplete {
 		return call.skip(SkipMalformed)
 	}
-	if call.isPrefixParsed {
-		call.isPrefixParsed = !isLast
+	if call.isResponsePrefixParsed {
+		call.isResponsePrefixParsed = !isLast
 		return true
 	}
-	if call.responsePrefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
-		call.responsePrefixLen += copy(call.responsePrefix[call.responsePrefixLen:], data)
-		if !isLast && call.responsePrefixLen < maxHeaderPrefixLen {
+	if call.bufferedPrefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
+		call.bufferedPrefixLen += copy(call.responsePrefix[call.bufferedPrefixLen:], data)
+		if !isLast && call.bufferedPrefixLen < maxHeaderPrefixLen {
 			return true
 		}
-		data = call.responsePrefix[:call.responsePrefixLen]
+		data = call.responsePrefix[:call.bufferedPrefixLen]
 	}
 	data = data[:min(len(data), maxHeaderPrefixLen)]
 
@@ -98,7 +99,7 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		if !hasHeader {
 			// Only the last message of a RangeStream has a header, so skip the rest of
 			// this message and wait for the next one.
-			call.responsePrefixLen, call.isPrefixParsed = 0, !isLast
+			call.bufferedPrefixLen, call.isResponsePrefixParsed = 0, !isLast
 			return true
 		}
 	}
@@ -116,7 +117,7 @@ func (call *kvCall) End(wasInterrupted bool) {
 		call.skip(SkipInterrupted)
 	}
 	freeCalls := &call.checker.readRule.freeCalls
-	*call = kvCall{watermarksAtStart: call.watermarksAtStart[:0]}
+	*call = kvCall{memberRevisionsAtStart: call.memberRevisionsAtStart[:0]}
 	freeCalls.Put(call)
 }
 
@@ -130,18 +131,18 @@ func (call *kvCall) skip(reason SkipReason) (keepInspecting bool) {
 // revision in a response header. For a write, it also records the revision for
 // the [Durability] check. For a linearizable read that appears to be stale, it
 // queues the read for [Checker.confirmSuspectedReads].
-func (call *kvCall) observeHeader(header kvHeader) {
+func (call *kvCall) observeHeader(header kvResponseHeader) {
 	c := call.checker
-	server := indexOfWatermark(call.watermarks, header.clusterID, header.memberID)
+	server := indexOfWatermark(call.memberWatermarks, header.clusterID, header.memberID)
 	if server >= 0 {
-		call.watermarks[server].raise(header.revision)
+		call.memberWatermarks[server].raise(header.revision)
 	}
 	if call.kind == kvWrite {
 		c.readRule.ackedWrites.record(header)
 		return
 	}
 
-	source, skipReason := judgeRead(call.watermarksAtStart, server, header.revision)
+	source, skipReason := judgeRead(call.memberRevisionsAtStart, server, header.revision)
 	if skipReason != "" {
 		call.skip(skipReason)
 		return
@@ -151,12 +152,13 @@ func (call *kvCall) observeHeader(header kvHeader) {
 		return
 	}
 
-	sourceMark, serverMark := call.watermarks[source], call.watermarks[server]
+	sourceMark, serverMark := call.memberWatermarks[source], call.memberWatermarks[server]
 	select {
 	case c.readRule.suspects <- suspectedRead{
-		endpoint:        call.endpoint,
-		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.epoch, call.watermarksAtStart[source]},
-		readResponse:    servedRevision{serverMark.memberID, serverMark.epoch, header.revision},
+		endpoint: call.endpoint,
+		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.connectionEpoch,
+			call.memberRevisionsAtStart[source]},
+		readResponse: servedRevision{serverMark.memberID, serverMark.connectionEpoch, header.revision},
 	}:
 	default:
 		call.skip(SkipUnconfirmedRead)
@@ -173,7 +175,7 @@ type AcknowledgedRevision struct {
 }
 
 // acknowledgedWrites holds the highest revision of a client's write since the
-// [durabilityChecker] last called [Checker.takeAcknowledged]. Unlike a
+// [durabilityChecker] last called [Checker.takeHighestAckedRevision]. Unlike a
 // [revisionHighWatermark], it is kept when the connection to the member ends,
 // because the writes just before a crash are the most likely to be lost.
 type acknowledgedWrites struct {
@@ -181,7 +183,7 @@ type acknowledgedWrites struct {
 	highest AcknowledgedRevision
 }
 
-func (a *acknowledgedWrites) record(header kvHeader) {
+func (a *acknowledgedWrites) record(header kvResponseHeader) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if header.revision > a.highest.Revision || header.clusterID != a.highest.ClusterID {
@@ -189,11 +191,11 @@ func (a *acknowledgedWrites) record(header kvHeader) {
 	}
 }
 
-// takeAcknowledged returns the highest revision in a response to a client's
-// write since the previous call, and false if there is none. If several
-// clusters have responded, the result belongs to the cluster that responded
-// last.
-func (c *Checker) takeAcknowledged() (AcknowledgedRevision, bool) {
+// takeHighestAckedRevision returns the highest revision in a response to a
+// client's write since the previous call, and false if there is none. If
+// several clusters have responded, the result belongs to the cluster that
+// responded last.
+func (c *Checker) takeHighestAckedRevision() (AcknowledgedRevision, bool) {
 	a := &c.readRule.ackedWrites
 	a.mu.Lock()
 	defer a.mu.Unlock()

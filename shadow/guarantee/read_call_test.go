@@ -87,11 +87,11 @@ func newCheckerWithWatermarks() *Checker {
 	c := New(Config{Registerer: prometheus.NewRegistry()})
 	var marks []*revisionHighWatermark
 	for id := range quorum.MemberID(3) {
-		mark := &revisionHighWatermark{clusterID: kvClusterID, memberID: id + 1, epoch: uint64(id + 1)}
+		mark := &revisionHighWatermark{clusterID: kvClusterID, memberID: id + 1, connectionEpoch: uint64(id + 1)}
 		mark.raise(10)
 		marks = append(marks, mark)
 	}
-	c.readRule.watermarks.Store(&marks)
+	c.readRule.memberWatermarks.Store(&marks)
 	return c
 }
 
@@ -153,7 +153,7 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 		},
 		"read after a late response from before a restore": func(c *Checker) {
 			write := c.StartCall(put, kvEndpoint)
-			c.readRule.watermarks.Store(newCheckerWithWatermarks().readRule.watermarks.Load())
+			c.readRule.memberWatermarks.Store(newCheckerWithWatermarks().readRule.memberWatermarks.Load())
 			finishKVCall(write, 100, nil, kvResponses(put, 1, 500))
 			serveKVCall(c, get, 2, 10)
 		},
@@ -210,10 +210,10 @@ func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
 	serveKVCall(c, pb.KV_Txn_FullMethodName, 2, 13)
 	serveKVCall(c, pb.KV_DeleteRange_FullMethodName, 3, 12)
 	serveKVCall(c, pb.KV_Range_FullMethodName, 3, 14)
-	if got, ok := c.takeAcknowledged(); !ok || got != (AcknowledgedRevision{kvClusterID, 2, 13}) {
+	if got, ok := c.takeHighestAckedRevision(); !ok || got != (AcknowledgedRevision{kvClusterID, 2, 13}) {
 		t.Errorf("got %+v, %v; want revision 13 from member 2", got, ok)
 	}
-	if got, ok := c.takeAcknowledged(); ok {
+	if got, ok := c.takeHighestAckedRevision(); ok {
 		t.Errorf("the second call returned %+v", got)
 	}
 }

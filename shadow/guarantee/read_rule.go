@@ -44,9 +44,9 @@ func judgeRead(
 // together with the member's connection epoch at the time, which identifies the
 // etcd process that responded.
 type servedRevision struct {
-	memberID quorum.MemberID
-	epoch    uint64
-	revision int64
+	memberID        quorum.MemberID
+	connectionEpoch uint64
+	revision        int64
 }
 
 // A suspectedRead is a linearizable read that returned a lower revision than
@@ -101,13 +101,14 @@ func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirm
 	isComplete := true
 	for _, served := range []servedRevision{read.earlierResponse, read.readResponse} {
 		status, hasResponded := evidence.statusRevisions[served.memberID]
-		if evidence.connectionEpochs[served.memberID] != served.epoch {
+		if evidence.connectionEpochs[served.memberID] != served.connectionEpoch {
 			return false, SkipMemberChanged
 		}
-		if hasResponded && (status.Epoch != served.epoch || status.Revision < served.revision) {
+		if hasResponded && (status.Epoch != served.connectionEpoch || status.Revision < served.revision) {
 			return false, SkipMemberChanged
 		}
-		isComplete = isComplete && hasResponded && evidence.revisionsAtIndex[served.memberID].Epoch == served.epoch
+		isComplete = isComplete && hasResponded &&
+			evidence.revisionsAtIndex[served.memberID].Epoch == served.connectionEpoch
 	}
 	if !isComplete {
 		return false, ""

@@ -16,7 +16,8 @@ import (
 
 // A readFixture connects a Checker to three fake members. The Checker does not
 // run, so that a test controls when it polls. The fixture is also the Checker's
-// RevisionComparer, and treats the members as having applied the same entries.
+// RevisionSkewDetector, and treats the members as having applied the same
+// entries.
 type readFixture struct {
 	*Checker
 	t       *testing.T
@@ -32,7 +33,8 @@ func newReadFixture(t *testing.T) *readFixture {
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
-		Members: tracker, RevisionComparer: f, PanicGuard: guard.New(nil, nil), Registerer: prometheus.NewRegistry(),
+		Members: tracker, RevisionSkewDetector: f, PanicGuard: guard.New(nil, nil),
+		Registerer: prometheus.NewRegistry(),
 	})
 
 	var wg sync.WaitGroup
@@ -82,8 +84,8 @@ func (f *readFixture) await(description string, isDone func() bool) {
 func (f *readFixture) awaitWatermarks(revisions ...int64) {
 	f.t.Helper()
 	f.await("the watermarks", func() bool {
-		f.readRule.updateWatermarks(f.cfg.Members.View())
-		marks := *f.readRule.watermarks.Load()
+		f.readRule.updateMemberWatermarks(f.cfg.Members.View())
+		marks := *f.readRule.memberWatermarks.Load()
 		for i, revision := range revisions {
 			if len(marks) != len(revisions) || marks[i].revision.Load() != revision {
 				return false

@@ -18,9 +18,9 @@ const (
 	maxHeaderPrefixLen = 64
 )
 
-// A kvHeader holds the fields of a ResponseHeader that are needed to check
-// [LinearizableRead] and [Durability].
-type kvHeader struct {
+// A kvResponseHeader holds the fields of a ResponseHeader that are needed to
+// check [LinearizableRead] and [Durability].
+type kvResponseHeader struct {
 	clusterID uint64
 	memberID  quorum.MemberID
 	revision  int64
@@ -29,19 +29,19 @@ type kvHeader struct {
 // parseLeadingHeader parses the ResponseHeader at the start of a KV response,
 // which is where etcd encodes it. It returns false if there is none, or if the
 // header has no revision.
-func parseLeadingHeader(message []byte) (header kvHeader, ok bool) {
+func parseLeadingHeader(message []byte) (header kvResponseHeader, ok bool) {
 	if len(message) == 0 || message[0] != firstFieldTag {
-		return kvHeader{}, false
+		return kvResponseHeader{}, false
 	}
 	fields, n := protowire.ConsumeBytes(message[1:])
 	if n < 0 {
-		return kvHeader{}, false
+		return kvResponseHeader{}, false
 	}
 	for len(fields) > 0 {
 		tag := fields[0]
 		value, n := protowire.ConsumeVarint(fields[1:])
 		if n < 0 || tag >= 0x80 || protowire.Type(tag&7) != protowire.VarintType {
-			return kvHeader{}, false
+			return kvResponseHeader{}, false
 		}
 		fields = fields[1+n:]
 		switch tag >> 3 {

@@ -94,7 +94,7 @@ func TestParseLeadingHeader_FindsLargestHeaderInPrefix(t *testing.T) {
 
 	inner, hasHeader := unwrapRangeStreamResponse(message[:maxHeaderPrefixLen])
 	got, ok := parseLeadingHeader(inner)
-	if want := (kvHeader{math.MaxUint64, math.MaxUint64 - 1, math.MaxInt64}); !hasHeader || !ok || got != want {
+	if want := (kvResponseHeader{math.MaxUint64, math.MaxUint64 - 1, math.MaxInt64}); !hasHeader || !ok || got != want {
 		t.Errorf("header = %+v (%v, %v), want %+v", got, hasHeader, ok, want)
 	}
 }

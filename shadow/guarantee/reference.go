@@ -41,12 +41,12 @@ var (
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )
 
-// A ReferenceWatchObserver receives the events of the reference watch, which is
+// A ReferenceEventObserver receives the events of the reference watch, which is
 // Parallax's own watch of all keys on one member.
-type ReferenceWatchObserver interface {
-	// ObserveReferenceEvents receives the events of one watch response from the
+type ReferenceEventObserver interface {
+	// ObserveReferenceWatchEvents receives the events of one watch response from the
 	// member with the ID source. It must not block, modify events or retain them.
-	ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event)
+	ObserveReferenceWatchEvents(source quorum.MemberID, events []*mvccpb.Event)
 }
 
 // referenceWatchMetrics holds the metrics of the reference watch. They stay at
@@ -138,7 +138,7 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // chooseReferenceMember returns the ID of the member on which to create the
 // reference watch, or 0 if none is eligible. A member is eligible if it is a
 // voter, has a leader, and is known to share the cluster's history (see
-// [processLineage]). The leader is preferred, because it usually applies a
+// [sameHistoryGroup]). The leader is preferred, because it usually applies a
 // write first. lastFailedSourceID, the member on which the watch last failed,
 // is chosen only if there is no alternative.
 func (r *watchCompletenessRule) chooseReferenceMember(
@@ -148,7 +148,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
-		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.lineage.contains(m.id, m.epoch) {
+		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.sameHistory.contains(m.id, m.connectionEpoch) {
 			continue
 		}
 		if chosen == 0 || chosen == lastFailedSourceID || m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
@@ -170,7 +170,7 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 	var position atomic.Int64
 	wg.Go(func() {
 		defer cancel(nil) // in case of a panic
-		r.checker.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveEvents(ctx, source, &position)) })
+		r.checker.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveReferenceEvents(ctx, source, &position)) })
 	})
 
 	ticker := time.NewTicker(completenessInterval)
@@ -198,17 +198,17 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 
 // canWatch reports whether source can serve the reference watch: it responded
 // to the last probe, and its current process is known to share the cluster's
-// history (see [processLineage]).
+// history (see [sameHistoryGroup]).
 func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return source.LastProbe().Reachable && r.lineage.contains(source.ID, source.Epoch())
+	return source.LastProbe().Reachable && r.sameHistory.contains(source.ID, source.Epoch())
 }
 
-// receiveEvents creates the reference watch on source, and passes its events to
-// r.referenceEvents and the [ReferenceWatchObserver] until the watch fails. It
-// stores the highest revision that the watch has reached in position.
-func (r *watchCompletenessRule) receiveEvents(
+// receiveReferenceEvents creates the reference watch on source, and passes its
+// events to r.referenceEvents and the [ReferenceEventObserver] until the watch
+// fails. It stores the highest revision that the watch has reached in position.
+func (r *watchCompletenessRule) receiveReferenceEvents(
 	ctx context.Context, source *cluster.Member, position *atomic.Int64,
 ) error {
 	watch, err := source.Watch(ctx)
@@ -231,24 +231,24 @@ func (r *watchCompletenessRule) receiveEvents(
 		if len(events) == 0 {
 			continue
 		}
-		if !r.addEvents(source.ID, watch.Epoch, events, time.Now()) {
+		if !r.addReferenceEvents(source.ID, watch.ConnectionEpoch, events, time.Now()) {
 			return errSourceLost
 		}
-		r.checker.cfg.ReferenceWatchObserver.ObserveReferenceEvents(source.ID, events)
+		r.checker.cfg.ReferenceEventObserver.ObserveReferenceWatchEvents(source.ID, events)
 		advanceTo(events[len(events)-1].GetKv().GetModRevision())
 	}
 }
 
-// addEvents adds events from the reference watch to r.referenceEvents. The
-// member ID and the connection epoch identify the etcd process that sent them.
-// If that process is not known to share the cluster's history (see
-// [processLineage]), addEvents adds nothing and returns false.
-func (r *watchCompletenessRule) addEvents(
+// addReferenceEvents adds events from the reference watch to r.referenceEvents.
+// The member ID and the connection epoch identify the etcd process that sent
+// them. If that process is not known to share the cluster's history (see
+// [sameHistoryGroup]), addReferenceEvents adds nothing and returns false.
+func (r *watchCompletenessRule) addReferenceEvents(
 	id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time,
 ) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.lineage.contains(id, epoch) {
+	if !r.sameHistory.contains(id, epoch) {
 		return false
 	}
 	r.referenceEvents.add(events, now)
@@ -258,24 +258,24 @@ func (r *watchCompletenessRule) addEvents(
 // A watchStallDetector notices a watch that stays open but does not keep up,
 // for example because its member hangs or has dropped events.
 type watchStallDetector struct {
-	// catchUpRevision is the revision that the watch must reach next. A majority
-	// of the voters had reached it at catchUpStartedAt.
-	catchUpRevision  int64
-	catchUpStartedAt time.Time
+	// targetRevision is the revision that the watch must reach next. A majority
+	// of the voters had reached it at targetSetAt.
+	targetRevision int64
+	targetSetAt    time.Time
 }
 
 // isStalled reports whether a watch that has reached the revision position has
-// been behind d.catchUpRevision for longer than referenceStallTimeout. Whenever
+// been behind d.targetRevision for longer than referenceStallTimeout. Whenever
 // the watch has caught up, the highest revision that a majority of the voters
 // has reached in sample becomes the next target.
 func (d *watchStallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
-	if position < d.catchUpRevision {
-		return now.Sub(d.catchUpStartedAt) > referenceStallTimeout
+	if position < d.targetRevision {
+		return now.Sub(d.targetSetAt) > referenceStallTimeout
 	}
-	d.catchUpRevision, d.catchUpStartedAt = 0, now
+	d.targetRevision, d.targetSetAt = 0, now
 	for _, m := range sample.members {
 		if sample.hasMajority(func(other memberSample) bool { return other.revision >= m.revision }) {
-			d.catchUpRevision = max(d.catchUpRevision, m.revision)
+			d.targetRevision = max(d.targetRevision, m.revision)
 		}
 	}
 	return false

@@ -8,7 +8,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A processLineage is a group of etcd processes that are known to share one
+// A sameHistoryGroup is a group of etcd processes that are known to share one
 // history, so that a revision identifies the same write on all of them. Watch
 // events may be compared only between such processes. A restore keeps the
 // cluster and member IDs but reuses revisions, so a process is identified by
@@ -17,20 +17,20 @@ import (
 //
 // A group lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
-type processLineage struct {
-	processes map[quorum.MemberID]lineageProcess
-	// startedAt is the time by which Parallax had connected to all of the etcd
+type sameHistoryGroup struct {
+	processes map[quorum.MemberID]etcdProcessIdentity
+	// formedAt is the time by which Parallax had connected to all of the etcd
 	// processes that initially formed this group. Processes that are later found to
 	// share the group's history do not change it.
-	startedAt time.Time
+	formedAt time.Time
 }
 
-// A lineageProcess identifies the etcd process of one member in a
-// [processLineage] by Parallax's connection to it: the connection epoch, and
+// An etcdProcessIdentity identifies the etcd process of one member in a
+// [sameHistoryGroup] by Parallax's connection to it: the connection epoch, and
 // the time at which that epoch began.
-type lineageProcess struct {
-	epoch       uint64
-	connectedAt time.Time
+type etcdProcessIdentity struct {
+	connectionEpoch uint64
+	connectedAt     time.Time
 }
 
 // A leaderTerm identifies a leader's term in office.
@@ -41,9 +41,9 @@ type leaderTerm struct {
 
 // A memberSample is the state of a connected member at one time.
 type memberSample struct {
-	id      quorum.MemberID
-	epoch   uint64
-	isVoter bool
+	id              quorum.MemberID
+	connectionEpoch uint64
+	isVoter         bool
 
 	// The remaining fields are zero unless the member responded to the last probe,
 	// and has returned a status on the current connection. connectedAt is when
@@ -70,7 +70,7 @@ func sampleCluster(view *cluster.View) clusterSample {
 		}
 	}
 	for _, m := range view.Members {
-		s := memberSample{id: m.ID, epoch: m.Epoch(), isVoter: !m.IsLearner}
+		s := memberSample{id: m.ID, connectionEpoch: m.Epoch(), isVoter: !m.IsLearner}
 		probe, age := m.LastProbe(), m.ConnectedFor()
 		connectedAt := time.Now().Add(-age)
 		if age > 0 && probe.Status != nil && probe.RequestedAt.After(connectedAt) {
@@ -78,7 +78,7 @@ func sampleCluster(view *cluster.View) clusterSample {
 			s.leaderTerm = leaderTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
 			s.revision = probe.Status.GetHeader().GetRevision()
 		}
-		if s.epoch != 0 && s.epoch == m.Epoch() {
+		if s.connectionEpoch != 0 && s.connectionEpoch == m.Epoch() {
 			sample.members = append(sample.members, s)
 		}
 	}
@@ -96,12 +96,12 @@ func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
 	return quorum.IsMajority(n, s.numVoters)
 }
 
-// isDirectFromMember reports whether the watch responses that span describes
-// came directly from a member of this cluster, that is, whether their headers
-// name this cluster and the member at the span's endpoint. Other responses
-// cannot be checked, because an intermediary can mix the responses of several
-// etcd processes.
-func (s clusterSample) isDirectFromMember(span *watchSpan) bool {
+// isServedWithoutIntermediary reports whether the watch responses that span
+// describes came directly from a member of this cluster, that is, whether their
+// headers name this cluster and the member at the span's endpoint. Other
+// responses cannot be checked, because an intermediary can mix the responses of
+// several etcd processes.
+func (s clusterSample) isServedWithoutIntermediary(span *watchSpan) bool {
 	m := s.view.MemberAt(span.endpoint)
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
 }
@@ -109,8 +109,8 @@ func (s clusterSample) isDirectFromMember(span *watchSpan) bool {
 // contains reports whether the etcd process that the member ID and the
 // connection epoch identify is one of the processes in g, which are known to
 // share one history.
-func (g *processLineage) contains(id quorum.MemberID, connectionEpoch uint64) bool {
-	return connectionEpoch != 0 && g.processes[id].epoch == connectionEpoch
+func (g *sameHistoryGroup) contains(id quorum.MemberID, connectionEpoch uint64) bool {
+	return connectionEpoch != 0 && g.processes[id].connectionEpoch == connectionEpoch
 }
 
 // update removes from g the etcd processes that are no longer connected, and
@@ -121,11 +121,11 @@ func (g *processLineage) contains(id quorum.MemberID, connectionEpoch uint64) bo
 // restored. update then starts over with a majority that agrees on the leader
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
-func (g *processLineage) update(sample clusterSample) (isSameHistory bool) {
-	isKnown := func(m memberSample) bool { return g.contains(m.id, m.epoch) }
+func (g *sameHistoryGroup) update(sample clusterSample) (isSameHistory bool) {
+	isKnown := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) }
 	isSameHistory = sample.hasMajority(isKnown)
 
-	next := map[quorum.MemberID]lineageProcess{}
+	next := map[quorum.MemberID]etcdProcessIdentity{}
 	for _, m := range sample.members {
 		isVouchedFor := m.leaderTerm.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
 			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isSameHistory)
@@ -134,9 +134,9 @@ func (g *processLineage) update(sample clusterSample) (isSameHistory bool) {
 		case isSameHistory && isKnown(m):
 			next[m.id] = g.processes[m.id]
 		case isVouchedFor:
-			next[m.id] = lineageProcess{epoch: m.epoch, connectedAt: m.connectedAt}
-			if !isSameHistory && m.connectedAt.After(g.startedAt) {
-				g.startedAt = m.connectedAt
+			next[m.id] = etcdProcessIdentity{connectionEpoch: m.connectionEpoch, connectedAt: m.connectedAt}
+			if !isSameHistory && m.connectedAt.After(g.formedAt) {
+				g.formedAt = m.connectedAt
 			}
 		}
 	}
@@ -150,17 +150,17 @@ func (g *processLineage) update(sample clusterSample) (isSameHistory bool) {
 // member's process, or after Parallax had connected to all of the initial
 // processes of g. An older stream can still deliver buffered responses of a
 // process from before a restore.
-func (g *processLineage) includesStream(id quorum.MemberID, openedAt time.Time) bool {
+func (g *sameHistoryGroup) includesStream(id quorum.MemberID, openedAt time.Time) bool {
 	process, found := g.processes[id]
-	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.startedAt))
+	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.formedAt))
 }
 
-// isConfirmedAfter reports whether the given member and a majority of the
+// hasRespondedAfter reports whether the given member and a majority of the
 // voters are still etcd processes in g, and have responded to a probe that was
 // sent after t. Until they have, their connections may have ended unnoticed,
 // and a restore may have replaced the processes.
-func (g *processLineage) isConfirmedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
-	hasResponded := func(m memberSample) bool { return g.contains(m.id, m.epoch) && m.probedAt.After(t) }
+func (g *sameHistoryGroup) hasRespondedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
+	hasResponded := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t) }
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)
 }

@@ -55,7 +55,7 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 		Members:                f.tracker,
 		Registerer:             prometheus.NewRegistry(),
 		CheckWatchCompleteness: true,
-		ReferenceWatchObserver: f,
+		ReferenceEventObserver: f,
 		HistoriesDiffer:        func() bool { return false },
 	})
 	t.Cleanup(f.wg.Wait)
@@ -78,7 +78,7 @@ func (f *referenceFixture) serveWatch(w servedWatch) error {
 	return nil
 }
 
-func (f *referenceFixture) ObserveReferenceEvents(_ quorum.MemberID, events []*mvccpb.Event) {
+func (f *referenceFixture) ObserveReferenceWatchEvents(_ quorum.MemberID, events []*mvccpb.Event) {
 	f.numObserved.Add(int64(len(events)))
 }
 

@@ -40,29 +40,29 @@ const (
 
 // A streamMemoryBudget accounts for the memory of one stream.
 type streamMemoryBudget struct {
-	// allStreamsBytes is the memory that all watch streams together have reserved.
-	// Their budgets share this counter.
-	allStreamsBytes *atomic.Int64
-	streamBytes     int
+	// totalReservedBytes is the memory that all watch streams together have
+	// reserved. Their budgets share this counter.
+	totalReservedBytes *atomic.Int64
+	ownReservedBytes   int
 }
 
 // reserve accounts for n more bytes. It returns false, and reserves nothing, if
 // that would exceed the limit of the stream or that of all streams.
 func (b *streamMemoryBudget) reserve(n int) bool {
-	if b.streamBytes+n > maxStreamBytes {
+	if b.ownReservedBytes+n > maxStreamBytes {
 		return false
 	}
-	if b.allStreamsBytes.Add(int64(n)) > maxWatchBytes {
-		b.allStreamsBytes.Add(-int64(n))
+	if b.totalReservedBytes.Add(int64(n)) > maxWatchBytes {
+		b.totalReservedBytes.Add(-int64(n))
 		return false
 	}
-	b.streamBytes += n
+	b.ownReservedBytes += n
 	return true
 }
 
 func (b *streamMemoryBudget) release(n int) {
-	b.streamBytes -= n
-	b.allStreamsBytes.Add(-int64(n))
+	b.ownReservedBytes -= n
+	b.totalReservedBytes.Add(-int64(n))
 }
 
 // An eventBuffer collects the events of one watch response, including all of

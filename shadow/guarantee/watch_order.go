@@ -14,16 +14,16 @@ type watchPosition struct {
 	// progressRevision is the highest revision of a progress notification that is
 	// certain to apply to the watch.
 	progressRevision int64
-	// uncertainProgressRevision is the highest revision of a progress notification
-	// that the member may have generated before the watch existed.
-	uncertainProgressRevision int64
+	// possiblyEarlyProgressRevision is the highest revision of a progress
+	// notification that the member may have generated before the watch existed.
+	possiblyEarlyProgressRevision int64
 }
 
-// An orderViolation describes an event or a progress notification that violates
-// the watch_order rule: it had the given revision, but the watch's start
-// revision or earlier responses required at least minAllowedRevision. reason is
-// empty if there is no violation.
-type orderViolation struct {
+// A watchOrderViolation describes an event or a progress notification that
+// violates the watch_order rule: it had the given revision, but the watch's
+// start revision or earlier responses required at least minAllowedRevision.
+// reason is empty if there is no violation.
+type watchOrderViolation struct {
 	reason                       ViolationReason
 	revision, minAllowedRevision int64
 }
@@ -31,19 +31,19 @@ type orderViolation struct {
 // afterEvents returns the position of the watch after it has received r, and
 // the violation of watch_order that r constitutes, if any. r must have events,
 // all with positive revisions.
-func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolation) {
-	var v orderViolation
+func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, watchOrderViolation) {
+	var v watchOrderViolation
 	switch lowest := r.lowestEventRevision; {
 	case lowest < p.startRevision:
-		v = orderViolation{ReasonEventBeforeStartRevision, lowest, p.startRevision}
+		v = watchOrderViolation{ReasonEventBeforeStartRevision, lowest, p.startRevision}
 	case lowest <= p.deliveredRevision:
-		v = orderViolation{ReasonEventOutOfOrder, lowest, p.deliveredRevision + 1}
+		v = watchOrderViolation{ReasonEventOutOfOrder, lowest, p.deliveredRevision + 1}
 	case lowest <= p.progressRevision:
-		v = orderViolation{ReasonEventAfterProgressNotification, lowest, p.progressRevision + 1}
+		v = watchOrderViolation{ReasonEventAfterProgressNotification, lowest, p.progressRevision + 1}
 	case r.revisionBeforeDecrease != 0:
-		v = orderViolation{ReasonEventOutOfOrder, r.revisionAfterDecrease, r.revisionBeforeDecrease}
-	case lowest <= p.uncertainProgressRevision:
-		v = orderViolation{ReasonEarlyProgressNotification, lowest, p.uncertainProgressRevision + 1}
+		v = watchOrderViolation{ReasonEventOutOfOrder, r.revisionAfterDecrease, r.revisionBeforeDecrease}
+	case lowest <= p.possiblyEarlyProgressRevision:
+		v = watchOrderViolation{ReasonEarlyProgressNotification, lowest, p.possiblyEarlyProgressRevision + 1}
 	}
 
 	// Advance the position to the revision of the last event. The header's
@@ -60,24 +60,24 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, orderViolat
 	// generated before it created this watch. Such a notification is then reported
 	// as a violation only once, however many later responses have events at or
 	// below its revision.
-	p.uncertainProgressRevision = 0
+	p.possiblyEarlyProgressRevision = 0
 	return p, v
 }
 
 // afterProgress returns the position after a progress notification, and the
 // violation that the notification constitutes. mayPredateWatch is true if the
 // member may have generated the notification before the watch existed.
-func (p watchPosition) afterProgress(revision int64, mayPredateWatch bool) (watchPosition, orderViolation) {
+func (p watchPosition) afterProgress(revision int64, mayPredateWatch bool) (watchPosition, watchOrderViolation) {
 	reason := ReasonStaleProgressNotification
 	floor := max(p.startRevision-1, p.deliveredRevision, p.progressRevision)
 	if mayPredateWatch {
 		reason = ReasonEarlyProgressNotification
-		p.uncertainProgressRevision = max(p.uncertainProgressRevision, revision)
+		p.possiblyEarlyProgressRevision = max(p.possiblyEarlyProgressRevision, revision)
 	} else {
 		p.progressRevision = max(p.progressRevision, revision)
 	}
 	if revision < floor {
-		return p, orderViolation{reason, revision, floor}
+		return p, watchOrderViolation{reason, revision, floor}
 	}
-	return p, orderViolation{}
+	return p, watchOrderViolation{}
 }

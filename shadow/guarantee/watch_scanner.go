@@ -7,7 +7,7 @@ import (
 )
 
 // A watchResponse holds the parts of a WatchResponse message that the checks
-// need. A [watchScanner] fills it in.
+// need. A [watchResponseScanner] fills it in.
 type watchResponse struct {
 	// These fields are from the response header.
 	clusterID, memberID uint64
@@ -28,11 +28,12 @@ type watchResponse struct {
 	revisionBeforeDecrease, revisionAfterDecrease int64
 }
 
-// A messageKind identifies one of the messages that make up a WatchResponse.
-type messageKind uint8
+// A watchProtoMessageKind identifies one of the messages that make up a
+// WatchResponse.
+type watchProtoMessageKind uint8
 
 const (
-	inResponse messageKind = iota
+	inResponse watchProtoMessageKind = iota
 	inHeader
 	inEvent
 	inKeyValue
@@ -49,7 +50,8 @@ const (
 	keyValueKeyTag    = 1<<3 | uint64(protowire.BytesType)
 )
 
-// These are the indexes of the varint fields in watchScanner.varints.
+// These are the indexes of the varint fields in
+// watchResponseScanner.varintFieldValues.
 const (
 	ignoredVarint = iota
 	watchIDVarint
@@ -65,8 +67,8 @@ const (
 )
 
 // varintIndexes maps a kind of message and a protobuf field number to the index
-// in watchScanner.varints at which the field's value is stored. Fields that are
-// not listed map to ignoredVarint.
+// in watchResponseScanner.varintFieldValues at which the field's value is
+// stored. Fields that are not listed map to ignoredVarint.
 var varintIndexes = [messageKindCount][8]uint8{
 	inResponse: {2: watchIDVarint, 3: createdVarint, 4: canceledVarint, 7: fragmentVarint},
 	inHeader:   {1: clusterIDVarint, 2: memberIDVarint, 3: revisionVarint},
@@ -83,10 +85,11 @@ const unusualTagBits = 0x80 | (7 &^ uint64(protowire.BytesType))
 // it, which is either the field's value or its length.
 const maxFieldPrefixSize = 2 * binary.MaxVarintLen64
 
-// A watchScanner decodes a sequence of WatchResponse messages that arrive in
-// arbitrary parts. It skips values and previous key-value pairs without reading
-// them, so its cost depends on the number of events and not on their size.
-type watchScanner struct {
+// A watchResponseScanner decodes a sequence of WatchResponse messages that
+// arrive in arbitrary parts. It skips values and previous key-value pairs
+// without reading them, so its cost depends on the number of events and not on
+// their size.
+type watchResponseScanner struct {
 	// response is complete once scan has accepted the last part of a message.
 	response watchResponse
 	// lowestRevisionKey is the key of the first event at
@@ -97,26 +100,27 @@ type watchScanner struct {
 	// events, if not nil, receives every event.
 	events *eventBuffer
 
-	// offset is the number of bytes of the message that have been consumed, not
-	// counting partialFieldPrefix. It is 0 between messages.
-	offset int
+	// offsetInResponse is the number of bytes of the message that have been
+	// consumed, not counting partialFieldPrefix. It is 0 between messages.
+	offsetInResponse int
 	// currentMessage is the innermost nested message that is being decoded.
 	// messageEndOffsets holds the offset at which it ends, and those at which the
 	// messages that enclose it end.
-	currentMessage    messageKind
+	currentMessage    watchProtoMessageKind
 	messageEndOffsets [messageKindCount]int
 	// fieldBytesLeft is the number of bytes left in the current key or skipped
-	// field. isInKey is true if that field is an event's key.
+	// field. isInEventKey is true if that field is an event's key.
 	fieldBytesLeft int
-	isInKey        bool
+	isInEventKey   bool
 
 	// partialFieldPrefix holds the start of a field prefix (a tag and the varint
 	// after it) that was cut off by the end of the previous part of the message.
-	partialFieldPrefix     [maxFieldPrefixSize]byte
-	partialFieldPrefixSize int
+	partialFieldPrefix [maxFieldPrefixSize]byte
+	bufferedPrefixLen  int
 
-	// varints holds the varint fields of the response and of its current event.
-	varints [varintCount]uint64
+	// varintFieldValues holds the varint fields of the response and of its current
+	// event.
+	varintFieldValues [varintCount]uint64
 	// key holds at most maxScannedKeySize bytes of the current event's key, and
 	// keySize is the size of the whole key.
 	key     []byte
@@ -125,23 +129,23 @@ type watchScanner struct {
 
 // scan consumes the next part of a message of the given size. It returns false
 // if the message is malformed, after which the scanner must not be used.
-func (s *watchScanner) scan(data []byte, messageSize int, isLast bool) (isValid bool) {
-	if s.offset == 0 {
-		s.response, s.varints = watchResponse{}, [varintCount]uint64{}
+func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (isValid bool) {
+	if s.offsetInResponse == 0 {
+		s.response, s.varintFieldValues = watchResponse{}, [varintCount]uint64{}
 		s.messageEndOffsets[inResponse] = messageSize
 	}
 	// If the previous part ended inside a field prefix, complete that prefix one
 	// byte at a time, so that the data after it is not copied.
-	for ; s.partialFieldPrefixSize > 0 && len(data) > 0; data = data[1:] {
-		prefix := append(s.partialFieldPrefix[:s.partialFieldPrefixSize], data[0])
-		s.partialFieldPrefixSize = 0
+	for ; s.bufferedPrefixLen > 0 && len(data) > 0; data = data[1:] {
+		prefix := append(s.partialFieldPrefix[:s.bufferedPrefixLen], data[0])
+		s.bufferedPrefixLen = 0
 		if !s.consumeFields(prefix) {
 			return false
 		}
 	}
 	if s.fieldBytesLeft > 0 {
 		data = s.consumeFieldPayload(data)
-		s.closeMessages()
+		s.popCompletedSubmessages()
 	}
 	if !s.consumeFields(data) {
 		return false
@@ -150,18 +154,18 @@ func (s *watchScanner) scan(data []byte, messageSize int, isLast bool) (isValid 
 		return true
 	}
 
-	r, v := &s.response, &s.varints
+	r, v := &s.response, &s.varintFieldValues
 	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
-	isComplete := s.offset == messageSize && s.partialFieldPrefixSize == 0
-	s.offset = 0
+	isComplete := s.offsetInResponse == messageSize && s.bufferedPrefixLen == 0
+	s.offsetInResponse = 0
 	return isComplete
 }
 
 // consumeFields consumes data, which starts with a field and may end anywhere.
 // It returns false if a field is malformed.
-func (s *watchScanner) consumeFields(data []byte) (isValid bool) {
+func (s *watchResponseScanner) consumeFields(data []byte) (isValid bool) {
 	for len(data) > 0 {
 		// Nearly every field has a one-byte tag and is a varint or length-delimited.
 		// Handling those here avoids a call for each of them.
@@ -176,28 +180,28 @@ func (s *watchScanner) consumeFields(data []byte) (isValid bool) {
 		if n <= 0 {
 			tag, value, n = parseFieldPrefix(data)
 			if n <= 0 {
-				s.partialFieldPrefixSize = copy(s.partialFieldPrefix[:], data)
+				s.bufferedPrefixLen = copy(s.partialFieldPrefix[:], data)
 				return n == 0 && len(data) < maxFieldPrefixSize
 			}
 		}
 
 		data = data[n:]
-		s.offset += n
-		available := s.messageEndOffsets[s.currentMessage] - s.offset
+		s.offsetInResponse += n
+		available := s.messageEndOffsets[s.currentMessage] - s.offsetInResponse
 		switch {
 		case available < 0:
 			return false
 		case protowire.Type(tag&7) == protowire.VarintType:
 			if number := tag >> 3; number < uint64(len(varintIndexes[0])) {
-				s.varints[varintIndexes[s.currentMessage][number]] = value
+				s.varintFieldValues[varintIndexes[s.currentMessage][number]] = value
 			}
 		case value > uint64(available):
 			return false
 		default:
 			data = s.beginField(tag, int(value), data)
 		}
-		if s.offset == s.messageEndOffsets[s.currentMessage] {
-			s.closeMessages()
+		if s.offsetInResponse == s.messageEndOffsets[s.currentMessage] {
+			s.popCompletedSubmessages()
 		}
 	}
 	return true
@@ -235,43 +239,44 @@ func parseFieldPrefix(data []byte) (tag, value uint64, n int) {
 // beginField starts a field of the given size that is not a varint. data
 // follows the field's prefix, and the part of it that is not consumed is
 // returned.
-func (s *watchScanner) beginField(tag uint64, size int, data []byte) []byte {
+func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []byte {
 	switch {
 	case s.currentMessage == inResponse && tag == responseHeaderTag:
 		s.currentMessage = inHeader
 	case s.currentMessage == inResponse && tag == responseEventTag:
 		s.currentMessage = inEvent
 		s.key, s.keySize = s.key[:0], 0
-		s.varints[eventTypeVarint], s.varints[modRevisionVarint] = 0, 0
+		s.varintFieldValues[eventTypeVarint], s.varintFieldValues[modRevisionVarint] = 0, 0
 	case s.currentMessage == inEvent && tag == eventKeyValueTag:
 		s.currentMessage = inKeyValue
 	default:
 		s.fieldBytesLeft = size
-		s.isInKey = s.currentMessage == inKeyValue && tag == keyValueKeyTag
-		if s.isInKey {
+		s.isInEventKey = s.currentMessage == inKeyValue && tag == keyValueKeyTag
+		if s.isInEventKey {
 			s.key, s.keySize = s.key[:0], size
 		}
 		return s.consumeFieldPayload(data)
 	}
-	s.messageEndOffsets[s.currentMessage] = s.offset + size
+	s.messageEndOffsets[s.currentMessage] = s.offsetInResponse + size
 	return data
 }
 
 // consumeFieldPayload consumes the part of the current key or skipped field
 // that is in data, and returns the rest of data.
-func (s *watchScanner) consumeFieldPayload(data []byte) []byte {
+func (s *watchResponseScanner) consumeFieldPayload(data []byte) []byte {
 	n := min(len(data), s.fieldBytesLeft)
-	if s.isInKey {
+	if s.isInEventKey {
 		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
 	}
 	s.fieldBytesLeft -= n
-	s.offset += n
+	s.offsetInResponse += n
 	return data[n:]
 }
 
-// closeMessages closes the nested messages that end at the current offset.
-func (s *watchScanner) closeMessages() {
-	for s.currentMessage != inResponse && s.offset == s.messageEndOffsets[s.currentMessage] {
+// popCompletedSubmessages closes the nested messages that end at the current
+// offset.
+func (s *watchResponseScanner) popCompletedSubmessages() {
+	for s.currentMessage != inResponse && s.offsetInResponse == s.messageEndOffsets[s.currentMessage] {
 		switch s.currentMessage {
 		case inKeyValue:
 			s.currentMessage = inEvent
@@ -286,10 +291,10 @@ func (s *watchScanner) closeMessages() {
 
 // addEvent records the event that has just been decoded in s.response, and in
 // s.events if that is not nil.
-func (s *watchScanner) addEvent() {
-	revision := int64(s.varints[modRevisionVarint])
+func (s *watchResponseScanner) addEvent() {
+	revision := int64(s.varintFieldValues[modRevisionVarint])
 	if s.events != nil {
-		isDelete := int32(s.varints[eventTypeVarint]) != 0
+		isDelete := int32(s.varintFieldValues[eventTypeVarint]) != 0
 		s.events.add(watchEvent{revision, hashKeyPrefix(s.key, s.keySize), isDelete})
 	}
 	r := &s.response

@@ -12,7 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A scanResult holds everything that a watchScanner extracts from a message.
+// A scanResult holds everything that a watchResponseScanner extracts from a
+// message.
 type scanResult struct {
 	response  watchResponse
 	lowestKey []byte
@@ -28,7 +29,7 @@ func (r scanResult) equal(other scanResult) bool {
 // as a whole if partSizes is empty. Another message is scanned first, so that
 // state which leaks between messages affects the result.
 func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
-	s := watchScanner{events: &eventBuffer{budget: &streamMemoryBudget{allStreamsBytes: new(atomic.Int64)}}}
+	s := watchResponseScanner{events: &eventBuffer{budget: &streamMemoryBudget{totalReservedBytes: new(atomic.Int64)}}}
 	previous := fragmentResponse(9, 8, 7)
 	previous.Events[1].Type = mvccpb.Event_DELETE
 	feedInParts(s.scan, encodeWatchMessage(tb, previous), 5)

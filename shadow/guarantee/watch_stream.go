@@ -25,12 +25,12 @@ const streamWideID = -1
 // processed.
 const maxWatchesPerNotification = 64
 
-// sharedWatchState holds the state that all watch streams share.
-type sharedWatchState struct {
-	// spanSink receives the events of every client watch, as [watchSpan] values,
-	// for the completeness check. It is nil if that check is disabled, and must be
-	// set before the first stream starts.
-	spanSink spanSink
+// crossStreamWatchState holds the state that all watch streams share.
+type crossStreamWatchState struct {
+	// revisionSpanSink receives the events of every client watch, as [watchSpan]
+	// values, for the completeness check. It is nil if that check is disabled, and
+	// must be set before the first stream starts.
+	revisionSpanSink revisionSpanSink
 	// usedBytes is the memory that all streams have reserved.
 	usedBytes atomic.Int64
 }
@@ -44,14 +44,14 @@ type watch struct {
 	// createRequestOrdinal is the position of the watch's create request among
 	// those of the stream, starting at 1.
 	createRequestOrdinal int64
-	// progressRequestsBeforeCreate is the number of progress requests that the
+	// numEarlierProgressRequests is the number of progress requests that the
 	// client sent on the stream before this watch's create request.
-	progressRequestsBeforeCreate int64
-	// appliedStreamProgressCount is the value of watchStream.streamProgressCount
+	numEarlierProgressRequests int64
+	// appliedNotificationCount is the value of watchStream.streamNotificationCount
 	// when a stream-wide progress notification was last applied to this watch, or
 	// when the watch was created. If the two differ, the latest notification has
 	// yet to be applied.
-	appliedStreamProgressCount int64
+	appliedNotificationCount int64
 	// hasOwnEventOrProgress is true once an event or a progress notification with
 	// the watch's own ID has arrived.
 	hasOwnEventOrProgress bool
@@ -63,8 +63,8 @@ type watch struct {
 	selector            *watchSelector
 	lastSpanEndRevision int64
 
-	// progressQueueElement is the watch's element in watchStream.progressQueue.
-	progressQueueElement *list.Element
+	// rotationElement is the watch's element in watchStream.progressCheckRotation.
+	rotationElement *list.Element
 }
 
 // reservedBytes returns the memory that is reserved for w.
@@ -92,7 +92,7 @@ type watchStream struct {
 
 	// partialRequest holds the parts of an incomplete request.
 	partialRequest []byte
-	scanner        watchScanner
+	scanner        watchResponseScanner
 	events         eventBuffer
 
 	// numCreateRequests and numCreateResponses count the stream's create requests
@@ -102,11 +102,11 @@ type watchStream struct {
 	// pendingCreates holds the watches whose create requests have no response yet.
 	// It omits the watches that were skipped because of a memory limit.
 	pendingCreates list.List
-	// watches holds the watches that are being checked, by ID. progressQueue
-	// holds the same watches, in the order in which the next stream-wide progress
-	// notification is applied to them.
-	watches       map[int64]*watch
-	progressQueue list.List
+	// watches holds the watches that are being checked, by ID.
+	// progressCheckRotation holds the same watches, in the order in which the next
+	// stream-wide progress notification is applied to them.
+	watches               map[int64]*watch
+	progressCheckRotation list.List
 	// peakWatchCount is the highest number of entries that watches has had.
 	peakWatchCount int
 	// highestCanceledID is the highest watch ID in a cancel request, and at least
@@ -115,12 +115,12 @@ type watchStream struct {
 	highestCanceledID int64
 
 	// progressRequestCount counts the client's progress requests.
-	// streamProgressCount counts the progress notifications that apply to all
+	// streamNotificationCount counts the progress notifications that apply to all
 	// watches of the stream, and streamProgressRevision is the revision of the
 	// latest one.
-	progressRequestCount   int64
-	streamProgressCount    int64
-	streamProgressRevision int64
+	progressRequestCount    int64
+	streamNotificationCount int64
+	streamProgressRevision  int64
 
 	// isInFragmentedResponse is true if the previous response was a fragment for
 	// the watch with the ID fragmentedWatchID.
@@ -131,7 +131,7 @@ type watchStream struct {
 // startWatchStream returns the inspector for a Watch call, or nil if the memory
 // for watch streams is exhausted.
 func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
-	budget := streamMemoryBudget{allStreamsBytes: &c.watchState.usedBytes}
+	budget := streamMemoryBudget{totalReservedBytes: &c.watchState.usedBytes}
 	if !budget.reserve(streamOverhead) {
 		c.recordWatchSkipped(SkipOversized)
 		return nil
@@ -139,7 +139,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
 	s.orderChecks = c.metrics.checks[WatchOrder]
 	s.events.budget = &s.budget
-	if c.watchState.spanSink != nil {
+	if c.watchState.revisionSpanSink != nil {
 		s.startedAt = time.Now()
 		s.scanner.events = &s.events
 	}
@@ -150,7 +150,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 // also for [WatchCompleteness] if that check is enabled.
 func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	c.recordSkipped(WatchOrder, reason)
-	if c.watchState.spanSink != nil {
+	if c.watchState.revisionSpanSink != nil {
 		c.recordSkipped(WatchCompleteness, reason)
 	}
 }
@@ -169,7 +169,7 @@ func (s *watchStream) End(wasInterrupted bool) {
 	if wasInterrupted && !s.isCheckingStopped {
 		s.stopChecking(SkipInterrupted)
 	}
-	s.budget.release(s.budget.streamBytes)
+	s.budget.release(s.budget.ownReservedBytes)
 }
 
 // RequestData implements [CallInspector].
@@ -227,11 +227,11 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 	}
 	s.numCreateRequests++
 	w := &watch{
-		position:                     watchPosition{startRevision: req.StartRevision},
-		createRequestOrdinal:         s.numCreateRequests,
-		progressRequestsBeforeCreate: s.progressRequestCount,
+		position:                   watchPosition{startRevision: req.StartRevision},
+		createRequestOrdinal:       s.numCreateRequests,
+		numEarlierProgressRequests: s.progressRequestCount,
 	}
-	if s.checker.watchState.spanSink != nil {
+	if s.checker.watchState.revisionSpanSink != nil {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
@@ -248,7 +248,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 func (s *watchStream) removeWatch(id int64) {
 	if w := s.watches[id]; w != nil {
 		delete(s.watches, id)
-		s.progressQueue.Remove(w.progressQueueElement)
+		s.progressCheckRotation.Remove(w.rotationElement)
 		s.budget.release(w.reservedBytes())
 	}
 }
@@ -262,7 +262,7 @@ func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (k
 		return true
 	}
 	r := &s.scanner.response
-	if !s.isPlausibleResponse(r) {
+	if !s.isWellFormedResponse(r) {
 		return s.stopChecking(SkipMalformed)
 	}
 	s.isInFragmentedResponse, s.fragmentedWatchID = r.isFragment, r.watchID
@@ -277,16 +277,16 @@ func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (k
 	case r.watchID == streamWideID:
 		s.handleStreamWideProgress(r.headerRevision)
 	default:
-		if w := s.prepareWatchForResponse(r.watchID); w != nil {
+		if w := s.lookUpAndSyncWatch(r.watchID); w != nil {
 			s.applyProgress(w, r.headerRevision, false)
 		}
 	}
 	return true
 }
 
-// isPlausibleResponse reports whether r has the form of a response from etcd. A
-// member sends the fragments of a response consecutively.
-func (s *watchStream) isPlausibleResponse(r *watchResponse) bool {
+// isWellFormedResponse reports whether r has the form of a response from etcd.
+// A member sends the fragments of a response consecutively.
+func (s *watchStream) isWellFormedResponse(r *watchResponse) bool {
 	switch {
 	case r.eventCount > 0:
 		continuesFragments := !s.isInFragmentedResponse || r.watchID == s.fragmentedWatchID
@@ -338,7 +338,7 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	}
 
 	w.createdRevision = r.headerRevision
-	w.appliedStreamProgressCount = s.streamProgressCount
+	w.appliedNotificationCount = s.streamNotificationCount
 	w.lastSpanEndRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
 		// Start the first span after the header's revision. The member may read that
@@ -346,15 +346,15 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 		// but only later ones are required.
 		w.lastSpanEndRevision = r.headerRevision
 	}
-	w.progressQueueElement = s.progressQueue.PushBack(w)
+	w.rotationElement = s.progressCheckRotation.PushBack(w)
 	s.watches[r.watchID] = w
 }
 
-// prepareWatchForResponse returns the watch with the given ID, for which an
+// lookUpAndSyncWatch returns the watch with the given ID, for which an
 // event or a progress notification has arrived. It first applies any pending
 // stream-wide progress notification, so that the watch's responses are checked
 // in order. It returns nil if the watch is not being checked.
-func (s *watchStream) prepareWatchForResponse(id int64) *watch {
+func (s *watchStream) lookUpAndSyncWatch(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
 		s.applyStreamWideProgress(w)
@@ -364,8 +364,8 @@ func (s *watchStream) prepareWatchForResponse(id int64) *watch {
 }
 
 func (s *watchStream) handleEvents(r *watchResponse) {
-	if w := s.prepareWatchForResponse(r.watchID); w != nil {
-		var v orderViolation
+	if w := s.lookUpAndSyncWatch(r.watchID); w != nil {
+		var v watchOrderViolation
 		w.position, v = w.position.afterEvents(r)
 		s.orderChecks.Add(float64(r.eventCount))
 		if v.reason != "" {
@@ -396,11 +396,11 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 func compareRevisions(a, b watchEvent) int { return cmp.Compare(a.revision, b.revision) }
 
 func (s *watchStream) handleStreamWideProgress(revision int64) {
-	s.streamProgressCount++
+	s.streamNotificationCount++
 	s.streamProgressRevision = revision
-	for range min(s.progressQueue.Len(), maxWatchesPerNotification) {
-		front := s.progressQueue.Front()
-		s.progressQueue.MoveToBack(front)
+	for range min(s.progressCheckRotation.Len(), maxWatchesPerNotification) {
+		front := s.progressCheckRotation.Front()
+		s.progressCheckRotation.MoveToBack(front)
 		s.applyStreamWideProgress(front.Value.(*watch))
 	}
 }
@@ -409,16 +409,16 @@ func (s *watchStream) handleStreamWideProgress(revision int64) {
 // was addressed to all watches of the stream, unless it has been applied
 // already or arrived before w's create response.
 func (s *watchStream) applyStreamWideProgress(w *watch) {
-	if w.appliedStreamProgressCount == s.streamProgressCount {
+	if w.appliedNotificationCount == s.streamNotificationCount {
 		return
 	}
-	w.appliedStreamProgressCount = s.streamProgressCount
+	w.appliedNotificationCount = s.streamNotificationCount
 	// Determine whether the member may have generated the notification before it
 	// created w. That can happen because a create response can overtake a
 	// notification that the member queued for an earlier progress request. Such a
 	// notification precedes the watch's own responses, and its revision is not
 	// above that of the create response.
-	mayPredateWatch := s.streamProgressCount <= w.progressRequestsBeforeCreate && !w.hasOwnEventOrProgress &&
+	mayPredateWatch := s.streamNotificationCount <= w.numEarlierProgressRequests && !w.hasOwnEventOrProgress &&
 		s.streamProgressRevision <= w.createdRevision
 	s.applyProgress(w, s.streamProgressRevision, mayPredateWatch)
 }
@@ -428,7 +428,7 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 // the completeness check, if that is enabled. mayPredateWatch is true if the
 // member may have generated the notification before w existed.
 func (s *watchStream) applyProgress(w *watch, revision int64, mayPredateWatch bool) {
-	var v orderViolation
+	var v watchOrderViolation
 	w.position, v = w.position.afterProgress(revision, mayPredateWatch)
 	s.orderChecks.Inc()
 	if v.reason != "" {
@@ -454,7 +454,7 @@ func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watch
 	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
 		events = events[1:]
 	}
-	s.checker.watchState.spanSink.submitSpan(watchSpan{
+	s.checker.watchState.revisionSpanSink.submitSpan(watchSpan{
 		selector:             w.selector,
 		afterRevision:        w.lastSpanEndRevision,
 		throughRevision:      throughRevision,
@@ -468,7 +468,7 @@ func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watch
 	w.lastSpanEndRevision = throughRevision
 }
 
-func (s *watchStream) report(v orderViolation, key []byte) {
+func (s *watchStream) report(v watchOrderViolation, key []byte) {
 	s.checker.reportViolation(Violation{
 		Guarantee:          WatchOrder,
 		Reason:             v.reason,

@@ -223,9 +223,9 @@ func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
 	return totals, isLowerBound
 }
 
-// membersWithoutMajority returns the sorted IDs of the members that are part of
+// membersInSplitVotes returns the sorted IDs of the members that are part of
 // a divergence without a majority.
-func (t *Tracker) membersWithoutMajority() []quorum.MemberID {
+func (t *Tracker) membersInSplitVotes() []quorum.MemberID {
 	conflicting := map[quorum.MemberID]bool{}
 	add := func(ids []quorum.MemberID) {
 		for _, id := range ids {

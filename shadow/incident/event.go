@@ -52,22 +52,22 @@ type Snapshot struct {
 	// first. It may include an entry for unattributed divergences.
 	Members []DivergentMember
 
-	// DivergenceTotals counts the divergences of the whole cluster. A key that
-	// differs on several members is counted once, and RevisionGap is unused.
-	DivergenceTotals    Counts
-	TotalsAreLowerBound bool
+	// ClusterDivergenceCounts counts the divergences of the whole cluster. A key
+	// that differs on several members is counted once, and RevisionGap is unused.
+	ClusterDivergenceCounts Counts
+	TotalsAreLowerBound     bool
 
-	// MembersWithoutMajority lists the members that are part of a divergence
+	// MembersInSplitVotes lists the members that are part of a divergence
 	// without a majority.
-	MembersWithoutMajority []quorum.MemberID
+	MembersInSplitVotes []quorum.MemberID
 
 	// MembersToScan lists the members that have been involved in the open incident,
 	// and that a full scan must cover before it can close.
 	MembersToScan []quorum.MemberID
 
-	// MetadataDivergences is a sample of up to five divergences in revisions,
+	// NonKeyDivergences is a sample of up to five divergences in revisions,
 	// leases and member lists.
-	MetadataDivergences []DivergentMetadata
+	NonKeyDivergences []NonKeyDivergence
 
 	// Keys is a sample of up to 20 divergent keys. Keys that have not been
 	// passed to [Tracker.MarkReported] come first, and otherwise newer keys
@@ -145,14 +145,14 @@ type DivergentKey struct {
 	Groups []Group
 }
 
-// A DivergentMetadata describes a store revision, lease or member list entry on
+// A NonKeyDivergence describes a store revision, lease or member list entry on
 // which members disagree.
-type DivergentMetadata struct {
-	Rule     verify.Rule
-	Subject  string
-	Category Category
-	Minority []MemberRef // empty if there is no majority
-	Groups   []Group
+type NonKeyDivergence struct {
+	DetectedBy verify.Rule
+	Subject    string
+	Category   Category
+	Minority   []MemberRef // empty if there is no majority
+	Groups     []Group
 }
 
 // A Group is a set of members that agree with each other on a divergent key,
@@ -191,8 +191,8 @@ const (
 )
 
 const (
-	maxKeysPerEvent     = 20
-	maxMetadataPerEvent = 5
+	maxKeysPerEvent              = 20
+	maxNonKeyDivergencesPerEvent = 5
 )
 
 // MaxMembersPerEvent limits the length of [Snapshot.Members].
@@ -235,10 +235,10 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 		s.Keys = append(s.Keys, t.describeKey(d))
 	}
 
-	s.DivergenceTotals, s.TotalsAreLowerBound = t.totalCounts()
-	s.MembersWithoutMajority = t.membersWithoutMajority()
+	s.ClusterDivergenceCounts, s.TotalsAreLowerBound = t.totalCounts()
+	s.MembersInSplitVotes = t.membersInSplitVotes()
 	s.MembersToScan = t.membersToScan()
-	s.MetadataDivergences = t.worstMetadataDivergences()
+	s.NonKeyDivergences = t.worstNonKeyDivergences()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {
@@ -303,16 +303,16 @@ func (t *Tracker) keysForEvent() []*divergence {
 	return keys[:min(len(keys), maxKeysPerEvent)]
 }
 
-// worstMetadataDivergences returns the most severe of the divergences whose
+// worstNonKeyDivergences returns the most severe of the divergences whose
 // subject is not a key.
-func (t *Tracker) worstMetadataDivergences() []DivergentMetadata {
-	var sample []DivergentMetadata
+func (t *Tracker) worstNonKeyDivergences() []NonKeyDivergence {
+	var sample []NonKeyDivergence
 	for _, info := range monitor.PeriodicRules {
 		for _, d := range t.tracked[len(t.trackedKeys()):] {
-			if d.rule == info.Rule && len(d.groups) > 1 && len(sample) < maxMetadataPerEvent {
+			if d.rule == info.Rule && len(d.groups) > 1 && len(sample) < maxNonKeyDivergencesPerEvent {
 				described := t.describeKey(d)
 				sample = append(sample,
-					DivergentMetadata{d.rule, d.name, described.Category, described.Minority, described.Groups})
+					NonKeyDivergence{d.rule, d.name, described.Category, described.Minority, described.Groups})
 			}
 		}
 	}

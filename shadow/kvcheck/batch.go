@@ -65,7 +65,7 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 			responses[k][i] = resp
 		}
 	}
-	if len(keys) > 1 && isPermissionDeniedByCluster(responses[0]) {
+	if len(keys) > 1 && tooManyDeniedToCompare(responses[0]) {
 		return nil, ErrBatchForbidden
 	}
 
@@ -76,11 +76,11 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 	return results, nil
 }
 
-// isPermissionDeniedByCluster reports whether so many members denied permission
+// tooManyDeniedToCompare reports whether so many members denied permission
 // that fewer than two are left to compare. Permissions are replicated, so all
 // members deny a forbidden key. If only one does, the cause is probably that
 // member, and splitting the batch would only slow the comparison of the others.
-func isPermissionDeniedByCluster(responses []Response) bool {
+func tooManyDeniedToCompare(responses []Response) bool {
 	numDenied := 0
 	for _, resp := range responses {
 		if resp.Status == PermissionDenied {

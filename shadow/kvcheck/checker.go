@@ -331,11 +331,11 @@ func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) Re
 	return OK
 }
 
-// sendWithBackoff is like admitAndSend, and also backs off from m if the
+// sendWithBackoff is like sendWithinLimits, and also backs off from m if the
 // request is slow.
 func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
-	return c.admitAndSend(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
+	return c.sendWithinLimits(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
 		startedAt := time.Now()
 		status := send(ctx)
 		c.throttleFor(m.ID).recordLatency(time.Since(startedAt), status, time.Now())
@@ -343,15 +343,15 @@ func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys k
 	})
 }
 
-// admitAndSend calls send, which sends one request to m, once the rate limit
-// allows it, no other member is reading any of keys, and no other request to m
-// is in flight. keys is nil if the request reads no keys.
+// sendWithinLimits calls send, which sends one request to m, once the rate
+// limit allows it, no other member is reading any of keys, and no other request
+// to m is in flight. keys is nil if the request reads no keys.
 //
 // The request is not sent if the quarantine blocks it, checks are paused, or
 // the Checker is backing off from m and ignoreBackoff is false. These
 // conditions can change during the wait, so they are checked both before and
 // after it.
-func (c *Checker) admitAndSend(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+func (c *Checker) sendWithinLimits(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
@@ -364,7 +364,7 @@ func (c *Checker) admitAndSend(ctx context.Context, m *cluster.Member, keys keyS
 
 	if keys != nil {
 		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.reserve(reserveCtx, m.ID, keys...)
+		releaseKeys, err := c.Quarantine.reserveKeysForRead(reserveCtx, m.ID, keys...)
 		cancelReserve()
 		if err != nil {
 			return BackingOff

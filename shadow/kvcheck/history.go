@@ -15,7 +15,7 @@ import (
 // so a slow response does not make the Checker back off from m.
 func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) cluster.EpochRevision {
 	var result cluster.EpochRevision
-	c.admitAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.sendWithinLimits(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.LinearizableRevision(ctx)
 		status := classifyResponse(resp)
 		if status == OK {
@@ -47,7 +47,7 @@ func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int6
 	if c.Quarantine.IsSuspended() {
 		return KeyChange{}, false
 	}
-	c.admitAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.sendWithinLimits(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.EventsFrom(ctx, revision)
 		status := classifyResponse(resp)
 		c.chargeResponseBytes(m, status, resp.Bytes)

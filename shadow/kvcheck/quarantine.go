@@ -32,9 +32,9 @@ const (
 // Interruption records that the connection to a member broke while the member
 // was reading a range.
 type Interruption struct {
-	// Range is the entire range that was requested, regardless of any limit. For a
-	// batch, it is the lowest key.
-	Range Range
+	// RequestedRange is the entire range that was requested, regardless of any
+	// limit. For a batch, it is the lowest key.
+	RequestedRange Range
 	// NumOtherKeysInBatch is the number of further reads in the batch, whose keys
 	// are quarantined too. It is 0 if the request was not a batch.
 	NumOtherKeysInBatch int
@@ -49,9 +49,9 @@ type Interruption struct {
 // must redact and escape the keys. It is passed a nil end, and returns an empty
 // one, if the range extends to the end of the key space.
 func (in Interruption) Describe(formatRange func(key, end []byte) (from, to string)) string {
-	from, to := formatRange(in.Range.Key, in.Range.ExclusiveEnd())
+	from, to := formatRange(in.RequestedRange.Key, in.RequestedRange.ExclusiveEnd())
 	keys := fmt.Sprintf("the keys from %s to %s", from, cmp.Or(to, "the end of the key space"))
-	if len(in.Range.End) == 0 {
+	if len(in.RequestedRange.End) == 0 {
 		keys = "the key " + from
 	}
 	if in.NumOtherKeysInBatch > 0 {
@@ -81,13 +81,13 @@ type Quarantine struct {
 	describeKey func(key []byte) string
 
 	mu      sync.Mutex
-	entries []*quarantineEntry // oldest first
-	reads   []*reservation     // in flight or waiting, oldest first
+	entries []*quarantineEntry    // oldest first
+	reads   []*keyReadReservation // in flight or waiting, oldest first
 }
 
 type quarantineEntry struct {
 	Interruption
-	keys                 keySet
+	suspectedCrashKeys   keySet
 	interruptedAt        time.Time
 	votersAtInterruption int
 
@@ -100,9 +100,9 @@ type quarantineEntry struct {
 	isReadable bool
 }
 
-// A reservation registers a read of a range on one member. Later reads of
-// overlapping ranges on other members wait until it is released.
-type reservation struct {
+// A keyReadReservation registers a read of a range on one member. Later reads
+// of overlapping ranges on other members wait until it is released.
+type keyReadReservation struct {
 	keys     keySet
 	memberID quorum.MemberID
 	released chan struct{}
@@ -138,14 +138,14 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 	q.logger, q.describeKey = logger, describeKey
 }
 
-// reserve waits until all earlier reads of overlapping ranges on other members
-// have finished. The caller must record an interruption before it calls
-// release, so that the next reader sees it.
-func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
+// reserveKeysForRead waits until all earlier reads of overlapping ranges on
+// other members have finished. The caller must record an interruption before it
+// calls release, so that the next reader sees it.
+func (q *Quarantine) reserveKeysForRead(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
 	// Later readers may still inspect the reservation after it has been released,
 	// when the caller is free to modify keys.
-	own := &reservation{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
+	own := &keyReadReservation{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
 	earlier := slices.Clone(q.reads)
 	q.reads = append(q.reads, own)
@@ -154,7 +154,7 @@ func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
 	release = func() {
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		q.reads = slices.DeleteFunc(q.reads, func(other *reservation) bool { return other == own })
+		q.reads = slices.DeleteFunc(q.reads, func(other *keyReadReservation) bool { return other == own })
 		close(own.released)
 	}
 	for _, other := range earlier {
@@ -176,18 +176,22 @@ func (q *Quarantine) reserve(ctx context.Context, memberID quorum.MemberID,
 func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
 	r := keys[0]
 	entry := &quarantineEntry{
-		Interruption:  Interruption{Range: r, NumOtherKeysInBatch: len(keys) - 1, MemberID: m.ID, MemberName: m.Name},
-		keys:          slices.Clone(keys),
-		interruptedAt: time.Now(),
+		Interruption: Interruption{RequestedRange: r, NumOtherKeysInBatch: len(keys) - 1, MemberID: m.ID,
+			MemberName: m.Name},
+		suspectedCrashKeys: slices.Clone(keys),
+		interruptedAt:      time.Now(),
 	}
 	if q.members != nil {
 		entry.votersAtInterruption = assessClusterHealth(q.members.View()).voters
 	}
 
 	q.mu.Lock()
-	entry.Repeated = slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return e.keys.overlaps(keys) })
+	entry.Repeated = slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool {
+		return e.suspectedCrashKeys.overlaps(keys)
+	})
 	q.entries = slices.DeleteFunc(q.entries, func(e *quarantineEntry) bool {
-		return r.containsRange(e.keys[0]) && r.containsRange(e.keys[len(e.keys)-1])
+		return r.containsRange(e.suspectedCrashKeys[0]) &&
+			r.containsRange(e.suspectedCrashKeys[len(e.suspectedCrashKeys)-1])
 	})
 	if len(q.entries) >= maxInterruptions {
 		// Evict the oldest single interruption, or the oldest interruption if all are
@@ -288,7 +292,7 @@ func healthyFor(m *cluster.Member) time.Duration {
 // or ReadsSuspended.
 func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	switch {
-	case slices.ContainsFunc(q.blockedKeys(), keySet(keys).overlaps):
+	case slices.ContainsFunc(q.keysUnsafeToRead(), keySet(keys).overlaps):
 		return Quarantined
 	case q.IsSuspended():
 		return ReadsSuspended
@@ -296,17 +300,17 @@ func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	return OK
 }
 
-// blockedKeys returns the keys that must not be read now because reading them
-// may have crashed a member. It returns one set for each request during which
-// the connection broke.
-func (q *Quarantine) blockedKeys() []keySet {
+// keysUnsafeToRead returns the keys that must not be read now because reading
+// them may have crashed a member. It returns one set for each request during
+// which the connection broke.
+func (q *Quarantine) keysUnsafeToRead() []keySet {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
 	var blocked []keySet
 	for _, e := range q.entries {
 		if !e.isReadable {
-			blocked = append(blocked, e.keys)
+			blocked = append(blocked, e.suspectedCrashKeys)
 		}
 	}
 	return blocked
@@ -318,7 +322,9 @@ func (q *Quarantine) blockedKeys() []keySet {
 func (q *Quarantine) WasInterrupted(r Range) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return e.keys.overlaps(keySet{r}) })
+	return slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool {
+		return e.suspectedCrashKeys.overlaps(keySet{r})
+	})
 }
 
 // IsSuspended reports whether all key reads are suspended because of an
@@ -369,7 +375,7 @@ func (q *Quarantine) Overlaps(r Range) bool {
 // so that a scan can read around it. to is nil if the range extends to the end
 // of the key space.
 func (q *Quarantine) FirstOverlap(r Range) (from, to []byte, found bool) {
-	for _, keys := range q.blockedKeys() {
+	for _, keys := range q.keysUnsafeToRead() {
 		if overlap, ok := keys.firstOverlap(r); ok && (!found || slices.Compare(overlap.Key, from) < 0) {
 			from, to, found = overlap.Key, overlap.ExclusiveEnd(), true
 		}

@@ -480,10 +480,11 @@ func (s LeaseSample) isAtSameIndex(other LeaseSample) bool {
 		other.CommittedAfter == s.AppliedBefore
 }
 
-// leaseMismatchEpochs identifies the connections on which the two members of a
-// leaseMismatch responded: the member that has the lease and the one that lacks
-// it. A member's connection epoch changes whenever Parallax reconnects to it.
-type leaseMismatchEpochs struct{ presentOn, missingOn uint64 }
+// leaseMismatchConnEpochs identifies the connections on which the two members
+// of a leaseMismatch responded: the member that has the lease and the one that
+// lacks it. A member's connection epoch changes whenever Parallax reconnects to
+// it.
+type leaseMismatchConnEpochs struct{ presentOn, missingOn uint64 }
 
 // recordSameIndexLeaseMismatches adds to m.sameIndexLeaseMismatches the leases
 // in which s differs from another sample of this round at the same log index.
@@ -495,7 +496,7 @@ func (m *Monitor) recordSameIndexLeaseMismatches(s LeaseSample) {
 				return
 			}
 			mismatch := leaseMismatch{leaseID, presentOn.MemberID, missingOn.MemberID}
-			m.sameIndexLeaseMismatches[mismatch] = leaseMismatchEpochs{presentOn.Epoch, missingOn.Epoch}
+			m.sameIndexLeaseMismatches[mismatch] = leaseMismatchConnEpochs{presentOn.Epoch, missingOn.Epoch}
 		}
 	}
 	for id, other := range m.leaseSamples {
@@ -510,7 +511,7 @@ func (m *Monitor) recordSameIndexLeaseMismatches(s LeaseSample) {
 // mismatch whose members have both responded in this round and agree on the
 // lease.
 func (m *Monitor) dropRefutedLeaseMismatches() {
-	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, _ leaseMismatchEpochs) bool {
+	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, _ leaseMismatchConnEpochs) bool {
 		a, aResponded := m.leaseSamples[mismatch.presentOn]
 		b, bResponded := m.leaseSamples[mismatch.missingOn]
 		_, aHasLease := slices.BinarySearch(a.LeaseIDs, mismatch.leaseID)
@@ -523,7 +524,7 @@ func (m *Monitor) dropRefutedLeaseMismatches() {
 // discards the same-index mismatches from connections that have ended, because
 // the member may have been repaired or removed since.
 func (m *Monitor) hasLeaseMismatch(view *cluster.View) bool {
-	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, epochs leaseMismatchEpochs) bool {
+	maps.DeleteFunc(m.sameIndexLeaseMismatches, func(mismatch leaseMismatch, epochs leaseMismatchConnEpochs) bool {
 		return !view.HasEpoch(mismatch.presentOn, epochs.presentOn) ||
 			!view.HasEpoch(mismatch.missingOn, epochs.missingOn)
 	})

@@ -124,7 +124,7 @@ type Monitor struct {
 	// sameIndexLeaseMismatches holds the leases in which two members differed at
 	// the same log index. Unlike leaseSamples, it outlasts a round that either
 	// member misses.
-	sameIndexLeaseMismatches map[leaseMismatch]leaseMismatchEpochs
+	sameIndexLeaseMismatches map[leaseMismatch]leaseMismatchConnEpochs
 
 	membershipChecker MembershipChecker
 	nextRoundAt       map[verify.Rule]time.Time
@@ -135,7 +135,7 @@ type Monitor struct {
 	mu                        sync.Mutex
 	revisionChecker           RevisionChecker
 	pendingRevisionMismatches map[MemberPair]RevisionMismatch // revision mismatches awaiting confirmation
-	revisionChangedAt         time.Time                       // when any member's revision was last seen to change
+	anyRevisionChangedAt      time.Time                       // when any member's revision was last seen to change
 	history                   revisionHistory
 	ruleStatuses              map[ruleMemberKey]ruleStatus
 	activeAlarms              map[alarm]bool
@@ -229,7 +229,7 @@ func New(cfg Config) *Monitor {
 		memberLists:               map[quorum.MemberID]memberList{},
 		ruleStatuses:              map[ruleMemberKey]ruleStatus{},
 
-		sameIndexLeaseMismatches: map[leaseMismatch]leaseMismatchEpochs{},
+		sameIndexLeaseMismatches: map[leaseMismatch]leaseMismatchConnEpochs{},
 	}
 }
 
@@ -302,7 +302,7 @@ func (m *Monitor) currentPollInterval() time.Duration {
 func (m *Monitor) isClusterIdle() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return time.Since(m.revisionChangedAt) > idleThreshold
+	return time.Since(m.anyRevisionChangedAt) > idleThreshold
 }
 
 // poll runs one round of the revision check, and of each other check that is

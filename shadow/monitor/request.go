@@ -201,7 +201,7 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 	}
 
 	if history != nil && history.latest.Revision != s.Revision {
-		m.revisionChangedAt = now
+		m.anyRevisionChangedAt = now
 	}
 	m.history.record(s, m.revisionChecker.CommitIndexTrusted(s.MemberID, s.Epoch), now)
 	m.history[s.MemberID].alarms = alarms

@@ -135,10 +135,10 @@ func (c *RevisionChecker) Observe(s StatusSample) []RevisionMismatch {
 		if other == inc {
 			continue
 		}
-		if v, ok := findRevisionMismatch(other, inc); ok {
+		if v, ok := findRevisionGapAtIndex(other, inc); ok {
 			violations = append(violations, v)
 		}
-		if v, ok := findRevisionMismatch(inc, other); ok {
+		if v, ok := findRevisionGapAtIndex(inc, other); ok {
 			violations = append(violations, v)
 		}
 	}
@@ -207,9 +207,9 @@ func (inc *incarnation) addFloor(floor revisionFloor) {
 	inc.floors = kept
 }
 
-// findRevisionMismatch checks whether behind has applied a log index at which
+// findRevisionGapAtIndex checks whether behind has applied a log index at which
 // ahead had reached a higher revision than behind has now.
-func findRevisionMismatch(ahead, behind *incarnation) (RevisionMismatch, bool) {
+func findRevisionGapAtIndex(ahead, behind *incarnation) (RevisionMismatch, bool) {
 	if !ahead.commitIndexTrusted || !behind.hasPrevious {
 		return RevisionMismatch{}, false
 	}
@@ -532,7 +532,7 @@ func (m *Monitor) burstLimit(view *cluster.View, roundStart time.Time) int {
 	switch {
 	case allEqual || len(statuses) < 2 || len(m.pendingRevisionMismatches) > 0:
 		return 0
-	case !m.revisionChangedAt.Before(roundStart):
+	case !m.anyRevisionChangedAt.Before(roundStart):
 		return maxBurstRequests
 	case slices.ContainsFunc(statuses, func(s StatusSample) bool { return s.Revision != statuses[0].Revision }):
 		return burstBatchSize

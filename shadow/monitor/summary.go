@@ -112,5 +112,5 @@ func (m *Monitor) Summary() Summary {
 // received a snapshot does not report its applied index.
 func (m *Monitor) revisionsMatched(a, b StatusSample) bool {
 	_, equal := m.history.equalAtCommonIndex(a.MemberID, b.MemberID, time.Time{})
-	return equal || m.revisionChangedAt.IsZero() && a.Revision == b.Revision
+	return equal || m.anyRevisionChangedAt.IsZero() && a.Revision == b.Revision
 }

@@ -23,7 +23,7 @@ func TestNextBatch_WaitsUntilFullOrWindowEnds(t *testing.T) {
 				go func() {
 					for i := range tc.numTasks {
 						task := newTask(TriggerWrite, fmt.Sprint(i))
-						task.ObservedAt, task.estimatedRecordBytes = startedAt, tc.expectedBytes
+						task.ObservedAt, task.estimatedKeyValueBytes = startedAt, tc.expectedBytes
 						s.enqueueTo(s.batchQueue, task)
 					}
 				}()

@@ -16,9 +16,9 @@ type Metrics struct {
 	callCounters map[Trigger]map[DropReason]prometheus.Counter
 	drops, skips *prometheus.CounterVec
 
-	noopWrites, verifiedWrites prometheus.Counter
-	verificationDelay          prometheus.Histogram
-	recentWrites               writeCountWindow
+	writesWithoutEffect, verifiedWrites prometheus.Counter
+	verificationDelay                   prometheus.Histogram
+	recentWrites                        writeCountWindow
 
 	// Sampled is the number of calls that were selected for capture.
 	Sampled atomic.Int64
@@ -73,7 +73,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		skips: counter("parallax_shadow_samples_skipped_total",
 			"Total number of sampled client requests from which no key to check could be determined, by reason.",
 			"reason"),
-		noopWrites: counter("parallax_shadow_noop_writes_total",
+		writesWithoutEffect: counter("parallax_shadow_noop_writes_total",
 			"Total number of sampled write requests that changed no key, such as read-only transactions.",
 		).WithLabelValues(),
 		verifiedWrites: counter("parallax_shadow_verified_writes_total",
@@ -121,8 +121,8 @@ func (m *Metrics) recordSamplingDecision(trigger Trigger, reason DropReason) {
 
 // recordNoopWrite counts a captured write request that changed no key.
 func (m *Metrics) recordNoopWrite(observedAt time.Time) {
-	m.noopWrites.Inc()
-	m.recentWrites.add(observedAt, writeCounts{noop: 1})
+	m.writesWithoutEffect.Inc()
+	m.recentWrites.add(observedAt, writeCounts{withoutEffect: 1})
 }
 
 // recordVerifiedWrite counts a write request whose last key has been verified.

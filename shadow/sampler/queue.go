@@ -142,7 +142,7 @@ func (q *taskQueue) pop(window int) *Task {
 	if q.numTasks == 0 {
 		return nil
 	}
-	list := q.nextListIndex()
+	list := q.nextRoundRobinList()
 	n := len(q.lists[list])
 	return q.remove(list, n-1-rand.IntN(min(max(window, 1), n)))
 }
@@ -156,20 +156,20 @@ func (q *taskQueue) popBatch(maxTasks int, preferAfter time.Time) []*Task {
 	defer q.mu.Unlock()
 	batch := make([]*Task, 0, min(maxTasks, q.numTasks))
 	for size := 0; len(batch) < cap(batch) && size < maxBatchBytes; {
-		list := q.nextListIndex()
+		list := q.nextRoundRobinList()
 		tasks := q.lists[list]
 		isPreferred := func(i int) bool { return tasks[i].ObservedAt.After(preferAfter) }
 		task := q.remove(list, sort.Search(len(tasks)-1, isPreferred))
 		batch = append(batch, task)
-		size += task.estimatedRecordBytes
+		size += task.estimatedKeyValueBytes
 	}
 	return batch
 }
 
-// nextListIndex returns the index of the list whose turn it is or, if that list
-// is empty, of the first list that is not. q.mu must be held, and the queue
-// must not be empty.
-func (q *taskQueue) nextListIndex() int {
+// nextRoundRobinList returns the index of the list whose turn it is or, if that
+// list is empty, of the first list that is not. q.mu must be held, and the
+// queue must not be empty.
+func (q *taskQueue) nextRoundRobinList() int {
 	rotation := [...]int{failedWriteList, writeList, writeList, otherTriggersList}
 	preferred := rotation[q.numPopped%len(rotation)]
 	q.numPopped++

@@ -112,11 +112,11 @@ func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 	}
 }
 
-// chargeUnbatchedCall takes additional tokens from the capture limiter if a
+// penalizeUnbatchedWrite takes additional tokens from the capture limiter if a
 // write produced no task that can be batched. The capture rate for writes
 // assumes batching, so such writes would otherwise be captured faster than is
 // useful.
-func (l *captureLimiters) chargeUnbatchedCall(trigger Trigger) {
+func (l *captureLimiters) penalizeUnbatchedWrite(trigger Trigger) {
 	if trigger == TriggerWrite {
 		l.charge(trigger, unbatchedWritePenaltyTokens)
 	}

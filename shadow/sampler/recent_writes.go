@@ -41,11 +41,11 @@ type RecentWrites struct {
 
 // writeCounts holds the number of write requests that were offered for capture,
 // that turned out to change nothing, and that were verified.
-type writeCounts struct{ offered, noop, verified int64 }
+type writeCounts struct{ offered, withoutEffect, verified int64 }
 
 func (c *writeCounts) add(other writeCounts) {
 	c.offered += other.offered
-	c.noop += other.noop
+	c.withoutEffect += other.withoutEffect
 	c.verified += other.verified
 }
 
@@ -100,7 +100,7 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 	// Clamp the results. A request is counted as offered when it starts, but as a
 	// no-op or as verified at the time of its response, so the window may contain
 	// the outcome of a request without its start.
-	observed := max(0, sum.offered-sum.noop)
+	observed := max(0, sum.offered-sum.withoutEffect)
 	return RecentWrites{
 		Window:   recentWindowSeconds * time.Second,
 		Observed: observed,
@@ -108,10 +108,10 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 	}
 }
 
-// shareUnverifiedCounter makes the tasks for the written keys of one request
+// linkTasksOfRequest makes the tasks for the written keys of one request
 // share a counter, so that the request counts as verified when the last of them
 // is.
-func shareUnverifiedCounter(tasks []*Task) {
+func linkTasksOfRequest(tasks []*Task) {
 	numUnverified := new(atomic.Int32)
 	for _, task := range tasks {
 		numUnverified.Add(1)

@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// referenceDelay is how long an event of the reference watch waits before its
-	// task is queued, so that the proxy can observe the response to the same write
-	// first and the key is not checked twice. The wait counts toward batchWindow,
-	// the time for which a task waits for its batch to fill anyway, and so does
-	// not delay a check on a quiet cluster.
-	referenceDelay = 250 * time.Millisecond
+	// referenceWatchDelay is how long an event of the reference watch waits before
+	// its task is queued, so that the proxy can observe the response to the same
+	// write first and the key is not checked twice. The wait counts toward
+	// batchWindow, the time for which a task waits for its batch to fill anyway,
+	// and so does not delay a check on a quiet cluster.
+	referenceWatchDelay = 250 * time.Millisecond
 	// maxTasksPerRevision limits how many keys of one revision are checked, which
 	// keeps the deletion of a large range from using up the rate limit. It equals
 	// the default of etcd's --max-txn-ops.
@@ -48,11 +48,11 @@ func (p *sampledRevisionSet) take(revision int64) bool {
 	return p[revision%int64(len(p))].CompareAndSwap(revision, 0)
 }
 
-// ObserveReferenceEvents creates tasks to compare the keys in one response of
-// the reference watch, which is Parallax's own watch of all keys and runs on
+// ObserveReferenceWatchEvents creates tasks to compare the keys in one response
+// of the reference watch, which is Parallax's own watch of all keys and runs on
 // the member with the ID source. It never blocks, and retains neither events
 // nor their values.
-func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccpb.Event) {
+func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*mvccpb.Event) {
 	if s.isPausedOrDisabled() {
 		return
 	}
@@ -61,7 +61,7 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 	for _, event := range events {
 		kv := event.GetKv()
 		if len(tasks) > 0 && tasks[0].Revision != kv.GetModRevision() {
-			s.bufferReferenceTasks(tasks)
+			s.bufferReferenceWatchTasks(tasks)
 			tasks = nil
 		}
 		if kv.GetModRevision() < firstWriteRevision || len(kv.GetKey()) == 0 {
@@ -72,23 +72,23 @@ func (s *Sampler) ObserveReferenceEvents(source quorum.MemberID, events []*mvccp
 			continue
 		}
 		tasks = append(tasks, &Task{
-			Range:                kvcheck.Range{Key: bytes.Clone(kv.GetKey()), Revision: kv.GetModRevision()},
-			Trigger:              TriggerReferenceWatch,
-			Method:               methodWatch,
-			ServedBy:             source,
-			ObservedAt:           now,
-			callRevealsValue:     true,
-			estimatedRecordBytes: len(kv.GetKey()) + len(kv.GetValue()),
+			Range:                  kvcheck.Range{Key: bytes.Clone(kv.GetKey()), Revision: kv.GetModRevision()},
+			Trigger:                TriggerReferenceWatch,
+			Method:                 methodWatch,
+			ServedBy:               source,
+			ObservedAt:             now,
+			callRevealsValue:       true,
+			estimatedKeyValueBytes: len(kv.GetKey()) + len(kv.GetValue()),
 		})
 	}
 	if len(tasks) > 0 {
-		s.bufferReferenceTasks(tasks)
+		s.bufferReferenceWatchTasks(tasks)
 	}
 }
 
-// bufferReferenceTasks passes the tasks of one revision to
-// processReferenceTasks, or drops them if the buffer is full.
-func (s *Sampler) bufferReferenceTasks(tasks []*Task) {
+// bufferReferenceWatchTasks passes the tasks of one revision to
+// processReferenceWatchTasks, or drops them if the buffer is full.
+func (s *Sampler) bufferReferenceWatchTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
 	// Drop the tasks if they would take s.bufferedBytes above half of its limit.
 	// That limit is shared with proxied calls, for which the other half stays
@@ -99,7 +99,7 @@ func (s *Sampler) bufferReferenceTasks(tasks []*Task) {
 		return
 	}
 	select {
-	case s.referenceTasks <- tasks:
+	case s.referenceWatchTasks <- tasks:
 	default:
 		s.bufferedBytes.Add(-size)
 		s.cfg.Metrics.RecordDrop(DropQueueFull)
@@ -113,16 +113,17 @@ func totalMemoryBytes(tasks []*Task) (n int64) {
 	return n
 }
 
-// processReferenceTasks takes the tasks that were created from the reference
-// watch's events, one revision at a time, and queues them for checking once
-// referenceDelay has passed. It returns when ctx is canceled.
-func (s *Sampler) processReferenceTasks(ctx context.Context) {
+// processReferenceWatchTasks takes the tasks that were created from the
+// reference watch's events, one revision at a time, and queues them for
+// checking once referenceWatchDelay has passed. It returns when ctx is
+// canceled.
+func (s *Sampler) processReferenceWatchTasks(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case tasks := <-s.referenceTasks:
-			if remaining := referenceDelay - time.Since(tasks[0].ObservedAt); remaining > 0 {
+		case tasks := <-s.referenceWatchTasks:
+			if remaining := referenceWatchDelay - time.Since(tasks[0].ObservedAt); remaining > 0 {
 				// Wait for at least writeDelay, so that several revisions become due
 				// together and a busy cluster does not need a timer for each write.
 				select {
@@ -132,16 +133,16 @@ func (s *Sampler) processReferenceTasks(ctx context.Context) {
 				}
 			}
 			s.bufferedBytes.Add(-totalMemoryBytes(tasks))
-			s.cfg.Guard.RunWithRecover(func() { s.enqueueReferenceTasks(tasks) })
+			s.cfg.Guard.RunWithRecover(func() { s.enqueueReferenceWatchTasks(tasks) })
 		}
 	}
 }
 
-// enqueueReferenceTasks queues the tasks that were created for one revision
-// from the events of the reference watch (Parallax's own watch of all keys),
-// unless a proxied request has produced tasks for the same keys. It drops the
-// tasks that were verified recently or are rate limited.
-func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
+// enqueueReferenceWatchTasks queues the tasks that were created for one
+// revision from the events of the reference watch (Parallax's own watch of all
+// keys), unless a proxied request has produced tasks for the same keys. It
+// drops the tasks that were verified recently or are rate limited.
+func (s *Sampler) enqueueReferenceWatchTasks(tasks []*Task) {
 	if s.sampledRevisions.take(tasks[0].Revision) {
 		return
 	}
@@ -153,7 +154,7 @@ func (s *Sampler) enqueueReferenceTasks(tasks []*Task) {
 			s.cfg.Metrics.RecordDrop(DropRecentlyVerified)
 			continue
 		}
-		isBatched := canBatch && task.isBatchable() && task.estimatedRecordBytes < defaultCaptureBytes
+		isBatched := canBatch && task.isBatchable() && task.estimatedKeyValueBytes < defaultCaptureBytes
 		if !isBatched && s.hasBacklog(limiters.Rates) || !limiters.byTrigger[TriggerReferenceWatch].Allow() {
 			s.cfg.Metrics.RecordDrop(DropRateLimited)
 			continue

@@ -27,7 +27,7 @@ func queuedTasksAfter(t *testing.T, s *Sampler, f func()) map[Trigger][]*Task {
 	defer cancel()
 	go s.Run(ctx)
 	f()
-	time.Sleep(2 * referenceDelay)
+	time.Sleep(2 * referenceWatchDelay)
 	tasks := map[Trigger][]*Task{}
 	for task := s.queue.pop(1); task != nil; task = s.queue.pop(1) {
 		tasks[task.Trigger] = append(tasks[task.Trigger], task)
@@ -45,7 +45,7 @@ func TestObserveReferenceEvents_SkipsOnlyFullyCapturedWrites(t *testing.T) {
 		responseDelay          time.Duration
 	}{
 		{"response first", 2, 0, 0},
-		{"event first", 2, 0, referenceDelay / 2},
+		{"event first", 2, 0, referenceWatchDelay / 2},
 		{"more keys than a call yields tasks for", maxTasksPerCategory + 1, maxTasksPerCategory + 1, 0},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -56,7 +56,7 @@ func TestObserveReferenceEvents_SkipsOnlyFullyCapturedWrites(t *testing.T) {
 				tasks := queuedTasksAfter(t, s, func() {
 					time.AfterFunc(tc.responseDelay, func() { s.Observe(call) })
 					synctest.Wait()
-					s.ObserveReferenceEvents(1, referenceEvents(proxied[0].Revision, tc.numKeys))
+					s.ObserveReferenceWatchEvents(1, referenceEvents(proxied[0].Revision, tc.numKeys))
 				})
 				if got := len(tasks[TriggerReferenceWatch]); got != tc.wantReference {
 					t.Errorf("got %d tasks from the reference watch, want %d", got, tc.wantReference)
@@ -74,7 +74,7 @@ func TestObserveReferenceEvents_DoesNotAffectVerifiedShare(t *testing.T) {
 		s := newTestSampler(unlimitedRates)
 		s.RequestCaptureLimit(methodPut)
 		tasks := queuedTasksAfter(t, s, func() {
-			s.ObserveReferenceEvents(1, append(referenceEvents(5, 1), referenceEvents(6, 2)...))
+			s.ObserveReferenceWatchEvents(1, append(referenceEvents(5, 1), referenceEvents(6, 2)...))
 		})[TriggerReferenceWatch]
 		if len(tasks) != 3 {
 			t.Fatalf("got %d tasks, want 3", len(tasks))
@@ -103,7 +103,7 @@ func TestObserveReferenceEvents_RespectsLimits(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newTestSampler(tc.rates, func(cfg *Config) { cfg.Guard = tc.guard })
-				tasks := queuedTasksAfter(t, s, func() { s.ObserveReferenceEvents(1, referenceEvents(5, 1000)) })
+				tasks := queuedTasksAfter(t, s, func() { s.ObserveReferenceWatchEvents(1, referenceEvents(5, 1000)) })
 				if got := len(tasks[TriggerReferenceWatch]); got != tc.want {
 					t.Errorf("got %d tasks, want %d", got, tc.want)
 				}

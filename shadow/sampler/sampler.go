@@ -114,9 +114,9 @@ type Sampler struct {
 	// They are separate so that reads do not wait for writeDelay. Watch events
 	// count as writes.
 	readCalls, writeCalls chan Call
-	// referenceTasks buffers the tasks from the reference watch, with one element
-	// for each revision.
-	referenceTasks chan []*Task
+	// referenceWatchTasks buffers the tasks from the reference watch, with one
+	// element for each revision.
+	referenceWatchTasks chan []*Task
 	// bufferedBytes is the total size of the contents of these three channels.
 	bufferedBytes atomic.Int64
 	// sampledRevisions holds the revisions that need no task from the reference
@@ -156,7 +156,7 @@ func New(cfg Config) *Sampler {
 		batchQueue: newTaskQueue(queueSize),
 		verified:   verified,
 
-		referenceTasks: make(chan []*Task, queueSize),
+		referenceWatchTasks: make(chan []*Task, queueSize),
 	}
 	s.SetRates(cfg.Rates)
 	return s
@@ -192,7 +192,7 @@ func (s *Sampler) Observe(call Call) {
 func (s *Sampler) Run(ctx context.Context) {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.processCalls(ctx, s.readCalls, 0) })
-	wg.Go(func() { s.processReferenceTasks(ctx) })
+	wg.Go(func() { s.processReferenceWatchTasks(ctx) })
 	s.processCalls(ctx, s.writeCalls, writeDelay)
 	wg.Wait()
 }
@@ -236,7 +236,7 @@ func (s *Sampler) processCall(call Call) {
 	numBatchable := countBatchable(tasks)
 	canBatch := numBatchable > 0 && call.isFullyCaptured() && s.canBatch()
 	if !canBatch {
-		s.limiters.Load().chargeUnbatchedCall(triggerForMethod(call.Method))
+		s.limiters.Load().penalizeUnbatchedWrite(triggerForMethod(call.Method))
 	}
 	for _, task := range tasks {
 		task.ObservedAt = call.observedAt
@@ -259,7 +259,7 @@ func (s *Sampler) processCall(call Call) {
 		}
 		switch {
 		case canBatch && task.isBatchable():
-			task.estimatedRecordBytes = call.capturedBytes() / numBatchable
+			task.estimatedKeyValueBytes = call.capturedBytes() / numBatchable
 			s.enqueueTo(s.batchQueue, task)
 		case len(task.delays) == 0:
 			s.enqueue(task)

@@ -103,9 +103,9 @@ type Task struct {
 	// callRevealsValue is true if the call contained the value that the key has at
 	// the task's revision, or showed that it has none.
 	callRevealsValue bool
-	// estimatedRecordBytes estimates the size of the key's record. It is set only
+	// estimatedKeyValueBytes estimates the size of the key's record. It is set only
 	// for tasks that are batched.
-	estimatedRecordBytes int
+	estimatedKeyValueBytes int
 	// unverifiedTasksInRequest is shared by the tasks for the keys that one request
 	// wrote, and counts those that have not been verified. It is nil for other
 	// tasks, and if the request may have written a key that has no task.

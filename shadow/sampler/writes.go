@@ -97,7 +97,7 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
 	if !keys.mayHaveMissedWrites && len(tasks) == len(keys.written) {
-		shareUnverifiedCounter(tasks)
+		linkTasksOfRequest(tasks)
 	}
 	tasks = appendTasks(tasks, keys.unwritten, untakenBranchTask, untakenBranchRevision, randIntN)
 	tasks = appendTasks(tasks, keys.read, readTask, 0, randIntN)

@@ -73,7 +73,7 @@ Exit codes:
 			"-o json, the divergence log, or the response of /v1/incident/keys")
 	f.addTo(cmd, system)
 
-	cmd.Args = rejectSnapshotArgs
+	cmd.Args = rejectArgsWithHint
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		err := f.parse()
 		if err != nil {
@@ -138,9 +138,9 @@ func (f *checkFlags) parse() error {
 	return nil
 }
 
-// rejectSnapshotArgs rejects all arguments. The usual mistakes are to pass a
+// rejectArgsWithHint rejects all arguments. The usual mistakes are to pass a
 // snapshot file, or to pass a key as one would to etcdctl.
-func rejectSnapshotArgs(cmd *cobra.Command, args []string) error {
+func rejectArgsWithHint(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}

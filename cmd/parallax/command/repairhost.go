@@ -58,7 +58,7 @@ func (c *hostCommandBuilder) addMemberFlags() {
 func (c *hostCommandBuilder) addConnectionFlags() {
 	c.target = &etcdclient.Target{}
 	c.target.AddFlags(c.cmd.Flags(), c.system)
-	c.host.Cluster = host.LiveCluster{Target: c.target}
+	c.host.Cluster = host.ClusterStatusClient{Target: c.target}
 }
 
 func (c *hostCommandBuilder) addStartTimeoutFlag() {

@@ -57,7 +57,7 @@ Exit codes:
 		if err != nil || c.host.ConfirmOptions.DryRun {
 			return err
 		}
-		f.IsTiebreak = true
+		f.InspectsStoppedMember = true
 		return check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
 	})
 }

@@ -61,7 +61,7 @@ Exit codes:
 	flags.StringVar(&opts.EarlierSnapshotPath, "snapshot", "",
 		"earlier snapshot of a kept member, which supplies history that has since been compacted (default: the "+
 			"snapshot of the current or most recent repair, if it is on this host)")
-	flags.StringVar(&opts.ValuesFile, "save-values", "",
+	flags.StringVar(&opts.ValuesOutputPath, "save-values", "",
 		"new file, readable only by its owner, that receives each lost write as a line of JSON, with the value "+
 			"that the cluster kept; keys and values are in base64 and are not redacted")
 	flags.Var(config.ByteSizeValue(&opts.MaxReadBytesPerSecond, 0), "rate",

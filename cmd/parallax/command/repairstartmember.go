@@ -30,7 +30,7 @@ started member may receive its data.` + hostExitCodes,
 	var o host.StartOptions
 	c.cmd.Flags().BoolVar(&o.SkipCorruptCheck, "skip-corrupt-check", false,
 		"temporarily disable etcd's initial corruption check; with kubeadm, restore-config enables it again")
-	c.cmd.Flags().BoolVar(&o.SkipBackup, "skip-copy", false,
+	c.cmd.Flags().BoolVar(&o.SkipDataBackup, "skip-copy", false,
 		"do not copy the data, because you have copied it yourself")
 	return c.build(func(ctx context.Context) error { return c.host.StartMember(ctx, c.memberID, o) })
 }

@@ -32,7 +32,7 @@ in docs/runbook.md in the Parallax repository.`,
   parallax runbook 18667`,
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			var topics []string
-			for topic, title := range runbook.Topics() {
+			for topic, title := range runbook.TitlesByTopic() {
 				if len(args) == 0 {
 					topics = append(topics, cobra.CompletionWithDesc(topic, title))
 				}

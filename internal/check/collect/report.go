@@ -36,20 +36,20 @@ func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *rep
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
 			"The result of the consistency check (%s) is missing or unreadable.", bundle.CheckResultFileName))
 	} else {
-		finding = addCheckResult(r, saved, startedAt)
+		finding = copyCheckOutcome(r, saved, startedAt)
 	}
 
 	r.Summary = "all files were saved in " + b.Path + ", and " + finding
-	if missing := addFiles(r, b, startedAt); len(missing) > 0 {
+	if missing := listBundleFiles(r, b, startedAt); len(missing) > 0 {
 		r.Summary = report.JoinWords(missing) + " could not be saved in " + b.Path + ", and " + finding
 	}
 	return r
 }
 
-// addCheckResult copies the outcome of the check that is saved in the bundle to
-// r, and returns a clause that describes it. It omits everything that can
+// copyCheckOutcome copies the outcome of the check that is saved in the bundle
+// to r, and returns a clause that describes it. It omits everything that can
 // contain a key, because key names in a bundle are not redacted.
-func addCheckResult(r, bundledCheck *report.Report, startedAt time.Time) (summaryClause string) {
+func copyCheckOutcome(r, bundledCheck *report.Report, startedAt time.Time) (summaryClause string) {
 	r.Status = bundledCheck.Status
 	r.DifferenceCounts = bundledCheck.DifferenceCounts
 	for _, m := range bundledCheck.Members {
@@ -89,9 +89,9 @@ func addCheckResult(r, bundledCheck *report.Report, startedAt time.Time) (summar
 	return summaryClause
 }
 
-// addFiles adds the contents of b to r, and returns a description of each
-// missing item. If all files of a member are missing, they are one item.
-func addFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing []string) {
+// listBundleFiles adds the contents of b to r, and returns a description of
+// each missing item. If all files of a member are missing, they are one item.
+func listBundleFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing []string) {
 	r.Bundle = &report.DiagnosticBundle{Path: b.Path}
 	oldestSnapshotAt := startedAt
 	for _, entry := range b.Files {
@@ -161,15 +161,15 @@ func formatText(r *report.Report, interrupted bool) string {
 	opts := report.TextOptions{Color: cli.UseColor(), AdviceLines: nextStepAdvice(r, interrupted)}
 	if r.Status == report.StatusDivergent {
 		if counts := report.DescribeCounts(r.DifferenceCounts); counts != nil {
-			opts.DetailLines = []string{"The check found that " + report.JoinWords(counts) + "."}
+			opts.LinesAfterTables = []string{"The check found that " + report.JoinWords(counts) + "."}
 		}
-		opts.DetailLines = append(opts.DetailLines,
+		opts.LinesAfterTables = append(opts.LinesAfterTables,
 			"The differences are listed in "+filepath.Join(r.Bundle.Path, bundle.CheckResultFileName)+".")
 	}
 
 	// Print a copy of the report without its snapshots and difference counts. The
 	// table of snapshots is meant for files that have been compared, and
-	// opts.DetailLines already describes the differences.
+	// opts.LinesAfterTables already describes the differences.
 	text := *r
 	text.Snapshots, text.DifferenceCounts = nil, report.DifferenceCounts{}
 	_ = text.WriteText(&b, opts) // A strings.Builder never fails.

@@ -50,7 +50,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	defer s.Close()
 
 	phases := cli.NewProgress(stderr)
-	phases.StatusLineOnly = !o.Verbose
+	phases.EphemeralMessages = !o.Verbose
 	outcome, err := s.Observe(ctx, session.ObserveOptions{
 		MonitorDuration: o.MonitorDuration,
 		FullScan:        o.MonitorDuration > session.DefaultMonitorDuration,

@@ -30,18 +30,18 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 	} else {
 		opts := report.TextOptions{Verbose: o.Verbose, Brief: planText != "", Color: cli.UseColor()}
 		if opts.Brief && !opts.Verbose {
-			rewordSnapshotTransferWarning(r)
+			rewordUnverifiedMajorityWarning(r)
 		}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
 	return cli.ExitErrorFor(r, err)
 }
 
-// rewordSnapshotTransferWarning rewords the warning that one member of the
+// rewordUnverifiedMajorityWarning rewords the warning that one member of the
 // majority may have received its data from another in a raft snapshot, if the
 // plan removes a member. The new text tells the operator to stop the divergent
 // member first, and to investigate the warning afterwards.
-func rewordSnapshotTransferWarning(r *report.Report) {
+func rewordUnverifiedMajorityWarning(r *report.Report) {
 	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
 	removesMember := slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval)
 	for i, warning := range r.Warnings {
@@ -67,10 +67,10 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 		sections = append(sections, knownBugLines(r, false))
 	}
 	for _, lines := range append(sections, hashTable(r)) {
-		if len(lines) > 0 && len(opts.DetailLines) > 0 {
-			opts.DetailLines = append(opts.DetailLines, "")
+		if len(lines) > 0 && len(opts.LinesAfterTables) > 0 {
+			opts.LinesAfterTables = append(opts.LinesAfterTables, "")
 		}
-		opts.DetailLines = append(opts.DetailLines, lines...)
+		opts.LinesAfterTables = append(opts.LinesAfterTables, lines...)
 	}
 	opts.AdviceLines = append(moveClientsAdvice(r), bulleted("Next steps:", r.Diagnosis.NextSteps)...)
 	if opts.AdviceLines != nil {

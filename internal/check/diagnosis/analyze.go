@@ -74,7 +74,7 @@ func Analyze(obs Observations) Conclusion {
 	}
 
 	reasons, warnings := obs.coverageGaps()
-	c.InconclusiveReasons = slices.Concat(c.InconclusiveReasons, obs.interruptionNotices(), reasons)
+	c.InconclusiveReasons = slices.Concat(c.InconclusiveReasons, obs.interruptedReadNotices(), reasons)
 	c.Warnings = append(c.Warnings, warnings...)
 	if c.Verdict == verify.Consistent && len(c.InconclusiveReasons) > 0 {
 		c.Verdict = verify.Inconclusive
@@ -102,7 +102,7 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		cause, summary := Cause(info.RunbookSection), info.Summary
 		confirmed := o.hasDivergence(info.Rule)
 		if info.Rule == verify.RuleRevision {
-			differsOnlyInRevisions := func(d Divergence) bool { return d.OnlyRevisionsDiffer }
+			differsOnlyInRevisions := func(d Divergence) bool { return d.OnlyKeyRevisionsDiffer }
 			confirmed = confirmed || slices.ContainsFunc(o.Divergences, differsOnlyInRevisions)
 			if description := o.describeDifferentInitialData(); description != "" {
 				cause, summary = CauseRestore, description
@@ -111,7 +111,7 @@ func (o *Observations) analyzeDivergences() Conclusion {
 		if !confirmed {
 			continue
 		}
-		if cause == CauseStorage && o.hasDivergentTxnBug() {
+		if cause == CauseStorage && o.hasVersionWithTxnBug() {
 			summary = storageOrTxnSummary
 		}
 
@@ -228,10 +228,10 @@ func (o *Observations) describeCorruptAlarm(divergent []quorum.MemberID) string 
 		corruptAlarmCaveat
 }
 
-// interruptionNotices describes each read during which a connection broke.
-func (o *Observations) interruptionNotices() []report.Notice {
+// interruptedReadNotices describes each read during which a connection broke.
+func (o *Observations) interruptedReadNotices() []report.Notice {
 	var notices []report.Notice
-	for _, interruption := range o.KeyScan.InterruptedReads {
+	for _, interruption := range o.KeyScan.InterruptedReadMessages {
 		notices = append(notices, report.Noticef(report.CodeRangeQuarantined, "%s. %s",
 			interruption, InterruptionWarning).WithMembers(FormatIDs(o.KeyScan.DisconnectedMembers)...))
 	}
@@ -251,7 +251,7 @@ type healthProblem struct {
 // divergence was confirmed. The verdict is inconclusive if there is another
 // problem.
 func (o *Observations) analyzeWithoutDivergence() Conclusion {
-	if len(o.KeyScan.InterruptedReads) > 0 {
+	if len(o.KeyScan.InterruptedReadMessages) > 0 {
 		return Conclusion{
 			Verdict:     verify.Inconclusive,
 			Cause:       CauseMemberLost,
@@ -431,9 +431,9 @@ func formatMemberList(members []monitor.MemberInfo) string {
 	return strings.Join(entries, ", ")
 }
 
-// hasDivergentTxnBug reports whether any member runs a version in which only the
-// member that serves a transaction can reject it (etcd #18667).
-func (o *Observations) hasDivergentTxnBug() bool {
+// hasVersionWithTxnBug reports whether any member runs a version in which only
+// the member that serves a transaction can reject it (etcd #18667).
+func (o *Observations) hasVersionWithTxnBug() bool {
 	const issue = 18667
 	return slices.ContainsFunc(etcdbugs.All(), func(bug etcdbugs.Bug) bool {
 		isAffected := func(m Member) bool { return bug.Affects(m.Version) }

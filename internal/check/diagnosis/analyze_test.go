@@ -311,7 +311,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.updateAllMembers(func(m *Member) { m.Leader = 0 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: `"a" (mod_revision)`, OnlyRevisionsDiffer: true,
+				Rule: verify.RuleKey, Subject: `"a" (mod_revision)`, OnlyKeyRevisionsDiffer: true,
 				Groups: []AgreeingGroup{
 					{Members: memberIDs{1}, StateDescription: "mod_revision 8"},
 					{Members: memberIDs{2}, StateDescription: "mod_revision 7"},
@@ -546,7 +546,7 @@ var analyzeTests = []struct {
 	{
 		name:         "a member disconnected during a read",
 		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.KeyScan.InterruptedReads = []string{"m2 was lost"} },
+		modify:       func(obs *Observations) { obs.KeyScan.InterruptedReadMessages = []string{"m2 was lost"} },
 		wantVerdict:  verify.Inconclusive,
 		wantIssues:   []int{22376},
 		wantCause:    CauseMemberLost,
@@ -591,7 +591,7 @@ var analyzeTests = []struct {
 	{
 		name:         "an idle cluster rejects linearizable reads",
 		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.RevisionUnverifiedMembers = memberIDs{1, 2} },
+		modify:       func(obs *Observations) { obs.MembersWithoutRevisionAtIndex = memberIDs{1, 2} },
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "m1 and m2 neither applied a write nor served a linearizable read",
 	},
@@ -599,7 +599,7 @@ var analyzeTests = []struct {
 		name:    "writes are too frequent to sample members at the same index",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.RevisionUnverifiedPairs = []monitor.MemberPair{{A: 1, B: 2}}
+			obs.PairsWithoutRevisionMatch = []monitor.MemberPair{{A: 1, B: 2}}
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "never observed at the same revision and raft index: m1 and m2",
@@ -608,7 +608,7 @@ var analyzeTests = []struct {
 		name:    "a learner is idle",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[2].Learner, obs.RevisionUnverifiedMembers = true, memberIDs{3}
+			obs.Members[2].Learner, obs.MembersWithoutRevisionAtIndex = true, memberIDs{3}
 		},
 		wantVerdict: verify.Consistent,
 	},

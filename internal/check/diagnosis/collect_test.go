@@ -307,7 +307,7 @@ func TestCollect_StopsKeyScanWhenReadCrashesMember(t *testing.T) {
 		if got.Verdict == verify.Divergent || obs.KeyScan.NumKeysCompared != 0 {
 			t.Fatalf("got %+v and key scan %+v, want no divergence and no compared keys", got, obs.KeyScan)
 		}
-		if len(obs.KeyScan.InterruptedReads) == 1 && got.Cause == CauseMemberLost {
+		if len(obs.KeyScan.InterruptedReadMessages) == 1 && got.Cause == CauseMemberLost {
 			return
 		}
 	}

@@ -21,10 +21,10 @@ type Divergence struct {
 	// DisplayKey is the etcd key on which the members disagree, formatted for
 	// display. It is empty if the divergence is not about a key.
 	DisplayKey string
-	// ReportedKey is the same key as it is written in a [report.Difference], and
+	// KeyForReport is the same key as it is written in a [report.Difference], and
 	// Revision is the revision at which it was compared.
-	ReportedKey string
-	Revision    int64
+	KeyForReport string
+	Revision     int64
 	// NumOmittedKeys counts the further keys that differ in the same way, but are
 	// not listed.
 	NumOmittedKeys int64
@@ -34,10 +34,10 @@ type Divergence struct {
 	// others are missing.
 	Groups []AgreeingGroup
 
-	// OnlyRevisionsDiffer is set by the key check if the key differs only in its
+	// OnlyKeyRevisionsDiffer is set by the key check if the key differs only in its
 	// revision numbers. That is true of every key that is written after a
 	// member has skipped a log entry.
-	OnlyRevisionsDiffer bool
+	OnlyKeyRevisionsDiffer bool
 
 	// MinRevisionGap is set by the revision check. It is a lower bound on the
 	// difference between the groups' revisions.
@@ -60,9 +60,9 @@ type AgreeingGroup struct {
 	// have the key, and for the other checks.
 	Record *report.KeyMetadata
 
-	// HasNewerWrite is set by the key check if these members store the latest
+	// HasLatestKeyWrite is set by the key check if these members store the latest
 	// write to the key and other members are missing it.
-	HasNewerWrite bool
+	HasLatestKeyWrite bool
 }
 
 // newDivergence converts a divergence to its form in the report. For a key,

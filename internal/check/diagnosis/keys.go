@@ -166,7 +166,7 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	}
 	for _, interruption := range c.Quarantine.Interruptions() {
 		scan.Complete = false
-		scan.InterruptedReads = append(scan.InterruptedReads, interruption.Describe(c.formatRange))
+		scan.InterruptedReadMessages = append(scan.InterruptedReadMessages, interruption.Describe(c.formatRange))
 		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.MemberID)
 	}
 }
@@ -204,13 +204,13 @@ func (c *collector) recordKeyDivergence(diff verify.Divergence) {
 func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	divergence := newDivergence(diff)
 	divergence.DisplayKey = c.FormatKey(diff.Key, diff.MaxCreateRevision())
-	divergence.ReportedKey = divergence.DisplayKey
+	divergence.KeyForReport = divergence.DisplayKey
 	if c.ReportKey != nil {
-		divergence.ReportedKey = c.ReportKey(diff.Key, diff.MaxCreateRevision())
+		divergence.KeyForReport = c.ReportKey(diff.Key, diff.MaxCreateRevision())
 	}
 	divergence.Revision = diff.Revision
 	divergence.Subject = divergence.DisplayKey + " (" + diff.Fields.String() + ")"
-	divergence.OnlyRevisionsDiffer = diff.DiffersOnlyInRevisions()
+	divergence.OnlyKeyRevisionsDiffer = diff.DiffersOnlyInRevisions()
 
 	modRevision := func(group verify.Group) int64 {
 		if group.KV == nil {
@@ -226,7 +226,7 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	var earlierValues [][]byte
 	for i, group := range diff.Groups {
 		reported := &divergence.Groups[i]
-		reported.HasNewerWrite = modRevision(group) == maxModRevision && !divergence.OnlyRevisionsDiffer
+		reported.HasLatestKeyWrite = modRevision(group) == maxModRevision && !divergence.OnlyKeyRevisionsDiffer
 		if group.KV == nil {
 			continue
 		}
@@ -261,9 +261,9 @@ func (c *collector) newKeyMetadata(kv *verify.KV) *report.KeyMetadata {
 // into the same groups, have the key and its newest write in the same groups,
 // and either both or neither differ only in revisions.
 func sameDisagreementPattern(a, b Divergence) bool {
-	return a.OnlyRevisionsDiffer == b.OnlyRevisionsDiffer &&
+	return a.OnlyKeyRevisionsDiffer == b.OnlyKeyRevisionsDiffer &&
 		slices.EqualFunc(a.Groups, b.Groups, func(x, y AgreeingGroup) bool {
-			return x.HasNewerWrite == y.HasNewerWrite && (x.Record == nil) == (y.Record == nil) &&
+			return x.HasLatestKeyWrite == y.HasLatestKeyWrite && (x.Record == nil) == (y.Record == nil) &&
 				slices.Equal(x.Members, y.Members)
 		})
 }

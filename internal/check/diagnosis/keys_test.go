@@ -59,7 +59,7 @@ func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 		})
 		var got []quorum.MemberID
 		for _, g := range c.observations.Divergences[0].Groups {
-			if g.HasNewerWrite {
+			if g.HasLatestKeyWrite {
 				got = append(got, g.Members...)
 			}
 		}

@@ -60,8 +60,8 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.sourceMonitor = mon
 	obs.Divergences = append(divergences, obs.Divergences...)
 	obs.LeasesEqual = summary.LeasesEqual
-	obs.RevisionUnverifiedMembers = slices.Clone(summary.UntrustedMembers)
-	obs.RevisionUnverifiedPairs = summary.UnverifiedPairs
+	obs.MembersWithoutRevisionAtIndex = slices.Clone(summary.UntrustedMembers)
+	obs.PairsWithoutRevisionMatch = summary.UnverifiedPairs
 	obs.recordSnapshotTransfers(c.Members)
 
 	obs.Alarms = map[string][]quorum.MemberID{}
@@ -94,8 +94,8 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 		member.MemberList = summary.MemberLists[tracked.ID]
 		for _, check := range coverage {
 			if check.MemberID == tracked.ID && check.SkipReason != "" && !tracked.IsLearner {
-				member.FailedChecks = append(member.FailedChecks,
-					FailedCheck{Rule: check.Rule, Reason: check.SkipReason, Unsupported: check.Unsupported})
+				member.SkippedChecks = append(member.SkippedChecks,
+					SkippedCheck{Rule: check.Rule, Reason: check.SkipReason, Unsupported: check.Unsupported})
 			}
 		}
 	}

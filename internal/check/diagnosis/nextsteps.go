@@ -13,7 +13,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 	checkCommand := o.Commands.Check
 	runbookCommand := "parallax runbook " + string(c.Cause)
 	switch {
-	case len(o.KeyScan.InterruptedReads) > 0:
+	case len(o.KeyScan.InterruptedReadMessages) > 0:
 		return []string{
 			"Find out why the member disconnected, and restart it as described in: parallax runbook " +
 				string(CauseMemberLost),

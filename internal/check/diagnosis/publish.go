@@ -39,7 +39,7 @@ func (res *Result) Report() *report.Report {
 		}
 	}
 	for _, d := range obs.Divergences {
-		obs.addDifference(r, d)
+		obs.addDivergenceToReport(r, d)
 	}
 
 	for _, alarm := range slices.Sorted(maps.Keys(obs.Alarms)) {
@@ -92,7 +92,7 @@ func (o *Observations) memberStatus(m Member, c *Conclusion) report.MemberStatus
 		return report.MemberUnreachable
 	case !o.hasMembersToCompare(), o.Interrupted, o.KeyScan.NumKeysCompared == 0 && !o.KeyScan.Complete,
 		slices.Contains(o.KeyScan.SkippedMembers, m.ID), slices.Contains(o.KeyScan.DisconnectedMembers, m.ID),
-		!m.Learner && slices.Contains(o.RevisionUnverifiedMembers, m.ID):
+		!m.Learner && slices.Contains(o.MembersWithoutRevisionAtIndex, m.ID):
 		return report.MemberUnverified
 	}
 	return report.MemberOK
@@ -121,16 +121,16 @@ func (o *Observations) memberDetails(m Member) report.MemberDetails {
 	return details
 }
 
-// addDifference lists d in r, and counts it for the cluster and for each member
-// that differs from the majority.
-func (o *Observations) addDifference(r *report.Report, d Divergence) {
+// addDivergenceToReport lists d in r, and counts it for the cluster and for
+// each member that differs from the majority.
+func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 	var majority *AgreeingGroup
 	if i, ok := o.attribute(d).MajorityIndex(); ok {
 		majority = &d.Groups[i]
 	}
 	minority := o.Minority(d)
 	diff := report.Difference{
-		Type: differenceType(d, majority, d.Groups...), Key: d.ReportedKey, ComparedAtRevision: d.Revision,
+		Type: differenceType(d, majority, d.Groups...), Key: d.KeyForReport, ComparedAtRevision: d.Revision,
 		DivergentMemberIDs: FormatIDs(minority),
 	}
 	if d.Rule != verify.RuleKey {
@@ -169,7 +169,7 @@ func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGro
 		return report.LeaseMismatch
 	case d.Rule == verify.RuleMembership:
 		return report.MemberListMismatch
-	case d.OnlyRevisionsDiffer:
+	case d.OnlyKeyRevisionsDiffer:
 		return report.KeyRevisionMismatch
 	case majority != nil && majority.Record == nil:
 		return report.ExtraKey

@@ -44,22 +44,23 @@ type Observations struct {
 	Members []Member
 	// UnusableEndpoints lists the URLs that could not be used for comparisons.
 	UnusableEndpoints []UnusableEndpoint
-	// UnlistedEndpointMessages has a message for each configured endpoint that is
+	// NonMemberEndpointErrors has a message for each configured endpoint that is
 	// unreachable and is not the URL of any listed member.
-	UnlistedEndpointMessages []string
+	NonMemberEndpointErrors []string
 	// Interrupted is true if the diagnosis was canceled before it finished.
 	Interrupted bool
 	// MonitorDuration is how long [Collect] monitored revisions, leases and member
 	// lists. It is 0 if that phase did not finish.
 	MonitorDuration time.Duration
 
-	// RevisionUnverifiedMembers lists the members that neither applied a write nor
-	// served a linearizable read. Their revisions cannot be tied to a raft index.
-	RevisionUnverifiedMembers []quorum.MemberID
-	// RevisionUnverifiedPairs lists the pairs of members that were never seen at
+	// MembersWithoutRevisionAtIndex lists the members that neither applied a write
+	// nor served a linearizable read. Their revisions cannot be tied to a raft
+	// index.
+	MembersWithoutRevisionAtIndex []quorum.MemberID
+	// PairsWithoutRevisionMatch lists the pairs of members that were never seen at
 	// the same revision after the same raft log entry. This does not prove a
 	// divergence.
-	RevisionUnverifiedPairs []monitor.MemberPair
+	PairsWithoutRevisionMatch []monitor.MemberPair
 	// LeasesEqual reports whether the members were found to have the same
 	// leases. See [monitor.Summary].
 	LeasesEqual bool
@@ -126,12 +127,12 @@ type Member struct {
 	NumLeases *int
 	// MemberList is the cluster membership according to this member.
 	MemberList []monitor.MemberInfo
-	// FailedChecks lists the checks that could not be run on this member.
-	FailedChecks []FailedCheck
+	// SkippedChecks lists the checks that could not be run on this member.
+	SkippedChecks []SkippedCheck
 }
 
-// A FailedCheck is a check that could not be run on a member.
-type FailedCheck struct {
+// A SkippedCheck is a check that could not be run on a member.
+type SkippedCheck struct {
 	Rule verify.Rule
 	// Reason explains the failure to the operator.
 	Reason string
@@ -166,8 +167,8 @@ type ScanSummary struct {
 	StoppedAtKey string
 	// SkipReasons explains why members or key ranges were not compared.
 	SkipReasons []report.Notice
-	// InterruptedReads describes each read during which a connection broke.
-	InterruptedReads []string
+	// InterruptedReadMessages describes each read during which a connection broke.
+	InterruptedReadMessages []string
 	// DisconnectedMembers lists the members whose connection broke during a read.
 	DisconnectedMembers []quorum.MemberID
 

@@ -65,8 +65,8 @@ func TestReport_WarnsAboutLostQuorum(t *testing.T) {
 
 func TestMetadataResults_UsesRuleAndFlagOfFailedCheck(t *testing.T) {
 	// The reason is worded like the failure of another check.
-	failure := FailedCheck{Rule: verify.RuleLease, Reason: "membership: too old", Unsupported: true}
-	obs := Observations{Members: []Member{{ID: 0xa, FailedChecks: []FailedCheck{failure}}}}
+	failure := SkippedCheck{Rule: verify.RuleLease, Reason: "membership: too old", Unsupported: true}
+	obs := Observations{Members: []Member{{ID: 0xa, SkippedChecks: []SkippedCheck{failure}}}}
 	for _, result := range obs.MetadataResults() {
 		if want := result.Rule == verify.RuleLease; result.Unsupported != want {
 			t.Errorf("%s: Unsupported = %v, want %v", result.Rule, result.Unsupported, want)

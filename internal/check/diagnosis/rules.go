@@ -37,7 +37,7 @@ func (o *Observations) MetadataResults() []RuleResult {
 			InconclusiveReasons: o.inconclusiveReasons(info.Rule),
 		}
 		for _, m := range o.Members {
-			for _, failure := range m.FailedChecks {
+			for _, failure := range m.SkippedChecks {
 				if failure.Rule != info.Rule {
 					continue
 				}
@@ -89,7 +89,7 @@ func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 // at the same revision after the same raft log entry.
 func (o *Observations) revisionInconclusiveReasons() []string {
 	var reasons []string
-	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.RevisionUnverifiedMembers), func(id quorum.MemberID) bool {
+	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.MembersWithoutRevisionAtIndex), func(id quorum.MemberID) bool {
 		m := o.member(id)
 		return m == nil || m.Learner
 	})
@@ -99,7 +99,7 @@ func (o *Observations) revisionInconclusiveReasons() []string {
 	}
 
 	var pairs []string
-	for _, pair := range o.RevisionUnverifiedPairs {
+	for _, pair := range o.PairsWithoutRevisionMatch {
 		pairs = append(pairs, o.memberNames(pair.A, pair.B))
 	}
 	if len(pairs) > 0 {
@@ -175,7 +175,7 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).WithMembers(m.ID.String()))
 		}
 	}
-	for _, problem := range o.UnlistedEndpointMessages {
+	for _, problem := range o.NonMemberEndpointErrors {
 		reasons = append(reasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
 	}
 	for _, endpoint := range o.UnusableEndpoints {
@@ -245,12 +245,12 @@ func (o *Observations) memberWarnings() []report.Notice {
 	var warnings []report.Notice
 	for _, m := range o.respondingMembers() {
 		name := o.memberNames(m.ID)
-		if m.Learner && slices.Contains(o.RevisionUnverifiedMembers, m.ID) {
+		if m.Learner && slices.Contains(o.MembersWithoutRevisionAtIndex, m.ID) {
 			warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
 				"The revision of the learner %s was not compared, because it applied no write during the check.",
 				name).WithMembers(m.ID.String()))
 		}
-		for _, failure := range m.FailedChecks {
+		for _, failure := range m.SkippedChecks {
 			// Warn about the failure unless the check is inconclusive. In that case, the
 			// inconclusive reasons already include the failure.
 			if o.hasDivergence(failure.Rule) || o.inconclusiveReasons(failure.Rule) == nil {

@@ -5,9 +5,9 @@ import (
 	"strings"
 )
 
-// A containerFormat is an archive, compression or encryption format in which
+// A packedFileFormat is an archive, compression or encryption format in which
 // backups are commonly stored.
-type containerFormat struct {
+type packedFileFormat struct {
 	// A file has this format if it contains the bytes in magic at the offset
 	// magicOffset.
 	magicOffset int
@@ -21,7 +21,7 @@ type containerFormat struct {
 
 const tarMagicOffset = 257
 
-var containerFormats = []containerFormat{
+var packedFileFormats = []packedFileFormat{
 	{tarMagicOffset, "ustar", "a tar archive", "Extract", "tar -xf FILE"},
 	{0, "PK\x03\x04", "a zip archive", "Extract", "unzip FILE"},
 	{0, "\x1f\x8b", "compressed with gzip", "Decompress", "gzip -dc FILE > snapshot.db"},
@@ -38,7 +38,7 @@ const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
 
 // openPGP describes a file that is encrypted with OpenPGP. The binary form has
 // no magic bytes, so isOpenPGPMessage recognizes it instead.
-var openPGP = containerFormat{
+var openPGP = packedFileFormat{
 	description:  "encrypted with OpenPGP",
 	unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
 }
@@ -50,18 +50,18 @@ func (f *File) unknownFormatError() error {
 	n, _ := f.file.ReadAt(buf, 0) // After a short read, only the bytes that were read are matched.
 	header := string(buf[:n])
 
-	for _, format := range containerFormats {
+	for _, format := range packedFileFormats {
 		if format.magicOffset <= n && strings.HasPrefix(header[format.magicOffset:], format.magic) {
-			return format.newError()
+			return format.needsUnpackingError()
 		}
 	}
 	if isOpenPGPMessage(buf[:n]) {
-		return openPGP.newError()
+		return openPGP.needsUnpackingError()
 	}
 	return &Error{Message: "is not an etcd snapshot. Use a file that was created by \"etcdctl snapshot save\""}
 }
 
-func (c containerFormat) newError() error {
+func (c packedFileFormat) needsUnpackingError() error {
 	return &Error{
 		Message: fmt.Sprintf("is %s. %s it with \"%s\", and then check the resulting snapshot",
 			c.description, c.unpackAction, c.unpackCommand),

@@ -133,9 +133,9 @@ func Open(ctx context.Context, path string, shareKeysWith *File) (*File, error) 
 	return f, nil
 }
 
-// ResolveDataDir returns the path of the database file if path is an etcd data
-// directory, or its "member" subdirectory. Otherwise it returns path.
-func ResolveDataDir(path string) string {
+// ResolveDatabasePath returns the path of the database file if path is an etcd
+// data directory, or its "member" subdirectory. Otherwise it returns path.
+func ResolveDatabasePath(path string) string {
 	for _, relativePath := range []string{"member/snap/db", "snap/db"} {
 		dbPath := filepath.Join(path, relativePath)
 		if _, err := os.Stat(dbPath); err == nil {

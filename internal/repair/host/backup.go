@@ -44,30 +44,31 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 }
 
 // A fileTree maps relative paths to the files and directories there.
-type fileTree map[string]sourceFile
+type fileTree map[string]fileTreeEntry
 
-// A sourceFile is a file or directory in a [fileTree], with its absolute path.
-type sourceFile struct {
+// A fileTreeEntry is a file or directory in a [fileTree], with its absolute
+// path.
+type fileTreeEntry struct {
 	fs.FileInfo
 	path string
 }
 
-// isPreallocatedWAL reports whether f is the file that etcd preallocates for
+// isWALTempFile reports whether f is the file that etcd preallocates for
 // its next WAL segment. The file holds no data, but a clean shutdown removes
 // it, so its presence tells "parallax repair lost-keys" that the database may
 // lack acknowledged writes. A backup therefore has an empty file of the same
 // name.
-func (f sourceFile) isPreallocatedWAL() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
+func (f fileTreeEntry) isWALTempFile() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
 
-// add adds sourcePath and everything below it to t, at the relative path
-// relPath.
-func (t fileTree) add(sys OS, relPath, sourcePath string) error {
+// addRecursively adds sourcePath and everything below it to t, at the relative
+// path relPath.
+func (t fileTree) addRecursively(sys OS, relPath, sourcePath string) error {
 	info, err := sys.Stat(sourcePath)
 	if err != nil {
 		return ignoreNotExist(err)
 	}
 	if info.IsDir() || info.Mode().IsRegular() {
-		t[relPath] = sourceFile{info, sourcePath}
+		t[relPath] = fileTreeEntry{info, sourcePath}
 	}
 	if !info.IsDir() {
 		return nil
@@ -91,7 +92,7 @@ func (t fileTree) add(sys OS, relPath, sourcePath string) error {
 			return fmt.Errorf("%w: %s is a symbolic link. Copy the data yourself, and pass --skip-copy to "+
 				"start-member", errUnsafeSource, escape.Text(childPath))
 		}
-		if err := t.add(sys, childRelPath, childPath); err != nil {
+		if err := t.addRecursively(sys, childRelPath, childPath); err != nil {
 			return err
 		}
 	}
@@ -102,18 +103,18 @@ func (t fileTree) add(sys OS, relPath, sourcePath string) error {
 // WAL is always the subdirectory "wal".
 func readTree(sys OS, paths dataPaths) (fileTree, error) {
 	t := fileTree{}
-	if err := t.add(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
+	if err := t.addRecursively(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
 		return t, err
 	}
 	// etcd uses the separate WAL directory, and ignores a WAL that is left in the
 	// member directory. List the former in place of the latter.
-	maps.DeleteFunc(t, func(name string, _ sourceFile) bool { return filepath.Dir(name) == "wal" })
-	return t, t.add(sys, "wal", paths.separateWALDir)
+	maps.DeleteFunc(t, func(name string, _ fileTreeEntry) bool { return filepath.Dir(name) == "wal" })
+	return t, t.addRecursively(sys, "wal", paths.separateWALDir)
 }
 
 func (t fileTree) size() (size int64) {
 	for _, file := range t {
-		if !file.IsDir() && !file.isPreallocatedWAL() {
+		if !file.IsDir() && !file.isWALTempFile() {
 			size += file.Size()
 		}
 	}
@@ -123,8 +124,8 @@ func (t fileTree) size() (size int64) {
 // equal reports whether both trees have files of the same names, sizes and
 // modification times.
 func (t fileTree) equal(other fileTree) bool {
-	return maps.EqualFunc(t, other, func(a, b sourceFile) bool {
-		return a.IsDir() && b.IsDir() || a.isPreallocatedWAL() && b.isPreallocatedWAL() ||
+	return maps.EqualFunc(t, other, func(a, b fileTreeEntry) bool {
+		return a.IsDir() && b.IsDir() || a.isWALTempFile() && b.isWALTempFile() ||
 			a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
 	})
 }
@@ -224,11 +225,11 @@ func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir st
 	return nil
 }
 
-func (inv *dataInventory) copyFile(source sourceFile, path string) error {
+func (inv *dataInventory) copyFile(source fileTreeEntry, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
 	}
-	if source.isPreallocatedWAL() {
+	if source.isWALTempFile() {
 		return inv.sys.WriteFile(path, strings.NewReader(""), source.FileInfo)
 	}
 	f, err := inv.sys.Open(source.path)

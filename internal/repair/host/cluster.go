@@ -21,8 +21,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// A Cluster reports the state of the etcd members.
-type Cluster interface {
+// A ClusterStatusReader reports the state of the etcd members.
+type ClusterStatusReader interface {
 	// Status returns the current state, or nil and an error if no member
 	// provides the member list.
 	Status(ctx context.Context) (*ClusterStatus, error)
@@ -157,16 +157,17 @@ func assessStopRisk(
 // requestTimeout is how long to wait for a member's response.
 const requestTimeout = 3 * time.Second
 
-// LiveCluster implements [Cluster] with read-only requests to the members.
-type LiveCluster struct {
+// ClusterStatusClient implements [ClusterStatusReader] with read-only requests
+// to the members.
+type ClusterStatusClient struct {
 	// Target specifies the endpoints and credentials. Its Resolve method must
 	// have been called.
 	Target *etcdclient.Target
 }
 
-// Status implements [Cluster]. It connects anew on each call, so that it never
-// reports a cached state.
-func (l LiveCluster) Status(ctx context.Context) (*ClusterStatus, error) {
+// Status implements [ClusterStatusReader]. It connects anew on each call, so
+// that it never reports a cached state.
+func (l ClusterStatusClient) Status(ctx context.Context) (*ClusterStatus, error) {
 	target := *l.Target
 	if !target.Flags.Changed("wait") {
 		target.WaitTimeout = 0 // some member is usually down during a repair

@@ -30,7 +30,7 @@ func TestLiveCluster_CountsOnlyMembersThatServeLinearizableReads(t *testing.T) {
 	if err := target.Resolve(); err != nil {
 		t.Fatal(err)
 	}
-	status, err := LiveCluster{&target}.Status(t.Context())
+	status, err := ClusterStatusClient{&target}.Status(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -52,7 +52,7 @@ func (h *Host) StopControllers(ctx context.Context) error {
 			if err := pod.checkManifestMovable(ctx); err != nil {
 				return nil, err
 			}
-			if pod.state != configHeld {
+			if pod.changeState != configHeld {
 				description := fmt.Sprintf("Move %s to %s/.", pod.activeManifestPath(), config.RepairDir)
 				s.changes = append(s.changes, hostChange{description, func(context.Context) error {
 					return pod.moveManifestAside()
@@ -94,7 +94,7 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		if _, err := pod.sandboxIDs(ctx); err != nil {
 			return nil, err
 		}
-		if pod.state == configHeld {
+		if pod.changeState == configHeld {
 			description := fmt.Sprintf("Move %s back to %s/.", pod.movedAsideManifestPath(), manifestDir)
 			s.changes = append(s.changes,
 				hostChange{description, func(context.Context) error { return pod.restoreManifest() }})

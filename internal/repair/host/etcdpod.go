@@ -70,7 +70,7 @@ func newEtcdPod(pod *staticPod) (service, error) {
 	}
 	s := parseSettings(slices.Concat(c.Command, c.Args), env)
 	p.etcdConfig = etcdConfig{
-		state: pod.state, settings: s, dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
+		changeState: pod.changeState, settings: s, dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
 		p.manualReason = "the manifest does not pass them as flags to etcd"
@@ -108,7 +108,7 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
 
 func (p *etcdPod) hold(otherClientURLs []string) hostChange {
 	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activeManifestPath(), config.RepairDir)
-	switch p.staticPod.state {
+	switch p.staticPod.changeState {
 	case configHeld:
 		description, otherClientURLs = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
@@ -199,7 +199,7 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	}
 
 	body, err := yaml.Marshal(pod)
-	return temporaryManifestHeader(body) + "\n" + string(body), err
+	return manifestChecksumHeader(body) + "\n" + string(body), err
 }
 
 func (p *etcdPod) hasFailed(_ context.Context, elapsedDowntime time.Duration) (bool, error) {

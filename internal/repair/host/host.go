@@ -73,7 +73,7 @@ type Host struct {
 	OS OS
 	// Cluster reports the state of the members. It may be nil for the methods
 	// that are documented not to use it.
-	Cluster Cluster
+	Cluster ClusterStatusReader
 	// ConfirmOptions determines how a step is confirmed.
 	ConfirmOptions confirm.Options
 	// StartTimeout is how long to wait for a started member to serve requests.

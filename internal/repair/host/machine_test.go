@@ -88,8 +88,8 @@ func wrapper() layout {
 }
 
 // A machine is a directory tree with a simulated kubelet or systemd, which runs
-// a simulated etcd. It implements [OS] and [Cluster], and fails the test if data
-// is moved while etcd could start.
+// a simulated etcd. It implements [OS] and [ClusterStatusReader], and fails the
+// test if data is moved while etcd could start.
 type machine struct {
 	layout
 	t     *testing.T

@@ -56,7 +56,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 		return nil, err
 	}
 	if hasJoined && isRunning {
-		return h.planAlreadyStarted(s, etcd, id), nil
+		return h.planForRunningEtcd(s, etcd, id), nil
 	}
 	if err := h.checkMayJoin(etcd, id, status, hasJoined, keepConfig); err != nil {
 		return nil, err

@@ -33,9 +33,9 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 
 	id := etcd.data.liveWALIdentity.memberID
 	switch {
-	case etcd.state == configOriginal:
+	case etcd.changeState == configOriginal:
 		return s, nil
-	case etcd.state == configHeld:
+	case etcd.changeState == configHeld:
 		return nil, fmt.Errorf("%w: etcd is kept stopped on this host until start-member or rejoin-member starts it. "+
 			"Run \"parallax repair next\" for the current step", errTooEarly)
 	case id == 0:
@@ -61,7 +61,7 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 	}
 	s.riskDescription = "The member is briefly down. " + risk
 	s.await = func(ctx context.Context) (string, error) {
-		result, err := h.completeStart(ctx, id)
+		result, err := h.awaitStartAndCleanUp(ctx, id)
 		return "the manifest is as it was before the repair, and " + result, err
 	}
 	return s, etcd.checkControl(ctx, etcd.data)

@@ -16,12 +16,12 @@ import (
 // intermittently.
 const unlockTimeout = 30 * time.Second
 
-// A configState says what the repair has done to etcd's configuration.
-type configState int
+// A configChangeState says what the repair has done to etcd's configuration.
+type configChangeState int
 
 const (
 	// configOriginal means that the configuration is unchanged.
-	configOriginal configState = iota
+	configOriginal configChangeState = iota
 	// configHeld means that the repair keeps etcd stopped, even after a reboot:
 	// its manifest has been moved out of the kubelet's directory, or a drop-in
 	// blocks its systemd unit.
@@ -33,7 +33,7 @@ const (
 
 // etcdConfig is what can be read from etcd's manifest or unit.
 type etcdConfig struct {
-	state configState
+	changeState configChangeState
 	// settings holds etcd's original settings, without the temporary changes that
 	// a repair step has made.
 	settings etcdSettings
@@ -160,7 +160,7 @@ func findDataDir(sys OS, dir string) (string, error) {
 	}
 	var found []string
 	for _, entry := range entries {
-		if isMemberDir(entry.Name()) {
+		if isLiveOrSavedMemberDir(entry.Name()) {
 			return filepath.Clean(dir), nil
 		}
 		if !entry.IsDir() {
@@ -172,7 +172,7 @@ func findDataDir(sys OS, dir string) (string, error) {
 			return "", err
 		}
 		for _, child := range children {
-			if isMemberDir(child.Name()) {
+			if isLiveOrSavedMemberDir(child.Name()) {
 				found = append(found, subdir)
 				break
 			}
@@ -184,13 +184,15 @@ func findDataDir(sys OS, dir string) (string, error) {
 	return append(found, filepath.Clean(dir))[0], nil
 }
 
-func isMemberDir(name string) bool { return name == "member" || strings.HasPrefix(name, "member.") }
+func isLiveOrSavedMemberDir(name string) bool {
+	return name == "member" || strings.HasPrefix(name, "member.")
+}
 
-// stop returns the change that stops etcd, keeps it from restarting, and waits
-// until it has released its database, so that the data can be moved.
+// planStop returns the change that stops etcd, keeps it from restarting, and
+// waits until it has released its database, so that the data can be moved.
 // otherClientURLs lists the client URLs of the other members, if they are
 // known. For a static Pod, they are saved as the endpoints for later commands.
-func (e *localEtcd) stop(ctx context.Context, otherClientURLs []string) (hostChange, error) {
+func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (hostChange, error) {
 	hold := e.hold(otherClientURLs)
 	return hostChange{hold.description, func(ctx context.Context) error {
 		if err := hold.apply(ctx); err != nil {
@@ -202,7 +204,7 @@ func (e *localEtcd) stop(ctx context.Context, otherClientURLs []string) (hostCha
 
 // isRunning reports whether etcd is running and is not about to be stopped.
 func (e *localEtcd) isRunning() (bool, error) {
-	if e.state == configHeld {
+	if e.changeState == configHeld {
 		return false, nil
 	}
 	return e.data.isInUse()

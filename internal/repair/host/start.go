@@ -27,8 +27,8 @@ type StartOptions struct {
 	// SkipCorruptCheck disables etcd's initial corruption check, which keeps a
 	// member from starting while its data differs from that of a peer.
 	SkipCorruptCheck bool
-	// SkipBackup starts the member without copying its data first.
-	SkipBackup bool
+	// SkipDataBackup starts the member without copying its data first.
+	SkipDataBackup bool
 }
 
 // StartMember makes a backup copy of the member's data, and starts etcd with
@@ -74,21 +74,21 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if err != nil {
 		return nil, err
 	}
-	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.state == configTemporary) {
-		return h.planAlreadyStarted(s, etcd, id), nil
+	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.changeState == configTemporary) {
+		return h.planForRunningEtcd(s, etcd, id), nil
 	}
 	if isRunning {
 		// An etcd that fails the corruption check exits. One that keeps running may
 		// merely be unreachable from here, and the quorum may depend on it.
 		if err := etcd.data.awaitUnused(ctx); errors.Is(err, errTimeout) {
-			return h.planAlreadyStarted(s, etcd, id), nil
+			return h.planForRunningEtcd(s, etcd, id), nil
 		} else if err != nil {
 			return nil, err
 		}
 	}
 
 	var prepare []hostChange
-	if !o.SkipBackup {
+	if !o.SkipDataBackup {
 		var copyDir string
 		if prepare, copyDir, err = etcd.data.planBackup(id, source); err != nil {
 			return nil, err
@@ -119,7 +119,7 @@ func (h *Host) addStartChanges(
 	if err != nil {
 		return err
 	}
-	stop, err := etcd.stop(ctx, status.otherClientURLs(id))
+	stop, err := etcd.planStop(ctx, status.otherClientURLs(id))
 	if err != nil {
 		return err
 	}
@@ -127,20 +127,20 @@ func (h *Host) addStartChanges(
 		s.changes = []hostChange{stop}
 	}
 	s.changes = slices.Concat(s.changes, prepare, []hostChange{start})
-	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
+	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
 	return nil
 }
 
-// planAlreadyStarted completes s for an etcd that is already running, and
+// planForRunningEtcd completes s for an etcd that is already running, and
 // returns it. The step then only waits for etcd, and undoes any temporary
 // settings if that needs no restart.
-func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) *step {
+func (h *Host) planForRunningEtcd(s *step, etcd *localEtcd, id quorum.MemberID) *step {
 	s.resultMessage = "etcd has been started."
-	s.await = func(ctx context.Context) (string, error) { return h.completeStart(ctx, id) }
-	if etcd.state == configTemporary && !etcd.restoreRestartsEtcd() {
+	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
+	if etcd.changeState == configTemporary && !etcd.restoreRestartsEtcd() {
 		s.riskDescription, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
 		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
-			// This entry only announces the change. completeStart restores the
+			// This entry only announces the change. awaitStartAndCleanUp restores the
 			// configuration once etcd is running.
 			return nil
 		}}}
@@ -148,10 +148,10 @@ func (h *Host) planAlreadyStarted(s *step, etcd *localEtcd, id quorum.MemberID) 
 	return s
 }
 
-// completeStart waits for etcd to start as member id. It then undoes any
+// awaitStartAndCleanUp waits for etcd to start as member id. It then undoes any
 // settings that the repair has changed temporarily, if that is possible without
 // a restart. It returns a description of the result.
-func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (resultMessage string, err error) {
+func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (resultMessage string, err error) {
 	svc, err := h.loadService(ctx)
 	if err != nil {
 		return "", err
@@ -171,7 +171,7 @@ func (h *Host) completeStart(ctx context.Context, id quorum.MemberID) (resultMes
 			"command again to keep waiting\nTo see its log, run: %s", err, h.StartTimeout, svc.logCommand())
 	case err != nil:
 		return "", err
-	case svc.config().state != configTemporary:
+	case svc.config().changeState != configTemporary:
 		return result, svc.removeLeftovers(ctx)
 	case svc.restoreRestartsEtcd():
 		return result + " Its manifest is temporary, and a later step undoes the changes. If the plan has no " +

@@ -60,7 +60,7 @@ func TestStartMember_LeavesSpaceForEtcd(t *testing.T) {
 		m.freeSpace = 100 // enough for the copy, but not twice
 		m.refuses(startOld, errNoSpace)
 		m.run(func(ctx context.Context, h *Host) error {
-			return h.StartMember(ctx, oldID, StartOptions{SkipBackup: true})
+			return h.StartMember(ctx, oldID, StartOptions{SkipDataBackup: true})
 		})
 	}, debian())
 }

@@ -21,9 +21,9 @@ const manifestDir = "/etc/kubernetes/manifests"
 // kubeadm manifest. The kubelet restarts a process that merely ends, so the Pod
 // is stopped by moving its manifest to [config.RepairDir].
 type staticPod struct {
-	sys       OS
-	component string
-	state     configState
+	sys         OS
+	component   string
+	changeState configChangeState
 	// originalManifest is the content of the unmodified manifest, whether that
 	// file is at activeManifestPath or at movedAsideManifestPath.
 	originalManifest []byte
@@ -57,11 +57,11 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	case activeErr != nil && heldErr != nil:
 		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.activeManifestPath())
 	case activeErr != nil:
-		p.state, p.originalManifest = configHeld, held
+		p.changeState, p.originalManifest = configHeld, held
 	case heldErr != nil || bytes.Equal(active, held):
-		p.state, p.originalManifest = configOriginal, active
+		p.changeState, p.originalManifest = configOriginal, active
 	case isTemporaryManifest(active):
-		p.state, p.originalManifest = configTemporary, held
+		p.changeState, p.originalManifest = configTemporary, held
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",
@@ -70,11 +70,11 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	return p, nil
 }
 
-// temporaryManifestHeader returns the first line of a manifest that Parallax
+// manifestChecksumHeader returns the first line of a manifest that Parallax
 // writes to run etcd with changed settings. The line holds a checksum of body,
 // the rest of the file, which shows whether the file has since been edited. An
 // edited manifest must not be discarded.
-func temporaryManifestHeader(body []byte) string {
+func manifestChecksumHeader(body []byte) string {
 	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
 		sha256.Sum256(body))
 }
@@ -83,7 +83,7 @@ func temporaryManifestHeader(body []byte) string {
 // to run etcd with changed settings, and that has not been edited since.
 func isTemporaryManifest(content []byte) bool {
 	header, body, _ := bytes.Cut(content, []byte("\n"))
-	return string(header) == temporaryManifestHeader(body)
+	return string(header) == manifestChecksumHeader(body)
 }
 
 // checkManifestMovable returns an error unless moving the manifest will stop
@@ -140,7 +140,7 @@ func (p *staticPod) sandboxIDs(ctx context.Context) (string, error) {
 }
 
 func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
-	if p.state != configHeld {
+	if p.changeState != configHeld {
 		return false, nil
 	}
 	ids, err := p.sandboxIDs(ctx)
@@ -149,7 +149,7 @@ func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
 
 // moveManifestAside removes the manifest from the kubelet's directory.
 func (p *staticPod) moveManifestAside() error {
-	switch p.state {
+	switch p.changeState {
 	case configHeld:
 		return nil
 	case configTemporary:

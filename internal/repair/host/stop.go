@@ -72,7 +72,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 			"member rejoins, you will have to set initial-cluster and initial-cluster-state yourself. rejoin-member "+
 			"prints the values.", etcd.manualReason))
 	}
-	stop, err := etcd.stop(ctx, status.otherClientURLs(id))
+	stop, err := etcd.planStop(ctx, status.otherClientURLs(id))
 	s.changes = append([]hostChange{stop}, moves...)
 	return s, err
 }
@@ -109,7 +109,7 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 		if err := etcd.requireNotRunning(ctx); err != nil {
 			return nil, err
 		}
-		stop, err := etcd.stop(ctx, nil)
+		stop, err := etcd.planStop(ctx, nil)
 		s.changes = []hostChange{stop}
 		return s, err
 	})

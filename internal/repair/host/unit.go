@@ -51,9 +51,9 @@ type systemdUnit struct {
 	// execStart is etcd's command as it is written in the unit's own files.
 	// Parallax's drop-in repeats it and appends the temporary flags.
 	execStart string
-	// configFile is the path of etcd's --config-file, or empty if it has none.
-	configFile       string
-	configFileValues map[string]any
+	// etcdConfigFile is the path of etcd's --config-file, or empty if it has none.
+	etcdConfigFile       string
+	etcdConfigFileValues map[string]any
 }
 
 func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
@@ -75,9 +75,9 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	case ignoreNotExist(err) != nil:
 		return nil, err
 	case strings.Contains(string(dropIn), u.blockStartDirective()):
-		u.state = configHeld
+		u.changeState = configHeld
 	case err == nil:
-		u.state = configTemporary
+		u.changeState = configTemporary
 	}
 	return u, u.readConfig()
 }
@@ -145,7 +145,7 @@ func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error
 	// can run members of two clusters. Accept the unit only if Parallax's drop-in
 	// already keeps it from starting, or if one of its processes has the database
 	// open.
-	if u.state == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
+	if u.changeState == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
 	return fmt.Errorf("%w: no process of %s has %s open. If another unit runs this member, pass --unit. If this "+
@@ -179,14 +179,14 @@ func (u *systemdUnit) hasFileOpen(path string) bool {
 }
 
 func (u *systemdUnit) isStopped(context.Context) (bool, error) {
-	return u.state == configHeld && u.isInactive(), nil
+	return u.changeState == configHeld && u.isInactive(), nil
 }
 
 // hold returns the change that stops the unit and keeps it from starting. It
 // does not use the client URLs of the other members.
 func (u *systemdUnit) hold([]string) hostChange {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
-	if u.state == configHeld {
+	if u.changeState == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
 	}
 	return hostChange{description, func(ctx context.Context) error {
@@ -217,8 +217,8 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 	configure := u.removeDropIn
 	if len(changed) > 0 {
 		where := u.dropInPath()
-		if u.configFile != "" {
-			where += fmt.Sprintf(" and %s (a copy of %s)", u.configCopyPath(), u.configFile)
+		if u.etcdConfigFile != "" {
+			where += fmt.Sprintf(" and %s (a copy of %s)", u.configCopyPath(), u.etcdConfigFile)
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
 			"without a restart.", where, changed.formatFlagNames(), u.name)
@@ -237,7 +237,7 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 // overrideSettings writes Parallax's drop-in for the unit, in place of any
 // earlier one, so that etcd next starts with the given settings changed.
 func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings) error {
-	if u.configFile != "" {
+	if u.etcdConfigFile != "" {
 		if err := u.writeConfigCopy(changed); err != nil {
 			return err
 		}
@@ -261,10 +261,10 @@ func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings
 
 func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	values := map[string]any{}
-	maps.Copy(values, u.configFileValues)
+	maps.Copy(values, u.etcdConfigFileValues)
 	for name, value := range changed {
 		values[name] = value
-		if _, isBool := u.configFileValues[name].(bool); isBool {
+		if _, isBool := u.etcdConfigFileValues[name].(bool); isBool {
 			values[name] = isTrue(value)
 		}
 	}
@@ -272,7 +272,7 @@ func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	if err != nil {
 		return err
 	}
-	original, err := u.sys.Stat(u.configFile)
+	original, err := u.sys.Stat(u.etcdConfigFile)
 	if err != nil {
 		return err
 	}
@@ -302,7 +302,7 @@ func (u *systemdUnit) removeDropIn(ctx context.Context) error {
 	if err := u.systemctl(ctx, "daemon-reload"); err != nil {
 		return err
 	}
-	return u.removeAuxiliaryFiles()
+	return u.removeConfigCopyAndTemp()
 }
 
 func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
@@ -311,9 +311,9 @@ func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
 		// Repeat the removal, which reloads systemd's configuration.
 		return u.removeDropIn(ctx)
 	}
-	return u.removeAuxiliaryFiles()
+	return u.removeConfigCopyAndTemp()
 }
 
-func (u *systemdUnit) removeAuxiliaryFiles() error {
+func (u *systemdUnit) removeConfigCopyAndTemp() error {
 	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.configCopyPath(), u.atomicWriteTempPath())
 }

@@ -126,13 +126,13 @@ func unquote(s string) string {
 func (u *systemdUnit) readConfigFile(path string) error {
 	content, err := readFile(u.sys, path)
 	if err == nil {
-		err = unmarshalYAML11(content, &u.configFileValues)
+		err = unmarshalYAML11(content, &u.etcdConfigFileValues)
 	}
 	if err != nil {
 		return fmt.Errorf("failed to read etcd's configuration file: %w", err)
 	}
-	u.configFile, u.settings = path, etcdSettings{}
-	for name, value := range u.configFileValues {
+	u.etcdConfigFile, u.settings = path, etcdSettings{}
+	for name, value := range u.etcdConfigFileValues {
 		if value != nil {
 			u.settings[name] = fmt.Sprint(value)
 		}

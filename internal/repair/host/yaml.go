@@ -10,11 +10,11 @@ func unmarshalYAML11(content []byte, out any) error {
 	if err := yaml.Unmarshal(content, &document); err != nil || document.IsZero() {
 		return err
 	}
-	normalizeBooleans(&document)
+	convertYAML11Booleans(&document)
 	return document.Decode(out)
 }
 
-func normalizeBooleans(node *yaml.Node) {
+func convertYAML11Booleans(node *yaml.Node) {
 	if node.Kind == yaml.ScalarNode && node.Style == 0 {
 		switch node.Value {
 		case "y", "Y", "yes", "Yes", "YES", "on", "On", "ON":
@@ -25,7 +25,7 @@ func normalizeBooleans(node *yaml.Node) {
 	}
 	for i, child := range node.Content {
 		if isKey := node.Kind == yaml.MappingNode && i%2 == 0; !isKey {
-			normalizeBooleans(child)
+			convertYAML11Booleans(child)
 		}
 	}
 }

@@ -30,9 +30,9 @@ func alignWrites(ours, theirs []writeFingerprint) []int {
 
 	// Writes whose content the other side does not have cannot be paired. Without
 	// them, the rest is usually the same on both sides.
-	a, b := sharedWrites(ours, theirs, start), sharedWrites(theirs, ours, start)
+	a, b := writesWithSharedContent(ours, theirs, start), writesWithSharedContent(theirs, ours, start)
 	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
-		matches[a[0].writeIndex] = b[0].writeIndex
+		matches[a[0].sliceIndex] = b[0].sliceIndex
 		a, b = a[1:], b[1:]
 	}
 	if len(a)*len(b) <= maxAlignmentCells {
@@ -43,21 +43,21 @@ func alignWrites(ours, theirs []writeFingerprint) []int {
 	return matches
 }
 
-// An indexedHash is the content hash of a write (see [writeFingerprint]), and
-// the write's position among one member's writes to the same key.
-type indexedHash struct {
+// A writeHashPosition is the content hash of a write (see [writeFingerprint]),
+// and the write's position among one member's writes to the same key.
+type writeHashPosition struct {
 	contentHash uint64
-	writeIndex  int
+	sliceIndex  int
 }
 
-// sharedWrites returns those of writes[startIndex:] whose content is also in
-// others[startIndex:].
-func sharedWrites(writes, others []writeFingerprint, startIndex int) []indexedHash {
+// writesWithSharedContent returns those of writes[startIndex:] whose content is
+// also in others[startIndex:].
+func writesWithSharedContent(writes, others []writeFingerprint, startIndex int) []writeHashPosition {
 	counts := countByContentHash(others[startIndex:])
-	var shared []indexedHash
+	var shared []writeHashPosition
 	for i := startIndex; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
-			shared = append(shared, indexedHash{writes[i].contentHash, i})
+			shared = append(shared, writeHashPosition{writes[i].contentHash, i})
 		}
 	}
 	return shared
@@ -75,8 +75,8 @@ func countByContentHash(writes []writeFingerprint) map[uint64]int {
 // key. It finds a common subsequence that has as many values as possible, and
 // then as many deletions, because two equal values are much more likely than
 // two deletions to be the same write. For each pair, it sets matches at the
-// writeIndex from a to the writeIndex from b.
-func matchOptimally(a, b []indexedHash, matches []int) {
+// sliceIndex from a to the sliceIndex from b.
+func matchOptimally(a, b []writeHashPosition, matches []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
 	// scores[i*width+j] is the score of the best common subsequence of a[i:] and
 	// b[j:]. One value outscores all deletions together.
@@ -97,7 +97,7 @@ func matchOptimally(a, b []indexedHash, matches []int) {
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
 		case a[i].contentHash == b[j].contentHash:
-			matches[a[i].writeIndex] = b[j].writeIndex
+			matches[a[i].sliceIndex] = b[j].sliceIndex
 			i++
 			j++
 		case scores[(i+1)*width+j] >= scores[i*width+j+1]:
@@ -111,16 +111,16 @@ func matchOptimally(a, b []indexedHash, matches []int) {
 // matchGreedily is like [matchOptimally], but takes nearly linear time. The
 // common subsequence that it finds may not be the longest, so too many writes
 // may be reported as lost, but never too few.
-func matchGreedily(a, b []indexedHash, matches []int) {
+func matchGreedily(a, b []writeHashPosition, matches []int) {
 	positions := map[uint64][]int{}
 	for _, w := range b {
-		positions[w.contentHash] = append(positions[w.contentHash], w.writeIndex)
+		positions[w.contentHash] = append(positions[w.contentHash], w.sliceIndex)
 	}
 	next := 0
 	for _, w := range a {
 		candidates := positions[w.contentHash]
 		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
-			matches[w.writeIndex] = candidates[i]
+			matches[w.sliceIndex] = candidates[i]
 			next = candidates[i] + 1
 		}
 	}

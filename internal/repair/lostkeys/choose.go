@@ -36,12 +36,12 @@ func (r *run) loadRepairProgress() {
 	}
 }
 
-// chooseDatabaseFile sets r.databasePath and r.walDir if the replaced member's
-// database is on this host.
+// chooseDatabaseFile sets r.replacedDBPath and r.walDir if the replaced
+// member's database is on this host.
 func (r *run) chooseDatabaseFile(ctx context.Context) error {
 	if r.DatabasePath != "" {
-		r.databasePath = snapshot.ResolveDataDir(r.DatabasePath)
-		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.databasePath), "..", "wal"))
+		r.replacedDBPath = snapshot.ResolveDatabasePath(r.DatabasePath)
+		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
 		return nil
 	}
 	if r.Overrides == (host.Overrides{}) && r.inStatefulSet() {
@@ -73,7 +73,7 @@ func (r *run) chooseDatabaseFile(ctx context.Context) error {
 			"flags:\n  %s", strings.Join(choices, "\n  "))
 	}
 	if len(moved) == 1 {
-		r.replacedID, r.databasePath, r.walDir = moved[0].MemberID, moved[0].DatabasePath, moved[0].WALDir
+		r.replacedID, r.replacedDBPath, r.walDir = moved[0].MemberID, moved[0].DatabasePath, moved[0].WALDir
 	}
 	return nil
 }
@@ -87,11 +87,11 @@ func (r *run) inStatefulSet() bool {
 	return repairtext.IsStatefulSet(members)
 }
 
-// chooseMembers decides which members are compared. It sets r.keptIDs to the
-// members whose data the repair keeps. If the replaced member is not yet known
-// and no database file is read, it also sets r.replacedID. r.keptIDs never
-// includes the replaced member.
-func (r *run) chooseMembers(ctx context.Context) error {
+// chooseMembersToCompare decides which members are compared. It sets r.keptIDs
+// to the members whose data the repair keeps. If the replaced member is not yet
+// known and no database file is read, it also sets r.replacedID. r.keptIDs
+// never includes the replaced member.
+func (r *run) chooseMembersToCompare(ctx context.Context) error {
 	var (
 		others []quorum.MemberID
 		err    error
@@ -105,7 +105,7 @@ func (r *run) chooseMembers(ctx context.Context) error {
 		return err
 	}
 
-	if r.replacedID == 0 && r.databasePath == "" {
+	if r.replacedID == 0 && r.replacedDBPath == "" {
 		if len(r.repairProgress.MembersToReplace) > 0 {
 			others = r.repairProgress.MembersToReplace
 		}

@@ -15,11 +15,11 @@ type lostWrite struct {
 	// isLossConfirmed is false if the kept members may have applied the write and
 	// then compacted it.
 	isLossConfirmed bool
-	// firstIndistinguishableRevision is the replaced member's revision of the
+	// firstIdenticalWriteRevision is the replaced member's revision of the
 	// earliest write that [alignWrites] cannot tell from this one, because it has
 	// the same content and no [commonWrite] to the key lies between them. The
 	// kept members may lack that write instead.
-	firstIndistinguishableRevision int64
+	firstIdenticalWriteRevision int64
 }
 
 // A comparison is the result of [compare]: the writes that are, or may be, lost
@@ -28,22 +28,22 @@ type comparison struct {
 	// lostWrites holds the lost writes of the replaced member.
 	lostWrites map[writeFingerprint]lostWrite
 
-	// keysOnlyOnKeptMembers holds the candidates for lost deletions: the kept
+	// lostDeletionCandidates holds the candidates for lost deletions: the kept
 	// members' latest write to each existing key of which the replaced member has
 	// no record. It is filled only if the replaced member has compacted its
 	// history. That member may have deleted such a key and then compacted the
 	// tombstone, but only if the key's create revision on the kept members is at
-	// most maxDeletedCreateRevision.
-	keysOnlyOnKeptMembers    map[writeFingerprint]bool
-	maxDeletedCreateRevision int64
+	// most maxCandidateCreateRevision.
+	lostDeletionCandidates     map[writeFingerprint]bool
+	maxCandidateCreateRevision int64
 }
 
 // A keptMembersHistory holds the writes that the members whose data the repair
 // keeps are known to have applied.
 type keptMembersHistory struct {
-	// current is the history read from a snapshot that this run has downloaded
-	// from one of the kept members.
-	current *history
+	// fromCurrentSnapshot is the history read from a snapshot that this run has
+	// downloaded from one of the kept members.
+	fromCurrentSnapshot *history
 	// fromEarlierSnapshot is an earlier state of the same history, or nil. It
 	// supplies writes that have since been compacted.
 	fromEarlierSnapshot *history
@@ -51,7 +51,7 @@ type keptMembersHistory struct {
 
 // writesTo returns the known writes to a key, oldest first.
 func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
-	current := r.current.writesTo(key)
+	current := r.fromCurrentSnapshot.writesTo(key)
 	if r.fromEarlierSnapshot == nil {
 		return current
 	}
@@ -62,20 +62,20 @@ func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
 // compactedRanges returns the ranges of the kept members' revisions for which r
 // is incomplete, because a compaction has removed the superseded writes and no
 // earlier snapshot supplies them.
-func (r keptMembersHistory) compactedRanges() []*compactedRange {
-	var gaps []*compactedRange
+func (r keptMembersHistory) compactedRanges() []*compactedRevisionRange {
+	var gaps []*compactedRevisionRange
 	add := func(after, upTo int64) {
 		if after < upTo {
-			gaps = append(gaps, &compactedRange{
+			gaps = append(gaps, &compactedRevisionRange{
 				afterRevision: after, upToRevision: upTo, firstCommonRevisionAfter: math.MaxInt64,
 			})
 		}
 	}
 	if r.fromEarlierSnapshot == nil {
-		add(0, r.current.compactRevision)
+		add(0, r.fromCurrentSnapshot.compactRevision)
 	} else {
 		add(0, r.fromEarlierSnapshot.compactRevision)
-		add(r.fromEarlierSnapshot.revision, r.current.compactRevision)
+		add(r.fromEarlierSnapshot.revision, r.fromCurrentSnapshot.compactRevision)
 	}
 	return gaps
 }
@@ -87,10 +87,10 @@ func (r keptMembersHistory) compactedRanges() []*compactedRange {
 // revisions.
 type commonWrite struct{ replacedRevision, keptRevision int64 }
 
-// A compactedRange is a range of revisions that the kept members have
+// A compactedRevisionRange is a range of revisions that the kept members have
 // compacted. If a write of the replaced member may fall in such a range, its
 // absence from the kept members does not prove that it is lost.
-type compactedRange struct {
+type compactedRevisionRange struct {
 	// The range is (afterRevision, upToRevision], in the kept members' revisions.
 	afterRevision, upToRevision int64
 	// These fields locate the compacted range in the replaced member's history,
@@ -102,7 +102,7 @@ type compactedRange struct {
 
 // addCommonWrite uses a, which both the replaced member and the kept members
 // applied, to narrow down where g lies in the replaced member's history.
-func (g *compactedRange) addCommonWrite(a commonWrite) {
+func (g *compactedRevisionRange) addCommonWrite(a commonWrite) {
 	if a.keptRevision <= g.afterRevision {
 		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, a.replacedRevision)
 	}
@@ -119,7 +119,7 @@ func (g *compactedRange) addCommonWrite(a commonWrite) {
 // false match if a client wrote the same value to each side at different times.
 // The write in question is therefore ruled out only if it lies both outside
 // these two neighbors and outside g's own revision numbers.
-func (g *compactedRange) mayOverlap(first, last int64) bool {
+func (g *compactedRevisionRange) mayOverlap(first, last int64) bool {
 	return last > min(g.lastCommonRevisionBefore, g.afterRevision) &&
 		first <= max(g.firstCommonRevisionAfter, g.upToRevision)
 }
@@ -129,7 +129,7 @@ type historyComparer struct {
 	comparison
 	replacedHistory *history
 	keptHistory     keptMembersHistory
-	compactedRanges []*compactedRange
+	compactedRanges []*compactedRevisionRange
 	// lastCommonWrite is the latest write, by the replaced member's revision, that
 	// both the replaced member and the kept members are known to have applied.
 	lastCommonWrite commonWrite
@@ -140,8 +140,8 @@ type historyComparer struct {
 // entry that the replaced member has applied.
 func compare(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
-	c.lostWrites, c.keysOnlyOnKeptMembers = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
-	c.maxDeletedCreateRevision = math.MaxInt64
+	c.lostWrites, c.lostDeletionCandidates = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
+	c.maxCandidateCreateRevision = math.MaxInt64
 	for key, writes := range replaced.keys() {
 		c.compareKey(key, writes)
 	}
@@ -150,15 +150,15 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 	// compacted. This needs a second pass, because the ranges are located in the
 	// replaced member's history by the common writes of all keys.
 	for w, l := range c.lostWrites {
-		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRange) bool {
-			return g.mayOverlap(l.firstIndistinguishableRevision, w.revision)
+		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRevisionRange) bool {
+			return g.mayOverlap(l.firstIdenticalWriteRevision, w.revision)
 		}) {
 			l.isLossConfirmed = true
 			c.lostWrites[w] = l
 		}
 	}
 	if replaced.compactRevision > 0 {
-		c.findKeysOnlyOnKeptMembers()
+		c.findLostDeletionCandidates()
 	}
 	return c.comparison
 }
@@ -167,7 +167,7 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 // given hash, with the kept members' writes to it. It records the writes that
 // are lost, and those that both sides applied (see [commonWrite]).
 func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
-	theirs, retained := c.keptHistory.writesTo(key), c.keptHistory.current.writesTo(key)
+	theirs, retained := c.keptHistory.writesTo(key), c.keptHistory.fromCurrentSnapshot.writesTo(key)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
 		currentContent = retained[len(retained)-1].contentHash
@@ -211,9 +211,9 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 
 		default:
 			c.lostWrites[w] = lostWrite{
-				kind:                           classifyLoss(w, ours[len(ours)-1], currentContent),
-				isLossConfirmed:                completeAfter < w.revision,
-				firstIndistinguishableRevision: firstRevisions[w.contentHash],
+				kind:                        classifyLoss(w, ours[len(ours)-1], currentContent),
+				isLossConfirmed:             completeAfter < w.revision,
+				firstIdenticalWriteRevision: firstRevisions[w.contentHash],
 			}
 		}
 	}
@@ -246,24 +246,24 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 		// Both sides applied write a, and the replaced member did so at or after its
 		// compaction revision. Any key whose tombstone that member has compacted was
 		// therefore created before write a, on the kept members too.
-		c.maxDeletedCreateRevision = min(c.maxDeletedCreateRevision, a.keptRevision-1)
+		c.maxCandidateCreateRevision = min(c.maxCandidateCreateRevision, a.keptRevision-1)
 	}
 }
 
-// findKeysOnlyOnKeptMembers sets c.keysOnlyOnKeptMembers to the keys that exist
-// on the kept members, but of which the replaced member has no record. That
-// member may have deleted such a key and compacted the tombstone, provided that
-// the key's create revision is at most c.maxDeletedCreateRevision. If no write
-// that both sides applied has established that limit, it is estimated here from
-// the replaced member's compaction revision.
-func (c *historyComparer) findKeysOnlyOnKeptMembers() {
-	if c.maxDeletedCreateRevision == math.MaxInt64 {
+// findLostDeletionCandidates sets c.lostDeletionCandidates to the keys that
+// exist on the kept members, but of which the replaced member has no record.
+// That member may have deleted such a key and compacted the tombstone, provided
+// that the key's create revision is at most c.maxCandidateCreateRevision. If no
+// write that both sides applied has established that limit, it is estimated
+// here from the replaced member's compaction revision.
+func (c *historyComparer) findLostDeletionCandidates() {
+	if c.maxCandidateCreateRevision == math.MaxInt64 {
 		offset := c.lastCommonWrite.keptRevision - c.lastCommonWrite.replacedRevision
-		c.maxDeletedCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
+		c.maxCandidateCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
 	}
-	for key, writes := range c.keptHistory.current.keys() {
+	for key, writes := range c.keptHistory.fromCurrentSnapshot.keys() {
 		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replacedHistory.writesTo(key)) == 0 {
-			c.keysOnlyOnKeptMembers[last] = true
+			c.lostDeletionCandidates[last] = true
 		}
 	}
 }

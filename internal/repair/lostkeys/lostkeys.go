@@ -80,10 +80,10 @@ type Options struct {
 	// empty, the snapshot that the current or most recent repair saved is used,
 	// if there is one.
 	EarlierSnapshotPath string
-	// ValuesFile is the path of a new file to which the lost writes are saved,
-	// including their values (see [SavedLostWrite]). If it is empty, they are not
-	// saved.
-	ValuesFile string
+	// ValuesOutputPath is the path of a new file to which the lost writes are
+	// saved, including their values (see [SavedLostWrite]). If it is empty, they
+	// are not saved.
+	ValuesOutputPath string
 	// MaxReadBytesPerSecond limits the rate of reads from a member. Zero means no
 	// limit.
 	MaxReadBytesPerSecond int64
@@ -99,8 +99,8 @@ type run struct {
 	client   *etcdclient.Cluster
 	progress *cli.Progress
 	redactor *redact.Redactor
-	// valuesFile is nil unless the lost writes are to be saved.
-	valuesFile *valuesFile
+	// exportFile is nil unless the lost writes are to be saved.
+	exportFile *valuesExportFile
 	report     *report.Report
 
 	// repairProgress is the saved state of the repair in progress. If this host
@@ -109,12 +109,12 @@ type run struct {
 	repairProgress repair.Progress
 	// replacedID is the ID of the member whose data the repair discards. It is
 	// zero until that member is identified, which may never happen if a database
-	// file is read without its write-ahead log. databasePath is that member's
+	// file is read without its write-ahead log. replacedDBPath is that member's
 	// database file, or empty to download a snapshot from the running member.
-	replacedID   quorum.MemberID
-	databasePath string
+	replacedID     quorum.MemberID
+	replacedDBPath string
 	// walDir is the directory of the write-ahead log that belongs to the database
-	// at databasePath.
+	// at replacedDBPath.
 	walDir string
 	// keptIDs lists the members whose data the repair keeps. One of them becomes
 	// the reference, with which the replaced member is compared.
@@ -144,11 +144,11 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if _, r.redactor, err = o.NewRedactor(); err != nil {
 		return err
 	}
-	if o.ValuesFile != "" {
-		if r.valuesFile, err = createValuesFile(o.ValuesFile); err != nil {
+	if o.ValuesOutputPath != "" {
+		if r.exportFile, err = createValuesFile(o.ValuesOutputPath); err != nil {
 			return cli.UsageErrorf("--save-values must name a new file in a writable directory: %w", err)
 		}
-		defer r.valuesFile.close()
+		defer r.exportFile.close()
 	}
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
@@ -181,8 +181,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		isFinal  bool
 		err      error
 	)
-	if r.databasePath != "" {
-		if replaced, err = openDatabase(ctx, r.databasePath, r.progress); err != nil {
+	if r.replacedDBPath != "" {
+		if replaced, err = openDatabase(ctx, r.replacedDBPath, r.progress); err != nil {
 			return err
 		}
 		defer replaced.close()
@@ -190,7 +190,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := r.chooseMembers(ctx); err != nil {
+	if err := r.chooseMembersToCompare(ctx); err != nil {
 		return err
 	}
 	if replaced == nil {
@@ -211,7 +211,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return err
 	}
 	defer current.close()
-	ref := keptMembersHistory{current: &current.history,
+	ref := keptMembersHistory{fromCurrentSnapshot: &current.history,
 		fromEarlierSnapshot: r.readEarlierSnapshot(ctx, &current.history)}
 	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
@@ -219,8 +219,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 
 	r.report.LostKeys = &report.LostKeysResult{
-		DatabasePath: r.databasePath, ReferenceMemberID: referenceMember.ID.String(),
-		IsListFinal: isFinal, Keys: keys,
+		DatabasePath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
+		IsListComplete: isFinal, Keys: keys,
 	}
 	r.addReplacedMemberToReport(replaced)
 	r.saveValues()
@@ -228,9 +228,9 @@ func (r *run) findLostKeys(ctx context.Context) error {
 }
 
 // checkStoppedMemberWAL examines the write-ahead log that belongs to db, which
-// was read from r.databasePath, and learns the member's ID from it. It reports
-// whether db is known to hold every write that the member will ever have
-// acknowledged.
+// was read from r.replacedDBPath, and learns the member's ID from it. It
+// reports whether db is known to hold every write that the member will ever
+// have acknowledged.
 func (r *run) checkStoppedMemberWAL(db *database) (dbHasAllWrites bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
@@ -248,7 +248,7 @@ func (r *run) checkStoppedMemberWAL(db *database) (dbHasAllWrites bool, err erro
 	}
 	if r.replacedID != 0 && r.replacedID != wal.memberID {
 		return false, cli.UsageErrorf("%s belongs to member %s, not to %s; correct or omit --id",
-			escape.Text(r.databasePath), wal.memberID, r.replacedID)
+			escape.Text(r.replacedDBPath), wal.memberID, r.replacedID)
 	}
 	r.replacedID = wal.memberID
 	if wal.numWritesOnlyInWAL > 0 {
@@ -300,7 +300,7 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 		if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
 			return m, nil
 		}
-		if p, err := readRevisionStatus(ctx, m); err == nil && p.isCaughtUp {
+		if p, err := readMemberRevision(ctx, m); err == nil && p.hasAppliedAllCommitted {
 			return m, nil
 		}
 	}
@@ -338,16 +338,17 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 // kept member (current) again to find the keys and values. It also passes the
 // lost writes to r.valuesFile, if there is one.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
-	list := lostKeyList{redactor: r.redactor, valuesFile: r.valuesFile, byKey: map[string]*lostKeyEntry{}}
-	if r.valuesFile != nil {
+	list := lostKeyList{redactor: r.redactor, exportFile: r.exportFile, byKey: map[string]*lostKeyEntry{}}
+	if r.exportFile != nil {
 		var err error
-		if list.keptValues, err = readKeptValues(ctx, c, current); err != nil {
+		if list.keptMemberValues, err = readKeptMemberValues(ctx, c, current); err != nil {
 			return nil, fmt.Errorf("%s %w", current.displayName, err)
 		}
 	}
-	if len(c.keysOnlyOnKeptMembers) > 0 {
+	if len(c.lostDeletionCandidates) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.maxDeletedCreateRevision && c.keysOnlyOnKeptMembers[newWriteFingerprint(rec)] {
+			if rec.CreateRevision <= c.maxCandidateCreateRevision &&
+				c.lostDeletionCandidates[newWriteFingerprint(rec)] {
 				deletion := snapshot.Record{IsTombstone: true}
 				deletion.Key = rec.Key
 				list.add(deletion, lostWrite{kind: report.LossDeletion}, rec.CreateRevision)
@@ -370,22 +371,22 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 	return list.sorted(), nil
 }
 
-// readKeptValues returns the latest values in current, a kept member's
+// readKeptMemberValues returns the latest values in current, a kept member's
 // database, of the keys that have lost writes or possibly lost deletions
 // according to c. A key that current has deleted or never had is omitted.
-func readKeptValues(ctx context.Context, c comparison, current *database) (map[string]*KeptValue, error) {
+func readKeptMemberValues(ctx context.Context, c comparison, current *database) (map[string]*KeptMemberValue, error) {
 	wanted := map[writeFingerprint]bool{}
 	for w := range c.lostWrites {
 		if writes := current.history.writesTo(w.keyHash); len(writes) > 0 {
 			wanted[writes[len(writes)-1]] = true
 		}
 	}
-	kept := map[string]*KeptValue{}
+	kept := map[string]*KeptMemberValue{}
 	err := current.Scan(ctx, func(rec snapshot.Record) {
 		w := newWriteFingerprint(rec)
 		if !rec.IsTombstone &&
-			(wanted[w] || c.keysOnlyOnKeptMembers[w] && rec.CreateRevision <= c.maxDeletedCreateRevision) {
-			kept[string(rec.Key)] = &KeptValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
+			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.maxCandidateCreateRevision) {
+			kept[string(rec.Key)] = &KeptMemberValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})
 	return kept, err
@@ -394,11 +395,11 @@ func readKeptValues(ctx context.Context, c comparison, current *database) (map[s
 // A lostKeyList summarizes lost writes by key.
 type lostKeyList struct {
 	redactor   *redact.Redactor
-	valuesFile *valuesFile
+	exportFile *valuesExportFile
 	byKey      map[string]*lostKeyEntry
-	// keptValues holds the current values of the keys on the members whose data
-	// is kept. It is set only if valuesFile is not nil.
-	keptValues map[string]*KeptValue
+	// keptMemberValues holds the current values of the keys on the members whose
+	// data is kept. It is set only if valuesFile is not nil.
+	keptMemberValues map[string]*KeptMemberValue
 }
 
 type lostKeyEntry struct {
@@ -417,13 +418,13 @@ func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision in
 	key.NumLostWrites++
 	key.createRevision = cmp.Or(createRevision, key.createRevision)
 	if lost.isLossConfirmed || !key.LossConfirmed {
-		key.Type, key.LossConfirmed, key.Revision = lost.kind, lost.isLossConfirmed, rec.ModRevision
+		key.Type, key.LossConfirmed, key.LostWriteRevision = lost.kind, lost.isLossConfirmed, rec.ModRevision
 	}
-	if l.valuesFile != nil {
-		l.valuesFile.add(SavedLostWrite{
+	if l.exportFile != nil {
+		l.exportFile.add(SavedLostWrite{
 			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
 			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isLossConfirmed,
-			KeptValue: l.keptValues[string(rec.Key)],
+			KeptMemberValue: l.keptMemberValues[string(rec.Key)],
 		})
 	}
 }
@@ -447,18 +448,18 @@ func (l *lostKeyList) sorted() []report.LostKey {
 		return 0
 	}
 	slices.SortFunc(keys, func(a, b report.LostKey) int {
-		return cmp.Or(rank(a)-rank(b), cmp.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
+		return cmp.Or(rank(a)-rank(b), cmp.Compare(a.Key, b.Key), cmp.Compare(a.LostWriteRevision, b.LostWriteRevision))
 	})
 	return keys
 }
 
 func (r *run) saveValues() {
-	if r.valuesFile == nil {
+	if r.exportFile == nil {
 		return
 	}
-	if err := r.valuesFile.commit(); err != nil {
+	if err := r.exportFile.commit(); err != nil {
 		r.report.MarkInconclusive(report.Noticef(report.CodeValuesNotSaved, "The values were not saved: %v.", err))
 		return
 	}
-	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesFile)
+	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesOutputPath)
 }

@@ -149,7 +149,7 @@ func (m *model) apply(step string) {
 }
 
 func (m *model) compare() comparison {
-	ref := keptMembersHistory{current: m.kept.history()}
+	ref := keptMembersHistory{fromCurrentSnapshot: m.kept.history()}
 	if m.earlier != nil {
 		ref.fromEarlierSnapshot = m.earlier.history()
 	}

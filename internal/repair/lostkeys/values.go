@@ -26,22 +26,22 @@ type SavedLostWrite struct {
 	// LossConfirmed is false if a compaction has removed the history that would
 	// show whether the write is lost.
 	LossConfirmed bool `json:"confirmed"`
-	// KeptValue is what the kept members had for the key at the time of the
+	// KeptMemberValue is what the kept members had for the key at the time of the
 	// comparison, or nil if they did not have the key.
-	KeptValue *KeptValue `json:"kept"`
+	KeptMemberValue *KeptMemberValue `json:"kept"`
 }
 
-// A KeptValue is the current value of a key on the members whose data the
+// A KeptMemberValue is the current value of a key on the members whose data the
 // repair keeps.
-type KeptValue struct {
+type KeptMemberValue struct {
 	ModRevision int64  `json:"mod_revision"`
 	Value       []byte `json:"value,omitempty"`
 }
 
-// A valuesFile is the file to which --save-values writes the lost writes. It is
-// written as a temporary file with mode 0600, which receives its final name
-// only once it is complete.
-type valuesFile struct {
+// A valuesExportFile is the file to which --save-values writes the lost writes.
+// It is written as a temporary file with mode 0600, which receives its final
+// name only once it is complete.
+type valuesExportFile struct {
 	path string
 	temp *os.File
 	// buffer remembers the first write error until commit.
@@ -50,7 +50,7 @@ type valuesFile struct {
 
 // createValuesFile prepares to write a new file at path. It fails if anything
 // exists there, even a dangling symbolic link. The caller must call close.
-func createValuesFile(path string) (*valuesFile, error) {
+func createValuesFile(path string) (*valuesExportFile, error) {
 	if _, err := os.Lstat(path); err == nil {
 		return nil, &fs.PathError{Op: "create", Path: path, Err: fs.ErrExist}
 	} else if !errors.Is(err, fs.ErrNotExist) {
@@ -60,15 +60,15 @@ func createValuesFile(path string) (*valuesFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &valuesFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
+	return &valuesExportFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
 }
 
-func (f *valuesFile) add(w SavedLostWrite) {
+func (f *valuesExportFile) add(w SavedLostWrite) {
 	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
 }
 
 // commit flushes the file to disk, and gives it its final name, f.path.
-func (f *valuesFile) commit() error {
+func (f *valuesExportFile) commit() error {
 	if err := f.buffer.Flush(); err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func (f *valuesFile) commit() error {
 
 // close closes the file and removes its temporary name. That deletes the file
 // unless commit has succeeded.
-func (f *valuesFile) close() {
+func (f *valuesExportFile) close() {
 	_ = f.temp.Close()
 	_ = os.Remove(f.temp.Name())
 }

@@ -55,13 +55,14 @@ func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVCompar
 		"the members' hashes kept changing, so no majority could be determined; try again")
 }
 
-// A hashKVGroupKey is the value by which [compareHashKVOnce] groups members. It
-// is equal for members that have the same history.
-type hashKVGroupKey struct {
+// A historySignature is the value by which [compareHashKVOnce] groups members.
+// It is equal for members that have the same history.
+type historySignature struct {
 	hash            uint32
 	compactRevision int64
-	// revisionIfIdle is the member's revision if the cluster is idle, and 0 if not.
-	revisionIfIdle int64
+	// revisionIfClusterIdle is the member's revision if the cluster is idle, and 0
+	// if not.
+	revisionIfClusterIdle int64
 	// isBehind is true if the member has applied all committed raft log entries,
 	// but has not reached the revision that was to be hashed. The other fields
 	// are then zero.
@@ -72,8 +73,8 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 	// Read the revisions twice, so that replication lag is not mistaken for
 	// divergence. By the second linearizable read, a healthy member has reached
 	// every revision that another healthy member reported in the first.
-	first, _ := queryAllMembers(ctx, members, readRevisionStatus)
-	second, failures := queryAllMembers(ctx, members, readRevisionStatus)
+	first, _ := queryAllMembers(ctx, members, readMemberRevision)
+	second, failures := queryAllMembers(ctx, members, readMemberRevision)
 
 	var revisions []int64
 	for _, p := range first {
@@ -89,14 +90,14 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 
 	ballots, failures := queryAllMembers(ctx, members, func(
 		ctx context.Context, m *cluster.Member,
-	) (hashKVGroupKey, error) {
+	) (historySignature, error) {
 		if err := failures[m.ID]; err != nil {
-			return hashKVGroupKey{}, err
+			return historySignature{}, err
 		}
-		return readHashKVGroupKey(ctx, m, revision, second[m.ID])
+		return readHistorySignature(ctx, m, revision, second[m.ID])
 	})
 	v := hashKVComparison{failures: failures}
-	groupIndexes := map[hashKVGroupKey]int{}
+	groupIndexes := map[historySignature]int{}
 	for _, m := range members {
 		b, hasVoted := ballots[m.ID]
 		if !hasVoted {
@@ -112,47 +113,47 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 	return v
 }
 
-func readHashKVGroupKey(
-	ctx context.Context, m *cluster.Member, revision int64, p revisionStatus,
-) (hashKVGroupKey, error) {
-	if p.isCaughtUp && p.revision < revision {
-		return hashKVGroupKey{isBehind: true}, nil
+func readHistorySignature(
+	ctx context.Context, m *cluster.Member, revision int64, p memberRevision,
+) (historySignature, error) {
+	if p.hasAppliedAllCommitted && p.revision < revision {
+		return historySignature{isBehind: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()
 	resp := m.HashKV(ctx, revision)
 	if err := responseError(resp); err != nil {
-		return hashKVGroupKey{}, err
+		return historySignature{}, err
 	}
-	b := hashKVGroupKey{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	b := historySignature{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
 	if revision == 0 {
-		b.revisionIfIdle = p.revision
+		b.revisionIfClusterIdle = p.revision
 	}
 	return b, nil
 }
 
-// A revisionStatus holds a member's current revision, and whether the member
+// A memberRevision holds a member's current revision, and whether the member
 // was up to date when it reported that revision.
-type revisionStatus struct {
+type memberRevision struct {
 	revision int64
-	// isCaughtUp is true if the member has applied every entry that was committed
-	// when it was asked. That cannot be established without a quorum.
-	isCaughtUp bool
+	// hasAppliedAllCommitted is true if the member has applied every entry that was
+	// committed when it was asked. That cannot be established without a quorum.
+	hasAppliedAllCommitted bool
 }
 
-func readRevisionStatus(ctx context.Context, m *cluster.Member) (revisionStatus, error) {
+func readMemberRevision(ctx context.Context, m *cluster.Member) (memberRevision, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	resp := m.Status(ctx)
 	if err := responseError(resp); err != nil {
-		return revisionStatus{}, err
+		return memberRevision{}, err
 	}
 	if resp.Body.GetLeader() != 0 {
 		if read := m.LinearizableRevision(ctx); responseError(read) == nil {
-			return revisionStatus{revision: read.Body.GetHeader().GetRevision(), isCaughtUp: true}, nil
+			return memberRevision{revision: read.Body.GetHeader().GetRevision(), hasAppliedAllCommitted: true}, nil
 		}
 	}
-	return revisionStatus{revision: resp.Body.GetHeader().GetRevision()}, nil
+	return memberRevision{revision: resp.Body.GetHeader().GetRevision()}, nil
 }
 
 // queryAllMembers calls ask for all members concurrently.

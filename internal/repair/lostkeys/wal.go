@@ -18,8 +18,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 )
 
-// A walSummary describes the end of a stopped member's write-ahead log.
-type walSummary struct {
+// A walTailSummary describes the end of a stopped member's write-ahead log.
+type walTailSummary struct {
 	memberID quorum.MemberID
 	// numWritesOnlyInWAL counts the write requests that the member may have
 	// acknowledged although they are not in its database.
@@ -52,10 +52,10 @@ const (
 // 100 ms and when it shuts down. After a clean shutdown, any later entries were
 // therefore never applied. A clean shutdown also removes the file *.tmp that
 // etcd preallocates for its next segment.
-func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
+func readWAL(dir string, consistentIndex uint64) (walTailSummary, error) {
 	files, err := os.ReadDir(dir) // sorted by name, and therefore by sequence number
 	if err != nil {
-		return walSummary{}, err
+		return walTailSummary{}, err
 	}
 	var segments []string
 	wasKilled := false
@@ -74,7 +74,7 @@ func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
 		segments = append(segments, filepath.Join(dir, file.Name()))
 	}
 
-	var summary walSummary
+	var summary walTailSummary
 	for _, path := range segments {
 		err := readWALSegment(path, func(recordType uint64, data []byte) {
 			switch recordType {
@@ -84,26 +84,26 @@ func readWAL(dir string, consistentIndex uint64) (walSummary, error) {
 				entry := decodeFields(data)
 				if wasKilled && entry.varints[entryIndexField] > consistentIndex &&
 					entry.varints[entryTypeField] == normalEntry &&
-					isWriteFrom(summary.memberID, entry.bytes[entryDataField]) {
+					isWriteProposedBy(summary.memberID, entry.bytes[entryDataField]) {
 					summary.numWritesOnlyInWAL++
 				}
 			}
 		})
 		if err != nil {
-			return walSummary{}, err
+			return walTailSummary{}, err
 		}
 	}
 	if summary.memberID == 0 {
-		return walSummary{}, fmt.Errorf("%s contains no valid segment", dir)
+		return walTailSummary{}, fmt.Errorf("%s contains no valid segment", dir)
 	}
 	return summary, nil
 }
 
-// isWriteFrom reports whether entryData, the payload of a raft log entry, is a
-// request that can change keys, and that the member received from a client. The
-// first two bytes of a request's ID are the last two of that member's ID
-// (etcd's package idutil).
-func isWriteFrom(member quorum.MemberID, entryData []byte) bool {
+// isWriteProposedBy reports whether entryData, the payload of a raft log entry,
+// is a request that can change keys, and that the member received from a
+// client. The first two bytes of a request's ID are the last two of that
+// member's ID (etcd's package idutil).
+func isWriteProposedBy(member quorum.MemberID, entryData []byte) bool {
 	var req pb.InternalRaftRequest
 	if proto.Unmarshal(entryData, &req) != nil {
 		return false
@@ -149,16 +149,17 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// protoFields holds the first fields of a protobuf message, by field number.
-type protoFields struct {
+// decodedProtoFields holds the first fields of a protobuf message, by field
+// number.
+type decodedProtoFields struct {
 	varints [entryDataField + 1]uint64
 	bytes   [entryDataField + 1][]byte
 }
 
 // decodeFields decodes a message up to its first malformed field. The generated
 // types are in modules of etcd that Parallax does not link.
-func decodeFields(message []byte) protoFields {
-	var fields protoFields
+func decodeFields(message []byte) decodedProtoFields {
+	var fields decodedProtoFields
 	for len(message) > 0 {
 		number, wireType, size := protowire.ConsumeField(message)
 		if size < 0 {

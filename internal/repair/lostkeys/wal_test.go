@@ -64,7 +64,7 @@ func TestReadWAL_CountsOwnUnsavedWritesOnlyAfterKill(t *testing.T) {
 		metadataFrame(self), putFrame(12, other), putFrame(13, self), putFrame(14, self)[:20])
 
 	for _, wantUnsaved := range []int64{0, 2} {
-		want := walSummary{memberID: self, numWritesOnlyInWAL: wantUnsaved}
+		want := walTailSummary{memberID: self, numWritesOnlyInWAL: wantUnsaved}
 		if got, err := readWAL(dir, consistentIndex); got != want || err != nil {
 			t.Errorf("readWAL() = %+v, %v; want %+v", got, err, want)
 		}

@@ -86,7 +86,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	r := &runner{
 		Options: o, waitProgress: cli.NewProgress(stderr), statusLine: cli.NewProgress(stderr), textOutput: stdout,
 	}
-	r.statusLine.StatusLineOnly = true
+	r.statusLine.EphemeralMessages = true
 	if o.OutputFormat == "json" {
 		r.textOutput = stderr
 		if o.Confirm.AssumeYes || o.Confirm.DryRun {
@@ -143,7 +143,7 @@ func (r *runner) run(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := r.observeUntilReady(ctx, false); err != nil {
+	if err := r.observeUntilActionable(ctx, false); err != nil {
 		return errors.Join(err, r.saveIfRepairStarted())
 	}
 	if r.lastPlanResult.Plan == nil {
@@ -155,7 +155,7 @@ func (r *runner) run(ctx context.Context) error {
 		return r.finishRepair()
 	}
 	if r.DoneStepNumber != 0 && r.reportedPlan().NextStep.PerformedByParallax {
-		return r.endAfterDoneFlag()
+		return r.saveAndReportDoneStep()
 	}
 	if err := r.checkRootRole(ctx); err != nil {
 		return err
@@ -168,7 +168,7 @@ func (r *runner) run(ctx context.Context) error {
 	if r.reportedPlan().NextStep.PerformedByParallax {
 		return r.confirmAndPerform(ctx, step)
 	}
-	text := repairtext.FormatStep(r.reportedPlan())
+	text := repairtext.FormatNextStep(r.reportedPlan())
 	if r.Confirm.DryRun {
 		return r.print(text + "Dry run: nothing was saved. Before you do this step, run \"parallax repair next\" " +
 			"without --dry-run.\n")
@@ -213,13 +213,13 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 	return nil
 }
 
-// observeUntilReady observes the cluster until the next step is neither a
+// observeUntilActionable observes the cluster until the next step is neither a
 // comparison of all keys nor a wait, both of which it performs itself. If
 // fullScan is true, the first observation compares all keys. If it returns nil,
 // r.lastPlanResult has either no plan, or a plan whose next step is
 // [repair.ActionDone] or one of the numbered steps that are shown to the
 // operator.
-func (r *runner) observeUntilReady(ctx context.Context, fullScan bool) error {
+func (r *runner) observeUntilActionable(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
 		numFullScans  int
@@ -313,13 +313,13 @@ func (r *runner) stillWaitingError(reason string) error {
 		return r.lastPlanResult.CannotPlanErr
 	}
 	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
-	return errors.Join(err, r.print(repairtext.FormatStep(r.reportedPlan())))
+	return errors.Join(err, r.print(repairtext.FormatNextStep(r.reportedPlan())))
 }
 
-// endAfterDoneFlag records --done without going on to a step that changes
+// saveAndReportDoneStep records --done without going on to a step that changes
 // the cluster. If the operator passes both --done and --yes, the --yes must not
 // confirm the next step, whose warnings the operator has not seen yet.
-func (r *runner) endAfterDoneFlag() error {
+func (r *runner) saveAndReportDoneStep() error {
 	if r.Confirm.DryRun {
 		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.DoneStepNumber))
 	}
@@ -362,7 +362,7 @@ func (r *runner) endWithoutPlan() error {
 // its state file. In the other order, an interruption could lose those
 // instructions.
 func (r *runner) finishRepair() error {
-	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
+	if err := r.print(repairtext.FormatNextStep(r.reportedPlan())); err != nil {
 		return err
 	}
 	if r.Confirm.DryRun || !r.session.HasSavedState() {
@@ -376,7 +376,7 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 	if err := r.saveIfRepairStarted(); err != nil {
 		return err
 	}
-	if err := r.print(repairtext.FormatStep(r.reportedPlan())); err != nil {
+	if err := r.print(repairtext.FormatNextStep(r.reportedPlan())); err != nil {
 		return err
 	}
 	if confirmed, err := r.confirmStep(ctx, step); !confirmed {
@@ -400,7 +400,7 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 	// After the last step, try to end the repair at once. The operator might not
 	// run the command again, and the state would get in the way of a later repair.
 	if performed := r.lastPlanResult; len(performed.Plan.LaterSteps) == 0 {
-		err := r.observeUntilReady(ctx, false)
+		err := r.observeUntilActionable(ctx, false)
 		if err == nil && r.lastPlanResult.Plan != nil && r.lastPlanResult.Plan.NextStep.Action == repair.ActionDone {
 			return r.finishRepair()
 		}
@@ -433,7 +433,7 @@ func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
 		r.waitProgress.PrintOnce(fullScanActivity)
 	}
 	for attempt := 1; ; attempt++ {
-		if err := r.observeUntilReady(ctx, isPromotion); err != nil {
+		if err := r.observeUntilActionable(ctx, isPromotion); err != nil {
 			return err
 		}
 		if isPromotion && r.learnerHasUniqueData(step.Member) {
@@ -480,5 +480,5 @@ func (r *runner) learnerHasUniqueData(learner repair.ID) bool {
 // current keys to be equal on all reachable members.
 func (r *runner) hasComparedAllKeys() bool {
 	c := r.lastPlanResult.ClusterState
-	return c.ScanComplete && !c.ScanMissedRecentWrites && len(c.Divergences) == 0
+	return c.ScanComplete && !c.ScanUsedOldRevision && len(c.Divergences) == 0
 }

@@ -87,7 +87,7 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		// responded too slowly for findState to identify it, or it is not the
 		// cluster whose state findState chose.
 		s.opts.StateStore.unlock()
-		if err := s.checkNotWipedMember(c.View()); err != nil {
+		if err := s.checkNotRebootstrapped(c.View()); err != nil {
 			s.setLoadedState(nil, err)
 		} else {
 			s.setLoadedState(s.opts.StateStore.Load(id))
@@ -122,12 +122,12 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 	return s.plan(ctx, &result, isKubernetes)
 }
 
-// checkNotWipedMember is called if view shows another cluster than that of the
-// repair in progress. It returns an error if that cluster is a single member at
-// one of the repair's peer URLs. Such a member may have lost its data and
-// bootstrapped a new cluster, whose health says nothing about the repair.
-func (s *Session) checkNotWipedMember(view *cluster.View) error {
-	if s.state == nil || len(view.MemberList()) != 1 || !sharesPeerURL(view, s.state) {
+// checkNotRebootstrapped is called if view shows another cluster than that of
+// the repair in progress. It returns an error if that cluster is a single
+// member at one of the repair's peer URLs. Such a member may have lost its data
+// and bootstrapped a new cluster, whose health says nothing about the repair.
+func (s *Session) checkNotRebootstrapped(view *cluster.View) error {
+	if s.state == nil || len(view.MemberList()) != 1 || !hasKnownPeerURL(view, s.state) {
 		return nil
 	}
 	name := etcdclient.MemberName(view, quorum.MemberID(view.MemberList()[0].GetID()))
@@ -153,14 +153,14 @@ func (s *Session) hasEnoughToPlan(obs *diagnosis.Observations, isFullScan bool) 
 		// confirmed.
 		return true
 	case isFullScan || !s.hasChosenKeptMembers():
-		return isMetadataConclusive(obs)
+		return areMetadataChecksConclusive(obs)
 	}
 	return obs.RevisionCaveat() == ""
 }
 
-// isMetadataConclusive reports whether revisions, leases and member lists have
-// each been shown either to be equal or to differ.
-func isMetadataConclusive(obs *diagnosis.Observations) bool {
+// areMetadataChecksConclusive reports whether revisions, leases and member
+// lists have each been shown either to be equal or to differ.
+func areMetadataChecksConclusive(obs *diagnosis.Observations) bool {
 	return !slices.ContainsFunc(obs.MetadataResults(), func(r diagnosis.RuleResult) bool {
 		return r.InconclusiveReasons != nil && (!r.Unsupported || r.Rule == verify.RuleRevision)
 	})
@@ -188,7 +188,7 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 
 	for _, problem := range c.UnreachableNonMembers() {
 		isAccountedFor[problem.URL] = true
-		obs.UnlistedEndpointMessages = append(obs.UnlistedEndpointMessages, c.DescribeError(problem))
+		obs.NonMemberEndpointErrors = append(obs.NonMemberEndpointErrors, c.DescribeError(problem))
 	}
 
 	for _, problem := range c.Problems() {
@@ -209,13 +209,13 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
 	obs := &result.Observations
 	state := repair.ClusterState{
-		Now:                    result.StartedAt,
-		QuorumCaveat:           obs.SnapshotTransferCaveatClause(),
-		CorruptAlarm:           len(obs.CorruptAlarmMembers) > 0,
-		VotersUnknown:          len(obs.Voters) == 0,
-		ScanComplete:           obs.KeyScan.Complete,
-		ScanMissedRecentWrites: obs.KeyScan.ComparedAtOldRevision,
-		MonitorComplete:        obs.MonitorDuration >= revisionSkewConfirmTime || isMetadataConclusive(obs),
+		Now:                 result.StartedAt,
+		QuorumCaveat:        obs.SnapshotTransferCaveatClause(),
+		CorruptAlarm:        len(obs.CorruptAlarmMembers) > 0,
+		VotersUnknown:       len(obs.Voters) == 0,
+		ScanComplete:        obs.KeyScan.Complete,
+		ScanUsedOldRevision: obs.KeyScan.ComparedAtOldRevision,
+		MonitorComplete:     obs.MonitorDuration >= revisionSkewConfirmTime || areMetadataChecksConclusive(obs),
 	}
 
 	// Pass all snapshot transfers to the planner without a time, because it is
@@ -231,7 +231,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		wasSkipped := m.Reachable && slices.Contains(obs.KeyScan.SkippedMembers, m.ID)
 		if wasSkipped || slices.Contains(obs.KeyScan.DisconnectedMembers, m.ID) {
 			state.ScanComplete = false
-			state.UnreadableMembers = append(state.UnreadableMembers, m.ID)
+			state.MembersWithUnreadableKeys = append(state.MembersWithUnreadableKeys, m.ID)
 		}
 		state.Members = append(state.Members, m)
 	}

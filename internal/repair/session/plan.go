@@ -42,7 +42,7 @@ func IsTemporary(err error) bool {
 // if one is needed. In the report, the plan takes the place of the next steps
 // that the diagnosis suggests. A returned error is a usage error.
 func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanResult, error) {
-	if s.mayHaveCrashedKeptMember(result) {
+	if s.scanMayHaveCrashedKeptMember(result) {
 		// Do not plan a step. The members' status may predate the crash, and every
 		// step of a repair begins with another scan, which could crash the member
 		// again. The report already tells the operator what to do.
@@ -81,11 +81,11 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 	return outcome, nil
 }
 
-// mayHaveCrashedKeptMember reports whether a member disconnected while its keys
-// were being read, which suggests that the read crashed it. It ignores members
-// that are divergent or already being replaced: they may crash during every
-// observation, which must not block their replacement.
-func (s *Session) mayHaveCrashedKeptMember(result *diagnosis.Result) bool {
+// scanMayHaveCrashedKeptMember reports whether a member disconnected while its
+// keys were being read, which suggests that the read crashed it. It ignores
+// members that are divergent or already being replaced: they may crash during
+// every observation, which must not block their replacement.
+func (s *Session) scanMayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 	return slices.ContainsFunc(result.Observations.KeyScan.DisconnectedMembers, func(id quorum.MemberID) bool {
 		isBeingReplaced := s.state != nil && slices.Contains(s.state.Progress.MembersToReplace, id)
 		return !isBeingReplaced && !slices.Contains(result.Conclusion.DivergentMembers, id)
@@ -304,7 +304,7 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 		}
 		observed.StoppedMembers = append(observed.StoppedMembers, id)
 	}
-	observed.DoneStepNumber = o.DoneStepNumber
+	observed.DoneFlagStepNumber = o.DoneStepNumber
 	observed.Progress = state.Progress
 	if state.Installation.Installer == "" && s.cluster != nil {
 		state.Installation = s.cluster.LocalInstallation()
@@ -312,7 +312,7 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 
 	state.Platform = cmp.Or(o.Platform, state.Platform)
 	observed.InStatefulSet = state.Platform.isStatefulSet(slices.Concat(observed.Members, state.Progress.KnownMembers))
-	observed.StartRestoresConfig = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
+	observed.StartUndoesConfigChanges = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
 
 	plan, progress, err := repair.NewPlan(observed)
 	if err != nil {

@@ -14,10 +14,10 @@ import (
 // run, and that a printed command therefore does not repeat.
 var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "stopped", "done", "yes", "dry-run"}
 
-// flagsToOmit returns the names of the flags that must not be copied from this
-// run into a printed command other than "repair next": [perRunFlags],
+// flagsNotToRepeat returns the names of the flags that must not be copied from
+// this run into a printed command other than "repair next": [perRunFlags],
 // --platform, and the names in more.
-func flagsToOmit(more ...string) []string {
+func flagsNotToRepeat(more ...string) []string {
 	return slices.Concat(perRunFlags, []string{"platform"}, more)
 }
 
@@ -28,8 +28,8 @@ func (o *Options) repairNextCommand() string { return o.CommandLine("repair next
 // may suggest. They repeat the connection flags of this run.
 func (o *Options) suggestedCommands() diagnosis.SuggestedCommands {
 	return diagnosis.SuggestedCommands{
-		Check: o.CommandLine("check", flagsToOmit("state-dir")...),
-		Collect: o.CommandLine("collect", flagsToOmit("state-dir", "redact-keys", "show-secret-names")...) +
+		Check: o.CommandLine("check", flagsNotToRepeat("state-dir")...),
+		Collect: o.CommandLine("collect", flagsNotToRepeat("state-dir", "redact-keys", "show-secret-names")...) +
 			" /var/tmp/etcd-incident",
 		RunbookVariables: o.RunbookShellSetup,
 	}
@@ -49,10 +49,10 @@ func (s *Session) environment() repairtext.Environment {
 				omitted = append(omitted, "redact-keys", "show-secret-names")
 			}
 			return o.PortableCommandLine(urls, subcommand,
-				flagsToOmit(omitted...)...)
+				flagsNotToRepeat(omitted...)...)
 		},
 		RepairNextCommand: o.repairNextCommand(),
-		LostKeysCommand:   o.CommandLine("repair lost-keys", flagsToOmit()...),
+		LostKeysCommand:   o.CommandLine("repair lost-keys", flagsNotToRepeat()...),
 		StateDir:          o.StateStore.ClusterDir(s.state.ClusterID),
 	}
 	files := []string{o.TLSOptions.CACert, o.TLSOptions.Cert, o.TLSOptions.Key}

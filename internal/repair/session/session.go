@@ -204,7 +204,7 @@ func (s *Session) findState(ctx context.Context) (*State, error) {
 		case state == nil:
 			readErr = errors.Join(readErr, err)
 		case !slices.ContainsFunc(s.configuredEndpoints, state.mentionsEndpoint):
-		case view != nil && !sharesPeerURL(view, state):
+		case view != nil && !hasKnownPeerURL(view, state):
 			// Skip this repair, because its endpoint now leads to an unrelated
 			// cluster. That can happen if the local port of a tunnel is reused.
 		case newest == nil || state.StartedAt.After(newest.StartedAt):
@@ -232,9 +232,9 @@ func (s *Session) identifyCluster(ctx context.Context) *cluster.View {
 	return c.View()
 }
 
-// sharesPeerURL reports whether a member of view has the peer URLs of a member
-// that state knows.
-func sharesPeerURL(view *cluster.View, state *State) bool {
+// hasKnownPeerURL reports whether a member of view has the peer URLs of a
+// member that state knows.
+func hasKnownPeerURL(view *cluster.View, state *State) bool {
 	for _, m := range view.MemberList() {
 		hasSamePeerURL := func(known repair.Member) bool { return known.PeerURL == strings.Join(m.GetPeerURLs(), ",") }
 		if len(m.GetPeerURLs()) > 0 && slices.ContainsFunc(state.Progress.KnownMembers, hasSamePeerURL) {
@@ -275,7 +275,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 		s.cluster, err = o.Connect(ctx, s.progress)
 	}
 	if err == nil && s.hasChosenKeptMembers() {
-		s.addTunnelEndpoints(ctx)
+		s.addPortForwardEndpoints(ctx)
 		if !o.Flags.Changed("wait") {
 			s.waitForRunningMembers(ctx)
 		}
@@ -283,11 +283,12 @@ func (s *Session) connect(ctx context.Context) (err error) {
 	return err
 }
 
-// addTunnelEndpoints connects again, with the operator's other endpoints too,
-// if those may be the only way to reach a member. With "kubectl port-forward",
-// for example, the URLs that the members advertise cannot be resolved, and a
-// replaced member or its successor would otherwise appear to be down.
-func (s *Session) addTunnelEndpoints(ctx context.Context) {
+// addPortForwardEndpoints connects again, with the operator's other endpoints
+// too, if those may be the only way to reach a member. With "kubectl
+// port-forward", for example, the URLs that the members advertise cannot be
+// resolved, and a replaced member or its successor would otherwise appear to be
+// down.
+func (s *Session) addPortForwardEndpoints(ctx context.Context) {
 	o, view := s.opts, s.cluster.View()
 	tunnels := slices.DeleteFunc(slices.Clone(s.configuredEndpoints), func(e endpoint.Endpoint) bool {
 		isInUse := slices.ContainsFunc(view.Members, func(m *cluster.Member) bool { return m.URL == e.String() })

@@ -112,9 +112,9 @@ type StateStore struct {
 	// Dir is the path of the state directory.
 	Dir string
 
-	// unreadableRootUserDir is root's default state directory if it exists but the
-	// current user cannot read it, and no directory was chosen explicitly.
-	unreadableRootUserDir string
+	// unreadableSuperuserStateDir is root's default state directory if it exists
+	// but the current user cannot read it, and no directory was chosen explicitly.
+	unreadableSuperuserStateDir string
 	// lockedDir is the open subdirectory on which the lock is held, or nil.
 	lockedDir *os.File
 }
@@ -158,7 +158,7 @@ func (st *StateStore) resolveDir(system etcdclient.System, isRoot bool) (err err
 		st.Dir = dirOfRoot
 	}
 	if mayExist(dirOfRoot) && st.Dir != dirOfRoot {
-		st.unreadableRootUserDir = dirOfRoot
+		st.unreadableSuperuserStateDir = dirOfRoot
 	}
 	return nil
 }
@@ -166,11 +166,11 @@ func (st *StateStore) resolveDir(system etcdclient.System, isRoot bool) (err err
 // CheckNoRepairByRoot returns an error if root may have begun a repair that the
 // current user's state directory does not show.
 func (st *StateStore) CheckNoRepairByRoot() error {
-	if st.unreadableRootUserDir == "" {
+	if st.unreadableSuperuserStateDir == "" {
 		return nil
 	}
 	return fmt.Errorf("%w: root may have a repair in progress in %s; run this command with sudo, or pass "+
-		"--state-dir if you know that there is none", ErrStateUnreadable, st.unreadableRootUserDir)
+		"--state-dir if you know that there is none", ErrStateUnreadable, st.unreadableSuperuserStateDir)
 }
 
 // ClusterDir returns the path of a cluster's subdirectory.
@@ -342,7 +342,7 @@ func (st *StateStore) lock(state *State) error {
 	if err != nil {
 		return st.wrapSaveError(err)
 	}
-	if err := st.lockOpenDir(dir, state); err != nil {
+	if err := st.lockAndVerifyState(dir, state); err != nil {
 		dir.Close()
 		return err
 	}
@@ -350,7 +350,7 @@ func (st *StateStore) lock(state *State) error {
 	return nil
 }
 
-func (st *StateStore) lockOpenDir(dir *os.File, state *State) error {
+func (st *StateStore) lockAndVerifyState(dir *os.File, state *State) error {
 	info, err := dir.Stat()
 	if err != nil {
 		return st.wrapSaveError(err)

@@ -141,7 +141,7 @@ func markUnverified(m *report.Member) {
 	}
 }
 
-func markAllUnverified(out *report.Report) {
+func markAllMembersUnverified(out *report.Report) {
 	for i := range out.Members {
 		markUnverified(&out.Members[i])
 	}
@@ -152,19 +152,19 @@ func markAllUnverified(out *report.Report) {
 func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) {
 	out.Status = report.StatusDivergent
 	out.Summary = r.summarizeOpenIncident(s)
-	out.DifferenceCounts = convertCounts(s.DivergenceTotals, s.TotalsAreLowerBound)
+	out.DifferenceCounts = convertCounts(s.ClusterDivergenceCounts, s.TotalsAreLowerBound)
 	out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
 	out.Incident = convertIncident(s)
 
 	if len(s.Members) == incident.MaxMembersPerEvent {
 		// The list of divergent members has reached its limit and may be truncated,
 		// so a member that it omits may have diverged too.
-		markAllUnverified(out)
+		markAllMembersUnverified(out)
 	}
 	for _, id := range s.MembersToScan {
 		markUnverified(out.Member(id.String()))
 	}
-	for _, id := range s.MembersWithoutMajority {
+	for _, id := range s.MembersInSplitVotes {
 		if m := out.Member(id.String()); m != nil {
 			m.Status = report.MemberConflicting
 		}
@@ -174,7 +174,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	for _, summary := range s.Members {
 		if summary.IsUnattributed() {
 			out.Warn(noMajorityNotice().WithMembers(
-				formatIDs(s.MembersWithoutMajority[:min(len(s.MembersWithoutMajority), maxNoticeIDs)])...))
+				formatIDs(s.MembersInSplitVotes[:min(len(s.MembersInSplitVotes), maxNoticeIDs)])...))
 			continue
 		}
 		m := findOrAddMember(out, summary.MemberRef)
@@ -186,7 +186,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 		}
 	}
 	if len(notDrained) > 0 {
-		out.Warn(majorityUnverifiedNotice(notDrained))
+		out.Warn(majorityMayShareSnapshotNotice(notDrained))
 	}
 }
 
@@ -200,7 +200,7 @@ func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot
 		var reason report.Notice
 		out.Summary, reason = describeUnverifiedClosure(closure.Cause)
 		out.MarkInconclusive(reason)
-		markAllUnverified(out)
+		markAllMembersUnverified(out)
 		return
 	}
 
@@ -214,7 +214,7 @@ func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot
 	if closure.NumVoters < closure.NumVotersAtOpen {
 		// The cluster has fewer voters than when the incident opened. Warn about
 		// that, so that the operator does not conclude that the repair is finished.
-		out.Warn(voterMissingNotice(closure))
+		out.Warn(voterCountDecreasedNotice(closure))
 		out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
 	}
 }
@@ -295,7 +295,7 @@ func convertRecord(state verify.State) *report.KeyMetadata {
 // metadataDifferences describes the differences that do not concern a key.
 func metadataDifferences(s incident.Snapshot) []report.Difference {
 	var differences []report.Difference
-	for _, d := range s.MetadataDivergences {
+	for _, d := range s.NonKeyDivergences {
 		difference := report.Difference{
 			Type:               categories[d.Category].differenceType,
 			NonKeySubject:      d.Subject,
@@ -303,15 +303,15 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		}
 		for _, g := range d.Groups {
 			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members),
-				StateDescription: describe.State(d.Rule, g.State)}
-			if d.Rule == verify.RuleRevision {
+				StateDescription: describe.State(d.DetectedBy, g.State)}
+			if d.DetectedBy == verify.RuleRevision {
 				group.StoreRevision = g.Revision
 			}
 			difference.AgreeingGroups = append(difference.AgreeingGroups, group)
 		}
 		differences = append(differences, difference)
 	}
-	if len(s.MetadataDivergences) > 0 && s.MetadataDivergences[0].Category == incident.RevisionGap {
+	if len(s.NonKeyDivergences) > 0 && s.NonKeyDivergences[0].Category == incident.RevisionGap {
 		return differences
 	}
 

@@ -197,7 +197,7 @@ func noMajorityNotice() report.Notice {
 		"The members have different data and no majority agrees, so Parallax cannot determine which have diverged.")
 }
 
-func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {
+func majorityMayShareSnapshotNotice(members []incident.MemberRef) report.Notice {
 	return report.Noticef(report.CodeMajorityUnverified,
 		"Parallax does not move clients away from %s, because it could not read etcd's /metrics to verify the "+
 			"majority. One member of the majority may have copied bad data from another in a raft snapshot.",
@@ -211,7 +211,7 @@ func notScannedNotice(members []incident.MemberRef) report.Notice {
 		joinNames(members)).WithMembers(ids[:min(len(ids), maxNoticeIDs)]...)
 }
 
-func voterMissingNotice(c *incident.Closure) report.Notice {
+func voterCountDecreasedNotice(c *incident.Closure) report.Notice {
 	return report.Noticef(report.CodeVoterMissing,
 		`The cluster had %d voting members when the incident opened and now has %d, so the repair may be `+
 			`unfinished. Run "parallax diagnose" for the next step.`, c.NumVotersAtOpen, c.NumVoters)

@@ -70,8 +70,8 @@ func (r *Redactor) Key(key string, createRevision int64) string {
 	}
 }
 
-// IsRedacted reports whether [Redactor.Key] hides any part of key.
-func (r *Redactor) IsRedacted(key string) bool { return r.visibleLen(key) < len(key) }
+// ShouldRedact reports whether [Redactor.Key] hides any part of key.
+func (r *Redactor) ShouldRedact(key string) bool { return r.visibleLen(key) < len(key) }
 
 // VisiblePrefix takes a result of [Redactor.Key] and returns the part before the
 // placeholder. If there is no placeholder, it returns the entire key and false.

@@ -102,7 +102,7 @@ func (c *testCluster) plan(t *testing.T) (repair.Plan, *report.RepairPlan) {
 	}
 	c.Progress = progress
 	described := Describe(plan, c.ClusterState, c.env)
-	c.Keep, c.StoppedMembers, c.DoneStepNumber = nil, nil, 0
+	c.Keep, c.StoppedMembers, c.DoneFlagStepNumber = nil, nil, 0
 	return plan, described
 }
 
@@ -134,7 +134,7 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 func (c *testCluster) perform(step repair.Step) {
 	i := slices.IndexFunc(c.Members, func(m repair.Member) bool { return m.ID == step.Member })
 	if step.NeedsDoneFlag {
-		c.DoneStepNumber = step.Number
+		c.DoneFlagStepNumber = step.Number
 	}
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors:

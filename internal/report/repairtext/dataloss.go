@@ -10,10 +10,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// ongoingDataLossWarning returns a warning about running members that may still
-// be acknowledging writes that the repair will discard. It returns "" if there
-// are no such members.
-func (d *planDescriber) ongoingDataLossWarning() string {
+// acknowledgedWriteLossWarning returns a warning about running members that may
+// still be acknowledging writes that the repair will discard. It returns "" if
+// there are no such members.
+func (d *planDescriber) acknowledgedWriteLossWarning() string {
 	running := slices.Clone(d.state.Rebootstrapped)
 	for _, m := range d.state.Members {
 		isRunningVoter := !m.IsLearner && (m.Reachable || m.IsLeader)
@@ -34,7 +34,7 @@ func (d *planDescriber) ongoingDataLossWarning() string {
 // clusterRejectsWrites reports whether no member of the cluster can acknowledge
 // a write.
 func (d *planDescriber) clusterRejectsWrites() bool {
-	return d.plan.QuorumLoss != nil || d.state.CorruptAlarm
+	return d.plan.OngoingQuorumLoss != nil || d.state.CorruptAlarm
 }
 
 // describeDataAtRisk describes the data that the whole repair discards.
@@ -57,22 +57,23 @@ func (d *planDescriber) isWiped(m repair.Member) bool {
 
 // describeDiscardedValues describes the values that are lost because only the
 // given members, which the repair replaces, have them. The keys in
-// [repair.Plan.LostKeys] do not measure the loss reliably: a scan may have been
-// partial, a running member accepts further writes, and a value may merely be
-// outdated. Those keys are therefore shown only until one of the members has
-// been stopped, when "parallax repair lost-keys" can give a final result.
+// [repair.Plan.KnownLostKeyNames] do not measure the loss reliably: a scan may
+// have been partial, a running member accepts further writes, and a value may
+// merely be outdated. Those keys are therefore shown only until one of the
+// members has been stopped, when "parallax repair lost-keys" can give a final
+// result.
 func (d *planDescriber) describeDiscardedValues(members []repair.Member) string {
 	holders := joinNamesWithOr(members)
 	if d.plan.NextStep.Action == repair.ActionDone {
 		return "The cluster no longer has any value that only " + holders + " had. Such values can be the right " +
 			"ones (etcd #18667), and are recoverable from the old data."
 	}
-	if len(d.plan.LostKeys) == 0 || slices.ContainsFunc(members, d.wasStopped) {
+	if len(d.plan.KnownLostKeyNames) == 0 || slices.ContainsFunc(members, d.wasStopped) {
 		return "Any value that only " + holders + " has. " + minorityMayBeRight
 	}
 	return fmt.Sprintf("So far, %s has a value that no kept member has for %s (%s). The final list can be longer "+
-		"or shorter. %s", holders, report.Plural(int64(len(d.plan.LostKeys)), "key"),
-		formatKeyList(d.plan.LostKeys), minorityMayBeRight)
+		"or shorter. %s", holders, report.Plural(int64(len(d.plan.KnownLostKeyNames)), "key"),
+		formatKeyList(d.plan.KnownLostKeyNames), minorityMayBeRight)
 }
 
 // minorityMayBeRight tells the operator to continue although the member that is
@@ -112,7 +113,7 @@ func (d *planDescriber) stepDataLoss(step repair.Step) string {
 // raft snapshot. The warning says how to recover the data.
 func (d *planDescriber) overwrittenMemberWarnings() []string {
 	var warnings []string
-	for _, id := range d.plan.OverwrittenMembers {
+	for _, id := range d.plan.OverwrittenBySnapshot {
 		warnings = append(warnings, fmt.Sprintf("%[1]s was to be kept, but a divergent member has overwritten its "+
 			"database with a raft snapshot. Data that only %[1]s had survives in the saved snapshot or in the copy "+
 			`of its data directory (copy.%[2]s). Run "parallax check-snapshot" on that file with --endpoints to `+

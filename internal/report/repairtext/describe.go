@@ -62,10 +62,10 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 		ProgressSummary:     d.describeProgress(),
 		AvailabilitySummary: d.describeClusterStatus(),
 		QuorumLossDetails:   d.describeQuorumLoss(),
-		WriteLossWarning:    d.ongoingDataLossWarning(),
+		WriteLossWarning:    d.acknowledgedWriteLossWarning(),
 		KeepMemberIDs:       formatIDs(plan.Keep),
 		ReplaceMemberIDs:    formatIDs(plan.Replace),
-		KeysAtRisk:          plan.LostKeys,
+		KeysAtRisk:          plan.KnownLostKeyNames,
 		DataLossDescription: d.describeDataAtRisk(),
 		LostKeysCommands:    d.lostKeysCommands(),
 		NextStep:            d.describeStep(plan.NextStep),
@@ -164,7 +164,7 @@ func (d *planDescriber) describeClusterStatus() string {
 // describeQuorumLoss describes a loss of quorum, or returns nil if there is
 // none.
 func (d *planDescriber) describeQuorumLoss() []string {
-	outage := d.plan.QuorumLoss
+	outage := d.plan.OngoingQuorumLoss
 	if outage == nil {
 		return nil
 	}

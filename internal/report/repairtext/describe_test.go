@@ -73,7 +73,7 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 	}
 	for _, w := range plannerConstants[repair.Warning](t, "Warning") {
 		step := repair.Step{Warnings: []repair.Warning{w}}
-		if w == repair.WarningMajorityUnverified {
+		if w == repair.WarningMajorityMayShareSnapshot {
 			step.Action = repair.ActionSaveSnapshot
 		}
 		out := describeAsNextStep(t, step).NextStep
@@ -84,16 +84,17 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
-		step := repair.Step{Choices: []repair.OutcomeChoice{
-			{Outcome: outcome, MembersConcerned: memberIDs(2), StoppedMember: 1},
+		step := repair.Step{Choices: []repair.FollowUpFlagChoice{
+			{Outcome: outcome, AgreeingMembers: memberIDs(2), MemberToReportStopped: 1},
 		}}
 		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.OutcomeChoices[0].OutcomeDescription)
 	}
 	for _, problem := range plannerConstants[repair.KeepProblem](t, "KeepProblem") {
-		err := &repair.KeepError{Problem: problem, Member: memberID(1), DivergenceSubject: testKeys[0]}
+		err := &repair.InvalidKeepFlagError{Problem: problem, RejectedMember: memberID(1),
+			DivergenceSubject: testKeys[0]}
 		record("error", string(problem), DescribeError(err, oneOfThree(PlatformKubeadm).ClusterState))
 	}
-	record("error", "not_pending", DescribeError(&repair.DoneFlagError{StepNumber: 3}, repair.ClusterState{}))
+	record("error", "not_pending", DescribeError(&repair.UnconfirmableStepError{StepNumber: 3}, repair.ClusterState{}))
 	checkGolden(t, "codes", golden.String())
 }
 
@@ -109,18 +110,18 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{Number: 1, Action: repair.ActionRestore, Reason: repair.ReasonQuorumUnrecoverable},
 		{
 			Number: 1, Action: repair.ActionStop, Reason: repair.ReasonReplacedMayRestart,
-			AllowsQuorumLoss: true, CanRollBack: true,
-			Choices: []repair.OutcomeChoice{
-				{Outcome: repair.OutcomeMemberStopped, StoppedMember: memberID(3)},
+			AllowsQuorumLoss: true, IsReversible: true,
+			Choices: []repair.FollowUpFlagChoice{
+				{Outcome: repair.OutcomeMemberStopped, MemberToReportStopped: memberID(3)},
 			},
 		},
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
 			SkipCorruptCheck: true, Warnings: overwritten,
-			Choices: []repair.OutcomeChoice{{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)}},
+			Choices: []repair.FollowUpFlagChoice{{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)}},
 		},
 	} {
-		golden += FormatStep(describeAsNextStep(t, step)) + "\n"
+		golden += FormatNextStep(describeAsNextStep(t, step)) + "\n"
 	}
 	checkGolden(t, "rare-steps", golden)
 }

@@ -61,10 +61,10 @@ func FormatOverview(p *report.RepairPlan) string {
 	return w.String()
 }
 
-// FormatStep returns the output of "parallax repair next" for the next step. If
-// Parallax performs the step, the caller has to follow the output with a
-// request for confirmation.
-func FormatStep(p *report.RepairPlan) string {
+// FormatNextStep returns the output of "parallax repair next" for the next
+// step. If Parallax performs the step, the caller has to follow the output with
+// a request for confirmation.
+func FormatNextStep(p *report.RepairPlan) string {
 	var w planWriter
 	step := p.NextStep
 	w.writeQuorumLoss(p)

@@ -18,7 +18,7 @@ var testKeys = []string{
 func oneOfThree(platform Platform) *testCluster {
 	c := newTestCluster(3, platform)
 	c.HasKubernetesData = platform != PlatformSystemd
-	c.StartRestoresConfig = platform == PlatformSystemd
+	c.StartUndoesConfigChanges = platform == PlatformSystemd
 	c.QuorumCaveat = "unknown"
 	c.diverge(testKeys, memberIDs(1), memberIDs(2, 3))
 	return c
@@ -36,7 +36,7 @@ func oneDivergentOneDown(platform Platform) *testCluster {
 func transcript(plans []*report.RepairPlan) string {
 	text := "$ parallax diagnose\n" + FormatOverview(plans[0])
 	for _, p := range plans {
-		text += "\n$ parallax repair next\n" + FormatStep(p)
+		text += "\n$ parallax repair next\n" + FormatNextStep(p)
 	}
 	return text
 }
@@ -86,9 +86,9 @@ func TestFormat_OutageIsTheHeadline(t *testing.T) {
 		plan, _ := c.plan(t)
 		down := []repair.Member{c.Members[0], c.Members[2]}
 		for _, failed := range [][]repair.Member{nil, down[1:]} {
-			plan.QuorumLoss = &repair.QuorumLoss{NumVoters: 3, DownVoters: down, FailedToStart: failed}
+			plan.OngoingQuorumLoss = &repair.OngoingQuorumLoss{NumVoters: 3, DownVoters: down, FailedToStart: failed}
 			p := Describe(plan, c.ClusterState, c.env)
-			headline, _, _ := strings.Cut(FormatStep(p), "\n\n")
+			headline, _, _ := strings.Cut(FormatNextStep(p), "\n\n")
 			golden += fmt.Sprintf("# platform %q, %d failed to start\n%s\n\n", platform, len(failed), headline)
 			if !strings.HasPrefix(FormatOverview(p), headline) {
 				t.Errorf("platform %q: not every format starts with the outage", platform)
@@ -131,7 +131,7 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 				if p.NextStep.PerformedByParallax {
 					limit -= numInteractionLines
 				}
-				if text := FormatStep(p); strings.Count(text, "\n") > limit {
+				if text := FormatNextStep(p); strings.Count(text, "\n") > limit {
 					t.Errorf("the step has more than %d lines:\n%s", limit, text)
 				}
 			}
@@ -143,7 +143,7 @@ func TestFormat_OneOfThreeFitsOnAScreen(t *testing.T) {
 func TestFormatStep_ShowsEveryCommandOnOneLine(t *testing.T) {
 	for _, c := range []*testCluster{oneOfThree(PlatformKubeadm), oneDivergentOneDown(PlatformKubeadm)} {
 		for _, p := range c.repair(t) {
-			step, text := p.NextStep, FormatStep(p)
+			step, text := p.NextStep, FormatNextStep(p)
 			if step.PerformedByParallax {
 				continue
 			}
@@ -175,7 +175,7 @@ func TestFormat_EscapesTextFromEtcd(t *testing.T) {
 			c.Members[i].PeerURL = fmt.Sprintf("http://host%d\u009b\u202e", i)
 		}
 		for _, p := range c.repair(t) {
-			for line := range strings.SplitSeq(FormatOverview(p)+FormatStep(p), "\n") {
+			for line := range strings.SplitSeq(FormatOverview(p)+FormatNextStep(p), "\n") {
 				line = strings.TrimSpace(line)
 				isCommand := strings.HasPrefix(line, "parallax ")
 				if strings.HasPrefix(line, "INJECTED") || isCommand && strings.Contains(line, "$(") ||

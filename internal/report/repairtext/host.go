@@ -30,7 +30,7 @@ var hostSubcommands = map[repair.Action]string{
 
 func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	if step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers {
-		p.addControllerInstructions(d, step, out)
+		p.addKubeControllerInstructions(d, step, out)
 		return
 	}
 	subcommand, ok := hostSubcommands[step.Action]
@@ -63,7 +63,7 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 		if !step.PausesWrites && !step.AllowsQuorumLoss {
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
-		if step.CanRollBack {
+		if step.IsReversible {
 			out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": the command that stop-member prints."
 		}
 		if p.isKubeadm && step.Reason != repair.ReasonRebootstrapped {
@@ -93,9 +93,9 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 	}
 }
 
-// addControllerInstructions adds to out the instructions for a step that stops
-// or starts kube-controller-manager and kube-scheduler.
-func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.Step, out *report.RepairStep) {
+// addKubeControllerInstructions adds to out the instructions for a step that
+// stops or starts kube-controller-manager and kube-scheduler.
+func (p hostPlatform) addKubeControllerInstructions(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
 	if step.Action == repair.ActionStartControllers {
 		command = "parallax repair start-controllers"
@@ -107,7 +107,7 @@ func (p hostPlatform) addControllerInstructions(d *planDescriber, step repair.St
 	if !p.isKubeadm {
 		out.Instruction = fmt.Sprintf("%s With kubeadm, run %q as root on each node. If no Kubernetes control "+
 			"plane uses this etcd cluster, do nothing, and only confirm the step.",
-			describeControllersStep(step.Action), command)
+			describeKubeControllersStep(step.Action), command)
 		return
 	}
 	out.Instruction, out.Command = instruction, command

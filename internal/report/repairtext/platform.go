@@ -51,9 +51,9 @@ func platformFor(env Environment) platform {
 	return hostPlatform{isKubeadm: env.Platform == PlatformKubeadm}
 }
 
-// describeControllersStep says what has to be achieved in a step that stops or
-// starts the Kubernetes controllers, where Parallax has no command for it.
-func describeControllersStep(action repair.Action) string {
+// describeKubeControllersStep says what has to be achieved in a step that stops
+// or starts the Kubernetes controllers, where Parallax has no command for it.
+func describeKubeControllersStep(action repair.Action) string {
 	if action == repair.ActionStopControllers {
 		return "On every control plane node, stop kube-controller-manager and kube-scheduler so that they do not " +
 			`restart on their own. See "parallax runbook kubernetes".`

@@ -95,8 +95,8 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	warn := func(text string) { out.Warnings = append(out.Warnings, d.expandPlaceholders(text, step)) }
 	switch w {
 	case repair.WarningMinimalQuorum:
-		out.RiskDescription = d.minimalQuorumRisk(step)
-	case repair.WarningMajorityUnverified:
+		out.RiskDescription = d.noFaultToleranceRisk(step)
+	case repair.WarningMajorityMayShareSnapshot:
 		// A kept member may have copied bad data from another in a raft snapshot.
 		// Ask the operator to search the etcd logs for such a transfer only before
 		// the member is removed. The planner also attaches this warning to the
@@ -138,16 +138,16 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 // DescribeError explains an error from [repair.NewPlan] for the given state. The
 // result is escaped.
 func DescribeError(err error, state repair.ClusterState) string {
-	if confirmErr, ok := errors.AsType[*repair.DoneFlagError](err); ok {
+	if confirmErr, ok := errors.AsType[*repair.UnconfirmableStepError](err); ok {
 		return fmt.Sprintf("--done: step %d is not waiting for your confirmation; run the command without --done "+
 			"to see the current step", confirmErr.StepNumber)
 	}
-	keepErr, ok := errors.AsType[*repair.KeepError](err)
+	keepErr, ok := errors.AsType[*repair.InvalidKeepFlagError](err)
 	if !ok {
 		return escape.Text(err.Error())
 	}
 	d := &planDescriber{state: state}
-	name := displayName(d.member(keepErr.Member))
+	name := displayName(d.member(keepErr.RejectedMember))
 	text := keepErr.Error()
 	switch keepErr.Problem {
 	case repair.KeepUnknownMember:

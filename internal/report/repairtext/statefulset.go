@@ -101,14 +101,14 @@ if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
 
 // A statefulSetActionText holds the wording of a repair action for etcd that
 // runs as a StatefulSet. An empty field keeps the platform-independent wording
-// of [actionText]. An action has either commands or a manualTask.
+// of [actionText]. An action has either commands or a manualInstruction.
 type statefulSetActionText struct {
 	description, risk, dataLoss, rollback, note string
 
 	commands string
-	// manualTask says what the operator has to achieve, for an action that has no
-	// commands that are safe with every Helm chart.
-	manualTask string
+	// manualInstruction says what the operator has to achieve, for an action that
+	// has no commands that are safe with every Helm chart.
+	manualInstruction string
 }
 
 var statefulSetTexts = map[repair.Action]statefulSetActionText{
@@ -137,14 +137,17 @@ var statefulSetTexts = map[repair.Action]statefulSetActionText{
 	repair.ActionInspectDataDir: {
 		risk: "Do not let {pod} start: the leader could overwrite its database, which is the only independent " +
 			"evidence.",
-		manualTask: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). " +
+		manualInstruction: "Keep etcd in the Pod {pod} stopped, and copy its database file (member/snap/db). " +
 			`Compare the copy with the running members by running "parallax check-snapshot FILE" with --endpoints.`,
 	},
-	repair.ActionBackUpDataDir: {manualTask: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume."},
+	repair.ActionBackUpDataDir: {
+		manualInstruction: "Keep etcd in the Pod {pod} stopped, and copy or snapshot its volume.",
+	},
 	repair.ActionStart: {
 		note: "If the Pod is already starting, or only a port-forward to it has ended, wait or forward " +
 			"again instead.",
-		manualTask: "Copy or snapshot the volume of the Pod {pod}. Then get the Pod running with that same volume.",
+		manualInstruction: "Copy or snapshot the volume of the Pod {pod}. " +
+			"Then get the Pod running with that same volume.",
 	},
 }
 
@@ -171,12 +174,12 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	if text.note != "" {
 		out.Notes = append(out.Notes, text.note)
 	}
-	if text.manualTask != "" {
+	if text.manualInstruction != "" {
 		if step.SkipCorruptCheck {
 			out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. " +
 				"If it is enabled, disable it for this start, and enable it again after the repair."
 		}
-		out.Instruction = p.expandPlaceholders(text.manualTask) + " See " + statefulSetRunbook + "."
+		out.Instruction = p.expandPlaceholders(text.manualInstruction) + " See " + statefulSetRunbook + "."
 		return
 	}
 
@@ -211,22 +214,22 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	out.Command = p.expandPlaceholders(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
 		"{db}", databaseCopyDir(p, m), "{saved}", d.statefulSetBackupPath(p, step), "{script}", script,
 		"{variables}", variables).Replace(text.commands))
-	addStateDependentPodText(d, step, p, out)
+	adaptPodTextToClusterState(d, step, p, out)
 }
 
-// addStateDependentPodText adds the wording that depends on the state of the
+// adaptPodTextToClusterState adds the wording that depends on the state of the
 // cluster to a step that has commands.
-func addStateDependentPodText(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
+func adaptPodTextToClusterState(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
 		out.RiskDescription = strings.Replace(out.RiskDescription,
 			" Open a root shell on both hosts before you begin.", "", 1)
-		if step.CanRollBack {
+		if step.IsReversible {
 			out.UndoInstructions = p.expandPlaceholders(
 				"Delete the Pod, unless its chart removed {pod} from the member list when it stopped.")
 		}
 	case repair.ActionCopyDatabase:
-		out.Command += "\n" + d.lostKeysCommandForCopy(p, d.stepMember(step))
+		out.Command += "\n" + d.lostKeysCommandForCopiedDB(p, d.stepMember(step))
 		// Omit the data loss and the rollback to shorten this long step. The
 		// description of the risk implies both.
 		out.DataLossDescription, out.UndoInstructions = "", ""
@@ -319,10 +322,10 @@ func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 	return "~/" + p.statefulSet + "." + shortID(id) + ".yaml"
 }
 
-// lostKeysCommandForCopy returns the "parallax repair lost-keys" command that
-// lists the keys whose values are lost with m. It reads the copy of m's
+// lostKeysCommandForCopiedDB returns the "parallax repair lost-keys" command
+// that lists the keys whose values are lost with m. It reads the copy of m's
 // database that copyDatabaseCommands makes.
-func (d *planDescriber) lostKeysCommandForCopy(p pod, m repair.Member) string {
+func (d *planDescriber) lostKeysCommandForCopiedDB(p pod, m repair.Member) string {
 	args := d.lostKeysFlags(m) + " --file " + databaseCopyDir(p, m)
 	if d.env.LostKeysCommand == "" {
 		return d.commandForMemberHost(m, "repair lost-keys") + args
@@ -346,7 +349,7 @@ func (statefulSetPlatform) lostKeysCommand(d *planDescriber, m repair.Member) re
 	if !ok || !wasCopied {
 		return report.LostKeysCommand{Instruction: "the commands of the later step that copies its database."}
 	}
-	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysCommandForCopy(p, m)}
+	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysCommandForCopiedDB(p, m)}
 }
 
 func (statefulSetPlatform) leftBehind(d *planDescriber) []string {

@@ -39,7 +39,7 @@ func TestStatefulSet_RepairsMatchGoldenFiles(t *testing.T) {
 func TestStatefulSet_StepsFitOnScreen(t *testing.T) {
 	const maxLines = 15
 	for _, p := range inStatefulSet(oneOfThree(PlatformStatefulSet), apisixDomain).repair(t) {
-		if text := FormatStep(p); strings.Count(text, "\n") > maxLines {
+		if text := FormatNextStep(p); strings.Count(text, "\n") > maxLines {
 			t.Errorf("a step has more than %d lines:\n%s", maxLines, text)
 		}
 	}
@@ -68,7 +68,7 @@ func TestStatefulSet_WarnsBeforeRemovingRestartingPod(t *testing.T) {
 	c.Members[0].Reachable = false
 	c.Divergences = nil
 	_, p := c.plan(t)
-	checkGolden(t, "restarting-pod-statefulset", FormatStep(p))
+	checkGolden(t, "restarting-pod-statefulset", FormatNextStep(p))
 }
 
 // A preStop hook can remove the member, which makes the planned removal vanish.
@@ -80,5 +80,5 @@ func TestStatefulSet_ExplainsOmittedRemoval(t *testing.T) {
 	}
 	c.Members = c.Members[1:]
 	_, p := c.plan(t)
-	checkGolden(t, "removed-by-hook-statefulset", FormatStep(p))
+	checkGolden(t, "removed-by-hook-statefulset", FormatNextStep(p))
 }

@@ -211,7 +211,7 @@ func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 	if text.note != "" {
 		out.Notes = append(out.Notes, d.expandPlaceholders(text.note, step))
 	}
-	d.addStateDependentText(step, &out)
+	d.adaptTextToClusterState(step, &out)
 	for _, w := range step.Warnings {
 		d.addWarning(w, step, &out)
 	}
@@ -220,9 +220,9 @@ func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 	return out
 }
 
-// addStateDependentText adds the wording that depends on the state of the
+// adaptTextToClusterState adds the wording that depends on the state of the
 // cluster.
-func (d *planDescriber) addStateDependentText(step repair.Step, out *report.RepairStep) {
+func (d *planDescriber) adaptTextToClusterState(step repair.Step, out *report.RepairStep) {
 	note := func(text string) { out.Notes = append(out.Notes, d.expandPlaceholders(text, step)) }
 	switch step.Action {
 	case repair.ActionFullScan:
@@ -303,9 +303,9 @@ func (d *planDescriber) remainingVoters(step repair.Step) (total int, inSync []s
 	return total, inSync
 }
 
-// minimalQuorumRisk describes the risk of a step after which the cluster loses
-// quorum if one more voter fails.
-func (d *planDescriber) minimalQuorumRisk(step repair.Step) string {
+// noFaultToleranceRisk describes the risk of a step after which the cluster
+// loses quorum if one more voter fails.
+func (d *planDescriber) noFaultToleranceRisk(step repair.Step) string {
 	total, inSync := d.remainingVoters(step)
 	// Say that the risk lasts until the new member is promoted only if at most two
 	// voters remain. With more voters, removing the member can already let the
@@ -338,7 +338,7 @@ func (d *planDescriber) removalRisk(step repair.Step) string {
 	total, inSync := d.remainingVoters(step)
 	quorumSize := total/2 + 1
 	if len(inSync) == quorumSize {
-		return d.minimalQuorumRisk(step)
+		return d.noFaultToleranceRisk(step)
 	}
 	return fmt.Sprintf("The cluster then has %s, and needs %d of them for a quorum.",
 		report.Plural(int64(total), "voter"), quorumSize)
@@ -366,16 +366,16 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 
 // describeChoice describes one possible outcome of step, together with the
 // "parallax repair next" command that the operator runs in that case.
-func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice) report.RepairOutcomeChoice {
+func (d *planDescriber) describeChoice(step repair.Step, c repair.FollowUpFlagChoice) report.RepairOutcomeChoice {
 	out := report.RepairOutcomeChoice{
 		Outcome:            report.RepairStepOutcome(c.Outcome),
 		OutcomeDescription: d.describeChoiceCondition(step, c),
-		OutcomeMemberIDs:   formatIDs(c.MembersConcerned),
+		AgreeingMemberIDs:  formatIDs(c.AgreeingMembers),
 		KeepMemberIDs:      formatIDs(c.MembersToKeep),
 	}
-	if c.StoppedMember != 0 {
-		out.StoppedMemberID = c.StoppedMember.String()
-		out.Command = d.env.RepairNextCommand + " --stopped " + out.StoppedMemberID
+	if c.MemberToReportStopped != 0 {
+		out.MemberIDToReportStopped = c.MemberToReportStopped.String()
+		out.Command = d.env.RepairNextCommand + " --stopped " + out.MemberIDToReportStopped
 		return out
 	}
 
@@ -394,15 +394,15 @@ func (d *planDescriber) describeChoice(step repair.Step, c repair.OutcomeChoice)
 
 // describeChoiceCondition returns a clause, such as "If you decide that cp1 is
 // correct", that tells the operator when to choose c after step.
-func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.OutcomeChoice) string {
-	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.MembersConcerned)
+func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.FollowUpFlagChoice) string {
+	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.AgreeingMembers)
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch c.Outcome {
 	case repair.OutcomeFileMatches:
 		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
 		decision := fmt.Sprintf("you decide that %s %s correct",
-			members, singularOrPlural(len(c.MembersConcerned), "is", "are"))
+			members, singularOrPlural(len(c.AgreeingMembers), "is", "are"))
 		if isInspection {
 			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}

@@ -7,10 +7,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A kubeDistroPlatform is a Kubernetes distribution that starts and stops etcd
-// itself. Parallax has no commands for it, so a step says what has to be
+// A vendorManagedPlatform is a Kubernetes distribution that starts and stops
+// etcd itself. Parallax has no commands for it, so a step says what has to be
 // achieved and links to the vendor's documentation.
-type kubeDistroPlatform struct {
+type vendorManagedPlatform struct {
 	name Platform
 	// replaceMemberDocURL documents how to replace a member, or how to join a
 	// server if the vendor has no such procedure.
@@ -25,7 +25,7 @@ const (
 )
 
 // vendors holds the Kubernetes distributions that manage etcd themselves.
-var vendors = map[Platform]kubeDistroPlatform{
+var vendors = map[Platform]vendorManagedPlatform{
 	PlatformK3s:  {PlatformK3s, "https://docs.k3s.io/datastore/ha-embedded", `run "journalctl -u k3s" on`},
 	PlatformRKE2: {PlatformRKE2, "https://docs.rke2.io/install/ha", staticPodLog + " on"},
 	PlatformOpenShift: {
@@ -56,7 +56,7 @@ var vendorTasks = map[repair.Action]string{
 	repair.ActionRestoreConfig: "undo any change that you made to etcd's configuration for this repair.",
 }
 
-func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
+func (v vendorManagedPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	switch {
 	case step.Action == repair.ActionStopControllers && v.name == PlatformK3s:
 		out.Instruction = "On k3s, skip this step. The controllers run in the same process as etcd, so stopping " +
@@ -67,7 +67,7 @@ func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *re
 			"the server is ready before you continue with the next one."
 		return
 	case step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers:
-		out.Instruction = describeControllersStep(step.Action)
+		out.Instruction = describeKubeControllersStep(step.Action)
 		return
 	case step.Action == repair.ActionRestore:
 		out.Instruction = `Parallax does not perform this step. Follow "parallax runbook restore-distribution".`
@@ -90,7 +90,7 @@ func (v kubeDistroPlatform) instruct(d *planDescriber, step repair.Step, out *re
 	out.Instruction = fmt.Sprintf("%[1]s manages etcd, so use the tools of %[1]s. On %[2]s, %[3]s",
 		v.name, nameAndHost(m), task)
 	switch {
-	case step.Action == repair.ActionStop && step.CanRollBack && v.name != PlatformTalos:
+	case step.Action == repair.ActionStop && step.IsReversible && v.name != PlatformTalos:
 		out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
 		out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If " +
@@ -127,11 +127,11 @@ func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string 
 	return task
 }
 
-func (v kubeDistroPlatform) logLocation(m repair.Member) string {
+func (v vendorManagedPlatform) logLocation(m repair.Member) string {
 	return v.etcdLogLocation + " " + nameAndHost(m)
 }
 
-func (kubeDistroPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.LostKeysCommand {
+func (vendorManagedPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) report.LostKeysCommand {
 	return report.LostKeysCommand{
 		Instruction: `"parallax repair lost-keys --file FILE" with --endpoints, where FILE is the old database ` +
 			"(member/snap/db) of " + nameAndHost(m) + ".",
@@ -139,7 +139,7 @@ func (kubeDistroPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) rep
 	}
 }
 
-func (kubeDistroPlatform) leftBehind(d *planDescriber) []string {
+func (vendorManagedPlatform) leftBehind(d *planDescriber) []string {
 	if len(d.state.Progress.MembersToReplace) == 0 {
 		return nil
 	}

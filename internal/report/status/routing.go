@@ -28,9 +28,9 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 			notices = append(notices, ExcludedEndpointNotice(e, decision.ServedCluster))
 		}
 	}
-	if isProxy && AreEndpointsOutdated(decision) {
+	if isProxy && IsEndpointsFlagOutdated(decision) {
 		notices = append(notices,
-			report.Noticef(report.CodeEndpointsOutdated, "%s", DescribeSuggestedEndpoints(decision)))
+			report.Noticef(report.CodeEndpointsOutdated, "%s", SuggestEndpointsFlag(decision)))
 	}
 	return notices
 }
@@ -47,7 +47,7 @@ func ExcludedEndpointNotice(e routing.Exclusion, pinned routing.Cluster) report.
 	}
 
 	code := report.CodeEndpointExcluded
-	if e.SwitchRefusal.Reason == routing.RefusalPrevious {
+	if e.ClusterSwitchRefusal.Reason == routing.RefusalPrevious {
 		code = report.CodePreviousClusterReappeared
 	}
 	condition, advice := describeExclusion(e, pinned)
@@ -111,14 +111,14 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 		e.Status.MemberID, describeCluster(e.Status.Cluster()), describeCluster(pinned))
 
 	var sentences []string
-	if e.Status.IsClone {
+	if e.Status.IsInClonedCluster {
 		sentences = append(sentences, "The two have the same IDs but different raft logs.")
 	}
-	if e.SwitchRefusal.Reason != "" {
+	if e.ClusterSwitchRefusal.Reason != "" {
 		sentences = append(sentences, describeClusterSwitchRefusal(e, pinned), fmt.Sprintf(
 			"If that cluster has the data that clients should use, set --accept-cluster=%s; "+
 				"clients then no longer see data that only the current cluster has.",
-			e.SwitchRefusal.AcceptClusterToken))
+			e.ClusterSwitchRefusal.AcceptClusterToken))
 	}
 	sentences = append(sentences, `See "parallax runbook foreign-cluster".`, watchCacheAdvice)
 	return condition, strings.Join(sentences, " ")
@@ -128,7 +128,7 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 // cluster has not replaced the pinned one.
 func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
 	const refused = "Parallax will not switch to that cluster automatically, because "
-	switch e.SwitchRefusal.Reason {
+	switch e.ClusterSwitchRefusal.Reason {
 	case routing.RefusalPrevious:
 		return "That is the cluster that Parallax used before its last switch, and it is responding again. " +
 			"Each cluster may have writes that the other lacks, and Parallax does not switch back automatically."
@@ -139,7 +139,7 @@ func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) s
 			return refused + "it has another ID and shows no sign of a restore from a snapshot."
 		}
 		return refused + fmt.Sprintf("it was seen at revision %d, less than half of the current cluster's, "+
-			"and shows no sign of a restore from a snapshot.", e.SwitchRefusal.DisqualifiedAtRevision)
+			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.DisqualifiedAtRevision)
 	case routing.RefusalNoLeader:
 		return "That cluster has no leader, so Parallax cannot switch to it yet."
 	default:
@@ -187,22 +187,22 @@ func DescribeClusterSwitch(change routing.ClusterSwitch) string {
 		describeCluster(change.From), describeCluster(change.To), reason)
 }
 
-// AreEndpointsOutdated reports whether the cluster that Parallax has chosen to
-// serve responds, but only at addresses that are not in --endpoints.
-func AreEndpointsOutdated(decision routing.Decision) bool {
+// IsEndpointsFlagOutdated reports whether the cluster that Parallax has chosen
+// to serve responds, but only at addresses that are not in --endpoints.
+func IsEndpointsFlagOutdated(decision routing.Decision) bool {
 	for _, ep := range slices.Concat(decision.Priority...) {
-		if slices.Contains(decision.SuggestedEndpoints, ep) {
+		if slices.Contains(decision.SuggestedEndpointsFlag, ep) {
 			return false
 		}
 	}
-	return decision.SuggestedEndpoints != nil
+	return decision.SuggestedEndpointsFlag != nil
 }
 
-// DescribeSuggestedEndpoints says how to use the voters that are not in
-// --endpoints. decision.SuggestedEndpoints must not be empty.
-func DescribeSuggestedEndpoints(decision routing.Decision) string {
+// SuggestEndpointsFlag says how to use the voters that are not in
+// --endpoints. decision.SuggestedEndpointsFlag must not be empty.
+func SuggestEndpointsFlag(decision routing.Decision) string {
 	var urls []string
-	for _, ep := range decision.SuggestedEndpoints {
+	for _, ep := range decision.SuggestedEndpointsFlag {
 		urls = append(urls, ep.String())
 	}
 	return fmt.Sprintf("Voters of %s respond at addresses that are not in --endpoints. "+
@@ -216,7 +216,7 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	text := "no endpoint can receive clients"
 	var tokens []string
 	for _, e := range decision.Exclusions {
-		if token := e.SwitchRefusal.AcceptClusterToken; token != "" && !slices.Contains(tokens, token) {
+		if token := e.ClusterSwitchRefusal.AcceptClusterToken; token != "" && !slices.Contains(tokens, token) {
 			tokens = append(tokens, token)
 			text += fmt.Sprintf("; %s belongs to another cluster, which --accept-cluster=%s would accept",
 				e.Endpoint, token)
@@ -225,10 +225,10 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	return text + `; run "parallax status" for details`
 }
 
-// ClusterFileNotice returns the warning that the file at path, which records
-// the identity of the cluster that Parallax served before it restarted, was
-// ignored because loading it failed with err.
-func ClusterFileNotice(path string, err error) report.Notice {
+// ClusterIdentityIgnoredNotice returns the warning that the file at path, which
+// records the identity of the cluster that Parallax served before it restarted,
+// was ignored because loading it failed with err.
+func ClusterIdentityIgnoredNotice(path string, err error) report.Notice {
 	return report.Noticef(report.CodeClusterFileIgnored,
 		"Parallax could not load %s at startup (%v), so it chose a cluster from the endpoints alone. "+
 			"Check that it uses the cluster that you expect, and check the disk.", path, err)

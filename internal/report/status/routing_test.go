@@ -19,8 +19,8 @@ var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
 	decision := routing.Decision{
-		ServedCluster:      routing.Cluster{ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200},
-		SuggestedEndpoints: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
+		ServedCluster:          routing.Cluster{ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200},
+		SuggestedEndpointsFlag: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
 	}
 	exclusion := routing.Exclusion{
 		Endpoint: m1,
@@ -32,12 +32,12 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	for _, exclusion.Reason = range routing.ExclusionReasons() {
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}
-	for _, reason := range []routing.SwitchRefusalReason{
+	for _, reason := range []routing.ClusterSwitchRefusalReason{
 		routing.RefusalPinnedActive, routing.RefusalNoLeader, routing.RefusalUnrelated, routing.RefusalConcurrent,
 		routing.RefusalPrevious,
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
-		exclusion.SwitchRefusal = routing.SwitchRefusal{
+		exclusion.ClusterSwitchRefusal = routing.ClusterSwitchRefusal{
 			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1,
 		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)

@@ -22,31 +22,31 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// An Observation is the state of a running instance, apart from its incident.
-type Observation struct {
+// An InstanceState is the state of a running instance, apart from its incident.
+type InstanceState struct {
 	// Mode indicates whether the instance relays client traffic.
 	Mode report.ServeMode
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]string
-	// Checks is nil if the consistency checks are disabled.
-	Checks *DetectorState
+	// Detector is nil if the consistency checks are disabled.
+	Detector *DivergenceDetectorState
 }
 
-// DetectorState is the state of the consistency checks.
-type DetectorState struct {
-	// KeyReadsPaused is true if an operator has paused all key reads.
-	KeyReadsPaused bool
-	// HasResponseMismatch is true if members have returned different responses,
+// DivergenceDetectorState is the state of the consistency checks.
+type DivergenceDetectorState struct {
+	// IsPausedByOperator is true if an operator has paused all key reads.
+	IsPausedByOperator bool
+	// MemberResponsesDiffered is true if members have returned different responses,
 	// even if no divergence has been confirmed.
-	HasResponseMismatch bool
+	MemberResponsesDiffered bool
 	// Alarms holds the names of the active etcd alarms of each member.
 	Alarms map[quorum.MemberID][]string
-	// Coverage records which members the revision, lease and membership checks can
-	// query.
-	Coverage []monitor.RuleCoverage
-	// QuarantinedRanges describes each key range that is not read because reading
-	// it may crash a member.
-	QuarantinedRanges []string
+	// MemberCoverageByRule records which members the revision, lease and membership
+	// checks can query.
+	MemberCoverageByRule []monitor.RuleCoverage
+	// SuspectedCrashRanges describes each key range that is not read because
+	// reading it may crash a member.
+	SuspectedCrashRanges []string
 	// RecentWrites counts the recent client writes, and those that were verified.
 	RecentWrites sampler.RecentWrites
 
@@ -64,20 +64,20 @@ type DetectorState struct {
 // revealing sensitive key names.
 type KeyRangeFormatter func(first, end []byte) (from, to string)
 
-// ObserveDetector returns the current state of a detector whose periodic scans
-// have the given interval. It does not block.
-func ObserveDetector(
+// ReadDetectorState returns the current state of a detector whose periodic
+// scans have the given interval. It does not block.
+func ReadDetectorState(
 	d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
-) *DetectorState {
-	checks := &DetectorState{
-		KeyReadsPaused:      d.IsPaused(),
-		HasResponseMismatch: d.Incident().HasMismatch(),
-		Alarms:              d.Alarms(),
-		Coverage:            d.RuleCoverage(),
-		QuarantinedRanges:   d.Quarantine().Describe(quoteRange),
-		RecentWrites:        d.Sampler().RecentWrites(),
-		ScanInterval:        scanInterval,
-		Scan:                d.ScrubStatus(),
+) *DivergenceDetectorState {
+	checks := &DivergenceDetectorState{
+		IsPausedByOperator:      d.IsPaused(),
+		MemberResponsesDiffered: d.Incident().HasMismatch(),
+		Alarms:                  d.Alarms(),
+		MemberCoverageByRule:    d.RuleCoverage(),
+		SuspectedCrashRanges:    d.Quarantine().Describe(quoteRange),
+		RecentWrites:            d.Sampler().RecentWrites(),
+		ScanInterval:            scanInterval,
+		Scan:                    d.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -91,25 +91,25 @@ func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange KeyRangeFormat
 	var redacted []report.SkippedRange
 	for _, r := range ranges {
 		from, to := formatRange(r.From, r.To)
-		redacted = append(redacted, report.SkippedRange{From: from, To: to, Reason: r.Reason.Message()})
+		redacted = append(redacted, report.SkippedRange{FirstKey: from, RangeEnd: to, Reason: r.Reason.Message()})
 	}
 	return redacted
 }
 
 // FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
-func FillReport(r *report.Report, obs Observation) {
+func FillReport(r *report.Report, obs InstanceState) {
 	r.Monitoring = &report.MonitoringStatus{Mode: obs.Mode, CoverageDescriptions: describeCoverage(obs)}
 	addClusterHealth(r, obs)
-	if obs.Checks == nil {
+	if obs.Detector == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
 			"Consistency checks are disabled (--shadow=false)."))
 		markReachableMembersUnverified(r)
 	} else {
-		addAlarms(r, obs.Checks.Alarms)
-		addDetectorProblems(r, obs.Checks)
-		addFullScan(r, obs.Checks)
-		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Checks.RecentWrites)
+		addAlarms(r, obs.Detector.Alarms)
+		addDetectorProblems(r, obs.Detector)
+		addFullScan(r, obs.Detector)
+		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Detector.RecentWrites)
 	}
 
 	switch r.Status {
@@ -121,7 +121,7 @@ func FillReport(r *report.Report, obs Observation) {
 }
 
 // addClusterHealth reports unreachable members and a lost quorum.
-func addClusterHealth(r *report.Report, obs Observation) {
+func addClusterHealth(r *report.Report, obs InstanceState) {
 	if len(r.Members) == 0 {
 		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
 			"No endpoint has returned a member list. Check --endpoints, the TLS flags and the Parallax log."))
@@ -180,21 +180,21 @@ const minVerificationValidity = 10 * time.Minute
 
 // addDetectorProblems reports everything, other than an unreachable member or
 // an unfinished scan, that keeps the checks from verifying the members.
-func addDetectorProblems(r *report.Report, checks *DetectorState) {
+func addDetectorProblems(r *report.Report, checks *DivergenceDetectorState) {
 	if len(r.Members) == 1 {
 		r.MarkInconclusive(report.Noticef(report.CodeTooFewMembers,
 			"The cluster has only one member, so there is nothing to compare it with."))
 		markReachableMembersUnverified(r)
 		return
 	}
-	if checks.KeyReadsPaused {
+	if checks.IsPausedByOperator {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
 			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
 	}
-	for _, description := range checks.QuarantinedRanges {
+	for _, description := range checks.SuspectedCrashRanges {
 		r.MarkInconclusive(report.Noticef(report.CodeRangeQuarantined, "A key range is quarantined: %s.", description))
 	}
-	if checks.HasResponseMismatch && r.Status != report.StatusDivergent {
+	if checks.MemberResponsesDiffered && r.Status != report.StatusDivergent {
 		r.MarkInconclusive(report.Noticef(report.CodeMismatchUnconfirmed,
 			"Members returned different responses. Parallax is comparing them again to confirm the difference."))
 	}
@@ -221,7 +221,7 @@ func addDetectorProblems(r *report.Report, checks *DetectorState) {
 		}
 	}
 
-	for _, c := range checks.Coverage {
+	for _, c := range checks.MemberCoverageByRule {
 		// Mark a member as unverified if the revision, lease or membership check had
 		// to skip it. Unreachable members are reported separately. Learners are
 		// exempt, because they do not serve the requests that those checks send.
@@ -240,7 +240,7 @@ const minScanValidity = 3 * 24 * time.Hour
 
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
-func addFullScan(r *report.Report, checks *DetectorState) {
+func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	if checks.ScanInterval == 0 {
 		return
 	}
@@ -255,14 +255,14 @@ func addFullScan(r *report.Report, checks *DetectorState) {
 		SkippedRanges:        checks.SkippedRanges,
 	}
 
-	if scan.BlockedBy != "" && !checks.KeyReadsPaused {
+	if scan.BlockedBy != "" && !checks.IsPausedByOperator {
 		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
 	if len(checks.SkippedRanges) > 0 {
 		r.Warn(report.Noticef(report.CodeRangeSkipped,
 			"The full scan skipped %s. The range that starts at key %q was skipped for this reason: %s.",
 			report.Plural(int64(len(checks.SkippedRanges)), "key range"),
-			checks.SkippedRanges[0].From, checks.SkippedRanges[0].Reason))
+			checks.SkippedRanges[0].FirstKey, checks.SkippedRanges[0].Reason))
 	}
 	for _, skipped := range scan.SkippedMembers {
 		m := r.Member(skipped.ID.String())
@@ -356,8 +356,8 @@ func summarizeInconclusive(r *report.Report) string {
 
 // describeCoverage lists which kinds of data the configuration compares. Members
 // on which that is currently impossible are reported as inconclusive reasons.
-func describeCoverage(obs Observation) []string {
-	if obs.Checks == nil {
+func describeCoverage(obs InstanceState) []string {
+	if obs.Detector == nil {
 		return []string{"Parallax relays client traffic, but does not compare the members."}
 	}
 	lines := []string{"Revisions, leases and member lists are compared continuously."}
@@ -367,7 +367,7 @@ func describeCoverage(obs Observation) []string {
 	} else {
 		lines = append(lines, "Client requests are not sampled, because this instance is not a proxy.")
 	}
-	if interval := obs.Checks.ScanInterval; interval != 0 {
+	if interval := obs.Detector.ScanInterval; interval != 0 {
 		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
 	}
 	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), "+

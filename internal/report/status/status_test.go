@@ -23,15 +23,15 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // cluster of the members m1 (the leader), m2 and m3, whose IDs are 1 to 3.
 type fixture struct {
 	*report.Report
-	Observation
+	InstanceState
 }
 
 func newFixture() *fixture {
 	now := time.Date(2026, 12, 26, 12, 0, 0, 0, time.UTC)
-	f := &fixture{report.New(now), Observation{
+	f := &fixture{report.New(now), InstanceState{
 		Mode:           report.ModeProxy,
 		MemberProblems: map[string]string{},
-		Checks: &DetectorState{
+		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
 			Scan:         &scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
 		},
@@ -52,7 +52,7 @@ func (f *fixture) disconnect(id string) {
 }
 
 func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
-	f.Checks.Coverage = []monitor.RuleCoverage{
+	f.Detector.MemberCoverageByRule = []monitor.RuleCoverage{
 		{Rule: verify.RuleLease, MemberID: id, SkipReason: "permission denied"},
 	}
 }
@@ -60,7 +60,7 @@ func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
 // complete returns the status report after validating it against the schema.
 func (f *fixture) complete(t *testing.T) *report.Report {
 	t.Helper()
-	FillReport(f.Report, f.Observation)
+	FillReport(f.Report, f.InstanceState)
 	return reporttest.Decode(t, report.JSONLine(f.Report))
 }
 
@@ -80,11 +80,11 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		{"open incident", func(f *fixture) {
 			f.Status, f.Summary = report.StatusDivergent, "m2 is missing 1 key"
 			f.Member("2").Status = report.MemberDivergent
-			f.Checks.HasResponseMismatch = true
+			f.Detector.MemberResponsesDiffered = true
 			f.disconnect("3")
 		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
 		{"unconfirmed mismatch", func(f *fixture) {
-			f.Checks.HasResponseMismatch = true
+			f.Detector.MemberResponsesDiffered = true
 		}, inconclusive, codes{report.CodeMismatchUnconfirmed}, ""},
 		{"no members", func(f *fixture) {
 			f.Members = nil
@@ -93,18 +93,18 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Members = f.Members[:1]
 		}, inconclusive, codes{report.CodeTooFewMembers}, ""},
 		{"checks disabled", func(f *fixture) {
-			f.Checks = nil
+			f.Detector = nil
 		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
 		{"quarantined range", func(f *fixture) {
-			f.Checks.QuarantinedRanges = []string{"m1 disconnected"}
+			f.Detector.SuspectedCrashRanges = []string{"m1 disconnected"}
 		}, inconclusive, codes{report.CodeRangeQuarantined}, ""},
 		{"paused", func(f *fixture) {
-			f.Checks.KeyReadsPaused = true
+			f.Detector.IsPausedByOperator = true
 		}, inconclusive, codes{report.CodeChecksPaused}, ""},
 		{"unreachable member is reported once", func(f *fixture) {
 			f.disconnect("2")
 			f.skipLeaseCheck(2)
-			f.Checks.Scan.SkippedMembers = []scrub.SkippedMember{{ID: 2, Reason: kvcheck.Unreachable.Reason()}}
+			f.Detector.Scan.SkippedMembers = []scrub.SkippedMember{{ID: 2, Reason: kvcheck.Unreachable.Reason()}}
 		}, inconclusive, codes{report.CodeMemberUnreachable}, report.MemberUnreachable},
 		{"lost quorum", func(f *fixture) {
 			f.disconnect("2")
@@ -127,34 +127,34 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Member("2").LastVerifiedAt.Time = f.CreatedAt.Add(-49 * time.Hour)
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scan not started", func(f *fixture) {
-			f.Checks.Scan = nil
+			f.Detector.Scan = nil
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan in progress", func(f *fixture) {
-			f.Checks.Scan = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4}
+			f.Detector.Scan = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4}
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan found a difference that is not yet an incident", func(f *fixture) {
-			f.Checks.Scan.Verdict = verify.Divergent
+			f.Detector.Scan.Verdict = verify.Divergent
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan on hold", func(f *fixture) {
-			f.Checks.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
+			f.Detector.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
 		}, consistent, codes{report.CodeScanOnHold}, ""},
 		{"scan overdue", func(f *fixture) {
-			f.Checks.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
+			f.Detector.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"member known only from a restored incident", func(f *fixture) {
 			f.Members[1] = report.Member{ID: "2", Status: report.MemberUnverified}
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
-			f.Checks.ScanInterval, f.Checks.Scan = 0, nil
+			f.Detector.ScanInterval, f.Detector.Scan = 0, nil
 		}, consistent, nil, ""},
 		{"value too large to scan", func(f *fixture) {
-			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Reason: "too large"}}
+			f.Detector.SkippedRanges = []report.SkippedRange{{FirstKey: "/big", Reason: "too large"}}
 		}, consistent, codes{report.CodeRangeSkipped}, ""},
 		{"CORRUPT alarm", func(f *fixture) {
-			f.Checks.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
+			f.Detector.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
 		}, inconclusive, codes{report.CodeAlarmActive}, report.MemberUnverified},
 		{"NOSPACE alarm", func(f *fixture) {
-			f.Checks.Alarms = map[quorum.MemberID][]string{1: {"NOSPACE"}, 2: {"NOSPACE"}}
+			f.Detector.Alarms = map[quorum.MemberID][]string{1: {"NOSPACE"}, 2: {"NOSPACE"}}
 		}, consistent, codes{report.CodeAlarmActive}, report.MemberOK},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -193,9 +193,9 @@ func TestFillReport_CoverageNamesUnsampledClients(t *testing.T) {
 
 func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 	for want, modify := range map[string]func(*fixture){
-		"but periodic full scans are disabled": func(f *fixture) { f.Checks.ScanInterval = 0 },
+		"but periodic full scans are disabled": func(f *fixture) { f.Detector.ScanInterval = 0 },
 		"but the full scan skipped 1 key range": func(f *fixture) {
-			f.Checks.SkippedRanges = []report.SkippedRange{{From: "/big", Reason: "too large"}}
+			f.Detector.SkippedRanges = []report.SkippedRange{{FirstKey: "/big", Reason: "too large"}}
 		},
 		"were read at different times": func(f *fixture) {
 			f.Differences = append(f.Differences, report.Difference{Type: report.RevisionOffset})
@@ -215,7 +215,8 @@ func TestRedactSkippedRanges_FormatsBothBounds(t *testing.T) {
 	reason := kvcheck.Paused.Reason()
 	got := RedactSkippedRanges([]scrub.SkippedRange{{From: []byte("/secret"), Reason: reason}},
 		func(_, _ []byte) (from, to string) { return "a", "b" })
-	if want := []report.SkippedRange{{From: "a", To: "b", Reason: reason.Message()}}; !slices.Equal(got, want) {
+	if want := []report.SkippedRange{{FirstKey: "a", RangeEnd: "b", Reason: reason.Message()}}; !slices.Equal(got,
+		want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -13,26 +13,26 @@ import (
 func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 	opts := report.TextOptions{Verbose: verbose, Color: color}
 	if r.DifferenceCounts.IsLowerBound {
-		opts.DetailLines = append(opts.DetailLines,
+		opts.LinesAfterTables = append(opts.LinesAfterTables,
 			`Many more keys may differ than have been counted so far. To count them all, run "parallax check".`)
 	}
 	if slices.ContainsFunc(r.Differences, func(d report.Difference) bool { return d.Type == report.RevisionOffset }) {
-		opts.DetailLines = append(opts.DetailLines,
+		opts.LinesAfterTables = append(opts.LinesAfterTables,
 			"The values in the REVISION column were read at different times, so they do not show the exact offset.")
 	}
 	if r.Incident != nil {
-		opts.DetailLines = append(opts.DetailLines,
+		opts.LinesAfterTables = append(opts.LinesAfterTables,
 			fmt.Sprintf("Incident %s has been open since %s.", r.Incident.ID, formatTime(r.Incident.OpenedAt)))
 	}
 	if m := r.Monitoring; m != nil {
 		if m.FullScan != nil {
-			opts.DetailLines = append(opts.DetailLines, describeFullScan(m.FullScan))
+			opts.LinesAfterTables = append(opts.LinesAfterTables, describeFullScan(m.FullScan))
 		}
 		if m.RecentWrites != nil {
-			opts.DetailLines = append(opts.DetailLines, m.RecentWrites.Message)
+			opts.LinesAfterTables = append(opts.LinesAfterTables, m.RecentWrites.VerificationSummary)
 		}
 		if verbose {
-			opts.DetailLines = append(opts.DetailLines, describeConfiguration(m)...)
+			opts.LinesAfterTables = append(opts.LinesAfterTables, describeConfiguration(m)...)
 		}
 	}
 	opts.AdviceLines = r.MoveClientsAdvice()
@@ -64,8 +64,8 @@ func SummaryLines(r *report.Report) []string {
 
 func describeConfiguration(m *report.MonitoringStatus) []string {
 	lines := append([]string{}, m.CoverageDescriptions...)
-	if m.DivergenceLogDescription != "" {
-		lines = append(lines, m.DivergenceLogDescription)
+	if m.DivergenceLogStorageNote != "" {
+		lines = append(lines, m.DivergenceLogStorageNote)
 	}
 	return lines
 }

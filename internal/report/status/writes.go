@@ -18,11 +18,11 @@ func recentWrites(mode report.ServeMode, c sampler.RecentWrites) *report.RecentW
 	minutes := int64(c.Window / time.Minute)
 	switch {
 	case mode != report.ModeProxy:
-		writes.Message = "Writes are not observed, because this instance is not a proxy."
+		writes.VerificationSummary = "Writes are not observed, because this instance is not a proxy."
 	case c.Observed == 0:
-		writes.Message = fmt.Sprintf("No gRPC writes were observed in the last %d minutes.", minutes)
+		writes.VerificationSummary = fmt.Sprintf("No gRPC writes were observed in the last %d minutes.", minutes)
 	default:
-		writes.Message = fmt.Sprintf("Writes verified in the last %d minutes: %s (%d of %d).",
+		writes.VerificationSummary = fmt.Sprintf("Writes verified in the last %d minutes: %s (%d of %d).",
 			minutes, formatPercentage(c.Verified, c.Observed), c.Verified, c.Observed)
 	}
 	return writes

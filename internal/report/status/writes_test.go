@@ -24,7 +24,7 @@ func TestWriteText_StatesShareOfVerifiedWrites(t *testing.T) {
 	} {
 		f := newFixture()
 		f.Mode = tt.mode
-		f.Checks.RecentWrites = sampler.RecentWrites{
+		f.Detector.RecentWrites = sampler.RecentWrites{
 			Window: 5 * time.Minute, Observed: tt.observed, Verified: tt.verified,
 		}
 		r := f.complete(t)

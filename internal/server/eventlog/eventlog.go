@@ -21,7 +21,7 @@
 //
 // Stream-only lines are the exception to all of this. They do not describe the
 // writer's state, and are only copied to the output. See
-// [Log.AppendOutputOnly].
+// [Log.AppendStreamOnly].
 package eventlog
 
 import (
@@ -69,9 +69,9 @@ const (
 	// kept in memory.
 	defaultMaxBufferedBytes = 4 << 20
 
-	// maxTransientLines limits the number of lines that [Log.AppendOutputOnly]
+	// maxStreamOnlyLines limits the number of lines that [Log.AppendStreamOnly]
 	// queues for [Log.StreamTo]. At the limit, the oldest line is dropped.
-	maxTransientLines = 256
+	maxStreamOnlyLines = 256
 
 	// syncTimeout is how long Append waits for the disk before it publishes a
 	// line as not synced.
@@ -100,9 +100,9 @@ type Log struct {
 	mu                sync.Mutex
 	entries           []entry       // recent lines, in order of sequence number
 	bufferedBytes     int           // total size of the lines in entries
-	outputOnlyEntries []entry       // lines queued for StreamTo only, never saved or served over HTTP
+	streamOnlyEntries []entry       // lines queued for StreamTo only, never saved or served over HTTP
 	lastSeq           int64         // highest sequence number that has been assigned
-	publishedSeq      int64         // highest sequence number that readers may see
+	lastReadableSeq   int64         // highest sequence number that readers may see
 	syncedSeq         int64         // sequence number of the line on disk
 	recoveredSeq      int64         // sequence number of the line that was recovered from disk
 	saveErr           error         // why the newest line could not be persisted, or nil
@@ -114,9 +114,9 @@ type Log struct {
 type entry struct {
 	seq  int64
 	line []byte
-	// state is the state that was passed to [Log.Append] to be saved with the
+	// writerState is the state that was passed to [Log.Append] to be saved with the
 	// line. It is set to nil when the next entry is appended.
-	state []byte
+	writerState []byte
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
@@ -171,12 +171,12 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 
 	l.mu.Lock()
 	seq = max(l.lastSeq+1, time.Now().UnixMilli())
-	e := entry{seq: seq, line: encode(seq, true), state: state}
+	e := entry{seq: seq, line: encode(seq, true), writerState: state}
 	if l.opts.Dir != "" {
 		e.unsyncedLine = encode(seq, false)
 	}
 	if n := len(l.entries); n > 0 {
-		l.entries[n-1].state = nil
+		l.entries[n-1].writerState = nil
 	}
 	l.lastSeq = seq
 	l.entries = append(l.entries, e)
@@ -192,7 +192,7 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 	return seq
 }
 
-// AppendOutputOnly adds a line that only [Log.StreamTo] receives, in order with
+// AppendStreamOnly adds a line that only [Log.StreamTo] receives, in order with
 // the other lines. It is neither saved nor served over HTTP, and has a separate
 // buffer, so it never displaces a line that was passed to [Log.Append]. If the
 // output falls far behind, the oldest stream-only lines are dropped.
@@ -200,7 +200,7 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 // Like Append, it can wait for the disk. encode is called once, with synced set
 // to true. Because the sequence number is not saved, a later process can reuse
 // it if the clock is set back.
-func (l *Log) AppendOutputOnly(encode func(seq int64, synced bool) []byte) {
+func (l *Log) AppendStreamOnly(encode func(seq int64, synced bool) []byte) {
 	l.appendMu.Lock()
 	defer l.appendMu.Unlock()
 	// As in Append, wait until the line that the previous process saved has been
@@ -210,10 +210,10 @@ func (l *Log) AppendOutputOnly(encode func(seq int64, synced bool) []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastSeq = max(l.lastSeq+1, time.Now().UnixMilli())
-	if len(l.outputOnlyEntries) == maxTransientLines {
-		l.outputOnlyEntries = slices.Delete(l.outputOnlyEntries, 0, 1)
+	if len(l.streamOnlyEntries) == maxStreamOnlyLines {
+		l.streamOnlyEntries = slices.Delete(l.streamOnlyEntries, 0, 1)
 	}
-	l.outputOnlyEntries = append(l.outputOnlyEntries, entry{seq: l.lastSeq, line: encode(l.lastSeq, true)})
+	l.streamOnlyEntries = append(l.streamOnlyEntries, entry{seq: l.lastSeq, line: encode(l.lastSeq, true)})
 	l.wakeReaders()
 }
 
@@ -247,8 +247,8 @@ func (l *Log) requestSaveAndWait() {
 // publish makes all lines up to seq visible to readers. The caller must hold
 // l.mu.
 func (l *Log) publish(seq int64) {
-	if seq > l.publishedSeq {
-		l.publishedSeq = seq
+	if seq > l.lastReadableSeq {
+		l.lastReadableSeq = seq
 		l.wakeReaders()
 	}
 }
@@ -277,14 +277,14 @@ func (l *Log) Since(seq int64) (lines [][]byte, lastSeq int64, more <-chan struc
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	entries, lastSeq := l.entriesSince(seq)
-	return visibleLines(entries), lastSeq, l.published
+	return linesForReaders(entries), lastSeq, l.published
 }
 
 // entriesSince returns the entries of the lines that [Log.Since] returns, and
 // the value of seq for the next call. The caller must hold l.mu for as long as
 // it uses the entries.
 func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
-	end := l.indexAfter(l.publishedSeq)
+	end := l.indexAfter(l.lastReadableSeq)
 	start := min(l.indexAfter(seq), end)
 	if seq < 0 {
 		start = max(0, end-1)
@@ -295,10 +295,10 @@ func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
 	return l.entries[start:end], max(seq, 0)
 }
 
-// visibleLines returns the line that readers receive for each entry. Until the
-// entry or a later one has been synced to disk, that is the variant of the line
-// that is marked as not synced, if the entry has one.
-func visibleLines(entries []entry) (lines [][]byte) {
+// linesForReaders returns the line that readers receive for each entry. Until
+// the entry or a later one has been synced to disk, that is the variant of the
+// line that is marked as not synced, if the entry has one.
+func linesForReaders(entries []entry) (lines [][]byte) {
 	for _, e := range entries {
 		if e.unsyncedLine != nil {
 			lines = append(lines, e.unsyncedLine)
@@ -497,6 +497,6 @@ func (l *Log) resumeAfter(recovered entry) {
 	l.mu.Unlock()
 
 	if recovered.seq > 0 {
-		l.opts.OnRecover(recovered.line, recovered.state)
+		l.opts.OnRecover(recovered.line, recovered.writerState)
 	}
 }

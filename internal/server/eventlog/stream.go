@@ -35,7 +35,7 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	out := &retryingWriter{ctx: ctx, w: w, reopenCh: l.reopenCh, onError: onError}
 	var lastWrittenSeq int64
 	for {
-		lines, lastSeq, more := l.drainLinesToStream(lastWrittenSeq)
+		lines, lastSeq, more := l.takeLinesForStream(lastWrittenSeq)
 		for _, line := range lines {
 			if err := out.writeWithRetry(line); err != nil {
 				return err
@@ -60,19 +60,19 @@ func (l *Log) StreamTo(ctx context.Context, w io.Writer, onError func(error)) er
 	}
 }
 
-// drainLinesToStream is like [Log.Since], but also dequeues the lines that were
-// added with [Log.AppendOutputOnly] and merges them into the result in order.
+// takeLinesForStream is like [Log.Since], but also dequeues the lines that were
+// added with [Log.AppendStreamOnly] and merges them into the result in order.
 // It skips the line that was recovered from the data directory, because that
 // line belongs to the previous process.
-func (l *Log) drainLinesToStream(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
+func (l *Log) takeLinesForStream(seq int64) (lines [][]byte, lastSeq int64, more <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	entries, lastSeq := l.entriesSince(max(seq, l.recoveredSeq))
-	entries = slices.Concat(entries, l.outputOnlyEntries)
-	l.outputOnlyEntries = nil
+	entries = slices.Concat(entries, l.streamOnlyEntries)
+	l.streamOnlyEntries = nil
 	slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.seq, b.seq) })
-	return visibleLines(entries), lastSeq, l.published
+	return linesForReaders(entries), lastSeq, l.published
 }
 
 // ReopenOutput makes [Log.StreamTo] close and reopen its [OutputFile] without

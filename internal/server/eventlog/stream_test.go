@@ -171,15 +171,15 @@ func (l *runningLog) streamedTexts() []string {
 func TestStreamTo_WritesStreamOnlyLinesInOrder(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLogOnFakeDisk(t, disk)
-		l.AppendOutputOnly(recordEncoder("a"))
+		l.AppendStreamOnly(recordEncoder("a"))
 		l.appendText("b")
-		l.AppendOutputOnly(recordEncoder("c"))
+		l.AppendStreamOnly(recordEncoder("c"))
 		if got, want := l.streamedTexts(), []string{"a", "b", "c"}; !slices.Equal(got, want) {
 			t.Errorf("got lines %q, want %q", got, want)
 		}
 
-		_, _, more := l.drainLinesToStream(0)
-		l.AppendOutputOnly(recordEncoder("d"))
+		_, _, more := l.takeLinesForStream(0)
+		l.AppendStreamOnly(recordEncoder("d"))
 		if !isClosed(more) {
 			t.Error("a stream-only line does not wake up the output")
 		}
@@ -193,13 +193,13 @@ func TestAppendStreamOnly_NeverDisplacesOtherLines(t *testing.T) {
 	runWithFakeDisk(t, func(t *testing.T, disk *fakeDisk) {
 		l := startLog(t, Options{Dir: "/data", storage: &fakeStorage{fakeDisk: disk}, maxBufferedBytes: 500})
 		l.appendText("incident")
-		for range 2 * maxTransientLines {
-			l.AppendOutputOnly(recordEncoder("violation"))
+		for range 2 * maxStreamOnlyLines {
+			l.AppendStreamOnly(recordEncoder("violation"))
 		}
 		l.assertPublished("incident")
-		if got := l.streamedTexts(); len(got) != 1+maxTransientLines || got[0] != "incident" {
+		if got := l.streamedTexts(); len(got) != 1+maxStreamOnlyLines || got[0] != "incident" {
 			t.Errorf("got %d lines starting with %q, want the incident and %d more",
-				len(got), got[0], maxTransientLines)
+				len(got), got[0], maxStreamOnlyLines)
 		}
 		if err := l.stop(); err != nil {
 			t.Error(err)

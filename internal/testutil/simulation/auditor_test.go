@@ -389,10 +389,10 @@ func (v *verdictAuditor) reportViolations(t *testing.T) {
 // statusReport returns the report that /v1/status would serve now.
 func (h *harness) statusReport() *report.Report {
 	r := h.incidentReport()
-	status.FillReport(r, status.Observation{
+	status.FillReport(r, status.InstanceState{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),
-		Checks:         status.ObserveDetector(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
+		Detector:       status.ReadDetectorState(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
 	})
 	return r
 }
