@@ -65,14 +65,14 @@ const (
 var (
 	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
 
-	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax** as it comes", parallaxCommand(disableScrubFlag)}
+	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScrubFlag)}
 )
 
 // allProxyConfigs lists the proxies of the overhead section in the order in
 // which its table shows them.
 var allProxyConfigs = []proxyConfig{
-	{relayName, "blind Go relay (`io.Copy`)", tcpRelayCommand},
-	{"relay-again", "the same once more: the noise", tcpRelayCommand},
+	{relayName, "plain Go relay (`io.Copy`)", tcpRelayCommand},
+	{"relay-again", "the same relay again, to show the noise", tcpRelayCommand},
 	{"gateway", "`etcd gateway`", etcdGatewayCommand},
 	{haproxyName, "HAProxy in TCP mode", haproxyCommand},
 	{"grpc-proxy", "`etcd grpc-proxy`", etcdGRPCProxyCommand},
@@ -82,7 +82,7 @@ var allProxyConfigs = []proxyConfig{
 	{"parallax-scrub", "**Parallax**, scrub at its full rate", parallaxCommand("--scrub-interval=1s")},
 	{
 		backgroundReadersName,
-		"**Parallax** as it comes, beside plain clients that read as much as the scrub",
+		"**Parallax**, defaults, plus ordinary clients that read as much as the scrub",
 		parallaxCommand(disableScrubFlag),
 	},
 }

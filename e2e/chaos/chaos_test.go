@@ -153,10 +153,10 @@ func TestReport_SummarizesRunAndFailures(t *testing.T) {
 	for _, want := range []string{
 		"etcd 3.6.16 and 3.7.3",
 		"3: map[compact:1 delay:2]",
-		"12 calls answered",
+		"12 calls completed",
 		"Unavailable:3",
 		"120 checks consistent",
-		"false findings  0",
+		"false positives 0",
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("the report does not contain %q:\n%s", want, text)
@@ -169,7 +169,7 @@ func TestReport_SummarizesRunAndFailures(t *testing.T) {
 	r.falsePositives = []string{"{}"}
 	r.directWorkload.Add(linearizability.Report{Violation: errors.New("read twice")})
 	err := r.err()
-	if err == nil || !strings.Contains(err.Error(), "1 false findings") ||
+	if err == nil || !strings.Contains(err.Error(), "1 false positives") ||
 		!strings.Contains(err.Error(), "read twice") {
 		t.Errorf("err() = %v, want both the false positive and the violation", err)
 	}

@@ -196,7 +196,7 @@ func runDivergenceTrials(ctx, interrupted context.Context, opts options) error {
 			fmt.Printf("%v: FAILED [%v]\n", trial, elapsed)
 			fmt.Fprintln(os.Stderr, err)
 		} else {
-			fmt.Printf("%v: named after %v [%v]\n", trial, trial.detectionLatency.Round(10*time.Millisecond), elapsed)
+			fmt.Printf("%v: attributed after %v [%v]\n", trial, trial.detectionLatency.Round(10*time.Millisecond), elapsed)
 		}
 
 		p.NumTrialsRun++
@@ -205,7 +205,7 @@ func runDivergenceTrials(ctx, interrupted context.Context, opts options) error {
 		}
 	}
 
-	fmt.Printf("%d of %d storms: found, named rightly, and nothing else named; %d faults of other kinds\n",
+	fmt.Printf("%d of %d storms: divergence attributed correctly, with no false positives; %d other faults\n",
 		p.NumTrialsRun-len(p.FailedTrialSeeds), p.NumTrialsRun, p.NumFaultsInjected)
 	if len(p.FailedTrialSeeds) > 0 {
 		return fmt.Errorf("rerun each failed storm with COUNT=1 and SEED=%s", strings.Join(p.FailedTrialSeeds, ", "))

@@ -141,7 +141,7 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 
 	// restoreCluster reverts every data directory to a copy from the start of the
 	// run. If most members have been replaced since, the result looks like a wiped
-	// cluster, which Parallax follows only if it is told to.
+	// cluster, which Parallax follows only with this flag.
 	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
 	if !cfg.preserveDivergence {
 		flags = append(flags, parallax.WatchCompletenessFlag)

@@ -59,7 +59,7 @@ func TestResume_SkipsCompletedWorkAndKeepsFailures(t *testing.T) {
 		{ClusterIndex: 1, Duration: 5 * time.Minute},
 		failedSession,
 	}})
-	if err := runHealthyCommand(ctx, t.Context(), opts); err == nil || err.Error() != "1 false findings:\n{}" {
+	if err := runHealthyCommand(ctx, t.Context(), opts); err == nil || err.Error() != "1 false positives:\n{}" {
 		t.Errorf("resume after a false positive: got error %v, want only that false positive", err)
 	}
 

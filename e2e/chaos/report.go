@@ -97,7 +97,7 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 func (r *report) err() error {
 	err := errors.Join(r.proxiedWorkload.Violation, r.directWorkload.Violation, r.checkViolations())
 	if n := len(r.falsePositives); n > 0 {
-		err = errors.Join(err, fmt.Errorf("%d false findings:\n%s", n, strings.Join(r.falsePositives, "\n")))
+		err = errors.Join(err, fmt.Errorf("%d false positives:\n%s", n, strings.Join(r.falsePositives, "\n")))
 	}
 	return err
 }
@@ -116,7 +116,7 @@ func (r *report) String() string {
 	fmt.Fprintf(&b, "healthy chaos: etcd %s, %v, seed %d\n",
 		formatVersions(r.versions), r.elapsed.Round(time.Second), r.seed)
 	writeRow("faults", "%d: %v", totalFaults, r.faultCounts)
-	writeRow("requests", "%d answered, %d refused; of those who checked what they saw:",
+	writeRow("requests", "%d succeeded, %d failed; clients that validate their responses:",
 		r.requestsSucceeded, r.requestsFailed)
 	writeRow("  Parallax", "%v", r.proxiedWorkload)
 	writeRow("  direct", "%v", r.directWorkload)
@@ -124,7 +124,7 @@ func (r *report) String() string {
 		r.sumMetric(checksMetric, `verdict="consistent"`),
 		r.sumMetric(checksMetric, `verdict="divergent"`),
 		r.sumMetric(scrubbedKeysMetric))
-	writeRow("parallax check", "%d consistent, %d inconclusive; %d looked who stays behind",
+	writeRow("parallax check", "%d consistent, %d inconclusive; %d investigated a lagging member",
 		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive], r.numLagInvestigations)
 	writeRow("inconclusive", "%v", parallax.InconclusiveByReason(r.metrics))
 	writeRow("watches", "%v", r.watchCounts)
@@ -134,7 +134,7 @@ func (r *report) String() string {
 	writeRow("  violated", "%v; %d caused by %d restores",
 		parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeViolationsMetric),
 		r.restoreViolations.count(r.metrics), r.numRounds)
-	writeRow("false findings", "%d", len(r.falsePositives))
+	writeRow("false positives", "%d", len(r.falsePositives))
 	return b.String()
 }
 

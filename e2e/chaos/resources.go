@@ -73,7 +73,7 @@ func (p *progress) checkResourceUsage(etcdVersions string) error {
 
 	title := fmt.Sprintf("Parallax in %v of chaos, etcd %s, every call and key compared",
 		totalDuration.Round(time.Minute), etcdVersions)
-	fmt.Printf("  %-15s bin/soak.svg\n", "picture")
+	fmt.Printf("  %-15s bin/soak.svg\n", "plot")
 	writeErr := os.WriteFile("bin/soak.svg", []byte(plotSVG(title, allSamples)), 0o644)
 	return errors.Join(append(checkResults, writeErr)...)
 }

@@ -124,7 +124,7 @@ func (r *Report) Add(other Report) {
 
 // String returns a one-line summary of the counts. It omits Violation.
 func (r Report) String() string {
-	return fmt.Sprintf("%d calls answered, %d unknown, %d events, %d gaps by compaction, refused %v",
+	return fmt.Sprintf("%d calls completed, %d unknown, %d events, %d gaps by compaction, refused %v",
 		r.Completed, r.Indeterminate, r.WatchEvents, r.CompactionGaps, r.ErrorCounts)
 }
 
