@@ -47,8 +47,8 @@ func (m *Member) canBatchOnConnection(epoch uint64) bool {
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	gate := &txnReconnectGuard{member: m, checkedConnEpoch: m.Epoch()}
-	if !m.canBatchOnConnection(gate.checkedConnEpoch) {
+	guard := &txnReconnectGuard{member: m, checkedConnEpoch: m.Epoch()}
+	if !m.canBatchOnConnection(guard.checkedConnEpoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
 
@@ -58,8 +58,8 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 			RequestRange: &pb.RangeRequest{Key: read.Key, Revision: read.Revision, Serializable: true},
 		}}
 	}
-	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(gate))
-	if gate.didAbortSend.Load() {
+	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
+	if guard.didAbortSend.Load() {
 		// The txnReconnectGuard aborted the call with ErrBatchUnsupported before it was
 		// sent, and gRPC converted that to a status error. Restore the original, so
 		// that the caller can recognize it.
@@ -73,10 +73,10 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 //
 // A check before the call is not enough. gRPC holds a call while it reconnects,
 // and repeats one that the server did not process, so the request could reach a
-// process that has been downgraded in the meantime. The gate therefore poses as
-// per-call credentials, which gRPC consults for every attempt, after it has
+// process that has been downgraded in the meantime. The guard therefore poses
+// as per-call credentials, which gRPC consults for every attempt, after it has
 // chosen the connection and before it sends anything. An epoch starts when its
-// connection is dialed, so the gate sees the change if that connection is new.
+// connection is dialed, so the guard sees the change if that connection is new.
 type txnReconnectGuard struct {
 	member           *Member
 	checkedConnEpoch uint64

@@ -192,7 +192,8 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 	// blocks the login that follows a redial. The exception is an endpoint that is
 	// already known to reject Status or the login.
 	switch code := status.Code(s.err); {
-	case code == codes.DeadlineExceeded, code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.rejectsStatus:
+	case code == codes.DeadlineExceeded,
+		code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.rejectsStatus:
 		s.consecutiveStatusTimeouts++
 		s.probesUntilRecovered = steadyProbes
 	case code == codes.OK:

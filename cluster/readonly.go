@@ -31,6 +31,7 @@ func (c readOnlyConn) NewStream(
 	return c.conn.NewStream(ctx, desc, method, opts...)
 }
 
+// Close closes the underlying connection.
 func (c readOnlyConn) Close() error { return c.conn.Close() }
 
 // checkReadOnly returns an error unless method is one of the reads that

@@ -172,7 +172,7 @@ type Proxy struct {
 	routesWaitDeadline        time.Time                       // when connections stop waiting for RoutesReady
 	buffers                   rawconn.BufferPool
 	tapPanicLogged            atomic.Bool // only the first tap panic is logged
-	jsonGatewayCheckUserAgent string      // identifies the requests of RunJSONGatewayCheck; unique to this Proxy
+	jsonGatewayCheckUserAgent string      // sent by RunJSONGatewayCheck; unique to this Proxy
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
 	// or the zero Endpoint if there has been none.

@@ -113,7 +113,9 @@ func (c *sampledChecker) requeueInterruptedReads(tasks []*sampler.Task) (remaini
 // checkBatch compares the keys of tasks, which must be sorted, and records or
 // passes on every task. If the batch has to be split, it instead reduces the
 // size in sizer and reports that the batch was rejected.
-func (c *sampledChecker) checkBatch(ctx context.Context, tasks []*sampler.Task, sizer *batchSizer) (wasRejected bool) {
+func (c *sampledChecker) checkBatch(
+	ctx context.Context, tasks []*sampler.Task, sizer *batchSizer,
+) (needsSmallerBatch bool) {
 	// Several tasks can refer to the same version, such as a write and its watch
 	// events. They share one read.
 	var keys []kvcheck.Range

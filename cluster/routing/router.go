@@ -447,7 +447,11 @@ func (r *Router) groupByPriority(
 // begin now. [Exclusion.Since] is kept as long as the reason stays the same.
 func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclusionState {
 	if s.Reason != current.Reason {
-		return exclusionState{Exclusion: current, commitIndexAtDrain: commitIndex, wasDrained: s.wasDrained}
+		return exclusionState{
+			Exclusion:          current,
+			commitIndexAtDrain: commitIndex,
+			wasDrained:         s.wasDrained,
+		}
 	}
 	current.Since = s.Since
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended

@@ -146,7 +146,10 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		if d.HasArg("without-pin") {
 			pin = ClusterPin{}
 		}
-		s.Router = Router{Pin: pin.ReconcileWithEndpoints(s.configured), AcceptClusterFlag: s.AcceptClusterFlag}
+		s.Router = Router{
+			Pin:               pin.ReconcileWithEndpoints(s.configured),
+			AcceptClusterFlag: s.AcceptClusterFlag,
+		}
 	case "pause":
 		// Package cluster does not count time in which no probes were sent.
 		s.now = s.now.Add(durationArg(t, d))

@@ -149,7 +149,7 @@ type DivergentKey struct {
 // which members disagree.
 type NonKeyDivergence struct {
 	DetectedBy verify.Rule
-	Subject    string
+	Subject    string // identifies the individual item, such as one lease
 	Category   Category
 	Minority   []MemberRef // empty if there is no majority
 	Groups     []Group

@@ -43,7 +43,9 @@ type KeyChange struct {
 // here the key is not known in advance. It therefore refuses the request only
 // while it suspends all reads, and a connection that is lost during the request
 // quarantines no key.
-func (c *Checker) ChangeAt(ctx context.Context, m *cluster.Member, revision int64) (change KeyChange, found bool) {
+func (c *Checker) ChangeAt(
+	ctx context.Context, m *cluster.Member, revision int64,
+) (change KeyChange, found bool) {
 	if c.Quarantine.IsSuspended() {
 		return KeyChange{}, false
 	}

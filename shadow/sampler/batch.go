@@ -50,7 +50,8 @@ func (c *Call) isFullyCaptured() bool {
 // because a member would otherwise have to build a response of unknown size,
 // up to 1.5 MiB for each key.
 func (t *Task) isBatchable() bool {
-	return t.callRevealsValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes && t.Revision >= firstWriteRevision
+	return t.callRevealsValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes &&
+		t.Revision >= firstWriteRevision
 }
 
 // countBatchable returns the number of tasks that are batchable.

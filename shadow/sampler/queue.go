@@ -149,16 +149,16 @@ func (q *taskQueue) pop(window int) *Task {
 
 // popBatch removes and returns up to maxTasks tasks, and stops early once their
 // expected size reaches maxBatchBytes. From each list, it takes the tasks that
-// were observed later than preferAfter in order of arrival, and then the
-// others, newest first.
-func (q *taskQueue) popBatch(maxTasks int, preferAfter time.Time) []*Task {
+// were observed later than preferObservedAfter in order of arrival, and then
+// the others, newest first.
+func (q *taskQueue) popBatch(maxTasks int, preferObservedAfter time.Time) []*Task {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	batch := make([]*Task, 0, min(maxTasks, q.numTasks))
 	for size := 0; len(batch) < cap(batch) && size < maxBatchBytes; {
 		list := q.nextRoundRobinList()
 		tasks := q.lists[list]
-		isPreferred := func(i int) bool { return tasks[i].ObservedAt.After(preferAfter) }
+		isPreferred := func(i int) bool { return tasks[i].ObservedAt.After(preferObservedAfter) }
 		task := q.remove(list, sort.Search(len(tasks)-1, isPreferred))
 		batch = append(batch, task)
 		size += task.estimatedKeyValueBytes

@@ -155,7 +155,8 @@ func (s *Sampler) enqueueReferenceWatchTasks(tasks []*Task) {
 			continue
 		}
 		isBatched := canBatch && task.isBatchable() && task.estimatedKeyValueBytes < defaultCaptureBytes
-		if !isBatched && s.hasBacklog(limiters.Rates) || !limiters.byTrigger[TriggerReferenceWatch].Allow() {
+		if !isBatched && s.hasBacklog(limiters.Rates) ||
+			!limiters.byTrigger[TriggerReferenceWatch].Allow() {
 			s.cfg.Metrics.RecordDrop(DropRateLimited)
 			continue
 		}
