@@ -230,7 +230,7 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 func (r *watchCompletenessRule) checkQueuedSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if isSameHistory := r.sameHistory.update(sample); !isSameHistory || historiesDiffer {
+	if isHistoryUnbroken := r.sameHistory.update(sample); !isHistoryUnbroken || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)

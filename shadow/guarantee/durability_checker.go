@@ -414,7 +414,8 @@ func (d *durabilityChecker) readKeyStatesFromQuorum(
 func (d *durabilityChecker) readKey(
 	ctx context.Context, m *cluster.Member, key []byte, revision int64,
 ) kvcheck.Response {
-	return d.checker.cfg.KVChecker.ReadPage(ctx, m, kvcheck.Range{Key: key, Revision: revision}, kvcheck.Options{})
+	keyRange := kvcheck.Range{Key: key, Revision: revision}
+	return d.checker.cfg.KVChecker.ReadPage(ctx, m, keyRange, kvcheck.Options{})
 }
 
 // isConclusiveKeyRead reports whether resp shows the state of the requested

@@ -64,7 +64,7 @@ func (c *Checker) LatestEvents() []ViolationEvent { return c.violations.latest()
 
 // A violationLog holds the latest [ViolationEvent] for each combination of
 // guarantee and reason. Guarantees and reasons are constants, so the size of
-// the log is bounded.
+// the store is bounded.
 type violationLog struct {
 	wakeup chan struct{} // signals that an event is pending
 

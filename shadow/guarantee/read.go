@@ -248,7 +248,9 @@ func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bo
 // epoch, from a Status request. It returns false if shadow reads are paused, if
 // the request fails, or if the response cannot be attributed to the member and
 // to one connection epoch.
-func (c *Checker) requestCurrentRevision(ctx context.Context, member *cluster.Member) (cluster.EpochRevision, bool) {
+func (c *Checker) requestCurrentRevision(
+	ctx context.Context, member *cluster.Member,
+) (revisionAndConnEpoch cluster.EpochRevision, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, confirmationRequestTimeout)
 	defer cancel()
 	release, err := member.AcquireRequestSlot(ctx)

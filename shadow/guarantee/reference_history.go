@@ -8,20 +8,20 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A sameHistoryGroup is a group of etcd processes that are known to share one
+// A sameHistoryGroup is a set of etcd processes that are known to share one
 // history, so that a revision identifies the same write on all of them. Watch
 // events may be compared only between such processes. A restore keeps the
 // cluster and member IDs but reuses revisions, so a process is identified by
 // its connection epoch (see [cluster.Member.Epoch]), which changes whenever
 // Parallax has to reconnect to the member.
 //
-// A group lasts as long as its processes include a majority of the voters,
+// A set lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
 type sameHistoryGroup struct {
 	processes map[quorum.MemberID]etcdProcessIdentity
 	// formedAt is the time by which Parallax had connected to all of the etcd
-	// processes that initially formed this group. Processes that are later found to
-	// share the group's history do not change it.
+	// processes that initially formed this set. Processes that are later found to
+	// share the set's history do not change it.
 	formedAt time.Time
 }
 
@@ -121,27 +121,27 @@ func (g *sameHistoryGroup) contains(id quorum.MemberID, connectionEpoch uint64) 
 // restored. update then starts over with a majority that agrees on the leader
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
-func (g *sameHistoryGroup) update(sample clusterSample) (isSameHistory bool) {
+func (g *sameHistoryGroup) update(sample clusterSample) (isHistoryUnbroken bool) {
 	isKnown := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) }
-	isSameHistory = sample.hasMajority(isKnown)
+	isHistoryUnbroken = sample.hasMajority(isKnown)
 
 	next := map[quorum.MemberID]etcdProcessIdentity{}
 	for _, m := range sample.members {
 		isVouchedFor := m.leaderTerm.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
-			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isSameHistory)
+			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isHistoryUnbroken)
 		})
 		switch {
-		case isSameHistory && isKnown(m):
+		case isHistoryUnbroken && isKnown(m):
 			next[m.id] = g.processes[m.id]
 		case isVouchedFor:
 			next[m.id] = etcdProcessIdentity{connectionEpoch: m.connectionEpoch, connectedAt: m.connectedAt}
-			if !isSameHistory && m.connectedAt.After(g.formedAt) {
+			if !isHistoryUnbroken && m.connectedAt.After(g.formedAt) {
 				g.formedAt = m.connectedAt
 			}
 		}
 	}
 	g.processes = next
-	return isSameHistory
+	return isHistoryUnbroken
 }
 
 // includesStream reports whether a client's stream to a member, which was
