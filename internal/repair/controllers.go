@@ -31,7 +31,8 @@ func (s *ClusterState) updateKubeControllerState() {
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
 	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0
 
-	mayHaveRestarted := p.KubeControllers == ControllersStartRequested || p.KubeControllers == ControllersRestarted
+	mayHaveRestarted := p.KubeControllers == ControllersStartRequested ||
+		p.KubeControllers == ControllersRestarted
 	if mayHaveRestarted && (s.hasMember(s.isReplaced) || s.hasUnresolvedDivergence()) {
 		p.KubeControllers = ControllersStopRequested
 	}

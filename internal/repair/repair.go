@@ -502,7 +502,8 @@ func (s *Step) addWarning(w Warning) {
 }
 
 // FollowUpFlagChoice pairs a possible outcome of a step with the flag that
-// reports that outcome to the next run.
+// reports that outcome to the next run. The operator chooses the pair that
+// matches what happened.
 type FollowUpFlagChoice struct {
 	Outcome Outcome
 	// AgreeingMembers lists the running members that the outcome is about. It is

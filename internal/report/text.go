@@ -264,12 +264,12 @@ func (r *Report) describeProblem(d Difference) string {
 // describeRevisionOffset describes a confirmed revision offset. The revisions
 // were measured after the members had applied the same raft entries, so the
 // offset is not replication lag and will not go away by itself.
-func describeRevisionOffset(offset int64) string {
-	direction := "higher"
-	if offset < 0 {
-		offset, direction = -offset, "lower"
+func describeRevisionOffset(offsetFromMajority int64) string {
+	distance, direction := offsetFromMajority, "higher"
+	if distance < 0 {
+		distance, direction = -distance, "lower"
 	}
-	return FormatCount(offset) + " " + direction + " than the majority (not replication lag)"
+	return FormatCount(distance) + " " + direction + " than the majority (not replication lag)"
 }
 
 // membersAndFilesWithoutKey lists the members and files that do not have the

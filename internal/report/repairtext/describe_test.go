@@ -118,7 +118,9 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
 			SkipCorruptCheck: true, Warnings: overwritten,
-			Choices: []repair.FollowUpFlagChoice{{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)}},
+			Choices: []repair.FollowUpFlagChoice{
+				{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)},
+			},
 		},
 	} {
 		golden += FormatNextStep(describeAsNextStep(t, step)) + "\n"

@@ -193,7 +193,7 @@ func (hostPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.Lo
 	}
 }
 
-func (hostPlatform) leftBehind(d *planDescriber) []string {
+func (hostPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
 	var items []string
 	for _, id := range d.state.Progress.MembersToReplace {
 		m := d.member(id)

@@ -38,7 +38,7 @@ type platform interface {
 	lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand
 	// leftBehind describes the old data directories, volumes and copies that
 	// remain after the repair, for the operator to delete later.
-	leftBehind(d *planDescriber) []string
+	leftBehind(d *planDescriber) (oldDataLocations []string)
 }
 
 func platformFor(env Environment) platform {

@@ -352,7 +352,7 @@ func (statefulSetPlatform) lostKeysCommand(d *planDescriber, m repair.Member) re
 	return report.LostKeysCommand{Instruction: "in this terminal:", Command: d.lostKeysCommandForCopiedDB(p, m)}
 }
 
-func (statefulSetPlatform) leftBehind(d *planDescriber) []string {
+func (statefulSetPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
 	var items []string
 	for _, step := range d.plan.CompletedSteps {
 		m := d.stepMember(step)

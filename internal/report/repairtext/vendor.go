@@ -104,11 +104,11 @@ func (v vendorManagedPlatform) instruct(d *planDescriber, step repair.Step, out 
 	}
 }
 
-// adaptToTalos returns the variant of task (an entry of vendorTasks) for a
-// Talos node, which has no shell, and adjusts the warnings and the link in out.
-// Talos replaces a member by erasing the node, so only the steps that replace a
-// member may link to that procedure.
-func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string {
+// adaptToTalos returns the variant of genericInstruction (an entry of
+// vendorTasks) for a Talos node, which has no shell, and adjusts the warnings
+// and the link in out. Talos replaces a member by erasing the node, so only the
+// steps that replace a member may link to that procedure.
+func adaptToTalos(step repair.Step, genericInstruction string, out *report.RepairStep) (talosInstruction string) {
 	switch step.Action {
 	case repair.ActionStop:
 		out.UndoInstructions = "None. The vendor's procedure ERASES THE NODE'S DISKS."
@@ -124,7 +124,7 @@ func adaptToTalos(step repair.Step, task string, out *report.RepairStep) string 
 		out.Warnings = append(out.Warnings, "Do not reset this node, because the repair needs its data.")
 		out.VendorDocsURL = talosBackupURL
 	}
-	return task
+	return genericInstruction
 }
 
 func (v vendorManagedPlatform) logLocation(m repair.Member) string {
@@ -139,7 +139,7 @@ func (vendorManagedPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) 
 	}
 }
 
-func (vendorManagedPlatform) leftBehind(d *planDescriber) []string {
+func (vendorManagedPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
 	if len(d.state.Progress.MembersToReplace) == 0 {
 		return nil
 	}
