@@ -55,7 +55,8 @@ Exit codes:
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&id, "id", "", "ID of the replaced member, in hexadecimal")
-	flags.StringVar(&opts.DatabasePath, "file", "", "data directory, database file or snapshot of the replaced member")
+	flags.StringVar(&opts.DatabasePath, "file", "",
+		"data directory, database file or snapshot of the replaced member")
 	flags.StringSliceVar(&opts.KeepMembers, "keep", nil,
 		"names or IDs of the members whose data is kept; use this only if no majority agrees")
 	flags.StringVar(&opts.EarlierSnapshotPath, "snapshot", "",

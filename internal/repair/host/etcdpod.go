@@ -70,7 +70,8 @@ func newEtcdPod(pod *staticPod) (service, error) {
 	}
 	s := parseSettings(slices.Concat(c.Command, c.Args), env)
 	p.etcdConfig = etcdConfig{
-		changeState: pod.changeState, settings: s, dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
+		changeState: pod.changeState, settings: s,
+		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
 		p.manualReason = "the manifest does not pass them as flags to etcd"
@@ -106,26 +107,26 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
 	return p.checkManifestMovable(ctx)
 }
 
-func (p *etcdPod) hold(otherClientURLs []string) hostChange {
+func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange) {
 	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activeManifestPath(), config.RepairDir)
 	switch p.staticPod.changeState {
 	case configHeld:
-		description, otherClientURLs = "Make sure that the etcd Pod has stopped.", nil
+		description, clientURLsToSave = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
 		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activeManifestPath())
 	}
-	if len(otherClientURLs) > 0 {
+	if len(clientURLsToSave) > 0 {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
 	}
 	return hostChange{description, func(ctx context.Context) error {
 		if err := p.moveManifestAside(); err != nil {
 			return err
 		}
-		if len(otherClientURLs) > 0 {
+		if len(clientURLsToSave) > 0 {
 			// The endpoints file only spares the operator from passing --endpoints to
 			// later commands, so a full disk must not abort the step.
 			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(),
-				strings.Join(otherClientURLs, ",")+"\n", nil)
+				strings.Join(clientURLsToSave, ",")+"\n", nil)
 		}
 		return p.awaitStopped(ctx)
 	}}
@@ -210,7 +211,7 @@ func (p *etcdPod) logCommand() string {
 	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
 }
 
-func (p *etcdPod) restore() hostChange {
+func (p *etcdPod) restore() (restoreOriginalManifest hostChange) {
 	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
 		p.movedAsideManifestPath(), manifestDir)
 	return hostChange{description, func(ctx context.Context) error {

@@ -210,16 +210,16 @@ func nothingChangedError(ctx context.Context, err error) error {
 	return errorWithConsequence(ctx, err, "Nothing was changed.")
 }
 
-// errorWithConsequence returns the error with which a command ends. consequence
+// errorWithConsequence returns the error with which a command ends. hostState
 // says in what state the host was left.
-func errorWithConsequence(ctx context.Context, err error, consequence string) error {
+func errorWithConsequence(ctx context.Context, err error, hostState string) error {
 	switch {
 	case ctx.Err() != nil:
 		err = fmt.Errorf("interrupted: %w", ctx.Err())
 	case errors.Is(err, fs.ErrPermission):
 		err = fmt.Errorf("%w; run the command as root", err)
 	}
-	return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("%w\n%s", err, consequence)}
+	return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("%w\n%s", err, hostState)}
 }
 
 func (h *Host) printStep(s *step) {

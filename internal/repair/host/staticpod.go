@@ -21,7 +21,10 @@ const manifestDir = "/etc/kubernetes/manifests"
 // kubeadm manifest. The kubelet restarts a process that merely ends, so the Pod
 // is stopped by moving its manifest to [config.RepairDir].
 type staticPod struct {
-	sys         OS
+	sys OS
+	// component is a name such as "etcd" or "kube-scheduler". It is the base name
+	// of the manifest file, the Pod's name in the manifest, and the value of the
+	// Pod's "component" label.
 	component   string
 	changeState configChangeState
 	// originalManifest is the content of the unmodified manifest, whether that
@@ -168,9 +171,11 @@ func (p *staticPod) restoreManifest() error {
 }
 
 // awaitSandboxes waits until the result of [staticPod.sandboxIDs] satisfies
-// isDone. goal is a verb, such as "stop", that follows "the kubelet did not" in
-// the error for a timeout.
-func (p *staticPod) awaitSandboxes(ctx context.Context, goal string, isDone func(ids string) bool) error {
+// isDone. verbForError is a verb, such as "stop", that follows "the kubelet did
+// not" in the error for a timeout.
+func (p *staticPod) awaitSandboxes(
+	ctx context.Context, verbForError string, isDone func(newlineSeparatedIDs string) bool,
+) error {
 	var lastErr error
 	err := poll(ctx, stopTimeout, func() (bool, error) {
 		// Keep polling if the container runtime returns an error, because the state
@@ -181,7 +186,7 @@ func (p *staticPod) awaitSandboxes(ctx context.Context, goal string, isDone func
 	})
 	if errors.Is(err, errTimeout) {
 		return errors.Join(lastErr, fmt.Errorf("%w: the kubelet did not %s %s within %v. Check that it is running: "+
-			"systemctl status kubelet", err, goal, p.component, stopTimeout))
+			"systemctl status kubelet", err, verbForError, p.component, stopTimeout))
 	}
 	return err
 }

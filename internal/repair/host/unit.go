@@ -184,7 +184,7 @@ func (u *systemdUnit) isStopped(context.Context) (bool, error) {
 
 // hold returns the change that stops the unit and keeps it from starting. It
 // does not use the client URLs of the other members.
-func (u *systemdUnit) hold([]string) hostChange {
+func (u *systemdUnit) hold([]string) (stopAndKeepStopped hostChange) {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
 	if u.changeState == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
@@ -289,7 +289,7 @@ func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Durati
 
 func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }
 
-func (u *systemdUnit) restore() hostChange {
+func (u *systemdUnit) restore() (restoreOriginalUnit hostChange) {
 	return hostChange{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
 }
 

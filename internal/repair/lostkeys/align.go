@@ -50,12 +50,12 @@ type writeHashPosition struct {
 	sliceIndex  int
 }
 
-// writesWithSharedContent returns those of writes[startIndex:] whose content is
-// also in others[startIndex:].
-func writesWithSharedContent(writes, others []writeFingerprint, startIndex int) []writeHashPosition {
-	counts := countByContentHash(others[startIndex:])
+// writesWithSharedContent returns those of writes[commonPrefixLen:] whose
+// content hash also occurs in others[commonPrefixLen:].
+func writesWithSharedContent(writes, others []writeFingerprint, commonPrefixLen int) []writeHashPosition {
+	counts := countByContentHash(others[commonPrefixLen:])
 	var shared []writeHashPosition
-	for i := startIndex; i < len(writes); i++ {
+	for i := commonPrefixLen; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
 			shared = append(shared, writeHashPosition{writes[i].contentHash, i})
 		}

@@ -100,14 +100,14 @@ type compactedRevisionRange struct {
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
-// addCommonWrite uses a, which both the replaced member and the kept members
+// addCommonWrite uses w, which both the replaced member and the kept members
 // applied, to narrow down where g lies in the replaced member's history.
-func (g *compactedRevisionRange) addCommonWrite(a commonWrite) {
-	if a.keptRevision <= g.afterRevision {
-		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, a.replacedRevision)
+func (g *compactedRevisionRange) addCommonWrite(w commonWrite) {
+	if w.keptRevision <= g.afterRevision {
+		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, w.replacedRevision)
 	}
-	if a.keptRevision >= g.upToRevision {
-		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, a.replacedRevision)
+	if w.keptRevision >= g.upToRevision {
+		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, w.replacedRevision)
 	}
 }
 
@@ -163,16 +163,17 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 	return c.comparison
 }
 
-// compareKey compares ours, the replaced member's writes to the key with the
-// given hash, with the kept members' writes to it. It records the writes that
-// are lost, and those that both sides applied (see [commonWrite]).
-func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
-	theirs, retained := c.keptHistory.writesTo(key), c.keptHistory.fromCurrentSnapshot.writesTo(key)
+// compareKey compares the replaced member's writes to the key with the given
+// hash with the kept members' writes to it. It records the writes that are
+// lost, and those that both sides applied (see [commonWrite]).
+func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFingerprint) {
+	keptWrites := c.keptHistory.writesTo(keyHash)
+	retained := c.keptHistory.fromCurrentSnapshot.writesTo(keyHash)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
 		currentContent = retained[len(retained)-1].contentHash
 	}
-	ourCounts, theirCounts := countByContentHash(ours), countByContentHash(theirs)
+	replacedCounts, keptCounts := countByContentHash(replacedWrites), countByContentHash(keptWrites)
 
 	// completeAfter is the kept members' revision of the earliest write to this
 	// key that both sides applied and that the kept members still retain.
@@ -182,12 +183,12 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 	// firstRevisions maps each content hash to the replaced member's first
 	// revision with that content since the last [commonWrite] to the key.
 	firstRevisions := map[uint64]int64{}
-	for i, match := range alignWrites(ours, theirs) {
-		w := ours[i]
+	for i, match := range alignWrites(replacedWrites, keptWrites) {
+		w := replacedWrites[i]
 		firstRevisions[w.contentHash] = cmp.Or(firstRevisions[w.contentHash], w.revision)
 		switch {
 		case match != unmatched:
-			if w.contentHash == tombstone || ourCounts[w.contentHash] > 1 || theirCounts[w.contentHash] > 1 {
+			if w.contentHash == tombstone || replacedCounts[w.contentHash] > 1 || keptCounts[w.contentHash] > 1 {
 				// The replaced member's write w has a counterpart on the kept members, so
 				// it is not lost. However, deletions and repeated values are not unique, so
 				// the two may be different writes with equal content. Do not use them to
@@ -195,7 +196,7 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 				continue
 			}
 			clear(firstRevisions)
-			revision := theirs[match].revision
+			revision := keptWrites[match].revision
 			c.addCommonWrite(commonWrite{replacedRevision: w.revision, keptRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
@@ -205,13 +206,13 @@ func (c *historyComparer) compareKey(key uint64, ours []writeFingerprint) {
 			// The write does not count as lost, because the key's current state on the
 			// kept members is the one that the write would have produced.
 
-		case i > 0 && w.contentHash == ours[i-1].contentHash:
+		case i > 0 && w.contentHash == replacedWrites[i-1].contentHash:
 			// The write does not count as lost, because it only repeats the replaced
 			// member's previous write to the key.
 
 		default:
 			c.lostWrites[w] = lostWrite{
-				kind:                        classifyLoss(w, ours[len(ours)-1], currentContent),
+				kind:                        classifyLoss(w, replacedWrites[len(replacedWrites)-1], currentContent),
 				isLossConfirmed:             completeAfter < w.revision,
 				firstIdenticalWriteRevision: firstRevisions[w.contentHash],
 			}

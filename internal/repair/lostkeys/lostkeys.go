@@ -310,12 +310,12 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 
 // readEarlierSnapshot returns the writes in an older snapshot of a kept member
 // (see [Options.EarlierSnapshotPath]). They fill in what has been compacted
-// from current, which is a kept member's present history. It returns nil if
-// there is no such snapshot, if current has never been compacted, or, with a
-// warning, if the snapshot is unreadable or does not match current.
-func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *history {
+// from keptHistory, which is a kept member's present history. It returns nil if
+// there is no such snapshot, if keptHistory has never been compacted, or, with
+// a warning, if the snapshot is unreadable or does not match keptHistory.
+func (r *run) readEarlierSnapshot(ctx context.Context, keptHistory *history) *history {
 	path := cmp.Or(r.EarlierSnapshotPath, r.repairProgress.SnapshotDir)
-	if path == "" || current.compactRevision == 0 {
+	if path == "" || keptHistory.compactRevision == 0 {
 		return nil
 	}
 	db, err := openDatabase(ctx, path, r.progress)
@@ -324,7 +324,7 @@ func (r *run) readEarlierSnapshot(ctx context.Context, current *history) *histor
 		return nil
 	}
 	defer db.close()
-	if !db.history.isEarlierStateOf(current) {
+	if !db.history.isEarlierStateOf(keptHistory) {
 		r.report.Warn(report.Noticef(report.CodeHistoryForked, "%s was not used, because its history differs "+
 			"from that of the kept members. It may have been taken from a divergent member.", path))
 		return nil
@@ -374,7 +374,9 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 // readKeptMemberValues returns the latest values in current, a kept member's
 // database, of the keys that have lost writes or possibly lost deletions
 // according to c. A key that current has deleted or never had is omitted.
-func readKeptMemberValues(ctx context.Context, c comparison, current *database) (map[string]*KeptMemberValue, error) {
+func readKeptMemberValues(
+	ctx context.Context, c comparison, current *database,
+) (map[string]*KeptMemberValue, error) {
 	wanted := map[writeFingerprint]bool{}
 	for w := range c.lostWrites {
 		if writes := current.history.writesTo(w.keyHash); len(writes) > 0 {
