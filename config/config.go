@@ -37,7 +37,7 @@ type Config struct {
 	ConfigFile       string
 	ListenClientURLs []endpoint.Endpoint // if empty, Parallax monitors without proxying
 	Endpoints        []endpoint.Endpoint // never empty
-	HTTPEndpoints    []endpoint.Endpoint // empty, or one for each of Endpoints
+	HTTPEndpoints    []endpoint.Endpoint // members' URLs for HTTP/1.1 clients; empty, or one for each of Endpoints
 	ClusterName      string
 	DataDir          string
 
@@ -86,7 +86,7 @@ type Config struct {
 
 	DiscoverMembers        bool
 	DrainDivergent         bool
-	ShadowPauseFile        string
+	ShadowPauseFile        string // while this file exists, the consistency checks read no keys
 	ShadowCert, ShadowKey  string
 	ScrubInterval          time.Duration
 	ScrubMaxBytesPerSecond int64 // per member
