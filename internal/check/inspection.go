@@ -21,7 +21,11 @@ type stoppedMemberVerdict struct {
 	databaseRevision                    int64
 }
 
-func (b *backupComparison) judgeStoppedMember(view *cluster.View, membersDiverged bool) stoppedMemberVerdict {
+// judgeStoppedMember treats the compared file as the database of a stopped
+// member, and returns which running members agree and disagree with it.
+func (b *backupComparison) judgeStoppedMember(
+	view *cluster.View, runningDiverged bool,
+) stoppedMemberVerdict {
 	if b.fileErr != nil {
 		return stoppedMemberVerdict{}
 	}
@@ -29,7 +33,7 @@ func (b *backupComparison) judgeStoppedMember(view *cluster.View, membersDiverge
 	return stoppedMemberVerdict{
 		matchingMembers:    etcdclient.MemberNames(view, members.matching),
 		conflictingMembers: etcdclient.MemberNames(view, members.conflicting),
-		membersDiverged:    membersDiverged,
+		membersDiverged:    runningDiverged,
 		databaseRevision:   b.file.Revision,
 	}
 }

@@ -11,7 +11,10 @@ func TestTiebreak_SupportsASideOnlyIfItContradictsAnother(t *testing.T) {
 		result stoppedMemberVerdict
 		want   string
 	}{
-		{stoppedMemberVerdict{matchingMembers: m2, conflictingMembers: m1, membersDiverged: true}, `"agrees with m2"`},
+		{
+			stoppedMemberVerdict{matchingMembers: m2, conflictingMembers: m1, membersDiverged: true},
+			`"agrees with m2"`,
+		},
 		{stoppedMemberVerdict{matchingMembers: both, membersDiverged: true}, "agrees with no side"},
 		{stoppedMemberVerdict{conflictingMembers: both, membersDiverged: true}, "agrees with no side"},
 		{stoppedMemberVerdict{}, "agrees with no side"},

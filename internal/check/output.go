@@ -245,7 +245,8 @@ func (r *reportBuilder) describeDivergence() string {
 	// Name the members of the majority only if the same sources were in the
 	// minority every time. Otherwise the majority varies between differences.
 	if len(diffs.minorities) == 1 {
-		majority := append(r.MemberNames(diffs.latestDiffMajority.MemberIDs), diffs.latestDiffMajority.SnapshotNames...)
+		majorityGroup := diffs.latestDiffMajority
+		majority := append(r.MemberNames(majorityGroup.MemberIDs), majorityGroup.SnapshotNames...)
 		text += " (" + strings.Join(majority, ", ") + ")"
 	}
 	return text + " in " + what

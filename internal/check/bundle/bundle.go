@@ -428,9 +428,9 @@ func (b *Bundle) ReadCheckResult() (*report.Report, error) {
 }
 
 // HasFileFromMember reports whether any file of the named member was collected.
-func (b *Bundle) HasFileFromMember(name string) bool {
+func (b *Bundle) HasFileFromMember(memberName string) bool {
 	return slices.ContainsFunc(b.Files, func(entry *Entry) bool {
-		return entry.MemberName == name && entry.isCollected()
+		return entry.MemberName == memberName && entry.isCollected()
 	})
 }
 

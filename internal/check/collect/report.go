@@ -91,9 +91,10 @@ func copyCheckOutcome(r, bundledCheck *report.Report, startedAt time.Time) (summ
 
 // listBundleFiles adds the contents of b to r, and returns a description of
 // each missing item. If all files of a member are missing, they are one item.
-func listBundleFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (missing []string) {
+// It warns if b holds a snapshot from before runStartedAt.
+func listBundleFiles(r *report.Report, b *bundle.Bundle, runStartedAt time.Time) (notCollected []string) {
 	r.Bundle = &report.DiagnosticBundle{Path: b.Path}
-	oldestSnapshotAt := startedAt
+	oldestSnapshotAt := runStartedAt
 	for _, entry := range b.Files {
 		if entry.MissingReason != "" {
 			r.Bundle.MissingFiles = append(r.Bundle.MissingFiles, entry.Path)
@@ -101,8 +102,8 @@ func listBundleFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (m
 			if entry.MemberName != "" && !b.HasFileFromMember(entry.MemberName) {
 				item = "all files of " + entry.MemberName
 			}
-			if !slices.Contains(missing, item) {
-				missing = append(missing, item)
+			if !slices.Contains(notCollected, item) {
+				notCollected = append(notCollected, item)
 				r.MarkInconclusive(report.Noticef(report.CodeFileNotCollected,
 					"Parallax could not save %s: %s.", item, entry.MissingReason))
 			}
@@ -121,16 +122,16 @@ func listBundleFiles(r *report.Report, b *bundle.Bundle, startedAt time.Time) (m
 		}
 	}
 
-	r.Bundle.Complete = len(missing) == 0
+	r.Bundle.Complete = len(notCollected) == 0
 	if len(r.Snapshots) > 0 {
 		r.NextCommand = "parallax check-snapshot " + cli.ShellQuote(b.Path)
 	}
-	if oldestSnapshotAt.Before(startedAt) {
+	if oldestSnapshotAt.Before(runStartedAt) {
 		r.Warn(report.Noticef(report.CodeBundleResumed, "The directory keeps the snapshots that an earlier run "+
 			"saved at %s. If the members have diverged since then, collect again into a new directory.",
 			cli.FormatTime(oldestSnapshotAt)))
 	}
-	return missing
+	return notCollected
 }
 
 // printReport writes r in the requested format. It returns an error unless the

@@ -156,9 +156,10 @@ func (o *Observations) describeDifferentInitialData() string {
 		for _, group := range d.Groups {
 			for _, id := range group.Members {
 				m := o.member(id)
-				if m != nil && m.AppliedIndex > 0 && d.MinRevisionGap > 0 && uint64(d.MinRevisionGap) > m.AppliedIndex {
+				gap := d.MinRevisionGap
+				if m != nil && m.AppliedIndex > 0 && gap > 0 && uint64(gap) > m.AppliedIndex {
 					return fmt.Sprintf("the members were probably restored from different snapshots, because their "+
-						"revisions differ by %d after only %d raft log entries", d.MinRevisionGap, m.AppliedIndex)
+						"revisions differ by %d after only %d raft log entries", gap, m.AppliedIndex)
 				}
 			}
 		}

@@ -42,7 +42,8 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	return "Parallax cannot determine " + formatTransferCaveatClause(memberNames, processStartTimes) + transferAdvice
+	clause := formatTransferCaveatClause(memberNames, processStartTimes)
+	return "Parallax cannot determine " + clause + transferAdvice
 }
 
 // transferAdvice is the end of the warning that [FormatTransferCaveat] returns.
