@@ -141,21 +141,21 @@ func (s *authSession) interceptUnary(
 	return err
 }
 
-// reuseTokenOption is a call option that opens a stream without logging in
+// reuseAuthTokenOption is a call option that opens a stream without logging in
 // again. It is for frequent streams, because each login adds an entry to the
 // raft log.
-type reuseTokenOption struct{ grpc.EmptyCallOption }
+type reuseAuthTokenOption struct{ grpc.EmptyCallOption }
 
 // interceptStream is a gRPC interceptor that logs in again before it opens a
 // stream, if credentials are configured and opts does not include
-// reuseTokenOption. It cannot wait for a rejection, because that only arrives
-// with the first message. Member.Snapshot and Member.Watch open streams rarely,
-// so the extra logins cost little.
+// reuseAuthTokenOption. It cannot wait for a rejection, because that only
+// arrives with the first message. Member.Snapshot and Member.Watch open streams
+// rarely, so the extra logins cost little.
 func (s *authSession) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	streamer grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if s.credentials != nil && !slices.Contains(opts, grpc.CallOption(reuseTokenOption{})) {
+	if s.credentials != nil && !slices.Contains(opts, grpc.CallOption(reuseAuthTokenOption{})) {
 		_, _ = s.renewToken(ctx, conn, s.token.Load()) // on failure, try the old token
 	}
 	return streamer(withToken(ctx, s.token.Load()), desc, conn, method, opts...)

@@ -28,13 +28,13 @@ type KeyAtRevision struct {
 // request. That requires a Status response from the current connection epoch in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
-func (m *Member) CanBatch() bool { return m.canBatchOnConnection(m.Epoch()) }
+func (m *Member) CanBatch() bool { return m.isReadTxnSafeOnConn(m.Epoch()) }
 
-// canBatchOnConnection reports whether epoch identifies the current connection
+// isReadTxnSafeOnConn reports whether epoch identifies the current connection
 // to the member, and the member has reported on that connection that it is a
 // voter and runs a version of etcd that a read-only transaction cannot crash.
-func (m *Member) canBatchOnConnection(epoch uint64) bool {
-	return epoch != 0 && !m.IsLearner && m.conn.txnSupportConnEpoch.Load() == epoch && m.Epoch() == epoch
+func (m *Member) isReadTxnSafeOnConn(epoch uint64) bool {
+	return epoch != 0 && !m.IsLearner && m.conn.readTxnSafeConnEpoch.Load() == epoch && m.Epoch() == epoch
 }
 
 // PinnedBatch reads one or more keys from the member's own store in a
@@ -47,8 +47,8 @@ func (m *Member) canBatchOnConnection(epoch uint64) bool {
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	guard := &txnReconnectGuard{member: m, checkedConnEpoch: m.Epoch()}
-	if !m.canBatchOnConnection(guard.checkedConnEpoch) {
+	guard := &etcdDowngradeGuard{member: m, versionCheckConnEpoch: m.Epoch()}
+	if !m.isReadTxnSafeOnConn(guard.versionCheckConnEpoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
 
@@ -60,15 +60,15 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
 	if guard.didAbortSend.Load() {
-		// The txnReconnectGuard aborted the call with ErrBatchUnsupported before it was
-		// sent, and gRPC converted that to a status error. Restore the original, so
+		// The etcdDowngradeGuard aborted the call with ErrBatchUnsupported before it
+		// was sent, and gRPC converted that to a status error. Restore the original, so
 		// that the caller can recognize it.
 		resp.Err = ErrBatchUnsupported
 	}
 	return resp
 }
 
-// A txnReconnectGuard keeps a transaction from being sent in any epoch other
+// An etcdDowngradeGuard keeps a transaction from being sent in any epoch other
 // than the one in which the member's version was checked.
 //
 // A check before the call is not enough. gRPC holds a call while it reconnects,
@@ -77,31 +77,31 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 // as per-call credentials, which gRPC consults for every attempt, after it has
 // chosen the connection and before it sends anything. An epoch starts when its
 // connection is dialed, so the guard sees the change if that connection is new.
-type txnReconnectGuard struct {
-	member           *Member
-	checkedConnEpoch uint64
-	didAbortSend     atomic.Bool
+type etcdDowngradeGuard struct {
+	member                *Member
+	versionCheckConnEpoch uint64
+	didAbortSend          atomic.Bool
 }
 
-func (g *txnReconnectGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	if !g.member.canBatchOnConnection(g.checkedConnEpoch) {
+func (g *etcdDowngradeGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if !g.member.isReadTxnSafeOnConn(g.versionCheckConnEpoch) {
 		g.didAbortSend.Store(true)
 		return nil, ErrBatchUnsupported
 	}
 	return nil, nil
 }
 
-func (*txnReconnectGuard) RequireTransportSecurity() bool { return false }
+func (*etcdDowngradeGuard) RequireTransportSecurity() bool { return false }
 
-// recordTxnSupport records in c.txnSupportConnEpoch whether reads may be
+// recordReadTxnSafety records in c.readTxnSafeConnEpoch whether reads may be
 // batched in transactions, which requires that resp shows a voter with a
 // version of etcd that they cannot crash. epoch identifies the connection on
 // which the Status request must have been both sent and answered.
-func (c *endpointConn) recordTxnSupport(resp *pb.StatusResponse, epoch uint64) {
+func (c *endpointConn) recordReadTxnSafety(resp *pb.StatusResponse, epoch uint64) {
 	if resp.GetIsLearner() || !survivesFailedReadTxn(resp.GetVersion()) {
 		epoch = 0
 	}
-	c.txnSupportConnEpoch.Store(epoch)
+	c.readTxnSafeConnEpoch.Store(epoch)
 }
 
 // etcd3Release matches the version of a final release of etcd 3, and captures

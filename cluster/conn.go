@@ -70,9 +70,9 @@ type endpointConn struct {
 	statusHandler *atomic.Pointer[statusHandler] // points into the connPool
 	numBroken     atomic.Uint64                  // counts established connections that broke
 	endedEpoch    atomic.Uint64                  // the latest epoch whose connection has ended
-	// txnSupportConnEpoch is the epoch in which a Status response last showed that
+	// readTxnSafeConnEpoch is the epoch in which a Status response last showed that
 	// the member can be sent transactions, or zero. See Member.CanBatch.
-	txnSupportConnEpoch atomic.Uint64
+	readTxnSafeConnEpoch atomic.Uint64
 
 	mu          sync.Mutex     // guards maxProgress and the start of an epoch
 	maxProgress memberProgress // the highest values in any response of this epoch
@@ -306,7 +306,7 @@ func (d restartDetectingConn) Invoke(
 		if status.Code(err) == codes.Unavailable {
 			// The member may be restarting with another version behind an
 			// intermediary, so batches have to wait for the next Status response.
-			c.txnSupportConnEpoch.Store(0)
+			c.readTxnSafeConnEpoch.Store(0)
 		}
 		return err
 	}
@@ -335,7 +335,7 @@ func (d restartDetectingConn) Invoke(
 			appliedIndex: max(c.maxProgress.appliedIndex, reported.appliedIndex),
 		}
 		if resp, ok := reply.(*pb.StatusResponse); ok {
-			c.recordTxnSupport(resp, epoch)
+			c.recordReadTxnSafety(resp, epoch)
 		}
 	}
 	return nil

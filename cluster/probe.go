@@ -48,15 +48,15 @@ type probeState struct {
 	// before the endpoint counts as free of recent timeouts. A Status timeout
 	// resets it to steadyProbes.
 	probesUntilRecovered int
-	// rejectsStatus reports whether the endpoint refuses Status or the login, and
-	// is not expected to stop doing so without an operator's action.
-	rejectsStatus bool
+	// rejectsStatusRPC reports whether the endpoint refuses Status or the login,
+	// and is not expected to stop doing so without an operator's action.
+	rejectsStatusRPC bool
 	// isBlockedByCertError reports whether the endpoint is alive, but a certificate
 	// error prevents the connection on which Status is sent.
 	isBlockedByCertError bool
-	// readProbe holds the results of the anonymous reads that probeRead sends to
-	// detect a stalled member when Parallax has no user.
-	readProbe stallProbeState
+	// applyStallProbe holds the results of the anonymous reads that probeRead sends
+	// to detect a stalled member when Parallax has no user.
+	applyStallProbe applyStallProbeState
 
 	health healthResult // the result of the last health check
 	// healthReportsNotServing is true if the last health check returned
@@ -193,7 +193,7 @@ func (s *probeState) updateMissCounts(startedAt time.Time) {
 	// already known to reject Status or the login.
 	switch code := status.Code(s.err); {
 	case code == codes.DeadlineExceeded,
-		code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.rejectsStatus:
+		code == codes.Aborted && s.consecutiveStatusTimeouts > 0 && !s.rejectsStatusRPC:
 		s.consecutiveStatusTimeouts++
 		s.probesUntilRecovered = steadyProbes
 	case code == codes.OK:
@@ -242,8 +242,8 @@ func (s *probeState) recordHealth(health healthResult) {
 
 // recordStatusRejection records after a probe whether the endpoint is alive but
 // rejects Parallax. It sets state.isBlockedByCertError for a TLS certificate
-// error. It sets state.rejectsStatus for that error too, and if the login has
-// failed permanently or etcd has answered Status with an error.
+// error. It sets state.rejectsStatusRPC for that error too, and if the login
+// has failed permanently or etcd has answered Status with an error.
 func (c *endpointConn) recordStatusRejection(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection. Once a
 	// certificate has been rejected, any connection error is therefore treated as
@@ -254,14 +254,14 @@ func (c *endpointConn) recordStatusRejection(state *probeState) {
 
 	switch {
 	case state.isBlockedByCertError:
-		state.rejectsStatus = true
+		state.rejectsStatusRPC = true
 	case isNoResponse(state.err):
-		state.rejectsStatus = state.rejectsStatus && state.consecutiveMisses < 2
+		state.rejectsStatusRPC = state.rejectsStatusRPC && state.consecutiveMisses < 2
 	case status.Code(state.err) == codes.Aborted: // Parallax is not logged in
 		problem := c.auth.loginProblem.Load()
-		state.rejectsStatus = problem != nil && problem.IsPermanent()
+		state.rejectsStatusRPC = problem != nil && problem.IsPermanent()
 	default:
-		state.rejectsStatus = state.err != nil
+		state.rejectsStatusRPC = state.err != nil
 	}
 }
 

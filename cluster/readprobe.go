@@ -9,14 +9,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A stallProbeState holds the results of the anonymous reads that
+// An applyStallProbeState holds the results of the anonymous reads that
 // detect a stalled member when Parallax has no user.
 //
 // A member rejects an anonymous Status request at once, even during a
 // defragmentation. It rejects an anonymous linearizable read too, but only
 // after it has applied all committed entries. That read therefore times out on
 // a defragmenting member as soon as any client writes to the cluster.
-type stallProbeState struct {
+type applyStallProbeState struct {
 	consecutiveTimeouts int // consecutive probes whose read timed out
 	// probesUntilRecovered is the number of reads that must still complete without
 	// a timeout before respondsWithoutTimeouts can be true. It is reset to
@@ -26,8 +26,8 @@ type stallProbeState struct {
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
-// Status for lack of a user, and updates state.readProbe. state must already
-// hold the results of the health check and of the Status request.
+// Status for lack of a user, and updates state.applyStallProbe. state must
+// already hold the results of the health check and of the Status request.
 func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
 		// The anonymous read that detects a stall is sent only to a serving member
@@ -35,9 +35,9 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 		// reads, but keep the recovery countdown, and restart it if Status timed out.
 		// An overloaded member may fail the probe before a read is sent, and must not
 		// count as recovered as soon as it answers one read.
-		state.readProbe = stallProbeState{probesUntilRecovered: state.readProbe.probesUntilRecovered}
+		state.applyStallProbe = applyStallProbeState{probesUntilRecovered: state.applyStallProbe.probesUntilRecovered}
 		if state.consecutiveStatusTimeouts > 0 {
-			state.readProbe.probesUntilRecovered = steadyProbes
+			state.applyStallProbe.probesUntilRecovered = steadyProbes
 		}
 		return
 	}
@@ -47,14 +47,14 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	// the same deadline, and may be the first to report it, with a code other than
 	// DeadlineExceeded.
 	if status.Code(err) == codes.DeadlineExceeded || err != nil && ctx.Err() != nil {
-		state.readProbe = stallProbeState{
-			consecutiveTimeouts:  state.readProbe.consecutiveTimeouts + 1,
+		state.applyStallProbe = applyStallProbeState{
+			consecutiveTimeouts:  state.applyStallProbe.consecutiveTimeouts + 1,
 			probesUntilRecovered: steadyProbes,
 		}
 		return
 	}
-	remaining := max(state.readProbe.probesUntilRecovered-1, 0)
-	state.readProbe = stallProbeState{
+	remaining := max(state.applyStallProbe.probesUntilRecovered-1, 0)
+	state.applyStallProbe = applyStallProbeState{
 		probesUntilRecovered: remaining, respondsWithoutTimeouts: remaining == 0 && !isNoResponse(err),
 	}
 }
@@ -65,7 +65,7 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 // because Parallax has no user. The cluster of such an endpoint is unknown, so
 // it is compared with all other endpoints.
 func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
-	if state.readProbe.consecutiveTimeouts < 2 {
+	if state.applyStallProbe.consecutiveTimeouts < 2 {
 		return false
 	}
 	hasSteadyPeer := false
@@ -74,10 +74,10 @@ func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn)
 			continue
 		}
 		peer := other.state.Load()
-		if peer.readProbe.consecutiveTimeouts > 0 || peer.isSlow() {
+		if peer.applyStallProbe.consecutiveTimeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.readProbe.respondsWithoutTimeouts
+		hasSteadyPeer = hasSteadyPeer || peer.applyStallProbe.respondsWithoutTimeouts
 	}
 	return hasSteadyPeer
 }

@@ -32,7 +32,8 @@ type routeUpdater struct {
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
 	// membersRejectStatus is true while the members are alive but reject Status,
-	// for example for lack of credentials. See [Tracker.MembersRejectStatus].
+	// for example for lack of credentials. See
+	// [Tracker.ReachableMembersRejectStatus].
 	membersRejectStatus atomic.Bool
 }
 
@@ -113,7 +114,7 @@ func (r *routeUpdater) updateMembersRejectStatus(conns []*endpointConn) {
 		if state.probedAt.IsZero() {
 			return
 		}
-		anyRefused = anyRefused || state.rejectsStatus
+		anyRefused = anyRefused || state.rejectsStatusRPC
 		anyAccepted = anyAccepted || state.err == nil && !c.isForeign.Load()
 	}
 
@@ -138,7 +139,7 @@ func (r *routeUpdater) clusterID() uint64 {
 func (r *routeUpdater) restorePin(pin routing.ClusterPin) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.router.Pin = pin.ReconcileWithEndpoints(r.cfg.Endpoints)
+	r.router.Pin = pin.ResetIfEndpointsReplaced(r.cfg.Endpoints)
 	r.servedClusterID.Store(r.router.Pin.ClusterID)
 }
 
@@ -213,7 +214,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	if state.leaderlessProbes > 0 {
 		status.LeaderlessFor = observedDuration(state.leaderlessSince, state.leaderlessProbes)
 	}
-	if state.rejectsStatus && state.statusConnEpoch != c.epoch.Load() {
+	if state.rejectsStatusRPC && state.statusConnEpoch != c.epoch.Load() {
 		// Clear the member's identity and progress. It has not identified itself on
 		// this connection, so it may have been restored or replaced. It refuses
 		// probes, so an outdated identity could otherwise keep it out of rotation
@@ -227,7 +228,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 	switch {
 	case state.probesSinceContact >= 2:
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
-	case state.rejectsStatus:
+	case state.rejectsStatusRPC:
 		status.StatusRejected = true
 		status.IsStalled = c.hasStalledReads(state, conns)
 		status.IsSlow = status.IsStalled
@@ -288,12 +289,12 @@ func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Loa
 // saved. It must be called before [Tracker.Run].
 func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
 
-// SetAcceptClusterFlag sets the value of --accept-cluster, which takes effect
-// after the next probe. See [routing.Router.AcceptClusterFlag].
-func (t *Tracker) SetAcceptClusterFlag(token string) {
+// SetAcceptClusterFlagValue sets the value of --accept-cluster, which takes
+// effect after the next probe. See [routing.Router.AcceptClusterFlagValue].
+func (t *Tracker) SetAcceptClusterFlagValue(token string) {
 	t.routes.mu.Lock()
 	defer t.routes.mu.Unlock()
-	t.routes.router.AcceptClusterFlag = token
+	t.routes.router.AcceptClusterFlagValue = token
 }
 
 // SetDivergentMembers replaces the list of members that have diverged from the
@@ -307,10 +308,10 @@ func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
 	}
 }
 
-// MembersRejectStatus reports whether the members refuse the Status probes, so
-// that clients are routed by the health checks alone. It is always false if
-// [Config.OnRoutes] is nil.
-func (t *Tracker) MembersRejectStatus() bool { return t.routes.membersRejectStatus.Load() }
+// ReachableMembersRejectStatus reports whether the members refuse the Status
+// probes, so that clients are routed by the health checks alone. It is always
+// false if [Config.OnRoutes] is nil.
+func (t *Tracker) ReachableMembersRejectStatus() bool { return t.routes.membersRejectStatus.Load() }
 
 // IsReachable reports whether ep responded to its last probe, even if only with
 // an error.

@@ -13,19 +13,19 @@ import (
 // keys. The revision should be recent, because the member loads all later
 // events as well.
 func (m *Member) EventsFrom(ctx context.Context, revision int64) Response[*pb.WatchResponse] {
-	return invoke(ctx, m, m.receiveFirstEvents,
+	return invoke(ctx, m, m.watchUntilFirstEvents,
 		&pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: revision})
 }
 
-// receiveFirstEvents creates the watch that req describes, returns the first
+// watchUntilFirstEvents creates the watch that req describes, returns the first
 // response that has events or cancels the watch, and closes the stream. It has
 // the signature of a unary gRPC call so that it can be passed to invoke.
-func (m *Member) receiveFirstEvents(
+func (m *Member) watchUntilFirstEvents(
 	ctx context.Context, req *pb.WatchCreateRequest, opts ...grpc.CallOption,
 ) (*pb.WatchResponse, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := pb.NewWatchClient(m.conn.client).Watch(ctx, append(opts, reuseTokenOption{})...)
+	stream, err := pb.NewWatchClient(m.conn.client).Watch(ctx, append(opts, reuseAuthTokenOption{})...)
 	if err != nil {
 		return nil, err
 	}

@@ -53,7 +53,7 @@ func (c *Config) connectionSection() optionSection {
 // RegisterConnectionFlags adds the connection flags to a command other than
 // serve, which gets them from [RegisterFlags]. [LoadConnection] parses them.
 func RegisterConnectionFlags(flags *pflag.FlagSet) {
-	registerRawArgsFlags(flags, Default().connectionSection().FlagSet)
+	registerDeferredParseFlags(flags, Default().connectionSection().FlagSet)
 	registerIgnoredEtcdctlFlags(flags)
 }
 

@@ -18,9 +18,9 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// An etcdSettingsSource is a file on a Kubernetes control-plane node that
+// An etcdDetectionSource is a file on a Kubernetes control-plane node that
 // contains the address and certificate paths of an etcd.
-type etcdSettingsSource struct {
+type etcdDetectionSource struct {
 	name string // the installer or program that the file belongs to
 	path string
 	// toClientCertPath converts a certificate or key path in the file to the path
@@ -43,7 +43,7 @@ const (
 
 // readFile returns the content of the source's file under root. It also finds a
 // kubeadm manifest that a repair has moved away.
-func (s etcdSettingsSource) readFile(root string) ([]byte, error) {
+func (s etcdDetectionSource) readFile(root string) ([]byte, error) {
 	content, err := readTrustedFile(filepath.Join(root, s.path))
 	if s.path == kubeadmManifest && errors.Is(err, fs.ErrNotExist) {
 		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)))
@@ -53,7 +53,7 @@ func (s etcdSettingsSource) readFile(root string) ([]byte, error) {
 
 // apiServerSources lists the files that configure a kube-apiserver. The etcd
 // that they refer to may run on another host.
-var apiServerSources = []etcdSettingsSource{
+var apiServerSources = []etcdDetectionSource{
 	// Written by kubeadm and kubespray.
 	{"kube-apiserver", "/etc/kubernetes/manifests/kube-apiserver.yaml", strings.NewReplacer()},
 	// See nodeup/pkg/model/kube_apiserver.go in kubernetes/kops. The etcd-manager
@@ -65,7 +65,7 @@ var apiServerSources = []etcdSettingsSource{
 
 // etcdSources lists the files in which Kubernetes installers configure the etcd
 // member that they run on the node.
-var etcdSources = []etcdSettingsSource{
+var etcdSources = []etcdDetectionSource{
 	// See cmd/kubeadm/app/phases/etcd/local.go and
 	// cmd/kubeadm/app/constants/constants.go in kubernetes/kubernetes.
 	{"kubeadm", kubeadmManifest, strings.NewReplacer("/server.", "/healthcheck-client.")},
@@ -136,7 +136,7 @@ func noEtcdDetectedMessage() string {
 }
 
 // A detectedEtcd holds the connection settings that were read from a
-// etcdSettingsSource.
+// etcdDetectionSource.
 type detectedEtcd struct {
 	sourceName string
 	urls       []endpoint.Endpoint // all valid client URLs in the source
@@ -176,7 +176,7 @@ func (d *detectedEtcd) connectsTo(server *detectedEtcd) bool {
 
 // readEtcdSettings parses the source's file under root. It returns nil and no
 // error if the file does not exist.
-func (s etcdSettingsSource) readEtcdSettings(root string) (*detectedEtcd, error) {
+func (s etcdDetectionSource) readEtcdSettings(root string) (*detectedEtcd, error) {
 	content, err := s.readFile(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -254,11 +254,11 @@ func readTrustedFile(path string) ([]byte, error) {
 // runningAPIServerSources returns the command lines of the kube-apiserver
 // processes on this host. It ignores processes in other PID namespaces, because
 // any user that can create a Pod can give a process that name.
-func runningAPIServerSources(root string) []etcdSettingsSource {
+func runningAPIServerSources(root string) []etcdDetectionSource {
 	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
 	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
 
-	var sources []etcdSettingsSource
+	var sources []etcdDetectionSource
 	for _, commFile := range commFiles {
 		name, err := os.ReadFile(commFile)
 		if err != nil || string(name) != "kube-apiserver\n" {
@@ -269,7 +269,7 @@ func runningAPIServerSources(root string) []etcdSettingsSource {
 		if err != nil || namespace != ownNamespace {
 			continue
 		}
-		source := etcdSettingsSource{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
+		source := etcdDetectionSource{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
 		if _, err := readTrustedFile(filepath.Join(root, source.path)); err == nil {
 			sources = append(sources, source)
 		}
@@ -277,8 +277,8 @@ func runningAPIServerSources(root string) []etcdSettingsSource {
 	return sources
 }
 
-// readEtcdSettingsSources parses those of the sources that exist under root.
-func readEtcdSettingsSources(root string, sources []etcdSettingsSource) ([]*detectedEtcd, error) {
+// readEtcdDetectionSources parses those of the sources that exist under root.
+func readEtcdDetectionSources(root string, sources []etcdDetectionSource) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
 	for _, source := range sources {
 		detected, err := source.readEtcdSettings(root)
@@ -296,14 +296,14 @@ func readEtcdSettingsSources(root string, sources []etcdSettingsSource) ([]*dete
 // there is no kube-apiserver, the etcd that an installer runs here. notes holds
 // additional messages for the operator.
 func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error) {
-	apiServers, err := readEtcdSettingsSources(root, apiServerSources)
+	apiServers, err := readEtcdDetectionSources(root, apiServerSources)
 	if err == nil && len(apiServers) == 0 {
-		apiServers, err = readEtcdSettingsSources(root, runningAPIServerSources(root))
+		apiServers, err = readEtcdDetectionSources(root, runningAPIServerSources(root))
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	localEtcds, err := readEtcdSettingsSources(root, etcdSources)
+	localEtcds, err := readEtcdDetectionSources(root, etcdSources)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -36,16 +36,16 @@ func (e ValidationErrors) Error() string {
 // reported together with all other mistakes.
 func RegisterFlags(flags *pflag.FlagSet) {
 	flags.SortFlags = false
-	registerRawArgsFlags(flags, Default().flagSet())
+	registerDeferredParseFlags(flags, Default().flagSet())
 	registerIgnoredEtcdctlFlags(flags)
 }
 
-// registerRawArgsFlags adds a flag to dst for each option in definitions. The
-// flag has the option's name and help text, but only records its arguments as
-// strings, to be parsed and validated later.
-func registerRawArgsFlags(dst, definitions *pflag.FlagSet) {
+// registerDeferredParseFlags adds a flag to dst for each option in definitions.
+// The flag has the option's name and help text, but only records its arguments
+// as strings, to be parsed and validated later.
+func registerDeferredParseFlags(dst, definitions *pflag.FlagSet) {
 	definitions.VisitAll(func(option *pflag.Flag) {
-		flag := dst.VarPF(&rawArgsFlag{Value: option.Value}, option.Name, "", option.Usage)
+		flag := dst.VarPF(&deferredParseFlag{Value: option.Value}, option.Name, "", option.Usage)
 		flag.Annotations = option.Annotations
 		if option.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"
@@ -53,22 +53,22 @@ func registerRawArgsFlags(dst, definitions *pflag.FlagSet) {
 	})
 }
 
-// A rawArgsFlag records the argument of each occurrence of a flag without
+// A deferredParseFlag records the argument of each occurrence of a flag without
 // parsing it. The embedded Value supplies the type and the default for the help
 // text.
-type rawArgsFlag struct {
+type deferredParseFlag struct {
 	pflag.Value
 	args []string
 }
 
-func (f *rawArgsFlag) Set(arg string) error {
+func (f *deferredParseFlag) Set(arg string) error {
 	f.args = append(f.args, arg)
 	return nil
 }
 
 // IsBoolFlag reports whether the flag is a boolean. pflag calls it when it
 // formats the help text, and omits a boolean flag's default of false.
-func (f *rawArgsFlag) IsBoolFlag() bool { return f.Type() == "bool" }
+func (f *deferredParseFlag) IsBoolFlag() bool { return f.Type() == "bool" }
 
 // An optionSource is a place where options are set. Greater values take
 // precedence.
@@ -144,7 +144,7 @@ func loadWithRoot(root string, flags *pflag.FlagSet, environ []string) (*Config,
 // configFilePath returns the value of --config, or else of PARALLAX_CONFIG.
 func configFilePath(flags *pflag.FlagSet, environ []string) string {
 	if flag := flags.Lookup(configFileOption); flag != nil { // not every command has this flag
-		if raw, ok := flag.Value.(*rawArgsFlag); ok && len(raw.args) > 0 {
+		if raw, ok := flag.Value.(*deferredParseFlag); ok && len(raw.args) > 0 {
 			return raw.args[len(raw.args)-1]
 		}
 	}
@@ -163,7 +163,7 @@ func (l *loader) readFlags(flags *pflag.FlagSet) {
 			// option.
 			return
 		}
-		raw, ok := flag.Value.(*rawArgsFlag)
+		raw, ok := flag.Value.(*deferredParseFlag)
 		if !ok || len(raw.args) == 0 {
 			return
 		}

@@ -24,7 +24,7 @@ func (l *loader) validate() {
 	l.validatePasswordIsSet()
 	l.validateEndpointsNotEmpty()
 	l.validateAddresses()
-	l.validateHTTPEndpointPairing()
+	l.validateHTTPAndGRPCPairing()
 	l.validateClientAuth()
 }
 
@@ -136,10 +136,10 @@ func (l *loader) validateAddresses() {
 	}
 }
 
-// validateHTTPEndpointPairing checks that --http-endpoints can be paired with
+// validateHTTPAndGRPCPairing checks that --http-endpoints can be paired with
 // --endpoints by position. Probes identify only the latter, so a wrong pairing
 // could send HTTP clients to a member of another cluster.
-func (l *loader) validateHTTPEndpointPairing() {
+func (l *loader) validateHTTPAndGRPCPairing() {
 	if len(l.HTTPEndpoints) > 0 && len(l.HTTPEndpoints) != len(l.Endpoints) {
 		l.addConflictf("--http-endpoints and --endpoints have different numbers of URLs (%d and %d); list each "+
 			"member once in both flags, in the same order", len(l.HTTPEndpoints), len(l.Endpoints))

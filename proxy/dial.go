@@ -152,7 +152,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 // probed. It could otherwise be relayed to a member that has lost its data, and
 // that member would acknowledge the client's writes.
 func (p *Proxy) waitForRoutes(ctx context.Context) {
-	remaining := time.Until(p.routesWaitDeadline)
+	remaining := time.Until(p.initialRoutesDeadline)
 	if p.RoutesReady == nil || remaining <= 0 {
 		return
 	}

@@ -22,11 +22,11 @@ const (
 	// protocolHTTP1 is the ALPN name of HTTP/1.1.
 	protocolHTTP1 = "http/1.1"
 
-	// jsonGatewayCheckInterval is the time between two rounds of gateway checks.
-	jsonGatewayCheckInterval = time.Minute
+	// gatewayProbeInterval is the time between two rounds of gateway checks.
+	gatewayProbeInterval = time.Minute
 
-	// jsonGatewayCheckTimeout limits the check of one endpoint.
-	jsonGatewayCheckTimeout = 5 * time.Second
+	// gatewayProbeTimeout limits the check of one endpoint.
+	gatewayProbeTimeout = 5 * time.Second
 
 	// commonNameRejection starts the body of the 400 response with which etcd
 	// rejects a gateway request if authentication is enabled and the client
@@ -49,13 +49,13 @@ func (p *Proxy) httpListenerOf(ep endpoint.Endpoint) endpoint.Endpoint {
 	return ep
 }
 
-// RunJSONGatewayCheck logs a warning if the proxy's configuration prevents
-// clients from using etcd's JSON gateway. It has no effect on routing, and
-// returns after the first warning or when ctx is canceled.
+// MonitorJSONGatewayUsability logs a warning if the proxy's configuration
+// prevents clients from using etcd's JSON gateway. It has no effect on routing,
+// and returns after the first warning or when ctx is canceled.
 //
 // The check runs immediately and then once a minute, because members may start
 // after the proxy, and authentication may be enabled at any time.
-func (p *Proxy) RunJSONGatewayCheck(ctx context.Context) {
+func (p *Proxy) MonitorJSONGatewayUsability(ctx context.Context) {
 	p.init()
 	for ctx.Err() == nil {
 		for _, ep := range slices.Concat(p.routes.Load().Priority...) {
@@ -63,7 +63,7 @@ func (p *Proxy) RunJSONGatewayCheck(ctx context.Context) {
 				return
 			}
 		}
-		sleep(ctx, jsonGatewayCheckInterval)
+		sleep(ctx, gatewayProbeInterval)
 	}
 }
 
@@ -95,7 +95,7 @@ func (p *Proxy) warnIfJSONGatewayUnusable(ctx context.Context, ep endpoint.Endpo
 // the root of the JSON gateway. etcd applies its certificate check to that
 // path, but calls no API method, so the request needs no credentials.
 func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
-	ctx, cancel := context.WithTimeout(ctx, jsonGatewayCheckTimeout)
+	ctx, cancel := context.WithTimeout(ctx, gatewayProbeTimeout)
 	defer cancel()
 	member, err := p.dialAndHandshake(ctx, ep, protocolHTTP1, false)
 	if err != nil {
@@ -108,7 +108,7 @@ func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
 	// A failed write is ignored, because the read that follows tells more about
 	// why the member closed the connection.
 	_, _ = fmt.Fprintf(member, "GET /v3/ HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\nConnection: close\r\n\r\n",
-		ep.Authority(), p.jsonGatewayCheckUserAgent)
+		ep.Authority(), p.ownGatewayProbeUserAgent)
 	response, err := readUntilClosed(member, maxHTTP1HeaderBytes)
 
 	// Without TLS, a gRPC server sends its SETTINGS frame without waiting for the
@@ -145,8 +145,8 @@ func readUntilClosed(c *rawconn.Conn, maxBytes int) (data []byte, err error) {
 	return data, err
 }
 
-// isOwnJSONGatewayCheck reports whether prefix is a request of this proxy's own
+// isOwnGatewayProbe reports whether prefix is a request of this proxy's own
 // gateway check, which means that an endpoint points back at the proxy.
-func (p *Proxy) isOwnJSONGatewayCheck(prefix []byte) bool {
-	return bytes.Contains(prefix, []byte(p.jsonGatewayCheckUserAgent))
+func (p *Proxy) isOwnGatewayProbe(prefix []byte) bool {
+	return bytes.Contains(prefix, []byte(p.ownGatewayProbeUserAgent))
 }

@@ -67,7 +67,7 @@ func TestProxy_HoldsConnsUntilRoutesAreReady(t *testing.T) {
 	valid, foreign := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
 	ready := make(chan struct{})
 	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{foreign, valid}, RoutesReady: ready})
-	p.routesWaitDeadline = time.Now().Add(time.Hour)
+	p.initialRoutesDeadline = time.Now().Add(time.Hour)
 	// The proxy calls IsSelfConnection just before it would select an endpoint.
 	p.IsSelfConnection = func([]byte) bool {
 		time.AfterFunc(50*time.Millisecond, func() {

@@ -102,7 +102,7 @@ func compareByKeyAndRevision(a, b *sampler.Task) int {
 // operator releases them, so these keys must not be read in a batch again.
 func (c *sampledChecker) requeueInterruptedReads(tasks []*sampler.Task) (remaining []*sampler.Task) {
 	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
-		wasInterrupted := c.checker.Quarantine.WasInterrupted(task.Range)
+		wasInterrupted := c.checker.Quarantine.OverlapsSuspectedCrash(task.Range)
 		if wasInterrupted {
 			c.sampler.Requeue(task)
 		}
@@ -147,7 +147,7 @@ func (c *sampledChecker) checkBatch(
 	// several tasks get one if a member is unexpectedly behind. If the member is
 	// already known to lag, one check per batch is enough to notice a change.
 	numLagChecks := 1
-	if c.hasUnexpectedLag(results[0]) {
+	if c.hasNewlyLaggingMember(results[0]) {
 		numLagChecks = maxLagChecksPerBatch
 	}
 	var mismatched []*sampler.Task
@@ -243,7 +243,7 @@ func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []
 				keys[i].Revision = max(keys[i].Revision, revision)
 			}
 			results = nil
-		case awaitLag && lagRetries < maxBatchLagRetries && c.hasUnexpectedLag(results[0]):
+		case awaitLag && lagRetries < maxBatchLagRetries && c.hasNewlyLaggingMember(results[0]):
 			lagRetries++
 			select {
 			case <-ctx.Done():
@@ -256,9 +256,9 @@ func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []
 	}
 }
 
-// hasUnexpectedLag reports whether a member had not applied the revision of
-// res, and is not already known to exceed the lag timeout.
-func (c *sampledChecker) hasUnexpectedLag(res kvcheck.Result) bool {
+// hasNewlyLaggingMember reports whether a member had not applied the revision
+// of res, and is not already known to exceed the lag timeout.
+func (c *sampledChecker) hasNewlyLaggingMember(res kvcheck.Result) bool {
 	return slices.ContainsFunc(res.Responses, func(resp kvcheck.Response) bool {
 		return resp.Status == kvcheck.FutureRevision && !c.lagTracker.isLagging(resp.MemberID)
 	})

@@ -137,9 +137,9 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d.scrubConfig = d.newScrubConfig(cfg)
 	d.scrubber = scrub.New(d.scrubConfig)
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
-		KVChecker:            d.sampled.checker,
+		DurabilityKeyReader:  d.sampled.checker,
 		Members:              tracker,
-		RevisionSkewDetector: revisionComparer{Monitor: d.monitor, incidents: d.sink},
+		RevisionSkewDetector: revisionSkewDetector{Monitor: d.monitor, incidents: d.sink},
 		PanicGuard:           d.guard,
 		Registerer:           cfg.Registerer,
 		Logger:               cfg.Logger,

@@ -74,13 +74,13 @@ func (s sink) hasRevisionSkew() bool {
 	return len(s.OpenDivergences(verify.RuleRevision)) > 0
 }
 
-// revisionComparer implements [guarantee.RevisionSkewDetector].
-type revisionComparer struct {
+// revisionSkewDetector implements [guarantee.RevisionSkewDetector].
+type revisionSkewDetector struct {
 	*monitor.Monitor
 	incidents sink
 }
 
-func (c revisionComparer) HasRevisionSkew() bool { return c.incidents.hasRevisionSkew() }
+func (c revisionSkewDetector) HasRevisionSkew() bool { return c.incidents.hasRevisionSkew() }
 
 // memberHistoriesMayDiffer reports whether the members' revisions are skewed,
 // or a key is known or suspected to differ. A revision may then identify

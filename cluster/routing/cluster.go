@@ -33,14 +33,14 @@ func (c Cluster) wasRestored() bool {
 	return c.wasSeenRestored || c.RaftIndex > 0 && c.Revision > int64(c.RaftIndex)
 }
 
-// wasRestoredIndependentlyOf reports whether c shows signs of a snapshot
+// hasRestoreNotInheritedFrom reports whether c shows signs of a snapshot
 // restore that it has not inherited from pinned, the cluster that clients are
 // routed to. The signs can be inherited because after a restore with
 // --bump-revision, the revision stays above the raft index, even on a member
 // that is later started with --force-new-cluster. Unlike a restored member,
 // such a member keeps its raft log, so it is recognized by a raft index that is
 // at least half that of pinned.
-func (c Cluster) wasRestoredIndependentlyOf(pinned Cluster) bool {
+func (c Cluster) hasRestoreNotInheritedFrom(pinned Cluster) bool {
 	isInherited := pinned.wasRestored() && c.isContinuationOf(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
 	return c.wasRestored() && !isInherited
 }
@@ -58,10 +58,10 @@ func (c Cluster) isContinuationOf(pinned Cluster) bool {
 // wasNeverWritten reports whether no key has ever been written to c.
 func (c Cluster) wasNeverWritten() bool { return c.Revision <= 1 }
 
-// maxWritesSinceCreation returns an upper bound on the number of writes that c
-// has committed since it was created or restored. Unlike the revision, it is
+// committedWritesUpperBound returns an upper bound on the number of writes that
+// c has committed since it was created or restored. Unlike the revision, it is
 // not inflated by a restore with --bump-revision.
-func (c Cluster) maxWritesSinceCreation() int64 {
+func (c Cluster) committedWritesUpperBound() int64 {
 	if c.wasRestored() {
 		return min(c.Revision, int64(c.RaftIndex))
 	}
@@ -120,14 +120,14 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
 		c.RaftIndex = max(c.RaftIndex, s.CommitIndex)
-		c.wasSeenRestored = c.wasSeenRestored || s.wasSeenRestored
+		c.wasSeenRestored = c.wasSeenRestored || s.hasProvedSnapshotRestore
 		c.hasLeader = c.hasLeader || s.LeaderlessFor == 0
 		c.members = append(c.members, s)
 	}
 
 	var withLeader, leaderless []candidateCluster
 	slices.SortStableFunc(candidates, func(a, b candidateCluster) int {
-		return cmp.Or(cmp.Compare(b.maxWritesSinceCreation(), a.maxWritesSinceCreation()),
+		return cmp.Or(cmp.Compare(b.committedWritesUpperBound(), a.committedWritesUpperBound()),
 			cmp.Compare(len(b.VoterIDs), len(a.VoterIDs)))
 	})
 	for _, c := range candidates {

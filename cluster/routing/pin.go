@@ -27,7 +27,7 @@ type ClusterPin struct {
 	LatestRevision  int64  `json:"revision"`
 	LatestRaftIndex uint64 `json:"raft_index"`
 	// ConfiguredEndpoints is the value of --endpoints for which this choice of
-	// cluster is valid. See [ClusterPin.ReconcileWithEndpoints].
+	// cluster is valid. See [ClusterPin.ResetIfEndpointsReplaced].
 	ConfiguredEndpoints []endpoint.Endpoint `json:"endpoints"`
 	// LineageID identifies a cluster together with its successors, which are the
 	// clusters that were restored from it or continue it under other members. It
@@ -41,11 +41,11 @@ type ClusterPin struct {
 	// PreviousCluster is the cluster that was pinned before this one, or nil. It
 	// is remembered so that clients are not switched back to it automatically.
 	PreviousCluster *Cluster `json:"previous,omitempty"`
-	// DisqualifiedClusters holds the clusters that must not replace this one
+	// UnsafeFailoverTargets holds the clusters that must not replace this one
 	// automatically, keyed by the endpoints where they responded. It is persisted
 	// because the evidence against them is temporary: the revision of a member
 	// that lost its data, for example, does not stay low.
-	DisqualifiedClusters map[endpoint.Endpoint]DisqualifiedCluster `json:"disqualified,omitempty"`
+	UnsafeFailoverTargets map[endpoint.Endpoint]UnsafeFailoverTarget `json:"disqualified,omitempty"`
 }
 
 // A Voter is a voting member of a cluster.
@@ -58,23 +58,23 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A DisqualifiedCluster records why a cluster must not replace the one that
+// An UnsafeFailoverTarget records why a cluster must not replace the one that
 // clients are routed to, unless the operator allows it with --accept-cluster.
-type DisqualifiedCluster struct {
+type UnsafeFailoverTarget struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
 	// Reason is RefusalUnrelated if nothing suggests that the cluster has the
 	// clients' data, or RefusalConcurrent if it had a leader at the same time as
 	// the cluster that clients are routed to.
 	Reason ClusterSwitchRefusalReason `json:"reason"`
-	// DisqualifiedAtRevision is the revision that this cluster had when it was
+	// RevisionWhenFoundUnsafe is the revision that this cluster had when it was
 	// ruled out as an automatic replacement for the clients' cluster.
-	DisqualifiedAtRevision int64 `json:"revision"`
+	RevisionWhenFoundUnsafe int64 `json:"revision"`
 }
 
 // appliesTo reports whether c is the disqualified cluster. One shared voter is
 // enough, so that a cluster stays disqualified when members join it.
-func (d DisqualifiedCluster) appliesTo(c Cluster) bool {
+func (d UnsafeFailoverTarget) appliesTo(c Cluster) bool {
 	return d.ClusterID == c.ID &&
 		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
 }
@@ -91,11 +91,11 @@ func (p ClusterPin) Validate() error {
 	return nil
 }
 
-// ReconcileWithEndpoints returns the pin to use with the given configured
+// ResetIfEndpointsReplaced returns the pin to use with the given configured
 // endpoints. If none of them was configured before or is the address of a
 // pinned voter, the operator has chosen a different cluster, and the result
 // pins no cluster.
-func (p ClusterPin) ReconcileWithEndpoints(endpoints []endpoint.Endpoint) ClusterPin {
+func (p ClusterPin) ResetIfEndpointsReplaced(endpoints []endpoint.Endpoint) ClusterPin {
 	isKnown := func(ep endpoint.Endpoint) bool {
 		return slices.Contains(p.ConfiguredEndpoints, ep) ||
 			slices.ContainsFunc(p.Voters, func(v Voter) bool { return slices.Contains(v.Addresses, ep) })
@@ -104,8 +104,8 @@ func (p ClusterPin) ReconcileWithEndpoints(endpoints []endpoint.Endpoint) Cluste
 		p = ClusterPin{}
 	}
 	p.ConfiguredEndpoints = slices.Clone(endpoints)
-	p.DisqualifiedClusters = maps.Clone(p.DisqualifiedClusters)
-	maps.DeleteFunc(p.DisqualifiedClusters, func(ep endpoint.Endpoint, _ DisqualifiedCluster) bool {
+	p.UnsafeFailoverTargets = maps.Clone(p.UnsafeFailoverTargets)
+	maps.DeleteFunc(p.UnsafeFailoverTargets, func(ep endpoint.Endpoint, _ UnsafeFailoverTarget) bool {
 		return !slices.Contains(endpoints, ep)
 	})
 	return p

@@ -19,9 +19,9 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 		Voters:              []Voter{{ID: 2, Addresses: endpoints[:1]}},
 		LatestRaftIndex:     1200,
 		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
-		DisqualifiedClusters: map[endpoint.Endpoint]DisqualifiedCluster{
+		UnsafeFailoverTargets: map[endpoint.Endpoint]UnsafeFailoverTarget{
 			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated,
-				DisqualifiedAtRevision: 1},
+				RevisionWhenFoundUnsafe: 1},
 		},
 	}
 	encoded, err := json.Marshal(want)
@@ -32,7 +32,7 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	if err := json.Unmarshal(encoded, &decoded); err != nil {
 		t.Fatal(err)
 	}
-	if got := decoded.ReconcileWithEndpoints(endpoints); !reflect.DeepEqual(got, want) {
+	if got := decoded.ResetIfEndpointsReplaced(endpoints); !reflect.DeepEqual(got, want) {
 		t.Errorf("%s was restored as %+v, want %+v", encoded, got, want)
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// AcceptAny is the value of [Router.AcceptClusterFlag] that lets any cluster
-// with a leader take over the clients once the cluster that they are routed to
-// has stopped responding.
+// AcceptAny is the value of [Router.AcceptClusterFlagValue] that lets any
+// cluster with a leader take over the clients once the cluster that they are
+// routed to has stopped responding.
 const AcceptAny = "any"
 
 // A ClusterSwitchReason explains why clients are now routed to a different
@@ -74,9 +74,9 @@ type ClusterSwitchRefusal struct {
 	// AcceptClusterToken is the value of --accept-cluster that switches to the
 	// cluster as soon as it has a leader.
 	AcceptClusterToken string
-	// DisqualifiedAtRevision is the revision that the cluster had when Reason
+	// RevisionWhenFoundUnsafe is the revision that the cluster had when Reason
 	// was first observed. It is set for RefusalUnrelated and RefusalConcurrent.
-	DisqualifiedAtRevision int64
+	RevisionWhenFoundUnsafe int64
 }
 
 // A clusterSelectionState holds everything that [choosePin] carries over from
@@ -87,32 +87,32 @@ type clusterSelectionState struct {
 	// bestCandidate is the responding cluster that [rankCandidates] ranks first.
 	// It stands in for the pinned cluster until one has been chosen.
 	bestCandidate Cluster
-	// bestCandidateMayBeWiped reports whether bestCandidate may be a member that
+	// bestMayHaveLostData reports whether bestCandidate may be a member that
 	// lost its data and formed a new cluster, while the real cluster is at the
 	// endpoints that reject the probes. If so, bestCandidate is neither pinned nor
 	// preferred for routing.
-	bestCandidateMayBeWiped bool
-	// pinnedMemberConnEpochs holds the [EndpointStatus.ConnectionEpoch] with which
-	// each endpoint last responded as a member of the pinned cluster. A later
+	bestMayHaveLostData bool
+	// lastEpochInPinnedCluster holds the [EndpointStatus.ConnectionEpoch] with
+	// which each endpoint last responded as a member of the pinned cluster. A later
 	// response with the same epoch shows that the member has not restarted since.
-	pinnedMemberConnEpochs map[endpoint.Endpoint]uint64
-	// restoreSeenConnEpochs holds the [EndpointStatus.ConnectionEpoch] with which
+	lastEpochInPinnedCluster map[endpoint.Endpoint]uint64
+	// lastEpochProvingRestore holds the [EndpointStatus.ConnectionEpoch] with which
 	// each endpoint last proved that its cluster was restored from a snapshot. The
 	// proof stays valid for as long as that probe connection lasts.
-	restoreSeenConnEpochs map[endpoint.Endpoint]uint64
-	// concurrentLeadersSince holds, for each other cluster, the time since which
+	lastEpochProvingRestore map[endpoint.Endpoint]uint64
+	// splitBrainSinceByToken holds, for each other cluster, the time since which
 	// that cluster and the pinned one have both had a leader. The key is the
 	// result of [newAcceptClusterToken] for the two clusters.
-	concurrentLeadersSince map[string]time.Time
+	splitBrainSinceByToken map[string]time.Time
 }
 
 // A clusterSelectionInput holds the observations and settings for one call of
 // choosePin.
 type clusterSelectionInput struct {
-	now               time.Time
-	statuses          []EndpointStatus
-	responding        []EndpointStatus // the statuses for which isResponding is true
-	acceptClusterFlag string
+	now                    time.Time
+	statuses               []EndpointStatus
+	responding             []EndpointStatus // the statuses for which isResponding is true
+	acceptClusterFlagValue string
 	// switchGracePeriod is how long the voters of the cluster that clients are
 	// routed to must be unreachable before another cluster can replace it.
 	switchGracePeriod time.Duration
@@ -146,14 +146,14 @@ type clusterSelectionOutcome struct {
 // function: it does not modify its arguments, and its result depends on nothing
 // else.
 func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSelectionState, clusterSelectionOutcome) {
-	state.restoreSeenConnEpochs, in.responding = state.markRestoredMembers(in)
+	state.lastEpochProvingRestore, in.responding = state.markRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
 	if state.pin.ClusterID == 0 {
 		return state, clusterSelectionOutcome{}
 	}
-	state = state.refreshPin(in).disqualifyUnsafeClusters(in)
+	state = state.refreshPin(in).recordUnsafeTargets(in)
 
 	outcome := clusterSelectionOutcome{
 		clusterSwitch: state.findSwitch(in),
@@ -173,9 +173,9 @@ func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSe
 		if change.Reason == SwitchContinued {
 			// The new cluster continues the data of the old one, so the clusters that
 			// were disqualified still lack part of that data and stay disqualified.
-			pin.DisqualifiedClusters = state.pin.DisqualifiedClusters
+			pin.UnsafeFailoverTargets = state.pin.UnsafeFailoverTargets
 		}
-		state = state.withNewPin(pin).refreshPin(in).disqualifyUnsafeClusters(in)
+		state = state.withNewPin(pin).refreshPin(in).recordUnsafeTargets(in)
 	}
 
 	// While the choice of the clients' cluster is provisional, a cluster with more
@@ -211,9 +211,9 @@ func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) cluster
 	// Do not pin a single-voter or empty cluster while a configured endpoint
 	// rejects the probes. Wiping a member also disables authentication on it, so a
 	// wiped member may be the only one that accepts probes.
-	st.bestCandidateMayBeWiped = (len(best.VoterIDs) == 1 || best.wasNeverWritten()) &&
+	st.bestMayHaveLostData = (len(best.VoterIDs) == 1 || best.wasNeverWritten()) &&
 		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected })
-	if st.bestCandidateMayBeWiped || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.Probed }) {
+	if st.bestMayHaveLostData || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.Probed }) {
 		return st
 	}
 
@@ -226,7 +226,7 @@ func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) cluster
 // withNewPin returns a state with the given pin. It discards the observations
 // that only have a meaning relative to the previously pinned cluster.
 func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState {
-	return clusterSelectionState{pin: pin, restoreSeenConnEpochs: st.restoreSeenConnEpochs}
+	return clusterSelectionState{pin: pin, lastEpochProvingRestore: st.lastEpochProvingRestore}
 }
 
 // markRestoredMembers returns the next value of st.restoreSeenEpochs, and a
@@ -240,14 +240,14 @@ func (st clusterSelectionState) markRestoredMembers(
 ) (restoreSeenEpochs map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.restoreSeenConnEpochs[s.Endpoint]
+		epochs[s.Endpoint] = st.lastEpochProvingRestore[s.Endpoint]
 	}
 	responding := slices.Clone(in.responding)
 	for i, s := range responding {
 		if s.Cluster().wasRestored() {
 			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
-		responding[i].wasSeenRestored = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] &&
+		responding[i].hasProvedSnapshotRestore = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] &&
 			!s.IsLoadBalancer
 	}
 	return epochs, responding
@@ -262,12 +262,12 @@ func (st clusterSelectionState) refreshPin(in clusterSelectionInput) clusterSele
 
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.pinnedMemberConnEpochs[s.Endpoint]
+		epochs[s.Endpoint] = st.lastEpochInPinnedCluster[s.Endpoint]
 		if s.isResponding() && s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
 			epochs[s.Endpoint] = s.ConnectionEpoch
 		}
 	}
-	st.pinnedMemberConnEpochs = epochs
+	st.lastEpochInPinnedCluster = epochs
 	return st
 }
 
@@ -292,7 +292,7 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.pinnedMemberConnEpochs[s.Endpoint] &&
+		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.lastEpochInPinnedCluster[s.Endpoint] &&
 			!s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countCommonVoters(listed, pinned.VoterIDs) == len(listed)
@@ -317,14 +317,14 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	return voterIDs
 }
 
-// disqualifyUnsafeClusters adds to [ClusterPin.DisqualifiedClusters] the other
+// recordUnsafeTargets adds to [ClusterPin.UnsafeFailoverTargets] the other
 // clusters that must not take over the clients later, because they may lack the
 // clients' data. An entry is dropped when its endpoint rejoins the cluster that
 // clients are routed to, because a future restore on that host may produce the
 // same IDs.
-func (st clusterSelectionState) disqualifyUnsafeClusters(in clusterSelectionInput) clusterSelectionState {
-	records := map[endpoint.Endpoint]DisqualifiedCluster{}
-	maps.Copy(records, st.pin.DisqualifiedClusters)
+func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) clusterSelectionState {
+	records := map[endpoint.Endpoint]UnsafeFailoverTarget{}
+	maps.Copy(records, st.pin.UnsafeFailoverTargets)
 	for _, s := range in.responding {
 		// Forget that a disqualified cluster responded at this endpoint only if the
 		// member there returned its member list. Without the list, a wiped member
@@ -333,24 +333,24 @@ func (st clusterSelectionState) disqualifyUnsafeClusters(in clusterSelectionInpu
 			delete(records, s.Endpoint)
 		}
 	}
-	st.pin.DisqualifiedClusters = records
+	st.pin.UnsafeFailoverTargets = records
 
 	pinned := st.pin.Cluster()
 	votersWithLeader := memberIDs(st.pin.votersWithLeader(in.responding))
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
-		record, found := st.pin.lookUpDisqualification(c.Cluster)
+		record, found := st.pin.lookUpUnsafeTarget(c.Cluster)
 		switch {
 		case found:
 		case !c.hasLeader:
 			continue
 		case reasonToAllowSwitch(c.Cluster, pinned) == "":
-			record = DisqualifiedCluster{Reason: RefusalUnrelated, DisqualifiedAtRevision: c.Revision}
+			record = UnsafeFailoverTarget{Reason: RefusalUnrelated, RevisionWhenFoundUnsafe: c.Revision}
 		case len(votersWithLeader) == 0:
 			continue
 		default:
 			token := newAcceptClusterToken(pinned, c.Cluster)
-			since, ok := st.concurrentLeadersSince[token]
+			since, ok := st.splitBrainSinceByToken[token]
 			if !ok {
 				since = in.now
 			}
@@ -361,11 +361,11 @@ func (st clusterSelectionState) disqualifyUnsafeClusters(in clusterSelectionInpu
 			// recovery: a minority notices only after an election timeout that it has
 			// lost its leader, and a member started with --force-new-cluster can make
 			// its former peers exit.
-			isCertain := c.wasRestoredIndependentlyOf(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
+			isCertain := c.hasRestoreNotInheritedFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
 			if !isCertain && in.now.Sub(since) < in.switchGracePeriod {
 				continue
 			}
-			record = DisqualifiedCluster{Reason: RefusalConcurrent, DisqualifiedAtRevision: c.Revision}
+			record = UnsafeFailoverTarget{Reason: RefusalConcurrent, RevisionWhenFoundUnsafe: c.Revision}
 		}
 		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
 		for _, ep := range c.endpoints() {
@@ -374,25 +374,25 @@ func (st clusterSelectionState) disqualifyUnsafeClusters(in clusterSelectionInpu
 	}
 
 	if len(records) == 0 {
-		st.pin.DisqualifiedClusters = nil
+		st.pin.UnsafeFailoverTargets = nil
 	}
-	st.concurrentLeadersSince = concurrentSince
+	st.splitBrainSinceByToken = concurrentSince
 	return st
 }
 
-// lookUpDisqualification returns the entry of p.DisqualifiedClusters that
+// lookUpUnsafeTarget returns the entry of p.UnsafeFailoverTargets that
 // prevents clients from being switched to c automatically, if there is one. A
 // cluster that was disqualified as unrelated, for example because it started
 // empty, qualifies again once it has been restored from a snapshot.
-func (p ClusterPin) lookUpDisqualification(c Cluster) (DisqualifiedCluster, bool) {
+func (p ClusterPin) lookUpUnsafeTarget(c Cluster) (UnsafeFailoverTarget, bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
-	for _, ep := range slices.SortedFunc(maps.Keys(p.DisqualifiedClusters), byURL) {
-		record := p.DisqualifiedClusters[ep]
+	for _, ep := range slices.SortedFunc(maps.Keys(p.UnsafeFailoverTargets), byURL) {
+		record := p.UnsafeFailoverTargets[ep]
 		if record.appliesTo(c) && (record.Reason != RefusalUnrelated || !c.wasRestored()) {
 			return record, true
 		}
 	}
-	return DisqualifiedCluster{}, false
+	return UnsafeFailoverTarget{}, false
 }
 
 // reasonToAllowSwitch returns why c can take the place of pinned, the cluster
@@ -400,7 +400,7 @@ func (p ClusterPin) lookUpDisqualification(c Cluster) (DisqualifiedCluster, bool
 // suggests that c has that data too.
 func reasonToAllowSwitch(c, pinned Cluster) ClusterSwitchReason {
 	switch {
-	case c.wasRestoredIndependentlyOf(pinned):
+	case c.hasRestoreNotInheritedFrom(pinned):
 		return SwitchRestored
 	case c.isContinuationOf(pinned):
 		return SwitchContinued
@@ -419,13 +419,13 @@ func (st clusterSelectionState) findSwitch(in clusterSelectionInput) *ClusterSwi
 		switch {
 		case !c.hasLeader:
 			continue
-		case in.acceptClusterFlag == newAcceptClusterToken(pinned, c.Cluster):
+		case in.acceptClusterFlagValue == newAcceptClusterToken(pinned, c.Cluster):
 			reason = SwitchAccepted
-		case st.pin.IsProvisional && c.maxWritesSinceCreation() > pinned.maxWritesSinceCreation():
+		case st.pin.IsProvisional && c.committedWritesUpperBound() > pinned.committedWritesUpperBound():
 			reason = SwitchMoreWrites
 		case st.switchRefusalFor(c, in).Reason == "":
 			reason = reasonToAllowSwitch(c.Cluster, pinned)
-		case in.acceptClusterFlag == AcceptAny && !st.pin.mayHaveLiveVoter(in):
+		case in.acceptClusterFlagValue == AcceptAny && !st.pin.mayHaveLiveVoter(in):
 			reason = SwitchAccepted
 		default:
 			continue
@@ -442,14 +442,14 @@ func (st clusterSelectionState) findSwitch(in clusterSelectionInput) *ClusterSwi
 func (st clusterSelectionState) switchRefusalFor(c candidateCluster, in clusterSelectionInput) ClusterSwitchRefusal {
 	pinned := st.pin.Cluster()
 	refusal := ClusterSwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
-	record, isDisqualified := st.pin.lookUpDisqualification(c.Cluster)
+	record, isDisqualified := st.pin.lookUpUnsafeTarget(c.Cluster)
 	switch {
 	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
 	case isDisqualified:
-		refusal.Reason, refusal.DisqualifiedAtRevision = record.Reason, record.DisqualifiedAtRevision
+		refusal.Reason, refusal.RevisionWhenFoundUnsafe = record.Reason, record.RevisionWhenFoundUnsafe
 	case reasonToAllowSwitch(c.Cluster, pinned) == "":
-		refusal.Reason, refusal.DisqualifiedAtRevision = RefusalUnrelated, c.Revision
+		refusal.Reason, refusal.RevisionWhenFoundUnsafe = RefusalUnrelated, c.Revision
 	case !c.hasLeader:
 		refusal.Reason = RefusalNoLeader
 	case st.pin.mayHaveLiveVoter(in):

@@ -96,10 +96,10 @@ type EndpointStatus struct {
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	// wasSeenRestored reports whether a response on the current probe connection
-	// has proved that the cluster was restored from a snapshot. It is set by
-	// [clusterSelectionState.markRestoredMembers].
-	wasSeenRestored bool
+	// hasProvedSnapshotRestore reports whether a response on the current probe
+	// connection has proved that the cluster was restored from a snapshot. It is
+	// set by [clusterSelectionState.markRestoredMembers].
+	hasProvedSnapshotRestore bool
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation, meaning that
@@ -246,11 +246,11 @@ type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
 	// saved value before the first call to Update, which then maintains it.
 	Pin ClusterPin
-	// AcceptClusterFlag is the value of --accept-cluster, with which the operator
-	// allows a switch to another cluster that would otherwise be refused. It is a
-	// [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and may be
-	// changed between calls to Update.
-	AcceptClusterFlag string
+	// AcceptClusterFlagValue is the value of --accept-cluster, with which the
+	// operator allows a switch to another cluster that would otherwise be refused.
+	// It is a [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and
+	// may be changed between calls to Update.
+	AcceptClusterFlagValue string
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
@@ -274,15 +274,15 @@ type Router struct {
 // that has an [Exclusion].
 type exclusionState struct {
 	Exclusion
-	commitIndexAtDrain uint64 // the cluster's commit index when draining started
+	clusterCommitAtDrainStart uint64 // the cluster's commit index when draining started
 	// isDrainReasonReported is true once [Decision.NewDrains] has announced that
 	// the endpoint's clients are drained for the current Reason, so that the
 	// announcement is not repeated.
 	isDrainReasonReported bool
-	// wasDrained is true once [Decision.NewDrains] has announced that the
+	// wasDrainAnnounced is true once [Decision.NewDrains] has announced that the
 	// endpoint's clients are drained, even if Reason has changed since. The
 	// endpoint's recovery is then announced too.
-	wasDrained bool
+	wasDrainAnnounced bool
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -302,11 +302,11 @@ func (r *Router) seconds(n int) time.Duration {
 // members whose data has diverged from the majority.
 func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
 	input := clusterSelectionInput{
-		now:               now,
-		statuses:          statuses,
-		responding:        filterEndpoints(statuses, EndpointStatus.isResponding),
-		acceptClusterFlag: r.AcceptClusterFlag,
-		switchGracePeriod: r.seconds(unreachableGraceSeconds),
+		now:                    now,
+		statuses:               statuses,
+		responding:             filterEndpoints(statuses, EndpointStatus.isResponding),
+		acceptClusterFlagValue: r.AcceptClusterFlagValue,
+		switchGracePeriod:      r.seconds(unreachableGraceSeconds),
 	}
 	var outcome clusterSelectionOutcome
 	r.clusterSelectionState.pin = r.Pin
@@ -345,7 +345,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		state := r.exclusions[s.Endpoint].updatedWith(current, r.latestCommitIndex())
 		exclusions[s.Endpoint] = state
 		if drain {
-			drainIndex = max(drainIndex, state.commitIndexAtDrain)
+			drainIndex = max(drainIndex, state.clusterCommitAtDrainStart)
 		}
 	}
 	// The commit index decreases if the cluster is restored from a backup.
@@ -359,7 +359,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	for _, s := range configured {
 		state, excluded := r.exclusions[s.Endpoint]
 		if !excluded {
-			if prevExclusions[s.Endpoint].wasDrained {
+			if prevExclusions[s.Endpoint].wasDrainAnnounced {
 				decision.BackInRotation = append(decision.BackInRotation, s.Endpoint)
 			}
 			continue
@@ -375,7 +375,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		}
 		if state.DrainClients && !state.isDrainReasonReported {
 			decision.NewDrains = append(decision.NewDrains, state.Exclusion)
-			state.isDrainReasonReported, state.wasDrained = true, true
+			state.isDrainReasonReported, state.wasDrainAnnounced = true, true
 			r.exclusions[s.Endpoint] = state
 		}
 		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
@@ -387,7 +387,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 // and no cluster has been chosen, a temporary pin of the best-ranked cluster
 // that has responded so far.
 func (r *Router) pinOrBestCandidate() ClusterPin {
-	if r.Pin.ClusterID == 0 && !r.clusterSelectionState.bestCandidateMayBeWiped {
+	if r.Pin.ClusterID == 0 && !r.clusterSelectionState.bestMayHaveLostData {
 		return r.Pin.newPinFor(r.clusterSelectionState.bestCandidate)
 	}
 	return r.Pin
@@ -448,14 +448,14 @@ func (r *Router) groupByPriority(
 func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclusionState {
 	if s.Reason != current.Reason {
 		return exclusionState{
-			Exclusion:          current,
-			commitIndexAtDrain: commitIndex,
-			wasDrained:         s.wasDrained,
+			Exclusion:                 current,
+			clusterCommitAtDrainStart: commitIndex,
+			wasDrainAnnounced:         s.wasDrainAnnounced,
 		}
 	}
 	current.Since = s.Since
 	if current.DrainClients && !s.DrainClients { // the grace period has just ended
-		s.commitIndexAtDrain = commitIndex
+		s.clusterCommitAtDrainStart = commitIndex
 	}
 	refusal, prevRefusal := current.ClusterSwitchRefusal, s.ClusterSwitchRefusal
 	if refusal.Reason != "" &&

@@ -107,7 +107,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			s.configured = append(s.configured, httpEndpoint(address))
 			s.serverAt(address).Configured = true
 		}
-		s.Pin = s.Pin.ReconcileWithEndpoints(s.configured)
+		s.Pin = s.Pin.ResetIfEndpointsReplaced(s.configured)
 	case "observe":
 		for line := range strings.Lines(d.Input) {
 			words := strings.Fields(line)
@@ -120,10 +120,10 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			}
 		}
 	case "accept":
-		s.AcceptClusterFlag = d.CmdArgs[0].Vals[0]
-		if s.AcceptClusterFlag != AcceptAny {
-			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterFlag)]
-			s.AcceptClusterFlag = exclusion.ClusterSwitchRefusal.AcceptClusterToken
+		s.AcceptClusterFlagValue = d.CmdArgs[0].Vals[0]
+		if s.AcceptClusterFlagValue != AcceptAny {
+			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterFlagValue)]
+			s.AcceptClusterFlagValue = exclusion.ClusterSwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -147,8 +147,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			pin = ClusterPin{}
 		}
 		s.Router = Router{
-			Pin:               pin.ReconcileWithEndpoints(s.configured),
-			AcceptClusterFlag: s.AcceptClusterFlag,
+			Pin:                    pin.ResetIfEndpointsReplaced(s.configured),
+			AcceptClusterFlagValue: s.AcceptClusterFlagValue,
 		}
 	case "pause":
 		// Package cluster does not count time in which no probes were sent.

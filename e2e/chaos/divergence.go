@@ -196,7 +196,8 @@ func runDivergenceTrials(ctx, interrupted context.Context, opts options) error {
 			fmt.Printf("%v: FAILED [%v]\n", trial, elapsed)
 			fmt.Fprintln(os.Stderr, err)
 		} else {
-			fmt.Printf("%v: attributed after %v [%v]\n", trial, trial.detectionLatency.Round(10*time.Millisecond), elapsed)
+			fmt.Printf("%v: attributed after %v [%v]\n", trial, trial.detectionLatency.Round(10*time.Millisecond),
+				elapsed)
 		}
 
 		p.NumTrialsRun++

@@ -304,7 +304,7 @@ func missingCommands(plan *report.RepairPlan, text string) []string {
 			commands = append(commands, c.Command)
 		}
 	}
-	for _, choice := range step.OutcomeChoices {
+	for _, choice := range step.CommandsByOutcome {
 		commands = append(commands, choice.Command)
 	}
 	return slices.DeleteFunc(commands, func(command string) bool { return strings.Contains(text, command) })
@@ -343,7 +343,7 @@ func (op *operator) performStep(plan *report.RepairPlan, out result) (next strin
 // giveUpOnStart returns the command for a member that can never be started, or
 // "" if the operator should try again.
 func (op *operator) giveUpOnStart(step report.RepairStep) (next string) {
-	for _, choice := range step.OutcomeChoices {
+	for _, choice := range step.CommandsByOutcome {
 		if choice.Outcome == report.OutcomeStartFailed && op.testCase.hasLostDisks {
 			return choice.Command
 		}
@@ -395,7 +395,7 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 			}
 		}
 	}
-	for _, choice := range step.OutcomeChoices {
+	for _, choice := range step.CommandsByOutcome {
 		isMatch := func(id string) bool { return slices.Contains(matchingIDs, id) }
 		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.AgreeingMemberIDs, isMatch) {
 			return choice.Command
@@ -411,13 +411,13 @@ func (op *operator) inspect(step report.RepairStep) (next string) {
 // command. In the cases that need one, the first member is correct.
 func (op *operator) decide(step report.RepairStep) (next string) {
 	op.Helper()
-	for _, choice := range step.OutcomeChoices {
+	for _, choice := range step.CommandsByOutcome {
 		if choice.Outcome == report.OutcomeMembersCorrect &&
 			slices.Contains(choice.AgreeingMemberIDs, op.Members[0].HexID()) {
 			return choice.Command
 		}
 	}
-	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.OutcomeChoices)
+	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.CommandsByOutcome)
 	return ""
 }
 

@@ -134,9 +134,9 @@ type backupReporter struct {
 	view    *cluster.View
 	builder *reportBuilder
 
-	// comparedWithName names what the snapshot was compared with: either the live
-	// cluster or a newer snapshot file.
-	comparedWithName string
+	// clusterOrNewerFileName names what the snapshot was compared with: either the
+	// live cluster or a newer snapshot file.
+	clusterOrNewerFileName string
 }
 
 // addFindings adds the outcome of the comparison to res. targetName names what
@@ -151,7 +151,7 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 	stats.MatchingMemberIDs, _ = res.diffs.splitMembersAndFiles(view, members.matching)
 
 	reporter := &backupReporter{
-		backupComparison: b, members: members, view: view, builder: res, comparedWithName: targetName,
+		backupComparison: b, members: members, view: view, builder: res, clusterOrNewerFileName: targetName,
 	}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
@@ -182,11 +182,11 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 	switch {
 	case r.fileErr != nil:
 		res.inconclusivef(report.CodeSnapshotUnreadable, "%s %v", name, r.fileErr)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparedWithName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.clusterOrNewerFileName)
 		return true
 	case !hasMatching && !hasConflicting:
 		res.inconclusivef(report.CodeSnapshotNotCompared, "No member could be fully compared with %s.", name)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparedWithName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.clusterOrNewerFileName)
 		return true
 	case hasMatching && hasConflicting:
 		return r.reportMatchWithSomeMembers()
@@ -231,7 +231,7 @@ func (r *backupReporter) memberNames(ids []quorum.MemberID) string {
 // quorum on the revision, if exactly these members have reached the file's
 // revision. The file must then come from one of them. Otherwise it returns nil.
 func (r *backupReporter) skewedSourceMembers() []string {
-	offset := r.builder.diffs.revisionOffsetDifference()
+	offset := r.builder.diffs.storeRevisionDifference()
 	if offset == nil {
 		return nil
 	}
@@ -304,9 +304,9 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 		return false
 	}
 
-	r.file.Comparison.LastCommonRevision = forkRevision
+	r.file.Comparison.LastRevisionBeforeFork = forkRevision
 	r.concludef(report.ComparisonForked, "%s and %s have different histories after revision %d",
-		name, r.comparedWithName, forkRevision)
+		name, r.clusterOrNewerFileName, forkRevision)
 	if r.newerFile != nil {
 		res.inconclusivef(report.CodeHistoryForked, "%s",
 			describeFork(r.newerFile, r.file, forkRevision, r.revisionOffsets.Dominant()))
@@ -322,11 +322,11 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 func (r *backupReporter) reportConflictingKeys() {
 	history := r.members.closestHistory
 	r.concludef(report.ComparisonConflicts, "%s differs from %s in %s",
-		r.file.Name, r.comparedWithName, report.Plural(history.NumConflicts, "key"))
+		r.file.Name, r.clusterOrNewerFileName, report.Plural(history.NumConflicts, "key"))
 	if history.MayHaveForked() && history.NumConflicts > 1 {
 		r.builder.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
 			"cluster may have been restored from an older snapshot before these keys were written again.",
-			history.LastCommonRevision(), r.file.Name, r.comparedWithName)
+			history.LastCommonRevision(), r.file.Name, r.clusterOrNewerFileName)
 	}
 	r.builder.diffs.merge(r.conflicts)
 }
@@ -343,14 +343,14 @@ func (r *backupReporter) reportMatchWithAllMembers() {
 		res.inconclusivef(report.CodeNoKeysSelected, "No keys of the snapshot were compared. Make sure that it is "+
 			"the right file, and that any --prefix or --from-key is correct.")
 	case numVerified == 0:
-		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.comparedWithName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.clusterOrNewerFileName)
 		res.inconclusivef(report.CodeSnapshotNotCompared, "Every key in %s has changed since the snapshot was "+
 			"taken, and the earlier versions are no longer available for comparison.", name)
 	case numVerified == numKeys:
 		r.concludef(report.ComparisonMatches, "%s matches %s at revision %d (%s compared)",
-			name, r.comparedWithName, r.file.Revision, report.Plural(numKeys, "key"))
+			name, r.clusterOrNewerFileName, r.file.Revision, report.Plural(numKeys, "key"))
 	default:
 		r.concludef(report.ComparisonMatches, "%s matches %s in %s of %s; the rest have changed since it was taken",
-			name, r.comparedWithName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
+			name, r.clusterOrNewerFileName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
 	}
 }

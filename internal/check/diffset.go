@@ -50,18 +50,18 @@ type diffSet struct {
 	// divergentSources holds the sources that differ from a majority, with their
 	// counts.
 	divergentSources map[memberOrFile]report.DifferenceCounts
-	// sourcesInSplitVote holds the sources that are part of a difference
+	// sourcesWithoutMajority holds the sources that are part of a difference
 	// without a majority.
-	sourcesInSplitVote map[memberOrFile]bool
+	sourcesWithoutMajority map[memberOrFile]bool
 	// minorities identifies each distinct set of sources that differed from a
 	// majority.
 	minorities map[string]bool
-	// latestDiffMajority is the majority in the most recent difference that had
+	// lastAddedDiffMajority is the majority in the most recent difference that had
 	// one.
-	latestDiffMajority report.AgreeingGroup
-	// latestKeyDiffMajorityIDs holds the member IDs of the majority for the most
+	lastAddedDiffMajority report.AgreeingGroup
+	// lastAddedKeyMajorityIDs holds the member IDs of the majority for the most
 	// recent divergent key that had a majority.
-	latestKeyDiffMajorityIDs []quorum.MemberID
+	lastAddedKeyMajorityIDs []quorum.MemberID
 	// sharedVoteNotes holds the messages about members that count as one vote
 	// because of a raft snapshot transfer.
 	sharedVoteNotes map[string]bool
@@ -88,15 +88,15 @@ var keyHashSeed = maphash.MakeSeed()
 
 func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffSet {
 	return &diffSet{
-		maxListed:          maxListed,
-		hmacKey:            hmacKey,
-		redactor:           redactor,
-		listedByType:       map[report.DifferenceType][]report.Difference{},
-		seenKeyHashes:      map[uint64]bool{},
-		divergentSources:   map[memberOrFile]report.DifferenceCounts{},
-		sourcesInSplitVote: map[memberOrFile]bool{},
-		minorities:         map[string]bool{},
-		sharedVoteNotes:    map[string]bool{},
+		maxListed:              maxListed,
+		hmacKey:                hmacKey,
+		redactor:               redactor,
+		listedByType:           map[report.DifferenceType][]report.Difference{},
+		seenKeyHashes:          map[uint64]bool{},
+		divergentSources:       map[memberOrFile]report.DifferenceCounts{},
+		sourcesWithoutMajority: map[memberOrFile]bool{},
+		minorities:             map[string]bool{},
+		sharedVoteNotes:        map[string]bool{},
 	}
 }
 
@@ -133,7 +133,7 @@ func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergen
 
 		attribution := verify.Attribute(diff, config)
 		if attribution.Outcome == verify.Attributed {
-			s.latestKeyDiffMajorityIDs = attribution.Majority()
+			s.lastAddedKeyMajorityIDs = attribution.Majority()
 		}
 		for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
 			s.sharedVoteNotes[note] = true
@@ -159,7 +159,7 @@ func (s *diffSet) newKeyDifference(
 	for _, g := range diff.Groups {
 		group := report.AgreeingGroup{Record: s.newKeyMetadata(g.KV)}
 		group.MemberIDs, group.SnapshotNames = s.splitMembersAndFiles(view, g.Members)
-		group.StateDescription = report.DescribeKeyMetadata(group.Record)
+		group.DataDescription = report.DescribeKeyMetadata(group.Record)
 		switch {
 		case g.KV == nil:
 			d.Type = report.MissingKey
@@ -170,7 +170,7 @@ func (s *diffSet) newKeyDifference(
 		case g.KV.CreateRevision == 0:
 			// The key has no revisions because only values were compared, so describe
 			// just the size and hash of the value.
-			group.StateDescription = fmt.Sprintf("%s, hash %.8s",
+			group.DataDescription = fmt.Sprintf("%s, hash %.8s",
 				report.Plural(int64(group.Record.ValueSizeBytes), "byte"), group.Record.ValueHash)
 		}
 		d.AgreeingGroups = append(d.AgreeingGroups, group)
@@ -188,7 +188,7 @@ func (s *diffSet) addDeletionRevision(group *report.AgreeingGroup, ids []quorum.
 		group.DeletionRevision = max(group.DeletionRevision, s.deletionRevision(id, key))
 	}
 	if group.DeletionRevision > 0 {
-		group.StateDescription = fmt.Sprintf("key was deleted at revision %d", group.DeletionRevision)
+		group.DataDescription = fmt.Sprintf("key was deleted at revision %d", group.DeletionRevision)
 	}
 }
 
@@ -237,7 +237,7 @@ func (s *diffSet) add(d report.Difference) {
 
 	minority := toSources(d.DivergentMemberIDs, d.DivergentSnapshotNames)
 	if len(minority) == 0 {
-		s.markSourcesInSplitVote(d.AgreeingGroups)
+		s.recordSourcesWithoutMajority(d.AgreeingGroups)
 		return
 	}
 	s.minorities[fmt.Sprintf("%q", minority)] = true
@@ -247,7 +247,7 @@ func (s *diffSet) add(d report.Difference) {
 	}
 	for _, g := range d.AgreeingGroups {
 		if !isMinority(g) {
-			s.latestDiffMajority = g
+			s.lastAddedDiffMajority = g
 		}
 	}
 	for _, g := range d.AgreeingGroups {
@@ -256,16 +256,16 @@ func (s *diffSet) add(d report.Difference) {
 		}
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			counts := s.divergentSources[src]
-			counts.Add(groupDifferenceType(d.Type, g, s.latestDiffMajority), 1)
+			counts.Add(groupDifferenceType(d.Type, g, s.lastAddedDiffMajority), 1)
 			s.divergentSources[src] = counts
 		}
 	}
 }
 
-// markSourcesInSplitVote records the sources of a difference without a
+// recordSourcesWithoutMajority records the sources of a difference without a
 // majority. Live members that disagree only with a snapshot file are not
 // marked.
-func (s *diffSet) markSourcesInSplitVote(groups []report.AgreeingGroup) {
+func (s *diffSet) recordSourcesWithoutMajority(groups []report.AgreeingGroup) {
 	numMemberGroups := 0
 	for _, g := range groups {
 		if len(g.MemberIDs) > 0 {
@@ -275,7 +275,7 @@ func (s *diffSet) markSourcesInSplitVote(groups []report.AgreeingGroup) {
 	for _, g := range groups {
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			if src.memberID == "" || numMemberGroups > 1 {
-				s.sourcesInSplitVote[src] = true
+				s.sourcesWithoutMajority[src] = true
 			}
 		}
 	}
@@ -313,9 +313,9 @@ func (s *diffSet) merge(other *diffSet) {
 		s.divergentSources[src] = sumKeyCounts(s.divergentSources[src], counts)
 	}
 	if len(s.minorities) == 0 {
-		s.latestDiffMajority = other.latestDiffMajority
+		s.lastAddedDiffMajority = other.lastAddedDiffMajority
 	}
-	maps.Copy(s.sourcesInSplitVote, other.sourcesInSplitVote)
+	maps.Copy(s.sourcesWithoutMajority, other.sourcesWithoutMajority)
 	maps.Copy(s.minorities, other.minorities)
 	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
 }
@@ -346,9 +346,9 @@ func (s *diffSet) numKeys() int64 { return s.counts.TotalKeys() }
 
 func (s *diffSet) isEmpty() bool { return len(s.listedByType) == 0 }
 
-// revisionOffsetDifference returns the difference between the sources' store
+// storeRevisionDifference returns the difference between the sources' store
 // revisions, or nil if none has been confirmed.
-func (s *diffSet) revisionOffsetDifference() *report.Difference {
+func (s *diffSet) storeRevisionDifference() *report.Difference {
 	if listed := s.listedByType[report.RevisionOffset]; len(listed) > 0 {
 		return &listed[0]
 	}

@@ -61,7 +61,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	}
 
 	if wasDivergent {
-		res.noteDivergenceInBundle()
+		res.warnDivergentWhenCollected()
 	}
 	if len(diffs.divergentSources)+len(res.unconfirmedDiffs.divergentSources) > 0 {
 		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
@@ -78,9 +78,9 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	return o.print(res, stdout)
 }
 
-// noteDivergenceInBundle records that the live members were divergent when
+// warnDivergentWhenCollected records that the live members were divergent when
 // a diagnostic bundle was collected.
-func (r *reportBuilder) noteDivergenceInBundle() {
+func (r *reportBuilder) warnDivergentWhenCollected() {
 	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
 		"these snapshots were collected.", bundle.CheckResultFileName)
 	if r.isConsistent() {
@@ -125,7 +125,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 
 	selection := c.opts.Selection
 	if len(selection.Prefix) == 0 && len(selection.FromKey) == 0 {
-		c.builder.compareFileMetadata(c.files)
+		c.builder.compareFileLeasesAndAuth(c.files)
 	}
 	// Count these keys now, before the files are positioned at older revisions.
 	numKeysOnlyInNewest := newest.reader.CountModifiedSince(selection.keyRange(), secondNewest.Revision)
@@ -148,7 +148,7 @@ func (c *fileComparison) compare(ctx context.Context) error {
 	}
 
 	switch {
-	case c.diffs.revisionOffsetDifference() != nil:
+	case c.diffs.storeRevisionDifference() != nil:
 		// The confirmed revision skew already explains any difference.
 	case c.diffs.numKeys() > 0:
 		return c.detectForks(ctx, newest)
@@ -183,7 +183,7 @@ func (c *fileComparison) compareAtCommonRevisions(ctx context.Context, byRevisio
 // below the highest compared revision. Such a file was either taken earlier, or
 // comes from a member that skipped a write.
 func (r *reportBuilder) noteLowerRevisionFiles(files []*snapshotFile) {
-	if r.diffs.revisionOffsetDifference() != nil {
+	if r.diffs.storeRevisionDifference() != nil {
 		return
 	}
 	var olderFiles []string
@@ -269,7 +269,7 @@ func provablyHaveSameEntries(a, b *snapshotFile) bool {
 	bounds := func(file *snapshotFile) snapshot.IndexBounds {
 		return snapshot.IndexBounds{AppliedBefore: file.AppliedIndex, ConsistentIndex: file.reader.ConsistentIndex}
 	}
-	return a.CaptureSessionID > 0 && a.CaptureSessionID == b.CaptureSessionID && bounds(a).CoverSameEntries(bounds(b))
+	return a.SnapshotBatchID > 0 && a.SnapshotBatchID == b.SnapshotBatchID && bounds(a).CoverSameEntries(bounds(b))
 }
 
 // haveSameConsistentIndex reports whether two snapshots record the same
@@ -301,7 +301,7 @@ func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error 
 				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
 			}
 			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s",
-				describeUnconfirmedRevisionSkew(groups, files[0]))
+				describeRevisionSkewAtSameIndex(groups, files[0]))
 			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
 				c.unconfirmedDiffs = nil
 				return err
@@ -335,7 +335,7 @@ func partitionFiles(files []*snapshotFile, matches func(a, b *snapshotFile) bool
 func groupByRevision(files []*snapshotFile) []report.AgreeingGroup {
 	revisionOf := func(file *snapshotFile) (int64, bool) { return file.Revision, true }
 	return groupFiles(files, revisionOf, func(revision int64) report.AgreeingGroup {
-		return report.AgreeingGroup{StoreRevision: revision, StateDescription: fmt.Sprintf("revision %d", revision)}
+		return report.AgreeingGroup{StoreRevision: revision, DataDescription: fmt.Sprintf("revision %d", revision)}
 	})
 }
 
@@ -366,9 +366,9 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 	return minority
 }
 
-// describeUnconfirmedRevisionSkew returns the message for snapshots that have
+// describeRevisionSkewAtSameIndex returns the message for snapshots that have
 // the same consistent index as file, but are at different revisions.
-func describeUnconfirmedRevisionSkew(groups []report.AgreeingGroup, file *snapshotFile) string {
+func describeRevisionSkewAtSameIndex(groups []report.AgreeingGroup, file *snapshotFile) string {
 	var revisions []string
 	for _, group := range groups {
 		revisions = append(revisions,

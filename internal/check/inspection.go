@@ -10,38 +10,38 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// A stoppedMemberVerdict is the result of comparing a stopped member's database
-// with the running members. The zero value means that they could not be
-// compared.
-type stoppedMemberVerdict struct {
+// A stoppedMemberComparison is the result of comparing a stopped member's
+// database with the running members. The zero value means that they could not
+// be compared.
+type stoppedMemberComparison struct {
 	// matchingMembers and conflictingMembers hold the names of the running members
 	// that agree and disagree with the database, respectively.
 	matchingMembers, conflictingMembers []string
-	membersDiverged                     bool
+	runningMembersDiverged              bool
 	databaseRevision                    int64
 }
 
-// judgeStoppedMember treats the compared file as the database of a stopped
-// member, and returns which running members agree and disagree with it.
-func (b *backupComparison) judgeStoppedMember(
+// summarizeAsStoppedMember treats the compared file as the database of a
+// stopped member, and returns which running members agree and disagree with it.
+func (b *backupComparison) summarizeAsStoppedMember(
 	view *cluster.View, runningDiverged bool,
-) stoppedMemberVerdict {
+) stoppedMemberComparison {
 	if b.fileErr != nil {
-		return stoppedMemberVerdict{}
+		return stoppedMemberComparison{}
 	}
 	members := b.classifyMembers(view)
-	return stoppedMemberVerdict{
-		matchingMembers:    etcdclient.MemberNames(view, members.matching),
-		conflictingMembers: etcdclient.MemberNames(view, members.conflicting),
-		membersDiverged:    runningDiverged,
-		databaseRevision:   b.file.Revision,
+	return stoppedMemberComparison{
+		matchingMembers:        etcdclient.MemberNames(view, members.matching),
+		conflictingMembers:     etcdclient.MemberNames(view, members.conflicting),
+		runningMembersDiverged: runningDiverged,
+		databaseRevision:       b.file.Revision,
 	}
 }
 
 // conclusion returns a sentence that says which running members the database
 // agrees with, and advice on which of the repair plan's follow-up commands the
 // operator should therefore choose.
-func (t stoppedMemberVerdict) conclusion() (finding, repairAdvice string) {
+func (t stoppedMemberComparison) conclusion() (finding, repairAdvice string) {
 	const noSide = `choose among the commands for a database that "is lost or agrees with no side".`
 	matching, conflicting := report.JoinWords(t.matchingMembers), report.JoinWords(t.conflictingMembers)
 	switch {
@@ -54,7 +54,7 @@ func (t stoppedMemberVerdict) conclusion() (finding, repairAdvice string) {
 		return fmt.Sprintf("This member has disputed data (its database ends at revision %d), and on that data it "+
 				"agrees with %s, not with %s.", t.databaseRevision, matching, conflicting),
 			fmt.Sprintf(`run the command for a database that "agrees with %s".`, matching)
-	case t.membersDiverged:
+	case t.runningMembersDiverged:
 		return "This member's database has none of the disputed data, so it supports no side.", noSide
 	}
 	return "No difference was found between this member's database and " + matching + ".",
@@ -67,8 +67,8 @@ func (r *reportBuilder) formatStoppedMemberReport(verbose bool) string {
 	r.advice, r.NextCommand = nil, ""
 	r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	text := r.formatText(verbose) + "\n"
-	finding, repairAdvice := r.stoppedMemberVerdict.conclusion()
-	if len(r.stoppedMemberVerdict.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
+	finding, repairAdvice := r.stoppedMemberComparison.conclusion()
+	if len(r.stoppedMemberComparison.matchingMembers) > 0 && len(r.Snapshots) > 0 &&
 		r.Snapshots[0].Status == report.SnapshotUnverified {
 		text += "The database was compared. It is listed as \"unverified\" only because it has no checksum.\n\n"
 	}

@@ -17,11 +17,11 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-// A keysFileEntry is a JSON object in the file that --keys names. It has the
-// relevant fields of both [report.Difference] and [report.Report].
-type keysFileEntry struct {
-	Key         string          `json:"key"`
-	Differences []keysFileEntry `json:"differences"`
+// A keysFlagInputEntry is a JSON object in the file that --keys names. It has
+// the relevant fields of both [report.Difference] and [report.Report].
+type keysFlagInputEntry struct {
+	Key         string               `json:"key"`
+	Differences []keysFlagInputEntry `json:"differences"`
 }
 
 // ReadKeysFile reads the file that --keys names, or stdin if path is "-". The
@@ -103,11 +103,11 @@ func readKeysFileContent(ctx context.Context, path string) ([]byte, error) {
 
 // parseKeysFile extracts the differences from a sequence of JSON objects. Some
 // of the returned entries may have no key.
-func parseKeysFile(content []byte) ([]keysFileEntry, error) {
-	var entries []keysFileEntry
+func parseKeysFile(content []byte) ([]keysFlagInputEntry, error) {
+	var entries []keysFlagInputEntry
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	for {
-		var entry keysFileEntry
+		var entry keysFlagInputEntry
 		err := decoder.Decode(&entry)
 		if errors.Is(err, io.EOF) {
 			return entries, nil

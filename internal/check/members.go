@@ -178,7 +178,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 	// missing during the scan have not been compared yet.
 	wasBehind := hasLaggingMember || !c.client.CaughtUp
 	targetRevision := c.client.CatchUpTarget.GetHeader().GetRevision()
-	if !wasBehind || c.builder.diffs.revisionOffsetDifference() != nil || c.scanReport.MinRevision >= targetRevision {
+	if !wasBehind || c.builder.diffs.storeRevisionDifference() != nil || c.scanReport.MinRevision >= targetRevision {
 		return true
 	}
 	if c.backup != nil {
@@ -294,7 +294,7 @@ func (c *memberComparison) addScanToResult() {
 	res.Scan.BytesRead = c.scanReport.Bytes
 	res.addCluster(c.client)
 	res.addSkippedMembers(c.client, c.scanReport)
-	res.markMembersSkippedForMetadata()
+	res.markUnresponsiveMembersSkipped()
 	res.setKeySelection(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&
@@ -302,7 +302,7 @@ func (c *memberComparison) addScanToResult() {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}
-	res.addSnapshotTransferWarnings(c.client, &c.metadata)
+	res.warnAboutPastSnapshotTransfers(c.client, &c.metadata)
 	res.addInterruptedReads(c.client.Quarantine.Interruptions())
 	res.addSkippedRanges(c.scanReport)
 }

@@ -54,10 +54,11 @@ func (r *reportBuilder) checkOrphanedLeaseKeys(file *snapshotFile) {
 		"Keys in this state never expire.", file.Name, keys)
 }
 
-// compareFileMetadata compares the leases and the authentication setting of
-// snapshot files. A client may have changed these between two snapshots, so a
-// difference is confirmed only if the files contain the same raft log entries.
-func (r *reportBuilder) compareFileMetadata(files []*snapshotFile) {
+// compareFileLeasesAndAuth compares the leases and the authentication setting
+// of snapshot files. A client may have changed these between two snapshots, so
+// a difference is confirmed only if the files contain the same raft log
+// entries.
+func (r *reportBuilder) compareFileLeasesAndAuth(files []*snapshotFile) {
 	// Before etcd 3.5 the consistent index advances only when a key is written,
 	// so it does not cover entries that change metadata.
 	haveSameEntries := !slices.ContainsFunc(files, func(file *snapshotFile) bool {
@@ -97,9 +98,9 @@ func compareFileLeases(diffs *diffSet, files []*snapshotFile, reportMissing bool
 	}
 	newGroup := func(state leaseState) report.AgreeingGroup {
 		if state.exists {
-			return report.AgreeingGroup{StateDescription: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
+			return report.AgreeingGroup{DataDescription: fmt.Sprintf("has the lease with a TTL of %ds", state.ttl)}
 		}
-		return report.AgreeingGroup{StateDescription: "does not have the lease"}
+		return report.AgreeingGroup{DataDescription: "does not have the lease"}
 	}
 	for _, id := range slices.Sorted(maps.Keys(leaseIDs)) {
 		stateOf := func(file *snapshotFile) (leaseState, bool) {
@@ -116,9 +117,9 @@ func compareFileAuth(diffs *diffSet, files []*snapshotFile) {
 	stateOf := func(file *snapshotFile) (enabled, ok bool) { return file.reader.AuthEnabled, true }
 	newGroup := func(enabled bool) report.AgreeingGroup {
 		if enabled {
-			return report.AgreeingGroup{StateDescription: "authentication is enabled"}
+			return report.AgreeingGroup{DataDescription: "authentication is enabled"}
 		}
-		return report.AgreeingGroup{StateDescription: "authentication is disabled, so any client has full access"}
+		return report.AgreeingGroup{DataDescription: "authentication is disabled, so any client has full access"}
 	}
 	diffs.addIfFilesDisagree(report.AuthMismatch, "", groupFiles(files, stateOf, newGroup), len(files))
 }

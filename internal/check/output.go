@@ -46,7 +46,7 @@ func (r *reportBuilder) finish() {
 		if counts, ok := r.diffs.divergentSources[memberOrFile{memberID: m.ID}]; ok {
 			m.Status, m.DifferenceCounts = report.MemberDivergent, counts
 			m.RevisionOffset = r.revisionOffsetFromMajority(m.ID)
-		} else if r.diffs.sourcesInSplitVote[memberOrFile{memberID: m.ID}] {
+		} else if r.diffs.sourcesWithoutMajority[memberOrFile{memberID: m.ID}] {
 			m.Status, hasConflictingMember = report.MemberConflicting, true
 		}
 	}
@@ -69,7 +69,7 @@ func (r *reportBuilder) finish() {
 // revisionOffsetFromMajority returns the revision of a member minus that of the
 // majority, or 0 if no such difference has been confirmed.
 func (r *reportBuilder) revisionOffsetFromMajority(memberID string) int64 {
-	d := r.diffs.revisionOffsetDifference()
+	d := r.diffs.storeRevisionDifference()
 	if d == nil || !slices.Contains(d.DivergentMemberIDs, memberID) {
 		return 0
 	}
@@ -84,7 +84,7 @@ func (r *reportBuilder) revisionOffsetFromMajority(memberID string) int64 {
 	return offset
 }
 
-func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
+func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotCheckStatus {
 	src := memberOrFile{fileName: file.Name}
 	_, isDivergent := r.diffs.divergentSources[src]
 	var result report.SnapshotComparisonResult
@@ -95,7 +95,7 @@ func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotStatus {
 	switch {
 	case file.unusableCode == report.CodeSnapshotDamaged:
 		return report.SnapshotDamaged
-	case isDivergent, r.diffs.sourcesInSplitVote[src],
+	case isDivergent, r.diffs.sourcesWithoutMajority[src],
 		result == report.ComparisonConflicts, result == report.ComparisonMatchesDivergentMember:
 		return report.SnapshotDivergent
 	case file.reader == nil, !file.ChecksumVerified:
@@ -212,7 +212,7 @@ func (r *reportBuilder) describeDivergence() string {
 			keys += " (" + report.FormatCount(numRevisionOnly) + " of them only in revision numbers)"
 		}
 		subjects = append(subjects, keys)
-	} else if diffs.revisionOffsetDifference() != nil {
+	} else if diffs.storeRevisionDifference() != nil {
 		// Mention a revision offset only if no keys differ. An offset usually
 		// accompanies divergent keys, so it would add little to them.
 		subjects = append(subjects, "the store revision")
@@ -228,7 +228,7 @@ func (r *reportBuilder) describeDivergence() string {
 	}
 	what := report.JoinWords(subjects)
 
-	if len(diffs.sourcesInSplitVote) > 0 || len(diffs.divergentSources) == 0 {
+	if len(diffs.sourcesWithoutMajority) > 0 || len(diffs.divergentSources) == 0 {
 		sources := "members"
 		if diffs.comparesOnlyFiles {
 			sources = "snapshots"
@@ -245,7 +245,7 @@ func (r *reportBuilder) describeDivergence() string {
 	// Name the members of the majority only if the same sources were in the
 	// minority every time. Otherwise the majority varies between differences.
 	if len(diffs.minorities) == 1 {
-		majorityGroup := diffs.latestDiffMajority
+		majorityGroup := diffs.lastAddedDiffMajority
 		majority := append(r.MemberNames(majorityGroup.MemberIDs), majorityGroup.SnapshotNames...)
 		text += " (" + strings.Join(majority, ", ") + ")"
 	}

@@ -39,9 +39,9 @@ type reportBuilder struct {
 	// matchingMetadataKinds names the kinds of metadata, such as "leases", that
 	// were found to be the same on all compared members.
 	matchingMetadataKinds []string
-	// memberIDsWithoutMetadata lists the members that did not respond while the
+	// metadataCheckUnresponsiveIDs lists the members that did not respond while the
 	// metadata was compared.
-	memberIDsWithoutMetadata []string
+	metadataCheckUnresponsiveIDs []string
 	// memberLostDuringRead is true if a member disconnected during a read.
 	memberLostDuringRead bool
 
@@ -54,8 +54,8 @@ type reportBuilder struct {
 	textHeading     string
 	details, advice []string
 
-	// stoppedMemberVerdict says which running members a single file supports.
-	stoppedMemberVerdict stoppedMemberVerdict
+	// stoppedMemberComparison says which running members a single file supports.
+	stoppedMemberComparison stoppedMemberComparison
 }
 
 func newReportBuilder(diffs *diffSet) *reportBuilder {
@@ -96,7 +96,7 @@ func (r *reportBuilder) markInterrupted() {
 func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Observations) {
 	for _, m := range obs.Members {
 		if m.SkipReason != "" {
-			r.memberIDsWithoutMetadata = append(r.memberIDsWithoutMetadata, m.ID.String())
+			r.metadataCheckUnresponsiveIDs = append(r.metadataCheckUnresponsiveIDs, m.ID.String())
 		}
 	}
 	for _, check := range obs.MetadataResults() {
@@ -112,7 +112,7 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 		// writes were too frequent to compare Status responses, the key scan has
 		// still compared the revisions of every key.
 		if check.Rule == verify.RuleRevision {
-			if len(check.Divergences) > 0 && r.diffs.revisionOffsetDifference() == nil {
+			if len(check.Divergences) > 0 && r.diffs.storeRevisionDifference() == nil {
 				r.addMetadataDivergence(view, obs, check.Divergences[0])
 			}
 			continue
@@ -159,7 +159,7 @@ func (r *reportBuilder) addMetadataDivergence(
 		memberIDs, _ := r.diffs.splitMembersAndFiles(view, g.Members)
 		d.AgreeingGroups = append(d.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs, StateDescription: g.StateDescription + nameSuffix, StoreRevision: g.Revision,
+				MemberIDs: memberIDs, DataDescription: g.StateDescription + nameSuffix, StoreRevision: g.Revision,
 			})
 	}
 	r.diffs.add(d)
@@ -246,10 +246,10 @@ func (r *reportBuilder) addSkippedMembers(client *etcdclient.Cluster, scan scrub
 	r.checkQuorum(numVoters, numReachableVoters, numUsableVoters)
 }
 
-// markMembersSkippedForMetadata records the members whose keys were compared,
+// markUnresponsiveMembersSkipped records the members whose keys were compared,
 // but that did not respond while the metadata was compared.
-func (r *reportBuilder) markMembersSkippedForMetadata() {
-	for _, id := range r.memberIDsWithoutMetadata {
+func (r *reportBuilder) markUnresponsiveMembersSkipped() {
+	for _, id := range r.metadataCheckUnresponsiveIDs {
 		if slices.Contains(r.comparedMemberIDs, id) {
 			r.matchingMetadataKinds = nil
 			r.markMemberSkipped(r.Member(id), "it did not respond while revisions, leases and member lists "+
@@ -285,11 +285,11 @@ func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
 	}
 }
 
-// addSnapshotTransferWarnings warns about members that count as one vote
+// warnAboutPastSnapshotTransfers warns about members that count as one vote
 // because of a snapshot transfer, and about the transfers that cannot be ruled
 // out within a majority. It covers the divergent keys and the divergences in
 // metadata.
-func (r *reportBuilder) addSnapshotTransferWarnings(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
+func (r *reportBuilder) warnAboutPastSnapshotTransfers(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
 	sharedVoteNotes := slices.Sorted(maps.Keys(r.diffs.sharedVoteNotes))
 	if len(sharedVoteNotes) == 0 {
 		sharedVoteNotes = metadata.DescribeSharedVotes()
@@ -299,7 +299,7 @@ func (r *reportBuilder) addSnapshotTransferWarnings(client *etcdclient.Cluster, 
 	}
 
 	caveat := metadata.TransferCaveat()
-	if majority := r.diffs.latestKeyDiffMajorityIDs; majority != nil {
+	if majority := r.diffs.lastAddedKeyMajorityIDs; majority != nil {
 		var startTimes []time.Time
 		for _, id := range majority {
 			startTimes = append(startTimes, client.ProcessStartTime(id))
@@ -320,7 +320,8 @@ func (r *reportBuilder) addInterruptedReads(interruptions []kvcheck.Interruption
 	}
 	for _, interruption := range interruptions {
 		r.MarkInconclusive(noticef(report.CodeRangeQuarantined, "The scan was stopped: %s",
-			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).WithMembers(interruption.MemberID.String()))
+			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).
+			WithMembers(interruption.DisconnectedMemberID.String()))
 	}
 	r.Scan.ResumeKey = ""
 	r.memberLostDuringRead = true

@@ -25,7 +25,7 @@ func TestReportBuilder_MemberThatStopsAfterKeyScanIsInconclusive(t *testing.T) {
 	r.addMetadataResults(nil, &diagnosis.Observations{
 		LeasesEqual: true, Members: []diagnosis.Member{{ID: 3, SkipReason: "the member stopped responding"}},
 	})
-	r.markMembersSkippedForMetadata()
+	r.markUnresponsiveMembersSkipped()
 	r.finish()
 	if r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeMemberNotCompared) ||
 		!strings.HasPrefix(r.Summary, "m3 ") || strings.Contains(r.Summary, "match") {

@@ -41,8 +41,8 @@ type System struct {
 }
 
 // A Target holds the settings with which a command connects to a cluster. Call
-// [Target.AddFlags], parse the flags, and call [Target.Resolve] before using
-// it.
+// [Target.AddFlags], parse the flags, and call [Target.LoadSettings] before
+// using it.
 type Target struct {
 	System
 
@@ -81,18 +81,19 @@ func (t *Target) AddFlags(fs *pflag.FlagSet, system System) {
 	config.RegisterConnectionFlags(fs)
 }
 
-// Resolve fills in the settings that no flag has set, from the environment, the
-// configuration file and the etcd installation on this host, and validates the
-// result. If a user has no password, it prompts for one on the terminal. It
-// does not connect to any member. All errors that it returns are usage errors.
-func (t *Target) Resolve() error {
-	if err := t.resolve(); err != nil {
+// LoadSettings fills in the settings that no flag has set, from the
+// environment, the configuration file and the etcd installation on this host,
+// and validates the result. If a user has no password, it prompts for one on
+// the terminal. It does not connect to any member. All errors that it returns
+// are usage errors.
+func (t *Target) LoadSettings() error {
+	if err := t.loadSettings(); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
 	return nil
 }
 
-func (t *Target) resolve() error {
+func (t *Target) loadSettings() error {
 	loaded, isSet, err := config.LoadConnection(t.Flags, t.Environ)
 	if err != nil {
 		return err

@@ -20,7 +20,7 @@ func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, err
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	return &target, target.Resolve()
+	return &target, target.LoadSettings()
 }
 
 // Flags take precedence over PARALLAX_ variables, which take precedence over

@@ -1,40 +1,42 @@
 package repair
 
-// A KubeControllerState records whether a repair has stopped or restarted the
-// Kubernetes controllers (kube-controller-manager and kube-scheduler). The zero
-// value means that the repair has not touched them.
-type KubeControllerState string
+// A KubeControllerShutdownPhase records whether a repair has stopped or
+// restarted the Kubernetes controllers (kube-controller-manager and
+// kube-scheduler). The zero value means that the repair has not touched them.
+type KubeControllerShutdownPhase string
 
 const (
 	// ControllersStopRequested means that the operator has been instructed to
 	// stop the controllers, so that they may be stopped on some nodes.
-	ControllersStopRequested KubeControllerState = "stop_requested"
+	ControllersStopRequested KubeControllerShutdownPhase = "stop_requested"
 	// ControllersStopped means that the operator has confirmed the stop.
-	ControllersStopped KubeControllerState = "stopped"
+	ControllersStopped KubeControllerShutdownPhase = "stopped"
 	// ControllersStartRequested means that the operator has been instructed to
 	// start the controllers, so that they may be running on some nodes.
-	ControllersStartRequested KubeControllerState = "start_requested"
+	ControllersStartRequested KubeControllerShutdownPhase = "start_requested"
 	// ControllersRestarted means that the operator has confirmed the start.
-	ControllersRestarted KubeControllerState = "restarted"
+	ControllersRestarted KubeControllerShutdownPhase = "restarted"
 )
 
-// MayBeStopped reports whether the repair may have stopped the controllers on
-// any node without starting them again.
-func (c KubeControllerState) MayBeStopped() bool { return c != "" && c != ControllersRestarted }
+// MightStillBeStopped reports whether the repair may have stopped the
+// controllers on any node without starting them again.
+func (c KubeControllerShutdownPhase) MightStillBeStopped() bool {
+	return c != "" && c != ControllersRestarted
+}
 
-// updateKubeControllerState records the observations that decide whether the
+// updateNeedToStopControllers records the observations that decide whether the
 // Kubernetes controllers have to be stopped. If another member diverges after
 // the operator was instructed to start the controllers again, they have to be
 // stopped a second time.
-func (s *ClusterState) updateKubeControllerState() {
+func (s *ClusterState) updateNeedToStopControllers() {
 	p := &s.Progress
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
 	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0
 
-	mayHaveRestarted := p.KubeControllers == ControllersStartRequested ||
-		p.KubeControllers == ControllersRestarted
+	mayHaveRestarted := p.KubeControllerShutdown == ControllersStartRequested ||
+		p.KubeControllerShutdown == ControllersRestarted
 	if mayHaveRestarted && (s.hasMember(s.isReplaced) || s.hasUnresolvedDivergence()) {
-		p.KubeControllers = ControllersStopRequested
+		p.KubeControllerShutdown = ControllersStopRequested
 	}
 }
 
@@ -48,7 +50,7 @@ func (s *ClusterState) stopKubeControllers() *Step {
 	if !p.HasKubernetesData || !p.DivergenceSeen || s.InStatefulSet {
 		return nil
 	}
-	if p.KubeControllers != "" && p.KubeControllers != ControllersStopRequested {
+	if p.KubeControllerShutdown != "" && p.KubeControllerShutdown != ControllersStopRequested {
 		return nil
 	}
 
@@ -68,7 +70,7 @@ func (s *ClusterState) stopKubeControllers() *Step {
 // controllers. It is the last of [repairRules], so that the controllers return
 // to a cluster that is completely repaired.
 func (s *ClusterState) startKubeControllers() *Step {
-	if !s.Progress.KubeControllers.MayBeStopped() {
+	if !s.Progress.KubeControllerShutdown.MightStillBeStopped() {
 		return nil
 	}
 	return &Step{Action: ActionStartControllers, Reason: ReasonControllersStopped}

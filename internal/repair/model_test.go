@@ -368,7 +368,7 @@ func (c *clusterModel) observeState(isShortRun bool) ClusterState {
 		HasKubernetesData: c.hasKubernetesData,
 	}
 	if !c.hideTransfers {
-		state.SnapshotTransfers = slices.Clone(c.transfers)
+		state.RaftSnapshotTransfers = slices.Clone(c.transfers)
 	}
 	unresponsiveHost, laggingHost := -1, -1
 	if c.isDisturbedOneIn(8) {

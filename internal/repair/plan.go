@@ -40,11 +40,12 @@ type Plan struct {
 	// resurrecting an object such as a Kubernetes Pod or Lease does harm.
 	KnownLostKeyNames []string `json:"lost_keys,omitempty"`
 
-	// OverwrittenBySnapshot lists members that were the only reachable holder of
-	// the data to keep, and whose database was then overwritten by a raft snapshot
-	// from a member marked for replacement. Data that only they had survives in the
-	// snapshot file saved from them and in the copy of their data directory.
-	OverwrittenBySnapshot []ID `json:"overwritten,omitempty"`
+	// OverwrittenByRaftSnapshot lists members that were the only reachable holder
+	// of the data to keep, and whose database was then overwritten by a raft
+	// snapshot from a member marked for replacement. Data that only they had
+	// survives in the snapshot file saved from them and in the copy of their data
+	// directory.
+	OverwrittenByRaftSnapshot []ID `json:"overwritten,omitempty"`
 }
 
 // An OngoingQuorumLoss describes a cluster in which too few voters are running
@@ -62,7 +63,7 @@ type OngoingQuorumLoss struct {
 
 // NewPlan plans the repair of the cluster described by state. The caller must
 // pass the returned Progress to the next call. An error is either a
-// [*InvalidKeepFlagError] or a [*UnconfirmableStepError].
+// [*InvalidKeepFlagError] or a [*InvalidDoneFlagError].
 func NewPlan(state ClusterState) (Plan, Progress, error) {
 	return state.planWithRules(repairRules)
 }
@@ -70,13 +71,13 @@ func NewPlan(state ClusterState) (Plan, Progress, error) {
 // planWithRules implements [NewPlan]. Tests call it with modified rules.
 func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
-	if err := s.applyDoneFlag(); err != nil {
+	if err := s.completeStepMarkedDone(); err != nil {
 		return Plan{}, s.Progress, err
 	}
 	if err := s.selectReplacements(); err != nil {
 		return Plan{}, s.Progress, err
 	}
-	s.updateKubeControllerState()
+	s.updateNeedToStopControllers()
 	outstanding := s.Progress.outstandingStep()
 	isPerformed := outstanding != nil && s.isCompleted(*outstanding)
 	if outstanding != nil && outstanding.Action == ActionPromoteLearner {
@@ -159,17 +160,17 @@ func (s *ClusterState) ongoingQuorumLoss() *OngoingQuorumLoss {
 // shown only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
 	isUnverified := s.QuorumCaveat != "" && s.replacedMayHaveUniqueData()
-	s.Progress.MajorityMayShareSnapshot = s.Progress.MajorityMayShareSnapshot || isUnverified
+	s.Progress.MajorityMayNotBeIndependent = s.Progress.MajorityMayNotBeIndependent || isUnverified
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	removesVoter := next.Action == ActionRemove &&
 		s.hasMember(func(m Member) bool { return m.ID == next.Member && !m.IsLearner })
-	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityMayShareSnapshot {
+	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityMayNotBeIndependent {
 		next.addWarning(WarningMajorityMayShareSnapshot)
 	}
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
 		next.addWarning(WarningMinimalQuorum)
 	}
-	next.Choices = s.followUpFlagChoices(*next)
+	next.FlagsByOutcome = s.flagsByStepOutcome(*next)
 	next.IsReversible = s.isReversible(*next)
 	switch next.Action {
 	case ActionSaveSnapshot, ActionBackUpDataDir, ActionStart, ActionStartLearner:
@@ -221,7 +222,7 @@ func (s *ClusterState) reportDataLoss(plan *Plan) {
 			plan.KnownLostKeyNames = append(plan.KnownLostKeyNames, d.Subject)
 		}
 	}
-	plan.OverwrittenBySnapshot = s.Progress.OverwrittenBySnapshot
+	plan.OverwrittenByRaftSnapshot = s.Progress.OverwrittenByRaftSnapshot
 }
 
 // leavesMinimalQuorum reports whether stopping the given member leaves exactly
@@ -263,47 +264,47 @@ func (s *ClusterState) isReversible(step Step) bool {
 	return false
 }
 
-// followUpFlagChoices returns the flags with which the operator can report an
+// flagsByStepOutcome returns the flags with which the operator can report an
 // outcome of step that a run cannot observe.
-func (s *ClusterState) followUpFlagChoices(step Step) []FollowUpFlagChoice {
+func (s *ClusterState) flagsByStepOutcome(step Step) []StepOutcomeFlags {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
-		return append(s.groupToKeepChoices(step), s.keysRewrittenChoices(step)...)
+		return append(s.flagsToKeepEachGroup(step), s.flagsToReportRewrittenKeys(step)...)
 	case ActionStop:
-		return s.memberStoppedChoices(step)
+		return s.flagsToConfirmStop(step)
 	case ActionStart:
-		return s.failedStartChoices(step)
+		return s.flagsToReportFailedStart(step)
 	}
 	return nil
 }
 
-// memberStoppedChoices returns the choice with which the operator confirms
+// flagsToConfirmStop returns the choice with which the operator confirms
 // (--stopped) that the member of step is stopped. It is offered only if another
 // member has to start afterwards to restore quorum, because the stopped member
 // could overwrite that member's data if it came back.
-func (s *ClusterState) memberStoppedChoices(step Step) []FollowUpFlagChoice {
+func (s *ClusterState) flagsToConfirmStop(step Step) []StepOutcomeFlags {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
 	}
 	if !s.hasMember(hasID(step.Member)) || slices.Contains(s.Progress.Wiped, step.Member) {
 		return nil
 	}
-	return []FollowUpFlagChoice{{Outcome: OutcomeMemberStopped, MemberToReportStopped: step.Member}}
+	return []StepOutcomeFlags{{Outcome: OutcomeMemberStopped, StoppedFlagMember: step.Member}}
 }
 
-// failedStartChoices returns the choice with which the operator reports that
-// the member of step cannot be started, or nil if such a report would not
+// flagsToReportFailedStart returns the choice with which the operator reports
+// that the member of step cannot be started, or nil if such a report would not
 // change the next step.
-func (s *ClusterState) failedStartChoices(step Step) []FollowUpFlagChoice {
+func (s *ClusterState) flagsToReportFailedStart(step Step) []StepOutcomeFlags {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
-		return []FollowUpFlagChoice{{Outcome: OutcomeStartFailed, MemberToReportStopped: step.Member}}
+		return []StepOutcomeFlags{{Outcome: OutcomeStartFailed, StoppedFlagMember: step.Member}}
 	}
 
 	// Offer to keep only the other members, provided that the flag would be
 	// accepted and would lead to a different step.
-	choice := FollowUpFlagChoice{Outcome: OutcomeStartFailed}
+	choice := StepOutcomeFlags{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
 	trial.Progress.MembersToReplace = slices.Clone(s.Progress.MembersToReplace)
@@ -321,35 +322,35 @@ func (s *ClusterState) failedStartChoices(step Step) []FollowUpFlagChoice {
 	if next.Action == ActionStart && next.Member == step.Member && next.SkipCorruptCheck == step.SkipCorruptCheck {
 		return nil
 	}
-	return []FollowUpFlagChoice{choice}
+	return []StepOutcomeFlags{choice}
 }
 
-// groupToKeepChoices returns the --keep values from which the operator can
+// flagsToKeepEachGroup returns the --keep values from which the operator can
 // choose: one for each set of running voters that agree with each other and are
 // not marked for replacement. If step inspects the database file of a member
 // that is down, each set is offered twice: for a file that matches the set's
 // data and for one that does not. The inspected member is kept too if its file
 // matches, unless it is known to have diverged.
-func (s *ClusterState) groupToKeepChoices(step Step) []FollowUpFlagChoice {
-	var withInspected, withoutInspected []FollowUpFlagChoice
-	for _, ids := range s.agreeingKeptGroups() {
+func (s *ClusterState) flagsToKeepEachGroup(step Step) []StepOutcomeFlags {
+	var withInspected, withoutInspected []StepOutcomeFlags
+	for _, ids := range s.groupVotersToKeepByData() {
 		if step.Action == ActionInspectDataDir {
-			matches := FollowUpFlagChoice{Outcome: OutcomeFileMatches, AgreeingMembers: ids, MembersToKeep: ids}
+			matches := StepOutcomeFlags{Outcome: OutcomeFileMatches, AgreeingMembers: ids, MembersToKeep: ids}
 			if !s.isMarkedForReplacement(step.Member) {
 				matches.MembersToKeep = unionIDs(ids, step.Member)
 			}
 			withInspected = append(withInspected, matches)
 		}
 		withoutInspected = append(withoutInspected,
-			FollowUpFlagChoice{Outcome: OutcomeMembersCorrect, AgreeingMembers: ids, MembersToKeep: ids})
+			StepOutcomeFlags{Outcome: OutcomeMembersCorrect, AgreeingMembers: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
 
-// agreeingKeptGroups partitions the running voters that are not marked for
+// groupVotersToKeepByData partitions the running voters that are not marked for
 // replacement into sets whose members agree on every divergence in
 // [Progress.UnresolvedDivergences].
-func (s *ClusterState) agreeingKeptGroups() [][]ID {
+func (s *ClusterState) groupVotersToKeepByData() [][]ID {
 	var (
 		sets       [][]ID
 		signatures []string // for each set, its group index in every divergence
@@ -376,11 +377,11 @@ func (s *ClusterState) agreeingKeptGroups() [][]ID {
 	return sets
 }
 
-// keysRewrittenChoices returns the choices with which the operator reports that
-// the divergent keys have been rewritten. They are offered if a comparison of
-// all keys shows that the voters not marked for replacement, which disagreed in
-// an earlier run, now agree.
-func (s *ClusterState) keysRewrittenChoices(step Step) []FollowUpFlagChoice {
+// flagsToReportRewrittenKeys returns the choices with which the operator
+// reports that the divergent keys have been rewritten. They are offered if a
+// comparison of all keys shows that the voters not marked for replacement,
+// which disagreed in an earlier run, now agree.
+func (s *ClusterState) flagsToReportRewrittenKeys(step Step) []StepOutcomeFlags {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil
@@ -392,17 +393,17 @@ func (s *ClusterState) keysRewrittenChoices(step Step) []FollowUpFlagChoice {
 		}
 	}
 
-	onlyReachable := FollowUpFlagChoice{
+	onlyReachable := StepOutcomeFlags{
 		Outcome:         OutcomeKeysRewritten,
 		AgreeingMembers: reachable,
 		MembersToKeep:   reachable,
 	}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
-		return []FollowUpFlagChoice{onlyReachable}
+		return []StepOutcomeFlags{onlyReachable}
 	}
 	withInspected := onlyReachable
 	withInspected.MembersToKeep = unionIDs(reachable, step.Member)
-	return []FollowUpFlagChoice{withInspected, onlyReachable}
+	return []StepOutcomeFlags{withInspected, onlyReachable}
 }
 
 // predictLaterSteps returns the steps that follow next if every step succeeds
@@ -447,7 +448,7 @@ func (s *ClusterState) applyExpectedEffect(step Step) {
 	if i := slices.IndexFunc(s.Members, hasID(step.Member)); i >= 0 {
 		m = &s.Members[i]
 	}
-	if step.NeedsDoneFlag {
+	if step.MustBeMarkedDone {
 		s.recordCompleted(step)
 	}
 

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// An UnconfirmableStepError reports that the number given with --done is
+// An InvalidDoneFlagError reports that the number given with --done is
 // neither a completed step nor a pending step that needs confirmation.
-type UnconfirmableStepError struct {
+type InvalidDoneFlagError struct {
 	StepNumber int
 }
 
-func (e *UnconfirmableStepError) Error() string {
+func (e *InvalidDoneFlagError) Error() string {
 	return fmt.Sprintf("step %d is not waiting for confirmation", e.StepNumber)
 }
 
@@ -25,16 +25,16 @@ func (p *Progress) outstandingStep() *Step {
 	return p.EarlierUnfinishedStep
 }
 
-// applyDoneFlag records the step that the operator has confirmed with --done as
-// completed. It returns a [*UnconfirmableStepError] if that step is neither
-// completed already nor waiting for confirmation.
-func (s *ClusterState) applyDoneFlag() error {
-	if 0 <= s.DoneFlagStepNumber && s.DoneFlagStepNumber <= len(s.Progress.CompletedSteps) {
+// completeStepMarkedDone records the step that the operator has confirmed with
+// --done as completed. It returns a [*InvalidDoneFlagError] if that step is
+// neither completed already nor waiting for confirmation.
+func (s *ClusterState) completeStepMarkedDone() error {
+	if 0 <= s.StepNumberMarkedDone && s.StepNumberMarkedDone <= len(s.Progress.CompletedSteps) {
 		return nil
 	}
 	step := s.Progress.outstandingStep()
-	if step == nil || step.Number != s.DoneFlagStepNumber || !step.NeedsDoneFlag {
-		return &UnconfirmableStepError{StepNumber: s.DoneFlagStepNumber}
+	if step == nil || step.Number != s.StepNumberMarkedDone || !step.MustBeMarkedDone {
+		return &InvalidDoneFlagError{StepNumber: s.StepNumberMarkedDone}
 	}
 	s.recordCompleted(*step)
 	s.Progress.EarlierUnfinishedStep = nil
@@ -107,11 +107,11 @@ func (s *ClusterState) recordCompleted(step Step) {
 
 	switch step.Action {
 	case ActionStopControllers:
-		p.KubeControllers = ControllersStopped
+		p.KubeControllerShutdown = ControllersStopped
 	case ActionStartControllers:
-		p.KubeControllers = ControllersRestarted
+		p.KubeControllerShutdown = ControllersRestarted
 	case ActionRestoreConfig:
-		p.PeerURLsAwaitingConfigRestore = filterOut(p.PeerURLsAwaitingConfigRestore, func(peerURL string) bool {
+		p.PeerURLsWithTempConfig = filterOut(p.PeerURLsWithTempConfig, func(peerURL string) bool {
 			return peerURL == step.PeerURL
 		})
 	}
@@ -148,9 +148,9 @@ func (s *ClusterState) recordStepShown(step Step) {
 	case ActionSaveSnapshot:
 		p.SnapshotSource = step.Member
 	case ActionStopControllers:
-		p.KubeControllers = ControllersStopRequested
+		p.KubeControllerShutdown = ControllersStopRequested
 	case ActionStartControllers:
-		p.KubeControllers = ControllersStartRequested
+		p.KubeControllerShutdown = ControllersStartRequested
 	case ActionStart:
 		p.MembersAwaitingStart = unionIDs(p.MembersAwaitingStart, step.Member)
 	case ActionStartLearner:
@@ -169,9 +169,9 @@ func (s *ClusterState) recordStepShown(step Step) {
 	if s.InStatefulSet {
 		// All Pods share one configuration, which is restored only once, so record
 		// only the first change to it.
-		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.PeerURLsAwaitingConfigRestore) == 0
+		changesConfig = step.Action == ActionPrepareStatefulSet && len(p.PeerURLsWithTempConfig) == 0
 	}
-	if changesConfig && !slices.Contains(p.PeerURLsAwaitingConfigRestore, step.PeerURL) {
-		p.PeerURLsAwaitingConfigRestore = append(slices.Clone(p.PeerURLsAwaitingConfigRestore), step.PeerURL)
+	if changesConfig && !slices.Contains(p.PeerURLsWithTempConfig, step.PeerURL) {
+		p.PeerURLsWithTempConfig = append(slices.Clone(p.PeerURLsWithTempConfig), step.PeerURL)
 	}
 }

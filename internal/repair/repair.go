@@ -140,12 +140,12 @@ type ClusterState struct {
 	// any keys may leave it false, because [Progress.HasKubernetesData] retains
 	// what earlier runs found.
 	HasKubernetesData bool
-	// StartUndoesConfigChanges is true if the commands that start a member are
+	// StartCommandsUndoTempConfig is true if the commands that start a member are
 	// known to undo their temporary changes to its configuration themselves, as
 	// they do with systemd. The plan then contains no [ActionRestoreConfig]. The
 	// changes are still recorded in [Progress], because a later run may find that
 	// the members are run in another way.
-	StartUndoesConfigChanges bool
+	StartCommandsUndoTempConfig bool
 	// InStatefulSet is true if the members are the Pods of a StatefulSet. The
 	// plan then has steps for their volumes, and none for the Kubernetes
 	// controllers, which belong to the hosting cluster.
@@ -156,9 +156,9 @@ type ClusterState struct {
 	// ScanComplete is true if every key was compared on every reachable member,
 	// so that Divergences is complete for those members.
 	ScanComplete bool
-	// ScanUsedOldRevision is true if keys were compared at an old revision
+	// ScanMissedRecentWrites is true if keys were compared at an old revision
 	// because a member was behind, so that recent writes were not covered.
-	ScanUsedOldRevision bool
+	ScanMissedRecentWrites bool
 	// MonitorComplete is true if the members were monitored for long enough to
 	// confirm a divergence in revisions or leases.
 	MonitorComplete bool
@@ -166,10 +166,10 @@ type ClusterState struct {
 	// not all be read.
 	MembersWithUnreadableKeys []ID
 
-	// SnapshotTransfers lists the raft snapshots that members are known to have
+	// RaftSnapshotTransfers lists the raft snapshots that members are known to have
 	// sent. Sender and receiver count as one vote, because a snapshot carries
 	// the sender's corruption.
-	SnapshotTransfers []quorum.SnapshotTransfer
+	RaftSnapshotTransfers []quorum.SnapshotTransfer
 	// QuorumCaveat, if not empty, is a warning for the operator that the majority
 	// may agree only because one of its members sent a raft snapshot to another,
 	// which could not be ruled out.
@@ -181,11 +181,11 @@ type ClusterState struct {
 	// StoppedMembers lists members that the operator confirms will not restart on
 	// their own (--stopped).
 	StoppedMembers []ID
-	// DoneFlagStepNumber is the number of the step that the operator confirms to
+	// StepNumberMarkedDone is the number of the step that the operator confirms to
 	// have performed (--done), or zero. It must be the step that the operator was
-	// last instructed to perform, and that step must have [Step.NeedsDoneFlag] set.
-	// Confirming a completed step again has no effect.
-	DoneFlagStepNumber int
+	// last instructed to perform, and that step must have [Step.MustBeMarkedDone]
+	// set. Confirming a completed step again has no effect.
+	StepNumberMarkedDone int
 
 	// Now is the time of the current run.
 	Now time.Time
@@ -224,25 +224,25 @@ type Progress struct {
 	// Wiped lists the members that have lost their data directory and can
 	// therefore never start again.
 	Wiped []ID `json:"wiped,omitempty"`
-	// SnapshotTransfers lists the raft snapshots that members sent, or may have
+	// RaftSnapshotTransfers lists the raft snapshots that members sent, or may have
 	// sent, to each other. Sender and receiver count as one vote when members are
 	// compared. The transfers are persisted because etcd forgets them when it
 	// restarts.
-	SnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
-	// OverwrittenBySnapshot lists members whose data was to be kept, but was
+	RaftSnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
+	// OverwrittenByRaftSnapshot lists members whose data was to be kept, but was
 	// overwritten by a raft snapshot from a member marked for replacement. Such a
 	// member is normally replaced too. These were not, because no other member was
 	// reachable that is being kept and that predates the repair. The plan reports
-	// them as possible data loss; see [Plan.OverwrittenBySnapshot].
-	OverwrittenBySnapshot []ID `json:"overwritten,omitempty"`
+	// them as possible data loss; see [Plan.OverwrittenByRaftSnapshot].
+	OverwrittenByRaftSnapshot []ID `json:"overwritten,omitempty"`
 
 	// FullyScannedMembers lists the members whose keys have all been compared at
 	// some point during the repair.
 	FullyScannedMembers []ID `json:"fully_scanned,omitempty"`
-	// ScanUsedOldRevision is true if the last comparison of all keys ran at an
+	// ScanMissedRecentWrites is true if the last comparison of all keys ran at an
 	// old revision because a member was behind, and therefore did not cover recent
 	// writes.
-	ScanUsedOldRevision bool `json:"scan_stale,omitempty"`
+	ScanMissedRecentWrites bool `json:"scan_stale,omitempty"`
 	// UnresolvedDivergences lists the divergences among the voters that are not
 	// marked for replacement. Neither a majority nor the operator has decided yet
 	// which side of these is correct.
@@ -266,13 +266,13 @@ type Progress struct {
 	// rebootstrapped member. It is false if the repair only replaces members
 	// that are down.
 	DivergenceSeen bool `json:"divergence_seen,omitempty"`
-	// KubeControllers records whether the repair has stopped or restarted
+	// KubeControllerShutdown records whether the repair has stopped or restarted
 	// kube-controller-manager and kube-scheduler.
-	KubeControllers KubeControllerState `json:"controllers,omitempty"`
-	// PeerURLsAwaitingConfigRestore lists the peer URLs of the members whose Pod
+	KubeControllerShutdown KubeControllerShutdownPhase `json:"controllers,omitempty"`
+	// PeerURLsWithTempConfig lists the peer URLs of the members whose Pod
 	// manifest or systemd unit may contain temporary changes from a repair step.
 	// [ActionRestoreConfig] undoes those changes.
-	PeerURLsAwaitingConfigRestore []string `json:"changed_configs,omitempty"`
+	PeerURLsWithTempConfig []string `json:"changed_configs,omitempty"`
 	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
 	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
@@ -298,12 +298,12 @@ type Progress struct {
 	LearnerRestartRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// MajorityMayShareSnapshot is true if a run could not rule out that the
+	// MajorityMayNotBeIndependent is true if a run could not rule out that the
 	// majority agrees only because of a raft snapshot (see
 	// [ClusterState.QuorumCaveat]), while a member marked for replacement may have
 	// had unique data. It is persisted so that the step that removes the member can
 	// repeat the warning, although the divergence is no longer visible by then.
-	MajorityMayShareSnapshot bool `json:"majority_unverified,omitempty"`
+	MajorityMayNotBeIndependent bool `json:"majority_unverified,omitempty"`
 }
 
 // Validate returns an error if p refers to members that it does not describe.
@@ -312,7 +312,7 @@ func (p *Progress) Validate() error {
 	if len(p.LastMemberList) == 0 {
 		return errors.New("the member list is empty")
 	}
-	for _, id := range slices.Concat(p.LastMemberList, p.OverwrittenBySnapshot) {
+	for _, id := range slices.Concat(p.LastMemberList, p.OverwrittenByRaftSnapshot) {
 		if !slices.ContainsFunc(p.KnownMembers, hasID(id)) {
 			return fmt.Errorf("unknown member %s", id)
 		}
@@ -342,7 +342,7 @@ func (s *ClusterState) IsResolvedWithoutRepair() bool {
 	if !s.ScanComplete || len(s.Divergences) > 0 {
 		return false
 	}
-	if s.Progress.KubeControllers.MayBeStopped() || len(s.Progress.PeerURLsAwaitingConfigRestore) > 0 {
+	if s.Progress.KubeControllerShutdown.MightStillBeStopped() || len(s.Progress.PeerURLsWithTempConfig) > 0 {
 		return false
 	}
 	preliminary := []Action{
@@ -433,9 +433,9 @@ func (a Action) getsStepNumber() bool {
 	return a != ActionFullScan && a != ActionWaitForSync && a != ActionDone
 }
 
-// needsDoneFlag reports whether the effect of this action cannot be observed,
-// so that the operator has to confirm the step with --done.
-func (a Action) needsDoneFlag() bool {
+// mustBeMarkedDone reports whether the effect of this action cannot be
+// observed, so that the operator has to confirm the step with --done.
+func (a Action) mustBeMarkedDone() bool {
 	switch a {
 	case ActionBackUpDataDir, ActionStopControllers, ActionStartControllers, ActionRestoreConfig,
 		ActionCopyDatabase, ActionRetainVolume, ActionPrepareStatefulSet:
@@ -475,10 +475,10 @@ type Step struct {
 	// RisksDataOrQuorum is true if the step can lose data or quorum, so that
 	// the operator has to confirm it by typing the member's name.
 	RisksDataOrQuorum bool `json:"risks_data_or_quorum,omitempty"`
-	// NeedsDoneFlag is true if the effect of the step cannot be observed, so that
-	// the operator has to confirm it with --done. The step is complete once
-	// [ClusterState.DoneFlagStepNumber] names it.
-	NeedsDoneFlag bool `json:"needs_confirmation,omitempty"`
+	// MustBeMarkedDone is true if the effect of the step cannot be observed, so
+	// that the operator has to confirm it with --done. The step is complete once
+	// [ClusterState.StepNumberMarkedDone] names it.
+	MustBeMarkedDone bool `json:"needs_confirmation,omitempty"`
 
 	// The remaining fields are set only in [Plan.NextStep].
 
@@ -487,9 +487,9 @@ type Step struct {
 	IsReversible bool `json:"-"`
 	// RequiredDiskBytes estimates the free disk space that the step needs.
 	RequiredDiskBytes int64 `json:"-"`
-	// Choices lists the flags that the operator may pass to the next run,
+	// FlagsByOutcome lists the flags that the operator may pass to the next run,
 	// depending on the outcome of the step.
-	Choices []FollowUpFlagChoice `json:"-"`
+	FlagsByOutcome []StepOutcomeFlags `json:"-"`
 }
 
 // HasWarning reports whether the step carries the given warning.
@@ -501,18 +501,18 @@ func (s *Step) addWarning(w Warning) {
 	}
 }
 
-// FollowUpFlagChoice pairs a possible outcome of a step with the flag that
+// StepOutcomeFlags pairs a possible outcome of a step with the flag that
 // reports that outcome to the next run. The operator chooses the pair that
 // matches what happened.
-type FollowUpFlagChoice struct {
+type StepOutcomeFlags struct {
 	Outcome Outcome
 	// AgreeingMembers lists the running members that the outcome is about. It is
 	// empty if the outcome is about the step's member.
 	AgreeingMembers []ID
 	// MembersToKeep lists the members to pass to --keep.
 	MembersToKeep []ID
-	// MemberToReportStopped, if not zero, is the member to pass to --stopped, which
+	// StoppedFlagMember, if not zero, is the member to pass to --stopped, which
 	// declares that the member is down and will not restart on its own. A choice
 	// sets either this field or MembersToKeep.
-	MemberToReportStopped ID
+	StoppedFlagMember ID
 }

@@ -36,13 +36,13 @@ func TestIsResolvedWithoutRepair(t *testing.T) {
 		"the controllers may be stopped": {
 			state: ClusterState{
 				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, KubeControllers: ControllersStopRequested},
+				Progress: Progress{KnownMembers: all, KubeControllerShutdown: ControllersStopRequested},
 			},
 		},
 		"a configuration may have been changed": {
 			state: ClusterState{
 				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, PeerURLsAwaitingConfigRestore: []string{e3.PeerURL}},
+				Progress: Progress{KnownMembers: all, PeerURLsWithTempConfig: []string{e3.PeerURL}},
 			},
 		},
 		"a divergence remains": {

@@ -58,7 +58,7 @@ func (s *ClusterState) selectReplacements() error {
 // and which could not be read.
 func (s *ClusterState) recordScanCoverage() {
 	if s.ScanComplete {
-		s.Progress.ScanUsedOldRevision = s.ScanUsedOldRevision
+		s.Progress.ScanMissedRecentWrites = s.ScanMissedRecentWrites
 		var scanned []ID
 		for _, m := range s.Members {
 			if m.Reachable {
@@ -191,7 +191,7 @@ func (s *ClusterState) restoreUnresolved() {
 // out only if the member itself, or every other voter, has been running
 // continuously since then and would therefore still report it.
 func (s *ClusterState) inferSnapshotTransfers() {
-	s.Progress.SnapshotTransfers = slices.Clone(s.Progress.SnapshotTransfers)
+	s.Progress.RaftSnapshotTransfers = slices.Clone(s.Progress.RaftSnapshotTransfers)
 	if len(s.Progress.UnresolvedDivergences) == 0 {
 		return
 	}
@@ -232,8 +232,8 @@ func (s *ClusterState) assumeTransfersTo(receiver ID) {
 					continue
 				}
 				transfer := SnapshotTransfer{From: sender, To: receiver}
-				if !slices.Contains(s.Progress.SnapshotTransfers, transfer) {
-					s.Progress.SnapshotTransfers = append(s.Progress.SnapshotTransfers, transfer)
+				if !slices.Contains(s.Progress.RaftSnapshotTransfers, transfer) {
+					s.Progress.RaftSnapshotTransfers = append(s.Progress.RaftSnapshotTransfers, transfer)
 				}
 			}
 		}
@@ -298,8 +298,8 @@ func (s *ClusterState) attributeDivergences() []ID {
 // forgotten.
 func (s *ClusterState) quorumConfig() verify.QuorumConfig {
 	config := verify.QuorumConfig{VotersUnknown: s.VotersUnknown}
-	config.Transfers = slices.Clone(s.SnapshotTransfers)
-	for _, t := range s.Progress.SnapshotTransfers {
+	config.Transfers = slices.Clone(s.RaftSnapshotTransfers)
+	for _, t := range s.Progress.RaftSnapshotTransfers {
 		config.Transfers = append(config.Transfers, quorum.SnapshotTransfer{From: t.From, To: t.To})
 	}
 	for _, m := range s.Members {
@@ -331,9 +331,9 @@ func (s *ClusterState) markWiped() {
 // own data remains unmarked. Transfers that were recorded earlier mark no
 // member, because they may predate the corruption.
 func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
-	recorded := s.Progress.SnapshotTransfers
-	s.Progress.SnapshotTransfers = slices.Clone(recorded)
-	for _, observed := range s.SnapshotTransfers {
+	recorded := s.Progress.RaftSnapshotTransfers
+	s.Progress.RaftSnapshotTransfers = slices.Clone(recorded)
+	for _, observed := range s.RaftSnapshotTransfers {
 		transfer := SnapshotTransfer{From: observed.From, To: observed.To}
 		if slices.Contains(recorded, transfer) {
 			continue
@@ -348,7 +348,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 			})
 			if !hasOtherOriginal {
 				if s.hasMember(func(m Member) bool { return m.ID == transfer.To && s.isKept(m) }) {
-					s.Progress.OverwrittenBySnapshot = unionIDs(s.Progress.OverwrittenBySnapshot, transfer.To)
+					s.Progress.OverwrittenByRaftSnapshot = unionIDs(s.Progress.OverwrittenByRaftSnapshot, transfer.To)
 				}
 				// Leave the transfer unrecorded, so that a later run considers it again
 				// when another member with the data to keep is reachable.
@@ -356,7 +356,7 @@ func (s *ClusterState) markSnapshotReceivers(previouslyMarked []ID) {
 			}
 			s.Progress.MembersToReplace = unionIDs(s.Progress.MembersToReplace, transfer.To)
 		}
-		s.Progress.SnapshotTransfers = append(s.Progress.SnapshotTransfers, transfer)
+		s.Progress.RaftSnapshotTransfers = append(s.Progress.RaftSnapshotTransfers, transfer)
 	}
 }
 

@@ -23,9 +23,9 @@ type rule struct {
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
 	{"confirm that divergence persists", (*ClusterState).confirmDivergencePersists},
-	{"save snapshot before early stop", onlyBeforeEarlyMemberStop((*ClusterState).saveSnapshot)},
-	{"move leader before early stop", onlyBeforeEarlyMemberStop((*ClusterState).moveLeader)},
-	{"stop replaced member early", (*ClusterState).stopReplacedMemberEarly},
+	{"save snapshot before early stop", onlyIfReplacedMemberCanStop((*ClusterState).saveSnapshot)},
+	{"move leader before early stop", onlyIfReplacedMemberCanStop((*ClusterState).moveLeader)},
+	{"stop replaced member early", (*ClusterState).stopReplacedIfQuorumRemains},
 	{"stop controllers", (*ClusterState).stopKubeControllers},
 	{"request full scan", (*ClusterState).requestFullScan},
 	{"start member to regain a leader", (*ClusterState).startToRegainLeader},
@@ -66,7 +66,7 @@ func (s *ClusterState) nextStep(rules []rule) Step {
 // withConfirmationRequirements returns step with the fields set that specify
 // what the operator has to confirm, before and after performing it.
 func (s *ClusterState) withConfirmationRequirements(step Step) Step {
-	step.NeedsDoneFlag = step.Action.needsDoneFlag()
+	step.MustBeMarkedDone = step.Action.mustBeMarkedDone()
 	switch step.Action {
 	case ActionStop:
 		step.AllowsQuorumLoss = !s.hasInSyncQuorumWithout(step.Member)
@@ -121,8 +121,8 @@ func (s *ClusterState) confirmDivergencePersists() *Step {
 	return newStep(ActionFullScan, m, ReasonKeysNowEqual)
 }
 
-// stopReplacedMemberEarly proposes to stop a member marked for replacement if
-// the cluster keeps its quorum without it. Every write that the member
+// stopReplacedIfQuorumRemains proposes to stop a member marked for replacement
+// if the cluster keeps its quorum without it. Every write that the member
 // acknowledges may be lost, so the rule does not wait for a comparison of all
 // keys, for the Kubernetes controllers to be stopped, or for a decision about
 // other members.
@@ -132,7 +132,7 @@ func (s *ClusterState) confirmDivergencePersists() *Step {
 // and nothing is removed until the disagreement is resolved. If such a
 // disagreement is known already, the comparison comes first, because it may
 // change which member is considered wrong.
-func (s *ClusterState) stopReplacedMemberEarly() *Step {
+func (s *ClusterState) stopReplacedIfQuorumRemains() *Step {
 	step := s.stopReplaced()
 	if step == nil || !s.keptHaveQuorum() {
 		return nil
@@ -153,12 +153,12 @@ func (s *ClusterState) stopReplacedMemberEarly() *Step {
 	return step
 }
 
-// onlyBeforeEarlyMemberStop returns a rule that calls proposeStep only if
-// stopReplacedMemberEarly would propose a step, and that proposes nothing
+// onlyIfReplacedMemberCanStop returns a rule that calls proposeStep only if
+// stopReplacedIfQuorumRemains would propose a step, and that proposes nothing
 // otherwise.
-func onlyBeforeEarlyMemberStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
+func onlyIfReplacedMemberCanStop(proposeStep func(*ClusterState) *Step) func(*ClusterState) *Step {
 	return func(s *ClusterState) *Step {
-		if s.stopReplacedMemberEarly() == nil {
+		if s.stopReplacedIfQuorumRemains() == nil {
 			return nil
 		}
 		return proposeStep(s)
@@ -203,7 +203,7 @@ func (s *ClusterState) requestFullScan() *Step {
 	// The last full scan may have run at an old revision because a member was
 	// behind. If that member is gone or has caught up, a new scan can cover the
 	// recent writes.
-	canScanRecentWrites := s.Progress.ScanUsedOldRevision && !s.ScanUsedOldRevision
+	canScanRecentWrites := s.Progress.ScanMissedRecentWrites && !s.ScanMissedRecentWrites
 	unscanned := s.findMember(func(m Member) bool {
 		return s.isKeptAndReachable(m) &&
 			(canScanRecentWrites || !slices.Contains(s.Progress.FullyScannedMembers, m.ID))
@@ -282,7 +282,7 @@ func (s *ClusterState) askOperatorToChoose() *Step {
 		isWithinGroup := func(t SnapshotTransfer) bool {
 			return slices.Contains(group, t.From) && slices.Contains(group, t.To)
 		}
-		if slices.ContainsFunc(s.Progress.SnapshotTransfers, isWithinGroup) {
+		if slices.ContainsFunc(s.Progress.RaftSnapshotTransfers, isWithinGroup) {
 			step.addWarning(WarningSharedVote)
 		}
 	}
@@ -572,10 +572,10 @@ func (s *ClusterState) addLearner() *Step {
 // guardQuorum waits until they are in sync. The restart then interrupts writes
 // only in a cluster of fewer than three members, where that is unavoidable.
 func (s *ClusterState) restoreOriginalConfig() *Step {
-	if s.StartUndoesConfigChanges {
+	if s.StartCommandsUndoTempConfig {
 		return nil
 	}
-	for _, peerURL := range s.Progress.PeerURLsAwaitingConfigRestore {
+	for _, peerURL := range s.Progress.PeerURLsWithTempConfig {
 		if m := s.findMember(hasPeerURL(peerURL)); m != nil {
 			return newStep(ActionRestoreConfig, m, ReasonConfigChanged)
 		}

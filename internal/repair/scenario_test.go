@@ -90,7 +90,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "plan":
 		s.state.Keep = optionalIDsArg(t, d, "keep")
 		s.state.StoppedMembers = optionalIDsArg(t, d, "stopped")
-		d.MaybeScanArgs(t, "done", &s.state.DoneFlagStepNumber)
+		d.MaybeScanArgs(t, "done", &s.state.StepNumberMarkedDone)
 		return s.planAndFormat()
 	case "complete":
 		n := 1
@@ -126,7 +126,7 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 	if flag := map[string]*bool{
 		"alarm":       &state.CorruptAlarm,
 		"kubernetes":  &state.HasKubernetesData,
-		"systemd":     &state.StartUndoesConfigChanges,
+		"systemd":     &state.StartCommandsUndoTempConfig,
 		"statefulset": &state.InStatefulSet,
 	}[d.Cmd]; flag != nil {
 		*flag = true
@@ -179,10 +179,10 @@ func (s *scenario) updateState(t *testing.T, d *datadriven.TestData) {
 		state.ScanComplete = false
 	case "snapshot-sent":
 		ids := idsOf(memberNames())
-		state.SnapshotTransfers = append(state.SnapshotTransfers,
+		state.RaftSnapshotTransfers = append(state.RaftSnapshotTransfers,
 			quorum.SnapshotTransfer{From: ids[0], To: ids[1]})
 	case "forget-snapshots":
-		state.SnapshotTransfers = nil
+		state.RaftSnapshotTransfers = nil
 	case "snapshot-history-unknown":
 		state.QuorumCaveat = "whether one of " + strings.Join(memberNames(), ", ") + " is only a copy of another"
 	case "restarted":
@@ -239,8 +239,8 @@ func optionalIDsArg(t *testing.T, d *datadriven.TestData, key string) []ID {
 // performNextStep applies the effect of the next step. Unlike the planner's
 // prediction, it gives a new learner a permanent ID.
 func (s *scenario) performNextStep() {
-	if s.nextStep.NeedsDoneFlag {
-		s.state.DoneFlagStepNumber = s.nextStep.Number
+	if s.nextStep.MustBeMarkedDone {
+		s.state.StepNumberMarkedDone = s.nextStep.Number
 		return
 	}
 	s.state.applyExpectedEffect(s.nextStep)
@@ -260,7 +260,7 @@ func (s *scenario) planAndFormat() string {
 	s.state.Progress = progress
 	s.state.Keep = nil
 	s.state.StoppedMembers = nil
-	s.state.DoneFlagStepNumber = 0
+	s.state.StepNumberMarkedDone = 0
 	if keepErr, ok := errors.AsType[*InvalidKeepFlagError](err); ok {
 		words := fmt.Sprintf("error: %s %s %s", keepErr.Problem, formatIDs(keepErr.RejectedMember),
 			keepErr.DivergenceSubject)
@@ -290,8 +290,8 @@ func formatPlan(plan Plan) string {
 	if len(plan.KnownLostKeyNames) > 0 {
 		fmt.Fprintf(&b, "lost keys: %s\n", strings.Join(plan.KnownLostKeyNames, ", "))
 	}
-	if len(plan.OverwrittenBySnapshot) > 0 {
-		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.OverwrittenBySnapshot...))
+	if len(plan.OverwrittenByRaftSnapshot) > 0 {
+		fmt.Fprintf(&b, "overwritten: %s\n", formatIDs(plan.OverwrittenByRaftSnapshot...))
 	}
 	for _, step := range plan.CompletedSteps {
 		fmt.Fprintf(&b, "done  %s\n", formatAction(step))
@@ -300,10 +300,10 @@ func formatPlan(plan Plan) string {
 	for _, w := range plan.NextStep.Warnings {
 		fmt.Fprintf(&b, "        warning: %s\n", w)
 	}
-	for _, c := range plan.NextStep.Choices {
+	for _, c := range plan.NextStep.FlagsByOutcome {
 		flag := "--keep=" + formatIDs(c.MembersToKeep...)
-		if c.MemberToReportStopped != 0 {
-			flag = "--stopped=" + formatIDs(c.MemberToReportStopped)
+		if c.StoppedFlagMember != 0 {
+			flag = "--stopped=" + formatIDs(c.StoppedFlagMember)
 		}
 		fmt.Fprintf(&b, "        if %s: %s\n",
 			strings.TrimSpace(string(c.Outcome)+" "+formatIDs(c.AgreeingMembers...)), flag)
@@ -329,7 +329,7 @@ func formatStep(step Step) string {
 	if step.RisksDataOrQuorum {
 		text += " risky"
 	}
-	if step.NeedsDoneFlag {
+	if step.MustBeMarkedDone {
 		text += " needs-confirmation"
 	}
 	return text

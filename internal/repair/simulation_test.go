@@ -266,7 +266,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 		state.CorruptAlarm = false
 	}
 	state.Progress = o.progress
-	state.DoneFlagStepNumber = o.confirmedStep
+	state.StepNumberMarkedDone = o.confirmedStep
 	o.confirmedStep = 0
 	return state, true
 }
@@ -327,7 +327,7 @@ func (o *simulatedOperator) advanceCrashLoops() {
 // performStep carries out step, and reports the outcome with --keep or
 // --stopped if the step offers a choice that applies.
 func (o *simulatedOperator) performStep(state ClusterState, step Step) {
-	if step.NeedsDoneFlag {
+	if step.MustBeMarkedDone {
 		// The operator may forget to confirm the step.
 		if o.performUnobservableStep(step) && !o.isDisturbedOneIn(4) {
 			o.confirmedStep = step.Number
@@ -362,7 +362,7 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 	if step.Action == ActionStart && o.runningData(step.Member) == nil {
 		o.lastFailedStart = step.Member
 	}
-	if len(step.Choices) == 0 {
+	if len(step.FlagsByOutcome) == 0 {
 		return
 	}
 	switch {
@@ -370,10 +370,10 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 		// After three attempts, conclude that the member will never start.
 		o.failedStarts[step.Member]++
 		if o.failedStarts[step.Member] > 2 {
-			o.applyChoice(state, step.Choices[o.rng.IntN(len(step.Choices))])
+			o.applyChoice(state, step.FlagsByOutcome[o.rng.IntN(len(step.FlagsByOutcome))])
 		}
 	case step.Action == ActionStop && o.stopSucceeded(cmd):
-		o.applyChoice(state, step.Choices[0])
+		o.applyChoice(state, step.FlagsByOutcome[0])
 	}
 }
 
@@ -444,13 +444,13 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 }
 
 // applyChoice plans again with the flags of choice.
-func (o *simulatedOperator) applyChoice(state ClusterState, choice FollowUpFlagChoice) {
+func (o *simulatedOperator) applyChoice(state ClusterState, choice StepOutcomeFlags) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
 		if slices.Contains(choice.MembersToKeep, m.ID) {
 			keep = append(keep, m.ID)
 		}
-		if choice.MemberToReportStopped == m.ID {
+		if choice.StoppedFlagMember == m.ID {
 			stopped = []ID{m.ID}
 		}
 	}

@@ -91,7 +91,7 @@ func (s *ClusterState) reachableLeader() *Member {
 // allMembersAgree reports whether every member is reachable and a complete,
 // up-to-date scan found no divergence.
 func (s *ClusterState) allMembersAgree() bool {
-	if !s.ScanComplete || s.ScanUsedOldRevision {
+	if !s.ScanComplete || s.ScanMissedRecentWrites {
 		return false
 	}
 	if len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0 {

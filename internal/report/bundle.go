@@ -5,8 +5,8 @@ package report
 type DiagnosticBundle struct {
 	// Path is the directory that holds the bundle.
 	Path string `json:"path"`
-	// Complete is true if every file has been collected.
-	Complete bool `json:"complete"`
+	// AllFilesCollected is true if every file has been collected.
+	AllFilesCollected bool `json:"complete"`
 	// SizeBytes is the total size of the collected files in bytes.
 	SizeBytes int64 `json:"size_bytes"`
 	// MissingFiles lists the files that could not be collected, relative to the

@@ -211,15 +211,15 @@ type RepairStep struct {
 	// has to pick one of the commands in choices instead, or if the repair cannot
 	// continue.
 	FollowUpCommand string `json:"next_command,omitempty"`
-	// OutcomeChoices lists the follow-up commands for outcomes that only the
+	// CommandsByOutcome lists the follow-up commands for outcomes that only the
 	// operator can observe. At most one applies, and their order is not a
 	// recommendation.
-	OutcomeChoices List[RepairOutcomeChoice] `json:"choices"`
+	CommandsByOutcome List[StepOutcomeCommand] `json:"choices"`
 }
 
-// A RepairOutcomeChoice is a follow-up command that reports an outcome of a
+// A StepOutcomeCommand is a follow-up command that reports an outcome of a
 // step.
-type RepairOutcomeChoice struct {
+type StepOutcomeCommand struct {
 	// Outcome identifies the outcome to which the choice applies.
 	Outcome RepairStepOutcome `json:"outcome"`
 	// OutcomeDescription describes the outcome of the repair step in words, as
@@ -236,9 +236,9 @@ type RepairOutcomeChoice struct {
 	// ReplaceMemberIDs lists the IDs of the members that the repair replaces if
 	// the operator runs the command of this choice.
 	ReplaceMemberIDs List[string] `json:"replace"`
-	// MemberIDToReportStopped is the member ID that the command passes to
+	// StoppedFlagMemberID is the member ID that the command passes to
 	// --stopped, if any.
-	MemberIDToReportStopped string `json:"stopped,omitempty"`
+	StoppedFlagMemberID string `json:"stopped,omitempty"`
 	// Command is the complete command line.
 	Command string `json:"command"`
 }

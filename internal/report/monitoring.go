@@ -12,15 +12,15 @@ type MonitoringStatus struct {
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
 	// RecentWrites says how many recent client writes were verified. It is absent
 	// if the consistency checks are disabled.
-	RecentWrites *RecentWriteCounts `json:"recent_writes,omitempty"`
+	RecentWrites *WriteVerificationCounts `json:"recent_writes,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
 	// Violations lists the latest logged violation of each guarantee and reason
 	// since the instance started. Violations do not affect the status.
 	Violations List[Violation] `json:"violations"`
-	// DivergenceLogStorageNote says in a sentence where the divergence log is
+	// DivergenceLogLocationText says in a sentence where the divergence log is
 	// stored.
-	DivergenceLogStorageNote string `json:"divergence_log,omitempty"`
+	DivergenceLogLocationText string `json:"divergence_log,omitempty"`
 }
 
 // A ServeMode says whether an instance relays client traffic.
@@ -52,10 +52,11 @@ type FullScanStatus struct {
 	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
 }
 
-// RecentWriteCounts counts the gRPC write requests that an instance relayed
-// recently. A request counts once, however many keys it writes. The last few
-// seconds are left out, because those requests are usually still being checked.
-type RecentWriteCounts struct {
+// WriteVerificationCounts counts the gRPC write requests that an instance
+// relayed recently. A request counts once, however many keys it writes. The
+// last few seconds are left out, because those requests are usually still being
+// checked.
+type WriteVerificationCounts struct {
 	// WindowSeconds is the length of the period that the counts cover.
 	WindowSeconds int64 `json:"window_seconds"`
 	// Observed is the number of Put, DeleteRange and Txn requests, except those

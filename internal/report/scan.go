@@ -37,7 +37,7 @@ type Snapshot struct {
 	// name of the member that it came from.
 	Name string `json:"name"`
 	// Status is the result for this file.
-	Status SnapshotStatus `json:"status"`
+	Status SnapshotCheckStatus `json:"status"`
 	// SizeBytes is the size of the file in bytes, if it is known.
 	SizeBytes int64 `json:"size_bytes,omitempty"`
 	// Revision is the latest revision in the file, if it is known.
@@ -54,17 +54,17 @@ type Snapshot struct {
 	Comparison *SnapshotComparison `json:"comparison,omitempty"`
 }
 
-// A SnapshotStatus is the result for one snapshot file.
-type SnapshotStatus string
+// A SnapshotCheckStatus is the result for one snapshot file.
+type SnapshotCheckStatus string
 
 const (
 	// SnapshotOK means that no problem was found in the file.
-	SnapshotOK SnapshotStatus = "ok"
+	SnapshotOK SnapshotCheckStatus = "ok"
 	// SnapshotDivergent means that the file differs from other files or from the
 	// cluster.
-	SnapshotDivergent SnapshotStatus = "divergent"
+	SnapshotDivergent SnapshotCheckStatus = "divergent"
 	// SnapshotDamaged means that the file is corrupt, truncated or empty.
-	SnapshotDamaged SnapshotStatus = "damaged"
+	SnapshotDamaged SnapshotCheckStatus = "damaged"
 	// SnapshotUnverified means that the file could not be read or compared.
-	SnapshotUnverified SnapshotStatus = "unverified"
+	SnapshotUnverified SnapshotCheckStatus = "unverified"
 )

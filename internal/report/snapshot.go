@@ -34,9 +34,9 @@ type SnapshotComparison struct {
 	// KeysAffectedByRestore counts the compared keys that restoring the snapshot
 	// would create, update or delete.
 	KeysAffectedByRestore int64 `json:"keys_affected_by_restore"`
-	// LastCommonRevision is the last revision that both sides have in common. It is
-	// present only if their histories have forked.
-	LastCommonRevision int64 `json:"fork_revision,omitempty"`
+	// LastRevisionBeforeFork is the last revision that both sides have in common.
+	// It is present only if their histories have forked.
+	LastRevisionBeforeFork int64 `json:"fork_revision,omitempty"`
 	// ChangesSinceSnapshot lists the keys that have changed since the snapshot was
 	// taken, up to
 	// --limit. It is empty unless --changes is set.

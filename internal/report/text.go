@@ -134,7 +134,7 @@ func (r *Report) differenceLines(opts TextOptions) []string {
 		}
 		for _, g := range listed[i-1].AgreeingGroups {
 			lines = append(lines,
-				escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.StateDescription))
+				escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.DataDescription))
 		}
 	}
 	return append(lines, r.omittedDifferenceLines(listed, verbose)...)
@@ -255,7 +255,7 @@ func (r *Report) describeProblem(d Difference) string {
 	for _, g := range d.AgreeingGroups {
 		if hasMajority && slices.Equal(g.MemberIDs, d.DivergentMemberIDs) &&
 			slices.Equal(g.SnapshotNames, d.DivergentSnapshotNames) {
-			return g.StateDescription
+			return g.DataDescription
 		}
 	}
 	return "differs"

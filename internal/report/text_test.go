@@ -25,8 +25,8 @@ func newDivergentReport() *Report {
 		r.Differences = append(r.Differences, Difference{
 			Type: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
 			AgreeingGroups: []AgreeingGroup{
-				{MemberIDs: []string{"a2", "a3"}, Record: majority, StateDescription: DescribeKeyMetadata(majority)},
-				{MemberIDs: []string{"a1"}, Record: minority, StateDescription: DescribeKeyMetadata(minority)},
+				{MemberIDs: []string{"a2", "a3"}, Record: majority, DataDescription: DescribeKeyMetadata(majority)},
+				{MemberIDs: []string{"a1"}, Record: minority, DataDescription: DescribeKeyMetadata(minority)},
 			},
 		})
 	}
@@ -76,7 +76,7 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 	r.Summary = hostile
 	r.Members[0].Name = hostile
 	r.Differences[20].Key = hostile
-	r.Differences[20].AgreeingGroups[0].StateDescription = hostile
+	r.Differences[20].AgreeingGroups[0].DataDescription = hostile
 	r.Snapshots = []Snapshot{{Name: hostile, Status: SnapshotOK}}
 	r.Warn(Notice{Message: hostile})
 

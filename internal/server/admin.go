@@ -97,9 +97,9 @@ func (s *server) statusReport() *report.Report {
 
 		traffic := &r.Monitoring.Traffic
 		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.detector.TrafficCounts()
-		r.Monitoring.DivergenceLogStorageNote = s.recorder.describeLogLocation(s.cfg.DataDir)
+		r.Monitoring.DivergenceLogLocationText = s.recorder.describeLogLocation(s.cfg.DataDir)
 		if s.recorder.eventLog.Err() != nil {
-			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogStorageNote))
+			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogLocationText))
 		}
 	}
 
@@ -110,7 +110,7 @@ func (s *server) statusReport() *report.Report {
 	if s.proxy != nil {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 	}
-	if s.members.MembersRejectStatus() {
+	if s.members.ReachableMembersRejectStatus() {
 		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
 			"balances clients over the endpoints that are alive. It cannot recognize a wiped, restored or "+
 			"divergent member until the members accept its credentials."))

@@ -36,9 +36,9 @@ const (
 // mode 0600, like the secret in hash.key. Neither clients nor the durability
 // check wait for the file to be written.
 type durabilityCheckpointFile struct {
-	path     string
-	log      *slog.Logger
-	redactor *redact.Redactor
+	path             string
+	log              *slog.Logger
+	savedKeyRedactor *redact.Redactor
 
 	// lastSaved is the checkpoint that was last written to the file, or loaded
 	// from it at startup.
@@ -62,9 +62,9 @@ func (s *server) startDurabilityCheckpointing(ctx context.Context, wg *sync.Wait
 		return
 	}
 	f := &durabilityCheckpointFile{
-		path:     filepath.Join(s.cfg.DataDir, "durability.json"),
-		log:      s.log,
-		redactor: s.redactor,
+		path:             filepath.Join(s.cfg.DataDir, "durability.json"),
+		log:              s.log,
+		savedKeyRedactor: s.redactor,
 	}
 	checker := s.detector.GuaranteeChecker()
 
@@ -124,8 +124,8 @@ func (f *durabilityCheckpointFile) runWriter(ctx context.Context, latest func() 
 // redacted in reports, because they contain the key's full name and a hash of
 // its value.
 func (f *durabilityCheckpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
-	hasRedactedKey := func(record guarantee.RecordedKeyState) bool {
-		return f.redactor.ShouldRedact(string(record.Key))
+	hasRedactedKey := func(record guarantee.CheckpointKeyState) bool {
+		return f.savedKeyRedactor.ShouldRedact(string(record.Key))
 	}
 	if slices.ContainsFunc(checkpoint.RecordedKeyStates, hasRedactedKey) {
 		checkpoint.RecordedKeyStates = nil

@@ -20,14 +20,14 @@ import (
 var testCheckpoint = guarantee.DurabilityCheckpoint{
 	PinLineageID:   1<<62 + 1,
 	QuorumRevision: 700,
-	RecordedKeyStates: []guarantee.RecordedKeyState{
-		{Key: []byte("<\xff>"), Revision: 7, State: guarantee.KeyState{Version: 1}},
+	RecordedKeyStates: []guarantee.CheckpointKeyState{
+		{Key: []byte("<\xff>"), ReadAtRevision: 7, State: guarantee.KeyState{Version: 1}},
 	},
 }
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 	file := durabilityCheckpointFile{
-		path: filepath.Join(t.TempDir(), "data", "durability.json"), redactor: redact.New(nil, false),
+		path: filepath.Join(t.TempDir(), "data", "durability.json"), savedKeyRedactor: redact.New(nil, false),
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -44,14 +44,14 @@ func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 	for _, key := range []string{"/registry/secrets/default/token", "/private/name"} {
 		checkpoint := testCheckpoint
-		checkpoint.RecordedKeyStates = []guarantee.RecordedKeyState{{Key: []byte(key), Revision: 6},
-			{Key: []byte(key), Revision: 7}}
+		checkpoint.RecordedKeyStates = []guarantee.CheckpointKeyState{{Key: []byte(key), ReadAtRevision: 6},
+			{Key: []byte(key), ReadAtRevision: 7}}
 
 		// An earlier process, with other --redact-keys, has saved the records.
 		file := durabilityCheckpointFile{
-			path:      filepath.Join(t.TempDir(), "durability.json"),
-			redactor:  redact.New([]string{"/private/"}, false),
-			lastSaved: checkpoint,
+			path:             filepath.Join(t.TempDir(), "durability.json"),
+			savedKeyRedactor: redact.New([]string{"/private/"}, false),
+			lastSaved:        checkpoint,
 		}
 		if err := writeCheckpointFile(file.path, checkpoint); err != nil {
 			t.Fatal(err)
@@ -93,9 +93,9 @@ func TestReadCheckpointFile_RejectsDamage(t *testing.T) {
 func TestCheckpointFile_RetriesAndLogsFailureOnce(t *testing.T) {
 	var log testkit.LogBuffer
 	file := durabilityCheckpointFile{
-		path:     filepath.Join(t.TempDir(), "durability.json"),
-		log:      slog.New(slog.NewTextHandler(&log, nil)),
-		redactor: redact.New(nil, false),
+		path:             filepath.Join(t.TempDir(), "durability.json"),
+		log:              slog.New(slog.NewTextHandler(&log, nil)),
+		savedKeyRedactor: redact.New(nil, false),
 	}
 	if err := os.Mkdir(file.path, 0o700); err != nil {
 		t.Fatal(err)

@@ -18,7 +18,7 @@ func (s *server) newDetector() *shadow.Detector {
 
 		CheckWatchCompleteness: s.cfg.CheckWatchCompleteness,
 	}, s.members)
-	s.registerer.MustRegister(incidentCollector{snapshot: detector.Incident().Status})
+	s.registerer.MustRegister(incidentMetricsCollector{snapshot: detector.Incident().Status})
 	return detector
 }
 

@@ -32,15 +32,15 @@ var (
 		nil, nil)
 )
 
-// An incidentCollector exports the state of an incident as metrics.
-type incidentCollector struct {
+// An incidentMetricsCollector exports the state of an incident as metrics.
+type incidentMetricsCollector struct {
 	// snapshot returns the current state of the incident. It is set to
 	// [incident.Tracker.Status].
 	snapshot func(now time.Time) incident.Snapshot
 }
 
 // Describe implements [prometheus.Collector].
-func (c incidentCollector) Describe(out chan<- *prometheus.Desc) {
+func (c incidentMetricsCollector) Describe(out chan<- *prometheus.Desc) {
 	out <- memberDivergentDesc
 	out <- divergentKeysDesc
 	out <- revisionOffsetDesc
@@ -50,7 +50,7 @@ func (c incidentCollector) Describe(out chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector]. Consistent members have series
 // too, so that queries can distinguish them from members without data.
-func (c incidentCollector) Collect(out chan<- prometheus.Metric) {
+func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 	snapshot := c.snapshot(time.Now())
 
 	members := map[quorum.MemberID]incident.MemberSummary{}

@@ -42,7 +42,7 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 			`parallax_divergence_without_majority 1`,
 		}},
 	} {
-		collector := incidentCollector{snapshot: func(time.Time) incident.Snapshot {
+		collector := incidentMetricsCollector{snapshot: func(time.Time) incident.Snapshot {
 			all := []incident.Member{{ID: 1, Name: "m1"}, {ID: 2}, {ID: 3, Name: "m\xff"}}
 			return incident.Snapshot{ClusterMembers: all, Members: tt.members}
 		}}

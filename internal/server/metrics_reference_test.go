@@ -57,7 +57,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.writeAlerts()
 
 	w.printf("\n## Divergence\n")
-	w.MustRegister(incidentCollector{})
+	w.MustRegister(incidentMetricsCollector{})
 	w.printf("\n## Members and periodic checks\n")
 	cluster.NewMetrics(w)
 	monitor.NewMetrics(w)

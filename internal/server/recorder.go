@@ -71,7 +71,7 @@ func (s *server) newRecorder() *recorder {
 		Schema:    report.Schema,
 		OnRecover: r.restoreIncident,
 		OnDamaged: r.logDamagedState,
-		OnError:   r.logSaveHealthChange,
+		OnError:   r.logDataDirHealthChange,
 	})
 	if s.cfg.DivergenceLog != "" {
 		r.outputFile = &eventlog.OutputFile{Path: s.cfg.DivergenceLog}
@@ -169,15 +169,15 @@ func (r *recorder) start(ctx context.Context) {
 
 	r.eventLog.ReopenOutput()
 	r.startTask(ctx, func(ctx context.Context) error {
-		return r.eventLog.StreamTo(ctx, r.output, r.logOutputHealthChange)
+		return r.eventLog.StreamTo(ctx, r.output, r.logEventOutputHealthChange)
 	})
 
 	r.startTask(ctx, r.eventLog.Run)
 }
 
-// logSaveHealthChange logs that saving the divergence log in the data directory
-// has started to fail or, if err is nil, that it works again.
-func (r *recorder) logSaveHealthChange(err error) {
+// logDataDirHealthChange logs that saving the divergence log in the data
+// directory has started to fail or, if err is nil, that it works again.
+func (r *recorder) logDataDirHealthChange(err error) {
 	log, dataDir := r.server.log, r.server.cfg.DataDir
 	if err == nil {
 		log.Info("resumed saving the divergence log to the data directory", "path", dataDir)
@@ -187,9 +187,9 @@ func (r *recorder) logSaveHealthChange(err error) {
 		"path", dataDir, "error", err)
 }
 
-// logOutputHealthChange records and logs that writing events to the output has
-// started to fail or, if err is nil, that it works again.
-func (r *recorder) logOutputHealthChange(err error) {
+// logEventOutputHealthChange records and logs that writing events to the output
+// has started to fail or, if err is nil, that it works again.
+func (r *recorder) logEventOutputHealthChange(err error) {
 	r.outputFailing.Store(err != nil)
 	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
 	if err == nil {

@@ -19,9 +19,9 @@ type routingLogger struct {
 	// decisions about which cluster to follow are logged.
 	isProxy bool
 
-	lastSuggestedEndpoints []endpoint.Endpoint
+	lastSuggestedEndpointsFlag []endpoint.Endpoint
 	// hadNoUsableEndpoint is true if no configured endpoint could receive clients
-	// when lastSuggestedEndpoints was logged.
+	// when lastSuggestedEndpointsFlag was logged.
 	hadNoUsableEndpoint bool
 }
 
@@ -61,10 +61,10 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 
 	suggestion, hasNoEndpoint := decision.SuggestedEndpointsFlag, status.IsEndpointsFlagOutdated(decision)
 	if suggestion == nil ||
-		slices.Equal(suggestion, l.lastSuggestedEndpoints) && hasNoEndpoint == l.hadNoUsableEndpoint {
+		slices.Equal(suggestion, l.lastSuggestedEndpointsFlag) && hasNoEndpoint == l.hadNoUsableEndpoint {
 		return
 	}
-	l.lastSuggestedEndpoints, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint
+	l.lastSuggestedEndpointsFlag, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint
 	if hasNoEndpoint {
 		l.log.Warn("no configured endpoint can receive clients", "hint", status.SuggestEndpointsFlag(decision))
 	} else {

@@ -151,7 +151,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	}
 
 	s.members = s.newClusterTracker()
-	s.members.SetAcceptClusterFlag(cfg.AcceptCluster)
+	s.members.SetAcceptClusterFlagValue(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
 		s.detector = s.newDetector()
@@ -295,7 +295,7 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	}
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
-		wg.Go(func() { s.proxy.RunJSONGatewayCheck(ctx) })
+		wg.Go(func() { s.proxy.MonitorJSONGatewayUsability(ctx) })
 	}
 }
 

@@ -52,7 +52,7 @@ func (s *server) reload(current *config.Config, loadConfig func() (*config.Confi
 		var needRestart []string
 		current, needRestart = current.MergeReloadable(loaded)
 		s.logLevel.Set(current.LogLevel)
-		s.members.SetAcceptClusterFlag(current.AcceptCluster)
+		s.members.SetAcceptClusterFlagValue(current.AcceptCluster)
 		if s.detector != nil {
 			s.detector.SetLimits(detectorLimits(current))
 		}

@@ -89,7 +89,7 @@ func (r *socketReader) tryRead(fd uintptr) bool {
 	read := rawRead
 	r.consecutiveReads++
 	if r.consecutiveReads%schedulerReadInterval == 0 {
-		read = schedulerAwareRead
+		read = standardSyscallRead
 	}
 	for {
 		n, errno := read(fd, r.buf[r.fillStart:min(r.fillEnd, len(r.buf))])
@@ -114,9 +114,9 @@ func (r *socketReader) tryRead(fd uintptr) bool {
 	}
 }
 
-// schedulerAwareRead is like rawRead, but notifies the Go scheduler of the
+// standardSyscallRead is like rawRead, but notifies the Go scheduler of the
 // system call.
-func schedulerAwareRead(fd uintptr, b []byte) (int, syscall.Errno) {
+func standardSyscallRead(fd uintptr, b []byte) (int, syscall.Errno) {
 	n, err := syscall.Read(int(fd), b)
 	errno, _ := errors.AsType[syscall.Errno](err)
 	return n, errno

@@ -41,10 +41,11 @@ type Config struct {
 	// [Checker.Run].
 	RevisionSkewDetector RevisionSkewDetector
 
-	// KVChecker sends the reads that check [Durability] to the members. They are
-	// subject to its rate limit and its [kvcheck.Quarantine], which blocks reads
-	// of keys that may have crashed a member. If nil, durability is not checked.
-	KVChecker *kvcheck.Checker
+	// DurabilityKeyReader sends the reads that check [Durability] to the members.
+	// They are subject to its rate limit and its [kvcheck.Quarantine], which blocks
+	// reads of keys that may have crashed a member. If nil, durability is not
+	// checked.
+	DurabilityKeyReader *kvcheck.Checker
 
 	// PanicGuard recovers from panics, and reports whether shadow reads, which are
 	// the requests that Parallax sends for its own checks, are paused. It may be
@@ -80,7 +81,7 @@ type Config struct {
 type Checker struct {
 	cfg        Config
 	metrics    *metrics
-	violations *violationLog
+	violations *latestViolationStore
 	watchState crossStreamWatchState
 	readRule   *linearizableReadState
 
@@ -98,13 +99,13 @@ func New(cfg Config) *Checker {
 	c := &Checker{
 		cfg:        cfg,
 		metrics:    newMetrics(cfg.Registerer),
-		violations: newViolationLog(),
+		violations: newLatestViolationStore(),
 		readRule:   newLinearizableReadState(),
 	}
 	referenceMetrics := newReferenceWatchMetrics(cfg.Registerer)
 	if cfg.CheckWatchCompleteness {
 		c.watchCompleteness = newWatchCompletenessRule(c, referenceMetrics)
-		c.watchState.revisionSpanSink = c.watchCompleteness
+		c.watchState.missingEventChecker = c.watchCompleteness
 	}
 	c.durability = newDurabilityChecker(c)
 	return c
@@ -155,7 +156,7 @@ func (c *Checker) Run(ctx context.Context) error {
 	if c.watchCompleteness != nil {
 		tasks = append(tasks, c.watchCompleteness.runReferenceWatch, c.watchCompleteness.runChecks)
 	}
-	if c.cfg.KVChecker != nil {
+	if c.cfg.DurabilityKeyReader != nil {
 		tasks = append(tasks, c.durability.run)
 	}
 

@@ -35,7 +35,7 @@ const (
 	// maxSpanWait is how long the check of a [watchSpan] is postponed for the
 	// reference watch to reach the span's last revision, and for a restarted
 	// member to be recognized as sharing the cluster's history (see
-	// [sameHistoryGroup]).
+	// [sameHistoryProcessSet]).
 	maxSpanWait = 3 * time.Second
 	// maxQueuedSpanBytes limits the memory of the [queuedRevisionSpan] values that
 	// are waiting to be checked.
@@ -161,11 +161,11 @@ type watchCompletenessRule struct {
 	queuedBytes int
 
 	// mu guards the remaining fields.
-	mu          sync.Mutex
-	sameHistory sameHistoryGroup
+	mu                   sync.Mutex
+	sameHistoryProcesses sameHistoryProcessSet
 	// referenceEvents holds the latest events of the reference watch. All of them
 	// came from etcd processes that are known to share one history (see
-	// [sameHistoryGroup]).
+	// [sameHistoryProcessSet]).
 	referenceEvents referenceEventRing
 	// deferredSpans holds the revision ranges of client watches that were taken
 	// from queue, but cannot be checked yet. Each waits, for at most maxSpanWait,
@@ -184,7 +184,7 @@ func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watch
 	}
 }
 
-// submitSpan implements [revisionSpanSink]. It queues a copy of span for
+// submitSpan implements [missingEventChecker]. It queues a copy of span for
 // runChecks, or drops it if the checks are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	if r.checker.cfg.PanicGuard.IsPaused() {
@@ -215,22 +215,22 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 			return nil
 		case <-ticker.C:
 		}
-		r.checkQueuedSpans(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
+		r.checkForMissingEvents(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
 	}
 }
 
-// checkQueuedSpans performs one round of the completeness check. It updates the
-// set of etcd processes that are known to share one history, checks the queued
-// spans that are ready or have waited for maxSpanWait, and reports the missing
-// events that have been confirmed.
+// checkForMissingEvents performs one round of the completeness check. It
+// updates the set of etcd processes that are known to share one history, checks
+// the queued spans that are ready or have waited for maxSpanWait, and reports
+// the missing events that have been confirmed.
 //
 // If the cluster may have been restored, or if historiesDiffer is true, it
 // first discards the events of the reference watch and the unreported
 // violations.
-func (r *watchCompletenessRule) checkQueuedSpans(sample clusterSample, historiesDiffer bool, now time.Time) {
+func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if isHistoryUnbroken := r.sameHistory.update(sample); !isHistoryUnbroken || historiesDiffer {
+	if isHistoryUnbroken := r.sameHistoryProcesses.update(sample); !isHistoryUnbroken || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
@@ -248,7 +248,7 @@ func (r *watchCompletenessRule) checkQueuedSpans(sample clusterSample, histories
 	for _, spans := range [][]queuedRevisionSpan{r.deferredSpans, queued} {
 		for i := range spans {
 			span := &spans[i]
-			_, isMemberKnown := r.sameHistory.processes[span.memberID]
+			_, isMemberKnown := r.sameHistoryProcesses.processes[span.memberID]
 			isReady := isMemberKnown && span.throughRevision <= r.referenceEvents.latestRevision
 			if !isReady && now.Sub(span.observedAt) < maxSpanWait {
 				stillWaiting = append(stillWaiting, *span)
@@ -276,7 +276,7 @@ func (r *watchCompletenessRule) checkQueuedSpans(sample clusterSample, histories
 // It returns the reason if it could not check all of the span's revisions, and
 // "" otherwise. r.mu must be held.
 func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Time) SkipReason {
-	if !r.sameHistory.includesStream(span.memberID, span.streamStartedAt) {
+	if !r.sameHistoryProcesses.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
 	}
 	reference := r.referenceEvents.between(span.afterRevision, span.throughRevision)
@@ -289,7 +289,7 @@ func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Tim
 	}
 	if verdict.numComparedRevisions > 0 {
 		r.checker.recordChecked(WatchCompleteness)
-		r.observeLagBehindReference(span)
+		r.observeDeliveryLagSeconds(span)
 	}
 
 	if missing := verdict.firstMissingEvent; missing != nil {
@@ -317,11 +317,11 @@ func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Tim
 	return ""
 }
 
-// observeLagBehindReference records in a histogram how much later than the
+// observeDeliveryLagSeconds records in a histogram how much later than the
 // reference watch the client received the oldest new event in span. Events from
 // before the creation of the client's watch are ignored, because the client
 // requested them as history. r.mu must be held.
-func (r *watchCompletenessRule) observeLagBehindReference(span *queuedRevisionSpan) {
+func (r *watchCompletenessRule) observeDeliveryLagSeconds(span *queuedRevisionSpan) {
 	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
 	if i < 0 {
 		return
@@ -334,13 +334,13 @@ func (r *watchCompletenessRule) observeLagBehindReference(span *queuedRevisionSp
 
 // reportConfirmedViolations reports each suspected violation once later probes
 // have confirmed that the client's member and a majority of the voters are
-// still processes that share one history (see [sameHistoryGroup]). It drops a
-// suspected violation that is still unconfirmed after maxSuspectAge, and counts
-// it as skipped. r.mu must be held.
+// still processes that share one history (see [sameHistoryProcessSet]). It
+// drops a suspected violation that is still unconfirmed after maxSuspectAge,
+// and counts it as skipped. r.mu must be held.
 func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
-		case r.sameHistory.hasRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
+		case r.sameHistoryProcesses.hasRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
 			r.checker.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)

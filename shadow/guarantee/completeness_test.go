@@ -83,12 +83,12 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			var sample clusterSample
 			f.waitFor("all members to join the same-history group", func() bool {
 				sample = sampleCluster(f.tracker.View())
-				rule.checkQueuedSpans(sample, false, now)
-				return len(rule.sameHistory.processes) == 3
+				rule.checkForMissingEvents(sample, false, now)
+				return len(rule.sameHistoryProcesses.processes) == 3
 			})
 			rule.addReferenceEvents(1, sample.members[0].connectionEpoch, parseEvents("11+a 12+a"), now)
 			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
-			rule.checkQueuedSpans(sample, false, now)
+			rule.checkForMissingEvents(sample, false, now)
 			if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
 				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), events)
 			}
@@ -99,7 +99,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			}
 			historiesDiffer := false
 			tc.change(&sample, &historiesDiffer)
-			rule.checkQueuedSpans(sample, historiesDiffer, now)
+			rule.checkForMissingEvents(sample, historiesDiffer, now)
 			if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
 				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
 			}
@@ -123,7 +123,7 @@ func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 	if len(rule.queue) != limit {
 		t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
 	}
-	rule.checkQueuedSpans(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
+	rule.checkForMissingEvents(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
 	if rule.queuedBytes != 0 {
 		t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
 	}

@@ -19,8 +19,8 @@ type DurabilityCheckpoint struct {
 	// PinLineageID identifies the cluster that the checkpoint describes, together
 	// with the clusters that are restored from it. It is the LineageID of the
 	// cluster pin, which records the cluster that Parallax routes clients to. It
-	// is unrelated to the [sameHistoryGroup] that [WatchCompleteness] uses, which
-	// ends at a restore.
+	// is unrelated to the [sameHistoryProcessSet] that [WatchCompleteness] uses,
+	// which ends at a restore.
 	PinLineageID int64 `json:"lineage"`
 	// QuorumRevision is the highest revision that a quorum has reached.
 	QuorumRevision int64 `json:"revision"`
@@ -29,7 +29,7 @@ type DurabilityCheckpoint struct {
 	// the cluster back to QuorumRevision. A put takes one record. A deletion takes
 	// two, for the states before and after it, because the key may be absent from
 	// another history as well.
-	RecordedKeyStates []RecordedKeyState `json:"records,omitempty"`
+	RecordedKeyStates []CheckpointKeyState `json:"records,omitempty"`
 }
 
 // latestKeyStateRevision returns the highest revision in c.RecordedKeyStates,
@@ -38,16 +38,16 @@ func (c DurabilityCheckpoint) latestKeyStateRevision() int64 {
 	if len(c.RecordedKeyStates) == 0 {
 		return 0
 	}
-	return c.RecordedKeyStates[len(c.RecordedKeyStates)-1].Revision
+	return c.RecordedKeyStates[len(c.RecordedKeyStates)-1].ReadAtRevision
 }
 
-// A RecordedKeyState is the state that a quorum returned for one key at one
+// A CheckpointKeyState is the state that a quorum returned for one key at one
 // revision.
-type RecordedKeyState struct {
+type CheckpointKeyState struct {
 	Key []byte `json:"key"`
-	// Revision is the revision at which the key was read.
-	Revision int64    `json:"revision"`
-	State    KeyState `json:"state"`
+	// ReadAtRevision is the revision at which the key was read.
+	ReadAtRevision int64    `json:"revision"`
+	State          KeyState `json:"state"`
 }
 
 // A KeyState describes a key at some revision without its value. The zero value
@@ -81,15 +81,15 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 // isContradictedBy reports whether it is impossible for r.Key to have had
 // r.State at r.Revision and to have the given state at revision, within one
 // history. revision must not be lower than r.Revision.
-func (r RecordedKeyState) isContradictedBy(state KeyState, revision int64) bool {
+func (r CheckpointKeyState) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
-	case revision == r.Revision:
+	case revision == r.ReadAtRevision:
 		return state != r.State
-	case state == KeyState{} || state.CreateRevision > r.Revision:
+	case state == KeyState{} || state.CreateRevision > r.ReadAtRevision:
 		// The key may have been deleted, and possibly created again, after
 		// r.Revision. That is consistent with any record.
 		return false
-	case state.ModRevision <= r.Revision:
+	case state.ModRevision <= r.ReadAtRevision:
 		// The key has not changed since r.Revision, so its state must equal the
 		// recorded one.
 		return state != r.State

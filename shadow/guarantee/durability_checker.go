@@ -65,13 +65,13 @@ type durabilityChecker struct {
 	// [DurabilityCheckpoint]. The countdown starts when a member reconnects or an
 	// attempt is inconclusive. It is 0 if no verification is pending.
 	verifyAttemptsLeft int
-	// lastWatchedRevision is the latest revision for which findLatestChange
+	// lastOwnWatchRevision is the latest revision for which findLatestChange
 	// opened a watch to learn which key the revision changed. No revision is
 	// watched twice.
-	lastWatchedRevision int64
-	// numWatchesOpened counts the watches that findLatestChange has opened. It is
+	lastOwnWatchRevision int64
+	// ownWatchRoundRobin counts the watches that findLatestChange has opened. It is
 	// used to open them on the members in turn.
-	numWatchesOpened int
+	ownWatchRoundRobin int
 }
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
@@ -143,9 +143,9 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	case reached == 0 || d.checker.cfg.PanicGuard.IsPaused():
 	case reached < checkpoint.QuorumRevision:
 		d.verifyNoRollback(ctx, view, checkpoint.QuorumRevision)
-	case !time.Now().Before(d.nextKeyStateRefreshAt) && (d.verifyAttemptsLeft > 0 || d.needsNewerKeyStates(reached)):
+	case !time.Now().Before(d.nextKeyStateRefreshAt) && (d.verifyAttemptsLeft > 0 || d.mayHaveUnrecordedWrite(reached)):
 		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
-		d.refreshKeyStates(ctx, view, reached)
+		d.verifyAndRenewCheckpoint(ctx, view, reached)
 	}
 }
 
@@ -163,7 +163,7 @@ func (d *durabilityChecker) resetCheckpoint(pinLineageID int64) {
 	d.checker.takeHighestAckedRevision()
 	d.checkpointResetAt = time.Now()
 	d.nextKeyStateRefreshAt = time.Time{}
-	d.lastWatchedRevision = 0
+	d.lastOwnWatchRevision = 0
 }
 
 // observedRevisions returns the revision that each member reported in its
@@ -202,7 +202,7 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 func (d *durabilityChecker) verifyNoRollback(ctx context.Context, view *cluster.View, minRevision int64) {
 	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: minRevision}
 	d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
-		resp := d.checker.cfg.KVChecker.LinearizableRevision(ctx, m)
+		resp := d.checker.cfg.DurabilityKeyReader.LinearizableRevision(ctx, m)
 		result := memberDurabilityVerdict{
 			connectionEpoch: resp.Epoch, memberRevision: resp.Revision,
 			contradictsCheckpoint: resp.Revision < minRevision,
@@ -217,17 +217,18 @@ func (d *durabilityChecker) verifyNoRollback(ctx context.Context, view *cluster.
 // [ReasonHistoryRewritten] violation if a majority contradicts record twice in
 // a row.
 func (d *durabilityChecker) verifyKeyState(
-	ctx context.Context, view *cluster.View, record RecordedKeyState,
+	ctx context.Context, view *cluster.View, record CheckpointKeyState,
 ) durabilityResult {
 	violation := Violation{
-		Guarantee: Durability, Reason: ReasonHistoryRewritten, MinAllowedRevision: record.Revision, Key: record.Key,
+		Guarantee: Durability, Reason: ReasonHistoryRewritten, MinAllowedRevision: record.ReadAtRevision,
+		Key: record.Key,
 	}
 	return d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
-		revision := record.Revision
+		revision := record.ReadAtRevision
 		resp := d.readKey(ctx, m, record.Key, revision)
 		if resp.Status == kvcheck.Compacted {
-			revision = d.checker.cfg.KVChecker.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
-			if revision < record.Revision {
+			revision = d.checker.cfg.DurabilityKeyReader.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
+			if revision < record.ReadAtRevision {
 				return memberDurabilityVerdict{}, false
 			}
 			resp = d.readKey(ctx, m, record.Key, revision)
@@ -290,32 +291,33 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 	return verificationFailed
 }
 
-// needsNewerKeyStates reports whether a key may have been written or deleted
+// mayHaveUnrecordedWrite reports whether a key may have been written or deleted
 // since the key states in the checkpoint were recorded. That is the case if
 // revisionOnQuorum, the revision that a quorum has reached, is higher than the
 // revisions of those states, of the empty store, and of the last change that
 // findLatestChange tried to find.
-func (d *durabilityChecker) needsNewerKeyStates(revisionOnQuorum int64) bool {
+func (d *durabilityChecker) mayHaveUnrecordedWrite(revisionOnQuorum int64) bool {
 	const emptyRevision = 1
 	return revisionOnQuorum >
-		max(d.lastWatchedRevision, d.checkpoint.Load().latestKeyStateRevision(), emptyRevision)
+		max(d.lastOwnWatchRevision, d.checkpoint.Load().latestKeyStateRevision(), emptyRevision)
 }
 
-// refreshKeyStates verifies that the cluster still agrees with the checkpoint's
-// RecordedKeyStates, and replaces them with the records of a more recent
-// change, if there is one. revisionOnQuorum is the revision that a quorum has
-// reached. The new records are read before the old ones are verified. In the
-// opposite order, a rollback between the two steps would go unnoticed.
-func (d *durabilityChecker) refreshKeyStates(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
-	var records []RecordedKeyState
-	if d.needsNewerKeyStates(revisionOnQuorum) {
+// verifyAndRenewCheckpoint verifies that the cluster still agrees with the
+// checkpoint's RecordedKeyStates, and replaces them with the records of a more
+// recent change, if there is one. revisionOnQuorum is the revision that a
+// quorum has reached. The new records are read before the old ones are
+// verified. In the opposite order, a rollback between the two steps would go
+// unnoticed.
+func (d *durabilityChecker) verifyAndRenewCheckpoint(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
+	var records []CheckpointKeyState
+	if d.mayHaveUnrecordedWrite(revisionOnQuorum) {
 		if change, found := d.findLatestChange(ctx, view); found {
 			records = d.readKeyStatesFromQuorum(ctx, view, change)
 		}
 	}
 
 	checkpoint := *d.checkpoint.Load()
-	verify := func(record RecordedKeyState) durabilityResult { return d.verifyKeyState(ctx, view, record) }
+	verify := func(record CheckpointKeyState) durabilityResult { return d.verifyKeyState(ctx, view, record) }
 	if mayReplace := d.verifyKeyStates(checkpoint.RecordedKeyStates, verify); !mayReplace {
 		return
 	}
@@ -331,7 +333,7 @@ func (d *durabilityChecker) refreshKeyStates(ctx context.Context, view *cluster.
 // ones, which is the case if all of them passed, or if this was the last of
 // maxVerifyAttempts inconclusive attempts.
 func (d *durabilityChecker) verifyKeyStates(
-	records []RecordedKeyState, verify func(RecordedKeyState) durabilityResult,
+	records []CheckpointKeyState, verify func(CheckpointKeyState) durabilityResult,
 ) (mayReplace bool) {
 	isConclusive := true
 	for _, record := range records {
@@ -360,23 +362,23 @@ func (d *durabilityChecker) verifyKeyStates(
 // not prevent another crash, because it blocks reads by key and the key is not
 // known yet. Each revision is therefore requested only once, and from only one
 // member.
-func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyChange, bool) {
-	voters, reader := availableVoters(view), d.checker.cfg.KVChecker
+func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyHistoryEvent, bool) {
+	voters, reader := availableVoters(view), d.checker.cfg.DurabilityKeyReader
 	revisions := map[quorum.MemberID]int64{}
 	for i, revision := range reader.CurrentRevisions(ctx, voters, false) {
 		revisions[voters[i].ID] = revision
 	}
 	revision := quorumRevision(revisions, view.VoterIDs)
-	if revision <= d.lastWatchedRevision {
-		return kvcheck.KeyChange{}, false
+	if revision <= d.lastOwnWatchRevision {
+		return kvcheck.KeyHistoryEvent{}, false
 	}
-	d.lastWatchedRevision = revision
+	d.lastOwnWatchRevision = revision
 	// Ask only a member that is exactly at this revision. A member that is further
 	// ahead would load all of its later changes too, and etcd blocks writes while
 	// it does so.
 	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
-	d.numWatchesOpened++
-	change, found := reader.ChangeAt(ctx, voters[d.numWatchesOpened%len(voters)], revision)
+	d.ownWatchRoundRobin++
+	change, found := reader.ChangeAt(ctx, voters[d.ownWatchRoundRobin%len(voters)], revision)
 	return change, found && len(change.Key) <= maxRecordKeyBytes
 }
 
@@ -384,14 +386,14 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 // returns its state at change.Revision, preceded for a deletion by its state
 // one revision earlier. It returns nil unless a quorum agrees on each state.
 func (d *durabilityChecker) readKeyStatesFromQuorum(
-	ctx context.Context, view *cluster.View, change kvcheck.KeyChange,
-) []RecordedKeyState {
+	ctx context.Context, view *cluster.View, change kvcheck.KeyHistoryEvent,
+) []CheckpointKeyState {
 	revisions := []int64{change.Revision}
 	if change.IsDeletion {
 		revisions = []int64{change.Revision - 1, change.Revision}
 	}
 
-	var records []RecordedKeyState
+	var records []CheckpointKeyState
 	for _, revision := range revisions {
 		votes := map[KeyState]int{}
 		for _, m := range availableVoters(view) {
@@ -401,7 +403,7 @@ func (d *durabilityChecker) readKeyStatesFromQuorum(
 		}
 		for state, n := range votes {
 			if quorum.IsMajority(n, len(view.VoterIDs)) {
-				records = append(records, RecordedKeyState{Key: change.Key, Revision: revision, State: state})
+				records = append(records, CheckpointKeyState{Key: change.Key, ReadAtRevision: revision, State: state})
 			}
 		}
 	}
@@ -415,7 +417,7 @@ func (d *durabilityChecker) readKey(
 	ctx context.Context, m *cluster.Member, key []byte, revision int64,
 ) kvcheck.Response {
 	keyRange := kvcheck.Range{Key: key, Revision: revision}
-	return d.checker.cfg.KVChecker.ReadPage(ctx, m, keyRange, kvcheck.Options{})
+	return d.checker.cfg.DurabilityKeyReader.ReadPage(ctx, m, keyRange, kvcheck.Options{})
 }
 
 // isConclusiveKeyRead reports whether resp shows the state of the requested

@@ -13,11 +13,11 @@ func TestKeyRecord_IsContradictedBy(t *testing.T) {
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
 		})
 	}
-	put := RecordedKeyState{Revision: 10, State: state(5, 10, 3, "a")}
-	deleted := RecordedKeyState{Revision: 10}
+	put := CheckpointKeyState{ReadAtRevision: 10, State: state(5, 10, 3, "a")}
+	deleted := CheckpointKeyState{ReadAtRevision: 10}
 	for _, tt := range []struct {
 		name     string
-		record   RecordedKeyState
+		record   CheckpointKeyState
 		state    KeyState
 		revision int64
 		want     bool
@@ -89,12 +89,12 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 }
 
 func TestVerifyKeyStates_GivesUpOnUnreadableKey(t *testing.T) {
-	inconclusive := func(RecordedKeyState) durabilityResult { return verificationInconclusive }
+	inconclusive := func(CheckpointKeyState) durabilityResult { return verificationInconclusive }
 	// A put takes one record, and a deletion takes two.
 	for _, numRecords := range []int{1, 2} {
 		var d durabilityChecker
 		for attempt := 1; attempt <= maxVerifyAttempts; attempt++ {
-			got := d.verifyKeyStates(make([]RecordedKeyState, numRecords), inconclusive)
+			got := d.verifyKeyStates(make([]CheckpointKeyState, numRecords), inconclusive)
 			if want := attempt == maxVerifyAttempts; got != want {
 				t.Errorf("%d records, attempt %d: mayReplace = %v, want %v", numRecords, attempt, got, want)
 			}

@@ -62,47 +62,49 @@ func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) er
 // TotalViolations of each also includes the violations that followed the event.
 func (c *Checker) LatestEvents() []ViolationEvent { return c.violations.latest() }
 
-// A violationLog holds the latest [ViolationEvent] for each combination of
-// guarantee and reason. Guarantees and reasons are constants, so the size of
+// A latestViolationStore holds the latest [ViolationEvent] for each combination
+// of guarantee and reason. Guarantees and reasons are constants, so the size of
 // the store is bounded.
-type violationLog struct {
+type latestViolationStore struct {
 	wakeup chan struct{} // signals that an event is pending
 
 	mu      sync.Mutex
-	entries []violationSummary
+	entries []perReasonViolations
 }
 
-// A violationSummary holds the latest event and the number of violations for
+// A perReasonViolations holds the latest event and the number of violations for
 // one combination of guarantee and reason.
-type violationSummary struct {
-	event           ViolationEvent
+type perReasonViolations struct {
+	latestEvent     ViolationEvent
 	totalViolations int64 // includes the violations that followed event
 	needsEmit       bool  // event has not been emitted
 }
 
-func newViolationLog() *violationLog { return &violationLog{wakeup: make(chan struct{}, 1)} }
+func newLatestViolationStore() *latestViolationStore {
+	return &latestViolationStore{wakeup: make(chan struct{}, 1)}
+}
 
 // add counts v, and makes it the pending event for its guarantee and reason if
 // the previous one is at least [EventInterval] old.
-func (l *violationLog) add(v Violation, now time.Time) {
+func (l *latestViolationStore) add(v Violation, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	i := slices.IndexFunc(l.entries, func(e violationSummary) bool {
-		return e.event.Guarantee == v.Guarantee && e.event.Reason == v.Reason
+	i := slices.IndexFunc(l.entries, func(e perReasonViolations) bool {
+		return e.latestEvent.Guarantee == v.Guarantee && e.latestEvent.Reason == v.Reason
 	})
 	if i < 0 {
 		i = len(l.entries)
-		l.entries = append(l.entries, violationSummary{})
+		l.entries = append(l.entries, perReasonViolations{})
 	}
 	entry := &l.entries[i]
 	entry.totalViolations++
-	if entry.totalViolations > 1 && now.Sub(entry.event.DetectedAt) < EventInterval {
+	if entry.totalViolations > 1 && now.Sub(entry.latestEvent.DetectedAt) < EventInterval {
 		return
 	}
 
 	v.Key = bytes.Clone(v.Key)
-	entry.event = ViolationEvent{Violation: v, DetectedAt: now, TotalViolations: entry.totalViolations}
+	entry.latestEvent = ViolationEvent{Violation: v, DetectedAt: now, TotalViolations: entry.totalViolations}
 	entry.needsEmit = true
 	select {
 	case l.wakeup <- struct{}{}:
@@ -112,7 +114,7 @@ func (l *violationLog) add(v Violation, now time.Time) {
 
 // takeUnemittedEvents returns the events that have not been emitted yet, and
 // marks them as emitted.
-func (l *violationLog) takeUnemittedEvents() []ViolationEvent {
+func (l *latestViolationStore) takeUnemittedEvents() []ViolationEvent {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -120,21 +122,21 @@ func (l *violationLog) takeUnemittedEvents() []ViolationEvent {
 	for i := range l.entries {
 		if entry := &l.entries[i]; entry.needsEmit {
 			entry.needsEmit = false
-			events = append(events, entry.event)
+			events = append(events, entry.latestEvent)
 		}
 	}
 	return events
 }
 
 // latest implements [Checker.LatestEvents].
-func (l *violationLog) latest() []ViolationEvent {
+func (l *latestViolationStore) latest() []ViolationEvent {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	var events []ViolationEvent
 	for _, entry := range l.entries {
-		entry.event.TotalViolations = entry.totalViolations
-		events = append(events, entry.event)
+		entry.latestEvent.TotalViolations = entry.totalViolations
+		events = append(events, entry.latestEvent)
 	}
 	return events
 }

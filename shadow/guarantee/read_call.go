@@ -36,11 +36,11 @@ type kvCall struct {
 	requestScanner    rangeRequestScanner
 	isRequestComplete bool
 
-	// responsePrefix[:bufferedPrefixLen] collects the start of a response message
-	// that arrives in several parts. isResponsePrefixParsed is true from the time
-	// that this prefix has been parsed until the message ends.
+	// responsePrefix[:bufferedResponseBytes] collects the start of a response
+	// message that arrives in several parts. isResponsePrefixParsed is true from the
+	// time that this prefix has been parsed until the message ends.
 	responsePrefix         [maxHeaderPrefixLen]byte
-	bufferedPrefixLen      int
+	bufferedResponseBytes  int
 	isResponsePrefixParsed bool
 }
 
@@ -84,12 +84,12 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		call.isResponsePrefixParsed = !isLast
 		return true
 	}
-	if call.bufferedPrefixLen > 0 || !isLast && len(data) < maxHeaderPrefixLen {
-		call.bufferedPrefixLen += copy(call.responsePrefix[call.bufferedPrefixLen:], data)
-		if !isLast && call.bufferedPrefixLen < maxHeaderPrefixLen {
+	if call.bufferedResponseBytes > 0 || !isLast && len(data) < maxHeaderPrefixLen {
+		call.bufferedResponseBytes += copy(call.responsePrefix[call.bufferedResponseBytes:], data)
+		if !isLast && call.bufferedResponseBytes < maxHeaderPrefixLen {
 			return true
 		}
-		data = call.responsePrefix[:call.bufferedPrefixLen]
+		data = call.responsePrefix[:call.bufferedResponseBytes]
 	}
 	data = data[:min(len(data), maxHeaderPrefixLen)]
 
@@ -99,7 +99,7 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		if !hasHeader {
 			// Only the last message of a RangeStream has a header, so skip the rest of
 			// this message and wait for the next one.
-			call.bufferedPrefixLen, call.isResponsePrefixParsed = 0, !isLast
+			call.bufferedResponseBytes, call.isResponsePrefixParsed = 0, !isLast
 			return true
 		}
 	}

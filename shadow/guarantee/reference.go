@@ -138,8 +138,8 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // chooseReferenceMember returns the ID of the member on which to create the
 // reference watch, or 0 if none is eligible. A member is eligible if it is a
 // voter, has a leader, and is known to share the cluster's history (see
-// [sameHistoryGroup]). The leader is preferred, because it usually applies a
-// write first. lastFailedSourceID, the member on which the watch last failed,
+// [sameHistoryProcessSet]). The leader is preferred, because it usually applies
+// a write first. lastFailedSourceID, the member on which the watch last failed,
 // is chosen only if there is no alternative.
 func (r *watchCompletenessRule) chooseReferenceMember(
 	sample clusterSample, lastFailedSourceID quorum.MemberID,
@@ -148,7 +148,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
-		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.sameHistory.contains(m.id, m.connectionEpoch) {
+		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.connectionEpoch) {
 			continue
 		}
 		if chosen == 0 || chosen == lastFailedSourceID || m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
@@ -198,11 +198,11 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 
 // canWatch reports whether source can serve the reference watch: it responded
 // to the last probe, and its current process is known to share the cluster's
-// history (see [sameHistoryGroup]).
+// history (see [sameHistoryProcessSet]).
 func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return source.LastProbe().Reachable && r.sameHistory.contains(source.ID, source.Epoch())
+	return source.LastProbe().Reachable && r.sameHistoryProcesses.contains(source.ID, source.Epoch())
 }
 
 // receiveReferenceEvents creates the reference watch on source, and passes its
@@ -242,13 +242,13 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 // addReferenceEvents adds events from the reference watch to r.referenceEvents.
 // The member ID and the connection epoch identify the etcd process that sent
 // them. If that process is not known to share the cluster's history (see
-// [sameHistoryGroup]), addReferenceEvents adds nothing and returns false.
+// [sameHistoryProcessSet]), addReferenceEvents adds nothing and returns false.
 func (r *watchCompletenessRule) addReferenceEvents(
 	id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time,
 ) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.sameHistory.contains(id, epoch) {
+	if !r.sameHistoryProcesses.contains(id, epoch) {
 		return false
 	}
 	r.referenceEvents.add(events, now)

@@ -8,16 +8,16 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A sameHistoryGroup is a set of etcd processes that are known to share one
-// history, so that a revision identifies the same write on all of them. Watch
-// events may be compared only between such processes. A restore keeps the
+// A sameHistoryProcessSet is a set of etcd processes that are known to share
+// one history, so that a revision identifies the same write on all of them.
+// Watch events may be compared only between such processes. A restore keeps the
 // cluster and member IDs but reuses revisions, so a process is identified by
 // its connection epoch (see [cluster.Member.Epoch]), which changes whenever
 // Parallax has to reconnect to the member.
 //
 // A set lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
-type sameHistoryGroup struct {
+type sameHistoryProcessSet struct {
 	processes map[quorum.MemberID]etcdProcessIdentity
 	// formedAt is the time by which Parallax had connected to all of the etcd
 	// processes that initially formed this set. Processes that are later found to
@@ -26,8 +26,8 @@ type sameHistoryGroup struct {
 }
 
 // An etcdProcessIdentity identifies the etcd process of one member in a
-// [sameHistoryGroup] by Parallax's connection to it: the connection epoch, and
-// the time at which that epoch began.
+// [sameHistoryProcessSet] by Parallax's connection to it: the connection epoch,
+// and the time at which that epoch began.
 type etcdProcessIdentity struct {
 	connectionEpoch uint64
 	connectedAt     time.Time
@@ -109,7 +109,7 @@ func (s clusterSample) isServedWithoutIntermediary(span *watchSpan) bool {
 // contains reports whether the etcd process that the member ID and the
 // connection epoch identify is one of the processes in g, which are known to
 // share one history.
-func (g *sameHistoryGroup) contains(id quorum.MemberID, connectionEpoch uint64) bool {
+func (g *sameHistoryProcessSet) contains(id quorum.MemberID, connectionEpoch uint64) bool {
 	return connectionEpoch != 0 && g.processes[id].connectionEpoch == connectionEpoch
 }
 
@@ -121,7 +121,7 @@ func (g *sameHistoryGroup) contains(id quorum.MemberID, connectionEpoch uint64) 
 // restored. update then starts over with a majority that agrees on the leader
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
-func (g *sameHistoryGroup) update(sample clusterSample) (isHistoryUnbroken bool) {
+func (g *sameHistoryProcessSet) update(sample clusterSample) (isHistoryUnbroken bool) {
 	isKnown := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) }
 	isHistoryUnbroken = sample.hasMajority(isKnown)
 
@@ -150,7 +150,7 @@ func (g *sameHistoryGroup) update(sample clusterSample) (isHistoryUnbroken bool)
 // member's process, or after Parallax had connected to all of the initial
 // processes of g. An older stream can still deliver buffered responses of a
 // process from before a restore.
-func (g *sameHistoryGroup) includesStream(id quorum.MemberID, openedAt time.Time) bool {
+func (g *sameHistoryProcessSet) includesStream(id quorum.MemberID, openedAt time.Time) bool {
 	process, found := g.processes[id]
 	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.formedAt))
 }
@@ -159,7 +159,7 @@ func (g *sameHistoryGroup) includesStream(id quorum.MemberID, openedAt time.Time
 // voters are still etcd processes in g, and have responded to a probe that was
 // sent after t. Until they have, their connections may have ended unnoticed,
 // and a restore may have replaced the processes.
-func (g *sameHistoryGroup) hasRespondedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
+func (g *sameHistoryProcessSet) hasRespondedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
 	hasResponded := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t) }
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)

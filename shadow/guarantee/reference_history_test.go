@@ -23,7 +23,7 @@ func threeVoters(connected ...memberSample) clusterSample {
 	return clusterSample{members: connected, numVoters: 3}
 }
 
-func TestSameHistoryGroup_Update(t *testing.T) {
+func TestSameHistoryProcessSet_Update(t *testing.T) {
 	for _, tc := range []struct {
 		name           string
 		next           clusterSample
@@ -38,7 +38,7 @@ func TestSameHistoryGroup_Update(t *testing.T) {
 		{"all members are restored", threeVoters(voter(1, 4, 1), voter(2, 5, 1), voter(3, 6, 1)), false, 3},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			var l sameHistoryGroup
+			var l sameHistoryProcessSet
 			l.update(threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)))
 			if got := l.update(tc.next); got != tc.wantContinuous || len(l.processes) != tc.wantMembers {
 				t.Errorf("update() = %v with %d processes, want %v with %d",
@@ -48,8 +48,8 @@ func TestSameHistoryGroup_Update(t *testing.T) {
 	}
 }
 
-func TestSameHistoryGroup_IncludesOnlyStreamsOpenedSinceItFormed(t *testing.T) {
-	var l sameHistoryGroup
+func TestSameHistoryProcessSet_IncludesOnlyStreamsOpenedSinceItFormed(t *testing.T) {
+	var l sameHistoryProcessSet
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 30, 1)))
 	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 50, 1)))
 	for _, tc := range []struct {

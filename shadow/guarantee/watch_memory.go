@@ -42,26 +42,26 @@ const (
 type streamMemoryBudget struct {
 	// totalReservedBytes is the memory that all watch streams together have
 	// reserved. Their budgets share this counter.
-	totalReservedBytes *atomic.Int64
-	ownReservedBytes   int
+	totalReservedBytes  *atomic.Int64
+	streamReservedBytes int
 }
 
 // reserve accounts for n more bytes. It returns false, and reserves nothing, if
 // that would exceed the limit of the stream or that of all streams.
 func (b *streamMemoryBudget) reserve(n int) bool {
-	if b.ownReservedBytes+n > maxStreamBytes {
+	if b.streamReservedBytes+n > maxStreamBytes {
 		return false
 	}
 	if b.totalReservedBytes.Add(int64(n)) > maxWatchBytes {
 		b.totalReservedBytes.Add(-int64(n))
 		return false
 	}
-	b.ownReservedBytes += n
+	b.streamReservedBytes += n
 	return true
 }
 
 func (b *streamMemoryBudget) release(n int) {
-	b.ownReservedBytes -= n
+	b.streamReservedBytes -= n
 	b.totalReservedBytes.Add(-int64(n))
 }
 

@@ -14,9 +14,9 @@ type watchPosition struct {
 	// progressRevision is the highest revision of a progress notification that is
 	// certain to apply to the watch.
 	progressRevision int64
-	// possiblyEarlyProgressRevision is the highest revision of a progress
+	// maybePreCreateProgressRevision is the highest revision of a progress
 	// notification that the member may have generated before the watch existed.
-	possiblyEarlyProgressRevision int64
+	maybePreCreateProgressRevision int64
 }
 
 // A watchOrderViolation describes an event or a progress notification that
@@ -42,8 +42,8 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, watchOrderV
 		v = watchOrderViolation{ReasonEventAfterProgressNotification, lowest, p.progressRevision + 1}
 	case r.revisionBeforeDecrease != 0:
 		v = watchOrderViolation{ReasonEventOutOfOrder, r.revisionAfterDecrease, r.revisionBeforeDecrease}
-	case lowest <= p.possiblyEarlyProgressRevision:
-		v = watchOrderViolation{ReasonEarlyProgressNotification, lowest, p.possiblyEarlyProgressRevision + 1}
+	case lowest <= p.maybePreCreateProgressRevision:
+		v = watchOrderViolation{ReasonEarlyProgressNotification, lowest, p.maybePreCreateProgressRevision + 1}
 	}
 
 	// Advance the position to the revision of the last event. The header's
@@ -60,7 +60,7 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, watchOrderV
 	// generated before it created this watch. Such a notification is then reported
 	// as a violation only once, however many later responses have events at or
 	// below its revision.
-	p.possiblyEarlyProgressRevision = 0
+	p.maybePreCreateProgressRevision = 0
 	return p, v
 }
 
@@ -72,7 +72,7 @@ func (p watchPosition) afterProgress(revision int64, mayPredateWatch bool) (watc
 	floor := max(p.startRevision-1, p.deliveredRevision, p.progressRevision)
 	if mayPredateWatch {
 		reason = ReasonEarlyProgressNotification
-		p.possiblyEarlyProgressRevision = max(p.possiblyEarlyProgressRevision, revision)
+		p.maybePreCreateProgressRevision = max(p.maybePreCreateProgressRevision, revision)
 	} else {
 		p.progressRevision = max(p.progressRevision, revision)
 	}

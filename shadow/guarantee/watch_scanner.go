@@ -104,10 +104,10 @@ type watchResponseScanner struct {
 	// consumed, not counting partialFieldPrefix. It is 0 between messages.
 	offsetInResponse int
 	// currentMessage is the innermost nested message that is being decoded.
-	// messageEndOffsets holds the offset at which it ends, and those at which the
-	// messages that enclose it end.
-	currentMessage    watchProtoMessageKind
-	messageEndOffsets [messageKindCount]int
+	// submessageEndsInResponse holds the offset at which it ends, and those at
+	// which the messages that enclose it end.
+	currentMessage           watchProtoMessageKind
+	submessageEndsInResponse [messageKindCount]int
 	// fieldBytesLeft is the number of bytes left in the current key or skipped
 	// field. isInEventKey is true if that field is an event's key.
 	fieldBytesLeft int
@@ -115,8 +115,8 @@ type watchResponseScanner struct {
 
 	// partialFieldPrefix holds the start of a field prefix (a tag and the varint
 	// after it) that was cut off by the end of the previous part of the message.
-	partialFieldPrefix [maxFieldPrefixSize]byte
-	bufferedPrefixLen  int
+	partialFieldPrefix     [maxFieldPrefixSize]byte
+	bufferedFieldPrefixLen int
 
 	// varintFieldValues holds the varint fields of the response and of its current
 	// event.
@@ -132,13 +132,13 @@ type watchResponseScanner struct {
 func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (isValid bool) {
 	if s.offsetInResponse == 0 {
 		s.response, s.varintFieldValues = watchResponse{}, [varintCount]uint64{}
-		s.messageEndOffsets[inResponse] = messageSize
+		s.submessageEndsInResponse[inResponse] = messageSize
 	}
 	// If the previous part ended inside a field prefix, complete that prefix one
 	// byte at a time, so that the data after it is not copied.
-	for ; s.bufferedPrefixLen > 0 && len(data) > 0; data = data[1:] {
-		prefix := append(s.partialFieldPrefix[:s.bufferedPrefixLen], data[0])
-		s.bufferedPrefixLen = 0
+	for ; s.bufferedFieldPrefixLen > 0 && len(data) > 0; data = data[1:] {
+		prefix := append(s.partialFieldPrefix[:s.bufferedFieldPrefixLen], data[0])
+		s.bufferedFieldPrefixLen = 0
 		if !s.consumeFields(prefix) {
 			return false
 		}
@@ -158,7 +158,7 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
-	isComplete := s.offsetInResponse == messageSize && s.bufferedPrefixLen == 0
+	isComplete := s.offsetInResponse == messageSize && s.bufferedFieldPrefixLen == 0
 	s.offsetInResponse = 0
 	return isComplete
 }
@@ -180,14 +180,14 @@ func (s *watchResponseScanner) consumeFields(data []byte) (isValid bool) {
 		if n <= 0 {
 			tag, value, n = parseFieldPrefix(data)
 			if n <= 0 {
-				s.bufferedPrefixLen = copy(s.partialFieldPrefix[:], data)
+				s.bufferedFieldPrefixLen = copy(s.partialFieldPrefix[:], data)
 				return n == 0 && len(data) < maxFieldPrefixSize
 			}
 		}
 
 		data = data[n:]
 		s.offsetInResponse += n
-		available := s.messageEndOffsets[s.currentMessage] - s.offsetInResponse
+		available := s.submessageEndsInResponse[s.currentMessage] - s.offsetInResponse
 		switch {
 		case available < 0:
 			return false
@@ -200,7 +200,7 @@ func (s *watchResponseScanner) consumeFields(data []byte) (isValid bool) {
 		default:
 			data = s.beginField(tag, int(value), data)
 		}
-		if s.offsetInResponse == s.messageEndOffsets[s.currentMessage] {
+		if s.offsetInResponse == s.submessageEndsInResponse[s.currentMessage] {
 			s.popCompletedSubmessages()
 		}
 	}
@@ -257,7 +257,7 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 		}
 		return s.consumeFieldPayload(data)
 	}
-	s.messageEndOffsets[s.currentMessage] = s.offsetInResponse + size
+	s.submessageEndsInResponse[s.currentMessage] = s.offsetInResponse + size
 	return data
 }
 
@@ -276,7 +276,7 @@ func (s *watchResponseScanner) consumeFieldPayload(data []byte) []byte {
 // popCompletedSubmessages closes the nested messages that end at the current
 // offset.
 func (s *watchResponseScanner) popCompletedSubmessages() {
-	for s.currentMessage != inResponse && s.offsetInResponse == s.messageEndOffsets[s.currentMessage] {
+	for s.currentMessage != inResponse && s.offsetInResponse == s.submessageEndsInResponse[s.currentMessage] {
 		switch s.currentMessage {
 		case inKeyValue:
 			s.currentMessage = inEvent

@@ -18,7 +18,7 @@ type watchSpan struct {
 	selector                       *watchSelector
 	afterRevision, throughRevision int64
 	// events is ordered by revision. Its memory is reused once
-	// [revisionSpanSink.submitSpan] has returned.
+	// [missingEventChecker.submitSpan] has returned.
 	events []watchEvent
 
 	// watchCreatedRevision is the member's revision when it created the watch.
@@ -36,10 +36,10 @@ type watchSpan struct {
 	memberID  quorum.MemberID
 }
 
-// A revisionSpanSink checks client watches for missing events. Each [watchSpan]
-// that it receives lists the events that one watch delivered for a range of
-// revisions.
-type revisionSpanSink interface {
+// A missingEventChecker checks client watches for missing events. Each
+// [watchSpan] that it receives lists the events that one watch delivered for a
+// range of revisions.
+type missingEventChecker interface {
 	// submitSpan is called concurrently, by the goroutines that relay client
 	// traffic, right after the response was written to the client. It must not
 	// block.

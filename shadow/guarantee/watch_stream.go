@@ -27,10 +27,10 @@ const maxWatchesPerNotification = 64
 
 // crossStreamWatchState holds the state that all watch streams share.
 type crossStreamWatchState struct {
-	// revisionSpanSink receives the events of every client watch, as [watchSpan]
+	// missingEventChecker receives the events of every client watch, as [watchSpan]
 	// values, for the completeness check. It is nil if that check is disabled, and
 	// must be set before the first stream starts.
-	revisionSpanSink revisionSpanSink
+	missingEventChecker missingEventChecker
 	// usedBytes is the memory that all streams have reserved.
 	usedBytes atomic.Int64
 }
@@ -44,17 +44,17 @@ type watch struct {
 	// createRequestOrdinal is the position of the watch's create request among
 	// those of the stream, starting at 1.
 	createRequestOrdinal int64
-	// numEarlierProgressRequests is the number of progress requests that the
+	// progressRequestCountAtCreate is the number of progress requests that the
 	// client sent on the stream before this watch's create request.
-	numEarlierProgressRequests int64
-	// appliedNotificationCount is the value of watchStream.streamNotificationCount
-	// when a stream-wide progress notification was last applied to this watch, or
-	// when the watch was created. If the two differ, the latest notification has
-	// yet to be applied.
-	appliedNotificationCount int64
-	// hasOwnEventOrProgress is true once an event or a progress notification with
-	// the watch's own ID has arrived.
-	hasOwnEventOrProgress bool
+	progressRequestCountAtCreate int64
+	// appliedStreamWideProgressSeq is the value of
+	// watchStream.streamWideProgressSeq when a stream-wide progress notification
+	// was last applied to this watch, or when the watch was created. If the two
+	// differ, the latest notification has yet to be applied.
+	appliedStreamWideProgressSeq int64
+	// hasEventOrPerWatchProgress is true once an event or a progress notification
+	// with the watch's own ID has arrived.
+	hasEventOrPerWatchProgress bool
 
 	// selector describes the events that the watch has requested. It is nil if the
 	// completeness check is disabled. lastSpanEndRevision is the revision up to
@@ -63,8 +63,9 @@ type watch struct {
 	selector            *watchSelector
 	lastSpanEndRevision int64
 
-	// rotationElement is the watch's element in watchStream.progressCheckRotation.
-	rotationElement *list.Element
+	// progressRotationElement is the watch's element in
+	// watchStream.streamWideProgressRotation.
+	progressRotationElement *list.Element
 }
 
 // reservedBytes returns the memory that is reserved for w.
@@ -103,10 +104,10 @@ type watchStream struct {
 	// It omits the watches that were skipped because of a memory limit.
 	pendingCreates list.List
 	// watches holds the watches that are being checked, by ID.
-	// progressCheckRotation holds the same watches, in the order in which the next
-	// stream-wide progress notification is applied to them.
-	watches               map[int64]*watch
-	progressCheckRotation list.List
+	// streamWideProgressRotation holds the same watches, in the order in which the
+	// next stream-wide progress notification is applied to them.
+	watches                    map[int64]*watch
+	streamWideProgressRotation list.List
 	// peakWatchCount is the highest number of entries that watches has had.
 	peakWatchCount int
 	// highestCanceledID is the highest watch ID in a cancel request, and at least
@@ -115,12 +116,12 @@ type watchStream struct {
 	highestCanceledID int64
 
 	// progressRequestCount counts the client's progress requests.
-	// streamNotificationCount counts the progress notifications that apply to all
-	// watches of the stream, and streamProgressRevision is the revision of the
+	// streamWideProgressSeq counts the progress notifications that apply to all
+	// watches of the stream, and streamWideProgressRevision is the revision of the
 	// latest one.
-	progressRequestCount    int64
-	streamNotificationCount int64
-	streamProgressRevision  int64
+	progressRequestCount       int64
+	streamWideProgressSeq      int64
+	streamWideProgressRevision int64
 
 	// isInFragmentedResponse is true if the previous response was a fragment for
 	// the watch with the ID fragmentedWatchID.
@@ -139,7 +140,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
 	s.orderChecks = c.metrics.checks[WatchOrder]
 	s.events.budget = &s.budget
-	if c.watchState.revisionSpanSink != nil {
+	if c.watchState.missingEventChecker != nil {
 		s.startedAt = time.Now()
 		s.scanner.events = &s.events
 	}
@@ -150,7 +151,7 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 // also for [WatchCompleteness] if that check is enabled.
 func (c *Checker) recordWatchSkipped(reason SkipReason) {
 	c.recordSkipped(WatchOrder, reason)
-	if c.watchState.revisionSpanSink != nil {
+	if c.watchState.missingEventChecker != nil {
 		c.recordSkipped(WatchCompleteness, reason)
 	}
 }
@@ -169,7 +170,7 @@ func (s *watchStream) End(wasInterrupted bool) {
 	if wasInterrupted && !s.isCheckingStopped {
 		s.stopChecking(SkipInterrupted)
 	}
-	s.budget.release(s.budget.ownReservedBytes)
+	s.budget.release(s.budget.streamReservedBytes)
 }
 
 // RequestData implements [CallInspector].
@@ -227,11 +228,11 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 	}
 	s.numCreateRequests++
 	w := &watch{
-		position:                   watchPosition{startRevision: req.StartRevision},
-		createRequestOrdinal:       s.numCreateRequests,
-		numEarlierProgressRequests: s.progressRequestCount,
+		position:                     watchPosition{startRevision: req.StartRevision},
+		createRequestOrdinal:         s.numCreateRequests,
+		progressRequestCountAtCreate: s.progressRequestCount,
 	}
-	if s.checker.watchState.revisionSpanSink != nil {
+	if s.checker.watchState.missingEventChecker != nil {
 		w.selector = newWatchSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
@@ -248,7 +249,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 func (s *watchStream) removeWatch(id int64) {
 	if w := s.watches[id]; w != nil {
 		delete(s.watches, id)
-		s.progressCheckRotation.Remove(w.rotationElement)
+		s.streamWideProgressRotation.Remove(w.progressRotationElement)
 		s.budget.release(w.reservedBytes())
 	}
 }
@@ -277,7 +278,7 @@ func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (k
 	case r.watchID == streamWideID:
 		s.handleStreamWideProgress(r.headerRevision)
 	default:
-		if w := s.lookUpAndSyncWatch(r.watchID); w != nil {
+		if w := s.lookUpAndApplyProgress(r.watchID); w != nil {
 			s.applyProgress(w, r.headerRevision, false)
 		}
 	}
@@ -338,7 +339,7 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	}
 
 	w.createdRevision = r.headerRevision
-	w.appliedNotificationCount = s.streamNotificationCount
+	w.appliedStreamWideProgressSeq = s.streamWideProgressSeq
 	w.lastSpanEndRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
 		// Start the first span after the header's revision. The member may read that
@@ -346,25 +347,25 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 		// but only later ones are required.
 		w.lastSpanEndRevision = r.headerRevision
 	}
-	w.rotationElement = s.progressCheckRotation.PushBack(w)
+	w.progressRotationElement = s.streamWideProgressRotation.PushBack(w)
 	s.watches[r.watchID] = w
 }
 
-// lookUpAndSyncWatch returns the watch with the given ID, for which an
+// lookUpAndApplyProgress returns the watch with the given ID, for which an
 // event or a progress notification has arrived. It first applies any pending
 // stream-wide progress notification, so that the watch's responses are checked
 // in order. It returns nil if the watch is not being checked.
-func (s *watchStream) lookUpAndSyncWatch(id int64) *watch {
+func (s *watchStream) lookUpAndApplyProgress(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
 		s.applyStreamWideProgress(w)
-		w.hasOwnEventOrProgress = true
+		w.hasEventOrPerWatchProgress = true
 	}
 	return w
 }
 
 func (s *watchStream) handleEvents(r *watchResponse) {
-	if w := s.lookUpAndSyncWatch(r.watchID); w != nil {
+	if w := s.lookUpAndApplyProgress(r.watchID); w != nil {
 		var v watchOrderViolation
 		w.position, v = w.position.afterEvents(r)
 		s.orderChecks.Add(float64(r.eventCount))
@@ -396,11 +397,11 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 func compareRevisions(a, b watchEvent) int { return cmp.Compare(a.revision, b.revision) }
 
 func (s *watchStream) handleStreamWideProgress(revision int64) {
-	s.streamNotificationCount++
-	s.streamProgressRevision = revision
-	for range min(s.progressCheckRotation.Len(), maxWatchesPerNotification) {
-		front := s.progressCheckRotation.Front()
-		s.progressCheckRotation.MoveToBack(front)
+	s.streamWideProgressSeq++
+	s.streamWideProgressRevision = revision
+	for range min(s.streamWideProgressRotation.Len(), maxWatchesPerNotification) {
+		front := s.streamWideProgressRotation.Front()
+		s.streamWideProgressRotation.MoveToBack(front)
 		s.applyStreamWideProgress(front.Value.(*watch))
 	}
 }
@@ -409,18 +410,18 @@ func (s *watchStream) handleStreamWideProgress(revision int64) {
 // was addressed to all watches of the stream, unless it has been applied
 // already or arrived before w's create response.
 func (s *watchStream) applyStreamWideProgress(w *watch) {
-	if w.appliedNotificationCount == s.streamNotificationCount {
+	if w.appliedStreamWideProgressSeq == s.streamWideProgressSeq {
 		return
 	}
-	w.appliedNotificationCount = s.streamNotificationCount
+	w.appliedStreamWideProgressSeq = s.streamWideProgressSeq
 	// Determine whether the member may have generated the notification before it
 	// created w. That can happen because a create response can overtake a
 	// notification that the member queued for an earlier progress request. Such a
 	// notification precedes the watch's own responses, and its revision is not
 	// above that of the create response.
-	mayPredateWatch := s.streamNotificationCount <= w.numEarlierProgressRequests && !w.hasOwnEventOrProgress &&
-		s.streamProgressRevision <= w.createdRevision
-	s.applyProgress(w, s.streamProgressRevision, mayPredateWatch)
+	mayPredateWatch := s.streamWideProgressSeq <= w.progressRequestCountAtCreate && !w.hasEventOrPerWatchProgress &&
+		s.streamWideProgressRevision <= w.createdRevision
+	s.applyProgress(w, s.streamWideProgressRevision, mayPredateWatch)
 }
 
 // applyProgress checks a progress notification against the position of w,
@@ -454,7 +455,7 @@ func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watch
 	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
 		events = events[1:]
 	}
-	s.checker.watchState.revisionSpanSink.submitSpan(watchSpan{
+	s.checker.watchState.missingEventChecker.submitSpan(watchSpan{
 		selector:             w.selector,
 		afterRevision:        w.lastSpanEndRevision,
 		throughRevision:      throughRevision,

@@ -94,7 +94,7 @@ func feedInParts(feed func([]byte, int, bool) bool, message []byte, partSize int
 	return feed(rest, len(message), true)
 }
 
-// spanRecorder is a revisionSpanSink that retains all spans.
+// spanRecorder is a missingEventChecker that retains all spans.
 type spanRecorder struct{ spans []watchSpan }
 
 func (r *spanRecorder) submitSpan(span watchSpan) {
@@ -113,7 +113,7 @@ type watchFixture struct {
 
 func newWatchFixture(tb testing.TB) *watchFixture {
 	f := &watchFixture{tb: tb, checker: New(Config{Registerer: prometheus.NewRegistry()}), partSize: 16 << 10}
-	f.checker.watchState.revisionSpanSink = &f.spanRecorder
+	f.checker.watchState.missingEventChecker = &f.spanRecorder
 	f.openStream()
 	return f
 }
@@ -674,7 +674,7 @@ func TestWatchStream_MemoryOf10000Watches(t *testing.T) {
 	}
 }
 
-// discardSpans is a revisionSpanSink that does nothing.
+// discardSpans is a missingEventChecker that does nothing.
 type discardSpans struct{}
 
 func (discardSpans) submitSpan(watchSpan) {}
@@ -690,7 +690,7 @@ func benchmarkResponse(id, revision int64, count int) *pb.WatchResponse {
 
 func TestWatchStream_DoesNotAllocatePerResponse(t *testing.T) {
 	f := newWatchFixture(t)
-	f.checker.watchState.revisionSpanSink = discardSpans{}
+	f.checker.watchState.missingEventChecker = discardSpans{}
 	f.createWatches(1)
 	const runs = 100
 	var messages [][]byte
@@ -713,7 +713,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 	for _, bc := range []struct {
 		name   string
 		events int
-		spans  revisionSpanSink
+		spans  missingEventChecker
 	}{
 		{"1 per response", 1, nil},
 		{"10 per response", 10, nil},
@@ -721,7 +721,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 	} {
 		b.Run(bc.name, func(b *testing.B) {
 			f := newWatchFixture(b)
-			f.checker.watchState.revisionSpanSink = bc.spans
+			f.checker.watchState.missingEventChecker = bc.spans
 			f.openStream()
 			f.createWatches(watchCount)
 			var messages [][]byte

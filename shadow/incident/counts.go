@@ -199,8 +199,9 @@ func (t *Tracker) countsByMember() map[quorum.MemberID]Counts {
 	return nonzero
 }
 
-// totalCounts counts each divergence once, under its most severe category.
-func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
+// countDistinctDivergences counts each divergence once, under its most severe
+// category.
+func (t *Tracker) countDistinctDivergences() (totals Counts, isLowerBound bool) {
 	// For each category, take the highest count of any member instead of the sum.
 	// The subjects of untracked divergences are not stored, so the counts of two
 	// members may refer to the same divergences.
@@ -223,9 +224,9 @@ func (t *Tracker) totalCounts() (totals Counts, isLowerBound bool) {
 	return totals, isLowerBound
 }
 
-// membersInSplitVotes returns the sorted IDs of the members that are part of
-// a divergence without a majority.
-func (t *Tracker) membersInSplitVotes() []quorum.MemberID {
+// membersInNoMajorityDiffs returns the sorted IDs of the members that are part
+// of a divergence without a majority.
+func (t *Tracker) membersInNoMajorityDiffs() []quorum.MemberID {
 	conflicting := map[quorum.MemberID]bool{}
 	add := func(ids []quorum.MemberID) {
 		for _, id := range ids {

@@ -52,14 +52,14 @@ type Snapshot struct {
 	// first. It may include an entry for unattributed divergences.
 	Members []DivergentMember
 
-	// ClusterDivergenceCounts counts the divergences of the whole cluster. A key
+	// DistinctDivergenceCounts counts the divergences of the whole cluster. A key
 	// that differs on several members is counted once, and RevisionGap is unused.
-	ClusterDivergenceCounts Counts
-	TotalsAreLowerBound     bool
+	DistinctDivergenceCounts Counts
+	TotalsAreLowerBound      bool
 
-	// MembersInSplitVotes lists the members that are part of a divergence
+	// MembersInNoMajorityDiffs lists the members that are part of a divergence
 	// without a majority.
-	MembersInSplitVotes []quorum.MemberID
+	MembersInNoMajorityDiffs []quorum.MemberID
 
 	// MembersToScan lists the members that have been involved in the open incident,
 	// and that a full scan must cover before it can close.
@@ -235,10 +235,10 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 		s.Keys = append(s.Keys, t.describeKey(d))
 	}
 
-	s.ClusterDivergenceCounts, s.TotalsAreLowerBound = t.totalCounts()
-	s.MembersInSplitVotes = t.membersInSplitVotes()
+	s.DistinctDivergenceCounts, s.TotalsAreLowerBound = t.countDistinctDivergences()
+	s.MembersInNoMajorityDiffs = t.membersInNoMajorityDiffs()
 	s.MembersToScan = t.membersToScan()
-	s.NonKeyDivergences = t.worstNonKeyDivergences()
+	s.NonKeyDivergences = t.sampleNonKeyDivergences()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {
@@ -303,9 +303,9 @@ func (t *Tracker) keysForEvent() []*divergence {
 	return keys[:min(len(keys), maxKeysPerEvent)]
 }
 
-// worstNonKeyDivergences returns the most severe of the divergences whose
+// sampleNonKeyDivergences returns the most severe of the divergences whose
 // subject is not a key.
-func (t *Tracker) worstNonKeyDivergences() []NonKeyDivergence {
+func (t *Tracker) sampleNonKeyDivergences() []NonKeyDivergence {
 	var sample []NonKeyDivergence
 	for _, info := range monitor.PeriodicRules {
 		for _, d := range t.tracked[len(t.trackedKeys()):] {

@@ -331,11 +331,11 @@ func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) Re
 	return OK
 }
 
-// sendWithBackoff is like sendWithinLimits, and also backs off from m if the
+// sendWithBackoff is like throttleAndSend, and also backs off from m if the
 // request is slow.
 func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
-	return c.sendWithinLimits(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
+	return c.throttleAndSend(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
 		startedAt := time.Now()
 		status := send(ctx)
 		c.throttleFor(m.ID).recordLatency(time.Since(startedAt), status, time.Now())
@@ -343,7 +343,7 @@ func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys k
 	})
 }
 
-// sendWithinLimits calls send, which sends one request to m, once the rate
+// throttleAndSend calls send, which sends one request to m, once the rate
 // limit allows it, no other member is reading any of keys, and no other request
 // to m is in flight. keys is nil if the request reads no keys.
 //
@@ -351,7 +351,7 @@ func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys k
 // the Checker is backing off from m and ignoreBackoff is false. These
 // conditions can change during the wait, so they are checked both before and
 // after it.
-func (c *Checker) sendWithinLimits(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
@@ -364,7 +364,7 @@ func (c *Checker) sendWithinLimits(ctx context.Context, m *cluster.Member, keys 
 
 	if keys != nil {
 		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.reserveKeysForRead(reserveCtx, m.ID, keys...)
+		releaseKeys, err := c.Quarantine.lockRangesToMember(reserveCtx, m.ID, keys...)
 		cancelReserve()
 		if err != nil {
 			return BackingOff

@@ -15,7 +15,7 @@ import (
 // so a slow response does not make the Checker back off from m.
 func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) cluster.EpochRevision {
 	var result cluster.EpochRevision
-	c.sendWithinLimits(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.LinearizableRevision(ctx)
 		status := classifyResponse(resp)
 		if status == OK {
@@ -26,8 +26,8 @@ func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) c
 	return result
 }
 
-// A KeyChange identifies a key that was written or deleted at a revision.
-type KeyChange struct {
+// A KeyHistoryEvent identifies a key that was written or deleted at a revision.
+type KeyHistoryEvent struct {
 	Key        []byte
 	Revision   int64
 	IsDeletion bool
@@ -45,17 +45,17 @@ type KeyChange struct {
 // quarantines no key.
 func (c *Checker) ChangeAt(
 	ctx context.Context, m *cluster.Member, revision int64,
-) (change KeyChange, found bool) {
+) (change KeyHistoryEvent, found bool) {
 	if c.Quarantine.IsSuspended() {
-		return KeyChange{}, false
+		return KeyHistoryEvent{}, false
 	}
-	c.sendWithinLimits(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.EventsFrom(ctx, revision)
 		status := classifyResponse(resp)
 		c.chargeResponseBytes(m, status, resp.Bytes)
 		if events := resp.Body.GetEvents(); status == OK && len(events) > 0 {
 			event := events[0]
-			change = KeyChange{
+			change = KeyHistoryEvent{
 				Key:        bytes.Clone(event.GetKv().GetKey()),
 				Revision:   revision,
 				IsDeletion: event.GetType() == mvccpb.Event_DELETE,

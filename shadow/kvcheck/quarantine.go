@@ -37,9 +37,9 @@ type Interruption struct {
 	RequestedRange Range
 	// NumOtherKeysInBatch is the number of further reads in the batch, whose keys
 	// are quarantined too. It is 0 if the request was not a batch.
-	NumOtherKeysInBatch int
-	MemberID            quorum.MemberID
-	MemberName          string
+	NumOtherKeysInBatch    int
+	DisconnectedMemberID   quorum.MemberID
+	DisconnectedMemberName string
 	// Repeated is true if an overlapping range had caused an interruption before.
 	// The range then stays quarantined until [Quarantine.ReleaseAll] is called.
 	Repeated bool
@@ -57,7 +57,7 @@ func (in Interruption) Describe(formatRange func(key, end []byte) (from, to stri
 	if in.NumOtherKeysInBatch > 0 {
 		keys = fmt.Sprintf("a batch of %d keys that starts with %s", in.NumOtherKeysInBatch+1, from)
 	}
-	name := cmp.Or(in.MemberName, in.MemberID.String())
+	name := cmp.Or(in.DisconnectedMemberName, in.DisconnectedMemberID.String())
 	return fmt.Sprintf("%s disconnected while reading %s, and may have crashed", name, keys)
 }
 
@@ -80,14 +80,14 @@ type Quarantine struct {
 	logger      *slog.Logger
 	describeKey func(key []byte) string
 
-	mu      sync.Mutex
-	entries []*quarantineEntry    // oldest first
-	reads   []*keyReadReservation // in flight or waiting, oldest first
+	mu               sync.Mutex
+	suspectedCrashes []*suspectedCrash       // oldest first
+	rangeLocks       []*crossMemberRangeLock // in flight or waiting, oldest first
 }
 
-type quarantineEntry struct {
+type suspectedCrash struct {
 	Interruption
-	suspectedCrashKeys   keySet
+	keysBeingRead        keySet
 	interruptedAt        time.Time
 	votersAtInterruption int
 
@@ -100,9 +100,9 @@ type quarantineEntry struct {
 	isReadable bool
 }
 
-// A keyReadReservation registers a read of a range on one member. Later reads
+// A crossMemberRangeLock registers a read of a range on one member. Later reads
 // of overlapping ranges on other members wait until it is released.
-type keyReadReservation struct {
+type crossMemberRangeLock struct {
 	keys     keySet
 	memberID quorum.MemberID
 	released chan struct{}
@@ -138,23 +138,23 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 	q.logger, q.describeKey = logger, describeKey
 }
 
-// reserveKeysForRead waits until all earlier reads of overlapping ranges on
+// lockRangesToMember waits until all earlier reads of overlapping ranges on
 // other members have finished. The caller must record an interruption before it
 // calls release, so that the next reader sees it.
-func (q *Quarantine) reserveKeysForRead(ctx context.Context, memberID quorum.MemberID,
+func (q *Quarantine) lockRangesToMember(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
 	// Later readers may still inspect the reservation after it has been released,
 	// when the caller is free to modify keys.
-	own := &keyReadReservation{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
+	own := &crossMemberRangeLock{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
-	earlier := slices.Clone(q.reads)
-	q.reads = append(q.reads, own)
+	earlier := slices.Clone(q.rangeLocks)
+	q.rangeLocks = append(q.rangeLocks, own)
 	q.mu.Unlock()
 
 	release = func() {
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		q.reads = slices.DeleteFunc(q.reads, func(other *keyReadReservation) bool { return other == own })
+		q.rangeLocks = slices.DeleteFunc(q.rangeLocks, func(other *crossMemberRangeLock) bool { return other == own })
 		close(own.released)
 	}
 	for _, other := range earlier {
@@ -175,31 +175,31 @@ func (q *Quarantine) reserveKeysForRead(ctx context.Context, memberID quorum.Mem
 // connection to m broke while m was reading them.
 func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
 	r := keys[0]
-	entry := &quarantineEntry{
-		Interruption: Interruption{RequestedRange: r, NumOtherKeysInBatch: len(keys) - 1, MemberID: m.ID,
-			MemberName: m.Name},
-		suspectedCrashKeys: slices.Clone(keys),
-		interruptedAt:      time.Now(),
+	entry := &suspectedCrash{
+		Interruption: Interruption{RequestedRange: r, NumOtherKeysInBatch: len(keys) - 1, DisconnectedMemberID: m.ID,
+			DisconnectedMemberName: m.Name},
+		keysBeingRead: slices.Clone(keys),
+		interruptedAt: time.Now(),
 	}
 	if q.members != nil {
 		entry.votersAtInterruption = assessClusterHealth(q.members.View()).voters
 	}
 
 	q.mu.Lock()
-	entry.Repeated = slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool {
-		return e.suspectedCrashKeys.overlaps(keys)
+	entry.Repeated = slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+		return e.keysBeingRead.overlaps(keys)
 	})
-	q.entries = slices.DeleteFunc(q.entries, func(e *quarantineEntry) bool {
-		return r.containsRange(e.suspectedCrashKeys[0]) &&
-			r.containsRange(e.suspectedCrashKeys[len(e.suspectedCrashKeys)-1])
+	q.suspectedCrashes = slices.DeleteFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+		return r.containsRange(e.keysBeingRead[0]) &&
+			r.containsRange(e.keysBeingRead[len(e.keysBeingRead)-1])
 	})
-	if len(q.entries) >= maxInterruptions {
+	if len(q.suspectedCrashes) >= maxInterruptions {
 		// Evict the oldest single interruption, or the oldest interruption if all are
 		// repeated.
-		i := max(0, slices.IndexFunc(q.entries, func(e *quarantineEntry) bool { return !e.Repeated }))
-		q.entries = slices.Delete(q.entries, i, i+1)
+		i := max(0, slices.IndexFunc(q.suspectedCrashes, func(e *suspectedCrash) bool { return !e.Repeated }))
+		q.suspectedCrashes = slices.Delete(q.suspectedCrashes, i, i+1)
 	}
-	q.entries = append(q.entries, entry)
+	q.suspectedCrashes = append(q.suspectedCrashes, entry)
 	q.mu.Unlock()
 
 	if q.logger != nil {
@@ -222,13 +222,13 @@ func (q *Quarantine) Refresh() {
 
 // refresh implements Refresh. q.mu must be held.
 func (q *Quarantine) refresh() {
-	if len(q.entries) == 0 || q.members == nil {
+	if len(q.suspectedCrashes) == 0 || q.members == nil {
 		return
 	}
 	view := q.members.View()
 	health := assessClusterHealth(view)
-	var remaining []*quarantineEntry
-	for _, e := range q.entries {
+	var remaining []*suspectedCrash
+	for _, e := range q.suspectedCrashes {
 		// A cluster of one or two voters can never tolerate a failure, so for it the
 		// best that can be required is that all voters are healthy. A cluster that
 		// shrank to two after the interruption has to grow again first.
@@ -237,14 +237,14 @@ func (q *Quarantine) refresh() {
 		e.isReadable = !e.Repeated && e.hasSpareVoter && stableFor >= minHealthyTime
 
 		// VoterIDs is empty unless a quorum has confirmed the member list.
-		isRemoved := len(view.VoterIDs) > 0 && !slices.Contains(view.MemberIDs, e.MemberID)
+		isRemoved := len(view.VoterIDs) > 0 && !slices.Contains(view.MemberIDs, e.DisconnectedMemberID)
 		isExpired := e.isReadable && stableFor >= minHealthyTime+probationTime
 		if isExpired || (isRemoved && e.hasSpareVoter) {
 			continue
 		}
 		remaining = append(remaining, e)
 	}
-	q.entries = remaining
+	q.suspectedCrashes = remaining
 }
 
 // clusterHealth summarizes the state of the voters, as seen by the probes.
@@ -292,7 +292,7 @@ func healthyFor(m *cluster.Member) time.Duration {
 // or ReadsSuspended.
 func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	switch {
-	case slices.ContainsFunc(q.keysUnsafeToRead(), keySet(keys).overlaps):
+	case slices.ContainsFunc(q.keysThatMayCrashEtcd(), keySet(keys).overlaps):
 		return Quarantined
 	case q.IsSuspended():
 		return ReadsSuspended
@@ -300,30 +300,30 @@ func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 	return OK
 }
 
-// keysUnsafeToRead returns the keys that must not be read now because reading
-// them may have crashed a member. It returns one set for each request during
-// which the connection broke.
-func (q *Quarantine) keysUnsafeToRead() []keySet {
+// keysThatMayCrashEtcd returns the keys that must not be read now because
+// reading them may have crashed a member. It returns one set for each request
+// during which the connection broke.
+func (q *Quarantine) keysThatMayCrashEtcd() []keySet {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
 	var blocked []keySet
-	for _, e := range q.entries {
+	for _, e := range q.suspectedCrashes {
 		if !e.isReadable {
-			blocked = append(blocked, e.suspectedCrashKeys)
+			blocked = append(blocked, e.keysBeingRead)
 		}
 	}
 	return blocked
 }
 
-// WasInterrupted reports whether r overlaps an interruption that has not been
-// forgotten yet, even if r may be read again. Another interruption of a read of
-// r would count as repeated.
-func (q *Quarantine) WasInterrupted(r Range) bool {
+// OverlapsSuspectedCrash reports whether r overlaps an interruption that has
+// not been forgotten yet, even if r may be read again. Another interruption of
+// a read of r would count as repeated.
+func (q *Quarantine) OverlapsSuspectedCrash(r Range) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool {
-		return e.suspectedCrashKeys.overlaps(keySet{r})
+	return slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+		return e.keysBeingRead.overlaps(keySet{r})
 	})
 }
 
@@ -333,7 +333,7 @@ func (q *Quarantine) IsSuspended() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
-	return slices.ContainsFunc(q.entries, func(e *quarantineEntry) bool { return !e.hasSpareVoter })
+	return slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool { return !e.hasSpareVoter })
 }
 
 // Interruptions returns the interruptions whose ranges are quarantined now,
@@ -343,7 +343,7 @@ func (q *Quarantine) Interruptions() []Interruption {
 	defer q.mu.Unlock()
 	q.refresh()
 	var interruptions []Interruption
-	for _, e := range q.entries {
+	for _, e := range q.suspectedCrashes {
 		if !e.isReadable {
 			interruptions = append(interruptions, e.Interruption)
 		}
@@ -375,7 +375,7 @@ func (q *Quarantine) Overlaps(r Range) bool {
 // so that a scan can read around it. to is nil if the range extends to the end
 // of the key space.
 func (q *Quarantine) FirstOverlap(r Range) (from, to []byte, found bool) {
-	for _, keys := range q.keysUnsafeToRead() {
+	for _, keys := range q.keysThatMayCrashEtcd() {
 		if overlap, ok := keys.firstOverlap(r); ok && (!found || slices.Compare(overlap.Key, from) < 0) {
 			from, to, found = overlap.Key, overlap.ExclusiveEnd(), true
 		}
@@ -387,5 +387,5 @@ func (q *Quarantine) FirstOverlap(r Range) (from, to []byte, found bool) {
 func (q *Quarantine) ReleaseAll() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.entries = nil
+	q.suspectedCrashes = nil
 }

@@ -194,13 +194,13 @@ func TestQuarantine_ReserveExcludesOverlappingReadsOnOtherMembers(t *testing.T) 
 		tryReserve := func(memberID quorum.MemberID, r Range) bool {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			release, err := q.reserveKeysForRead(ctx, memberID, r)
+			release, err := q.lockRangesToMember(ctx, memberID, r)
 			if err == nil {
 				release()
 			}
 			return err == nil
 		}
-		release, err := q.reserveKeysForRead(t.Context(), 1, crashingRange)
+		release, err := q.lockRangesToMember(t.Context(), 1, crashingRange)
 		if err != nil {
 			t.Fatal(err)
 		}

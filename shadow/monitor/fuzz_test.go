@@ -56,7 +56,8 @@ func FuzzStatus(f *testing.F) {
 			}
 
 			for _, v := range m.pendingRevisionMismatches {
-				_, confirmed := m.revisionChecker.Confirm(v, m.history[v.AheadID].latest, m.history[v.BehindID].latest)
+				_, confirmed := m.revisionChecker.ConfirmMismatch(v, m.history[v.AheadID].latest,
+					m.history[v.BehindID].latest)
 				if sameOrder && confirmed {
 					t.Errorf("members %d and %d returned identical responses but diverge", v.AheadID, v.BehindID)
 				}

@@ -144,7 +144,7 @@ func (p *prober) receiveStatus(s StatusSample, sentAtStatus int) {
 		if u.aheadStatus == nil || u.behindStatus == nil {
 			return false
 		}
-		if d, ok := p.revisionChecker.Confirm(u.violation, *u.aheadStatus, *u.behindStatus); ok {
+		if d, ok := p.revisionChecker.ConfirmMismatch(u.violation, *u.aheadStatus, *u.behindStatus); ok {
 			p.divergences = append(p.divergences, d)
 		}
 		return true

@@ -81,7 +81,7 @@ type revisionFloor struct {
 const maxRevisionFloors = 64
 
 // A RevisionMismatch is a disagreement between the revisions of two members
-// that has not yet been confirmed by [RevisionChecker.Confirm].
+// that has not yet been confirmed by [RevisionChecker.ConfirmMismatch].
 type RevisionMismatch struct {
 	AheadID     quorum.MemberID // the member with the higher revision
 	BehindID    quorum.MemberID // the member with the lower revision
@@ -109,7 +109,7 @@ func (c *RevisionChecker) ObserveLinearizableRead(memberID quorum.MemberID, epoc
 
 // Observe records a Status response and returns the violations that involve its
 // member. To confirm a violation, query both members again and pass the
-// responses to [RevisionChecker.Confirm].
+// responses to [RevisionChecker.ConfirmMismatch].
 func (c *RevisionChecker) Observe(s StatusSample) []RevisionMismatch {
 	if !s.isValid() {
 		return nil
@@ -252,14 +252,15 @@ func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uin
 	return inc != nil && inc.latest.Epoch == epoch && inc.commitIndexTrusted
 }
 
-// Confirm turns a violation into a divergence, given Status responses from both
-// members that were requested after the violation was found. It does not record
-// the responses; they must also be passed to Observe, before or afterwards.
+// ConfirmMismatch turns a violation into a divergence, given Status responses
+// from both members that were requested after the violation was found. It does
+// not record the responses; they must also be passed to Observe, before or
+// afterwards.
 //
 // Confirm returns false if either member has reconnected or gone back to an
 // earlier state. Otherwise, restoring a healthy cluster from a backup could
 // cause a false positive.
-func (c *RevisionChecker) Confirm(
+func (c *RevisionChecker) ConfirmMismatch(
 	v RevisionMismatch, aheadStatus, behindStatus StatusSample,
 ) (verify.Divergence, bool) {
 	ahead, behind := c.incarnations[v.AheadID], c.incarnations[v.BehindID]
@@ -595,7 +596,7 @@ func (m *Monitor) confirmViolations(
 	defer m.mu.Unlock()
 	for pair, v := range violations {
 		ahead, behind := statusByID[v.AheadID], statusByID[v.BehindID]
-		if d, ok := m.revisionChecker.Confirm(v, ahead, behind); ok {
+		if d, ok := m.revisionChecker.ConfirmMismatch(v, ahead, behind); ok {
 			divergences = append(divergences, d)
 			continue
 		}

@@ -84,7 +84,7 @@ func runRevisionScenario(t *testing.T, lines []string) (output []string) {
 			checker.Observe(ahead)
 			checker.Observe(behind)
 			for _, v := range open {
-				if d, ok := checker.Confirm(v, ahead, behind); ok {
+				if d, ok := checker.ConfirmMismatch(v, ahead, behind); ok {
 					output = append(output, formatDivergence(lineNumber, d)...)
 				} else {
 					output = append(output, fmt.Sprintf("%d: not confirmed: %s ahead of %s",

@@ -25,12 +25,13 @@ const (
 	// until the load drops.
 	maxPreferredAge = 3 * time.Second
 	// batchBacklog is the length of the batch queue at which the sampler starts to
-	// capture fewer reads and watch events. See Sampler.hasBacklog.
+	// capture fewer reads and watch events. See Sampler.hasTooManyQueuedTasks.
 	batchBacklog = 8 * MaxBatchSize
 )
 
-// canBatch reports whether at least two members can be compared in batches.
-func (s *Sampler) canBatch() bool {
+// canBatchReadsInTxn reports whether at least two members can be compared in
+// batches.
+func (s *Sampler) canBatchReadsInTxn() bool {
 	n := 0
 	for _, m := range s.cfg.Members.View().Members {
 		if m.CanBatch() {
@@ -50,7 +51,7 @@ func (c *Call) isFullyCaptured() bool {
 // because a member would otherwise have to build a response of unknown size,
 // up to 1.5 MiB for each key.
 func (t *Task) isBatchable() bool {
-	return t.callRevealsValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes &&
+	return t.callContainedValue && len(t.End) == 0 && len(t.Key) <= maxBatchedKeyBytes &&
 		t.Revision >= firstWriteRevision
 }
 

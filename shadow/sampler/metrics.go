@@ -109,7 +109,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 func (m *Metrics) recordSamplingDecision(trigger Trigger, reason DropReason) {
 	m.callCounters[trigger][reason].Inc()
 	if trigger == TriggerWrite {
-		m.recentWrites.add(time.Now(), writeCounts{offered: 1})
+		m.recentWrites.add(time.Now(), writeCounts{requestsSeen: 1})
 	}
 	switch reason {
 	case "":

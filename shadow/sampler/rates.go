@@ -112,11 +112,11 @@ func (l *captureLimiters) charge(trigger Trigger, tokens int) {
 	}
 }
 
-// penalizeUnbatchedWrite takes additional tokens from the capture limiter if a
-// write produced no task that can be batched. The capture rate for writes
+// chargeForIndividualCheck takes additional tokens from the capture limiter if
+// a write produced no task that can be batched. The capture rate for writes
 // assumes batching, so such writes would otherwise be captured faster than is
 // useful.
-func (l *captureLimiters) penalizeUnbatchedWrite(trigger Trigger) {
+func (l *captureLimiters) chargeForIndividualCheck(trigger Trigger) {
 	if trigger == TriggerWrite {
 		l.charge(trigger, unbatchedWritePenaltyTokens)
 	}
@@ -145,11 +145,11 @@ func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 	switch {
 	case s.isPausedOrDisabled():
 		return DropPaused
-	case trigger == TriggerRead && s.hasBacklog(l.Rates) && rand.Float64() >= backloggedReadFraction:
+	case trigger == TriggerRead && s.hasTooManyQueuedTasks(l.Rates) && rand.Float64() >= backloggedReadFraction:
 		return DropSampledOut
 	case rand.Float64() >= l.captureProbability(trigger):
 		return DropRateLimited
-	case trigger == TriggerWatch && s.hasBacklog(l.Rates):
+	case trigger == TriggerWatch && s.hasTooManyQueuedTasks(l.Rates):
 		// This is tested last, because the rate limit already rejects nearly all
 		// events when there are many watchers.
 		return DropRateLimited
@@ -158,10 +158,10 @@ func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 	return ""
 }
 
-// hasBacklog reports whether so many tasks are queued that fewer reads and
-// watch events should be captured. It locks the queues, so the forwarding path
-// calls it only if the result matters.
-func (s *Sampler) hasBacklog(r Rates) bool {
+// hasTooManyQueuedTasks reports whether so many tasks are queued that fewer
+// reads and watch events should be captured. It locks the queues, so the
+// forwarding path calls it only if the result matters.
+func (s *Sampler) hasTooManyQueuedTasks(r Rates) bool {
 	return float64(s.queue.len()) >= r.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
 }
 

@@ -41,10 +41,10 @@ type RecentWrites struct {
 
 // writeCounts holds the number of write requests that were offered for capture,
 // that turned out to change nothing, and that were verified.
-type writeCounts struct{ offered, withoutEffect, verified int64 }
+type writeCounts struct{ requestsSeen, withoutEffect, verified int64 }
 
 func (c *writeCounts) add(other writeCounts) {
-	c.offered += other.offered
+	c.requestsSeen += other.requestsSeen
 	c.withoutEffect += other.withoutEffect
 	c.verified += other.verified
 }
@@ -57,12 +57,12 @@ type writeCountWindow struct {
 	startedAt time.Time
 
 	mu      sync.Mutex
-	buckets [recentWindowSeconds + recentDelaySeconds + 1]writeBucket
+	buckets [recentWindowSeconds + recentDelaySeconds + 1]perSecondWriteCounts
 }
 
-// A writeBucket counts the write requests that were observed during one second,
-// and how many of them changed nothing or were verified.
-type writeBucket struct {
+// A perSecondWriteCounts counts the write requests that were observed during
+// one second, and how many of them changed nothing or were verified.
+type perSecondWriteCounts struct {
 	secondsSinceStart int
 	writeCounts
 }
@@ -79,7 +79,7 @@ func (w *writeCountWindow) add(observedAt time.Time, counts writeCounts) {
 	defer w.mu.Unlock()
 	bucket := &w.buckets[second%len(w.buckets)]
 	if bucket.secondsSinceStart < second {
-		*bucket = writeBucket{secondsSinceStart: second}
+		*bucket = perSecondWriteCounts{secondsSinceStart: second}
 	}
 	if bucket.secondsSinceStart == second {
 		bucket.add(counts)
@@ -100,7 +100,7 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 	// Clamp the results. A request is counted as offered when it starts, but as a
 	// no-op or as verified at the time of its response, so the window may contain
 	// the outcome of a request without its start.
-	observed := max(0, sum.offered-sum.withoutEffect)
+	observed := max(0, sum.requestsSeen-sum.withoutEffect)
 	return RecentWrites{
 		Window:   recentWindowSeconds * time.Second,
 		Observed: observed,
@@ -108,10 +108,10 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 	}
 }
 
-// linkTasksOfRequest makes the tasks for the written keys of one request
+// shareCompletionCounter makes the tasks for the written keys of one request
 // share a counter, so that the request counts as verified when the last of them
 // is.
-func linkTasksOfRequest(tasks []*Task) {
+func shareCompletionCounter(tasks []*Task) {
 	numUnverified := new(atomic.Int32)
 	for _, task := range tasks {
 		numUnverified.Add(1)

@@ -61,7 +61,7 @@ func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*
 	for _, event := range events {
 		kv := event.GetKv()
 		if len(tasks) > 0 && tasks[0].Revision != kv.GetModRevision() {
-			s.bufferReferenceWatchTasks(tasks)
+			s.delayReferenceWatchTasks(tasks)
 			tasks = nil
 		}
 		if kv.GetModRevision() < firstWriteRevision || len(kv.GetKey()) == 0 {
@@ -77,18 +77,18 @@ func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*
 			Method:                 methodWatch,
 			ServedBy:               source,
 			ObservedAt:             now,
-			callRevealsValue:       true,
+			callContainedValue:     true,
 			estimatedKeyValueBytes: len(kv.GetKey()) + len(kv.GetValue()),
 		})
 	}
 	if len(tasks) > 0 {
-		s.bufferReferenceWatchTasks(tasks)
+		s.delayReferenceWatchTasks(tasks)
 	}
 }
 
-// bufferReferenceWatchTasks passes the tasks of one revision to
+// delayReferenceWatchTasks passes the tasks of one revision to
 // processReferenceWatchTasks, or drops them if the buffer is full.
-func (s *Sampler) bufferReferenceWatchTasks(tasks []*Task) {
+func (s *Sampler) delayReferenceWatchTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
 	// Drop the tasks if they would take s.bufferedBytes above half of its limit.
 	// That limit is shared with proxied calls, for which the other half stays
@@ -147,7 +147,7 @@ func (s *Sampler) enqueueReferenceWatchTasks(tasks []*Task) {
 		return
 	}
 	limiters := s.limiters.Load()
-	canBatch := s.canBatch()
+	canBatch := s.canBatchReadsInTxn()
 	for _, task := range tasks {
 		task.addKeyVersion(task.Key, task.Revision)
 		if s.isVerified(task) {
@@ -155,7 +155,7 @@ func (s *Sampler) enqueueReferenceWatchTasks(tasks []*Task) {
 			continue
 		}
 		isBatched := canBatch && task.isBatchable() && task.estimatedKeyValueBytes < defaultCaptureBytes
-		if !isBatched && s.hasBacklog(limiters.Rates) ||
+		if !isBatched && s.hasTooManyQueuedTasks(limiters.Rates) ||
 			!limiters.byTrigger[TriggerReferenceWatch].Allow() {
 			s.cfg.Metrics.RecordDrop(DropRateLimited)
 			continue

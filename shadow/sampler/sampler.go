@@ -234,9 +234,9 @@ func (s *Sampler) processCall(call Call) {
 	}
 	servingMember := s.cfg.Members.View().MemberAt(call.Endpoint)
 	numBatchable := countBatchable(tasks)
-	canBatch := numBatchable > 0 && call.isFullyCaptured() && s.canBatch()
+	canBatch := numBatchable > 0 && call.isFullyCaptured() && s.canBatchReadsInTxn()
 	if !canBatch {
-		s.limiters.Load().penalizeUnbatchedWrite(triggerForMethod(call.Method))
+		s.limiters.Load().chargeForIndividualCheck(triggerForMethod(call.Method))
 	}
 	for _, task := range tasks {
 		task.ObservedAt = call.observedAt

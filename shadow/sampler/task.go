@@ -100,9 +100,9 @@ type Task struct {
 	// hasUnknownVersion is true if the call did not reveal the mod revision of
 	// one of the keys.
 	hasUnknownVersion bool
-	// callRevealsValue is true if the call contained the value that the key has at
-	// the task's revision, or showed that it has none.
-	callRevealsValue bool
+	// callContainedValue is true if the call contained the value that the key has
+	// at the task's revision, or showed that it has none.
+	callContainedValue bool
 	// estimatedKeyValueBytes estimates the size of the key's record. It is set only
 	// for tasks that are batched.
 	estimatedKeyValueBytes int
@@ -245,7 +245,7 @@ func tasksForRange(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(header.GetMemberId()),
 	}
-	task.callRevealsValue = !req.GetKeysOnly() && !req.GetCountOnly() && !mayOmitKeys(&req)
+	task.callContainedValue = !req.GetKeysOnly() && !req.GetCountOnly() && !mayOmitKeys(&req)
 	if !isSingleKey {
 		task.End = kvcheck.NextKey(kvs[len(kvs)-1].Key)
 	}
@@ -335,7 +335,7 @@ func tasksForWatch(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 		Method:   call.Method,
 		ServedBy: quorum.MemberID(resp.GetHeader().GetMemberId()),
 
-		callRevealsValue: true,
+		callContainedValue: true,
 	}
 	task.addKeyVersion(kv.GetKey(), kv.GetModRevision())
 	return []*Task{task}, ""

@@ -93,11 +93,11 @@ func tasksForWrite(call Call, randIntN func(n int) int) ([]*Task, SkipReason) {
 	untakenBranchTask := readTask
 	untakenBranchTask.Revision = 0
 	untakenBranchTask.delays = untakenBranchDelays
-	writeTask.callRevealsValue = !keys.hasIgnoreValuePut
+	writeTask.callContainedValue = !keys.hasIgnoreValuePut
 
 	tasks := appendTasks(nil, keys.written, writeTask, revision, randIntN)
 	if !keys.mayHaveMissedWrites && len(tasks) == len(keys.written) {
-		linkTasksOfRequest(tasks)
+		shareCompletionCounter(tasks)
 	}
 	tasks = appendTasks(tasks, keys.unwritten, untakenBranchTask, untakenBranchRevision, randIntN)
 	tasks = appendTasks(tasks, keys.read, readTask, 0, randIntN)

@@ -19,7 +19,7 @@ func newStopControllersCommand(system etcdclient.System, stdout io.Writer) *cobr
 manifests to /etc/kubernetes/parallax-repair, and waits until the Pods have stopped. Run it on every
 control plane node. It requires crictl.` + hostExitCodes,
 	}, system, stdout)
-	return c.build(c.host.StopControllers)
+	return c.build(c.host.StopSchedulerAndControllerManager)
 }
 
 // newStartControllersCommand returns the "parallax repair start-controllers"
@@ -33,5 +33,5 @@ func newStartControllersCommand(system etcdclient.System, stdout io.Writer) *cob
 puts back the manifests that stop-controllers has moved. Run it on every control plane node, one at
 a time. It requires crictl.` + hostExitCodes,
 	}, system, stdout)
-	return c.build(c.host.StartControllers)
+	return c.build(c.host.StartSchedulerAndControllerManager)
 }

@@ -85,7 +85,7 @@ func (c *hostCommandBuilder) build(run func(context.Context) error) *cobra.Comma
 				endpoint.QuoteRedacted(*c.memberIDFlag))
 		}
 		if c.target != nil {
-			if err := c.target.Resolve(); err != nil {
+			if err := c.target.LoadSettings(); err != nil {
 				return err
 			}
 		}

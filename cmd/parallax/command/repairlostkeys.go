@@ -55,11 +55,11 @@ Exit codes:
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&id, "id", "", "ID of the replaced member, in hexadecimal")
-	flags.StringVar(&opts.DatabasePath, "file", "",
+	flags.StringVar(&opts.ReplacedDatabasePath, "file", "",
 		"data directory, database file or snapshot of the replaced member")
 	flags.StringSliceVar(&opts.KeepMembers, "keep", nil,
 		"names or IDs of the members whose data is kept; use this only if no majority agrees")
-	flags.StringVar(&opts.EarlierSnapshotPath, "snapshot", "",
+	flags.StringVar(&opts.PreCompactionSnapshotPath, "snapshot", "",
 		"earlier snapshot of a kept member, which supplies history that has since been compacted (default: the "+
 			"snapshot of the current or most recent repair, if it is on this host)")
 	flags.StringVar(&opts.ValuesOutputPath, "save-values", "",
@@ -70,7 +70,7 @@ Exit codes:
 	flags.BoolVarP(&opts.Verbose, "verbose", "v", false, "list all keys instead of the first 20")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
 	opts.StateStore.AddFlags(flags)
-	opts.Overrides.AddFlags(flags)
+	opts.EtcdLocationOverrides.AddFlags(flags)
 	opts.RedactionFlags.AddFlags(flags)
 	opts.Target.AddFlags(flags, system)
 
@@ -81,7 +81,7 @@ Exit codes:
 			return cli.UsageErrorf("--id: %s is not a member ID; use the hexadecimal ID that \"parallax diagnose\" "+
 				"prints", endpoint.QuoteRedacted(id))
 		}
-		for _, path := range []string{opts.DatabasePath, opts.EarlierSnapshotPath} {
+		for _, path := range []string{opts.ReplacedDatabasePath, opts.PreCompactionSnapshotPath} {
 			if path == "" {
 				continue
 			}

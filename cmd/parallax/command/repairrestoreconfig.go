@@ -25,5 +25,5 @@ rejoin-member or start-member did not finish.` + hostExitCodes,
 	c.addConnectionFlags()
 	c.addStartTimeoutFlag()
 	allowQuorumLoss := c.addAllowQuorumLossFlag()
-	return c.build(func(ctx context.Context) error { return c.host.RestoreConfig(ctx, *allowQuorumLoss) })
+	return c.build(func(ctx context.Context) error { return c.host.RestoreOriginalConfig(ctx, *allowQuorumLoss) })
 }

@@ -94,10 +94,10 @@ func (e *Entry) isCollected() bool { return e.MissingReason == "" }
 type LogPosition struct {
 	// AppliedIndex is the member's applied index just before the snapshot.
 	AppliedIndex uint64 `json:"applied_index,omitempty"`
-	// CaptureSessionID is shared by the snapshots of one run whose members still
+	// SnapshotBatchID is shared by the snapshots of one run whose members still
 	// responded on the same connection after the last snapshot. The cluster
 	// cannot have been restored between them. It is 0 for any other snapshot.
-	CaptureSessionID int `json:"capture_id,omitempty"`
+	SnapshotBatchID int `json:"capture_id,omitempty"`
 }
 
 // ReadManifest reads and validates the manifest of the bundle at root. The

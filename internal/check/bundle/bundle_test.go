@@ -65,7 +65,7 @@ func TestCollect_ClearsLogPositionOfRemovedFile(t *testing.T) {
 	}
 
 	collect()
-	position := LogPosition{AppliedIndex: 7, CaptureSessionID: 1}
+	position := LogPosition{AppliedIndex: 7, SnapshotBatchID: 1}
 	b.Files[0].LogPosition = position
 	collect()
 	if got := b.Files[0].LogPosition; got != position {

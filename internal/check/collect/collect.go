@@ -68,7 +68,7 @@ const (
 // progress messages to stderr. It returns an error unless the bundle is
 // complete.
 func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) error {
-	if err := o.Resolve(); err != nil {
+	if err := o.LoadSettings(); err != nil {
 		return err
 	}
 	incidentEntries, err := o.incidentEntries()
@@ -326,7 +326,7 @@ func requestStatus(ctx context.Context, m *cluster.Member) statusResponse {
 func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotSources) error {
 	captureID := 1
 	for _, entry := range b.Files {
-		captureID = max(captureID, entry.CaptureSessionID+1)
+		captureID = max(captureID, entry.SnapshotBatchID+1)
 	}
 
 	isValid := func(resp statusResponse) bool { return resp.Err == nil && !resp.EpochChanged && !resp.IDMismatch }
@@ -338,8 +338,8 @@ func recordLogPositions(ctx context.Context, b *bundle.Bundle, sources snapshotS
 		before, after := source.statusBefore, requestStatus(ctx, source.member)
 		if isValid(before) && isValid(after) && before.Epoch == after.Epoch {
 			entry.LogPosition = bundle.LogPosition{
-				AppliedIndex:     before.Body.GetRaftAppliedIndex(),
-				CaptureSessionID: captureID,
+				AppliedIndex:    before.Body.GetRaftAppliedIndex(),
+				SnapshotBatchID: captureID,
 			}
 		}
 	}

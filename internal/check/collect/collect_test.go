@@ -214,7 +214,7 @@ func TestCollect_StatusReflectsCheckAndMissingFiles(t *testing.T) {
 		})
 		code, out := runCollect(t, "--endpoints", c.URLs()[0], "--output=json", t.TempDir())
 		r := reporttest.Decode(t, out)
-		if code != 3 || r.Status != want || !r.HasNotice(report.CodeFileNotCollected) || r.Bundle.Complete ||
+		if code != 3 || r.Status != want || !r.HasNotice(report.CodeFileNotCollected) || r.Bundle.AllFilesCollected ||
 			!slices.Contains(r.Bundle.MissingFiles, "A-1/snapshot.db") || strings.Contains(out, "token-") {
 			t.Errorf("exit code %d, want 3, the status %s and missing files:\n%s", code, want, out)
 		}
@@ -229,7 +229,7 @@ func TestCollect_CompleteBundleSucceedsWithStatusOfCheck(t *testing.T) {
 		report.StatusDivergent:  clitest.StartCluster(t, 5),
 	} {
 		code, out := runCollect(t, "--endpoints", c.URLs()[0], "--output=json", t.TempDir())
-		if r := reporttest.Decode(t, out); code != 0 || r.Status != want || !r.Bundle.Complete {
+		if r := reporttest.Decode(t, out); code != 0 || r.Status != want || !r.Bundle.AllFilesCollected {
 			t.Errorf("exit code %d, want 0, the status %s and a complete bundle:\n%s", code, want, out)
 		}
 	}

@@ -40,7 +40,7 @@ func newReport(b *bundle.Bundle, members []*pb.Member, startedAt time.Time) *rep
 	}
 
 	r.Summary = "all files were saved in " + b.Path + ", and " + finding
-	if missing := listBundleFiles(r, b, startedAt); len(missing) > 0 {
+	if missing := addBundleContentsToReport(r, b, startedAt); len(missing) > 0 {
 		r.Summary = report.JoinWords(missing) + " could not be saved in " + b.Path + ", and " + finding
 	}
 	return r
@@ -89,10 +89,10 @@ func copyCheckOutcome(r, bundledCheck *report.Report, startedAt time.Time) (summ
 	return summaryClause
 }
 
-// listBundleFiles adds the contents of b to r, and returns a description of
-// each missing item. If all files of a member are missing, they are one item.
-// It warns if b holds a snapshot from before runStartedAt.
-func listBundleFiles(r *report.Report, b *bundle.Bundle, runStartedAt time.Time) (notCollected []string) {
+// addBundleContentsToReport adds the contents of b to r, and returns a
+// description of each missing item. If all files of a member are missing, they
+// are one item. It warns if b holds a snapshot from before runStartedAt.
+func addBundleContentsToReport(r *report.Report, b *bundle.Bundle, runStartedAt time.Time) (notCollected []string) {
 	r.Bundle = &report.DiagnosticBundle{Path: b.Path}
 	oldestSnapshotAt := runStartedAt
 	for _, entry := range b.Files {
@@ -122,7 +122,7 @@ func listBundleFiles(r *report.Report, b *bundle.Bundle, runStartedAt time.Time)
 		}
 	}
 
-	r.Bundle.Complete = len(notCollected) == 0
+	r.Bundle.AllFilesCollected = len(notCollected) == 0
 	if len(r.Snapshots) > 0 {
 		r.NextCommand = "parallax check-snapshot " + cli.ShellQuote(b.Path)
 	}
@@ -146,7 +146,7 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report, interrupted bo
 	switch {
 	case err != nil:
 		return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", err)}
-	case !r.Bundle.Complete:
+	case !r.Bundle.AllFilesCollected:
 		return cli.ExitError{Code: cli.ExitInconclusive}
 	}
 	return nil
@@ -183,9 +183,9 @@ func nextStepAdvice(r *report.Report, interrupted bool) []string {
 		lines = append(lines, "To compare the snapshots, run: "+r.NextCommand)
 	}
 	switch {
-	case r.Bundle.Complete && r.Status != report.StatusConsistent:
+	case r.Bundle.AllFilesCollected && r.Status != report.StatusConsistent:
 		lines = append(lines, "The exit code is 0 because all files were saved. It does not reflect the result below.")
-	case r.Bundle.Complete:
+	case r.Bundle.AllFilesCollected:
 	case interrupted:
 		lines = append(lines, "The collection was interrupted. Run the same command again to resume it.")
 	default:

@@ -36,7 +36,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		KeyScan:     diagnosis.ScanSummary{NumKeysCompared: 48210, Complete: true},
 		Commands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
-			Collect: "parallax collect " +
+			CollectBundle: "parallax collect " +
 				"--endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
 			RunbookVariables: new(etcdclient.Target).RunbookShellSetup,
 		},
@@ -66,7 +66,7 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
 	divergent.Divergences = []diagnosis.Divergence{{
-		Rule: "revision", MinRevisionGap: 1,
+		Rule: "revision", RevisionGapLowerBound: 1,
 		Groups: []diagnosis.AgreeingGroup{
 			{Members: []quorum.MemberID{0x1a, 0x3c}, StateDescription: "revision 62", Revision: 62},
 			{Members: []quorum.MemberID{0x2b}, StateDescription: "revision 61", Revision: 61},

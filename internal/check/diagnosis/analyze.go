@@ -156,7 +156,7 @@ func (o *Observations) describeDifferentInitialData() string {
 		for _, group := range d.Groups {
 			for _, id := range group.Members {
 				m := o.member(id)
-				gap := d.MinRevisionGap
+				gap := d.RevisionGapLowerBound
 				if m != nil && m.AppliedIndex > 0 && gap > 0 && uint64(gap) > m.AppliedIndex {
 					return fmt.Sprintf("the members were probably restored from different snapshots, because their "+
 						"revisions differ by %d after only %d raft log entries", gap, m.AppliedIndex)

@@ -27,8 +27,8 @@ func memberGroups(lists ...memberIDs) []AgreeingGroup {
 }
 
 var testCommands = SuggestedCommands{
-	Check:   "parallax check",
-	Collect: "parallax collect DIR",
+	Check:         "parallax check",
+	CollectBundle: "parallax collect DIR",
 	RunbookVariables: func(allURLs []string, keepURL string) string {
 		return "ALL=" + strings.Join(allURLs, ",") + " KEEP=" + keepURL
 	},
@@ -66,8 +66,8 @@ func (o *Observations) updateAllMembers(update func(*Member)) {
 // gap revisions behind the members in ahead.
 func revisionDivergence(behind, ahead memberIDs, gap int64) Divergence {
 	return Divergence{
-		Rule:           verify.RuleRevision,
-		MinRevisionGap: gap,
+		Rule:                  verify.RuleRevision,
+		RevisionGapLowerBound: gap,
 		Groups: []AgreeingGroup{
 			{Members: ahead, StateDescription: "ahead", Revision: 100},
 			{Members: behind, StateDescription: "behind", Revision: 100 - gap},
@@ -164,7 +164,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.updateAllMembers(func(m *Member) { m.AppliedIndex, m.InitialAppliedIndex = 7, 7 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleRevision, MinRevisionGap: 1000,
+				Rule: verify.RuleRevision, RevisionGapLowerBound: 1000,
 				Groups: []AgreeingGroup{
 					{Members: memberIDs{1}, Revision: 2004},
 					{Members: memberIDs{2}, Revision: 1004},
@@ -591,7 +591,7 @@ var analyzeTests = []struct {
 	{
 		name:         "an idle cluster rejects linearizable reads",
 		version:      "3.7.3",
-		modify:       func(obs *Observations) { obs.MembersWithoutRevisionAtIndex = memberIDs{1, 2} },
+		modify:       func(obs *Observations) { obs.MembersWithUnverifiedRevision = memberIDs{1, 2} },
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "m1 and m2 neither applied a write nor served a linearizable read",
 	},
@@ -599,7 +599,7 @@ var analyzeTests = []struct {
 		name:    "writes are too frequent to sample members at the same index",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.PairsWithoutRevisionMatch = []monitor.MemberPair{{A: 1, B: 2}}
+			obs.PairsWithInconclusiveRevisions = []monitor.MemberPair{{A: 1, B: 2}}
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantEvidence: "never observed at the same revision and raft index: m1 and m2",
@@ -608,7 +608,7 @@ var analyzeTests = []struct {
 		name:    "a learner is idle",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[2].Learner, obs.MembersWithoutRevisionAtIndex = true, memberIDs{3}
+			obs.Members[2].Learner, obs.MembersWithUnverifiedRevision = true, memberIDs{3}
 		},
 		wantVerdict: verify.Consistent,
 	},

@@ -39,9 +39,9 @@ type Divergence struct {
 	// member has skipped a log entry.
 	OnlyKeyRevisionsDiffer bool
 
-	// MinRevisionGap is set by the revision check. It is a lower bound on the
-	// difference between the groups' revisions.
-	MinRevisionGap int64
+	// RevisionGapLowerBound is set by the revision check. It is a lower bound on
+	// the difference between the groups' revisions.
+	RevisionGapLowerBound int64
 }
 
 // An AgreeingGroup is a set of members that returned the same state.
@@ -68,7 +68,7 @@ type AgreeingGroup struct {
 // newDivergence converts a divergence to its form in the report. For a key,
 // [collector.newKeyDivergence] adds the subject and further details.
 func newDivergence(d verify.Divergence) Divergence {
-	reported := Divergence{Rule: d.Rule, Subject: d.Subject, MinRevisionGap: d.RevisionGap}
+	reported := Divergence{Rule: d.Rule, Subject: d.Subject, RevisionGapLowerBound: d.RevisionGap}
 	for _, g := range d.Groups {
 		reported.Groups = append(reported.Groups, AgreeingGroup{
 			Members:          g.Members,

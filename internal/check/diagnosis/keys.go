@@ -167,7 +167,7 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	for _, interruption := range c.Quarantine.Interruptions() {
 		scan.Complete = false
 		scan.InterruptedReadMessages = append(scan.InterruptedReadMessages, interruption.Describe(c.formatRange))
-		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.MemberID)
+		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.DisconnectedMemberID)
 	}
 }
 

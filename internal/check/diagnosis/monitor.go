@@ -60,8 +60,8 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.sourceMonitor = mon
 	obs.Divergences = append(divergences, obs.Divergences...)
 	obs.LeasesEqual = summary.LeasesEqual
-	obs.MembersWithoutRevisionAtIndex = slices.Clone(summary.UntrustedMembers)
-	obs.PairsWithoutRevisionMatch = summary.UnverifiedPairs
+	obs.MembersWithUnverifiedRevision = slices.Clone(summary.UntrustedMembers)
+	obs.PairsWithInconclusiveRevisions = summary.UnverifiedPairs
 	obs.recordSnapshotTransfers(c.Members)
 
 	obs.Alarms = map[string][]quorum.MemberID{}

@@ -30,7 +30,7 @@ func TestRevisionsAtIndex_IncludesLearnerAfterWritesStop(t *testing.T) {
 	var obs Observations
 	testkit.Eventually(t, "the learner to be seen applying a write", func() bool {
 		obs = CheckMetadata(t.Context(), tracker, false)
-		return len(obs.respondingMembers()) == 3 && len(obs.MembersWithoutRevisionAtIndex) == 0
+		return len(obs.respondingMembers()) == 3 && len(obs.MembersWithUnverifiedRevision) == 0
 	})
 	stopWriting()
 	writer.Wait()

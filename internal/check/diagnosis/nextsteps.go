@@ -21,7 +21,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 		}
 	case c.Verdict == verify.Divergent:
 		return []string{
-			"Save a diagnostic bundle before you change anything: " + o.Commands.Collect,
+			"Save a diagnostic bundle before you change anything: " + o.Commands.CollectBundle,
 			"List all keys that differ: " + checkCommand,
 			"Set the shell variables that the runbook uses: " + o.runbookVariables(c.DivergentMembers),
 			"Restarting a member does not repair its data. Follow the procedure in: " + runbookCommand,

@@ -92,7 +92,7 @@ func (o *Observations) memberStatus(m Member, c *Conclusion) report.MemberStatus
 		return report.MemberUnreachable
 	case !o.hasMembersToCompare(), o.Interrupted, o.KeyScan.NumKeysCompared == 0 && !o.KeyScan.Complete,
 		slices.Contains(o.KeyScan.SkippedMembers, m.ID), slices.Contains(o.KeyScan.DisconnectedMembers, m.ID),
-		!m.Learner && slices.Contains(o.MembersWithoutRevisionAtIndex, m.ID):
+		!m.Learner && slices.Contains(o.MembersWithUnverifiedRevision, m.ID):
 		return report.MemberUnverified
 	}
 	return report.MemberOK
@@ -139,7 +139,7 @@ func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 
 	for _, g := range d.Groups {
 		diff.AgreeingGroups = append(diff.AgreeingGroups, report.AgreeingGroup{
-			MemberIDs: FormatIDs(g.Members), StateDescription: g.StateDescription, Record: g.Record,
+			MemberIDs: FormatIDs(g.Members), DataDescription: g.StateDescription, Record: g.Record,
 			StoreRevision: g.Revision,
 		})
 		for _, id := range g.Members {
@@ -149,7 +149,7 @@ func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 			}
 			m.DifferenceCounts.Add(differenceType(d, majority, g), 1+d.NumOmittedKeys)
 			if d.Rule == verify.RuleRevision {
-				m.RevisionOffset = revisionOffset(d, g, *majority)
+				m.RevisionOffset = storeRevisionOffset(d, g, *majority)
 			}
 		}
 	}
@@ -179,17 +179,17 @@ func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGro
 	return report.KeyContentMismatch
 }
 
-// revisionOffset returns the revision of g relative to the majority. The groups
-// may have been sampled at different raft indexes, so the confirmed gap is used
-// if there are only two of them.
-func revisionOffset(d Divergence, g, majority AgreeingGroup) int64 {
+// storeRevisionOffset returns the revision of g relative to the majority. The
+// groups may have been sampled at different raft indexes, so the confirmed gap
+// is used if there are only two of them.
+func storeRevisionOffset(d Divergence, g, majority AgreeingGroup) int64 {
 	switch {
 	case len(d.Groups) > 2:
 		return g.Revision - majority.Revision
 	case g.Revision < majority.Revision:
-		return -d.MinRevisionGap
+		return -d.RevisionGapLowerBound
 	}
-	return d.MinRevisionGap
+	return d.RevisionGapLowerBound
 }
 
 // quorumWarnings returns a warning if the cluster has or may have lost quorum.

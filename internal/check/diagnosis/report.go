@@ -44,23 +44,23 @@ type Observations struct {
 	Members []Member
 	// UnusableEndpoints lists the URLs that could not be used for comparisons.
 	UnusableEndpoints []UnusableEndpoint
-	// NonMemberEndpointErrors has a message for each configured endpoint that is
+	// UnidentifiedEndpointErrors has a message for each configured endpoint that is
 	// unreachable and is not the URL of any listed member.
-	NonMemberEndpointErrors []string
+	UnidentifiedEndpointErrors []string
 	// Interrupted is true if the diagnosis was canceled before it finished.
 	Interrupted bool
 	// MonitorDuration is how long [Collect] monitored revisions, leases and member
 	// lists. It is 0 if that phase did not finish.
 	MonitorDuration time.Duration
 
-	// MembersWithoutRevisionAtIndex lists the members that neither applied a write
+	// MembersWithUnverifiedRevision lists the members that neither applied a write
 	// nor served a linearizable read. Their revisions cannot be tied to a raft
 	// index.
-	MembersWithoutRevisionAtIndex []quorum.MemberID
-	// PairsWithoutRevisionMatch lists the pairs of members that were never seen at
-	// the same revision after the same raft log entry. This does not prove a
-	// divergence.
-	PairsWithoutRevisionMatch []monitor.MemberPair
+	MembersWithUnverifiedRevision []quorum.MemberID
+	// PairsWithInconclusiveRevisions lists the pairs of members that were never
+	// seen at the same revision after the same raft log entry. This does not prove
+	// a divergence.
+	PairsWithInconclusiveRevisions []monitor.MemberPair
 	// LeasesEqual reports whether the members were found to have the same
 	// leases. See [monitor.Summary].
 	LeasesEqual bool
@@ -88,8 +88,8 @@ type Observations struct {
 type SuggestedCommands struct {
 	// Check is the command line for "parallax check".
 	Check string
-	// Collect is the command line for "parallax collect".
-	Collect string
+	// CollectBundle is the command line for "parallax collect".
+	CollectBundle string
 	// RunbookVariables returns shell commands that set the variables used in the
 	// runbook. keepURL is the URL of a member that agrees with the quorum, or ""
 	// if there is none.

@@ -89,7 +89,7 @@ func (o *Observations) inconclusiveReasons(rule verify.Rule) []string {
 // at the same revision after the same raft log entry.
 func (o *Observations) revisionInconclusiveReasons() []string {
 	var reasons []string
-	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.MembersWithoutRevisionAtIndex), func(id quorum.MemberID) bool {
+	unverifiedVoters := slices.DeleteFunc(slices.Clone(o.MembersWithUnverifiedRevision), func(id quorum.MemberID) bool {
 		m := o.member(id)
 		return m == nil || m.Learner
 	})
@@ -99,7 +99,7 @@ func (o *Observations) revisionInconclusiveReasons() []string {
 	}
 
 	var pairs []string
-	for _, pair := range o.PairsWithoutRevisionMatch {
+	for _, pair := range o.PairsWithInconclusiveRevisions {
 		pairs = append(pairs, o.memberNames(pair.A, pair.B))
 	}
 	if len(pairs) > 0 {
@@ -175,7 +175,7 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).WithMembers(m.ID.String()))
 		}
 	}
-	for _, problem := range o.NonMemberEndpointErrors {
+	for _, problem := range o.UnidentifiedEndpointErrors {
 		reasons = append(reasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
 	}
 	for _, endpoint := range o.UnusableEndpoints {
@@ -245,7 +245,7 @@ func (o *Observations) memberWarnings() []report.Notice {
 	var warnings []report.Notice
 	for _, m := range o.respondingMembers() {
 		name := o.memberNames(m.ID)
-		if m.Learner && slices.Contains(o.MembersWithoutRevisionAtIndex, m.ID) {
+		if m.Learner && slices.Contains(o.MembersWithUnverifiedRevision, m.ID) {
 			warnings = append(warnings, report.Noticef(report.CodeCheckSkipped,
 				"The revision of the learner %s was not compared, because it applied no write during the check.",
 				name).WithMembers(m.ID.String()))

@@ -29,7 +29,7 @@ func (o *Observations) IsInSync(id quorum.MemberID) bool {
 	}
 	// A voter that applied no write and served no linearizable read has not shown
 	// that it can reach the leader. Learners refuse such reads.
-	if !m.Learner && slices.Contains(o.MembersWithoutRevisionAtIndex, id) {
+	if !m.Learner && slices.Contains(o.MembersWithUnverifiedRevision, id) {
 		return false
 	}
 	// It must have committed what any member had applied when the diagnosis

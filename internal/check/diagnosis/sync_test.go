@@ -17,10 +17,10 @@ func TestObservations_IsInSync(t *testing.T) {
 		{"is a deposed leader", func(_ *Observations, m *Member) { m.Leader, m.RaftTerm = m.ID, 4 }, false},
 		{"is behind", func(_ *Observations, m *Member) { m.CommitIndex = 99 }, false},
 		{"served no linearizable read",
-			func(obs *Observations, m *Member) { obs.MembersWithoutRevisionAtIndex = memberIDs{m.ID} }, false},
+			func(obs *Observations, m *Member) { obs.MembersWithUnverifiedRevision = memberIDs{m.ID} }, false},
 		{"idle learner",
 			func(obs *Observations, m *Member) {
-				obs.MembersWithoutRevisionAtIndex, m.Learner = memberIDs{m.ID}, true
+				obs.MembersWithUnverifiedRevision, m.Learner = memberIDs{m.ID}, true
 			},
 			true},
 	} {

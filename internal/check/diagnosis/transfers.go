@@ -42,7 +42,7 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
 func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	clause := formatTransferCaveatClause(memberNames, processStartTimes)
+	clause := formatSnapshotTransferCaveatClause(memberNames, processStartTimes)
 	return "Parallax cannot determine " + clause + transferAdvice
 }
 
@@ -51,11 +51,11 @@ func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) str
 const transferAdvice = ". The majority is usually correct, so do not delay stopping the divergent member. Check " +
 	`this afterwards, before you remove it, as described in "parallax runbook sides"`
 
-// formatTransferCaveatClause returns the clause "whether <members> agree only
-// because one received its data from another in a raft snapshot", followed by
-// the reason why etcd's metrics cannot rule that out. The arguments are those
-// of [FormatTransferCaveat].
-func formatTransferCaveatClause(memberNames string, processStartTimes []time.Time) string {
+// formatSnapshotTransferCaveatClause returns the clause "whether <members>
+// agree only because one received its data from another in a raft snapshot",
+// followed by the reason why etcd's metrics cannot rule that out. The arguments
+// are those of [FormatTransferCaveat].
+func formatSnapshotTransferCaveatClause(memberNames string, processStartTimes []time.Time) string {
 	caveat := "whether " + memberNames +
 		" agree only because one received its data from another in a raft snapshot"
 	slices.SortFunc(processStartTimes, time.Time.Compare)
@@ -119,7 +119,7 @@ func (o *Observations) SnapshotTransferCaveatClause() string {
 				startTimes[i] = *m.ProcessStartedAt
 			}
 		}
-		return formatTransferCaveatClause(o.memberNames(majority...), startTimes)
+		return formatSnapshotTransferCaveatClause(o.memberNames(majority...), startTimes)
 	}
 	return ""
 }

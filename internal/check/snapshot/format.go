@@ -15,8 +15,8 @@ type packedFileFormat struct {
 	// description completes the sentence "the file is ...", for example with "a
 	// tar archive".
 	description string
-	// unpackAction and unpackCommand explain how to obtain the snapshot.
-	unpackAction, unpackCommand string
+	// unpackVerb and unpackCommand explain how to obtain the snapshot.
+	unpackVerb, unpackCommand string
 }
 
 const tarMagicOffset = 257
@@ -31,7 +31,7 @@ var packedFileFormats = []packedFileFormat{
 	{0, "\x04\x22\x4d\x18", "compressed with lz4", "Decompress", "lz4 -dc FILE > snapshot.db"},
 	{0, "age-encryption.org/", "encrypted with age", "Decrypt", ageCommand},
 	{0, "-----BEGIN AGE ENCRYPTED FILE-----", "encrypted with age", "Decrypt", ageCommand},
-	{0, "-----BEGIN PGP MESSAGE-----", openPGP.description, openPGP.unpackAction, openPGP.unpackCommand},
+	{0, "-----BEGIN PGP MESSAGE-----", openPGP.description, openPGP.unpackVerb, openPGP.unpackCommand},
 }
 
 const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
@@ -39,8 +39,8 @@ const ageCommand = "age --decrypt -i KEY_FILE -o snapshot.db FILE"
 // openPGP describes a file that is encrypted with OpenPGP. The binary form has
 // no magic bytes, so isOpenPGPMessage recognizes it instead.
 var openPGP = packedFileFormat{
-	description:  "encrypted with OpenPGP",
-	unpackAction: "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
+	description: "encrypted with OpenPGP",
+	unpackVerb:  "Decrypt", unpackCommand: "gpg --output snapshot.db --decrypt FILE",
 }
 
 // unknownFormatError returns the error for a file that is not a bbolt database.
@@ -64,7 +64,7 @@ func (f *File) unknownFormatError() error {
 func (c packedFileFormat) needsUnpackingError() error {
 	return &Error{
 		Message: fmt.Sprintf("is %s. %s it with \"%s\", and then check the resulting snapshot",
-			c.description, c.unpackAction, c.unpackCommand),
+			c.description, c.unpackVerb, c.unpackCommand),
 		NeedsUnpacking: true,
 	}
 }

@@ -43,12 +43,12 @@ func (h *Host) BackUpMember(ctx context.Context, id quorum.MemberID) error {
 	})
 }
 
-// A fileTree maps relative paths to the files and directories there.
-type fileTree map[string]fileTreeEntry
+// A fileListing maps relative paths to the files and directories there.
+type fileListing map[string]fileListingEntry
 
-// A fileTreeEntry is a file or directory in a [fileTree], with its absolute
-// path.
-type fileTreeEntry struct {
+// A fileListingEntry is a file or directory in a [fileListing], with its
+// absolute path.
+type fileListingEntry struct {
 	fs.FileInfo
 	path string
 }
@@ -58,17 +58,17 @@ type fileTreeEntry struct {
 // it, so its presence tells "parallax repair lost-keys" that the database may
 // lack acknowledged writes. A backup therefore has an empty file of the same
 // name.
-func (f fileTreeEntry) isWALTempFile() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
+func (f fileListingEntry) isWALTempFile() bool { return !f.IsDir() && filepath.Ext(f.path) == ".tmp" }
 
 // addRecursively adds sourcePath and everything below it to t, at the relative
 // path relPath.
-func (t fileTree) addRecursively(sys OS, relPath, sourcePath string) error {
+func (t fileListing) addRecursively(sys OS, relPath, sourcePath string) error {
 	info, err := sys.Stat(sourcePath)
 	if err != nil {
 		return ignoreNotExist(err)
 	}
 	if info.IsDir() || info.Mode().IsRegular() {
-		t[relPath] = fileTreeEntry{info, sourcePath}
+		t[relPath] = fileListingEntry{info, sourcePath}
 	}
 	if !info.IsDir() {
 		return nil
@@ -101,18 +101,18 @@ func (t fileTree) addRecursively(sys OS, relPath, sourcePath string) error {
 
 // readTree lists a member's data as it is laid out in a backup copy, where the
 // WAL is always the subdirectory "wal".
-func readTree(sys OS, paths dataPaths) (fileTree, error) {
-	t := fileTree{}
+func readTree(sys OS, paths dataPaths) (fileListing, error) {
+	t := fileListing{}
 	if err := t.addRecursively(sys, ".", paths.memberDir); err != nil || paths.separateWALDir == "" {
 		return t, err
 	}
 	// etcd uses the separate WAL directory, and ignores a WAL that is left in the
 	// member directory. List the former in place of the latter.
-	maps.DeleteFunc(t, func(name string, _ fileTreeEntry) bool { return filepath.Dir(name) == "wal" })
+	maps.DeleteFunc(t, func(name string, _ fileListingEntry) bool { return filepath.Dir(name) == "wal" })
 	return t, t.addRecursively(sys, "wal", paths.separateWALDir)
 }
 
-func (t fileTree) size() (size int64) {
+func (t fileListing) size() (size int64) {
 	for _, file := range t {
 		if !file.IsDir() && !file.isWALTempFile() {
 			size += file.Size()
@@ -123,8 +123,8 @@ func (t fileTree) size() (size int64) {
 
 // equal reports whether both trees have files of the same names, sizes and
 // modification times.
-func (t fileTree) equal(other fileTree) bool {
-	return maps.EqualFunc(t, other, func(a, b fileTreeEntry) bool {
+func (t fileListing) equal(other fileListing) bool {
+	return maps.EqualFunc(t, other, func(a, b fileListingEntry) bool {
 		return a.IsDir() && b.IsDir() || a.isWALTempFile() && b.isWALTempFile() ||
 			a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
 	})
@@ -225,7 +225,7 @@ func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir st
 	return nil
 }
 
-func (inv *dataInventory) copyFile(source fileTreeEntry, path string) error {
+func (inv *dataInventory) copyFile(source fileListingEntry, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
 	}

@@ -113,7 +113,7 @@ func assessStopRisk(
 		// belongs if it lists this host's peer URL. The cluster IDs can differ in
 		// that case, because a member that lost its data may have bootstrapped a
 		// new cluster.
-		isOwnCluster = isOwnCluster || m.advertises(etcd.settings.peerURLs())
+		isOwnCluster = isOwnCluster || m.advertises(etcd.settings.advertisedPeerURLs())
 		if !m.IsLearner {
 			numVoters++
 		}

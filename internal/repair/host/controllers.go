@@ -10,10 +10,10 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 )
 
-// loadControllers returns this node's static Pods for kube-controller-manager
-// and kube-scheduler. They act on the data in etcd by themselves, and could
-// therefore delete workloads because of wrong data.
-func (h *Host) loadControllers() ([]*staticPod, error) {
+// loadSchedulerAndControllerManager returns this node's static Pods for
+// kube-controller-manager and kube-scheduler. They act on the data in etcd by
+// themselves, and could therefore delete workloads because of wrong data.
+func (h *Host) loadSchedulerAndControllerManager() ([]*staticPod, error) {
 	var pods []*staticPod
 	for _, component := range []string{"kube-controller-manager", "kube-scheduler"} {
 		pod, err := loadStaticPod(h.OS, component)
@@ -32,11 +32,11 @@ func (h *Host) loadControllers() ([]*staticPod, error) {
 	return pods, nil
 }
 
-// StopControllers stops kube-controller-manager and kube-scheduler on this
-// kubeadm node. It does not use h.Cluster.
-func (h *Host) StopControllers(ctx context.Context) error {
+// StopSchedulerAndControllerManager stops kube-controller-manager and
+// kube-scheduler on this kubeadm node. It does not use h.Cluster.
+func (h *Host) StopSchedulerAndControllerManager(ctx context.Context) error {
 	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
-		pods, err := h.loadControllers()
+		pods, err := h.loadSchedulerAndControllerManager()
 		if err != nil {
 			return nil, err
 		}
@@ -52,8 +52,8 @@ func (h *Host) StopControllers(ctx context.Context) error {
 			if err := pod.checkManifestMovable(ctx); err != nil {
 				return nil, err
 			}
-			if pod.changeState != configHeld {
-				description := fmt.Sprintf("Move %s to %s/.", pod.activeManifestPath(), config.RepairDir)
+			if pod.activeVariant != configHeld {
+				description := fmt.Sprintf("Move %s to %s/.", pod.kubeletManifestPath(), config.RepairDir)
 				s.changes = append(s.changes, hostChange{description, func(context.Context) error {
 					return pod.moveManifestAside()
 				}})
@@ -71,15 +71,16 @@ func (h *Host) StopControllers(ctx context.Context) error {
 	})
 }
 
-// StartControllers undoes [Host.StopControllers]. It first restarts the node's
+// StartSchedulerAndControllerManager undoes
+// [Host.StopSchedulerAndControllerManager]. It first restarts the node's
 // kube-apiserver, whose watch cache may hold data from a divergent member. It
 // does not use h.Cluster.
-func (h *Host) StartControllers(ctx context.Context) error {
-	return h.planAndApplyStep(ctx, h.planStartControllers)
+func (h *Host) StartSchedulerAndControllerManager(ctx context.Context) error {
+	return h.planAndApplyStep(ctx, h.planStartSchedulerAndControllerManager)
 }
 
-func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
-	pods, err := h.loadControllers()
+func (h *Host) planStartSchedulerAndControllerManager(ctx context.Context) (*step, error) {
+	pods, err := h.loadSchedulerAndControllerManager()
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +95,7 @@ func (h *Host) planStartControllers(ctx context.Context) (*step, error) {
 		if _, err := pod.sandboxIDs(ctx); err != nil {
 			return nil, err
 		}
-		if pod.changeState == configHeld {
+		if pod.activeVariant == configHeld {
 			description := fmt.Sprintf("Move %s back to %s/.", pod.movedAsideManifestPath(), manifestDir)
 			s.changes = append(s.changes,
 				hostChange{description, func(context.Context) error { return pod.restoreManifest() }})

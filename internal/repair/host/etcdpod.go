@@ -34,14 +34,14 @@ type etcdPod struct {
 
 // podSpec holds the fields of a Pod that determine etcd's settings.
 type podSpec struct {
-	Containers []containerSpec
+	Containers []podContainerSpec
 	Volumes    []struct {
 		Name     string
 		HostPath struct{ Path string } `yaml:"hostPath"`
 	}
 }
 
-type containerSpec struct {
+type podContainerSpec struct {
 	Name          string
 	Command, Args []string
 	Env           []struct{ Name, Value string }
@@ -58,9 +58,9 @@ func newEtcdPod(pod *staticPod) (service, error) {
 		return nil, fmt.Errorf("failed to parse etcd's manifest: %w", err)
 	}
 	p := &etcdPod{staticPod: pod, spec: manifest.Spec}
-	p.containerIndex = slices.IndexFunc(p.spec.Containers, func(c containerSpec) bool { return c.Name == "etcd" })
+	p.containerIndex = slices.IndexFunc(p.spec.Containers, func(c podContainerSpec) bool { return c.Name == "etcd" })
 	if p.containerIndex < 0 {
-		return nil, fmt.Errorf("%s has no container named etcd", pod.activeManifestPath())
+		return nil, fmt.Errorf("%s has no container named etcd", pod.kubeletManifestPath())
 	}
 
 	c := p.spec.Containers[p.containerIndex]
@@ -70,7 +70,7 @@ func newEtcdPod(pod *staticPod) (service, error) {
 	}
 	s := parseSettings(slices.Concat(c.Command, c.Args), env)
 	p.etcdConfig = etcdConfig{
-		changeState: pod.changeState, settings: s,
+		activeVariant: pod.activeVariant, settings: s,
 		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
@@ -108,12 +108,12 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
 }
 
 func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange) {
-	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.activeManifestPath(), config.RepairDir)
-	switch p.staticPod.changeState {
+	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.kubeletManifestPath(), config.RepairDir)
+	switch p.staticPod.activeVariant {
 	case configHeld:
 		description, clientURLsToSave = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
-		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.activeManifestPath())
+		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.kubeletManifestPath())
 	}
 	if len(clientURLsToSave) > 0 {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
@@ -145,7 +145,7 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 
 	manifest, err := p.temporaryManifest(changed)
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.activeManifestPath(), changed.formatFlagNames(),
+		"startup probe. The original stays in %s/.", p.kubeletManifestPath(), changed.formatFlagNames(),
 		config.RepairDir)
 	return hostChange{description, func(context.Context) error {
 		original, err := p.sys.Stat(p.movedAsideManifestPath())
@@ -153,7 +153,7 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 			return err
 		}
 		// The kubelet must not see a partial file, so it is written elsewhere.
-		return replaceFile(p.sys, p.activeManifestPath(), p.atomicWriteTempPath(), manifest, original)
+		return replaceFile(p.sys, p.kubeletManifestPath(), p.atomicWriteTempPath(), manifest, original)
 	}}, err
 }
 
@@ -172,7 +172,7 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 		container, _ = containers[p.containerIndex].(map[string]any)
 	}
 	if container == nil {
-		return "", fmt.Errorf("cannot edit the etcd container in %s", p.activeManifestPath())
+		return "", fmt.Errorf("cannot edit the etcd container in %s", p.kubeletManifestPath())
 	}
 
 	var command []string
@@ -200,7 +200,7 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	}
 
 	body, err := yaml.Marshal(pod)
-	return manifestChecksumHeader(body) + "\n" + string(body), err
+	return podManifestChecksumComment(body) + "\n" + string(body), err
 }
 
 func (p *etcdPod) hasFailed(_ context.Context, elapsedDowntime time.Duration) (bool, error) {

@@ -172,7 +172,7 @@ func (h *Host) applyStep(ctx context.Context, s *step) error {
 			err = c.apply(ctx)
 		}
 		if err != nil {
-			return errorWithConsequence(ctx, err, fmt.Sprintf(
+			return exitErrorWithHostState(ctx, err, fmt.Sprintf(
 				"Change %d of %d is incomplete. No data was lost; run the command again to continue.",
 				i+1, len(s.changes)))
 		}
@@ -180,7 +180,7 @@ func (h *Host) applyStep(ctx context.Context, s *step) error {
 	if s.await != nil {
 		var err error
 		if s.resultMessage, err = s.await(ctx); err != nil {
-			return errorWithConsequence(ctx, err, "No data was lost, and it is safe to run the command again.")
+			return exitErrorWithHostState(ctx, err, "No data was lost, and it is safe to run the command again.")
 		}
 	}
 
@@ -207,12 +207,12 @@ func (h *Host) lock() (unlock func(), err error) {
 }
 
 func nothingChangedError(ctx context.Context, err error) error {
-	return errorWithConsequence(ctx, err, "Nothing was changed.")
+	return exitErrorWithHostState(ctx, err, "Nothing was changed.")
 }
 
-// errorWithConsequence returns the error with which a command ends. hostState
+// exitErrorWithHostState returns the error with which a command ends. hostState
 // says in what state the host was left.
-func errorWithConsequence(ctx context.Context, err error, hostState string) error {
+func exitErrorWithHostState(ctx context.Context, err error, hostState string) error {
 	switch {
 	case ctx.Err() != nil:
 		err = fmt.Errorf("interrupted: %w", ctx.Err())

@@ -29,9 +29,9 @@ func stopOld(ctx context.Context, h *Host) error    { return h.StopMember(ctx, o
 func backUpOld(ctx context.Context, h *Host) error  { return h.BackUpMember(ctx, oldID) }
 func startOld(ctx context.Context, h *Host) error   { return h.StartMember(ctx, oldID, StartOptions{}) }
 func rejoin(ctx context.Context, h *Host) error     { return h.RejoinMember(ctx, learnerID, false) }
-func restore(ctx context.Context, h *Host) error    { return h.RestoreConfig(ctx, false) }
-func stopCtrls(ctx context.Context, h *Host) error  { return h.StopControllers(ctx) }
-func startCtrls(ctx context.Context, h *Host) error { return h.StartControllers(ctx) }
+func restore(ctx context.Context, h *Host) error    { return h.RestoreOriginalConfig(ctx, false) }
+func stopCtrls(ctx context.Context, h *Host) error  { return h.StopSchedulerAndControllerManager(ctx) }
+func startCtrls(ctx context.Context, h *Host) error { return h.StartSchedulerAndControllerManager(ctx) }
 
 func rollBack(ctx context.Context, h *Host) error {
 	return h.StartMember(ctx, oldID, StartOptions{SkipCorruptCheck: true})

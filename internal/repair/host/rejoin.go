@@ -56,7 +56,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 		return nil, err
 	}
 	if hasJoined && isRunning {
-		return h.planForRunningEtcd(s, etcd, id), nil
+		return h.planWaitForRunningEtcd(s, etcd, id), nil
 	}
 	if err := h.checkMayJoin(etcd, id, status, hasJoined, keepConfig); err != nil {
 		return nil, err
@@ -72,7 +72,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 			return nil, err
 		}
 	}
-	return s, h.addStartChanges(ctx, s, etcd, id, status, moves, changed)
+	return s, h.addEtcdStartToStep(ctx, s, etcd, id, status, moves, changed)
 }
 
 // checkMayJoin returns an error unless member id is a learner that belongs on
@@ -93,7 +93,7 @@ func (h *Host) checkMayJoin(
 		}
 	}
 
-	switch peerURLs := etcd.settings.peerURLs(); {
+	switch peerURLs := etcd.settings.advertisedPeerURLs(); {
 	case !learner.IsLearner || !hasJoined && slices.Contains(residents, id):
 		// A voter, or a learner that has run before, must not start with an empty
 		// data directory, because it would forget the log entries that it has

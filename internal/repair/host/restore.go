@@ -8,16 +8,16 @@ import (
 
 var errTooEarly = errors.New("it is too early to restore etcd's configuration")
 
-// RestoreConfig undoes the temporary changes that [Host.StartMember] or
+// RestoreOriginalConfig undoes the temporary changes that [Host.StartMember] or
 // [Host.RejoinMember] made to etcd's manifest or unit. If that restarts etcd,
 // the other voters must be known to be a quorum, unless allowQuorumLoss is set.
-func (h *Host) RestoreConfig(ctx context.Context, allowQuorumLoss bool) error {
+func (h *Host) RestoreOriginalConfig(ctx context.Context, allowQuorumLoss bool) error {
 	return h.planAndApplyStep(ctx, func(ctx context.Context) (*step, error) {
-		return h.planRestoreConfig(ctx, allowQuorumLoss)
+		return h.planRestoreOriginalConfig(ctx, allowQuorumLoss)
 	})
 }
 
-func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*step, error) {
+func (h *Host) planRestoreOriginalConfig(ctx context.Context, allowQuorumLoss bool) (*step, error) {
 	etcd, err := h.loadEtcd(ctx)
 	if err != nil {
 		return nil, err
@@ -33,9 +33,9 @@ func (h *Host) planRestoreConfig(ctx context.Context, allowQuorumLoss bool) (*st
 
 	id := etcd.data.liveWALIdentity.memberID
 	switch {
-	case etcd.changeState == configOriginal:
+	case etcd.activeVariant == configOriginal:
 		return s, nil
-	case etcd.changeState == configHeld:
+	case etcd.activeVariant == configHeld:
 		return nil, fmt.Errorf("%w: etcd is kept stopped on this host until start-member or rejoin-member starts it. "+
 			"Run \"parallax repair next\" for the current step", errTooEarly)
 	case id == 0:

@@ -16,12 +16,12 @@ import (
 // intermittently.
 const unlockTimeout = 30 * time.Second
 
-// A configChangeState says what the repair has done to etcd's configuration.
-type configChangeState int
+// A configVariant says what the repair has done to etcd's configuration.
+type configVariant int
 
 const (
 	// configOriginal means that the configuration is unchanged.
-	configOriginal configChangeState = iota
+	configOriginal configVariant = iota
 	// configHeld means that the repair keeps etcd stopped, even after a reboot:
 	// its manifest has been moved out of the kubelet's directory, or a drop-in
 	// blocks its systemd unit.
@@ -33,7 +33,7 @@ const (
 
 // etcdConfig is what can be read from etcd's manifest or unit.
 type etcdConfig struct {
-	changeState configChangeState
+	activeVariant configVariant
 	// settings holds etcd's original settings, without the temporary changes that
 	// a repair step has made.
 	settings etcdSettings
@@ -204,7 +204,7 @@ func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (hos
 
 // isRunning reports whether etcd is running and is not about to be stopped.
 func (e *localEtcd) isRunning() (bool, error) {
-	if e.changeState == configHeld {
+	if e.activeVariant == configHeld {
 		return false, nil
 	}
 	return e.data.isInUse()

@@ -72,9 +72,9 @@ func (s etcdSettings) formatFlagNames() string { return "--" + strings.Join(s.fl
 // memberName returns the name that etcd gives itself.
 func (s etcdSettings) memberName() string { return cmp.Or(s["name"], "default") }
 
-// peerURLs returns the peer URLs that etcd advertises, or nil if they are not
-// configured.
-func (s etcdSettings) peerURLs() []string {
+// advertisedPeerURLs returns the peer URLs that etcd advertises, or nil if they
+// are not configured.
+func (s etcdSettings) advertisedPeerURLs() []string {
 	return strings.FieldsFunc(s["initial-advertise-peer-urls"], func(r rune) bool { return r == ',' || r == ' ' })
 }
 

@@ -74,14 +74,14 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if err != nil {
 		return nil, err
 	}
-	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.changeState == configTemporary) {
-		return h.planForRunningEtcd(s, etcd, id), nil
+	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.activeVariant == configTemporary) {
+		return h.planWaitForRunningEtcd(s, etcd, id), nil
 	}
 	if isRunning {
 		// An etcd that fails the corruption check exits. One that keeps running may
 		// merely be unreachable from here, and the quorum may depend on it.
 		if err := etcd.data.awaitUnused(ctx); errors.Is(err, errTimeout) {
-			return h.planForRunningEtcd(s, etcd, id), nil
+			return h.planWaitForRunningEtcd(s, etcd, id), nil
 		} else if err != nil {
 			return nil, err
 		}
@@ -96,12 +96,12 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 		s.riskDescription += fmt.Sprintf(" The present data remains in %s.", copyDir)
 	}
 	prepare = append(prepare, etcd.data.planMoveBack(source)...)
-	return s, h.addStartChanges(ctx, s, etcd, id, status, prepare, changed)
+	return s, h.addEtcdStartToStep(ctx, s, etcd, id, status, prepare, changed)
 }
 
-// addStartChanges adds to s the changes that stop etcd, prepare its data, and
-// start it with the given settings changed.
-func (h *Host) addStartChanges(
+// addEtcdStartToStep adds to s the changes that stop etcd, prepare its data,
+// and start it with the given settings changed.
+func (h *Host) addEtcdStartToStep(
 	ctx context.Context, s *step, etcd *localEtcd, id quorum.MemberID, status *ClusterStatus,
 	prepare []hostChange, changed etcdSettings,
 ) error {
@@ -131,13 +131,13 @@ func (h *Host) addStartChanges(
 	return nil
 }
 
-// planForRunningEtcd completes s for an etcd that is already running, and
+// planWaitForRunningEtcd completes s for an etcd that is already running, and
 // returns it. The step then only waits for etcd, and undoes any temporary
 // settings if that needs no restart.
-func (h *Host) planForRunningEtcd(s *step, etcd *localEtcd, id quorum.MemberID) *step {
+func (h *Host) planWaitForRunningEtcd(s *step, etcd *localEtcd, id quorum.MemberID) *step {
 	s.resultMessage = "etcd has been started."
 	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
-	if etcd.changeState == configTemporary && !etcd.restoreRestartsEtcd() {
+	if etcd.activeVariant == configTemporary && !etcd.restoreRestartsEtcd() {
 		s.riskDescription, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
 		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
 			// This entry only announces the change. awaitStartAndCleanUp restores the
@@ -171,7 +171,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 			"command again to keep waiting\nTo see its log, run: %s", err, h.StartTimeout, svc.logCommand())
 	case err != nil:
 		return "", err
-	case svc.config().changeState != configTemporary:
+	case svc.config().activeVariant != configTemporary:
 		return result, svc.removeLeftovers(ctx)
 	case svc.restoreRestartsEtcd():
 		return result + " Its manifest is temporary, and a later step undoes the changes. If the plan has no " +

@@ -25,10 +25,10 @@ type staticPod struct {
 	// component is a name such as "etcd" or "kube-scheduler". It is the base name
 	// of the manifest file, the Pod's name in the manifest, and the value of the
 	// Pod's "component" label.
-	component   string
-	changeState configChangeState
+	component     string
+	activeVariant configVariant
 	// originalManifest is the content of the unmodified manifest, whether that
-	// file is at activeManifestPath or at movedAsideManifestPath.
+	// file is at kubeletManifestPath or at movedAsideManifestPath.
 	originalManifest []byte
 }
 
@@ -37,8 +37,8 @@ var (
 	errConflictingManifest = errors.New("found two manifests for the same Pod")
 )
 
-// activeManifestPath is where the kubelet reads the manifest.
-func (p *staticPod) activeManifestPath() string {
+// kubeletManifestPath is where the kubelet reads the manifest.
+func (p *staticPod) kubeletManifestPath() string {
 	return filepath.Join(manifestDir, p.component+".yaml")
 }
 
@@ -51,33 +51,33 @@ func (p *staticPod) movedAsideManifestPath() string {
 
 func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	p := &staticPod{sys: sys, component: component}
-	active, activeErr := readFile(sys, p.activeManifestPath())
+	active, activeErr := readFile(sys, p.kubeletManifestPath())
 	held, heldErr := readFile(sys, p.movedAsideManifestPath())
 	if err := errors.Join(ignoreNotExist(activeErr), ignoreNotExist(heldErr)); err != nil {
 		return nil, err
 	}
 	switch {
 	case activeErr != nil && heldErr != nil:
-		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.activeManifestPath())
+		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.kubeletManifestPath())
 	case activeErr != nil:
-		p.changeState, p.originalManifest = configHeld, held
+		p.activeVariant, p.originalManifest = configHeld, held
 	case heldErr != nil || bytes.Equal(active, held):
-		p.changeState, p.originalManifest = configOriginal, active
+		p.activeVariant, p.originalManifest = configOriginal, active
 	case isTemporaryManifest(active):
-		p.changeState, p.originalManifest = configTemporary, held
+		p.activeVariant, p.originalManifest = configTemporary, held
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",
-			errConflictingManifest, p.activeManifestPath(), p.movedAsideManifestPath())
+			errConflictingManifest, p.kubeletManifestPath(), p.movedAsideManifestPath())
 	}
 	return p, nil
 }
 
-// manifestChecksumHeader returns the first line of a manifest that Parallax
+// podManifestChecksumComment returns the first line of a manifest that Parallax
 // writes to run etcd with changed settings. The line holds a checksum of body,
 // the rest of the file, which shows whether the file has since been edited. An
 // edited manifest must not be discarded.
-func manifestChecksumHeader(body []byte) string {
+func podManifestChecksumComment(body []byte) string {
 	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
 		sha256.Sum256(body))
 }
@@ -86,7 +86,7 @@ func manifestChecksumHeader(body []byte) string {
 // to run etcd with changed settings, and that has not been edited since.
 func isTemporaryManifest(content []byte) bool {
 	header, body, _ := bytes.Cut(content, []byte("\n"))
-	return string(header) == manifestChecksumHeader(body)
+	return string(header) == podManifestChecksumComment(body)
 }
 
 // checkManifestMovable returns an error unless moving the manifest will stop
@@ -98,12 +98,12 @@ func (p *staticPod) checkManifestMovable(ctx context.Context) error {
 	}
 	for _, entry := range entries {
 		path := filepath.Join(manifestDir, entry.Name())
-		if path == p.activeManifestPath() && entry.Type()&fs.ModeSymlink != 0 {
+		if path == p.kubeletManifestPath() && entry.Type()&fs.ModeSymlink != 0 {
 			return fmt.Errorf("%s is a symbolic link; replace it with the file that it points to", path)
 		}
 		// Look for a second manifest of the same Pod, such as a backup copy. The
 		// kubelet reads every file that is not hidden, whatever its extension.
-		if path == p.activeManifestPath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
+		if path == p.kubeletManifestPath() || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
 			continue
 		}
 		content, err := readFile(p.sys, path)
@@ -143,7 +143,7 @@ func (p *staticPod) sandboxIDs(ctx context.Context) (string, error) {
 }
 
 func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
-	if p.changeState != configHeld {
+	if p.activeVariant != configHeld {
 		return false, nil
 	}
 	ids, err := p.sandboxIDs(ctx)
@@ -152,22 +152,22 @@ func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
 
 // moveManifestAside removes the manifest from the kubelet's directory.
 func (p *staticPod) moveManifestAside() error {
-	switch p.changeState {
+	switch p.activeVariant {
 	case configHeld:
 		return nil
 	case configTemporary:
-		return p.sys.Remove(p.activeManifestPath())
+		return p.sys.Remove(p.kubeletManifestPath())
 	}
 	if err := p.sys.Mkdir(config.RepairDir, nil); err != nil {
 		return err
 	}
-	return p.sys.Rename(p.activeManifestPath(), p.movedAsideManifestPath())
+	return p.sys.Rename(p.kubeletManifestPath(), p.movedAsideManifestPath())
 }
 
 // restoreManifest puts the original manifest back, in place of any temporary
 // one.
 func (p *staticPod) restoreManifest() error {
-	return p.sys.Rename(p.movedAsideManifestPath(), p.activeManifestPath())
+	return p.sys.Rename(p.movedAsideManifestPath(), p.kubeletManifestPath())
 }
 
 // awaitSandboxes waits until the result of [staticPod.sandboxIDs] satisfies

@@ -49,7 +49,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 		return s, nil
 	case data.hasMovedAsideData(id):
 		s.resultMessage = fmt.Sprintf("etcd is stopped, and its data is in %s.", data.lastMovedAsideDir(id))
-	case owner == 0 && status.member(id).advertises(etcd.settings.peerURLs()):
+	case owner == 0 && status.member(id).advertises(etcd.settings.advertisedPeerURLs()):
 		s.rollbackAdvice = "None. The member has no data, and must be replaced."
 	default:
 		return nil, data.wrongHostError(id, status)

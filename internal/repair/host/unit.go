@@ -75,9 +75,9 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	case ignoreNotExist(err) != nil:
 		return nil, err
 	case strings.Contains(string(dropIn), u.blockStartDirective()):
-		u.changeState = configHeld
+		u.activeVariant = configHeld
 	case err == nil:
-		u.changeState = configTemporary
+		u.activeVariant = configTemporary
 	}
 	return u, u.readConfig()
 }
@@ -106,11 +106,11 @@ func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.nam
 // unit. Its name sorts last, because later drop-ins override earlier ones.
 func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax-repair.conf" }
 
-// configCopyPath returns the path of the modified copy of etcd's configuration
-// file, and atomicWriteTempPath the path at which a file is written before it
-// is renamed into place. Both are in the drop-in directory, but systemd ignores
-// them, because they do not end in ".conf".
-func (u *systemdUnit) configCopyPath() string      { return u.dropInDir() + "/parallax-repair.yaml" }
+// modifiedConfigPath returns the path of the modified copy of etcd's
+// configuration file, and atomicWriteTempPath the path at which a file is
+// written before it is renamed into place. Both are in the drop-in directory,
+// but systemd ignores them, because they do not end in ".conf".
+func (u *systemdUnit) modifiedConfigPath() string  { return u.dropInDir() + "/parallax-repair.yaml" }
 func (u *systemdUnit) atomicWriteTempPath() string { return u.dropInDir() + "/parallax-repair.tmp" }
 
 // blockStartDirective returns the line of the drop-in that keeps etcd stopped.
@@ -145,7 +145,7 @@ func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error
 	// can run members of two clusters. Accept the unit only if Parallax's drop-in
 	// already keeps it from starting, or if one of its processes has the database
 	// open.
-	if u.changeState == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
+	if u.activeVariant == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
 	return fmt.Errorf("%w: no process of %s has %s open. If another unit runs this member, pass --unit. If this "+
@@ -179,14 +179,14 @@ func (u *systemdUnit) hasFileOpen(path string) bool {
 }
 
 func (u *systemdUnit) isStopped(context.Context) (bool, error) {
-	return u.changeState == configHeld && u.isInactive(), nil
+	return u.activeVariant == configHeld && u.isInactive(), nil
 }
 
 // hold returns the change that stops the unit and keeps it from starting. It
 // does not use the client URLs of the other members.
 func (u *systemdUnit) hold([]string) (stopAndKeepStopped hostChange) {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
-	if u.changeState == configHeld {
+	if u.activeVariant == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
 	}
 	return hostChange{description, func(ctx context.Context) error {
@@ -218,7 +218,7 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 	if len(changed) > 0 {
 		where := u.dropInPath()
 		if u.etcdConfigFile != "" {
-			where += fmt.Sprintf(" and %s (a copy of %s)", u.configCopyPath(), u.etcdConfigFile)
+			where += fmt.Sprintf(" and %s (a copy of %s)", u.modifiedConfigPath(), u.etcdConfigFile)
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
 			"without a restart.", where, changed.formatFlagNames(), u.name)
@@ -238,10 +238,10 @@ func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
 // earlier one, so that etcd next starts with the given settings changed.
 func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings) error {
 	if u.etcdConfigFile != "" {
-		if err := u.writeConfigCopy(changed); err != nil {
+		if err := u.writeModifiedConfig(changed); err != nil {
 			return err
 		}
-		changed = etcdSettings{"config-file": u.configCopyPath()}
+		changed = etcdSettings{"config-file": u.modifiedConfigPath()}
 	}
 	var variables []string
 	for _, name := range changed.flagNames() {
@@ -259,7 +259,7 @@ func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings
 	)
 }
 
-func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
+func (u *systemdUnit) writeModifiedConfig(changed etcdSettings) error {
 	values := map[string]any{}
 	maps.Copy(values, u.etcdConfigFileValues)
 	for name, value := range changed {
@@ -276,7 +276,7 @@ func (u *systemdUnit) writeConfigCopy(changed etcdSettings) error {
 	if err != nil {
 		return err
 	}
-	return replaceFile(u.sys, u.configCopyPath(), u.atomicWriteTempPath(), string(content), original)
+	return replaceFile(u.sys, u.modifiedConfigPath(), u.atomicWriteTempPath(), string(content), original)
 }
 
 func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error) {
@@ -302,7 +302,7 @@ func (u *systemdUnit) removeDropIn(ctx context.Context) error {
 	if err := u.systemctl(ctx, "daemon-reload"); err != nil {
 		return err
 	}
-	return u.removeConfigCopyAndTemp()
+	return u.removeModifiedConfigAndTempFile()
 }
 
 func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
@@ -311,9 +311,9 @@ func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
 		// Repeat the removal, which reloads systemd's configuration.
 		return u.removeDropIn(ctx)
 	}
-	return u.removeConfigCopyAndTemp()
+	return u.removeModifiedConfigAndTempFile()
 }
 
-func (u *systemdUnit) removeConfigCopyAndTemp() error {
-	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.configCopyPath(), u.atomicWriteTempPath())
+func (u *systemdUnit) removeModifiedConfigAndTempFile() error {
+	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.modifiedConfigPath(), u.atomicWriteTempPath())
 }

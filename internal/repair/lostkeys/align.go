@@ -32,7 +32,7 @@ func alignWrites(ours, theirs []writeFingerprint) []int {
 	// them, the rest is usually the same on both sides.
 	a, b := writesWithSharedContent(ours, theirs, start), writesWithSharedContent(theirs, ours, start)
 	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
-		matches[a[0].sliceIndex] = b[0].sliceIndex
+		matches[a[0].indexInKeyHistory] = b[0].indexInKeyHistory
 		a, b = a[1:], b[1:]
 	}
 	if len(a)*len(b) <= maxAlignmentCells {
@@ -43,21 +43,21 @@ func alignWrites(ours, theirs []writeFingerprint) []int {
 	return matches
 }
 
-// A writeHashPosition is the content hash of a write (see [writeFingerprint]),
+// A writeToAlign is the content hash of a write (see [writeFingerprint]),
 // and the write's position among one member's writes to the same key.
-type writeHashPosition struct {
-	contentHash uint64
-	sliceIndex  int
+type writeToAlign struct {
+	contentHash       uint64
+	indexInKeyHistory int
 }
 
 // writesWithSharedContent returns those of writes[commonPrefixLen:] whose
 // content hash also occurs in others[commonPrefixLen:].
-func writesWithSharedContent(writes, others []writeFingerprint, commonPrefixLen int) []writeHashPosition {
+func writesWithSharedContent(writes, others []writeFingerprint, commonPrefixLen int) []writeToAlign {
 	counts := countByContentHash(others[commonPrefixLen:])
-	var shared []writeHashPosition
+	var shared []writeToAlign
 	for i := commonPrefixLen; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
-			shared = append(shared, writeHashPosition{writes[i].contentHash, i})
+			shared = append(shared, writeToAlign{writes[i].contentHash, i})
 		}
 	}
 	return shared
@@ -75,8 +75,8 @@ func countByContentHash(writes []writeFingerprint) map[uint64]int {
 // key. It finds a common subsequence that has as many values as possible, and
 // then as many deletions, because two equal values are much more likely than
 // two deletions to be the same write. For each pair, it sets matches at the
-// sliceIndex from a to the sliceIndex from b.
-func matchOptimally(a, b []writeHashPosition, matches []int) {
+// indexInKeyHistory from a to the indexInKeyHistory from b.
+func matchOptimally(a, b []writeToAlign, matches []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
 	// scores[i*width+j] is the score of the best common subsequence of a[i:] and
 	// b[j:]. One value outscores all deletions together.
@@ -97,7 +97,7 @@ func matchOptimally(a, b []writeHashPosition, matches []int) {
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
 		case a[i].contentHash == b[j].contentHash:
-			matches[a[i].sliceIndex] = b[j].sliceIndex
+			matches[a[i].indexInKeyHistory] = b[j].indexInKeyHistory
 			i++
 			j++
 		case scores[(i+1)*width+j] >= scores[i*width+j+1]:
@@ -111,16 +111,16 @@ func matchOptimally(a, b []writeHashPosition, matches []int) {
 // matchGreedily is like [matchOptimally], but takes nearly linear time. The
 // common subsequence that it finds may not be the longest, so too many writes
 // may be reported as lost, but never too few.
-func matchGreedily(a, b []writeHashPosition, matches []int) {
+func matchGreedily(a, b []writeToAlign, matches []int) {
 	positions := map[uint64][]int{}
 	for _, w := range b {
-		positions[w.contentHash] = append(positions[w.contentHash], w.sliceIndex)
+		positions[w.contentHash] = append(positions[w.contentHash], w.indexInKeyHistory)
 	}
 	next := 0
 	for _, w := range a {
 		candidates := positions[w.contentHash]
 		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
-			matches[w.sliceIndex] = candidates[i]
+			matches[w.indexInKeyHistory] = candidates[i]
 			next = candidates[i] + 1
 		}
 	}

@@ -39,17 +39,17 @@ func (r *run) loadRepairProgress() {
 // chooseDatabaseFile sets r.replacedDBPath and r.walDir if the replaced
 // member's database is on this host.
 func (r *run) chooseDatabaseFile(ctx context.Context) error {
-	if r.DatabasePath != "" {
-		r.replacedDBPath = snapshot.ResolveDatabasePath(r.DatabasePath)
-		r.walDir = cmp.Or(r.Overrides.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
+	if r.ReplacedDatabasePath != "" {
+		r.replacedDBPath = snapshot.ResolveDatabasePath(r.ReplacedDatabasePath)
+		r.walDir = cmp.Or(r.EtcdLocationOverrides.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
 		return nil
 	}
-	if r.Overrides == (host.Overrides{}) && r.inStatefulSet() {
+	if r.EtcdLocationOverrides == (host.Overrides{}) && r.inStatefulSet() {
 		// Do not search this host, because a repair never moves the data directory
 		// of a StatefulSet's Pod aside.
 		return nil
 	}
-	moved, err := host.FindMovedData(ctx, r.RootDir, r.replacedID, r.Overrides)
+	moved, err := host.FindMovedData(ctx, r.RootDir, r.replacedID, r.EtcdLocationOverrides)
 	if err != nil {
 		// A running member can still be compared.
 		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable,
@@ -127,7 +127,7 @@ func (r *run) chooseMembersToCompare(ctx context.Context) error {
 	// aside by an earlier repair, and the operator probably means the member that
 	// is divergent now.
 	notify := r.report.Warn
-	if r.ReplacedMemberID == 0 && r.DatabasePath == "" && len(r.repairProgress.MembersToReplace) == 0 &&
+	if r.ReplacedMemberID == 0 && r.ReplacedDatabasePath == "" && len(r.repairProgress.MembersToReplace) == 0 &&
 		r.client.View().Member(r.replacedID) == nil {
 		notify = r.report.MarkInconclusive
 	}

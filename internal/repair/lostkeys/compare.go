@@ -15,11 +15,11 @@ type lostWrite struct {
 	// isLossConfirmed is false if the kept members may have applied the write and
 	// then compacted it.
 	isLossConfirmed bool
-	// firstIdenticalWriteRevision is the replaced member's revision of the
+	// earliestPossibleLossRevision is the replaced member's revision of the
 	// earliest write that [alignWrites] cannot tell from this one, because it has
 	// the same content and no [commonWrite] to the key lies between them. The
 	// kept members may lack that write instead.
-	firstIdenticalWriteRevision int64
+	earliestPossibleLossRevision int64
 }
 
 // A comparison is the result of [compare]: the writes that are, or may be, lost
@@ -33,30 +33,30 @@ type comparison struct {
 	// no record. It is filled only if the replaced member has compacted its
 	// history. That member may have deleted such a key and then compacted the
 	// tombstone, but only if the key's create revision on the kept members is at
-	// most maxCandidateCreateRevision.
-	lostDeletionCandidates     map[writeFingerprint]bool
-	maxCandidateCreateRevision int64
+	// most maxLostDeletionCreateRevision.
+	lostDeletionCandidates        map[writeFingerprint]bool
+	maxLostDeletionCreateRevision int64
 }
 
 // A keptMembersHistory holds the writes that the members whose data the repair
 // keeps are known to have applied.
 type keptMembersHistory struct {
-	// fromCurrentSnapshot is the history read from a snapshot that this run has
+	// fromDownloadedSnapshot is the history read from a snapshot that this run has
 	// downloaded from one of the kept members.
-	fromCurrentSnapshot *history
-	// fromEarlierSnapshot is an earlier state of the same history, or nil. It
+	fromDownloadedSnapshot *history
+	// fromPreCompactionSnapshot is an earlier state of the same history, or nil. It
 	// supplies writes that have since been compacted.
-	fromEarlierSnapshot *history
+	fromPreCompactionSnapshot *history
 }
 
 // writesTo returns the known writes to a key, oldest first.
 func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
-	current := r.fromCurrentSnapshot.writesTo(key)
-	if r.fromEarlierSnapshot == nil {
+	current := r.fromDownloadedSnapshot.writesTo(key)
+	if r.fromPreCompactionSnapshot == nil {
 		return current
 	}
-	return slices.Concat(r.fromEarlierSnapshot.writesTo(key),
-		current[countWritesUpTo(current, r.fromEarlierSnapshot.revision):])
+	return slices.Concat(r.fromPreCompactionSnapshot.writesTo(key),
+		current[countWritesUpTo(current, r.fromPreCompactionSnapshot.revision):])
 }
 
 // compactedRanges returns the ranges of the kept members' revisions for which r
@@ -71,11 +71,11 @@ func (r keptMembersHistory) compactedRanges() []*compactedRevisionRange {
 			})
 		}
 	}
-	if r.fromEarlierSnapshot == nil {
-		add(0, r.fromCurrentSnapshot.compactRevision)
+	if r.fromPreCompactionSnapshot == nil {
+		add(0, r.fromDownloadedSnapshot.compactRevision)
 	} else {
-		add(0, r.fromEarlierSnapshot.compactRevision)
-		add(r.fromEarlierSnapshot.revision, r.fromCurrentSnapshot.compactRevision)
+		add(0, r.fromPreCompactionSnapshot.compactRevision)
+		add(r.fromPreCompactionSnapshot.revision, r.fromDownloadedSnapshot.compactRevision)
 	}
 	return gaps
 }
@@ -85,7 +85,7 @@ func (r keptMembersHistory) compactedRanges() []*compactedRevisionRange {
 // both sides apply the same raft log, so a write that precedes a common write
 // on one side also precedes it on the other, whatever the offset between their
 // revisions.
-type commonWrite struct{ replacedRevision, keptRevision int64 }
+type commonWrite struct{ replacedMemberRevision, keptMemberRevision int64 }
 
 // A compactedRevisionRange is a range of revisions that the kept members have
 // compacted. If a write of the replaced member may fall in such a range, its
@@ -100,14 +100,15 @@ type compactedRevisionRange struct {
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
-// addCommonWrite uses w, which both the replaced member and the kept members
-// applied, to narrow down where g lies in the replaced member's history.
-func (g *compactedRevisionRange) addCommonWrite(w commonWrite) {
-	if w.keptRevision <= g.afterRevision {
-		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, w.replacedRevision)
+// narrowByCommonWrite uses w, which both the replaced member and the kept
+// members applied, to narrow down where g lies in the replaced member's
+// history.
+func (g *compactedRevisionRange) narrowByCommonWrite(w commonWrite) {
+	if w.keptMemberRevision <= g.afterRevision {
+		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, w.replacedMemberRevision)
 	}
-	if w.keptRevision >= g.upToRevision {
-		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, w.replacedRevision)
+	if w.keptMemberRevision >= g.upToRevision {
+		g.firstCommonRevisionAfter = min(g.firstCommonRevisionAfter, w.replacedMemberRevision)
 	}
 }
 
@@ -141,8 +142,8 @@ type historyComparer struct {
 func compare(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
 	c.lostWrites, c.lostDeletionCandidates = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
-	c.maxCandidateCreateRevision = math.MaxInt64
-	for key, writes := range replaced.keys() {
+	c.maxLostDeletionCreateRevision = math.MaxInt64
+	for key, writes := range replaced.allWritesByKeyHash() {
 		c.compareKey(key, writes)
 	}
 
@@ -151,7 +152,7 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 	// replaced member's history by the common writes of all keys.
 	for w, l := range c.lostWrites {
 		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRevisionRange) bool {
-			return g.mayOverlap(l.firstIdenticalWriteRevision, w.revision)
+			return g.mayOverlap(l.earliestPossibleLossRevision, w.revision)
 		}) {
 			l.isLossConfirmed = true
 			c.lostWrites[w] = l
@@ -168,7 +169,7 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 // lost, and those that both sides applied (see [commonWrite]).
 func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFingerprint) {
 	keptWrites := c.keptHistory.writesTo(keyHash)
-	retained := c.keptHistory.fromCurrentSnapshot.writesTo(keyHash)
+	retained := c.keptHistory.fromDownloadedSnapshot.writesTo(keyHash)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
 		currentContent = retained[len(retained)-1].contentHash
@@ -197,7 +198,7 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFinge
 			}
 			clear(firstRevisions)
 			revision := keptWrites[match].revision
-			c.addCommonWrite(commonWrite{replacedRevision: w.revision, keptRevision: revision})
+			c.addCommonWrite(commonWrite{replacedMemberRevision: w.revision, keptMemberRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
 			}
@@ -212,9 +213,9 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFinge
 
 		default:
 			c.lostWrites[w] = lostWrite{
-				kind:                        classifyLoss(w, replacedWrites[len(replacedWrites)-1], currentContent),
-				isLossConfirmed:             completeAfter < w.revision,
-				firstIdenticalWriteRevision: firstRevisions[w.contentHash],
+				kind:                         classifyLoss(w, replacedWrites[len(replacedWrites)-1], currentContent),
+				isLossConfirmed:              completeAfter < w.revision,
+				earliestPossibleLossRevision: firstRevisions[w.contentHash],
 			}
 		}
 	}
@@ -238,31 +239,31 @@ func classifyLoss(lost, lastOnReplaced writeFingerprint, keptContentHash uint64)
 
 func (c *historyComparer) addCommonWrite(a commonWrite) {
 	for _, g := range c.compactedRanges {
-		g.addCommonWrite(a)
+		g.narrowByCommonWrite(a)
 	}
-	if a.replacedRevision > c.lastCommonWrite.replacedRevision {
+	if a.replacedMemberRevision > c.lastCommonWrite.replacedMemberRevision {
 		c.lastCommonWrite = a
 	}
-	if a.replacedRevision >= c.replacedHistory.compactRevision {
+	if a.replacedMemberRevision >= c.replacedHistory.compactRevision {
 		// Both sides applied write a, and the replaced member did so at or after its
 		// compaction revision. Any key whose tombstone that member has compacted was
 		// therefore created before write a, on the kept members too.
-		c.maxCandidateCreateRevision = min(c.maxCandidateCreateRevision, a.keptRevision-1)
+		c.maxLostDeletionCreateRevision = min(c.maxLostDeletionCreateRevision, a.keptMemberRevision-1)
 	}
 }
 
 // findLostDeletionCandidates sets c.lostDeletionCandidates to the keys that
 // exist on the kept members, but of which the replaced member has no record.
 // That member may have deleted such a key and compacted the tombstone, provided
-// that the key's create revision is at most c.maxCandidateCreateRevision. If no
-// write that both sides applied has established that limit, it is estimated
+// that the key's create revision is at most c.maxLostDeletionCreateRevision. If
+// no write that both sides applied has established that limit, it is estimated
 // here from the replaced member's compaction revision.
 func (c *historyComparer) findLostDeletionCandidates() {
-	if c.maxCandidateCreateRevision == math.MaxInt64 {
-		offset := c.lastCommonWrite.keptRevision - c.lastCommonWrite.replacedRevision
-		c.maxCandidateCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
+	if c.maxLostDeletionCreateRevision == math.MaxInt64 {
+		offset := c.lastCommonWrite.keptMemberRevision - c.lastCommonWrite.replacedMemberRevision
+		c.maxLostDeletionCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
 	}
-	for key, writes := range c.keptHistory.fromCurrentSnapshot.keys() {
+	for key, writes := range c.keptHistory.fromDownloadedSnapshot.allWritesByKeyHash() {
 		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replacedHistory.writesTo(key)) == 0 {
 			c.lostDeletionCandidates[last] = true
 		}

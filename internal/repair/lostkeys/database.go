@@ -15,9 +15,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// A database is an open etcd snapshot or database file, together with the
+// A databaseFile is an open etcd snapshot or database file, together with the
 // hashes of the writes in it (see [history]).
-type database struct {
+type databaseFile struct {
 	*snapshot.Scanner
 	history history
 	file    *os.File
@@ -27,7 +27,7 @@ type database struct {
 }
 
 // openDatabase reads the file at path. The caller must close the result.
-func openDatabase(ctx context.Context, path string, progress *cli.Progress) (*database, error) {
+func openDatabase(ctx context.Context, path string, progress *cli.Progress) (*databaseFile, error) {
 	file, err := snapshot.OpenRegular(path)
 	if err != nil {
 		return nil, fmt.Errorf("%s %w", escape.Text(path), err)
@@ -38,13 +38,13 @@ func openDatabase(ctx context.Context, path string, progress *cli.Progress) (*da
 // readDatabase scans the etcd database in file, and indexes its writes in a
 // [history]. name identifies the file in messages. readDatabase closes file if
 // it fails.
-func readDatabase(ctx context.Context, file *os.File, name string, progress *cli.Progress) (*database, error) {
+func readDatabase(ctx context.Context, file *os.File, name string, progress *cli.Progress) (*databaseFile, error) {
 	const minSizeToAnnounce = 256 << 20
 	if info, err := file.Stat(); err == nil && info.Size() > minSizeToAnnounce {
 		progress.PrintOnce(fmt.Sprintf("reading %s (%s)", name, cli.FormatSize(info.Size())))
 	}
 
-	db := &database{file: file, displayName: name}
+	db := &databaseFile{file: file, displayName: name}
 	var err error
 	db.Scanner, err = snapshot.NewScanner(ctx, file)
 	if err == nil {
@@ -58,12 +58,12 @@ func readDatabase(ctx context.Context, file *os.File, name string, progress *cli
 	return db, nil
 }
 
-func (db *database) close() { _ = db.file.Close() }
+func (db *databaseFile) close() { _ = db.file.Close() }
 
 // downloadDatabase reads a snapshot of a running member. Unlike a range
 // request, a snapshot cannot crash a member whose records are missing. The
 // caller must close the result.
-func (r *run) downloadDatabase(ctx context.Context, m *cluster.Member) (*database, error) {
+func (r *run) downloadDatabase(ctx context.Context, m *cluster.Member) (*databaseFile, error) {
 	name := etcdclient.MemberName(r.client.View(), m.ID)
 	size := m.LastProbe().Status.GetDbSize()
 	file, err := createUnlinkedFile(r.tempDir(), size)

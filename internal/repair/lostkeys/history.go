@@ -87,8 +87,9 @@ func (h *history) writesTo(key uint64) []writeFingerprint {
 	return partition[start:end:end]
 }
 
-// keys yields the hash of each key that has a write, together with its writes.
-func (h *history) keys() iter.Seq2[uint64, []writeFingerprint] {
+// allWritesByKeyHash yields the hash of each key that has a write, together
+// with its writes.
+func (h *history) allWritesByKeyHash() iter.Seq2[uint64, []writeFingerprint] {
 	return func(yield func(uint64, []writeFingerprint) bool) {
 		for _, rest := range h.writesByKeyHash {
 			for len(rest) > 0 {
@@ -113,7 +114,7 @@ func (h *history) isEarlierStateOf(later *history) bool {
 	if h.revision > later.revision {
 		return false
 	}
-	for key, writes := range later.keys() {
+	for key, writes := range later.allWritesByKeyHash() {
 		// Members remove compacted records in the background, so ignore those
 		// that one of them may have removed before the other.
 		numCompacted := countWritesUpTo(writes, later.compactRevision)
@@ -127,7 +128,7 @@ func (h *history) isEarlierStateOf(later *history) bool {
 			return false
 		}
 	}
-	for key, writes := range h.keys() {
+	for key, writes := range h.allWritesByKeyHash() {
 		// The last write that h has for each key must also be in later, unless it
 		// is old enough for later to have compacted it.
 		last := writes[len(writes)-1]

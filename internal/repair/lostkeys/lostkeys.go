@@ -58,28 +58,29 @@ type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
 
-	// Overrides locates etcd's data on this host.
-	Overrides host.Overrides
+	// EtcdLocationOverrides locates etcd's data on this host.
+	EtcdLocationOverrides host.Overrides
 	// StateStore is the directory in which "parallax repair" saves its progress.
 	// This command only reads it.
 	StateStore session.StateStore
 	// ReplacedMemberID identifies the replaced member. If it is zero, Run chooses
 	// the member if only one is possible.
 	ReplacedMemberID quorum.MemberID
-	// DatabasePath is the replaced member's database file or data directory. If
-	// it is empty, Run reads the data that [host.Host.StopMember] has moved aside
-	// on this host or, if there is none, a snapshot of the running member.
-	DatabasePath string
+	// ReplacedDatabasePath is the replaced member's database file or data
+	// directory. If it is empty, Run reads the data that [host.Host.StopMember] has
+	// moved aside on this host or, if there is none, a snapshot of the running
+	// member.
+	ReplacedDatabasePath string
 	// KeepMembers holds the names or IDs of the members whose data the operator
 	// has chosen to keep. The replaced member is compared with one of them. If it
 	// is empty, a member of the majority is used.
 	KeepMembers []string
-	// EarlierSnapshotPath is a snapshot file that was taken, before this run,
+	// PreCompactionSnapshotPath is a snapshot file that was taken, before this run,
 	// from a member whose data is kept. It supplies writes that those members
 	// have since compacted, so that fewer losses remain unconfirmed. If it is
 	// empty, the snapshot that the current or most recent repair saved is used,
 	// if there is one.
-	EarlierSnapshotPath string
+	PreCompactionSnapshotPath string
 	// ValuesOutputPath is the path of a new file to which the lost writes are
 	// saved, including their values (see [SavedLostWrite]). If it is empty, they
 	// are not saved.
@@ -119,9 +120,9 @@ type run struct {
 	// keptIDs lists the members whose data the repair keeps. One of them becomes
 	// the reference, with which the replaced member is compared.
 	keptIDs []quorum.MemberID
-	// usedEarlierSnapshot is true if the comparison used an older snapshot of a
-	// kept member (see [Options.EarlierSnapshotPath]).
-	usedEarlierSnapshot bool
+	// usedPreCompactionSnapshot is true if the comparison used an older snapshot of
+	// a kept member (see [Options.PreCompactionSnapshotPath]).
+	usedPreCompactionSnapshot bool
 }
 
 // Run lists the lost keys on stdout, and writes progress messages to stderr.
@@ -133,7 +134,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	// collections would waste memory.
 	debug.SetGCPercent(25)
 
-	if err := o.Resolve(); err != nil {
+	if err := o.LoadSettings(); err != nil {
 		return err
 	}
 	if err := o.StateStore.ResolveDir(o.System); err != nil {
@@ -177,7 +178,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 
 	var (
-		replaced *database
+		replaced *databaseFile
 		isFinal  bool
 		err      error
 	)
@@ -211,8 +212,8 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return err
 	}
 	defer current.close()
-	ref := keptMembersHistory{fromCurrentSnapshot: &current.history,
-		fromEarlierSnapshot: r.readEarlierSnapshot(ctx, &current.history)}
+	ref := keptMembersHistory{fromDownloadedSnapshot: &current.history,
+		fromPreCompactionSnapshot: r.readPreCompactionSnapshot(ctx, &current.history)}
 	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
 		return err
@@ -231,7 +232,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 // was read from r.replacedDBPath, and learns the member's ID from it. It
 // reports whether db is known to hold every write that the member will ever
 // have acknowledged.
-func (r *run) checkStoppedMemberWAL(db *database) (dbHasAllWrites bool, err error) {
+func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool, err error) {
 	wal, err := readWAL(r.walDir, db.ConsistentIndex)
 	if err != nil {
 		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
@@ -270,7 +271,7 @@ func (r *run) runningMember(id quorum.MemberID) *cluster.Member {
 	return nil
 }
 
-func (r *run) downloadReplacedMember(ctx context.Context) (*database, error) {
+func (r *run) downloadReplacedMember(ctx context.Context) (*databaseFile, error) {
 	m := r.runningMember(r.replacedID)
 	if m == nil {
 		return nil, withCode(report.CodeMemberUnreachable, fmt.Errorf("member %s is not reachable, and this host has "+
@@ -308,13 +309,14 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 		"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
 }
 
-// readEarlierSnapshot returns the writes in an older snapshot of a kept member
-// (see [Options.EarlierSnapshotPath]). They fill in what has been compacted
-// from keptHistory, which is a kept member's present history. It returns nil if
-// there is no such snapshot, if keptHistory has never been compacted, or, with
-// a warning, if the snapshot is unreadable or does not match keptHistory.
-func (r *run) readEarlierSnapshot(ctx context.Context, keptHistory *history) *history {
-	path := cmp.Or(r.EarlierSnapshotPath, r.repairProgress.SnapshotDir)
+// readPreCompactionSnapshot returns the writes in an older snapshot of a kept
+// member (see [Options.PreCompactionSnapshotPath]). They fill in what has been
+// compacted from keptHistory, which is a kept member's present history. It
+// returns nil if there is no such snapshot, if keptHistory has never been
+// compacted, or, with a warning, if the snapshot is unreadable or does not
+// match keptHistory.
+func (r *run) readPreCompactionSnapshot(ctx context.Context, keptHistory *history) *history {
+	path := cmp.Or(r.PreCompactionSnapshotPath, r.repairProgress.SnapshotDir)
 	if path == "" || keptHistory.compactRevision == 0 {
 		return nil
 	}
@@ -329,7 +331,7 @@ func (r *run) readEarlierSnapshot(ctx context.Context, keptHistory *history) *hi
 			"from that of the kept members. It may have been taken from a divergent member.", path))
 		return nil
 	}
-	r.usedEarlierSnapshot = true
+	r.usedPreCompactionSnapshot = true
 	return &db.history
 }
 
@@ -337,7 +339,7 @@ func (r *run) readEarlierSnapshot(ctx context.Context, keptHistory *history) *hi
 // holds only hashes, it reads the databases of the replaced member and of the
 // kept member (current) again to find the keys and values. It also passes the
 // lost writes to r.valuesFile, if there is one.
-func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *database) ([]report.LostKey, error) {
+func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *databaseFile) ([]report.LostKey, error) {
 	list := lostKeyList{redactor: r.redactor, exportFile: r.exportFile, byKey: map[string]*lostKeyEntry{}}
 	if r.exportFile != nil {
 		var err error
@@ -347,7 +349,7 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 	}
 	if len(c.lostDeletionCandidates) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.maxCandidateCreateRevision &&
+			if rec.CreateRevision <= c.maxLostDeletionCreateRevision &&
 				c.lostDeletionCandidates[newWriteFingerprint(rec)] {
 				deletion := snapshot.Record{IsTombstone: true}
 				deletion.Key = rec.Key
@@ -375,7 +377,7 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 // database, of the keys that have lost writes or possibly lost deletions
 // according to c. A key that current has deleted or never had is omitted.
 func readKeptMemberValues(
-	ctx context.Context, c comparison, current *database,
+	ctx context.Context, c comparison, current *databaseFile,
 ) (map[string]*KeptMemberValue, error) {
 	wanted := map[writeFingerprint]bool{}
 	for w := range c.lostWrites {
@@ -387,7 +389,7 @@ func readKeptMemberValues(
 	err := current.Scan(ctx, func(rec snapshot.Record) {
 		w := newWriteFingerprint(rec)
 		if !rec.IsTombstone &&
-			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.maxCandidateCreateRevision) {
+			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.maxLostDeletionCreateRevision) {
 			kept[string(rec.Key)] = &KeptMemberValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})

@@ -341,12 +341,13 @@ func TestRun_UsesMembersAndSnapshotOfRepair(t *testing.T) {
 	t.Parallel()
 	// The repair keeps only A, which is not a majority, and replaces B.
 	f := newFixture(t, "a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", 1, 2)
-	state, err := json.Marshal(session.State{Schema: "parallax.repair/v2", ClusterID: 100, Progress: repair.Progress{
-		KnownMembers:     []repair.Member{{ID: 1}, {ID: 2}},
-		LastMemberList:   []repair.ID{1, 2},
-		MembersToReplace: []repair.ID{2},
-		SnapshotDir:      f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier),
-	}})
+	state, err := json.Marshal(session.PersistedState{Schema: "parallax.repair/v2", ClusterID: 100,
+		Progress: repair.Progress{
+			KnownMembers:     []repair.Member{{ID: 1}, {ID: 2}},
+			LastMemberList:   []repair.ID{1, 2},
+			MembersToReplace: []repair.ID{2},
+			SnapshotDir:      f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier),
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}

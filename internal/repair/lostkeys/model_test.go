@@ -149,9 +149,9 @@ func (m *model) apply(step string) {
 }
 
 func (m *model) compare() comparison {
-	ref := keptMembersHistory{fromCurrentSnapshot: m.kept.history()}
+	ref := keptMembersHistory{fromDownloadedSnapshot: m.kept.history()}
 	if m.earlier != nil {
-		ref.fromEarlierSnapshot = m.earlier.history()
+		ref.fromPreCompactionSnapshot = m.earlier.history()
 	}
 	return compare(m.replaced.history(), ref)
 }

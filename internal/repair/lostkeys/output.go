@@ -70,7 +70,7 @@ func (r *run) recordFailure(ctx context.Context, err error) {
 // addReplacedMemberToReport adds the replaced member's ID and name to the
 // result. It warns if db, that member's database, comes from another cluster or
 // has been compacted.
-func (r *run) addReplacedMemberToReport(db *database) {
+func (r *run) addReplacedMemberToReport(db *databaseFile) {
 	result, view := r.report.LostKeys, r.client.View()
 	if r.replacedID != 0 {
 		result.ReplacedMemberID, result.ReplacedMemberName = r.replacedID.String(), db.MemberName(r.replacedID)
@@ -104,9 +104,9 @@ func (r *run) print(stdout io.Writer) error {
 		return cli.ExitErrorFor(r.report, r.report.WriteJSON(stdout))
 	}
 	text := formatText(r.report, textOptions{
-		verbose:              r.Verbose,
-		keptMembersSpecified: len(r.KeepMembers) > 0 || len(r.repairProgress.MembersToReplace) > 0,
-		usedEarlierSnapshot:  r.usedEarlierSnapshot,
+		verbose:                   r.Verbose,
+		keptMembersSpecified:      len(r.KeepMembers) > 0 || len(r.repairProgress.MembersToReplace) > 0,
+		usedPreCompactionSnapshot: r.usedPreCompactionSnapshot,
 	})
 	_, err := io.WriteString(stdout, text)
 	return cli.ExitErrorFor(r.report, err)
@@ -162,8 +162,8 @@ type textOptions struct {
 	verbose bool
 	// keptMembersSpecified is true if --keep or the repair in progress determines
 	// the members whose data is kept, which then need not be a majority.
-	keptMembersSpecified bool
-	usedEarlierSnapshot  bool
+	keptMembersSpecified      bool
+	usedPreCompactionSnapshot bool
 }
 
 // formatText renders r as text, with the verdict on the last line.
@@ -263,7 +263,7 @@ func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
 	if countUnconfirmed(result.Keys) > 0 {
 		lines = append(lines,
 			"Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
-		if !opts.usedEarlierSnapshot {
+		if !opts.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
 	}

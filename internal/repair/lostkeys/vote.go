@@ -55,18 +55,18 @@ func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVCompar
 		"the members' hashes kept changing, so no majority could be determined; try again")
 }
 
-// A historySignature is the value by which [compareHashKVOnce] groups members.
+// A hashKVGroupKey is the value by which [compareHashKVOnce] groups members.
 // It is equal for members that have the same history.
-type historySignature struct {
+type hashKVGroupKey struct {
 	hash            uint32
 	compactRevision int64
-	// revisionIfClusterIdle is the member's revision if the cluster is idle, and 0
+	// currentRevisionIfIdle is the member's revision if the cluster is idle, and 0
 	// if not.
-	revisionIfClusterIdle int64
-	// isBehind is true if the member has applied all committed raft log entries,
-	// but has not reached the revision that was to be hashed. The other fields
-	// are then zero.
-	isBehind bool
+	currentRevisionIfIdle int64
+	// isBelowHashRevision is true if the member has applied all committed raft log
+	// entries, but has not reached the revision that was to be hashed. The other
+	// fields are then zero.
+	isBelowHashRevision bool
 }
 
 func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVComparison {
@@ -90,14 +90,14 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 
 	ballots, failures := queryAllMembers(ctx, members, func(
 		ctx context.Context, m *cluster.Member,
-	) (historySignature, error) {
+	) (hashKVGroupKey, error) {
 		if err := failures[m.ID]; err != nil {
-			return historySignature{}, err
+			return hashKVGroupKey{}, err
 		}
-		return readHistorySignature(ctx, m, revision, second[m.ID])
+		return readHashKVGroupKey(ctx, m, revision, second[m.ID])
 	})
 	v := hashKVComparison{failures: failures}
-	groupIndexes := map[historySignature]int{}
+	groupIndexes := map[hashKVGroupKey]int{}
 	for _, m := range members {
 		b, hasVoted := ballots[m.ID]
 		if !hasVoted {
@@ -113,21 +113,21 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 	return v
 }
 
-func readHistorySignature(
+func readHashKVGroupKey(
 	ctx context.Context, m *cluster.Member, revision int64, p memberRevision,
-) (historySignature, error) {
+) (hashKVGroupKey, error) {
 	if p.hasAppliedAllCommitted && p.revision < revision {
-		return historySignature{isBehind: true}, nil
+		return hashKVGroupKey{isBelowHashRevision: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()
 	resp := m.HashKV(ctx, revision)
 	if err := responseError(resp); err != nil {
-		return historySignature{}, err
+		return hashKVGroupKey{}, err
 	}
-	b := historySignature{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	b := hashKVGroupKey{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
 	if revision == 0 {
-		b.revisionIfClusterIdle = p.revision
+		b.currentRevisionIfIdle = p.revision
 	}
 	return b, nil
 }

@@ -79,9 +79,9 @@ func readWAL(dir string, consistentIndex uint64) (walTailSummary, error) {
 		err := readWALSegment(path, func(recordType uint64, data []byte) {
 			switch recordType {
 			case walMetadataRecord:
-				summary.memberID = quorum.MemberID(decodeFields(data).varints[metadataMemberIDField])
+				summary.memberID = quorum.MemberID(decodeWALMessage(data).varints[metadataMemberIDField])
 			case walEntryRecord:
-				entry := decodeFields(data)
+				entry := decodeWALMessage(data)
 				if wasKilled && entry.varints[entryIndexField] > consistentIndex &&
 					entry.varints[entryTypeField] == normalEntry &&
 					isWriteProposedBy(summary.memberID, entry.bytes[entryDataField]) {
@@ -137,7 +137,7 @@ func readWALSegment(path string, visit func(recordType uint64, data []byte)) err
 		if _, err := io.ReadFull(reader, frame); err != nil {
 			return ignoreEOF(err)
 		}
-		record := decodeFields(frame[:size])
+		record := decodeWALMessage(frame[:size])
 		visit(record.varints[recordTypeField], record.bytes[recordDataField])
 	}
 }
@@ -149,17 +149,17 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// decodedProtoFields holds the first fields of a protobuf message, by field
+// walMessageFields holds the first fields of a protobuf message, by field
 // number.
-type decodedProtoFields struct {
+type walMessageFields struct {
 	varints [entryDataField + 1]uint64
 	bytes   [entryDataField + 1][]byte
 }
 
-// decodeFields decodes a message up to its first malformed field. The generated
-// types are in modules of etcd that Parallax does not link.
-func decodeFields(message []byte) decodedProtoFields {
-	var fields decodedProtoFields
+// decodeWALMessage decodes a message up to its first malformed field. The
+// generated types are in modules of etcd that Parallax does not link.
+func decodeWALMessage(message []byte) walMessageFields {
+	var fields walMessageFields
 	for len(message) > 0 {
 		number, wireType, size := protowire.ConsumeField(message)
 		if size < 0 {

@@ -65,8 +65,8 @@ const (
 	fullScanActivity = "comparing all keys"
 )
 
-// A runner holds the state of one run of the command.
-type runner struct {
+// A repairStepRunner holds the state of one run of the command.
+type repairStepRunner struct {
 	*Options
 	session *session.Session
 	// waitProgress prints a message when the command has to wait. statusLine
@@ -83,7 +83,7 @@ type runner struct {
 // o.Target. It returns nil if it did so, or if there is nothing to repair.
 // Otherwise, the error carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	r := &runner{
+	r := &repairStepRunner{
 		Options: o, waitProgress: cli.NewProgress(stderr), statusLine: cli.NewProgress(stderr), textOutput: stdout,
 	}
 	r.statusLine.EphemeralMessages = true
@@ -117,7 +117,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 
 // writeJSON writes the report of a run that ended with runErr, and returns the
 // error of the command.
-func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
+func (r *repairStepRunner) writeJSON(stdout io.Writer, runErr error) error {
 	if r.lastPlanResult == nil {
 		// Return runErr instead of the error from WriteFailureReport, which has the
 		// same exit code but lacks the message.
@@ -134,7 +134,7 @@ func (r *runner) writeJSON(stdout io.Writer, runErr error) error {
 	return runErr
 }
 
-func (r *runner) run(ctx context.Context) error {
+func (r *repairStepRunner) run(ctx context.Context) error {
 	if err := r.StateStore.CheckNoRepairByRoot(); err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (r *runner) run(ctx context.Context) error {
 		return errors.Join(err, r.saveIfRepairStarted())
 	}
 	if r.lastPlanResult.Plan == nil {
-		return r.endWithoutPlan()
+		return r.reportNoRepairPlan()
 	}
 
 	step := r.lastPlanResult.Plan.NextStep
@@ -155,7 +155,7 @@ func (r *runner) run(ctx context.Context) error {
 		return r.finishRepair()
 	}
 	if r.DoneStepNumber != 0 && r.reportedPlan().NextStep.PerformedByParallax {
-		return r.saveAndReportDoneStep()
+		return r.recordOperatorCompletedStep()
 	}
 	if err := r.checkRootRole(ctx); err != nil {
 		return err
@@ -182,9 +182,11 @@ func (r *runner) run(ctx context.Context) error {
 
 // reportedPlan returns the latest plan in the form in which the report presents
 // it to the operator.
-func (r *runner) reportedPlan() *report.RepairPlan { return r.lastPlanResult.Report.Diagnosis.Repair }
+func (r *repairStepRunner) reportedPlan() *report.RepairPlan {
+	return r.lastPlanResult.Report.Diagnosis.Repair
+}
 
-func (r *runner) print(text string) error {
+func (r *repairStepRunner) print(text string) error {
 	r.statusLine.Clear()
 	if _, err := io.WriteString(r.textOutput, text); err != nil {
 		return fmt.Errorf("failed to write the output: %w", err)
@@ -196,7 +198,7 @@ func (r *runner) print(text string) error {
 // full scan or a --done flag, if an earlier run has already saved the repair.
 // It is called before the operator has confirmed a step, so it does not begin a
 // repair, and it saves nothing if --keep is set.
-func (r *runner) saveIfRepairStarted() error {
+func (r *repairStepRunner) saveIfRepairStarted() error {
 	hasPlan := r.lastPlanResult != nil && r.lastPlanResult.Plan != nil
 	if r.Confirm.DryRun || !hasPlan || !r.session.HasSavedState() || len(r.KeepMembers) > 0 {
 		return nil
@@ -204,7 +206,7 @@ func (r *runner) saveIfRepairStarted() error {
 	return r.session.Save()
 }
 
-func (r *runner) observe(ctx context.Context, fullScan bool) error {
+func (r *repairStepRunner) observe(ctx context.Context, fullScan bool) error {
 	outcome, err := r.session.Observe(ctx, session.ObserveOptions{FullScan: fullScan, OnPhase: r.statusLine.PrintOnce})
 	if err != nil {
 		return err
@@ -219,7 +221,7 @@ func (r *runner) observe(ctx context.Context, fullScan bool) error {
 // r.lastPlanResult has either no plan, or a plan whose next step is
 // [repair.ActionDone] or one of the numbered steps that are shown to the
 // operator.
-func (r *runner) observeUntilActionable(ctx context.Context, fullScan bool) error {
+func (r *repairStepRunner) observeUntilActionable(ctx context.Context, fullScan bool) error {
 	var (
 		waitStartedAt time.Time
 		numFullScans  int
@@ -243,9 +245,9 @@ func (r *runner) observeUntilActionable(ctx context.Context, fullScan bool) erro
 			fullScan = true
 		} else {
 			waitStartedAt = cmp.Or(waitStartedAt, time.Now())
-			if time.Since(waitStartedAt) > wait.timeout {
+			if time.Since(waitStartedAt) > wait.maxTotalWait {
 				return r.stillWaitingError(
-					fmt.Sprintf("Parallax gave up after %s of %s", wait.timeout, wait.progressMessage))
+					fmt.Sprintf("Parallax gave up after %s of %s", wait.maxTotalWait, wait.progressMessage))
 			}
 			fullScan = false
 		}
@@ -264,18 +266,18 @@ type reobserveReason struct {
 	progressMessage string
 	// needsFullScan is true if the next observation has to compare all keys.
 	needsFullScan bool
-	// timeout is how long to keep observing if needsFullScan is false.
-	timeout time.Duration
+	// maxTotalWait is how long to keep observing if needsFullScan is false.
+	maxTotalWait time.Duration
 }
 
 // reasonToReobserve returns what r.lastPlanResult requires before the repair
 // can continue, or nil if there is nothing to wait for.
-func (r *runner) reasonToReobserve(numFullScans int) *reobserveReason {
+func (r *repairStepRunner) reasonToReobserve(numFullScans int) *reobserveReason {
 	fullScan := &reobserveReason{progressMessage: fullScanActivity, needsFullScan: true}
 	o := r.lastPlanResult
 	switch {
 	case session.IsTemporary(o.CannotPlanErr):
-		return &reobserveReason{progressMessage: "waiting for all members to be comparable", timeout: maxWait}
+		return &reobserveReason{progressMessage: "waiting for all members to be comparable", maxTotalWait: maxWait}
 	case o.CannotPlanErr != nil:
 		return nil
 	case o.Plan == nil:
@@ -297,18 +299,18 @@ func (r *runner) reasonToReobserve(numFullScans int) *reobserveReason {
 	switch {
 	case !slices.ContainsFunc(o.ClusterState.Members, func(m repair.Member) bool { return m.IsLeader }) &&
 		(step.Action == repair.ActionWaitForSync || step.Reason == repair.ReasonElectionPending):
-		return &reobserveReason{progressMessage: "waiting for a leader", timeout: maxWait}
+		return &reobserveReason{progressMessage: "waiting for a leader", maxTotalWait: maxWait}
 	case step.Action == repair.ActionFullScan:
 		return fullScan
 	case slices.ContainsFunc(o.ClusterState.Members, isLearner):
-		return &reobserveReason{progressMessage: activity, timeout: maxLearnerWait}
+		return &reobserveReason{progressMessage: activity, maxTotalWait: maxLearnerWait}
 	}
-	return &reobserveReason{progressMessage: activity, timeout: maxWait}
+	return &reobserveReason{progressMessage: activity, maxTotalWait: maxWait}
 }
 
 // stillWaitingError prints the planner's explanation of the current wait, and
 // returns the error that ends the run.
-func (r *runner) stillWaitingError(reason string) error {
+func (r *repairStepRunner) stillWaitingError(reason string) error {
 	if r.lastPlanResult.CannotPlanErr != nil {
 		return r.lastPlanResult.CannotPlanErr
 	}
@@ -316,10 +318,10 @@ func (r *runner) stillWaitingError(reason string) error {
 	return errors.Join(err, r.print(repairtext.FormatNextStep(r.reportedPlan())))
 }
 
-// saveAndReportDoneStep records --done without going on to a step that changes
-// the cluster. If the operator passes both --done and --yes, the --yes must not
-// confirm the next step, whose warnings the operator has not seen yet.
-func (r *runner) saveAndReportDoneStep() error {
+// recordOperatorCompletedStep records --done without going on to a step that
+// changes the cluster. If the operator passes both --done and --yes, the --yes
+// must not confirm the next step, whose warnings the operator has not seen yet.
+func (r *repairStepRunner) recordOperatorCompletedStep() error {
 	if r.Confirm.DryRun {
 		return r.print(fmt.Sprintf("Dry run: step %d would be recorded as complete.\n", r.DoneStepNumber))
 	}
@@ -330,9 +332,9 @@ func (r *runner) saveAndReportDoneStep() error {
 		r.DoneStepNumber, escape.Text(r.reportedPlan().ContinueCommand)))
 }
 
-// endWithoutPlan handles a cluster that needs no repair, or none that this
+// reportNoRepairPlan handles a cluster that needs no repair, or none that this
 // command can carry out.
-func (r *runner) endWithoutPlan() error {
+func (r *repairStepRunner) reportNoRepairPlan() error {
 	rep := r.lastPlanResult.Report
 	if rep.Status != report.StatusConsistent {
 		advice := append([]string{`Run "parallax diagnose" for details.`}, rep.Diagnosis.NextSteps...)
@@ -361,7 +363,7 @@ func (r *runner) endWithoutPlan() error {
 // finishRepair prints the final instructions of the repair, and then archives
 // its state file. In the other order, an interruption could lose those
 // instructions.
-func (r *runner) finishRepair() error {
+func (r *repairStepRunner) finishRepair() error {
 	if err := r.print(repairtext.FormatNextStep(r.reportedPlan())); err != nil {
 		return err
 	}
@@ -372,7 +374,7 @@ func (r *runner) finishRepair() error {
 }
 
 // confirmAndPerform carries out a step that uses etcd's API.
-func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error {
+func (r *repairStepRunner) confirmAndPerform(ctx context.Context, step repair.Step) error {
 	if err := r.saveIfRepairStarted(); err != nil {
 		return err
 	}
@@ -409,7 +411,7 @@ func (r *runner) confirmAndPerform(ctx context.Context, step repair.Step) error 
 	return r.print("To continue, run: " + escape.Text(r.reportedPlan().ContinueCommand) + "\n")
 }
 
-func (r *runner) confirmStep(ctx context.Context, step repair.Step) (confirmed bool, err error) {
+func (r *repairStepRunner) confirmStep(ctx context.Context, step repair.Step) (confirmed bool, err error) {
 	if step.RisksDataOrQuorum {
 		return r.Confirm.AskForName(ctx, r.textOutput, cmp.Or(step.Name, step.Member.String()))
 	}
@@ -419,7 +421,7 @@ func (r *runner) confirmStep(ctx context.Context, step repair.Step) (confirmed b
 // recheckStep observes the cluster again after the confirmation, and returns an
 // error unless step is still the next step. Before a promotion, it also
 // compares all keys.
-func (r *runner) recheckStep(ctx context.Context, step repair.Step) error {
+func (r *repairStepRunner) recheckStep(ctx context.Context, step repair.Step) error {
 	if r.Confirm.AssumeYes && (step.Action == repair.ActionSaveSnapshot || step.Action == repair.ActionMoveLeader) {
 		// Skip the second observation. With --yes, no time has passed since the
 		// first, and neither saving a snapshot nor transferring leadership carries
@@ -469,7 +471,7 @@ func isSameStep(confirmed, current *repair.Plan) bool {
 
 // learnerHasUniqueData reports whether the latest observation found data on the
 // learner that no other member has.
-func (r *runner) learnerHasUniqueData(learner repair.ID) bool {
+func (r *repairStepRunner) learnerHasUniqueData(learner repair.ID) bool {
 	isLearnerAlone := func(group []repair.ID) bool { return slices.Equal(group, []repair.ID{learner}) }
 	return slices.ContainsFunc(r.lastPlanResult.ClusterState.Divergences, func(d repair.Divergence) bool {
 		return slices.ContainsFunc(d.AgreeingGroups, isLearnerAlone)
@@ -478,7 +480,7 @@ func (r *runner) learnerHasUniqueData(learner repair.ID) bool {
 
 // hasComparedAllKeys reports whether the latest observation has found all
 // current keys to be equal on all reachable members.
-func (r *runner) hasComparedAllKeys() bool {
+func (r *repairStepRunner) hasComparedAllKeys() bool {
 	c := r.lastPlanResult.ClusterState
-	return c.ScanComplete && !c.ScanUsedOldRevision && len(c.Divergences) == 0
+	return c.ScanComplete && !c.ScanMissedRecentWrites && len(c.Divergences) == 0
 }

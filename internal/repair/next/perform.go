@@ -32,7 +32,7 @@ const (
 // keptVoters returns the voters that the plan keeps in the cluster, that
 // responded to the latest observation, and that are in sync with the leader.
 // The leader comes first if it is among them.
-func (r *runner) keptVoters() []*cluster.Member {
+func (r *repairStepRunner) keptVoters() []*cluster.Member {
 	var voters []*cluster.Member
 	for _, m := range r.lastPlanResult.ClusterState.Members {
 		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastPlanResult.Plan.Keep, m.ID) {
@@ -57,7 +57,7 @@ func (r *runner) keptVoters() []*cluster.Member {
 // first, and then rejects a future revision without hashing anything. Any other
 // failure is ignored, because a cluster without quorum cannot log a user in, and
 // must still get its next step.
-func (r *runner) checkRootRole(ctx context.Context) error {
+func (r *repairStepRunner) checkRootRole(ctx context.Context) error {
 	voters := r.keptVoters()
 	if len(voters) == 0 {
 		return nil
@@ -75,7 +75,7 @@ func (r *runner) checkRootRole(ctx context.Context) error {
 // a snapshot of the given member. It runs before anything is saved, so that the
 // operator can choose another directory without leaving a repair behind in this
 // one.
-func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
+func (r *repairStepRunner) checkSpaceForSnapshot(id repair.ID) error {
 	// The snapshot directory may not exist yet, so check the free space of its
 	// nearest existing ancestor.
 	dir := r.session.SnapshotDir()
@@ -95,7 +95,7 @@ func (r *runner) checkSpaceForSnapshot(id repair.ID) error {
 
 // perform carries out step and waits for its result, which it describes in a
 // sentence.
-func (r *runner) perform(ctx context.Context, step repair.Step) (result string, err error) {
+func (r *repairStepRunner) perform(ctx context.Context, step repair.Step) (result string, err error) {
 	name := cmp.Or(step.Name, step.Member.String())
 	if step.Action == repair.ActionSaveSnapshot {
 		path, err := collect.SaveSnapshot(ctx, r.session.Cluster(), step.Member, r.session.SnapshotDir(), r.statusLine)
@@ -155,7 +155,7 @@ func (r *runner) perform(ctx context.Context, step repair.Step) (result string, 
 // that the plan keeps in the cluster, and to the leader if possible, because
 // not all etcd versions forward the caller's credentials when a follower passes
 // a promotion on to the leader.
-func (r *runner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
+func (r *repairStepRunner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 	var recipient repair.ID
 	if voters := r.keptVoters(); len(voters) > 0 {
 		recipient = voters[0].ID
@@ -201,9 +201,10 @@ func memberListShows(id repair.ID, check func(*pb.Member) bool) memberCondition 
 }
 
 // waitUntil waits until cond holds on every responding member of
-// [runner.keptVoters], so that the next command sees the change whichever
-// member it asks. It returns an error if that takes longer than resultTimeout.
-func (r *runner) waitUntil(ctx context.Context, cond memberCondition) error {
+// [repairStepRunner.keptVoters], so that the next command sees the change
+// whichever member it asks. It returns an error if that takes longer than
+// resultTimeout.
+func (r *repairStepRunner) waitUntil(ctx context.Context, cond memberCondition) error {
 	voters := r.keptVoters()
 	isApplied := false
 	etcdclient.PollUntil(ctx, resultTimeout, func() bool {

@@ -119,7 +119,7 @@ func (f *fixture) performOnHost(step report.RepairStep) (args []string) {
 
 	isFaulty := func(id string) bool { return f.Member(id) != nil && f.Member(id).HasInjectedFault() }
 	command, numKept := step.FollowUpCommand, 0
-	for _, choice := range step.OutcomeChoices {
+	for _, choice := range step.CommandsByOutcome {
 		if step.FollowUpCommand == "" && !slices.ContainsFunc(choice.KeepMemberIDs, isFaulty) &&
 			len(choice.KeepMemberIDs) > numKept {
 			command, numKept = choice.Command, len(choice.KeepMemberIDs)

@@ -188,7 +188,7 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 
 	for _, problem := range c.UnreachableNonMembers() {
 		isAccountedFor[problem.URL] = true
-		obs.NonMemberEndpointErrors = append(obs.NonMemberEndpointErrors, c.DescribeError(problem))
+		obs.UnidentifiedEndpointErrors = append(obs.UnidentifiedEndpointErrors, c.DescribeError(problem))
 	}
 
 	for _, problem := range c.Problems() {
@@ -209,20 +209,20 @@ func addConnectionProblems(c *etcdclient.Cluster, obs *diagnosis.Observations) {
 func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.ClusterState {
 	obs := &result.Observations
 	state := repair.ClusterState{
-		Now:                 result.StartedAt,
-		QuorumCaveat:        obs.SnapshotTransferCaveatClause(),
-		CorruptAlarm:        len(obs.CorruptAlarmMembers) > 0,
-		VotersUnknown:       len(obs.Voters) == 0,
-		ScanComplete:        obs.KeyScan.Complete,
-		ScanUsedOldRevision: obs.KeyScan.ComparedAtOldRevision,
-		MonitorComplete:     obs.MonitorDuration >= revisionSkewConfirmTime || areMetadataChecksConclusive(obs),
+		Now:                    result.StartedAt,
+		QuorumCaveat:           obs.SnapshotTransferCaveatClause(),
+		CorruptAlarm:           len(obs.CorruptAlarmMembers) > 0,
+		VotersUnknown:          len(obs.Voters) == 0,
+		ScanComplete:           obs.KeyScan.Complete,
+		ScanMissedRecentWrites: obs.KeyScan.ComparedAtOldRevision,
+		MonitorComplete:        obs.MonitorDuration >= revisionSkewConfirmTime || areMetadataChecksConclusive(obs),
 	}
 
 	// Pass all snapshot transfers to the planner without a time, because it is
 	// unknown when they happened. Each one must be assumed to have copied any of
 	// the divergences.
 	for _, t := range obs.SnapshotTransfers {
-		state.SnapshotTransfers = append(state.SnapshotTransfers,
+		state.RaftSnapshotTransfers = append(state.RaftSnapshotTransfers,
 			quorum.SnapshotTransfer{From: t.From, To: t.To})
 	}
 

@@ -233,8 +233,8 @@ func (s *Session) planIfNeeded(
 }
 
 // newState returns the unsaved state of a repair that begins with result.
-func (s *Session) newState(result *diagnosis.Result) *State {
-	state := &State{Schema: stateSchema, ClusterID: result.Observations.ClusterID, StartedAt: result.StartedAt}
+func (s *Session) newState(result *diagnosis.Result) *PersistedState {
+	state := &PersistedState{Schema: stateSchema, ClusterID: result.Observations.ClusterID, StartedAt: result.StartedAt}
 	for _, e := range s.configuredEndpoints {
 		state.Endpoints = append(state.Endpoints, e.String())
 	}
@@ -244,7 +244,7 @@ func (s *Session) newState(result *diagnosis.Result) *State {
 // updateHighestCommitIndex raises state.HighestCommitIndex to the highest
 // commit index of members. It returns an error if the leader's commit index is
 // lower, which suggests that the cluster was rebuilt with the same IDs.
-func (s *Session) updateHighestCommitIndex(state *State, members []diagnosis.Member) error {
+func (s *Session) updateHighestCommitIndex(state *PersistedState, members []diagnosis.Member) error {
 	for _, m := range members {
 		if m.SkipReason == "" && m.Leader == m.ID && m.CommitIndex < state.HighestCommitIndex {
 			return fmt.Errorf("%w: the leader's raft index (%d) is lower than earlier in this repair (%d); run this "+
@@ -290,7 +290,7 @@ func checkPlanPreconditions(
 // callPlanner plans the next step from what was observed, the operator's flags,
 // and the progress in state. It stores the plan in outcome, and makes state,
 // with the new progress, the repair of this session. The error is a usage error.
-func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcome *PlanResult) (err error) {
+func (s *Session) callPlanner(state *PersistedState, observed repair.ClusterState, outcome *PlanResult) (err error) {
 	o := s.opts
 	observed.Keep, err = o.resolveKeepFlag(observed.Members)
 	if err != nil {
@@ -304,15 +304,16 @@ func (s *Session) callPlanner(state *State, observed repair.ClusterState, outcom
 		}
 		observed.StoppedMembers = append(observed.StoppedMembers, id)
 	}
-	observed.DoneFlagStepNumber = o.DoneStepNumber
+	observed.StepNumberMarkedDone = o.DoneStepNumber
 	observed.Progress = state.Progress
-	if state.Installation.Installer == "" && s.cluster != nil {
-		state.Installation = s.cluster.LocalInstallation()
+	if state.EtcdInstallation.Installer == "" && s.cluster != nil {
+		state.EtcdInstallation = s.cluster.LocalInstallation()
 	}
 
 	state.Platform = cmp.Or(o.Platform, state.Platform)
 	observed.InStatefulSet = state.Platform.isStatefulSet(slices.Concat(observed.Members, state.Progress.KnownMembers))
-	observed.StartUndoesConfigChanges = !observed.InStatefulSet && state.usesSystemd(observed.HasKubernetesData)
+	observed.StartCommandsUndoTempConfig = !observed.InStatefulSet &&
+		state.likelyUsesSystemd(observed.HasKubernetesData)
 
 	plan, progress, err := repair.NewPlan(observed)
 	if err != nil {

@@ -47,21 +47,21 @@ func (p *Platform) isStatefulSet(members []repair.Member) bool {
 
 // hostPlatform returns how etcd is run on the members' hosts, according to
 // --platform or else to the installation on this host.
-func (s *State) hostPlatform() repairtext.Platform {
+func (s *PersistedState) hostPlatform() repairtext.Platform {
 	switch s.Platform {
 	case PlatformSystemd:
 		return repairtext.PlatformSystemd
 	case PlatformKubeadm:
 		return repairtext.PlatformKubeadm
 	}
-	return repairtext.Platform(s.Installation.Installer)
+	return repairtext.Platform(s.EtcdInstallation.Installer)
 }
 
-// usesSystemd reports whether the members' hosts run etcd as a systemd unit. If
-// neither --platform nor an installation on this host shows how etcd is run, it
-// assumes systemd unless the cluster stores Kubernetes data, because only the
-// etcd of a Kubernetes cluster is likely to be a static Pod.
-func (s *State) usesSystemd(hasKubernetesData bool) bool {
+// likelyUsesSystemd reports whether the members' hosts run etcd as a systemd
+// unit. If neither --platform nor an installation on this host shows how etcd
+// is run, it assumes systemd unless the cluster stores Kubernetes data, because
+// only the etcd of a Kubernetes cluster is likely to be a static Pod.
+func (s *PersistedState) likelyUsesSystemd(hasKubernetesData bool) bool {
 	switch s.hostPlatform() {
 	case "kubespray":
 		return true

@@ -17,7 +17,7 @@ func TestPlatform_OverridesDetectionForRestOfRepair(t *testing.T) {
 		{"http://10.0.0.1:2380", PlatformAuto, false},
 		{"http://10.0.0.1:2380", PlatformStatefulSet, true},
 	} {
-		var state State
+		var state PersistedState
 		observed := repair.ClusterState{
 			Members: []repair.Member{{ID: 1, Name: "etcd-0", PeerURL: tt.peerURL, Reachable: true, IsLeader: true}},
 		}

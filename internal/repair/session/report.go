@@ -29,7 +29,7 @@ func (o *Options) repairNextCommand() string { return o.CommandLine("repair next
 func (o *Options) suggestedCommands() diagnosis.SuggestedCommands {
 	return diagnosis.SuggestedCommands{
 		Check: o.CommandLine("check", flagsNotToRepeat("state-dir")...),
-		Collect: o.CommandLine("collect", flagsNotToRepeat("state-dir", "redact-keys", "show-secret-names")...) +
+		CollectBundle: o.CommandLine("collect", flagsNotToRepeat("state-dir", "redact-keys", "show-secret-names")...) +
 			" /var/tmp/etcd-incident",
 		RunbookVariables: o.RunbookShellSetup,
 	}

@@ -83,7 +83,7 @@ type Session struct {
 	// URLs of the members that the repair keeps.
 	configuredEndpoints []endpoint.Endpoint
 	// state is the repair in progress, or nil. Observe updates it in memory.
-	state *State
+	state *PersistedState
 	// stateLoadErr explains why a repair that may be in progress cannot be resumed.
 	stateLoadErr error
 	// cluster holds the connections of the latest observation, or is nil.
@@ -95,7 +95,7 @@ type Session struct {
 // [Session.Observe] reports the problem in [PlanResult.CannotPlanErr]. The
 // caller must close the session.
 func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, error) {
-	if err := o.Resolve(); err != nil {
+	if err := o.LoadSettings(); err != nil {
 		return nil, err
 	}
 	_, redactor, err := o.NewRedactor()
@@ -110,7 +110,7 @@ func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, er
 	return s, nil
 }
 
-func (s *Session) setLoadedState(state *State, err error) {
+func (s *Session) setLoadedState(state *PersistedState, err error) {
 	s.state, s.stateLoadErr = state, err
 	if err != nil {
 		s.state = nil
@@ -183,7 +183,7 @@ func (s *Session) MarkLearnerDivergent(id quorum.MemberID) {
 // The cluster ID normally identifies it. But the endpoints may all be down, or
 // may lead to a member that was wiped and has bootstrapped a new cluster. The
 // repair is then the one that mentions one of the endpoints.
-func (s *Session) findState(ctx context.Context) (*State, error) {
+func (s *Session) findState(ctx context.Context) (*PersistedState, error) {
 	store := &s.opts.StateStore
 	ids, err := store.clusterIDs()
 	if len(ids) == 0 {
@@ -195,7 +195,7 @@ func (s *Session) findState(ctx context.Context) (*State, error) {
 	}
 
 	var (
-		newest             *State
+		newest             *PersistedState
 		newestErr, readErr error
 	)
 	for _, id := range ids {
@@ -234,7 +234,7 @@ func (s *Session) identifyCluster(ctx context.Context) *cluster.View {
 
 // hasKnownPeerURL reports whether a member of view has the peer URLs of a
 // member that state knows.
-func hasKnownPeerURL(view *cluster.View, state *State) bool {
+func hasKnownPeerURL(view *cluster.View, state *PersistedState) bool {
 	for _, m := range view.MemberList() {
 		hasSamePeerURL := func(known repair.Member) bool { return known.PeerURL == strings.Join(m.GetPeerURLs(), ",") }
 		if len(m.GetPeerURLs()) > 0 && slices.ContainsFunc(state.Progress.KnownMembers, hasSamePeerURL) {
@@ -277,7 +277,7 @@ func (s *Session) connect(ctx context.Context) (err error) {
 	if err == nil && s.hasChosenKeptMembers() {
 		s.addPortForwardEndpoints(ctx)
 		if !o.Flags.Changed("wait") {
-			s.waitForRunningMembers(ctx)
+			s.waitForPendingMemberStatus(ctx)
 		}
 	}
 	return err
@@ -319,10 +319,11 @@ func (s *Session) addPortForwardEndpoints(ctx context.Context) {
 	}
 }
 
-// waitForRunningMembers waits for the members that accept connections but have
-// not reported their status yet. The short resumedWaitTimeout alone would make a
-// member appear to be down if it is busy, or if logging in takes a while.
-func (s *Session) waitForRunningMembers(ctx context.Context) {
+// waitForPendingMemberStatus waits for the members that accept connections but
+// have not reported their status yet. The short resumedWaitTimeout alone would
+// make a member appear to be down if it is busy, or if logging in takes a
+// while.
+func (s *Session) waitForPendingMemberStatus(ctx context.Context) {
 	isPending := func(m *cluster.Member) bool {
 		probe := m.LastProbe()
 		return !probe.Reachable || probe.Status == nil

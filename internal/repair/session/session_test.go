@@ -26,7 +26,7 @@ func connectSimulated(t *testing.T, sim *simulation.Cluster) *etcdclient.Cluster
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, repairtest.New(t, sim).System())
-	if err := errors.Join(flags.Set("endpoints", sim.URLs()[0]), target.Resolve()); err != nil {
+	if err := errors.Join(flags.Set("endpoints", sim.URLs()[0]), target.LoadSettings()); err != nil {
 		t.Fatal(err)
 	}
 	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))

@@ -57,9 +57,9 @@ var (
 	ErrConcurrentRun   = errors.New(`another "parallax repair next" is working on this cluster`)
 )
 
-// A State is the saved state of a repair that is in progress. It contains no
-// keys or values.
-type State struct {
+// A PersistedState is the saved state of a repair that is in progress. It
+// contains no keys or values.
+type PersistedState struct {
 	Schema    string     `json:"schema"`
 	ClusterID cluster.ID `json:"cluster_id"`
 	StartedAt time.Time  `json:"started_at"`
@@ -72,9 +72,9 @@ type State struct {
 	// with a lower one suggests that the cluster was rebuilt with the same IDs.
 	HighestCommitIndex uint64          `json:"raft_index"`
 	Progress           repair.Progress `json:"progress"`
-	// Installation describes how etcd is installed on the local host. It is
+	// EtcdInstallation describes how etcd is installed on the local host. It is
 	// saved because it may not be detected once a step has stopped etcd.
-	Installation config.LocalInstallation `json:"installation"`
+	EtcdInstallation config.LocalInstallation `json:"installation"`
 	// Platform is the most recent value of --platform, if any.
 	Platform Platform `json:"platform,omitempty"`
 
@@ -87,7 +87,7 @@ type State struct {
 // setProgress sets s.Progress to the part of p that is saved. The planner
 // expects the other fields, such as whether a member was reachable, to be unset
 // in its next call, even if that happens in the same process.
-func (s *State) setProgress(p repair.Progress) error {
+func (s *PersistedState) setProgress(p repair.Progress) error {
 	content, err := json.Marshal(p)
 	if err != nil {
 		return err
@@ -98,7 +98,7 @@ func (s *State) setProgress(p repair.Progress) error {
 
 // mentionsEndpoint reports whether e is an endpoint with which the repair
 // began, or the client URL of one of its members.
-func (s *State) mentionsEndpoint(e endpoint.Endpoint) bool {
+func (s *PersistedState) mentionsEndpoint(e endpoint.Endpoint) bool {
 	url := e.String()
 	return slices.Contains(s.Endpoints, url) ||
 		slices.ContainsFunc(s.Progress.KnownMembers, func(m repair.Member) bool { return m.ClientURL == url })
@@ -241,8 +241,8 @@ func isPrivate(info fs.FileInfo) bool {
 	return (!ok || int(stat.Uid) == os.Geteuid()) && info.Mode().Perm()&0o022 == 0
 }
 
-func parseState(content []byte) (*State, error) {
-	state := &State{savedContent: content}
+func parseState(content []byte) (*PersistedState, error) {
+	state := &PersistedState{savedContent: content}
 	if err := json.Unmarshal(content, state); err != nil {
 		return nil, err
 	}
@@ -257,7 +257,7 @@ func parseState(content []byte) (*State, error) {
 
 // readStateIfValid returns the state in the file at path, or nil if that is not
 // a valid state of the given cluster.
-func readStateIfValid(path string, id cluster.ID) *State {
+func readStateIfValid(path string, id cluster.ID) *PersistedState {
 	content, _, _ := readStateFile(path) // Without content, parsing fails.
 	state, err := parseState(content)
 	if err != nil || state.ClusterID != id {
@@ -283,7 +283,7 @@ func (st *StateStore) unusableStateAdvice(id cluster.ID) string {
 // Load returns the repair that is in progress for a cluster, or nil if there is
 // none. It changes nothing. If the error is [ErrStateOutdated], the state is
 // returned too.
-func (st *StateStore) Load(id cluster.ID) (*State, error) {
+func (st *StateStore) Load(id cluster.ID) (*PersistedState, error) {
 	path := st.statePath(id)
 	content, updatedAt, err := readStateFile(path)
 	switch {
@@ -330,7 +330,7 @@ func (st *StateStore) LastRepairSnapshotPath(id cluster.ID) string {
 // until unlock is called. It fails if another process holds the lock, or has
 // changed the state file since state was loaded. If st already holds the lock,
 // it does nothing.
-func (st *StateStore) lock(state *State) error {
+func (st *StateStore) lock(state *PersistedState) error {
 	if st.lockedDir != nil {
 		return nil
 	}
@@ -342,7 +342,7 @@ func (st *StateStore) lock(state *State) error {
 	if err != nil {
 		return st.wrapSaveError(err)
 	}
-	if err := st.lockAndVerifyState(dir, state); err != nil {
+	if err := st.lockIfStateUnchanged(dir, state); err != nil {
 		dir.Close()
 		return err
 	}
@@ -350,7 +350,7 @@ func (st *StateStore) lock(state *State) error {
 	return nil
 }
 
-func (st *StateStore) lockAndVerifyState(dir *os.File, state *State) error {
+func (st *StateStore) lockIfStateUnchanged(dir *os.File, state *PersistedState) error {
 	info, err := dir.Stat()
 	if err != nil {
 		return st.wrapSaveError(err)
@@ -385,7 +385,7 @@ func (st *StateStore) unlock() {
 // save replaces the state file and then its backup copy, each atomically. No
 // step is performed or printed unless both writes succeed, so it is always safe
 // to resume a repair from the copy.
-func (st *StateStore) save(state *State) error {
+func (st *StateStore) save(state *PersistedState) error {
 	if err := st.lock(state); err != nil {
 		return err
 	}
@@ -406,7 +406,7 @@ func (st *StateStore) save(state *State) error {
 
 // archiveState saves the state under another name, so that it remains available
 // as a record but has no effect on a later repair.
-func (st *StateStore) archiveState(state *State) error {
+func (st *StateStore) archiveState(state *PersistedState) error {
 	if err := st.save(state); err != nil {
 		return err
 	}

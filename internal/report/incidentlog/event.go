@@ -152,7 +152,7 @@ func markAllMembersUnverified(out *report.Report) {
 func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) {
 	out.Status = report.StatusDivergent
 	out.Summary = r.summarizeOpenIncident(s)
-	out.DifferenceCounts = convertCounts(s.ClusterDivergenceCounts, s.TotalsAreLowerBound)
+	out.DifferenceCounts = convertCounts(s.DistinctDivergenceCounts, s.TotalsAreLowerBound)
 	out.NextCommand = r.diagnoseCommand(s.ClusterMembers)
 	out.Incident = convertIncident(s)
 
@@ -164,7 +164,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	for _, id := range s.MembersToScan {
 		markUnverified(out.Member(id.String()))
 	}
-	for _, id := range s.MembersInSplitVotes {
+	for _, id := range s.MembersInNoMajorityDiffs {
 		if m := out.Member(id.String()); m != nil {
 			m.Status = report.MemberConflicting
 		}
@@ -174,7 +174,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 	for _, summary := range s.Members {
 		if summary.IsUnattributed() {
 			out.Warn(noMajorityNotice().WithMembers(
-				formatIDs(s.MembersInSplitVotes[:min(len(s.MembersInSplitVotes), maxNoticeIDs)])...))
+				formatIDs(s.MembersInNoMajorityDiffs[:min(len(s.MembersInNoMajorityDiffs), maxNoticeIDs)])...))
 			continue
 		}
 		m := findOrAddMember(out, summary.MemberRef)
@@ -266,7 +266,7 @@ func (r Renderer) keyDifference(key incident.DivergentKey) report.Difference {
 		record := convertRecord(g.State)
 		difference.AgreeingGroups = append(difference.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs(g.Members), StateDescription: report.DescribeKeyMetadata(record), Record: record,
+				MemberIDs: memberIDs(g.Members), DataDescription: report.DescribeKeyMetadata(record), Record: record,
 			})
 	}
 	return difference
@@ -303,7 +303,7 @@ func metadataDifferences(s incident.Snapshot) []report.Difference {
 		}
 		for _, g := range d.Groups {
 			group := report.AgreeingGroup{MemberIDs: memberIDs(g.Members),
-				StateDescription: describe.State(d.DetectedBy, g.State)}
+				DataDescription: describe.State(d.DetectedBy, g.State)}
 			if d.DetectedBy == verify.RuleRevision {
 				group.StoreRevision = g.Revision
 			}

@@ -102,7 +102,7 @@ func (c *testCluster) plan(t *testing.T) (repair.Plan, *report.RepairPlan) {
 	}
 	c.Progress = progress
 	described := Describe(plan, c.ClusterState, c.env)
-	c.Keep, c.StoppedMembers, c.DoneFlagStepNumber = nil, nil, 0
+	c.Keep, c.StoppedMembers, c.StepNumberMarkedDone = nil, nil, 0
 	return plan, described
 }
 
@@ -133,12 +133,12 @@ func (c *testCluster) repair(t *testing.T) []*report.RepairPlan {
 
 func (c *testCluster) perform(step repair.Step) {
 	i := slices.IndexFunc(c.Members, func(m repair.Member) bool { return m.ID == step.Member })
-	if step.NeedsDoneFlag {
-		c.DoneFlagStepNumber = step.Number
+	if step.MustBeMarkedDone {
+		c.StepNumberMarkedDone = step.Number
 	}
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors:
-		for _, choice := range step.Choices {
+		for _, choice := range step.FlagsByOutcome {
 			if len(choice.MembersToKeep) >= len(c.Keep) {
 				c.Keep = choice.MembersToKeep
 			}

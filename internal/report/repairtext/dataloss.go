@@ -25,7 +25,7 @@ func (d *planDescriber) acknowledgedWriteLossWarning() string {
 	case len(running) > 0:
 		return fmt.Sprintf("%s may be acknowledging writes that will be lost, for as long as %s.",
 			joinNames(running), singularOrPlural(len(running), "it runs", "they run"))
-	case d.awaitsKeepDecision() && !d.clusterRejectsWrites():
+	case d.awaitsChoiceOfMembersToKeep() && !d.clusterRejectsWrites():
 		return "Until you decide, members may be acknowledging writes that will be lost."
 	}
 	return ""
@@ -40,18 +40,18 @@ func (d *planDescriber) clusterRejectsWrites() bool {
 // describeDataAtRisk describes the data that the whole repair discards.
 func (d *planDescriber) describeDataAtRisk() string {
 	var sentences []string
-	if members := slices.DeleteFunc(d.replacedMembers(), d.isWiped); len(members) > 0 {
+	if members := slices.DeleteFunc(d.replacedMembers(), d.hasLostDataDir); len(members) > 0 {
 		sentences = append(sentences, d.describeDiscardedValues(members))
 	}
 	if len(d.state.Progress.Wiped) > 0 {
 		sentences = append(sentences, "Writes that a member accepted after it lost its data and started a "+
 			"cluster of its own are not in this cluster.")
 	}
-	return strings.Join(append(sentences, d.overwrittenMemberWarnings()...), " ")
+	return strings.Join(append(sentences, d.raftSnapshotOverwriteWarnings()...), " ")
 }
 
-// isWiped reports whether m is known to have lost its data directory.
-func (d *planDescriber) isWiped(m repair.Member) bool {
+// hasLostDataDir reports whether m is known to have lost its data directory.
+func (d *planDescriber) hasLostDataDir(m repair.Member) bool {
 	return slices.Contains(d.state.Progress.Wiped, m.ID)
 }
 
@@ -93,12 +93,12 @@ func joinNamesWithOr(members []repair.Member) string {
 // stepDataLoss describes the data that the cluster loses when step stops or
 // removes its member.
 func (d *planDescriber) stepDataLoss(step repair.Step) string {
-	members := slices.DeleteFunc(d.replacedMembers(), d.isWiped)
+	members := slices.DeleteFunc(d.replacedMembers(), d.hasLostDataDir)
 	m := d.member(step.Member)
 	switch {
 	case step.Reason == repair.ReasonRebootstrapped:
 		return "Writes that the separate cluster accepted remain only in the moved data directory."
-	case d.isWiped(m):
+	case d.hasLostDataDir(m):
 		return "None. The member has already lost its data."
 	case m.IsLearner || len(members) == 0:
 		return "None. A learner has no data of its own."
@@ -108,12 +108,12 @@ func (d *planDescriber) stepDataLoss(step repair.Step) string {
 	return "Any value that only " + displayName(m) + " has. " + minorityMayBeRight
 }
 
-// overwrittenMemberWarnings returns a warning for each member whose data the
-// repair meant to keep, but which a divergent member has overwritten with a
+// raftSnapshotOverwriteWarnings returns a warning for each member whose data
+// the repair meant to keep, but which a divergent member has overwritten with a
 // raft snapshot. The warning says how to recover the data.
-func (d *planDescriber) overwrittenMemberWarnings() []string {
+func (d *planDescriber) raftSnapshotOverwriteWarnings() []string {
 	var warnings []string
-	for _, id := range d.plan.OverwrittenBySnapshot {
+	for _, id := range d.plan.OverwrittenByRaftSnapshot {
 		warnings = append(warnings, fmt.Sprintf("%[1]s was to be kept, but a divergent member has overwritten its "+
 			"database with a raft snapshot. Data that only %[1]s had survives in the saved snapshot or in the copy "+
 			`of its data directory (copy.%[2]s). Run "parallax check-snapshot" on that file with --endpoints to `+
@@ -150,7 +150,7 @@ func formatKeyList(subjects []string) string {
 func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 	var commands []report.LostKeysCommand
 	members := slices.DeleteFunc(d.replacedMembers(), func(m repair.Member) bool {
-		return d.isWiped(m) && !d.wasStopped(m)
+		return d.hasLostDataDir(m) && !d.wasStopped(m)
 	})
 	for _, m := range members {
 		keys := "the lost keys"

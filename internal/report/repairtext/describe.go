@@ -92,7 +92,7 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 func (d *planDescriber) summary() string {
 	replaced := d.replacedNames()
 	switch {
-	case d.awaitsKeepDecision():
+	case d.awaitsChoiceOfMembersToKeep():
 		return "no majority agrees, so you have to decide which members to keep"
 	case replaced == "" && len(d.state.Progress.UnresolvedDivergences) > 0:
 		return "no majority agrees, and no member has been chosen for replacement yet"
@@ -123,7 +123,7 @@ func (d *planDescriber) describeProgress() string {
 		}
 		return "Repair complete: replaced " + replaced
 	}
-	if replaced == "" || d.awaitsKeepDecision() || d.plan.NextStep.Action == repair.ActionRestore {
+	if replaced == "" || d.awaitsChoiceOfMembersToKeep() || d.plan.NextStep.Action == repair.ActionRestore {
 		return "Repair in progress"
 	}
 	total := len(d.plan.CompletedSteps)
@@ -186,9 +186,9 @@ func (d *planDescriber) describeQuorumLoss() []string {
 	return append(lines, "Start a member only when a step says so, because the order protects your data.")
 }
 
-// awaitsKeepDecision reports whether the plan cannot continue until the
-// operator has chosen the members to keep.
-func (d *planDescriber) awaitsKeepDecision() bool {
+// awaitsChoiceOfMembersToKeep reports whether the plan cannot continue until
+// the operator has chosen the members to keep.
+func (d *planDescriber) awaitsChoiceOfMembersToKeep() bool {
 	action := d.plan.NextStep.Action
 	return action == repair.ActionInspectDataDir || action == repair.ActionChooseSurvivors
 }

@@ -84,17 +84,17 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
-		step := repair.Step{Choices: []repair.FollowUpFlagChoice{
-			{Outcome: outcome, AgreeingMembers: memberIDs(2), MemberToReportStopped: 1},
+		step := repair.Step{FlagsByOutcome: []repair.StepOutcomeFlags{
+			{Outcome: outcome, AgreeingMembers: memberIDs(2), StoppedFlagMember: 1},
 		}}
-		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.OutcomeChoices[0].OutcomeDescription)
+		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.CommandsByOutcome[0].OutcomeDescription)
 	}
 	for _, problem := range plannerConstants[repair.KeepProblem](t, "KeepProblem") {
 		err := &repair.InvalidKeepFlagError{Problem: problem, RejectedMember: memberID(1),
 			DivergenceSubject: testKeys[0]}
 		record("error", string(problem), DescribeError(err, oneOfThree(PlatformKubeadm).ClusterState))
 	}
-	record("error", "not_pending", DescribeError(&repair.UnconfirmableStepError{StepNumber: 3}, repair.ClusterState{}))
+	record("error", "not_pending", DescribeError(&repair.InvalidDoneFlagError{StepNumber: 3}, repair.ClusterState{}))
 	checkGolden(t, "codes", golden.String())
 }
 
@@ -111,14 +111,14 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{
 			Number: 1, Action: repair.ActionStop, Reason: repair.ReasonReplacedMayRestart,
 			AllowsQuorumLoss: true, IsReversible: true,
-			Choices: []repair.FollowUpFlagChoice{
-				{Outcome: repair.OutcomeMemberStopped, MemberToReportStopped: memberID(3)},
+			FlagsByOutcome: []repair.StepOutcomeFlags{
+				{Outcome: repair.OutcomeMemberStopped, StoppedFlagMember: memberID(3)},
 			},
 		},
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
 			SkipCorruptCheck: true, Warnings: overwritten,
-			Choices: []repair.FollowUpFlagChoice{
+			FlagsByOutcome: []repair.StepOutcomeFlags{
 				{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)},
 			},
 		},
@@ -185,10 +185,10 @@ func TestDescribe_ChoicesUseIDsForAmbiguousNames(t *testing.T) {
 	c.Members[1].Name = c.Members[0].Name
 	c.diverge(testKeys, memberIDs(1), memberIDs(2))
 	_, p := c.plan(t)
-	if len(p.NextStep.OutcomeChoices) != 2 || p.NextStep.FollowUpCommand != "" {
+	if len(p.NextStep.CommandsByOutcome) != 2 || p.NextStep.FollowUpCommand != "" {
 		t.Fatalf("want two choices and no default command, got %+v", p.NextStep)
 	}
-	for i, choice := range p.NextStep.OutcomeChoices {
+	for i, choice := range p.NextStep.CommandsByOutcome {
 		if want := "parallax repair next --keep " + memberID(i+1).String(); choice.Command != want {
 			t.Errorf("choice %d has the command %q, want %q", i, choice.Command, want)
 		}

@@ -212,7 +212,7 @@ func (w *planWriter) writeStep(p *report.RepairPlan, step report.RepairStep, whe
 // after step. printedWithNextStep is true if step causes a write outage and was
 // printed together with the step that ends it.
 func (w *planWriter) writeFollowUpCommands(step report.RepairStep, printedWithNextStep bool) {
-	choices := step.OutcomeChoices
+	choices := step.CommandsByOutcome
 	switch {
 	case step.PerformedByParallax:
 		return

@@ -18,7 +18,7 @@ var testKeys = []string{
 func oneOfThree(platform Platform) *testCluster {
 	c := newTestCluster(3, platform)
 	c.HasKubernetesData = platform != PlatformSystemd
-	c.StartUndoesConfigChanges = platform == PlatformSystemd
+	c.StartCommandsUndoTempConfig = platform == PlatformSystemd
 	c.QuorumCaveat = "unknown"
 	c.diverge(testKeys, memberIDs(1), memberIDs(2, 3))
 	return c
@@ -148,7 +148,7 @@ func TestFormatStep_ShowsEveryCommandOnOneLine(t *testing.T) {
 				continue
 			}
 			commands := []string{step.Command, step.LostKeysCommand, step.FollowUpCommand}
-			for _, choice := range step.OutcomeChoices {
+			for _, choice := range step.CommandsByOutcome {
 				commands = append(commands, choice.Command)
 			}
 			for _, later := range p.LaterSteps {

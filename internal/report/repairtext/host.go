@@ -201,7 +201,7 @@ func (hostPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
 		switch {
 		case d.wasStopped(m):
 			items = append(items, item+", and any separate WAL directory with that suffix")
-		case !d.isWiped(m):
+		case !d.hasLostDataDir(m):
 			items = append(items, item+", if the old data was still there")
 		}
 	}

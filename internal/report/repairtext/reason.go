@@ -138,7 +138,7 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 // DescribeError explains an error from [repair.NewPlan] for the given state. The
 // result is escaped.
 func DescribeError(err error, state repair.ClusterState) string {
-	if confirmErr, ok := errors.AsType[*repair.UnconfirmableStepError](err); ok {
+	if confirmErr, ok := errors.AsType[*repair.InvalidDoneFlagError](err); ok {
 		return fmt.Sprintf("--done: step %d is not waiting for your confirmation; run the command without --done "+
 			"to see the current step", confirmErr.StepNumber)
 	}

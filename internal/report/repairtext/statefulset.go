@@ -101,7 +101,8 @@ if grep -q /bitnami/etcd {saved}; then {kubectl} patch sts {set} -p \
 
 // A statefulSetActionText holds the wording of a repair action for etcd that
 // runs as a StatefulSet. An empty field keeps the platform-independent wording
-// of [actionText]. An action has either commands or a manualInstruction.
+// of [staticActionWording]. An action has either commands or a
+// manualInstruction.
 type statefulSetActionText struct {
 	description, risk, dataLoss, rollback, note string
 
@@ -214,12 +215,12 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 	out.Command = p.expandPlaceholders(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
 		"{db}", databaseCopyDir(p, m), "{saved}", d.statefulSetBackupPath(p, step), "{script}", script,
 		"{variables}", variables).Replace(text.commands))
-	adaptPodTextToClusterState(d, step, p, out)
+	addStateDependentPodWording(d, step, p, out)
 }
 
-// adaptPodTextToClusterState adds the wording that depends on the state of the
+// addStateDependentPodWording adds the wording that depends on the state of the
 // cluster to a step that has commands.
-func adaptPodTextToClusterState(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
+func addStateDependentPodWording(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
 		out.RiskDescription = strings.Replace(out.RiskDescription,

@@ -13,9 +13,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// An actionText holds the wording of an action that does not depend on the state
-// of the cluster. See [planDescriber.expandPlaceholders] for the placeholders.
-type actionText struct {
+// A staticActionWording holds the wording of an action that does not depend on
+// the state of the cluster. See [planDescriber.expandPlaceholders] for the
+// placeholders.
+type staticActionWording struct {
 	description, risk, dataLoss, rollback, note string
 
 	// performedByRepairNext is true if "parallax repair next" performs the action.
@@ -28,7 +29,7 @@ const (
 	learnerRollback  = "Not needed. If the learner does not start or its data differs, the plan removes it."
 )
 
-var actionTexts = map[repair.Action]actionText{
+var staticActionWordings = map[repair.Action]staticActionWording{
 	repair.ActionFullScan: {
 		description:           "Compare all keys on the running members",
 		risk:                  "None. The comparison only reads, but it can take long on a large database.",
@@ -189,7 +190,7 @@ func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep 
 // describeStep returns the text for step, with all the explanations, warnings
 // and commands that the operator needs to perform it.
 func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
-	text := actionTexts[step.Action]
+	text := staticActionWordings[step.Action]
 	out := report.RepairStep{
 		Number:               step.Number,
 		Action:               report.RepairAction(step.Action),
@@ -352,12 +353,12 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 	default:
 		out.FollowUpCommand = d.env.RepairNextCommand
 	}
-	if step.NeedsDoneFlag {
+	if step.MustBeMarkedDone {
 		out.FollowUpCommand = fmt.Sprintf("%s --done %d", d.env.RepairNextCommand, step.Number)
 	}
-	for _, c := range step.Choices {
+	for _, c := range step.FlagsByOutcome {
 		choice := d.describeChoice(step, c)
-		out.OutcomeChoices = append(out.OutcomeChoices, choice)
+		out.CommandsByOutcome = append(out.CommandsByOutcome, choice)
 		if c.Outcome == repair.OutcomeMemberStopped {
 			out.FollowUpCommand = choice.Command
 		}
@@ -366,16 +367,16 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 
 // describeChoice describes one possible outcome of step, together with the
 // "parallax repair next" command that the operator runs in that case.
-func (d *planDescriber) describeChoice(step repair.Step, c repair.FollowUpFlagChoice) report.RepairOutcomeChoice {
-	out := report.RepairOutcomeChoice{
+func (d *planDescriber) describeChoice(step repair.Step, c repair.StepOutcomeFlags) report.StepOutcomeCommand {
+	out := report.StepOutcomeCommand{
 		Outcome:            report.RepairStepOutcome(c.Outcome),
 		OutcomeDescription: d.describeChoiceCondition(step, c),
 		AgreeingMemberIDs:  formatIDs(c.AgreeingMembers),
 		KeepMemberIDs:      formatIDs(c.MembersToKeep),
 	}
-	if c.MemberToReportStopped != 0 {
-		out.MemberIDToReportStopped = c.MemberToReportStopped.String()
-		out.Command = d.env.RepairNextCommand + " --stopped " + out.MemberIDToReportStopped
+	if c.StoppedFlagMember != 0 {
+		out.StoppedFlagMemberID = c.StoppedFlagMember.String()
+		out.Command = d.env.RepairNextCommand + " --stopped " + out.StoppedFlagMemberID
 		return out
 	}
 
@@ -394,7 +395,7 @@ func (d *planDescriber) describeChoice(step repair.Step, c repair.FollowUpFlagCh
 
 // describeChoiceCondition returns a clause, such as "If you decide that cp1 is
 // correct", that tells the operator when to choose c after step.
-func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.FollowUpFlagChoice) string {
+func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.StepOutcomeFlags) string {
 	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.AgreeingMembers)
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch c.Outcome {

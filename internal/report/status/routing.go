@@ -139,7 +139,7 @@ func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) s
 			return refused + "it has another ID and shows no sign of a restore from a snapshot."
 		}
 		return refused + fmt.Sprintf("it was seen at revision %d, less than half of the current cluster's, "+
-			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.DisqualifiedAtRevision)
+			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.RevisionWhenFoundUnsafe)
 	case routing.RefusalNoLeader:
 		return "That cluster has no leader, so Parallax cannot switch to it yet."
 	default:

@@ -38,7 +38,7 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
 		exclusion.ClusterSwitchRefusal = routing.ClusterSwitchRefusal{
-			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", DisqualifiedAtRevision: 1,
+			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", RevisionWhenFoundUnsafe: 1,
 		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}

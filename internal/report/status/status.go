@@ -44,9 +44,9 @@ type DivergenceDetectorState struct {
 	// MemberCoverageByRule records which members the revision, lease and membership
 	// checks can query.
 	MemberCoverageByRule []monitor.RuleCoverage
-	// SuspectedCrashRanges describes each key range that is not read because
+	// RangesThatMayCrashMembers describes each key range that is not read because
 	// reading it may crash a member.
-	SuspectedCrashRanges []string
+	RangesThatMayCrashMembers []string
 	// RecentWrites counts the recent client writes, and those that were verified.
 	RecentWrites sampler.RecentWrites
 
@@ -70,14 +70,14 @@ func ReadDetectorState(
 	d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
 ) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
-		IsPausedByOperator:      d.IsPaused(),
-		MemberResponsesDiffered: d.Incident().HasMismatch(),
-		Alarms:                  d.Alarms(),
-		MemberCoverageByRule:    d.RuleCoverage(),
-		SuspectedCrashRanges:    d.Quarantine().Describe(quoteRange),
-		RecentWrites:            d.Sampler().RecentWrites(),
-		ScanInterval:            scanInterval,
-		Scan:                    d.ScrubStatus(),
+		IsPausedByOperator:        d.IsPaused(),
+		MemberResponsesDiffered:   d.Incident().HasMismatch(),
+		Alarms:                    d.Alarms(),
+		MemberCoverageByRule:      d.RuleCoverage(),
+		RangesThatMayCrashMembers: d.Quarantine().Describe(quoteRange),
+		RecentWrites:              d.Sampler().RecentWrites(),
+		ScanInterval:              scanInterval,
+		Scan:                      d.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -191,7 +191,7 @@ func addDetectorProblems(r *report.Report, checks *DivergenceDetectorState) {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
 			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
 	}
-	for _, description := range checks.SuspectedCrashRanges {
+	for _, description := range checks.RangesThatMayCrashMembers {
 		r.MarkInconclusive(report.Noticef(report.CodeRangeQuarantined, "A key range is quarantined: %s.", description))
 	}
 	if checks.MemberResponsesDiffered && r.Status != report.StatusDivergent {

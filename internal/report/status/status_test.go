@@ -96,7 +96,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector = nil
 		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
 		{"quarantined range", func(f *fixture) {
-			f.Detector.SuspectedCrashRanges = []string{"m1 disconnected"}
+			f.Detector.RangesThatMayCrashMembers = []string{"m1 disconnected"}
 		}, inconclusive, codes{report.CodeRangeQuarantined}, ""},
 		{"paused", func(f *fixture) {
 			f.Detector.IsPausedByOperator = true

@@ -64,8 +64,8 @@ func SummaryLines(r *report.Report) []string {
 
 func describeConfiguration(m *report.MonitoringStatus) []string {
 	lines := append([]string{}, m.CoverageDescriptions...)
-	if m.DivergenceLogStorageNote != "" {
-		lines = append(lines, m.DivergenceLogStorageNote)
+	if m.DivergenceLogLocationText != "" {
+		lines = append(lines, m.DivergenceLogLocationText)
 	}
 	return lines
 }

@@ -9,8 +9,8 @@ import (
 )
 
 // recentWrites converts the sampler's counts for display.
-func recentWrites(mode report.ServeMode, c sampler.RecentWrites) *report.RecentWriteCounts {
-	writes := &report.RecentWriteCounts{
+func recentWrites(mode report.ServeMode, c sampler.RecentWrites) *report.WriteVerificationCounts {
+	writes := &report.WriteVerificationCounts{
 		WindowSeconds: int64(c.Window / time.Second),
 		Observed:      c.Observed,
 		Verified:      c.Verified,

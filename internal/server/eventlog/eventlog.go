@@ -97,26 +97,26 @@ type Log struct {
 	appendMu sync.Mutex
 
 	// mu guards the following fields. It is never held during I/O.
-	mu                sync.Mutex
-	entries           []entry       // recent lines, in order of sequence number
-	bufferedBytes     int           // total size of the lines in entries
-	streamOnlyEntries []entry       // lines queued for StreamTo only, never saved or served over HTTP
-	lastSeq           int64         // highest sequence number that has been assigned
-	lastReadableSeq   int64         // highest sequence number that readers may see
-	syncedSeq         int64         // sequence number of the line on disk
-	recoveredSeq      int64         // sequence number of the line that was recovered from disk
-	saveErr           error         // why the newest line could not be persisted, or nil
-	nextSaveDone      chan struct{} // closed when the next save attempt has finished
-	published         chan struct{} // closed and replaced when there is a new line to read
+	mu                 sync.Mutex
+	entries            []entry       // recent lines, in order of sequence number
+	bufferedBytes      int           // total size of the lines in entries
+	streamOnlyEntries  []entry       // lines queued for StreamTo only, never saved or served over HTTP
+	lastSeq            int64         // highest sequence number that has been assigned
+	lastReadableSeq    int64         // highest sequence number that readers may see
+	syncedSeq          int64         // sequence number of the line on disk
+	previousProcessSeq int64         // sequence number of the line that was recovered from disk
+	saveErr            error         // why the newest line could not be persisted, or nil
+	nextSaveDone       chan struct{} // closed when the next save attempt has finished
+	published          chan struct{} // closed and replaced when there is a new line to read
 }
 
 // An entry is one line of the log together with its sequence number.
 type entry struct {
 	seq  int64
 	line []byte
-	// writerState is the state that was passed to [Log.Append] to be saved with the
-	// line. It is set to nil when the next entry is appended.
-	writerState []byte
+	// recoveryState is the state that was passed to [Log.Append] to be saved with
+	// the line. It is set to nil when the next entry is appended.
+	recoveryState []byte
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
@@ -171,12 +171,12 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 
 	l.mu.Lock()
 	seq = max(l.lastSeq+1, time.Now().UnixMilli())
-	e := entry{seq: seq, line: encode(seq, true), writerState: state}
+	e := entry{seq: seq, line: encode(seq, true), recoveryState: state}
 	if l.opts.Dir != "" {
 		e.unsyncedLine = encode(seq, false)
 	}
 	if n := len(l.entries); n > 0 {
-		l.entries[n-1].writerState = nil
+		l.entries[n-1].recoveryState = nil
 	}
 	l.lastSeq = seq
 	l.entries = append(l.entries, e)
@@ -277,7 +277,7 @@ func (l *Log) Since(seq int64) (lines [][]byte, lastSeq int64, more <-chan struc
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	entries, lastSeq := l.entriesSince(seq)
-	return linesForReaders(entries), lastSeq, l.published
+	return linesWithSyncStatus(entries), lastSeq, l.published
 }
 
 // entriesSince returns the entries of the lines that [Log.Since] returns, and
@@ -295,10 +295,10 @@ func (l *Log) entriesSince(seq int64) (entries []entry, lastSeq int64) {
 	return l.entries[start:end], max(seq, 0)
 }
 
-// linesForReaders returns the line that readers receive for each entry. Until
-// the entry or a later one has been synced to disk, that is the variant of the
-// line that is marked as not synced, if the entry has one.
-func linesForReaders(entries []entry) (lines [][]byte) {
+// linesWithSyncStatus returns the line that readers receive for each entry.
+// Until the entry or a later one has been synced to disk, that is the variant
+// of the line that is marked as not synced, if the entry has one.
+func linesWithSyncStatus(entries []entry) (lines [][]byte) {
 	for _, e := range entries {
 		if e.unsyncedLine != nil {
 			lines = append(lines, e.unsyncedLine)
@@ -483,7 +483,7 @@ func (l *Log) acquireStorage() error {
 func (l *Log) resumeAfter(recovered entry) {
 	l.mu.Lock()
 	l.syncedSeq = recovered.seq
-	l.recoveredSeq = recovered.seq
+	l.previousProcessSeq = recovered.seq
 	l.entries = l.entries[l.indexAfter(recovered.seq):]
 	if recovered.seq > 0 {
 		l.entries = slices.Concat([]entry{recovered}, l.entries)
@@ -497,6 +497,6 @@ func (l *Log) resumeAfter(recovered entry) {
 	l.mu.Unlock()
 
 	if recovered.seq > 0 {
-		l.opts.OnRecover(recovered.line, recovered.writerState)
+		l.opts.OnRecover(recovered.line, recovered.recoveryState)
 	}
 }

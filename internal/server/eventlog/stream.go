@@ -68,11 +68,11 @@ func (l *Log) takeLinesForStream(seq int64) (lines [][]byte, lastSeq int64, more
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	entries, lastSeq := l.entriesSince(max(seq, l.recoveredSeq))
+	entries, lastSeq := l.entriesSince(max(seq, l.previousProcessSeq))
 	entries = slices.Concat(entries, l.streamOnlyEntries)
 	l.streamOnlyEntries = nil
 	slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.seq, b.seq) })
-	return linesForReaders(entries), lastSeq, l.published
+	return linesWithSyncStatus(entries), lastSeq, l.published
 }
 
 // ReopenOutput makes [Log.StreamTo] close and reopen its [OutputFile] without

@@ -52,7 +52,7 @@ func Facts(r *report.Report) []string {
 			addf("%s unchanged=%d modified=%d verified=%d",
 				name, c.NumUnchangedKeys, c.NumKeysModifiedSince, c.NumVerifiedAtSnapshotRevision)
 			addf("%s affected_by_restore=%d", name, c.KeysAffectedByRestore)
-			addf("%s fork_revision=%d", name, c.LastCommonRevision)
+			addf("%s fork_revision=%d", name, c.LastRevisionBeforeFork)
 		}
 	}
 	if c := r.SnapshotCheck; c != nil {

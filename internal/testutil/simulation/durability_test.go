@@ -205,7 +205,7 @@ var durabilityScenarios = []struct {
 	{name: "unrelated cluster is accepted", run: func(d *durabilityTest) {
 		d.cluster.Restore(New(1, 1).Backup(), RestoreOptions{NewIDs: true})
 		time.Sleep(settleTime)
-		d.tracker.SetAcceptClusterFlag(routing.AcceptAny)
+		d.tracker.SetAcceptClusterFlagValue(routing.AcceptAny)
 	}},
 }
 

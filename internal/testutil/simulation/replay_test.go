@@ -175,7 +175,8 @@ func (r *replayer) confirmViolations(call recordedRPC, sample monitor.StatusSamp
 		if v.aheadSample == nil || v.behindSample == nil {
 			return false
 		}
-		if divergence, ok := r.revisionChecker.Confirm(v.RevisionMismatch, *v.aheadSample, *v.behindSample); ok {
+		if divergence,
+			ok := r.revisionChecker.ConfirmMismatch(v.RevisionMismatch, *v.aheadSample, *v.behindSample); ok {
 			r.recordDivergence(divergence)
 		}
 		return true

@@ -21,7 +21,7 @@ func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, etcdclient.System{})
-	if err := errors.Join(flags.Parse(append(args, "--endpoints="+fake.URLs()[0])), target.Resolve()); err != nil {
+	if err := errors.Join(flags.Parse(append(args, "--endpoints="+fake.URLs()[0])), target.LoadSettings()); err != nil {
 		t.Fatal(err)
 	}
 	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
