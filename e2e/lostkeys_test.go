@@ -43,7 +43,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 		for _, key := range r.LostKeys.Keys {
 			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.LossConfirmed))
 		}
-		if code != wantCode || r.LostKeys.IsListComplete != wantFinal || !slices.Equal(keys, wantKeys) ||
+		if code != wantCode || r.LostKeys.IsListFinal != wantFinal || !slices.Equal(keys, wantKeys) ||
 			r.LostKeys.ReplacedMemberID != m1.HexID() || r.LostKeys.ReferenceMemberID == m1.HexID() {
 			t.Errorf("%q: exit %d with %+v, want exit %d, final=%t and the keys %q of m1",
 				flags, code, r.LostKeys, wantCode, wantFinal, wantKeys)

@@ -102,7 +102,7 @@ type Proxy struct {
 	// https://127.0.0.1:2379.
 	Endpoints []endpoint.Endpoint
 
-	// MemberHTTPEndpoints is either empty or as long as Endpoints. HTTPEndpoints[i]
+	// MemberHTTPEndpoints is either empty or as long as Endpoints. MemberHTTPEndpoints[i]
 	// is where the member at Endpoints[i] serves HTTP/1.1, if etcd runs with
 	// --listen-client-http-urls. It affects only which address is dialed: routes
 	// and metrics always refer to Endpoints.

@@ -229,15 +229,15 @@ func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState
 	return clusterSelectionState{pin: pin, lastEpochProvingRestore: st.lastEpochProvingRestore}
 }
 
-// markRestoredMembers returns the next value of st.restoreSeenEpochs, and a
-// copy of in.responding in which wasSeenRestored is set for the members known
+// markRestoredMembers returns the next value of st.lastEpochProvingRestore, and a
+// copy of in.responding in which hasProvedSnapshotRestore is set for the members known
 // to have been restored from a snapshot. A restore is proved by a revision
 // above the raft index. That proof has to be remembered, because logins and
 // leases add raft entries but no revisions, so it can disappear while the
 // Router is still waiting out in.switchGracePeriod for the old cluster.
 func (st clusterSelectionState) markRestoredMembers(
 	in clusterSelectionInput,
-) (restoreSeenEpochs map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
+) (lastEpochProvingRestore map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
 		epochs[s.Endpoint] = st.lastEpochProvingRestore[s.Endpoint]

@@ -437,7 +437,7 @@ func (op *operator) listLostKeys() {
 func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, command string) []string {
 	env.Helper()
 	r := env.runReport(ctx, host, command)
-	if r.LostKeys == nil || !r.LostKeys.IsListComplete {
+	if r.LostKeys == nil || !r.LostKeys.IsListFinal {
 		env.Logf("lost-keys gave no final list: %s", r.Summary)
 	}
 	return keysOf(r)

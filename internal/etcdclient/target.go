@@ -50,10 +50,10 @@ type Target struct {
 	Flags *pflag.FlagSet
 
 	// Seeds lists the endpoints from which the members are discovered. It is
-	// set by Resolve.
+	// set by LoadSettings.
 	Seeds []endpoint.Endpoint
 
-	// TLSOptions holds the values of the TLS flags. It is set by Resolve.
+	// TLSOptions holds the values of the TLS flags. It is set by LoadSettings.
 	TLSOptions tlsreload.ClientOptions
 
 	// WaitTimeout is how long Connect waits for all members to be reachable and
@@ -64,7 +64,7 @@ type Target struct {
 	// that were detected on this host.
 	settings config.Config
 
-	// If no flag or variable selects a cluster, Resolve tries to detect an etcd
+	// If no flag or variable selects a cluster, LoadSettings tries to detect an etcd
 	// installation on this host. detectionNotes describes the result for the
 	// user, and detectionErr is set if none was found.
 	detectionNotes []string

@@ -11,7 +11,7 @@ import (
 )
 
 // resolveTarget returns a Target for the given environment and flags, and the
-// result of its Resolve method.
+// result of its LoadSettings method.
 func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, error) {
 	t.Helper()
 	var target Target

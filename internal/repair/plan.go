@@ -160,12 +160,12 @@ func (s *ClusterState) ongoingQuorumLoss() *OngoingQuorumLoss {
 // shown only for the next step.
 func (s *ClusterState) addOperatorGuidance(next *Step) {
 	isUnverified := s.QuorumCaveat != "" && s.replacedMayHaveUniqueData()
-	s.Progress.MajorityMayNotBeIndependent = s.Progress.MajorityMayNotBeIndependent || isUnverified
+	s.Progress.MajorityUnverified = s.Progress.MajorityUnverified || isUnverified
 	precedesDataLoss := next.Action == ActionSaveSnapshot || next.Action == ActionStop
 	removesVoter := next.Action == ActionRemove &&
 		s.hasMember(func(m Member) bool { return m.ID == next.Member && !m.IsLearner })
-	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityMayNotBeIndependent {
-		next.addWarning(WarningMajorityMayShareSnapshot)
+	if precedesDataLoss && isUnverified || removesVoter && s.Progress.MajorityUnverified {
+		next.addWarning(WarningMajorityUnverified)
 	}
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
 		next.addWarning(WarningMinimalQuorum)

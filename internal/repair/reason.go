@@ -125,10 +125,10 @@ type Warning string
 const (
 	// WarningMinimalQuorum means that after the step, no further member may fail.
 	WarningMinimalQuorum Warning = "minimal_quorum"
-	// WarningMajorityMayShareSnapshot means that the majority might agree only
+	// WarningMajorityUnverified means that the majority might agree only
 	// because one of its members sent a raft snapshot to another, while a member
 	// marked for replacement may have data that no other member has.
-	WarningMajorityMayShareSnapshot Warning = "majority_unverified"
+	WarningMajorityUnverified Warning = "majority_unverified"
 	// WarningSharedVote means that one of the members that agree may have received
 	// a raft snapshot from another, so that their agreement is not independent
 	// evidence.

@@ -298,12 +298,12 @@ type Progress struct {
 	LearnerRestartRequestedAt time.Time `json:"join_requested_at,omitzero"`
 	// CompletedSteps lists the steps that are done, in order.
 	CompletedSteps []Step `json:"completed_steps,omitempty"`
-	// MajorityMayNotBeIndependent is true if a run could not rule out that the
+	// MajorityUnverified is true if a run could not rule out that the
 	// majority agrees only because of a raft snapshot (see
 	// [ClusterState.QuorumCaveat]), while a member marked for replacement may have
 	// had unique data. It is persisted so that the step that removes the member can
 	// repeat the warning, although the divergence is no longer visible by then.
-	MajorityMayNotBeIndependent bool `json:"majority_unverified,omitempty"`
+	MajorityUnverified bool `json:"majority_unverified,omitempty"`
 }
 
 // Validate returns an error if p refers to members that it does not describe.

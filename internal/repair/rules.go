@@ -22,7 +22,7 @@ type rule struct {
 // fail.
 var repairRules = []rule{
 	{"stop rebootstrapped member", (*ClusterState).stopRebootstrapped},
-	{"confirm that divergence persists", (*ClusterState).confirmDivergencePersists},
+	{"confirm that divergence persists", (*ClusterState).requestLongerObservation},
 	{"save snapshot before early stop", onlyIfReplacedMemberCanStop((*ClusterState).saveSnapshot)},
 	{"move leader before early stop", onlyIfReplacedMemberCanStop((*ClusterState).moveLeader)},
 	{"stop replaced member early", (*ClusterState).stopReplacedIfQuorumRemains},
@@ -110,10 +110,10 @@ func (s *ClusterState) stopRebootstrapped() *Step {
 	return newStep(ActionStop, &s.Rebootstrapped[0], ReasonRebootstrapped)
 }
 
-// confirmDivergencePersists asks the caller to observe the cluster for longer
+// requestLongerObservation asks the caller to observe the cluster for longer
 // if all keys are now equal, but the run was too short to determine whether a
 // member marked for replacement still diverges in revisions or leases.
-func (s *ClusterState) confirmDivergencePersists() *Step {
+func (s *ClusterState) requestLongerObservation() *Step {
 	m := s.findMember(s.isReplaced)
 	if m == nil || !s.allMembersAgree() || s.MonitorComplete {
 		return nil

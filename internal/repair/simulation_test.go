@@ -278,7 +278,7 @@ func (o *simulatedOperator) readPlan(plan Plan) {
 	if o.onPlan != nil {
 		o.onPlan(plan)
 	}
-	if len(plan.KnownLostKeyNames) > 0 || next.HasWarning(WarningMajorityMayShareSnapshot) {
+	if len(plan.KnownLostKeyNames) > 0 || next.HasWarning(WarningMajorityUnverified) {
 		o.knowsOfLostKeys = true
 	}
 	if next.HasWarning(WarningMayBeOverwritten) {

@@ -16,9 +16,9 @@ type LostKeysResult struct {
 	// ReferenceMemberID identifies the kept member with whose history the replaced
 	// member was compared.
 	ReferenceMemberID string `json:"reference_member_id"`
-	// IsListComplete is true if the member has stopped and its database holds every
+	// IsListFinal is true if the member has stopped and its database holds every
 	// write that it acknowledged, so that the list cannot grow.
-	IsListComplete bool `json:"final"`
+	IsListFinal bool `json:"final"`
 	// Keys lists every key that has a lost write. Confirmed losses come first.
 	Keys List[LostKey] `json:"keys"`
 	// SavedValuesPath is the file to which --save-values has written the lost

@@ -79,22 +79,22 @@ func newKeyState(kvs []kvcheck.KV) KeyState {
 }
 
 // isContradictedBy reports whether it is impossible for r.Key to have had
-// r.State at r.Revision and to have the given state at revision, within one
-// history. revision must not be lower than r.Revision.
+// r.State at r.ReadAtRevision and to have the given state at revision, within one
+// history. revision must not be lower than r.ReadAtRevision.
 func (r CheckpointKeyState) isContradictedBy(state KeyState, revision int64) bool {
 	switch {
 	case revision == r.ReadAtRevision:
 		return state != r.State
 	case state == KeyState{} || state.CreateRevision > r.ReadAtRevision:
 		// The key may have been deleted, and possibly created again, after
-		// r.Revision. That is consistent with any record.
+		// r.ReadAtRevision. That is consistent with any record.
 		return false
 	case state.ModRevision <= r.ReadAtRevision:
-		// The key has not changed since r.Revision, so its state must equal the
+		// The key has not changed since r.ReadAtRevision, so its state must equal the
 		// recorded one.
 		return state != r.State
 	}
-	// The key has existed since r.Revision and was modified later. It must
+	// The key has existed since r.ReadAtRevision and was modified later. It must
 	// therefore have the recorded create revision and, because each put increments
 	// the version, a higher version.
 	return state.CreateRevision != r.State.CreateRevision || state.Version <= r.State.Version

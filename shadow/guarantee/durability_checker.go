@@ -212,7 +212,7 @@ func (d *durabilityChecker) verifyNoRollback(ctx context.Context, view *cluster.
 }
 
 // verifyKeyState checks that the cluster's history still contains the key state
-// in record. It reads the key from each available voter at record.Revision or,
+// in record. It reads the key from each available voter at record.ReadAtRevision or,
 // if that has been compacted, at the voter's current revision. It reports a
 // [ReasonHistoryRewritten] violation if a majority contradicts record twice in
 // a row.

@@ -143,7 +143,7 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 // calls release, so that the next reader sees it.
 func (q *Quarantine) lockRangesToMember(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
-	// Later readers may still inspect the reservation after it has been released,
+	// Later readers may still inspect the lock after it has been released,
 	// when the caller is free to modify keys.
 	own := &crossMemberRangeLock{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()

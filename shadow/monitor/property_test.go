@@ -246,7 +246,7 @@ func (p *prober) verifyRevisionCheckUnderLoad(t *rapid.T, a, b *replica) {
 	for _, v := range violations {
 		d, ok := checker.ConfirmMismatch(v, a.status(), b.status())
 		if !ok || d.RevisionGap != gap-numWrites || d.Groups[0].Members[0] != a.id || d.Groups[1].Members[0] != b.id {
-			t.Fatalf("Confirm() = %+v, %t; want member %d ahead of %d by %d", d, ok, a.id, b.id, gap-numWrites)
+			t.Fatalf("ConfirmMismatch() = %+v, %t; want member %d ahead of %d by %d", d, ok, a.id, b.id, gap-numWrites)
 		}
 	}
 }

@@ -257,7 +257,7 @@ func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uin
 // not record the responses; they must also be passed to Observe, before or
 // afterwards.
 //
-// Confirm returns false if either member has reconnected or gone back to an
+// ConfirmMismatch returns false if either member has reconnected or gone back to an
 // earlier state. Otherwise, restoring a healthy cluster from a backup could
 // cause a false positive.
 func (c *RevisionChecker) ConfirmMismatch(
@@ -586,7 +586,7 @@ func (m *Monitor) confirmViolations(
 		return m.fetchStatus(ctx, member, verify.RuleRevision)
 	})
 	// Looking up a member that did not respond yields a zero sample, which
-	// Confirm rejects.
+	// ConfirmMismatch rejects.
 	statusByID := map[quorum.MemberID]StatusSample{}
 	for _, s := range statuses {
 		statusByID[s.MemberID] = s

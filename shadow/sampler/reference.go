@@ -61,7 +61,7 @@ func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*
 	for _, event := range events {
 		kv := event.GetKv()
 		if len(tasks) > 0 && tasks[0].Revision != kv.GetModRevision() {
-			s.delayReferenceWatchTasks(tasks)
+			s.bufferReferenceWatchTasks(tasks)
 			tasks = nil
 		}
 		if kv.GetModRevision() < firstWriteRevision || len(kv.GetKey()) == 0 {
@@ -82,13 +82,13 @@ func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*
 		})
 	}
 	if len(tasks) > 0 {
-		s.delayReferenceWatchTasks(tasks)
+		s.bufferReferenceWatchTasks(tasks)
 	}
 }
 
-// delayReferenceWatchTasks passes the tasks of one revision to
+// bufferReferenceWatchTasks passes the tasks of one revision to
 // processReferenceWatchTasks, or drops them if the buffer is full.
-func (s *Sampler) delayReferenceWatchTasks(tasks []*Task) {
+func (s *Sampler) bufferReferenceWatchTasks(tasks []*Task) {
 	size := totalMemoryBytes(tasks)
 	// Drop the tasks if they would take s.bufferedBytes above half of its limit.
 	// That limit is shared with proxied calls, for which the other half stays

@@ -160,7 +160,7 @@ const requestTimeout = 3 * time.Second
 // ClusterStatusClient implements [ClusterStatusReader] with read-only requests
 // to the members.
 type ClusterStatusClient struct {
-	// Target specifies the endpoints and credentials. Its Resolve method must
+	// Target specifies the endpoints and credentials. Its LoadSettings method must
 	// have been called.
 	Target *etcdclient.Target
 }

@@ -221,7 +221,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 
 	r.report.LostKeys = &report.LostKeysResult{
 		DatabasePath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
-		IsListComplete: isFinal, Keys: keys,
+		IsListFinal: isFinal, Keys: keys,
 	}
 	r.addReplacedMemberToReport(replaced)
 	r.saveValues()
@@ -338,7 +338,7 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptHistory *histor
 // listKeys returns the keys that have lost writes according to c. Because c
 // holds only hashes, it reads the databases of the replaced member and of the
 // kept member (current) again to find the keys and values. It also passes the
-// lost writes to r.valuesFile, if there is one.
+// lost writes to r.exportFile, if there is one.
 func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *databaseFile) ([]report.LostKey, error) {
 	list := lostKeyList{redactor: r.redactor, exportFile: r.exportFile, byKey: map[string]*lostKeyEntry{}}
 	if r.exportFile != nil {
@@ -402,7 +402,7 @@ type lostKeyList struct {
 	exportFile *valuesExportFile
 	byKey      map[string]*lostKeyEntry
 	// keptMemberValues holds the current values of the keys on the members whose
-	// data is kept. It is set only if valuesFile is not nil.
+	// data is kept. It is set only if exportFile is not nil.
 	keptMemberValues map[string]*KeptMemberValue
 }
 

@@ -310,7 +310,7 @@ func TestRun_ResultIsFinalOnlyForCleanlyStoppedMember(t *testing.T) {
 		f.writeMemberDir("copy-of-running", 3),
 		f.writeDatabase(filepath.Join(f.root, "without-wal/db"), &f.model.replaced),
 	} {
-		if f.expectReport(0, "--file="+path).LostKeys.IsListComplete {
+		if f.expectReport(0, "--file="+path).LostKeys.IsListFinal {
 			t.Errorf("the result for %s is final", path)
 		}
 	}
@@ -326,7 +326,7 @@ func TestRun_FindsMovedDataDirectory(t *testing.T) {
 	f.expectGolden("no-divergent-member", 2)
 
 	f.writeMemberDir("var/lib/etcd/member.9", 9)
-	if got := f.expectReport(1).LostKeys; got.ReplacedMemberID != "9" || !got.IsListComplete {
+	if got := f.expectReport(1).LostKeys; got.ReplacedMemberID != "9" || !got.IsListFinal {
 		t.Errorf("result = %+v, want the final one for member 9", got)
 	}
 

@@ -184,7 +184,7 @@ func formatText(r *report.Report, opts textOptions) string {
 			verdict = "POSSIBLY LOST KEYS"
 		case r.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
-		case r.Status == report.StatusConsistent && result.IsListComplete:
+		case r.Status == report.StatusConsistent && result.IsListFinal:
 			verdict = "NO LOST KEYS"
 		case r.Status == report.StatusConsistent:
 			verdict = "NO LOST KEYS SO FAR"
@@ -281,7 +281,7 @@ func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
 		lines = append(lines, "To save the lost values, add --save-values FILE.")
 	}
 	switch {
-	case result.IsListComplete:
+	case result.IsListFinal:
 		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
 	case result.DatabasePath == "":
 		return append(lines,

@@ -342,7 +342,7 @@ func (st *StateStore) lock(state *PersistedState) error {
 	if err != nil {
 		return st.wrapSaveError(err)
 	}
-	if err := st.lockIfStateUnchanged(dir, state); err != nil {
+	if err := st.lockAndVerifyState(dir, state); err != nil {
 		dir.Close()
 		return err
 	}
@@ -350,7 +350,7 @@ func (st *StateStore) lock(state *PersistedState) error {
 	return nil
 }
 
-func (st *StateStore) lockIfStateUnchanged(dir *os.File, state *PersistedState) error {
+func (st *StateStore) lockAndVerifyState(dir *os.File, state *PersistedState) error {
 	info, err := dir.Stat()
 	if err != nil {
 		return st.wrapSaveError(err)

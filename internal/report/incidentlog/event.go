@@ -186,7 +186,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 		}
 	}
 	if len(notDrained) > 0 {
-		out.Warn(majorityMayShareSnapshotNotice(notDrained))
+		out.Warn(majorityUnverifiedNotice(notDrained))
 	}
 }
 

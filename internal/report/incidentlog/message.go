@@ -197,7 +197,7 @@ func noMajorityNotice() report.Notice {
 		"The members have different data and no majority agrees, so Parallax cannot determine which have diverged.")
 }
 
-func majorityMayShareSnapshotNotice(members []incident.MemberRef) report.Notice {
+func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {
 	return report.Noticef(report.CodeMajorityUnverified,
 		"Parallax does not move clients away from %s, because it could not read etcd's /metrics to verify the "+
 			"majority. One member of the majority may have copied bad data from another in a raft snapshot.",

@@ -73,7 +73,7 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 	}
 	for _, w := range plannerConstants[repair.Warning](t, "Warning") {
 		step := repair.Step{Warnings: []repair.Warning{w}}
-		if w == repair.WarningMajorityMayShareSnapshot {
+		if w == repair.WarningMajorityUnverified {
 			step.Action = repair.ActionSaveSnapshot
 		}
 		out := describeAsNextStep(t, step).NextStep

@@ -96,7 +96,7 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 	switch w {
 	case repair.WarningMinimalQuorum:
 		out.RiskDescription = d.noFaultToleranceRisk(step)
-	case repair.WarningMajorityMayShareSnapshot:
+	case repair.WarningMajorityUnverified:
 		// A kept member may have copied bad data from another in a raft snapshot.
 		// Ask the operator to search the etcd logs for such a transfer only before
 		// the member is removed. The planner also attaches this warning to the
