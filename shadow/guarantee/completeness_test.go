@@ -23,7 +23,8 @@ func spanOf(selector watchSelector, from, to int64, received string) watchSpan {
 
 func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 	all, onlyA := watchSelector{key: "\x00", rangeEnd: "\x00"}, watchSelector{key: "a"}
-	onlyPuts, onlyDeletes := watchSelector{key: "a", omitsDeletes: true}, watchSelector{key: "a", omitsPuts: true}
+	onlyPuts := watchSelector{key: "a", omitsDeletes: true}
+	onlyDeletes := watchSelector{key: "a", omitsPuts: true}
 	for _, tc := range []struct {
 		name, reference string
 		span            watchSpan
@@ -71,7 +72,9 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		{"unchanged", func(*clusterSample, *bool) {}, true},
 		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].connectionEpoch += 10 }, true},
 		{"revisions are skewed", func(_ *clusterSample, differ *bool) { *differ = true }, false},
-		{"no probe of the member", func(s *clusterSample, _ *bool) { s.members[1].probedAt = time.Time{} }, false},
+		{"no probe of the member", func(s *clusterSample, _ *bool) {
+			s.members[1].probedAt = time.Time{}
+		}, false},
 		{"a majority restarts", func(s *clusterSample, _ *bool) {
 			s.members[0].connectionEpoch += 10
 			s.members[2].connectionEpoch += 10

@@ -62,11 +62,11 @@ type KeyState struct {
 
 // newKeyState returns the state of a key, given the key-value pairs that a read
 // of only that key returned.
-func newKeyState(kvs []kvcheck.KV) KeyState {
-	if len(kvs) == 0 {
+func newKeyState(singleKeyResult []kvcheck.KV) KeyState {
+	if len(singleKeyResult) == 0 {
 		return KeyState{}
 	}
-	kv := kvs[0]
+	kv := singleKeyResult[0]
 	hash := sha256.New()
 	hash.Write(fmt.Appendf(nil, "%d:", kv.Lease))
 	hash.Write(kv.Value)

@@ -143,7 +143,8 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	case reached == 0 || d.checker.cfg.PanicGuard.IsPaused():
 	case reached < checkpoint.QuorumRevision:
 		d.verifyNoRollback(ctx, view, checkpoint.QuorumRevision)
-	case !time.Now().Before(d.nextKeyStateRefreshAt) && (d.verifyAttemptsLeft > 0 || d.mayHaveUnrecordedWrite(reached)):
+	case !time.Now().Before(d.nextKeyStateRefreshAt) &&
+		(d.verifyAttemptsLeft > 0 || d.mayHaveUnrecordedWrite(reached)):
 		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
 		d.verifyAndRenewCheckpoint(ctx, view, reached)
 	}
@@ -156,10 +157,11 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 }
 
 // resetCheckpoint replaces the checkpoint with an empty one whose PinLineageID
-// is pinLineageID. It also discards all observations that could bring back the
-// old revision, so that later tests are based on the cluster's current history.
-func (d *durabilityChecker) resetCheckpoint(pinLineageID int64) {
-	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: pinLineageID})
+// is clusterLineageID. It also discards all observations that could bring back
+// the old revision, so that later tests are based on the cluster's current
+// history.
+func (d *durabilityChecker) resetCheckpoint(clusterLineageID int64) {
+	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: clusterLineageID})
 	d.checker.takeHighestAckedRevision()
 	d.checkpointResetAt = time.Now()
 	d.nextKeyStateRefreshAt = time.Time{}

@@ -23,10 +23,10 @@ const (
 	// the number that are held for confirmation.
 	maxSuspectedReads = 256
 
-	// maxConfirmationPolls is the number of polls for which a suspected stale read
-	// is held for confirmation before it is counted as skipped. A member that
-	// served a stale read has typically just been unresponsive, so the monitor,
-	// which implements [RevisionSkewDetector], may not query it again for a while.
+	// maxConfirmationPolls is the number of attempts, one per poll, to confirm a
+	// suspected stale read before it is counted as skipped. A member that served a
+	// stale read has typically just been unresponsive, so the monitor, which
+	// implements [RevisionSkewDetector], may not query it again for a while.
 	maxConfirmationPolls = 64
 
 	// confirmationRequestTimeout limits each Status request that is sent to

@@ -37,10 +37,11 @@ type kvCall struct {
 	isRequestComplete bool
 
 	// responsePrefix[:bufferedResponseBytes] collects the start of a response
-	// message that arrives in several parts. isResponsePrefixParsed is true from the
-	// time that this prefix has been parsed until the message ends.
-	responsePrefix         [maxHeaderPrefixLen]byte
-	bufferedResponseBytes  int
+	// message that arrives in several parts.
+	responsePrefix        [maxHeaderPrefixLen]byte
+	bufferedResponseBytes int
+	// isResponsePrefixParsed is true while the rest of a RangeStream message is
+	// being skipped, because its prefix showed that it has no header.
 	isResponsePrefixParsed bool
 }
 

@@ -12,18 +12,18 @@ import (
 // judgeRead compares the header revision of a linearizable read with the
 // revisions that the members had returned before the read was sent.
 //
-// memberWatermarks holds the highest such revision for each member, or zero if
-// there is none. servingMemberIndex is the index of the member that served the
-// read, or -1 if that member is unknown. If the read appears to be stale,
-// aheadMemberIndex is the index of the member with the highest watermark.
+// memberRevisionsAtStart holds the highest such revision for each member, or
+// zero if there is none. servingMemberIndex is the index of the member that
+// served the read, or -1 if that member is unknown. If the read appears to be
+// stale, aheadMemberIndex is the index of the member with the highest revision.
 // Otherwise it is -1, and skipReason is set if the read cannot be judged.
 func judgeRead(
-	memberWatermarks []int64, servingMemberIndex int, revision int64,
+	memberRevisionsAtStart []int64, servingMemberIndex int, revision int64,
 ) (aheadMemberIndex int, skipReason SkipReason) {
-	if servingMemberIndex < 0 || memberWatermarks[servingMemberIndex] == 0 {
+	if servingMemberIndex < 0 || memberRevisionsAtStart[servingMemberIndex] == 0 {
 		return -1, SkipUnknownMember
 	}
-	if revision < memberWatermarks[servingMemberIndex] {
+	if revision < memberRevisionsAtStart[servingMemberIndex] {
 		// The revision of a running process never decreases, however stale its reads
 		// are. The response must therefore come from a restored member or a copy of
 		// the cluster, and is not judged as a stale read.
@@ -32,7 +32,7 @@ func judgeRead(
 
 	aheadMemberIndex = -1
 	floor := revision
-	for i, watermark := range memberWatermarks {
+	for i, watermark := range memberRevisionsAtStart {
 		if watermark > floor {
 			aheadMemberIndex, floor = i, watermark
 		}

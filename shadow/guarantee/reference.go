@@ -151,7 +151,8 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.connectionEpoch) {
 			continue
 		}
-		if chosen == 0 || chosen == lastFailedSourceID || m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
+		if chosen == 0 || chosen == lastFailedSourceID ||
+			m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
 			chosen = m.id
 		}
 	}

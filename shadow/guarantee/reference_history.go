@@ -159,8 +159,12 @@ func (g *sameHistoryProcessSet) includesStream(id quorum.MemberID, openedAt time
 // voters are still etcd processes in g, and have responded to a probe that was
 // sent after t. Until they have, their connections may have ended unnoticed,
 // and a restore may have replaced the processes.
-func (g *sameHistoryProcessSet) hasRespondedAfter(t time.Time, id quorum.MemberID, sample clusterSample) bool {
-	hasResponded := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t) }
+func (g *sameHistoryProcessSet) hasRespondedAfter(
+	t time.Time, id quorum.MemberID, sample clusterSample,
+) bool {
+	hasResponded := func(m memberSample) bool {
+		return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t)
+	}
 	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)
 }

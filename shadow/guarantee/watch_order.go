@@ -65,12 +65,14 @@ func (p watchPosition) afterEvents(r *watchResponse) (watchPosition, watchOrderV
 }
 
 // afterProgress returns the position after a progress notification, and the
-// violation that the notification constitutes. mayPredateWatch is true if the
-// member may have generated the notification before the watch existed.
-func (p watchPosition) afterProgress(revision int64, mayPredateWatch bool) (watchPosition, watchOrderViolation) {
+// violation that the notification constitutes. maybeIssuedBeforeCreate is true
+// if the member may have generated the notification before the watch existed.
+func (p watchPosition) afterProgress(
+	revision int64, maybeIssuedBeforeCreate bool,
+) (watchPosition, watchOrderViolation) {
 	reason := ReasonStaleProgressNotification
 	floor := max(p.startRevision-1, p.deliveredRevision, p.progressRevision)
-	if mayPredateWatch {
+	if maybeIssuedBeforeCreate {
 		reason = ReasonEarlyProgressNotification
 		p.maybePreCreateProgressRevision = max(p.maybePreCreateProgressRevision, revision)
 	} else {

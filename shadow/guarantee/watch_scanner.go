@@ -121,9 +121,9 @@ type watchResponseScanner struct {
 	// varintFieldValues holds the varint fields of the response and of its current
 	// event.
 	varintFieldValues [varintCount]uint64
-	// key holds at most maxScannedKeySize bytes of the current event's key, and
-	// keySize is the size of the whole key.
-	key     []byte
+	// key holds at most maxScannedKeySize bytes of the current event's key.
+	key []byte
+	// keySize is the size of the current event's whole key.
 	keySize int
 }
 

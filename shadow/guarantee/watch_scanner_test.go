@@ -29,7 +29,9 @@ func (r scanResult) equal(other scanResult) bool {
 // as a whole if partSizes is empty. Another message is scanned first, so that
 // state which leaks between messages affects the result.
 func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
-	s := watchResponseScanner{events: &eventBuffer{budget: &streamMemoryBudget{totalReservedBytes: new(atomic.Int64)}}}
+	s := watchResponseScanner{
+		events: &eventBuffer{budget: &streamMemoryBudget{totalReservedBytes: new(atomic.Int64)}},
+	}
 	previous := fragmentResponse(9, 8, 7)
 	previous.Events[1].Type = mvccpb.Event_DELETE
 	feedInParts(s.scan, encodeWatchMessage(tb, previous), 5)

@@ -419,18 +419,18 @@ func (s *watchStream) applyStreamWideProgress(w *watch) {
 	// notification that the member queued for an earlier progress request. Such a
 	// notification precedes the watch's own responses, and its revision is not
 	// above that of the create response.
-	mayPredateWatch := s.streamWideProgressSeq <= w.progressRequestCountAtCreate && !w.hasEventOrPerWatchProgress &&
-		s.streamWideProgressRevision <= w.createdRevision
-	s.applyProgress(w, s.streamWideProgressRevision, mayPredateWatch)
+	maybeIssuedBeforeCreate := s.streamWideProgressSeq <= w.progressRequestCountAtCreate &&
+		!w.hasEventOrPerWatchProgress && s.streamWideProgressRevision <= w.createdRevision
+	s.applyProgress(w, s.streamWideProgressRevision, maybeIssuedBeforeCreate)
 }
 
 // applyProgress checks a progress notification against the position of w,
 // advances that position, and submits the revisions up to the notification to
-// the completeness check, if that is enabled. mayPredateWatch is true if the
-// member may have generated the notification before w existed.
-func (s *watchStream) applyProgress(w *watch, revision int64, mayPredateWatch bool) {
+// the completeness check, if that is enabled. maybeIssuedBeforeCreate is true
+// if the member may have generated the notification before w existed.
+func (s *watchStream) applyProgress(w *watch, revision int64, maybeIssuedBeforeCreate bool) {
 	var v watchOrderViolation
-	w.position, v = w.position.afterProgress(revision, mayPredateWatch)
+	w.position, v = w.position.afterProgress(revision, maybeIssuedBeforeCreate)
 	s.orderChecks.Inc()
 	if v.reason != "" {
 		s.report(v, nil)
@@ -439,7 +439,7 @@ func (s *watchStream) applyProgress(w *watch, revision int64, mayPredateWatch bo
 	// watch has received all events up to its revision, so it is not used for the
 	// completeness check. The next event or notification covers the same
 	// revisions.
-	if w.selector != nil && !mayPredateWatch {
+	if w.selector != nil && !maybeIssuedBeforeCreate {
 		s.submitSpan(w, revision, nil)
 	}
 }
