@@ -28,13 +28,14 @@ type KeyAtRevision struct {
 // request. That requires a Status response from the current connection epoch in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
-func (m *Member) CanBatch() bool { return m.isReadTxnSafeOnConn(m.Epoch()) }
+func (m *Member) CanBatch() (canSendReadTxn bool) { return m.isReadTxnSafeOnConn(m.Epoch()) }
 
-// isReadTxnSafeOnConn reports whether epoch identifies the current connection
-// to the member, and the member has reported on that connection that it is a
-// voter and runs a version of etcd that a read-only transaction cannot crash.
-func (m *Member) isReadTxnSafeOnConn(epoch uint64) bool {
-	return epoch != 0 && !m.IsLearner && m.conn.readTxnSafeConnEpoch.Load() == epoch && m.Epoch() == epoch
+// isReadTxnSafeOnConn reports whether connEpoch identifies the current
+// connection to the member, and the member has reported on that connection that
+// it is a voter and runs a version of etcd that a read-only transaction cannot
+// crash.
+func (m *Member) isReadTxnSafeOnConn(connEpoch uint64) bool {
+	return connEpoch != 0 && !m.IsLearner && m.conn.readTxnSafeConnEpoch.Load() == connEpoch && m.Epoch() == connEpoch
 }
 
 // PinnedBatch reads one or more keys from the member's own store in a
@@ -60,9 +61,9 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
 	if guard.didAbortSend.Load() {
-		// The etcdDowngradeGuard aborted the call with ErrBatchUnsupported before it
-		// was sent, and gRPC converted that to a status error. Restore the original, so
-		// that the caller can recognize it.
+		// The guard aborted the call with ErrBatchUnsupported before it was sent,
+		// and gRPC converted that to a status error. Restore the original, so that
+		// the caller can recognize it.
 		resp.Err = ErrBatchUnsupported
 	}
 	return resp
@@ -83,6 +84,8 @@ type etcdDowngradeGuard struct {
 	didAbortSend          atomic.Bool
 }
 
+// GetRequestMetadata adds no metadata. It returns [ErrBatchUnsupported], which
+// makes gRPC abort the call, if the version check no longer applies.
 func (g *etcdDowngradeGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	if !g.member.isReadTxnSafeOnConn(g.versionCheckConnEpoch) {
 		g.didAbortSend.Store(true)
@@ -95,13 +98,13 @@ func (*etcdDowngradeGuard) RequireTransportSecurity() bool { return false }
 
 // recordReadTxnSafety records in c.readTxnSafeConnEpoch whether reads may be
 // batched in transactions, which requires that resp shows a voter with a
-// version of etcd that they cannot crash. epoch identifies the connection on
-// which the Status request must have been both sent and answered.
-func (c *endpointConn) recordReadTxnSafety(resp *pb.StatusResponse, epoch uint64) {
+// version of etcd that they cannot crash. connEpoch identifies the connection
+// that must have carried both the Status request and its response.
+func (c *endpointConn) recordReadTxnSafety(resp *pb.StatusResponse, connEpoch uint64) {
 	if resp.GetIsLearner() || !survivesFailedReadTxn(resp.GetVersion()) {
-		epoch = 0
+		connEpoch = 0
 	}
-	c.readTxnSafeConnEpoch.Store(epoch)
+	c.readTxnSafeConnEpoch.Store(connEpoch)
 }
 
 // etcd3Release matches the version of a final release of etcd 3, and captures

@@ -47,8 +47,9 @@ type endpointConn struct {
 	dialContext func(ctx context.Context, network, address string) (net.Conn, error)
 	auth        *authSession
 	client      Conn
-	// ownsAuthSession is false for a temporary connection, which borrows the
-	// session of the pooled connection to the same endpoint.
+	// ownsAuthSession reports whether auth is reset whenever a TCP connection
+	// starts or ends. It is false for a temporary connection, which borrows
+	// the session of a pooled connection.
 	ownsAuthSession bool
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}

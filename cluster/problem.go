@@ -130,10 +130,10 @@ func newProblemLog(logger *slog.Logger) *problemLog {
 	return &problemLog{logger: logger, records: map[string]problemRecord{}}
 }
 
-func (l *problemLog) get(key string) Problem {
+func (l *problemLog) get(urlOrMemberID string) Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.records[key].Problem
+	return l.records[urlOrMemberID].Problem
 }
 
 // list returns all current problems, sorted by URL.
@@ -151,13 +151,12 @@ func (l *problemLog) list() []Problem {
 	return problems
 }
 
-// record stores p under key, which is a URL or a formatted member ID, and
-// logs it if its message has changed. member is the affected member, or nil if
-// that is not known.
-func (l *problemLog) record(key string, member *Member, p Problem) {
+// record stores p under urlOrMemberID, and logs it if its message has changed.
+// member is the affected member, or nil if that is not known.
+func (l *problemLog) record(urlOrMemberID string, member *Member, p Problem) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	record := l.records[key]
+	record := l.records[urlOrMemberID]
 	record.Problem = p
 
 	// A single cause can produce alternating errors: a rejected certificate shows
@@ -172,7 +171,7 @@ func (l *problemLog) record(key string, member *Member, p Problem) {
 		record.lastLoggedAt = time.Now()
 		l.log(member, p)
 	}
-	l.records[key] = record
+	l.records[urlOrMemberID] = record
 }
 
 func (l *problemLog) log(member *Member, p Problem) {

@@ -64,12 +64,12 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 // It replaces [probeState.isMemberStalled] for an endpoint that rejects Status
 // because Parallax has no user. The cluster of such an endpoint is unknown, so
 // it is compared with all other endpoints.
-func (c *endpointConn) hasStalledReads(state *probeState, conns []*endpointConn) bool {
+func (c *endpointConn) hasStalledReads(state *probeState, connsToCompare []*endpointConn) bool {
 	if state.applyStallProbe.consecutiveTimeouts < 2 {
 		return false
 	}
 	hasSteadyPeer := false
-	for _, other := range conns {
+	for _, other := range connsToCompare {
 		if other == c {
 			continue
 		}

@@ -182,8 +182,9 @@ func (r *routeUpdater) knownVoterEndpoints() []endpoint.Endpoint {
 }
 
 // routingStatus converts the endpoint's probe state to the router's input.
-// conns holds the connections to all endpoints.
-func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointConn) routing.EndpointStatus {
+// connsToCompare holds the connections to all endpoints, which are needed to
+// distinguish a stalled member from a slow cluster.
+func (c *endpointConn) routingStatus(timeUnit time.Duration, connsToCompare []*endpointConn) routing.EndpointStatus {
 	state := c.state.Load()
 
 	// A duration is capped by the number of probes that observed it. Otherwise,
@@ -230,11 +231,11 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, conns []*endpointCo
 		status.UnreachableFor = observedDuration(state.lastContactAt, state.probesSinceContact)
 	case state.rejectsStatusRPC:
 		status.StatusRejected = true
-		status.IsStalled = c.hasStalledReads(state, conns)
+		status.IsStalled = c.hasStalledReads(state, connsToCompare)
 		status.IsSlow = status.IsStalled
 	case state.consecutiveMisses >= 2 || state.consecutiveStatusTimeouts >= 2:
 		status.IsSlow = true
-		status.IsStalled = state.isMemberStalled(conns)
+		status.IsStalled = state.isMemberStalled(connsToCompare)
 	case state.err != nil && !isNoResponse(state.err):
 		// Status failed because Parallax's login has not completed yet.
 		status.StatusRejected = true
@@ -291,10 +292,10 @@ func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) 
 
 // SetAcceptClusterFlagValue sets the value of --accept-cluster, which takes
 // effect after the next probe. See [routing.Router.AcceptClusterFlagValue].
-func (t *Tracker) SetAcceptClusterFlagValue(token string) {
+func (t *Tracker) SetAcceptClusterFlagValue(configuredValue string) {
 	t.routes.mu.Lock()
 	defer t.routes.mu.Unlock()
-	t.routes.router.AcceptClusterFlagValue = token
+	t.routes.router.AcceptClusterFlagValue = configuredValue
 }
 
 // SetDivergentMembers replaces the list of members that have diverged from the

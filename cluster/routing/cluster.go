@@ -19,8 +19,8 @@ type Cluster struct {
 	RaftIndex uint64   `json:"raft_index"` // zero if unknown
 
 	// wasSeenRestored reports whether an earlier probe response proved that the
-	// cluster was restored from a snapshot, which Revision and RaftIndex may no
-	// longer show. See [clusterSelectionState.markRestoredMembers].
+	// cluster was restored from a snapshot, which its revision and raft index
+	// may no longer show. See [clusterSelectionState.markRestoredMembers].
 	wasSeenRestored bool
 }
 

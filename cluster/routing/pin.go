@@ -23,7 +23,8 @@ type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
 	Voters    []Voter `json:"voters"`
-	// LatestRevision and LatestRaftIndex are the latest values that the voters reported.
+	// LatestRevision and LatestRaftIndex are the latest values that the voters
+	// reported.
 	LatestRevision  int64  `json:"revision"`
 	LatestRaftIndex uint64 `json:"raft_index"`
 	// ConfiguredEndpoints is the value of --endpoints for which this choice of

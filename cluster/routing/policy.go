@@ -237,7 +237,7 @@ func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState
 // Router is still waiting out in.switchGracePeriod for the old cluster.
 func (st clusterSelectionState) markRestoredMembers(
 	in clusterSelectionInput,
-) (lastEpochProvingRestore map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
+) (lastConnEpochProvingRestore map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
 		epochs[s.Endpoint] = st.lastEpochProvingRestore[s.Endpoint]
@@ -384,7 +384,7 @@ func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) cl
 // prevents clients from being switched to c automatically, if there is one. A
 // cluster that was disqualified as unrelated, for example because it started
 // empty, qualifies again once it has been restored from a snapshot.
-func (p ClusterPin) lookUpUnsafeTarget(c Cluster) (UnsafeFailoverTarget, bool) {
+func (p ClusterPin) lookUpUnsafeTarget(c Cluster) (target UnsafeFailoverTarget, isBlocked bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
 	for _, ep := range slices.SortedFunc(maps.Keys(p.UnsafeFailoverTargets), byURL) {
 		record := p.UnsafeFailoverTargets[ep]
@@ -479,7 +479,8 @@ func (p ClusterPin) suggestEndpointsFlag(in clusterSelectionInput) []endpoint.En
 	for _, s := range filterEndpoints(in.statuses, func(s EndpointStatus) bool { return s.Configured }) {
 		switch {
 		case s.IsLoadBalancer:
-			// Suggest nothing, because the load balancer may already reach every voter.
+			// Do not suggest adding voters to --endpoints, because clients may
+			// already reach all of them through this load balancer.
 			return nil
 		case s.isResponding() && p.relationOf(s) == inPinnedCluster:
 			usable = append(usable, s)

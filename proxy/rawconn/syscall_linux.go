@@ -46,7 +46,7 @@ func wasResetBeforeFIN(fd int, bytesRead uint64) bool {
 // HasReceivedData reports whether the kernel has received any data on c,
 // whether or not it has been read. It returns false if c is not a TCP
 // connection.
-func HasReceivedData(c net.Conn) bool {
+func HasReceivedData(c net.Conn) (everReceived bool) {
 	sysConn, ok := c.(syscall.Conn)
 	if !ok {
 		return false
@@ -55,13 +55,12 @@ func HasReceivedData(c net.Conn) bool {
 	if err != nil {
 		return false
 	}
-	var received bool
 	// Control fails only if the connection is closed.
 	_ = raw.Control(func(fd uintptr) {
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
-		received = err == nil && info.Bytes_received > 0
+		everReceived = err == nil && info.Bytes_received > 0
 	})
-	return received
+	return everReceived
 }
 
 // cork sets TCP_CORK on a TCP socket. It does nothing for other sockets.

@@ -17,7 +17,7 @@ func rawWrite(uintptr, []byte) (int, syscall.Errno) { return -1, syscall.ENOSYS 
 
 func wasResetBeforeFIN(fd int, bytesRead uint64) bool { return false }
 
-func cork(int) {}
+func cork(fd int) {}
 
 // HasReceivedData always returns false on systems other than Linux.
-func HasReceivedData(net.Conn) bool { return false }
+func HasReceivedData(c net.Conn) (everReceived bool) { return false }

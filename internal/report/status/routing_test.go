@@ -19,7 +19,9 @@ var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
 	decision := routing.Decision{
-		ServedCluster:          routing.Cluster{ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200},
+		ServedCluster: routing.Cluster{
+			ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200,
+		},
 		SuggestedEndpointsFlag: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
 	}
 	exclusion := routing.Exclusion{
