@@ -40,7 +40,7 @@ const (
 // A batchSizer finds a number of keys per batch that the members accept.
 type batchSizer struct {
 	keysPerBatch int
-	// nextIncreaseAt is the earliest time at which size may increase.
+	// nextIncreaseAt is the earliest time at which keysPerBatch may increase.
 	nextIncreaseAt time.Time
 }
 
@@ -172,13 +172,13 @@ func (c *sampledChecker) checkBatch(
 // needsIndividualCheck reports whether checkTask may get further with a key
 // than its batch did. A batch fails as a whole, even if only one of its keys or
 // revisions is the cause.
-func needsIndividualCheck(res kvcheck.Result) bool {
-	return slices.ContainsFunc(res.Responses, func(resp kvcheck.Response) bool {
+func needsIndividualCheck(batchResult kvcheck.Result) (shouldRecheckKeyAlone bool) {
+	return slices.ContainsFunc(batchResult.Responses, func(resp kvcheck.Response) bool {
 		switch resp.Status {
 		case kvcheck.ServerError, kvcheck.PermissionDenied, kvcheck.ResourceExhausted, kvcheck.Quarantined:
 			return true
 		case kvcheck.FutureRevision, kvcheck.Compacted:
-			return len(kvcheck.SuccessfulResponses(res.Responses)) < 2
+			return len(kvcheck.SuccessfulResponses(batchResult.Responses)) < 2
 		}
 		return false
 	})

@@ -98,7 +98,7 @@ func (c *sampledChecker) recordTaskResult(task *sampler.Task, view *cluster.View
 // verifiesWrite reports whether res shows that every member of view has the
 // same data at the task's own revision. A check that had to move to a newer
 // revision does not qualify, because the write may have been overwritten.
-func verifiesWrite(task *sampler.Task, view *cluster.View, res kvcheck.Result) bool {
+func verifiesWrite(task *sampler.Task, view *cluster.View, res kvcheck.Result) (allAgreeAtTaskRevision bool) {
 	return res.Verdict == verify.Consistent && res.Range.Revision == task.Revision &&
 		len(kvcheck.SuccessfulResponses(res.Responses)) == len(view.Members)
 }

@@ -80,7 +80,11 @@ type revisionSkewDetector struct {
 	incidents sink
 }
 
-func (c revisionSkewDetector) HasRevisionSkew() bool { return c.incidents.hasRevisionSkew() }
+// HasRevisionSkew reports whether members are known to have reached different
+// revisions after applying the same raft log entries.
+func (c revisionSkewDetector) HasRevisionSkew() (revisionsDifferAtSameIndex bool) {
+	return c.incidents.hasRevisionSkew()
+}
 
 // memberHistoriesMayDiffer reports whether the members' revisions are skewed,
 // or a key is known or suspected to differ. A revision may then identify

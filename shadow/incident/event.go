@@ -305,18 +305,17 @@ func (t *Tracker) keysForEvent() []*divergence {
 
 // sampleNonKeyDivergences returns the most severe of the divergences whose
 // subject is not a key.
-func (t *Tracker) sampleNonKeyDivergences() []NonKeyDivergence {
-	var sample []NonKeyDivergence
+func (t *Tracker) sampleNonKeyDivergences() (mostSevere []NonKeyDivergence) {
 	for _, info := range monitor.PeriodicRules {
 		for _, d := range t.tracked[len(t.trackedKeys()):] {
-			if d.rule == info.Rule && len(d.groups) > 1 && len(sample) < maxNonKeyDivergencesPerEvent {
+			if d.rule == info.Rule && len(d.groups) > 1 && len(mostSevere) < maxNonKeyDivergencesPerEvent {
 				described := t.describeKey(d)
-				sample = append(sample,
+				mostSevere = append(mostSevere,
 					NonKeyDivergence{d.rule, d.name, described.Category, described.Minority, described.Groups})
 			}
 		}
 	}
-	return sample
+	return mostSevere
 }
 
 // MarkReported records that keys have been shown to the operator, so that later

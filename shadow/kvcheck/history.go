@@ -13,17 +13,18 @@ import (
 // the connection epoch, which identifies the connection on which m responded.
 // The revision is 0 if the read fails. The read may have to wait for a leader,
 // so a slow response does not make the Checker back off from m.
-func (c *Checker) LinearizableRevision(ctx context.Context, m *cluster.Member) cluster.EpochRevision {
-	var result cluster.EpochRevision
+func (c *Checker) LinearizableRevision(
+	ctx context.Context, m *cluster.Member,
+) (revAndConnEpoch cluster.EpochRevision) {
 	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.LinearizableRevision(ctx)
 		status := classifyResponse(resp)
 		if status == OK {
-			result = cluster.EpochRevision{Epoch: resp.Epoch, Revision: resp.Body.GetHeader().GetRevision()}
+			revAndConnEpoch = cluster.EpochRevision{Epoch: resp.Epoch, Revision: resp.Body.GetHeader().GetRevision()}
 		}
 		return status
 	})
-	return result
+	return revAndConnEpoch
 }
 
 // A KeyHistoryEvent identifies a key that was written or deleted at a revision.

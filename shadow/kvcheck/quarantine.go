@@ -85,6 +85,8 @@ type Quarantine struct {
 	rangeLocks       []*crossMemberRangeLock // in flight or waiting, oldest first
 }
 
+// A suspectedCrash is a read that may have crashed the member that served it,
+// because the connection broke before the response arrived.
 type suspectedCrash struct {
 	Interruption
 	keysBeingRead        keySet
@@ -143,7 +145,7 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 // calls release, so that the next reader sees it.
 func (q *Quarantine) lockRangesToMember(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
-	// Later readers may still inspect the lock after it has been released,
+	// Later readers may still inspect this entry after it has been released,
 	// when the caller is free to modify keys.
 	own := &crossMemberRangeLock{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
@@ -303,17 +305,16 @@ func (q *Quarantine) refusalReason(keys ...Range) ReadStatus {
 // keysThatMayCrashEtcd returns the keys that must not be read now because
 // reading them may have crashed a member. It returns one set for each request
 // during which the connection broke.
-func (q *Quarantine) keysThatMayCrashEtcd() []keySet {
+func (q *Quarantine) keysThatMayCrashEtcd() (blockedFromReading []keySet) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
-	var blocked []keySet
 	for _, e := range q.suspectedCrashes {
 		if !e.isReadable {
-			blocked = append(blocked, e.keysBeingRead)
+			blockedFromReading = append(blockedFromReading, e.keysBeingRead)
 		}
 	}
-	return blocked
+	return blockedFromReading
 }
 
 // OverlapsSuspectedCrash reports whether r overlaps an interruption that has

@@ -43,22 +43,22 @@ func parseAlarms(statusErrors []string) []alarm {
 // ReportedAlarms returns the alarms in the latest probes of the reachable members
 // of view. It maps each type of alarm to the members that it was raised for. That
 // list is empty if etcd could not attribute the alarm to a member.
-func ReportedAlarms(view *cluster.View) map[string][]quorum.MemberID {
-	byType := map[string][]quorum.MemberID{}
+func ReportedAlarms(view *cluster.View) (alarmedMembersByType map[string][]quorum.MemberID) {
+	alarmedMembersByType = map[string][]quorum.MemberID{}
 	for _, member := range view.Members {
 		probe := member.LastProbe()
 		if !probe.Reachable {
 			continue
 		}
 		for _, a := range parseAlarms(probe.Status.GetErrors()) {
-			ids := byType[a.alarmType]
+			ids := alarmedMembersByType[a.alarmType]
 			if a.memberID != 0 && !slices.Contains(ids, a.memberID) {
 				ids = append(ids, a.memberID)
 			}
-			byType[a.alarmType] = ids
+			alarmedMembersByType[a.alarmType] = ids
 		}
 	}
-	return byType
+	return alarmedMembersByType
 }
 
 // reportAlarms logs the alarms that were raised or cleared since the previous

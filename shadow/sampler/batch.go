@@ -56,14 +56,13 @@ func (t *Task) isBatchable() bool {
 }
 
 // countBatchable returns the number of tasks that are batchable.
-func countBatchable(tasks []*Task) int {
-	n := 0
+func countBatchable(tasks []*Task) (totalBatchable int) {
 	for _, task := range tasks {
 		if task.isBatchable() {
-			n++
+			totalBatchable++
 		}
 	}
-	return n
+	return totalBatchable
 }
 
 // NextBatch blocks until tasks for single keys are available, and returns at

@@ -63,6 +63,8 @@ type writeCountWindow struct {
 // A perSecondWriteCounts counts the write requests that were observed during
 // one second, and how many of them changed nothing or were verified.
 type perSecondWriteCounts struct {
+	// secondsSinceStart identifies that second, counting from
+	// writeCountWindow.startedAt.
 	secondsSinceStart int
 	writeCounts
 }
@@ -111,9 +113,9 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 // shareCompletionCounter makes the tasks for the written keys of one request
 // share a counter, so that the request counts as verified when the last of them
 // is.
-func shareCompletionCounter(tasks []*Task) {
+func shareCompletionCounter(tasksOfOneWrite []*Task) {
 	numUnverified := new(atomic.Int32)
-	for _, task := range tasks {
+	for _, task := range tasksOfOneWrite {
 		numUnverified.Add(1)
 		task.unverifiedTasksInRequest = numUnverified
 	}

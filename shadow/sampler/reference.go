@@ -44,7 +44,7 @@ func (p *sampledRevisionSet) add(revision int64) { p[revision%int64(len(p))].Sto
 
 // take reports whether a positive revision was recorded, and forgets it,
 // because a restored cluster may use it again.
-func (p *sampledRevisionSet) take(revision int64) bool {
+func (p *sampledRevisionSet) take(revision int64) (wasRemoved bool) {
 	return p[revision%int64(len(p))].CompareAndSwap(revision, 0)
 }
 
@@ -88,8 +88,8 @@ func (s *Sampler) ObserveReferenceWatchEvents(source quorum.MemberID, events []*
 
 // bufferReferenceWatchTasks passes the tasks of one revision to
 // processReferenceWatchTasks, or drops them if the buffer is full.
-func (s *Sampler) bufferReferenceWatchTasks(tasks []*Task) {
-	size := totalMemoryBytes(tasks)
+func (s *Sampler) bufferReferenceWatchTasks(tasksFromEvents []*Task) {
+	size := totalMemoryBytes(tasksFromEvents)
 	// Drop the tasks if they would take s.bufferedBytes above half of its limit.
 	// That limit is shared with proxied calls, for which the other half stays
 	// available.
@@ -99,7 +99,7 @@ func (s *Sampler) bufferReferenceWatchTasks(tasks []*Task) {
 		return
 	}
 	select {
-	case s.referenceWatchTasks <- tasks:
+	case s.referenceWatchTasks <- tasksFromEvents:
 	default:
 		s.bufferedBytes.Add(-size)
 		s.cfg.Metrics.RecordDrop(DropQueueFull)
@@ -142,13 +142,13 @@ func (s *Sampler) processReferenceWatchTasks(ctx context.Context) {
 // revision from the events of the reference watch (Parallax's own watch of all
 // keys), unless a proxied request has produced tasks for the same keys. It
 // drops the tasks that were verified recently or are rate limited.
-func (s *Sampler) enqueueReferenceWatchTasks(tasks []*Task) {
-	if s.sampledRevisions.take(tasks[0].Revision) {
+func (s *Sampler) enqueueReferenceWatchTasks(tasksFromEvents []*Task) {
+	if s.sampledRevisions.take(tasksFromEvents[0].Revision) {
 		return
 	}
 	limiters := s.limiters.Load()
 	canBatch := s.canBatchReadsInTxn()
-	for _, task := range tasks {
+	for _, task := range tasksFromEvents {
 		task.addKeyVersion(task.Key, task.Revision)
 		if s.isVerified(task) {
 			s.cfg.Metrics.RecordDrop(DropRecentlyVerified)

@@ -123,9 +123,11 @@ type Sampler struct {
 	// watch.
 	sampledRevisions sampledRevisionSet
 
-	// queue holds the tasks that are checked individually, and batchQueue those
-	// that are checked in batches.
-	queue, batchQueue *taskQueue
+	// queue holds the tasks that are checked individually.
+	queue *taskQueue
+	// batchQueue holds the tasks that are checked in batches, each of which reads
+	// the keys of several tasks in one Txn request per member.
+	batchQueue *taskQueue
 	// numDelayed is the number of tasks that a timer will add to the queue.
 	numDelayed atomic.Int64
 	// verified holds the key versions that were recently compared, or are queued
