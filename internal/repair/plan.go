@@ -266,7 +266,7 @@ func (s *ClusterState) isReversible(step Step) bool {
 
 // flagsByStepOutcome returns the flags with which the operator can report an
 // outcome of step that a run cannot observe.
-func (s *ClusterState) flagsByStepOutcome(step Step) []StepOutcomeFlags {
+func (s *ClusterState) flagsByStepOutcome(step Step) (alternatives []StepOutcomeFlags) {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
 		return append(s.flagsToKeepEachGroup(step), s.flagsToReportRewrittenKeys(step)...)
@@ -282,7 +282,7 @@ func (s *ClusterState) flagsByStepOutcome(step Step) []StepOutcomeFlags {
 // (--stopped) that the member of step is stopped. It is offered only if another
 // member has to start afterwards to restore quorum, because the stopped member
 // could overwrite that member's data if it came back.
-func (s *ClusterState) flagsToConfirmStop(step Step) []StepOutcomeFlags {
+func (s *ClusterState) flagsToConfirmStop(step Step) (alternatives []StepOutcomeFlags) {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
 	}
@@ -295,7 +295,7 @@ func (s *ClusterState) flagsToConfirmStop(step Step) []StepOutcomeFlags {
 // flagsToReportFailedStart returns the choice with which the operator reports
 // that the member of step cannot be started, or nil if such a report would not
 // change the next step.
-func (s *ClusterState) flagsToReportFailedStart(step Step) []StepOutcomeFlags {
+func (s *ClusterState) flagsToReportFailedStart(step Step) (alternatives []StepOutcomeFlags) {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
@@ -331,7 +331,7 @@ func (s *ClusterState) flagsToReportFailedStart(step Step) []StepOutcomeFlags {
 // that is down, each set is offered twice: for a file that matches the set's
 // data and for one that does not. The inspected member is kept too if its file
 // matches, unless it is known to have diverged.
-func (s *ClusterState) flagsToKeepEachGroup(step Step) []StepOutcomeFlags {
+func (s *ClusterState) flagsToKeepEachGroup(step Step) (alternatives []StepOutcomeFlags) {
 	var withInspected, withoutInspected []StepOutcomeFlags
 	for _, ids := range s.groupVotersToKeepByData() {
 		if step.Action == ActionInspectDataDir {
@@ -381,7 +381,7 @@ func (s *ClusterState) groupVotersToKeepByData() [][]ID {
 // reports that the divergent keys have been rewritten. They are offered if a
 // comparison of all keys shows that the voters not marked for replacement,
 // which disagreed in an earlier run, now agree.
-func (s *ClusterState) flagsToReportRewrittenKeys(step Step) []StepOutcomeFlags {
+func (s *ClusterState) flagsToReportRewrittenKeys(step Step) (alternatives []StepOutcomeFlags) {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil

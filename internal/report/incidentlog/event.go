@@ -106,8 +106,9 @@ func (r Renderer) KeysJSON(keys iter.Seq[incident.DivergentKey]) iter.Seq[[]byte
 	}
 }
 
-// newReport returns a consistent report that lists the given members, or those
-// of the snapshot if there are none.
+// newReport returns a base report whose status is [report.StatusConsistent]
+// until the caller changes it. The report lists the given members, or
+// s.ClusterMembers if members is empty.
 func (r Renderer) newReport(s incident.Snapshot, members []report.Member) *report.Report {
 	out := report.New(s.Time)
 	out.Cluster.Name = r.ClusterName

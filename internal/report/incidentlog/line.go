@@ -38,13 +38,13 @@ const maxNoticeIDs = 15
 
 // LineEncoder returns a function that encodes a result of
 // [Renderer.EventReport] as a newline-terminated line with the given sequence
-// number. If isEventSaved is false, the line has a warning that the event has
-// not been saved yet.
-func LineEncoder(event *report.Report) func(seq int64, isEventSaved bool) []byte {
-	return func(seq int64, isEventSaved bool) []byte {
+// number. If isSyncedToDisk is false, the line has a warning that the event has
+// not been saved to the data directory yet.
+func LineEncoder(event *report.Report) func(seq int64, isSyncedToDisk bool) (jsonLine []byte) {
+	return func(seq int64, isSyncedToDisk bool) []byte {
 		line := *event
 		line.EventSeq = seq
-		if !isEventSaved {
+		if !isSyncedToDisk {
 			line.Warnings = slices.Clone(line.Warnings)
 			line.Warn(report.Noticef(report.CodeLogNotDurable,
 				"This event has not been saved to the data directory yet, and may be lost if Parallax stops."))

@@ -95,7 +95,9 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 
 // addKubeControllerInstructions adds to out the instructions for a step that
 // stops or starts kube-controller-manager and kube-scheduler.
-func (p hostPlatform) addKubeControllerInstructions(d *planDescriber, step repair.Step, out *report.RepairStep) {
+func (p hostPlatform) addKubeControllerInstructions(
+	d *planDescriber, step repair.Step, out *report.RepairStep,
+) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
 	if step.Action == repair.ActionStartControllers {
 		command = "parallax repair start-controllers"

@@ -203,9 +203,11 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 			earlier.PeerURL == step.PeerURL:
 			// Each completed ActionRetainVolume step for this Pod belongs to an old
 			// member that ran in it. There is more than one if an earlier learner was
-			// removed. In replacePodCommands, {replaced} expands to one label per old
-			// member, which makes unlessReplaced fail for that member from then on,
-			// and {id} expands to the ID of the most recent old member.
+			// removed. In replacePodCommands, {id} expands to the ID of the most recent
+			// old member, and {replaced} to one label per old member. These labels are
+			// set on the StatefulSet. The shell guard unlessReplaced fails once a
+			// member's label exists, so that commands for an old member cannot act on
+			// its replacement if the operator runs them again.
 			id = earlier.Member
 			labels = append(labels, "parallax-"+shortID(id)+"=already-replaced")
 		case step.Action == repair.ActionRestoreConfig && earlier.Action == repair.ActionPrepareStatefulSet:

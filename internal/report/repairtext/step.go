@@ -367,25 +367,27 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 
 // describeChoice describes one possible outcome of step, together with the
 // "parallax repair next" command that the operator runs in that case.
-func (d *planDescriber) describeChoice(step repair.Step, c repair.StepOutcomeFlags) report.StepOutcomeCommand {
+func (d *planDescriber) describeChoice(
+	step repair.Step, flags repair.StepOutcomeFlags,
+) report.StepOutcomeCommand {
 	out := report.StepOutcomeCommand{
-		Outcome:            report.RepairStepOutcome(c.Outcome),
-		OutcomeDescription: d.describeChoiceCondition(step, c),
-		AgreeingMemberIDs:  formatIDs(c.AgreeingMembers),
-		KeepMemberIDs:      formatIDs(c.MembersToKeep),
+		Outcome:            report.RepairStepOutcome(flags.Outcome),
+		OutcomeDescription: d.describeChoiceCondition(step, flags),
+		AgreeingMemberIDs:  formatIDs(flags.AgreeingMembers),
+		KeepMemberIDs:      formatIDs(flags.MembersToKeep),
 	}
-	if c.StoppedFlagMember != 0 {
-		out.StoppedFlagMemberID = c.StoppedFlagMember.String()
+	if flags.StoppedFlagMember != 0 {
+		out.StoppedFlagMemberID = flags.StoppedFlagMember.String()
 		out.Command = d.env.RepairNextCommand + " --stopped " + out.StoppedFlagMemberID
 		return out
 	}
 
-	out.Command = d.env.RepairNextCommand + " " + d.formatKeepFlag(c.MembersToKeep)
+	out.Command = d.env.RepairNextCommand + " " + d.formatKeepFlag(flags.MembersToKeep)
 	replaced := slices.DeleteFunc(slices.Clone(d.plan.Keep), func(id repair.ID) bool {
-		return slices.Contains(c.MembersToKeep, id)
+		return slices.Contains(flags.MembersToKeep, id)
 	})
 	out.ReplaceMemberIDs = formatIDs(replaced)
-	out.Consequence = "This keeps " + d.joinNamesByID(c.MembersToKeep)
+	out.Consequence = "This keeps " + d.joinNamesByID(flags.MembersToKeep)
 	if len(replaced) > 0 {
 		out.Consequence += ", and DISCARDS the data of " + d.joinNamesByID(replaced)
 	}
@@ -394,23 +396,23 @@ func (d *planDescriber) describeChoice(step repair.Step, c repair.StepOutcomeFla
 }
 
 // describeChoiceCondition returns a clause, such as "If you decide that cp1 is
-// correct", that tells the operator when to choose c after step.
-func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.StepOutcomeFlags) string {
-	name, members := displayName(d.stepMember(step)), d.joinNamesByID(c.AgreeingMembers)
+// correct", that states when the operator should pass flags after step.
+func (d *planDescriber) describeChoiceCondition(step repair.Step, flags repair.StepOutcomeFlags) string {
+	name, members := displayName(d.stepMember(step)), d.joinNamesByID(flags.AgreeingMembers)
 	isInspection := step.Action == repair.ActionInspectDataDir
-	switch c.Outcome {
+	switch flags.Outcome {
 	case repair.OutcomeFileMatches:
 		return fmt.Sprintf("If the database of %s agrees with %s on those keys", name, members)
 	case repair.OutcomeMembersCorrect:
 		decision := fmt.Sprintf("you decide that %s %s correct",
-			members, singularOrPlural(len(c.AgreeingMembers), "is", "are"))
+			members, singularOrPlural(len(flags.AgreeingMembers), "is", "are"))
 		if isInspection {
 			return fmt.Sprintf("If the database of %s is lost or agrees with no side, and %s", name, decision)
 		}
 		return "If " + decision
 	case repair.OutcomeKeysRewritten:
 		condition := "If the running members agree only because the differing keys were written again on purpose"
-		if isInspection && !slices.Contains(c.MembersToKeep, step.Member) {
+		if isInspection && !slices.Contains(flags.MembersToKeep, step.Member) {
 			condition += ", and " + name + " is lost"
 		}
 		return condition
@@ -419,14 +421,14 @@ func (d *planDescriber) describeChoiceCondition(step repair.Step, c repair.StepO
 	case repair.OutcomeStartFailed:
 		return fmt.Sprintf("Only if %s can never be started again", name)
 	}
-	return string(c.Outcome)
+	return string(flags.Outcome)
 }
 
 // formatKeepFlag returns the --keep flag that selects the given members as the
 // ones whose data the repair keeps.
-func (d *planDescriber) formatKeepFlag(ids []repair.ID) string {
+func (d *planDescriber) formatKeepFlag(membersKeepingData []repair.ID) string {
 	var names []string
-	for _, id := range ids {
+	for _, id := range membersKeepingData {
 		names = append(names, d.memberFlagValue(id))
 	}
 	return "--keep " + strings.Join(names, ",")

@@ -67,17 +67,17 @@ type KeyRangeFormatter func(first, end []byte) (from, to string)
 // ReadDetectorState returns the current state of a detector whose periodic
 // scans have the given interval. It does not block.
 func ReadDetectorState(
-	d *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
+	detector *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
 ) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
-		IsPausedByOperator:        d.IsPaused(),
-		MemberResponsesDiffered:   d.Incident().HasMismatch(),
-		Alarms:                    d.Alarms(),
-		MemberCoverageByRule:      d.RuleCoverage(),
-		RangesThatMayCrashMembers: d.Quarantine().Describe(quoteRange),
-		RecentWrites:              d.Sampler().RecentWrites(),
+		IsPausedByOperator:        detector.IsPaused(),
+		MemberResponsesDiffered:   detector.Incident().HasMismatch(),
+		Alarms:                    detector.Alarms(),
+		MemberCoverageByRule:      detector.RuleCoverage(),
+		RangesThatMayCrashMembers: detector.Quarantine().Describe(quoteRange),
+		RecentWrites:              detector.Sampler().RecentWrites(),
 		ScanInterval:              scanInterval,
-		Scan:                      d.ScrubStatus(),
+		Scan:                      detector.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -98,18 +98,18 @@ func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange KeyRangeFormat
 
 // FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
-func FillReport(r *report.Report, obs InstanceState) {
-	r.Monitoring = &report.MonitoringStatus{Mode: obs.Mode, CoverageDescriptions: describeCoverage(obs)}
-	addClusterHealth(r, obs)
-	if obs.Detector == nil {
+func FillReport(r *report.Report, instance InstanceState) {
+	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode, CoverageDescriptions: describeCoverage(instance)}
+	addClusterHealth(r, instance)
+	if instance.Detector == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
 			"Consistency checks are disabled (--shadow=false)."))
 		markReachableMembersUnverified(r)
 	} else {
-		addAlarms(r, obs.Detector.Alarms)
-		addDetectorProblems(r, obs.Detector)
-		addFullScan(r, obs.Detector)
-		r.Monitoring.RecentWrites = recentWrites(obs.Mode, obs.Detector.RecentWrites)
+		addAlarms(r, instance.Detector.Alarms)
+		addDetectorProblems(r, instance.Detector)
+		addFullScan(r, instance.Detector)
+		r.Monitoring.RecentWrites = recentWrites(instance.Mode, instance.Detector.RecentWrites)
 	}
 
 	switch r.Status {
@@ -121,7 +121,7 @@ func FillReport(r *report.Report, obs InstanceState) {
 }
 
 // addClusterHealth reports unreachable members and a lost quorum.
-func addClusterHealth(r *report.Report, obs InstanceState) {
+func addClusterHealth(r *report.Report, instance InstanceState) {
 	if len(r.Members) == 0 {
 		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
 			"No endpoint has returned a member list. Check --endpoints, the TLS flags and the Parallax log."))
@@ -130,7 +130,7 @@ func addClusterHealth(r *report.Report, obs InstanceState) {
 
 	numVoters, numReachableVoters, hasLeader := 0, 0, false
 	for _, m := range r.Members {
-		problem, isUnreachable := obs.MemberProblems[m.ID]
+		problem, isUnreachable := instance.MemberProblems[m.ID]
 		if isUnreachable {
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
 				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).WithMembers(m.ID))
@@ -356,18 +356,18 @@ func summarizeInconclusive(r *report.Report) string {
 
 // describeCoverage lists which kinds of data the configuration compares. Members
 // on which that is currently impossible are reported as inconclusive reasons.
-func describeCoverage(obs InstanceState) []string {
-	if obs.Detector == nil {
+func describeCoverage(instance InstanceState) []string {
+	if instance.Detector == nil {
 		return []string{"Parallax relays client traffic, but does not compare the members."}
 	}
 	lines := []string{"Revisions, leases and member lists are compared continuously."}
-	if obs.Mode == report.ModeProxy {
+	if instance.Mode == report.ModeProxy {
 		lines = append(lines, "Keys in gRPC requests through this proxy are sampled and compared. "+
 			"Requests to the JSON gateway, and clients that bypass the proxy, are not sampled.")
 	} else {
 		lines = append(lines, "Client requests are not sampled, because this instance is not a proxy.")
 	}
-	if interval := obs.Detector.ScanInterval; interval != 0 {
+	if interval := instance.Detector.ScanInterval; interval != 0 {
 		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
 	}
 	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), "+
