@@ -282,13 +282,15 @@ func (s *diffSet) recordSourcesWithoutMajority(groups []report.AgreeingGroup) {
 }
 
 // groupDifferenceType returns how one group differs from the majority, in a
-// difference whose overall type is t. Several minorities can differ in
-// different ways.
-func groupDifferenceType(t report.DifferenceType, group, majority report.AgreeingGroup) report.DifferenceType {
+// difference whose type as a whole is overallType. Several minorities can
+// differ in different ways.
+func groupDifferenceType(
+	overallType report.DifferenceType, group, majority report.AgreeingGroup,
+) report.DifferenceType {
 	a, b := group.Record, majority.Record
 	switch {
 	case a == nil || b == nil:
-		return t
+		return overallType
 	case a.ValueHash == b.ValueHash && a.Version == b.Version && a.Lease == b.Lease:
 		return report.KeyRevisionMismatch
 	}

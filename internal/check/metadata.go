@@ -148,8 +148,11 @@ func groupFiles[State comparable](
 	return groups
 }
 
-// addIfFilesDisagree records a difference if there is more than one group.
-// numFiles includes the files that are in no group.
+// addIfFilesDisagree records a difference if groups has more than one element.
+// Each group holds the snapshot files that have the same state for one item,
+// such as a lease. numFiles is the total from which the majority is computed.
+// It includes any files that [groupFiles] omitted because their state for the
+// item is not compared.
 func (s *diffSet) addIfFilesDisagree(
 	t report.DifferenceType, subject string, groups []report.AgreeingGroup, numFiles int,
 ) {

@@ -73,8 +73,8 @@ type Target struct {
 
 // AddFlags adds --wait, and the connection flags that all commands share, to
 // fs.
-func (t *Target) AddFlags(fs *pflag.FlagSet, system System) {
-	t.Flags, t.System = fs, system
+func (t *Target) AddFlags(fs *pflag.FlagSet, localSystem System) {
+	t.Flags, t.System = fs, localSystem
 	fs.DurationVar(&t.WaitTimeout, "wait", config.Default().CommandTimeout,
 		"how long to wait for all members to be reachable and caught up; members that are still unreachable are "+
 			"then skipped")

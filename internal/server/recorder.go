@@ -162,7 +162,9 @@ func diagnoseTLSFlags(cfg *config.Config) []string {
 // persist them. They run until stop is called, even if ctx is canceled earlier.
 func (r *recorder) start(ctx context.Context) {
 	ctx = context.WithoutCancel(ctx)
-	r.startTask(ctx, func(ctx context.Context) error { return r.server.detector.EmitEvents(ctx, r.writeEvent) })
+	r.startTask(ctx, func(ctx context.Context) error {
+		return r.server.detector.EmitEvents(ctx, r.writeEvent)
+	})
 	r.startTask(ctx, func(ctx context.Context) error {
 		return r.server.detector.GuaranteeChecker().EmitEvents(ctx, r.writeViolation)
 	})

@@ -22,7 +22,7 @@ type checkFlags struct {
 }
 
 // NewCheck returns the "parallax check" command.
-func NewCheck(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewCheck(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check",
 		Short: "Compare all members of a live cluster once",
@@ -71,7 +71,7 @@ Exit codes:
 	cmd.Flags().StringVar(&keysFile, "keys", "",
 		"compare only the keys listed in this JSON `file` (- for standard input), which can be a report from "+
 			"-o json, the divergence log, or the response of /v1/incident/keys")
-	f.addTo(cmd, system)
+	f.addTo(cmd, localSystem)
 
 	cmd.Args = rejectArgsWithHint
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -99,7 +99,7 @@ Exit codes:
 }
 
 // addTo adds the flags to cmd.
-func (f *checkFlags) addTo(cmd *cobra.Command, system etcdclient.System) {
+func (f *checkFlags) addTo(cmd *cobra.Command, localSystem etcdclient.System) {
 	flags := cmd.Flags()
 	flags.StringVar(&f.prefix, "prefix", "", "compare only the keys that start with this `prefix`")
 	flags.StringVar(&f.fromKey, "from-key", "",
@@ -113,7 +113,7 @@ func (f *checkFlags) addTo(cmd *cobra.Command, system etcdclient.System) {
 	flags.IntVar(&f.MaxListed, "limit", check.DefaultMaxListed,
 		"maximum number of divergent keys to list with --verbose or -o json; 0 means no limit")
 	f.RedactionFlags.AddFlags(flags)
-	f.Target.AddFlags(flags, system)
+	f.Target.AddFlags(flags, localSystem)
 }
 
 // parse validates the flags and fills in f.Selection.

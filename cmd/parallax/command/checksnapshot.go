@@ -15,7 +15,7 @@ import (
 )
 
 // NewCheckSnapshot returns the "parallax check-snapshot" command.
-func NewCheckSnapshot(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check-snapshot FILE...",
 		Short: "Verify snapshot files, or compare them with each other or with a cluster",
@@ -58,7 +58,7 @@ Exit codes:
 		"list the keys that have changed in the cluster since the snapshot was taken, up to --limit")
 	cmd.Flags().BoolVar(&f.PrintRestoreCommands, "restore-commands", false,
 		"print the commands that restore the cluster from the snapshot, without running them")
-	f.addTo(cmd, system)
+	f.addTo(cmd, localSystem)
 
 	cmd.Args = requireExistingFiles
 	cmd.RunE = func(cmd *cobra.Command, paths []string) error {

@@ -12,7 +12,7 @@ import (
 )
 
 // NewCollect returns the "parallax collect" command.
-func NewCollect(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewCollect(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	opts := collect.Options{BytesPerSecond: collect.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
 		Use:   "collect DIR",
@@ -57,7 +57,7 @@ Exit codes:
 		"admin URL of a running Parallax instance whose divergence log is added to the bundle "+
 			"(http://HOST:PORT or unix:///PATH); if you list several, the first that responds is used")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
-	opts.AddFlags(cmd.Flags(), system)
+	opts.AddFlags(cmd.Flags(), localSystem)
 
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {

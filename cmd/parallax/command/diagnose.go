@@ -19,7 +19,7 @@ const (
 )
 
 // NewDiagnose returns the "parallax diagnose" command.
-func NewDiagnose(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewDiagnose(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	var o diagnose.Options
 	var duration time.Duration
 	cmd := &cobra.Command{
@@ -61,7 +61,7 @@ Exit codes:
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&o.Verbose, "verbose", "v", false,
 		"also show each member's raft state, more differences, and a description of each known etcd bug")
-	o.AddFlags(cmd.Flags(), system)
+	o.AddFlags(cmd.Flags(), localSystem)
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if duration < minMonitorDuration || duration > maxMonitorDuration {

@@ -9,7 +9,7 @@ import (
 )
 
 // NewRepair returns the "parallax repair" command with its subcommands.
-func NewRepair(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewRepair(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := asCommandGroup(&cobra.Command{
 		Use:   "repair",
 		Short: "Carry out the repair plan, one confirmed step at a time",
@@ -26,16 +26,16 @@ Each step describes what it will change, the risk and the rollback, and then ask
 It is safe to interrupt a step or to run it again. No step deletes a data directory.`,
 	})
 	cmd.AddCommand(
-		NewRepairNext(system, stdout, stderr),
-		newStopMemberCommand(system, stdout),
-		newRejoinMemberCommand(system, stdout),
-		newStartMemberCommand(system, stdout),
-		newBackUpMemberCommand(system, stdout),
-		newInspectMemberCommand(system, stdout, stderr),
-		newRestoreConfigCommand(system, stdout),
-		newStopControllersCommand(system, stdout),
-		newStartControllersCommand(system, stdout),
-		NewLostKeys(system, stdout, stderr),
+		NewRepairNext(localSystem, stdout, stderr),
+		newStopMemberCommand(localSystem, stdout),
+		newRejoinMemberCommand(localSystem, stdout),
+		newStartMemberCommand(localSystem, stdout),
+		newBackUpMemberCommand(localSystem, stdout),
+		newInspectMemberCommand(localSystem, stdout, stderr),
+		newRestoreConfigCommand(localSystem, stdout),
+		newStopControllersCommand(localSystem, stdout),
+		newStartControllersCommand(localSystem, stdout),
+		NewLostKeys(localSystem, stdout, stderr),
 	)
 	return cmd
 }

@@ -10,7 +10,7 @@ import (
 
 // newStopControllersCommand returns the "parallax repair stop-controllers"
 // command.
-func newStopControllersCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newStopControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "stop-controllers",
 		Short:   "On a kubeadm node: stop kube-controller-manager and kube-scheduler",
@@ -18,13 +18,13 @@ func newStopControllersCommand(system etcdclient.System, stdout io.Writer) *cobr
 		Long: `Controllers that read divergent data can delete or duplicate workloads. The command moves their
 manifests to /etc/kubernetes/parallax-repair, and waits until the Pods have stopped. Run it on every
 control plane node. It requires crictl.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	return c.build(c.host.StopSchedulerAndControllerManager)
 }
 
 // newStartControllersCommand returns the "parallax repair start-controllers"
 // command.
-func newStartControllersCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newStartControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "start-controllers",
 		Short:   "On a kubeadm node: restart kube-apiserver and start the controllers again",
@@ -32,6 +32,6 @@ func newStartControllersCommand(system etcdclient.System, stdout io.Writer) *cob
 		Long: `The command restarts this node's kube-apiserver, whose watch cache may hold divergent data, and then
 puts back the manifests that stop-controllers has moved. Run it on every control plane node, one at
 a time. It requires crictl.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	return c.build(c.host.StartSchedulerAndControllerManager)
 }

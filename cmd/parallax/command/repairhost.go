@@ -37,11 +37,13 @@ type hostCommandBuilder struct {
 }
 
 // newHostCommandBuilder adds the confirmation flags to cmd.
-func newHostCommandBuilder(cmd *cobra.Command, system etcdclient.System, stdout io.Writer) *hostCommandBuilder {
+func newHostCommandBuilder(
+	cmd *cobra.Command, localSystem etcdclient.System, stdout io.Writer,
+) *hostCommandBuilder {
 	c := &hostCommandBuilder{
 		cmd:    cmd,
-		system: system,
-		host:   host.Host{OS: host.LocalOS{RootDir: system.RootDir}, Out: stdout},
+		system: localSystem,
+		host:   host.Host{OS: host.LocalOS{RootDir: localSystem.RootDir}, Out: stdout},
 	}
 	c.host.ConfirmOptions.AddFlags(cmd.Flags())
 	cmd.Args = rejectArgs

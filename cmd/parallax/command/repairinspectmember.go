@@ -16,7 +16,7 @@ import (
 )
 
 // newInspectMemberCommand returns the "parallax repair inspect-member" command.
-func newInspectMemberCommand(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func newInspectMemberCommand(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "inspect-member --id ID",
 		Short:   "On a member's host: keep etcd stopped, and compare its data with the running members",
@@ -34,10 +34,10 @@ Exit codes:
   2  The command line is invalid, or the step was not confirmed.
   3  The step was refused or failed, or the comparison is inconclusive. That is also the result if
      nothing differs, because the stopped member itself cannot be read.`,
-	}, system, stdout)
+	}, localSystem, stdout)
 	c.addMemberFlags()
 	var f checkFlags
-	f.addTo(c.cmd, system)
+	f.addTo(c.cmd, localSystem)
 
 	return c.build(func(ctx context.Context) error {
 		if err := f.parse(); err != nil {
@@ -58,6 +58,7 @@ Exit codes:
 			return err
 		}
 		f.InspectsStoppedMember = true
-		return check.RunSnapshots(ctx, &f.Options, []string{filepath.Join(system.RootDir, database)}, stdout, stderr)
+		paths := []string{filepath.Join(localSystem.RootDir, database)}
+		return check.RunSnapshots(ctx, &f.Options, paths, stdout, stderr)
 	})
 }

@@ -14,7 +14,7 @@ import (
 )
 
 // NewLostKeys returns the "parallax repair lost-keys" command.
-func NewLostKeys(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewLostKeys(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	opts := lostkeys.Options{MaxReadBytesPerSecond: collect.DefaultBytesPerSecond}
 	var id string
 	cmd := &cobra.Command{
@@ -72,7 +72,7 @@ Exit codes:
 	opts.StateStore.AddFlags(flags)
 	opts.EtcdLocationOverrides.AddFlags(flags)
 	opts.RedactionFlags.AddFlags(flags)
-	opts.Target.AddFlags(flags, system)
+	opts.Target.AddFlags(flags, localSystem)
 
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

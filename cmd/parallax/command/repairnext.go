@@ -12,7 +12,7 @@ import (
 )
 
 // NewRepairNext returns the "parallax repair next" command.
-func NewRepairNext(system etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+func NewRepairNext(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	var o next.Options
 	cmd := &cobra.Command{
 		Use:   "next",
@@ -50,7 +50,7 @@ Exit codes:
 	cmd.Flags().StringSliceVar(&o.StoppedMembers, "stopped", nil,
 		"IDs of members that you have confirmed are stopped and will not restart automatically")
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
-	o.AddFlags(cmd.Flags(), system)
+	o.AddFlags(cmd.Flags(), localSystem)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("done") && o.DoneStepNumber < 1 {
 			return cli.UsageErrorf("--done must be the number of a step, but is %d", o.DoneStepNumber)

@@ -10,7 +10,7 @@ import (
 )
 
 // newRejoinMemberCommand returns the "parallax repair rejoin-member" command.
-func newRejoinMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newRejoinMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "rejoin-member --id ID",
 		Short: "On a member's host: start etcd as a learner with an empty data directory",
@@ -23,7 +23,7 @@ member is never moved.
 The settings are temporary. With systemd, the command removes them as soon as etcd runs. With
 kubeadm, run restore-config after the learner has been promoted. If a script starts etcd, the
 command prints the settings for you to make.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	c.addMemberFlags()
 	c.addConnectionFlags()
 	c.addStartTimeoutFlag()

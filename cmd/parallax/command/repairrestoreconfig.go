@@ -10,7 +10,7 @@ import (
 )
 
 // newRestoreConfigCommand returns the "parallax repair restore-config" command.
-func newRestoreConfigCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newRestoreConfigCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:     "restore-config",
 		Short:   "On a member's host: undo the temporary changes to etcd's manifest or unit",
@@ -20,7 +20,7 @@ refuses to run while the member is a learner, or if the other voters are not kno
 
 With systemd, it removes Parallax's drop-in without restarting etcd. That is necessary only if
 rejoin-member or start-member did not finish.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	c.host.AddFlags(c.cmd.Flags())
 	c.addConnectionFlags()
 	c.addStartTimeoutFlag()

@@ -11,7 +11,7 @@ import (
 )
 
 // newStartMemberCommand returns the "parallax repair start-member" command.
-func newStartMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newStartMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "start-member --id ID",
 		Short: "On a member's host: copy its data, and start etcd with it",
@@ -23,7 +23,7 @@ etcd responds or is waiting for a quorum.
 
 Start a member only when "parallax repair next" says so. While a divergent member is the leader, the
 started member may receive its data.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	c.addMemberFlags()
 	c.addConnectionFlags()
 	c.addStartTimeoutFlag()

@@ -10,7 +10,7 @@ import (
 )
 
 // newStopMemberCommand returns the "parallax repair stop-member" command.
-func newStopMemberCommand(system etcdclient.System, stdout io.Writer) *cobra.Command {
+func newStopMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
 	c := newHostCommandBuilder(&cobra.Command{
 		Use:   "stop-member --id ID",
 		Short: "On a member's host: stop etcd and move its data aside",
@@ -25,7 +25,7 @@ With systemd, a drop-in keeps the unit from starting.
 
 The command refuses to run if the data on this host belongs to another member, or if the other
 voters are not known to be a quorum.` + hostExitCodes,
-	}, system, stdout)
+	}, localSystem, stdout)
 	c.addMemberFlags()
 	c.addConnectionFlags()
 	allowQuorumLoss := c.addAllowQuorumLossFlag()

@@ -125,13 +125,13 @@ clients. Its checks never modify your data.`,
 	root.SetHelpCommand(newHelp())
 	root.Flags().Bool("version", false, "print the version of Parallax")
 
-	system := etcdclient.System{Environ: environ}
+	localSystem := etcdclient.System{Environ: environ}
 	root.AddCommand(
-		NewCheck(system, stdout, stderr),
-		NewCheckSnapshot(system, stdout, stderr),
-		NewDiagnose(system, stdout, stderr.Unbuffered()),
-		NewRepair(system, stdout, stderr.Unbuffered()),
-		NewCollect(system, stdout, stderr),
+		NewCheck(localSystem, stdout, stderr),
+		NewCheckSnapshot(localSystem, stdout, stderr),
+		NewDiagnose(localSystem, stdout, stderr.Unbuffered()),
+		NewRepair(localSystem, stdout, stderr.Unbuffered()),
+		NewCollect(localSystem, stdout, stderr),
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 		newConfig(environ),

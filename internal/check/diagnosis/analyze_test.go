@@ -49,7 +49,8 @@ func healthyObservations(version string) Observations {
 		obs.Members = append(obs.Members, Member{
 			ID: id, Name: "m" + id.String(), URL: "http://10.0.0." + id.String() + ":2379",
 			Version: version, Leader: 1, RaftTerm: 2,
-			CommitIndex: 200, AppliedIndex: 200, InitialAppliedIndex: 120, Revision: 100, NumLeases: &numLeases,
+			CommitIndex: 200, AppliedIndex: 200, InitialAppliedIndex: 120,
+			Revision: 100, NumLeases: &numLeases,
 			MemberList: []monitor.MemberInfo{{ID: 1, Name: "m1"}, {ID: 2, Name: "m2"}, {ID: 3, Name: "m3"}},
 		})
 	}
@@ -242,7 +243,10 @@ var analyzeTests = []struct {
 			obs.Voters = nil
 			obs.Divergences = []Divergence{
 				revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 9),
-				{Rule: verify.RuleKey, Subject: `"a" (value)`, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+				{
+					Rule: verify.RuleKey, Subject: `"a" (value)`,
+					Groups: memberGroups(memberIDs{1, 2}, memberIDs{3}),
+				},
 			}
 		},
 		wantVerdict: verify.Divergent,
@@ -710,7 +714,9 @@ func TestAnalyze_HandlesEveryRule(t *testing.T) {
 			t.Errorf("rules.go: inconclusiveReasons(%s) = %q for a healthy cluster, want nil", info.Rule, reasons)
 		}
 
-		obs.Divergences = []Divergence{{Rule: info.Rule, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})}}
+		obs.Divergences = []Divergence{
+			{Rule: info.Rule, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+		}
 		if c := Analyze(obs); string(c.Cause) != info.RunbookSection || c.Explanation != info.Summary {
 			t.Errorf("%s is diagnosed as %s: %s", info.Rule, c.Cause, c.Explanation)
 		}

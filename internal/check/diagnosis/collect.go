@@ -85,7 +85,11 @@ type collector struct {
 // Collect compares keys, revisions, leases and member lists across the members.
 // If ctx ends, it returns what it has observed so far with Interrupted set.
 func Collect(ctx context.Context, opts Options) Observations {
-	c := &collector{Options: opts, observations: Observations{Commands: opts.Commands}, valueHMACKey: rand.Text()}
+	c := &collector{
+		Options:      opts,
+		observations: Observations{Commands: opts.Commands},
+		valueHMACKey: rand.Text(),
+	}
 	c.recordMembers()
 
 	runPhase := func(description string, run func(context.Context)) {

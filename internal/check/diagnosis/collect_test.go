@@ -145,7 +145,8 @@ func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
 			t.Fatalf("false positive: %+v", obs.Divergences)
 		}
 		for _, m := range obs.Members {
-			if m.NumLeases == nil || len(m.MemberList) != 3 || m.Version != "3.7.3" || m.InitialAppliedIndex == 0 {
+			if m.NumLeases == nil || len(m.MemberList) != 3 || m.Version != "3.7.3" ||
+				m.InitialAppliedIndex == 0 {
 				return false
 			}
 		}

@@ -166,31 +166,31 @@ func (o *Observations) describeMissingData(dataName string, hasData func(Member)
 	return []string{"Parallax could not read the " + dataName + " from " + o.memberNames(missingFrom...)}
 }
 
-// coverageGaps lists what could not be compared. Each of the reasons prevents
-// the verdict that the cluster is consistent; the warnings do not.
-func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
+// coverageGaps lists what could not be compared. Each of inconclusiveReasons
+// prevents the verdict that the cluster is consistent; the warnings do not.
+func (o *Observations) coverageGaps() (inconclusiveReasons, warnings []report.Notice) {
 	for _, m := range o.Members {
 		if m.SkipReason != "" {
-			reasons = append(reasons, report.Noticef(report.CodeMemberUnreachable,
+			inconclusiveReasons = append(inconclusiveReasons, report.Noticef(report.CodeMemberUnreachable,
 				"Parallax could not query %s: %s.", o.memberNames(m.ID), m.SkipReason).WithMembers(m.ID.String()))
 		}
 	}
 	for _, problem := range o.UnidentifiedEndpointErrors {
-		reasons = append(reasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
+		inconclusiveReasons = append(inconclusiveReasons, report.Noticef(report.CodeEndpointUnusable, "%s", problem))
 	}
 	for _, endpoint := range o.UnusableEndpoints {
 		warnings = append(warnings, report.Noticef(report.CodeEndpointUnusable, "%s", endpoint.Reason))
 	}
 	if o.Interrupted {
-		reasons = append(reasons, report.Noticef(report.CodeInterrupted,
+		inconclusiveReasons = append(inconclusiveReasons, report.Noticef(report.CodeInterrupted,
 			"The diagnosis was interrupted before all checks had finished."))
 	}
 	if !o.hasMembersToCompare() {
-		return append(reasons, report.Noticef(report.CodeTooFewMembers,
+		return append(inconclusiveReasons, report.Noticef(report.CodeTooFewMembers,
 			"There is nothing to compare, because fewer than two members responded.")), warnings
 	}
 
-	reasons = append(reasons, o.keyScanGaps()...)
+	inconclusiveReasons = append(inconclusiveReasons, o.keyScanGaps()...)
 	for _, result := range o.MetadataResults() {
 		if result.InconclusiveReasons == nil {
 			continue
@@ -200,10 +200,10 @@ func (o *Observations) coverageGaps() (reasons, warnings []report.Notice) {
 		if result.Unsupported && result.Rule != verify.RuleRevision {
 			warnings = append(warnings, notice)
 		} else {
-			reasons = append(reasons, notice)
+			inconclusiveReasons = append(inconclusiveReasons, notice)
 		}
 	}
-	return reasons, append(warnings, o.memberWarnings()...)
+	return inconclusiveReasons, append(warnings, o.memberWarnings()...)
 }
 
 // isInconclusiveOnlyByTimeout reports whether the time limit of the key scan is

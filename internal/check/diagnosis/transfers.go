@@ -41,8 +41,8 @@ func FormatSharedVotes(attribution verify.Attribution, formatNames func([]quorum
 // because one received a raft snapshot from another, with the time since which
 // such a transfer can be ruled out. processStartTimes has an entry for each
 // member, or the zero time if it is unknown, and is sorted in place.
-func FormatTransferCaveat(memberNames string, processStartTimes []time.Time) string {
-	clause := formatSnapshotTransferCaveatClause(memberNames, processStartTimes)
+func FormatTransferCaveat(agreeingMemberNames string, processStartTimes []time.Time) string {
+	clause := formatSnapshotTransferCaveatClause(agreeingMemberNames, processStartTimes)
 	return "Parallax cannot determine " + clause + transferAdvice
 }
 
@@ -55,8 +55,8 @@ const transferAdvice = ". The majority is usually correct, so do not delay stopp
 // agree only because one received its data from another in a raft snapshot",
 // followed by the reason why etcd's metrics cannot rule that out. The arguments
 // are those of [FormatTransferCaveat].
-func formatSnapshotTransferCaveatClause(memberNames string, processStartTimes []time.Time) string {
-	caveat := "whether " + memberNames +
+func formatSnapshotTransferCaveatClause(agreeingMemberNames string, processStartTimes []time.Time) string {
+	caveat := "whether " + agreeingMemberNames +
 		" agree only because one received its data from another in a raft snapshot"
 	slices.SortFunc(processStartTimes, time.Time.Compare)
 	// Either the sender or the receiver can report a transfer, so the member

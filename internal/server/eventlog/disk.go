@@ -88,7 +88,9 @@ func (s *dirStorage) acquire() (content []byte, err error) {
 
 // encodeStateFile returns the content of the state file for e.
 func encodeStateFile(e entry, schema string) ([]byte, error) {
-	content, err := json.Marshal(stateFile{Schema: schema, Seq: e.seq, State: e.recoveryState, Line: string(e.line)})
+	content, err := json.Marshal(stateFile{
+		Schema: schema, Seq: e.seq, State: e.recoveryState, Line: string(e.line),
+	})
 	return append(content, '\n'), err
 }
 

@@ -21,7 +21,8 @@ func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, etcdclient.System{})
-	if err := errors.Join(flags.Parse(append(args, "--endpoints="+fake.URLs()[0])), target.LoadSettings()); err != nil {
+	args = append(args, "--endpoints="+fake.URLs()[0])
+	if err := errors.Join(flags.Parse(args), target.LoadSettings()); err != nil {
 		t.Fatal(err)
 	}
 	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
