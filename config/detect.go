@@ -135,7 +135,7 @@ func noEtcdDetectedMessage() string {
 		strings.Join(names[:last], ", "), names[last], setFlagsHint)
 }
 
-// A detectedEtcd holds the connection settings that were read from a
+// A detectedEtcd holds the connection settings that were read from an
 // etcdDetectionSource.
 type detectedEtcd struct {
 	sourceName string

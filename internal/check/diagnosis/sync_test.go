@@ -28,7 +28,8 @@ func TestObservations_IsInSync(t *testing.T) {
 			var obs Observations
 			for _, id := range (memberIDs{1, 2, 3}) {
 				obs.Members = append(obs.Members, Member{
-					ID: id, Leader: 1, RaftTerm: 5, InitialAppliedIndex: 100, CommitIndex: 120, AppliedIndex: 120,
+					ID: id, Leader: 1, RaftTerm: 5,
+					InitialAppliedIndex: 100, CommitIndex: 120, AppliedIndex: 120,
 				})
 			}
 			tc.modify(&obs, &obs.Members[2])
