@@ -141,7 +141,7 @@ func (h *Host) apiServerContainers(ctx context.Context) ([]string, error) {
 
 // restartableAPIServerID returns the ID of kube-apiserver's container if the
 // kubelet can be relied on to replace it, and "" otherwise.
-func (h *Host) restartableAPIServerID(ctx context.Context) (string, error) {
+func (h *Host) restartableAPIServerID(ctx context.Context) (containerID string, err error) {
 	hasManifest, err := exists(h.OS, manifestDir+"/kube-apiserver.yaml")
 	if !hasManifest {
 		return "", err

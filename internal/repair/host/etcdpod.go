@@ -132,8 +132,8 @@ func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange
 	}}
 }
 
-func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
-	if len(changed) == 0 {
+func (p *etcdPod) start(settingOverrides etcdSettings) (startEtcd hostChange, err error) {
+	if len(settingOverrides) == 0 {
 		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.movedAsideManifestPath(), manifestDir)
 		return hostChange{description, func(ctx context.Context) error {
 			if err := p.restoreManifest(); err != nil {
@@ -143,9 +143,9 @@ func (p *etcdPod) start(changed etcdSettings) (hostChange, error) {
 		}}, nil
 	}
 
-	manifest, err := p.temporaryManifest(changed)
+	manifest, err := p.temporaryManifest(settingOverrides)
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.kubeletManifestPath(), changed.formatFlagNames(),
+		"startup probe. The original stays in %s/.", p.kubeletManifestPath(), settingOverrides.formatFlagNames(),
 		config.RepairDir)
 	return hostChange{description, func(context.Context) error {
 		original, err := p.sys.Stat(p.movedAsideManifestPath())

@@ -63,7 +63,7 @@ type service interface {
 
 	// start returns the change that starts etcd after hold has stopped it, with
 	// the given settings changed temporarily.
-	start(changed etcdSettings) (hostChange, error)
+	start(settingOverrides etcdSettings) (startEtcd hostChange, err error)
 	// hasFailed reports whether etcd has failed to start, given the total time
 	// for which it has been seen not running since it was started.
 	hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error)
@@ -151,22 +151,23 @@ func (h *Host) resolvePaths(config *etcdConfig) (dataPaths, error) {
 
 var errOtherEtcd = errors.New("the etcd service that Parallax found does not run this member")
 
-// findDataDir returns dir, or its subdirectory if the data is there. Debian
-// uses /var/lib/etcd/default, and Red Hat uses /var/lib/etcd/default.etcd.
-func findDataDir(sys OS, dir string) (string, error) {
-	entries, err := listDir(sys, dir)
+// findDataDir returns dataDirOrParent, or its subdirectory if the data is
+// there. Debian uses /var/lib/etcd/default, and Red Hat uses
+// /var/lib/etcd/default.etcd.
+func findDataDir(sys OS, dataDirOrParent string) (dataDir string, err error) {
+	entries, err := listDir(sys, dataDirOrParent)
 	if err != nil {
 		return "", err
 	}
 	var found []string
 	for _, entry := range entries {
 		if isLiveOrSavedMemberDir(entry.Name()) {
-			return filepath.Clean(dir), nil
+			return filepath.Clean(dataDirOrParent), nil
 		}
 		if !entry.IsDir() {
 			continue
 		}
-		subdir := filepath.Join(dir, entry.Name())
+		subdir := filepath.Join(dataDirOrParent, entry.Name())
 		children, err := listDir(sys, subdir)
 		if err != nil {
 			return "", err
@@ -181,7 +182,7 @@ func findDataDir(sys OS, dir string) (string, error) {
 	if len(found) > 1 {
 		return "", fmt.Errorf("there is etcd data in %s; choose one with --data-dir", strings.Join(found, " and "))
 	}
-	return append(found, filepath.Clean(dir))[0], nil
+	return append(found, filepath.Clean(dataDirOrParent))[0], nil
 }
 
 func isLiveOrSavedMemberDir(name string) bool {

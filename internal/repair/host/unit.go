@@ -208,21 +208,21 @@ func (u *systemdUnit) writeDropIn(ctx context.Context, lines ...string) error {
 	return u.systemctl(ctx, "daemon-reload")
 }
 
-func (u *systemdUnit) start(changed etcdSettings) (hostChange, error) {
+func (u *systemdUnit) start(settingOverrides etcdSettings) (startEtcd hostChange, err error) {
 	if u.property("LoadState") == "masked" {
 		return hostChange{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
 			"systemd.mask, and run this command again", errMasked, u.name)
 	}
 	description := fmt.Sprintf("Remove %s, and start %s.", u.dropInPath(), u.name)
 	configure := u.removeDropIn
-	if len(changed) > 0 {
+	if len(settingOverrides) > 0 {
 		where := u.dropInPath()
 		if u.etcdConfigFile != "" {
 			where += fmt.Sprintf(" and %s (a copy of %s)", u.modifiedConfigPath(), u.etcdConfigFile)
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
-			"without a restart.", where, changed.formatFlagNames(), u.name)
-		configure = func(ctx context.Context) error { return u.overrideSettings(ctx, changed) }
+			"without a restart.", where, settingOverrides.formatFlagNames(), u.name)
+		configure = func(ctx context.Context) error { return u.overrideSettings(ctx, settingOverrides) }
 	}
 	return hostChange{description, func(ctx context.Context) error {
 		if err := configure(ctx); err != nil {
