@@ -12,35 +12,38 @@ const maxAlignmentCells = 1 << 22
 
 // alignWrites pairs the writes to one key on two members, so that the writes of
 // each pair have the same content and the pairs are in the same order on both
-// sides. For each of ours, it returns the index in theirs, or unmatched.
+// sides. For each of replacedMemberWrites, it returns the index of its
+// counterpart in keptMemberWrites, or unmatched.
 //
 // The order matters because contents repeat. All deletions are alike, and a
 // deletion that only one member applied must not be explained by an earlier one
 // that both applied.
-func alignWrites(ours, theirs []writeFingerprint) []int {
-	matches := slices.Repeat([]int{unmatched}, len(ours))
+func alignWrites(replacedMemberWrites, keptMemberWrites []writeFingerprint) (keptIndexes []int) {
+	keptIndexes = slices.Repeat([]int{unmatched}, len(replacedMemberWrites))
 	start := 0
-	for start < min(len(ours), len(theirs)) && ours[start].contentHash == theirs[start].contentHash {
-		matches[start] = start
+	for start < min(len(replacedMemberWrites), len(keptMemberWrites)) &&
+		replacedMemberWrites[start].contentHash == keptMemberWrites[start].contentHash {
+		keptIndexes[start] = start
 		start++
 	}
-	if start == len(ours) || start == len(theirs) {
-		return matches
+	if start == len(replacedMemberWrites) || start == len(keptMemberWrites) {
+		return keptIndexes
 	}
 
 	// Writes whose content the other side does not have cannot be paired. Without
 	// them, the rest is usually the same on both sides.
-	a, b := writesWithSharedContent(ours, theirs, start), writesWithSharedContent(theirs, ours, start)
+	a := writesWithSharedContent(replacedMemberWrites, keptMemberWrites, start)
+	b := writesWithSharedContent(keptMemberWrites, replacedMemberWrites, start)
 	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
-		matches[a[0].indexInKeyHistory] = b[0].indexInKeyHistory
+		keptIndexes[a[0].indexInKeyHistory] = b[0].indexInKeyHistory
 		a, b = a[1:], b[1:]
 	}
 	if len(a)*len(b) <= maxAlignmentCells {
-		matchOptimally(a, b, matches)
+		matchOptimally(a, b, keptIndexes)
 	} else {
-		matchGreedily(a, b, matches)
+		matchGreedily(a, b, keptIndexes)
 	}
-	return matches
+	return keptIndexes
 }
 
 // A writeToAlign is the content hash of a write (see [writeFingerprint]),
@@ -50,12 +53,15 @@ type writeToAlign struct {
 	indexInKeyHistory int
 }
 
-// writesWithSharedContent returns those of writes[commonPrefixLen:] whose
-// content hash also occurs in others[commonPrefixLen:].
-func writesWithSharedContent(writes, others []writeFingerprint, commonPrefixLen int) []writeToAlign {
-	counts := countByContentHash(others[commonPrefixLen:])
+// writesWithSharedContent returns those of one member's writes to a key whose
+// content hash also occurs in the other member's writes to it. It ignores the
+// first numAlreadyMatched writes on both sides.
+func writesWithSharedContent(
+	writes, otherMemberWrites []writeFingerprint, numAlreadyMatched int,
+) []writeToAlign {
+	counts := countByContentHash(otherMemberWrites[numAlreadyMatched:])
 	var shared []writeToAlign
-	for i := commonPrefixLen; i < len(writes); i++ {
+	for i := numAlreadyMatched; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
 			shared = append(shared, writeToAlign{writes[i].contentHash, i})
 		}
@@ -74,9 +80,9 @@ func countByContentHash(writes []writeFingerprint) map[uint64]int {
 // matchOptimally pairs the writes in a and b, which two members made to one
 // key. It finds a common subsequence that has as many values as possible, and
 // then as many deletions, because two equal values are much more likely than
-// two deletions to be the same write. For each pair, it sets matches at the
+// two deletions to be the same write. For each pair, it sets keptIndexes at the
 // indexInKeyHistory from a to the indexInKeyHistory from b.
-func matchOptimally(a, b []writeToAlign, matches []int) {
+func matchOptimally(a, b []writeToAlign, keptIndexes []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
 	// scores[i*width+j] is the score of the best common subsequence of a[i:] and
 	// b[j:]. One value outscores all deletions together.
@@ -97,7 +103,7 @@ func matchOptimally(a, b []writeToAlign, matches []int) {
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
 		case a[i].contentHash == b[j].contentHash:
-			matches[a[i].indexInKeyHistory] = b[j].indexInKeyHistory
+			keptIndexes[a[i].indexInKeyHistory] = b[j].indexInKeyHistory
 			i++
 			j++
 		case scores[(i+1)*width+j] >= scores[i*width+j+1]:
@@ -111,16 +117,16 @@ func matchOptimally(a, b []writeToAlign, matches []int) {
 // matchGreedily is like [matchOptimally], but takes nearly linear time. The
 // common subsequence that it finds may not be the longest, so too many writes
 // may be reported as lost, but never too few.
-func matchGreedily(a, b []writeToAlign, matches []int) {
+func matchGreedily(replacedMemberWrites, keptMemberWrites []writeToAlign, keptIndexes []int) {
 	positions := map[uint64][]int{}
-	for _, w := range b {
+	for _, w := range keptMemberWrites {
 		positions[w.contentHash] = append(positions[w.contentHash], w.indexInKeyHistory)
 	}
 	next := 0
-	for _, w := range a {
+	for _, w := range replacedMemberWrites {
 		candidates := positions[w.contentHash]
 		if i, _ := slices.BinarySearch(candidates, next); i < len(candidates) {
-			matches[w.indexInKeyHistory] = candidates[i]
+			keptIndexes[w.indexInKeyHistory] = candidates[i]
 			next = candidates[i] + 1
 		}
 	}

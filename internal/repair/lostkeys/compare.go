@@ -167,14 +167,14 @@ func compare(replaced *history, ref keptMembersHistory) comparison {
 // compareKey compares the replaced member's writes to the key with the given
 // hash with the kept members' writes to it. It records the writes that are
 // lost, and those that both sides applied (see [commonWrite]).
-func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFingerprint) {
-	keptWrites := c.keptHistory.writesTo(keyHash)
+func (c *historyComparer) compareKey(keyHash uint64, replacedMemberWrites []writeFingerprint) {
+	keptMemberWrites := c.keptHistory.writesTo(keyHash)
 	retained := c.keptHistory.fromDownloadedSnapshot.writesTo(keyHash)
 	var currentContent uint64 = tombstone
 	if len(retained) > 0 {
 		currentContent = retained[len(retained)-1].contentHash
 	}
-	replacedCounts, keptCounts := countByContentHash(replacedWrites), countByContentHash(keptWrites)
+	replacedCounts, keptCounts := countByContentHash(replacedMemberWrites), countByContentHash(keptMemberWrites)
 
 	// completeAfter is the kept members' revision of the earliest write to this
 	// key that both sides applied and that the kept members still retain.
@@ -184,8 +184,8 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFinge
 	// firstRevisions maps each content hash to the replaced member's first
 	// revision with that content since the last [commonWrite] to the key.
 	firstRevisions := map[uint64]int64{}
-	for i, match := range alignWrites(replacedWrites, keptWrites) {
-		w := replacedWrites[i]
+	for i, match := range alignWrites(replacedMemberWrites, keptMemberWrites) {
+		w := replacedMemberWrites[i]
 		firstRevisions[w.contentHash] = cmp.Or(firstRevisions[w.contentHash], w.revision)
 		switch {
 		case match != unmatched:
@@ -197,7 +197,7 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFinge
 				continue
 			}
 			clear(firstRevisions)
-			revision := keptWrites[match].revision
+			revision := keptMemberWrites[match].revision
 			c.addCommonWrite(commonWrite{replacedMemberRevision: w.revision, keptMemberRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].revision {
 				completeAfter = min(completeAfter, revision)
@@ -207,13 +207,14 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedWrites []writeFinge
 			// The write does not count as lost, because the key's current state on the
 			// kept members is the one that the write would have produced.
 
-		case i > 0 && w.contentHash == replacedWrites[i-1].contentHash:
+		case i > 0 && w.contentHash == replacedMemberWrites[i-1].contentHash:
 			// The write does not count as lost, because it only repeats the replaced
 			// member's previous write to the key.
 
 		default:
+			lastOnReplaced := replacedMemberWrites[len(replacedMemberWrites)-1]
 			c.lostWrites[w] = lostWrite{
-				kind:                         classifyLoss(w, replacedWrites[len(replacedWrites)-1], currentContent),
+				kind:                         classifyLoss(w, lastOnReplaced, currentContent),
 				isLossConfirmed:              completeAfter < w.revision,
 				earliestPossibleLossRevision: firstRevisions[w.contentHash],
 			}

@@ -65,8 +65,8 @@ func (h *history) add(rec snapshot.Record) {
 	*partition = append(*partition, w)
 }
 
-func (h *history) sortAndSetRevisions(revision, compactRevision int64) {
-	h.revision, h.compactRevision = revision, compactRevision
+func (h *history) sortAndSetRevisions(databaseRevision, databaseCompactRevision int64) {
+	h.revision, h.compactRevision = databaseRevision, databaseCompactRevision
 	for i, partition := range h.writesByKeyHash {
 		slices.SortStableFunc(partition, func(a, b writeFingerprint) int { return cmp.Compare(a.keyHash, b.keyHash) })
 		h.writesByKeyHash[i] = slices.Clone(partition) // This releases the spare capacity.

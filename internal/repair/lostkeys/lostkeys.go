@@ -311,13 +311,13 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 
 // readPreCompactionSnapshot returns the writes in an older snapshot of a kept
 // member (see [Options.PreCompactionSnapshotPath]). They fill in what has been
-// compacted from keptHistory, which is a kept member's present history. It
-// returns nil if there is no such snapshot, if keptHistory has never been
-// compacted, or, with a warning, if the snapshot is unreadable or does not
-// match keptHistory.
-func (r *run) readPreCompactionSnapshot(ctx context.Context, keptHistory *history) *history {
+// compacted from keptMemberHistory, which is a kept member's present history.
+// It returns nil if there is no such snapshot, if keptMemberHistory has never
+// been compacted, or, with a warning, if the snapshot is unreadable or does not
+// match keptMemberHistory.
+func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *history) (olderHistory *history) {
 	path := cmp.Or(r.PreCompactionSnapshotPath, r.repairProgress.SnapshotDir)
-	if path == "" || keptHistory.compactRevision == 0 {
+	if path == "" || keptMemberHistory.compactRevision == 0 {
 		return nil
 	}
 	db, err := openDatabase(ctx, path, r.progress)
@@ -326,7 +326,7 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptHistory *histor
 		return nil
 	}
 	defer db.close()
-	if !db.history.isEarlierStateOf(keptHistory) {
+	if !db.history.isEarlierStateOf(keptMemberHistory) {
 		r.report.Warn(report.Noticef(report.CodeHistoryForked, "%s was not used, because its history differs "+
 			"from that of the kept members. It may have been taken from a divergent member.", path))
 		return nil

@@ -114,22 +114,22 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 }
 
 func readHashKVGroupKey(
-	ctx context.Context, m *cluster.Member, revision int64, p memberRevision,
-) (hashKVGroupKey, error) {
-	if p.hasAppliedAllCommitted && p.revision < revision {
+	ctx context.Context, m *cluster.Member, hashRevision int64, current memberRevision,
+) (groupKey hashKVGroupKey, err error) {
+	if current.hasAppliedAllCommitted && current.revision < hashRevision {
 		return hashKVGroupKey{isBelowHashRevision: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()
-	resp := m.HashKV(ctx, revision)
+	resp := m.HashKV(ctx, hashRevision)
 	if err := responseError(resp); err != nil {
 		return hashKVGroupKey{}, err
 	}
-	b := hashKVGroupKey{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
-	if revision == 0 {
-		b.currentRevisionIfIdle = p.revision
+	groupKey = hashKVGroupKey{hash: resp.Body.GetHash(), compactRevision: resp.Body.GetCompactRevision()}
+	if hashRevision == 0 {
+		groupKey.currentRevisionIfIdle = current.revision
 	}
-	return b, nil
+	return groupKey, nil
 }
 
 // A memberRevision holds a member's current revision, and whether the member
