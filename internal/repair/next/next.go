@@ -266,7 +266,10 @@ type reobserveReason struct {
 	progressMessage string
 	// needsFullScan is true if the next observation has to compare all keys.
 	needsFullScan bool
-	// maxTotalWait is how long to keep observing if needsFullScan is false.
+	// maxTotalWait is how long observeUntilActionable keeps polling the cluster
+	// for the awaited event, such as a leader election, before it gives up. The
+	// time counts from its first wait, even if that had another reason. It is
+	// ignored if needsFullScan is true, because maxFullScans limits full scans.
 	maxTotalWait time.Duration
 }
 
@@ -403,7 +406,8 @@ func (r *repairStepRunner) confirmAndPerform(ctx context.Context, step repair.St
 	// run the command again, and the state would get in the way of a later repair.
 	if performed := r.lastPlanResult; len(performed.Plan.LaterSteps) == 0 {
 		err := r.observeUntilActionable(ctx, false)
-		if err == nil && r.lastPlanResult.Plan != nil && r.lastPlanResult.Plan.NextStep.Action == repair.ActionDone {
+		if err == nil && r.lastPlanResult.Plan != nil &&
+			r.lastPlanResult.Plan.NextStep.Action == repair.ActionDone {
 			return r.finishRepair()
 		}
 		r.lastPlanResult = performed
