@@ -94,7 +94,9 @@ func (s *Session) scanMayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 
 // planWhileUnreachable continues a repair when no member is reachable, for
 // example after a power failure. It plans from the last known member list.
-func (s *Session) planWhileUnreachable(ctx context.Context, cause etcdclient.UnreachableError) (*PlanResult, error) {
+func (s *Session) planWhileUnreachable(
+	ctx context.Context, cause etcdclient.UnreachableError,
+) (*PlanResult, error) {
 	observed := repair.ClusterState{Now: time.Now(), Members: s.state.Progress.LastKnownMembers()}
 	r := report.New(observed.Now)
 	r.Cluster.ID = s.state.ClusterID.String()
@@ -290,7 +292,9 @@ func checkPlanPreconditions(
 // callPlanner plans the next step from what was observed, the operator's flags,
 // and the progress in state. It stores the plan in outcome, and makes state,
 // with the new progress, the repair of this session. The error is a usage error.
-func (s *Session) callPlanner(state *PersistedState, observed repair.ClusterState, outcome *PlanResult) (err error) {
+func (s *Session) callPlanner(
+	state *PersistedState, observed repair.ClusterState, outcome *PlanResult,
+) (err error) {
 	o := s.opts
 	observed.Keep, err = o.resolveKeepFlag(observed.Members)
 	if err != nil {

@@ -16,9 +16,9 @@ var perRunFlags = []string{"duration", "hash", "output", "verbose", "keep", "sto
 
 // flagsNotToRepeat returns the names of the flags that must not be copied from
 // this run into a printed command other than "repair next": [perRunFlags],
-// --platform, and the names in more.
-func flagsNotToRepeat(more ...string) []string {
-	return slices.Concat(perRunFlags, []string{"platform"}, more)
+// --platform, and extraFlagNames.
+func flagsNotToRepeat(extraFlagNames ...string) (omitFromPrintedCommand []string) {
+	return slices.Concat(perRunFlags, []string{"platform"}, extraFlagNames)
 }
 
 // repairNextCommand returns the command line that continues the repair.
@@ -81,10 +81,10 @@ func (s *Session) addPlanToReport(outcome *PlanResult) {
 // setRepairStatus makes the status of r reflect a repair. An unfinished repair
 // counts as divergent even if the running members agree, because a member may
 // still be missing from the cluster.
-func setRepairStatus(r *report.Report, isComplete bool) {
+func setRepairStatus(r *report.Report, isRepairComplete bool) {
 	switch {
 	case r.Status == report.StatusDivergent:
-	case isComplete:
+	case isRepairComplete:
 		// The planner has verified the cluster over several observations, so the
 		// reasons why the latest observation is inconclusive become mere warnings.
 		r.Status = report.StatusConsistent

@@ -205,8 +205,10 @@ func (s *Session) findState(ctx context.Context) (*PersistedState, error) {
 			readErr = errors.Join(readErr, err)
 		case !slices.ContainsFunc(s.configuredEndpoints, state.mentionsEndpoint):
 		case view != nil && !hasKnownPeerURL(view, state):
-			// Skip this repair, because its endpoint now leads to an unrelated
-			// cluster. That can happen if the local port of a tunnel is reused.
+			// This case is empty in order to ignore the saved repair. Although it
+			// mentions a configured endpoint, the cluster that responded has none of
+			// the peer URLs that the repair knows, so it is an unrelated cluster. That
+			// can happen if the local port of a tunnel is reused.
 		case newest == nil || state.StartedAt.After(newest.StartedAt):
 			newest, newestErr = state, err
 		}

@@ -328,13 +328,13 @@ func (st *StateStore) LastRepairSnapshotPath(id cluster.ID) string {
 
 // lock creates the cluster's subdirectory of the state directory, and locks it
 // until unlock is called. It fails if another process holds the lock, or has
-// changed the state file since state was loaded. If st already holds the lock,
-// it does nothing.
-func (st *StateStore) lock(state *PersistedState) error {
+// changed the state file since expectedState was loaded. If st already holds
+// the lock, it does nothing.
+func (st *StateStore) lock(expectedState *PersistedState) error {
 	if st.lockedDir != nil {
 		return nil
 	}
-	path := st.ClusterDir(state.ClusterID)
+	path := st.ClusterDir(expectedState.ClusterID)
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return st.wrapSaveError(err)
 	}
@@ -342,7 +342,7 @@ func (st *StateStore) lock(state *PersistedState) error {
 	if err != nil {
 		return st.wrapSaveError(err)
 	}
-	if err := st.lockAndVerifyState(dir, state); err != nil {
+	if err := st.lockAndVerifyState(dir, expectedState); err != nil {
 		dir.Close()
 		return err
 	}
